@@ -146,20 +146,15 @@ impl Raft {
         self.advance_witnesses();
     }
 
-    /// Ends a joint change once it is committed; a leader that is no voter any more ends its term.
+    /// Ends a joint change once it is committed. A leader that is no voter any more then hands over
+    /// (see [`Raft::tick`]).
     fn leave_joint(&mut self) {
         let (since, membership) = self.log.membership();
-        if since > self.commit {
-            return;
-        }
-        if membership.is_joint() {
+        if since <= self.commit && membership.is_joint() {
             let outgoing = crate::membership::Members::new();
             let membership = crate::Membership { outgoing, ..membership.clone() };
             self.append_own(Payload::Membership(membership));
             self.meet_members((None, 0));
-        } else if !membership.may_lead(self.config.id) {
-            self.ballot.leader = None;
-            self.stand_down();
         }
     }
 

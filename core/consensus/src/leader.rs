@@ -225,19 +225,21 @@ impl Raft {
         }
     }
 
-    /// Hands over to the voter of the highest priority, or, when its own disk no longer keeps up,
-    /// to any.
+    /// Hands over to the voter of the highest priority; to any when its own disk no longer keeps
+    /// up, or when it is no voter any more. Then it leads until one has taken over: its log may be
+    /// the only one that all who are left would elect.
     fn hand_over(&mut self) {
-        let membership = self.membership();
-        if self.now < self.lead.handover_at || membership.is_joint() {
+        let (since, membership) = self.log.membership();
+        let has_left = !membership.may_lead(self.config.id) && since <= self.commit;
+        if membership.is_joint() || self.now < self.lead.handover_at && !has_left {
             return;
         }
         let own = membership.members.get(&self.config.id).map_or(0, |member| member.priority);
-        let is_slow = !self.is_synced(self.config.id);
+        let must = has_left || !self.is_synced(self.config.id);
         let better = membership.members.iter().filter(|(id, member)| {
             **id != self.config.id
                 && member.role == Role::Voter
-                && (is_slow || member.priority > own)
+                && (must || member.priority > own)
                 && self.is_synced(**id)
         });
         if let Some((to, _)) = better.max_by_key(|(_, member)| member.priority) {

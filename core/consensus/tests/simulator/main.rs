@@ -115,6 +115,7 @@ mod scenario {
         joint_change_outlives_its_leader
         late_timeout_now
         leader_that_hears_nothing
+        leader_that_leaves
         learner_promotion_in_a_joint_change
         lease_after_transfer
         lease_of_who_does_not_hear
