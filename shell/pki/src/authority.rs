@@ -9,6 +9,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
     DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, SanType,
 };
+use x509_parser::extensions::GeneralName;
 
 use crate::{write_private, write_public};
 
@@ -73,7 +74,7 @@ pub struct Identity {
 }
 
 /// A certificate and its key, both PEM.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Signed {
     /// The certificate.
     pub certificate: String,
@@ -197,7 +198,7 @@ impl Authority {
     ) -> Result<Signed, PkiError> {
         let (crt, key) = (dir.join(format!("{name}.crt")), dir.join(format!("{name}.key")));
         if let (Ok(certificate), Ok(key)) = (read(&crt), read(&key))
-            && still_good(&certificate, identity)
+            && still_good(&certificate, &key, identity)
         {
             return Ok(Signed { certificate, key });
         }
@@ -314,27 +315,26 @@ pub fn is_fresh(certificate: &str) -> bool {
     left.is_some_and(|left| left > LEAF_LIFE.as_secs() as i64 / 3)
 }
 
-/// Whether a certificate is for `identity` and has a third of its life left.
-fn still_good(certificate: &str, identity: &Identity) -> bool {
+/// Whether a certificate is for `identity`, has a third of its life left, and is that of a key: a
+/// crash may have come between the two files.
+fn still_good(certificate: &str, key: &str, identity: &Identity) -> bool {
     let Ok((_, pem)) = x509_parser::pem::parse_x509_pem(certificate.as_bytes()) else {
         return false;
     };
     let Ok(parsed) = pem.parse_x509() else { return false };
     let common = parsed.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
     let names = parsed.subject_alternative_name().ok().flatten();
-    let mut addresses = Vec::new();
-    for name in names.iter().flat_map(|names| &names.value.general_names) {
-        if let x509_parser::extensions::GeneralName::IPAddress(bytes) = name {
-            addresses.push(bytes.to_vec());
-        }
-    }
-    let wanted = identity.addresses.iter().map(|address| match address {
-        IpAddr::V4(v4) => v4.octets().to_vec(),
-        IpAddr::V6(v6) => v6.octets().to_vec(),
-    });
+    let names = names.map_or(&[][..], |names| &names.value.general_names);
+    let has_address = |address: &IpAddr| match address {
+        IpAddr::V4(v4) => names.contains(&GeneralName::IPAddress(&v4.octets())),
+        IpAddr::V6(v6) => names.contains(&GeneralName::IPAddress(&v6.octets())),
+    };
+    let public = &*parsed.public_key().subject_public_key.data;
     is_fresh(certificate)
         && common == Some(&identity.name)
-        && wanted.into_iter().all(|address| addresses.contains(&address))
+        && identity.addresses.iter().all(has_address)
+        && identity.dns.iter().all(|name| names.contains(&GeneralName::DNSName(name)))
+        && KeyPair::from_pem(key).is_ok_and(|key| key.public_key_raw() == public)
 }
 
 #[cfg(test)]
@@ -358,7 +358,12 @@ mod tests {
         assert_eq!(first.certificate, issue(&identity).certificate);
         let moved =
             Identity { addresses: vec!["10.0.0.2".parse().expect("an address")], ..identity };
-        assert_ne!(first.certificate, issue(&moved).certificate);
+        let second = issue(&moved);
+        assert_ne!(first.certificate, second.certificate);
+        let named = Identity { dns: vec!["api.example.org".into()], ..moved };
+        assert_ne!(second.certificate, issue(&named).certificate);
+        std::fs::write(dir.path().join("server.key"), &first.key).expect("written");
+        assert_ne!(first.key, issue(&named).key, "the key is that of another certificate");
         let again = Authority::load_or_create(dir.path()).expect("the same CA");
         assert_eq!(again.certificate(), authority.certificate());
     }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::authority::{PkiError, Signed};
 
 /// The part of a kubeconfig that we write and read: one cluster, one user, one context.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Kubeconfig {
     /// `https://host:port`; for components of knarr several, with commas between them.
     pub server: String,
