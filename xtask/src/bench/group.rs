@@ -2,6 +2,7 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
+use std::os::unix::fs::FileExt as _;
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
 use std::thread;
@@ -11,7 +12,7 @@ use std::{fs, io};
 use serde_json::Value;
 
 use super::etcd::rows_of;
-use super::{Outcome, Row, Site, root};
+use super::{Outcome, Row, Site, ms, root};
 
 const MEMBERS: u16 = 3;
 const TURNS: usize = 3;
@@ -112,7 +113,50 @@ pub(super) fn group(site: &Site) -> Outcome<Vec<Row>> {
         }
         rows.extend(rows_of(&format!("put to a group {clients} × 256 B"), &turns, time));
     }
+    let mut floor = Floor::start(site, 2700)?;
+    let (mut floors, mut ratios) = (Vec::new(), Vec::new());
+    for _ in 0..TURNS {
+        let (floor, write) = (floor.measure()?, knarr.load(1)?["ops_per_second"].as_f64());
+        floors.push(floor);
+        ratios.push(1e3 / write.unwrap_or_default() / floor);
+    }
+    rows.push(Row::new("a round trip between members and one fdatasync", "ms", floors));
+    rows.push(Row::new("a put of one client, of that", "ratio", ratios).at_most(1.1));
     Ok(rows)
+}
+
+/// The least that a replicated write takes: a message through a relay, which is answered once it is
+/// on the disk.
+struct Floor(TcpStream);
+
+impl Floor {
+    const ROUNDS: u32 = 1000;
+
+    fn start(site: &Site, port: u16) -> Outcome<Self> {
+        let listener = TcpListener::bind(("127.0.0.1", port + 1))?;
+        let file = fs::File::create(site.dir.join("floor"))?;
+        relay(port, port + 1)?;
+        thread::spawn(move || -> io::Result<()> {
+            let ((mut stream, _), mut message) = (listener.accept()?, [0; 256]);
+            loop {
+                stream.read_exact(&mut message)?;
+                file.write_all_at(&message, 0)?;
+                file.sync_data()?;
+                stream.write_all(&[0])?;
+            }
+        });
+        Ok(Self(TcpStream::connect(("127.0.0.1", port))?))
+    }
+
+    /// The mean, in milliseconds.
+    fn measure(&mut self) -> Outcome<f64> {
+        let began = Instant::now();
+        for _ in 0..Self::ROUNDS {
+            self.0.write_all(&[1; 256])?;
+            self.0.read_exact(&mut [0])?;
+        }
+        Ok(ms(began.elapsed() / Self::ROUNDS))
+    }
 }
 
 /// Passes on what comes at one port to another one and back, each way after a while.
