@@ -123,6 +123,17 @@ fn read(flag: &str, file: &Path) -> Result<Value, Fatal> {
 }
 
 impl AccessFlags {
+    /// The files of configuration that these name.
+    pub(crate) fn files(&self) -> [&Option<PathBuf>; 5] {
+        [
+            &self.authentication_config,
+            &self.oidc_ca_file,
+            &self.authentication_token_webhook_config_file,
+            &self.authorization_config,
+            &self.authorization_webhook_config_file,
+        ]
+    }
+
     /// What these say; `own` is the issuer of the cluster's tokens.
     pub(crate) fn read(&self, own: &str) -> Result<(Access, AuthenticationConfig), Fatal> {
         let (tree, source, algorithms) = match (&self.authentication_config, &self.oidc_issuer_url)

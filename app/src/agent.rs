@@ -23,10 +23,12 @@ use knarr_proxy::ProxyConfig;
 use knarr_routes::{Encryption, RoutesConfig};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
 use tracing::{info, warn};
 
 use crate::cgroups::NodeCgroups;
 use crate::cluster::Facts;
+use crate::connection::KnownServers;
 use crate::flags::{AgentFlags, NodeFlags};
 use crate::paths::NodePaths;
 use crate::process::{Drain, Fatal, or_end_of_stdin, say};
@@ -78,8 +80,9 @@ pub(crate) async fn run(flags: AgentFlags, drain: Drain) -> Result<(), Fatal> {
     preflight()?;
     let drain = if flags.end_with_stdin { or_end_of_stdin(drain) } else { drain };
     let token = JoinToken::parse(&flags.token)?;
-    let ca = knarr_client::fetch_ca(&flags.server, &token.ca_hash).await?;
-    upgrade::check_node(&flags.server, &ca).await?;
+    let servers = known_servers(&flags.server, &flags.node).urls();
+    let ca = knarr_client::fetch_ca(&servers, &token.ca_hash).await?;
+    upgrade::check_node(&servers, &ca).await?;
     let joining = Joining {
         credential_providers: flags.node.credential_providers.read()?,
         flags: flags.node,
@@ -95,6 +98,12 @@ pub(crate) async fn run(flags: AgentFlags, drain: Drain) -> Result<(), Fatal> {
     notify::ready(&joined);
     tokio::spawn(notify::watchdog_of_process());
     joining.keep(node, drain).await
+}
+
+/// The API servers that a node was told of, and those that it has learned of.
+fn known_servers(configured: &str, flags: &NodeFlags) -> KnownServers {
+    let state = NodePaths::new(&flags.root_dir).state;
+    KnownServers::new(configured, Some(identity_file(&state, "servers")))
 }
 
 /// How a node comes into its cluster.
@@ -118,6 +127,9 @@ impl Joining {
     pub(crate) async fn keep(self, mut node: ReadyNode, mut drain: Drain) -> Result<(), Fatal> {
         loop {
             let (state, name) = (node.config.state_dir.clone(), node.config.name.clone());
+            // Ends with this turn of the loop, as its client does.
+            let mut learning = JoinSet::new();
+            learning.spawn(known_servers(&self.server, &self.flags).follow(node.client.clone()));
             let (stop, stopped) = watch::channel(false);
             let mut running = std::pin::pin!(node.run(stopped));
             let is_over = tokio::select! {
@@ -141,8 +153,7 @@ impl Joining {
         while identity_of(state).is_some() {
             tokio::time::sleep(self.check_interval).await;
         }
-        let server = (self.server.as_str(), self.ca.as_str());
-        while let Err(error) = identity(state, server, &self.token, name).await {
+        while let Err(error) = self.identity(state, name).await {
             warn!(%error, "the node's certificates are not renewed yet");
             tokio::time::sleep(self.check_interval).await;
         }
@@ -252,7 +263,7 @@ fn addresses(given: &[IpAddr], pods: &[Cidr]) -> Result<(IpAddr, Option<IpAddr>)
 impl Joining {
     /// Gets the node's identity (a kept one, or a new one by joining) and what the agent needs.
     pub(crate) async fn prepare(&self) -> Result<ReadyNode, Fatal> {
-        let Self { flags, cluster_cidrs, server, ca, token, .. } = self;
+        let Self { flags, cluster_cidrs, ca, .. } = self;
         let paths = NodePaths::new(&flags.root_dir);
         let name = node_name(flags);
         knarr_api::names::dns1123_subdomain(&name).map_err(|why| {
@@ -262,7 +273,7 @@ impl Joining {
         let published = localhost::listen(&flags.publish).await?;
         make_dirs(&paths)?;
         lifecycle::write_pid(&paths.state)?;
-        let (kubeconfig, serving) = identity(&paths.state, (server, ca), token, &name).await?;
+        let (kubeconfig, serving) = self.identity(&paths.state, &name).await?;
         let client = Client::connect(&kubeconfig)?.named("kubelet");
         let dns_servers = dns::addresses(&flags.dns, &client).await?;
         let servers = dns_servers.iter().map(ToString::to_string).collect();
@@ -324,6 +335,18 @@ impl Joining {
 }
 
 impl Joining {
+    /// The identity that was kept, or a new one by joining.
+    async fn identity(&self, state: &Path, name: &str) -> Result<(Kubeconfig, Signed), Fatal> {
+        let servers = known_servers(&self.server, &self.flags).urls();
+        if let Some(identity) = kept(state, &servers, &self.ca, name) {
+            return Ok(identity);
+        }
+        let joined = knarr_node::join(&servers, &self.ca, &self.token.bootstrap, name).await?;
+        keep(state, name, &joined)?;
+        info!(node = name, "joined");
+        Ok(joined)
+    }
+
     fn images(&self, archives: PathBuf) -> ImageConfig {
         let flags = &self.flags;
         let (high, low) = (flags.image_gc_high_threshold, flags.image_gc_low_threshold);
@@ -393,22 +416,6 @@ fn runtime_config(flags: &NodeFlags, paths: &NodePaths) -> knarr_runtime::Config
         cdi_dirs: paths.cdi.clone(),
         cni,
     }
-}
-
-/// The identity that was kept, or a new one by joining.
-async fn identity(
-    state: &Path,
-    (server, ca): (&str, &str),
-    token: &JoinToken,
-    name: &str,
-) -> Result<(Kubeconfig, Signed), Fatal> {
-    if let Some(identity) = kept(state, server, ca, name) {
-        return Ok(identity);
-    }
-    let joined = knarr_node::join(server, ca, &token.bootstrap, name).await?;
-    keep(state, name, &joined)?;
-    info!(node = name, "joined");
-    Ok(joined)
 }
 
 fn sysctls(flags: &NodeFlags) -> Result<SysctlAllowlist, Fatal> {

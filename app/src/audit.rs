@@ -56,6 +56,11 @@ enum Format {
 }
 
 impl AuditFlags {
+    /// The files of configuration that these name.
+    pub(crate) fn files(&self) -> [&Option<PathBuf>; 2] {
+        [&self.audit_policy_file, &self.audit_webhook_config_file]
+    }
+
     /// What these say, if there is a policy.
     pub(crate) fn read(&self) -> Result<Option<AuditConfig>, Fatal> {
         let Some(file) = &self.audit_policy_file else { return Ok(None) };

@@ -114,14 +114,14 @@ impl BackendFlags {
         Ok(group)
     }
 
-    /// Has the store begin a group, or go on with its own; with the state that it `has` alone, too.
-    pub(crate) fn begin_group(&mut self, site: &str, has: bool) {
-        self.group.stand_at(site, has);
+    /// Has the store begin a group, or go on with its own.
+    pub(crate) fn begin_group(&mut self, site: &str) {
+        self.group.stand_at(site);
     }
 
     /// Has the store be a member of the group of a server, whose token this is.
     pub(crate) fn join_group(&mut self, site: &str, server: String, token: String) {
-        self.group.stand_at(site, false);
+        self.group.stand_at(site);
         (self.join, self.token) = (vec![server], Some(token));
     }
 
@@ -154,8 +154,11 @@ pub(crate) async fn open(
 pub(crate) async fn wait_for_group(store: &Store, data: &Path, mut drain: Drain) {
     let majority = async {
         while store.group().is_some() && store.fresh().await.is_err() {
-            let pki = paths::pki(data);
-            warn!("no majority of the members yet; each needs a copy of {}", pki.display());
+            let pki = paths::pki(data).display().to_string();
+            match paths::server_token(data).exists() {
+                true => warn!("no majority of the members answers: see `knarr sites`"),
+                false => warn!("no majority of the members yet; each needs a copy of {pki}"),
+            }
         }
     };
     tokio::select! {
@@ -224,7 +227,11 @@ async fn open_log(
             Some(Wanted::All)
         }
         Owner::Store if !flags.join.is_empty() => {
-            return Err(Fatal("--join: there is a state already in --data-dir".to_owned()));
+            return Err(Fatal(
+                "--join: there is a state already in --data-dir; start without --join, and have \
+                 the others join this server"
+                    .to_owned(),
+            ));
         }
         _ => None,
     };

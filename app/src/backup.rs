@@ -22,9 +22,9 @@ use sha2::{Digest as _, Sha256};
 use tar::{Archive, Builder, Header};
 
 use crate::about::KUBERNETES;
-use crate::history;
 use crate::process::{Fatal, now};
 use crate::s3::{Object, S3Flags};
+use crate::{history, upgrade};
 
 /// The state, as `etcdctl snapshot save` would have it.
 pub(crate) const STATE: &str = "state.db";
@@ -32,6 +32,8 @@ pub(crate) const STATE: &str = "state.db";
 const SUMS: &str = "sums.json";
 /// Files of older history, as the store has them.
 const HISTORY: &str = "history";
+/// Files that the server's flags name, such as the keys of encryption at rest, by their paths.
+pub(crate) const FILES: &str = "files";
 /// What a control plane needs beside its state.
 pub(crate) const KEPT: [&str; 4] = ["pki", "token", "server-token", "last-start.json"];
 /// What the machine's administrator has written: the file, and the folder beside it.
@@ -112,6 +114,15 @@ impl<W: Write> Backup<W> {
             }
         }
         Ok(())
+    }
+
+    /// Adds a file that a flag names. Without it the state may be unreadable.
+    fn add_named(&mut self, file: &Path) -> io::Result<()> {
+        let needed = |error| io::Error::other(format!("it needs {}: {error}", file.display()));
+        let text = fs::read(file).map_err(needed)?;
+        let parts = file.components().filter(|part| matches!(part, Component::Normal(_)));
+        let name = Path::new(FILES).join(parts.collect::<PathBuf>());
+        self.add(&name.to_string_lossy(), text.len() as u64, &text[..])
     }
 
     /// Adds a file, or all below a folder; what is not there is left out.
@@ -205,6 +216,7 @@ fn write(
         for path in CONFIGURATION {
             backup.add_all(Path::new(path), path.trim_start_matches('/'))?;
         }
+        upgrade::files(data).iter().try_for_each(|file| backup.add_named(file))?;
         if flags.history {
             backup.add_history(&past)?;
         }
@@ -278,7 +290,7 @@ fn content(entries: BTreeMap<String, Vec<u8>>, marks: &Value) -> Content {
 /// Whether it is something that a backup has: whoever made the file may write nothing else here.
 fn belongs(name: &Path) -> bool {
     let configuration = CONFIGURATION.map(|path| path.trim_start_matches('/'));
-    let mut kept = KEPT.iter().chain(&configuration).chain(&[STATE, HISTORY]);
+    let mut kept = KEPT.iter().chain(&configuration).chain(&[STATE, HISTORY, FILES]);
     name.components().all(|part| matches!(part, Component::Normal(_)))
         && kept.any(|kept| name.starts_with(kept))
 }

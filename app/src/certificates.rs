@@ -26,6 +26,18 @@ const DAY: i64 = 24 * 3600;
 /// A control plane or a node that runs has renewed what has less.
 const SOON: i64 = 30;
 
+/// How often the wall clock and files of credentials are looked at.
+pub(crate) const POLL: Duration = Duration::from_secs(5);
+
+/// Sleeps until a time of the wall clock, and for [`POLL`] at least. Credentials end by that clock,
+/// which goes on while a machine is suspended; timers do not.
+pub(crate) async fn sleep_until(time: Timestamp) {
+    tokio::time::sleep(POLL).await;
+    while process::now() < time {
+        tokio::time::sleep(POLL).await;
+    }
+}
+
 /// What the certificates are made of.
 pub(crate) struct Certificates {
     authority: Arc<Authority>,
@@ -177,7 +189,8 @@ fn serving_identity(
 pub(crate) fn check(flags: &CertificateCheckFlags) -> Result<(), Fatal> {
     let place = &flags.place;
     let node = NodePaths::new(&place.root_dir);
-    let mut dirs = vec![paths::pki(&place.data_dir), node.state.join("node")];
+    let pki = paths::pki(&place.data_dir);
+    let mut dirs = vec![pki.join("peers"), pki.join("etcd"), pki, node.state.join("node")];
     dirs.extend(node.further().into_values().map(|paths| paths.state.join("node")));
     let entries = dirs.iter().flat_map(|dir| fs::read_dir(dir).into_iter().flatten().flatten());
     let mut files: Vec<PathBuf> = entries

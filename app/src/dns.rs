@@ -8,10 +8,10 @@ use knarr_api::ip::Cidr;
 use knarr_api::{ObjectKey, Reason, Resource};
 use knarr_client::Client;
 use knarr_dns::{DnsConfig, StubDomain};
-use knarr_pki::Kubeconfig;
 use tracing::warn;
 
 use crate::cluster::Facts;
+use crate::connection::connect;
 use crate::paths::NodePaths;
 use crate::process::{Drain, Fatal};
 
@@ -99,7 +99,7 @@ pub(crate) fn config(
 
 /// Runs DNS alone.
 pub(crate) async fn run(flags: DnsRoleFlags, drain: Drain) -> Result<(), Fatal> {
-    let client = Client::connect(&Kubeconfig::read(&flags.kubeconfig)?)?;
+    let client = connect(&flags.kubeconfig)?;
     let addresses = addresses(&flags.dns, &client).await?;
     let instance = NodePaths::new(&flags.root_dir).instance;
     let node = flags.node_name.unwrap_or_default();

@@ -18,11 +18,12 @@ use knarr_pki::{Authority, Identity, Usage};
 use knarr_store::{RealDisk, Store, StoreConfig, SystemClock};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::task::JoinSet;
-use tracing::info;
+use tracing::{info, warn};
 
+use crate::certificates::sleep_until;
 use crate::flags::duration;
 use crate::group::{Joined, Opened, Superseded};
-use crate::process::{Drain, Fatal, say};
+use crate::process::{Drain, Fatal, now, say};
 use crate::{notify, paths};
 
 mod flags;
@@ -300,7 +301,8 @@ impl EtcdTlsFlags {
 }
 
 /// An authority in a folder, a server's certificate for this machine's own names and those of
-/// `hosts`, and one for a client, all made where they are missing.
+/// `hosts`, and one for a client, all made where they are missing, and renewed as long as the
+/// process runs.
 pub(crate) fn certificates<'a>(
     dir: &Path,
     name: &str,
@@ -317,9 +319,21 @@ pub(crate) fn certificates<'a>(
         }
     }
     let server = Identity { name: "etcd".to_owned(), dns, addresses, ..Identity::default() };
-    authority.issue_to(dir, name, &server, Usage::Server)?;
     let client = Identity { name: "root".to_owned(), ..Identity::default() };
-    authority.issue_to(dir, "client", &client, Usage::Client)?;
+    let (folder, stem) = (dir.to_owned(), name.to_owned());
+    let issue = move || {
+        authority.issue_to(&folder, &stem, &server, Usage::Server)?;
+        authority.issue_to(&folder, "client", &client, Usage::Client)
+    };
+    issue()?;
+    tokio::spawn(async move {
+        loop {
+            sleep_until(now() + Duration::from_hours(1)).await;
+            if let Err(error) = issue() {
+                warn!(%error, "certificates were not renewed");
+            }
+        }
+    });
     let file = |kind: &str| dir.join(format!("{name}.{kind}"));
     Ok(TlsFiles { certificate: file("crt"), key: file("key"), client_ca: None })
 }

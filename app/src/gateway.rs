@@ -5,10 +5,9 @@ use std::path::PathBuf;
 
 use clap::Args;
 use knarr_api::ip::Cidr;
-use knarr_client::Client;
 use knarr_gateway::Config;
-use knarr_pki::Kubeconfig;
 
+use crate::connection::connect;
 use crate::process::{Drain, Fatal};
 use crate::server::own_address;
 
@@ -65,7 +64,7 @@ impl GatewayFlags {
 
 /// Runs a gateway alone.
 pub(crate) async fn run(flags: GatewayRoleFlags, drain: Drain) -> Result<(), Fatal> {
-    let client = Client::connect(&Kubeconfig::read(&flags.kubeconfig)?)?.named("knarr-gateway");
+    let client = connect(&flags.kubeconfig)?.named("knarr-gateway");
     let balancers = flags.gateway.gateway_proxy_protocol.clone();
     knarr_gateway::run(flags.gateway.config(&[]), balancers, client, drain).await;
     Ok(())

@@ -19,7 +19,7 @@ use knarr_etcd::{EtcdConfig, EtcdServer, Named};
 use knarr_peers::{Address, Admitted, Caller, Introduction, MemberId, Own, Peers, Versions};
 use knarr_store::group::consensus::{Member, Members, Role};
 use knarr_store::group::{GroupConfig, Owner, found, owner};
-use knarr_store::{Disk, Identity, RealDisk, Store, StoreConfig, SystemClock};
+use knarr_store::{Disk, Identity, OpenError, RealDisk, Store, StoreConfig, SystemClock};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -184,6 +184,8 @@ pub(crate) struct Joined {
     versions: Versions,
     /// The way to them.
     pub(crate) peers: Option<Arc<Peers>>,
+    /// What answers questions about the store, if that is kept here.
+    pub(crate) answering: Option<Answering>,
     /// Connections of the other members.
     pub(crate) served: JoinSet<()>,
 }
@@ -225,14 +227,19 @@ impl Joined {
         let watched = superseded::watch(server.clone(), self.store.clone(), peers, data.to_owned());
         self.served.spawn(watched);
         let (server, store) = (server.clone(), self.store.clone());
-        let answering = Answering { server, store, versions, plane };
-        self.served.spawn(socket::serve(answering, data.to_owned()));
+        self.answer(Answering { server, store, versions, plane }, data);
+    }
+
+    fn answer(&mut self, answering: Answering, data: &Path) {
+        self.served.spawn(socket::serve(answering.clone(), data.to_owned()));
+        self.answering = Some(answering);
     }
 
     /// The URLs of the members that are known: this one's, and the others'.
     pub(crate) fn known_urls(&self) -> Vec<Vec<String>> {
-        let others = self.others.values().map(|other| &other.peer_urls);
-        [&self.urls].into_iter().chain(others).filter(|urls| !urls.is_empty()).cloned().collect()
+        let members = self.answering.iter().flat_map(|answering| answering.server.members());
+        let others = members.map(|member| member.peer_ur_ls).filter(|urls| *urls != self.urls);
+        [self.urls.clone()].into_iter().chain(others).filter(|urls| !urls.is_empty()).collect()
     }
 
     /// The store of a control plane without others, which other commands can ask all the same.
@@ -241,7 +248,7 @@ impl Joined {
         let (versions, plane) = (watch::channel(BTreeMap::new()).1, Some(plane));
         let answering = Answering { server, store: store.clone(), versions, plane };
         let mut joined = Self::alone(store);
-        joined.served.spawn(socket::serve(answering, data.to_owned()));
+        joined.answer(answering, data);
         Ok(joined)
     }
 
@@ -257,15 +264,23 @@ impl Joined {
             priority: 0,
             versions: Versions::OWN,
             peers: None,
+            answering: None,
             served,
         }
     }
 }
 
 impl EtcdGroupFlags {
-    /// Says where the member stands, and whether it begins its group anew.
-    pub(crate) fn stand_at(&mut self, site: &str, anew: bool) {
-        (self.site, self.force_new_cluster) = (site.to_owned(), anew);
+    /// Says where the member stands.
+    pub(crate) fn stand_at(&mut self, site: &str) {
+        site.clone_into(&mut self.site);
+    }
+
+    /// Whether a store becomes the only member of a group. One that had no group needs no force for
+    /// that: there are no others who could go on beside it.
+    fn founds_group(&self, owner: Owner) -> bool {
+        let is_first = !self.site.is_empty() && !self.names_members() && !self.joins_by_itself();
+        self.force_new_cluster || owner == Owner::Store && is_first
     }
 
     /// Refuses what contradicts itself.
@@ -364,31 +379,19 @@ impl EtcdGroupFlags {
         config: StoreConfig,
         superseded: Option<Superseded>,
     ) -> Result<Opened, Fatal> {
-        let unusable = |error| Fatal(format!("cannot use --data-dir: {error}"));
         let disk = Arc::new(disk);
-        let tls = match made {
-            // It is refused before anything is changed.
-            Some(_) if self.force_new_cluster => Some(self.tls(made)?),
-            _ => None,
-        };
-        if self.force_new_cluster {
+        let (names, owner) = (self.names()?, data_owner(&disk)?);
+        let is_one = self.joins_by_itself() || superseded.is_some() || !self.site.is_empty();
+        let founds = self.founds_group(owner);
+        if !matches!(owner, Owner::Member(_)) && names.len() < 2 && !is_one && !founds {
+            return self.alone(disk, config);
+        }
+        let tls = Arc::new(self.tls(made)?);
+        if founds {
             found(&(disk.clone() as Arc<dyn Disk>), &config).map_err(unusable)?;
             info!("this member is the only one of its group");
         }
-        let names = self.names()?;
-        let owner = owner(&*disk).map_err(unusable)?;
-        if let Owner::Witness(_) = owner {
-            return Err(Fatal(
-                "--data-dir has what a witness promised: start it with --witness, or \
-                              use another one"
-                    .to_owned(),
-            ));
-        }
-        let is_one = self.joins_by_itself() || superseded.is_some() || !self.site.is_empty();
-        if !matches!(owner, Owner::Member(_)) && names.len() < 2 && !is_one {
-            return self.alone(disk, config);
-        }
-        let tls = Arc::new(tls.map_or_else(|| self.tls(made), Ok)?);
+        let owner = data_owner(&disk)?;
         let is_new = owner == Owner::Nobody;
         let Known { identity, mut others, first, admitted } = match (owner, &superseded) {
             (Owner::Nobody, Some(Superseded { members, .. })) => {
@@ -424,7 +427,9 @@ impl EtcdGroupFlags {
         }
         let (urls, site) = (self.initial_advertise_peer_urls.clone(), self.site.clone());
         let (priority, versions, peers) = (self.leader_priority, self.versions(), Some(peers));
-        Ok(Opened::Member(Joined { store, others, urls, site, priority, versions, peers, served }))
+        let alone = Joined::alone(store);
+        let joined = Joined { others, urls, site, priority, versions, peers, served, ..alone };
+        Ok(Opened::Member(joined))
     }
 
     fn alone(&self, disk: Arc<RealDisk>, config: StoreConfig) -> Result<Opened, Fatal> {
@@ -463,7 +468,10 @@ impl EtcdGroupFlags {
         }
         match self.peer_cert_file {
             Some(_) => PeerTls::of(self),
-            None => PeerTls::made(dir, &self.listen_peer_urls),
+            None => {
+                let told = self.initial_advertise_peer_urls.iter().flat_map(|url| url.parse());
+                PeerTls::made(dir, &told.chain(self.listen_peer_urls.clone()).collect::<Vec<_>>())
+            }
         }
     }
 
@@ -570,6 +578,21 @@ impl EtcdGroupFlags {
             listeners.push((listener, *secure));
         }
         Ok(listeners)
+    }
+}
+
+fn unusable(error: OpenError) -> Fatal {
+    Fatal(format!("cannot use --data-dir: {error}"))
+}
+
+/// Whose data a directory has, unless it is a witness's.
+fn data_owner(disk: &RealDisk) -> Result<Owner, Fatal> {
+    match owner(disk).map_err(unusable)? {
+        Owner::Witness(_) => Err(Fatal(
+            "--data-dir has what a witness promised: start it with --witness, or use another one"
+                .to_owned(),
+        )),
+        owner => Ok(owner),
     }
 }
 

@@ -2,11 +2,10 @@
 
 use std::net::SocketAddr;
 
-use knarr_client::Client;
-use knarr_pki::Kubeconfig;
 use knarr_proxy::ProxyConfig;
 
 use crate::agent::host_name;
+use crate::connection::connect;
 use crate::flags::ProxyFlags;
 use crate::paths::NodePaths;
 use crate::process::{Drain, Fatal};
@@ -23,7 +22,7 @@ fn listen(flag: &str, text: &str, port: u16) -> Result<Option<SocketAddr>, Fatal
 
 /// Runs a proxy alone.
 pub(crate) async fn run(flags: ProxyFlags, drain: Drain) -> Result<(), Fatal> {
-    let client = Client::connect(&Kubeconfig::read(&flags.kubeconfig)?)?;
+    let client = connect(&flags.kubeconfig)?;
     let config = ProxyConfig {
         node_name: flags.hostname_override.unwrap_or_else(host_name),
         instance: NodePaths::new(&flags.root_dir).instance,

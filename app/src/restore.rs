@@ -10,7 +10,7 @@ use knarr_store::mvcc::{Item, Meta, Revision};
 use knarr_store::{HashCheck, Past, read_etcd_snapshot};
 use serde_json::Value;
 
-use crate::backup::{Content, KEPT, STATE, read};
+use crate::backup::{Content, FILES, KEPT, STATE, read};
 use crate::in_place::{self, BUMP};
 use crate::process::Fatal;
 use crate::s3::{Object, S3Flags};
@@ -126,6 +126,10 @@ fn begin(data: &Path, content: &Content, mut items: Vec<Item>) -> Result<(), Fat
         let dir = path.parent().unwrap_or(data);
         fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
         knarr_pki::write_private(&path, text)?;
+        // Not written there: whoever made the backup would choose any file of this machine.
+        if let Some(was) = entry.strip_prefix(FILES) {
+            println!("{} was {was}: move it to where the server's flags name it", path.display());
+        }
     }
     Ok(())
 }

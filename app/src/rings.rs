@@ -1,9 +1,9 @@
 //! Controllers and scheduler, while their leases are held: in the server's process or on their own.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::sync::Arc;
 
+use jiff::Timestamp;
 use knarr_api::ip::Cidr;
 use knarr_api::{Catalog, ObjectKey, Resource};
 use knarr_apiserver::Server;
@@ -15,9 +15,11 @@ use knarr_registry::User;
 use serde_json::json;
 use tracing::warn;
 
+use crate::certificates::sleep_until;
+use crate::connection::connect;
 use crate::flags::{ControllerFlags, ManagerFlags, SchedulerFlags, SchedulerRoleFlags};
 use crate::health::{Health, Subject};
-use crate::process::{Drain, Fatal};
+use crate::process::{Drain, Fatal, now};
 use crate::ranges;
 
 pub(crate) const MANAGER: &str = "system:kube-controller-manager";
@@ -27,8 +29,8 @@ const MANAGER_LEASE: &str = "kube-controller-manager";
 const MANAGER_PORT: u16 = 10257;
 const SCHEDULER_PORT: u16 = 10259;
 const ACCOUNTS: Resource = Resource::new("v1", "serviceaccounts");
-/// Tokens of controllers in a process of their own; the process is restarted more often.
-const TOKEN_SECONDS: u64 = 365 * 24 * 3600;
+/// Tokens of controllers in a process of their own.
+const TOKEN_SECONDS: u64 = 24 * 3600;
 
 /// What the controllers are told.
 pub(crate) fn config(
@@ -144,10 +146,6 @@ pub(crate) async fn run_scheduler(flags: SchedulerRoleFlags, drain: Drain) -> Re
     Ok(())
 }
 
-fn connect(kubeconfig: &Path) -> Result<Client, Fatal> {
-    Ok(Client::connect(&Kubeconfig::read(kubeconfig)?)?)
-}
-
 /// Runs the controllers against an API server, each with the token of its own service account.
 pub(crate) async fn run_manager(flags: ManagerFlags, drain: Drain) -> Result<(), Fatal> {
     let gauges = Arc::<Gauges>::default();
@@ -161,7 +159,7 @@ pub(crate) async fn run_manager(flags: ManagerFlags, drain: Drain) -> Result<(),
 
 async fn manage(flags: ManagerFlags, drain: Drain, gauges: Arc<Gauges>) -> Result<(), Fatal> {
     let kubeconfig = Kubeconfig::read(&flags.component.kubeconfig)?;
-    let client = Client::connect(&kubeconfig)?.named(MANAGER_LEASE);
+    let client = connect(&flags.component.kubeconfig)?.named(MANAGER_LEASE);
     let authority = Arc::new(Authority::load_or_create(&flags.pki_dir)?);
     let config = config(&authority, &ranges::pods(&flags.cluster_cidr)?, &flags.controllers);
     let names: BTreeSet<&str> =
@@ -186,7 +184,7 @@ async fn manage(flags: ManagerFlags, drain: Drain, gauges: Arc<Gauges>) -> Resul
     Ok(())
 }
 
-/// A client that is a service account, by a token that the API server gives out.
+/// A client that is a service account, by tokens that the API server gives out.
 async fn account_client(
     client: &Client,
     kubeconfig: &Kubeconfig,
@@ -201,11 +199,35 @@ async fn account_client(
     {
         warn!(name, %error, "the service account was refused");
     }
+    let (manager, kubeconfig) = (client.clone(), kubeconfig.clone());
+    let account = ObjectKey::new(namespace, name);
+    let (config, mut renew_at) = token(&manager, &kubeconfig, &account).await?;
+    let client = manager.with_credentials(&config)?;
+    let own = client.clone();
+    tokio::spawn(async move {
+        loop {
+            sleep_until(renew_at).await;
+            let new = token(&manager, &kubeconfig, &account).await;
+            match new.and_then(|(config, at)| Ok(own.set_credentials(&config).map(|()| at)?)) {
+                Ok(at) => renew_at = at,
+                Err(error) => warn!(%account, %error, "a token is not renewed yet"),
+            }
+        }
+    });
+    Ok(client)
+}
+
+/// A kubeconfig with a new token of a service account, and when half of its life is over.
+async fn token(
+    client: &Client,
+    kubeconfig: &Kubeconfig,
+    account: &ObjectKey,
+) -> Result<(Kubeconfig, Timestamp), Fatal> {
     let request = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest",
         "spec": {"expirationSeconds": TOKEN_SECONDS}});
-    let key = ObjectKey::new(namespace, name);
-    let answer = client.create_sub(ACCOUNTS, &key, "token", &request).await?;
-    let token = answer.pointer("/status/token").and_then(|token| token.as_str());
-    let config = Kubeconfig { client: None, token: token.map(str::to_owned), ..kubeconfig.clone() };
-    Ok(Client::connect(&config)?.named(MANAGER_LEASE))
+    let status = client.create_sub(ACCOUNTS, account, "token", &request).await?["status"].take();
+    let end: Timestamp = status["expirationTimestamp"].as_str().unwrap_or_default().parse()?;
+    let token = status["token"].as_str().map(str::to_owned);
+    let config = Kubeconfig { client: None, token, ..kubeconfig.clone() };
+    Ok((config, end - end.duration_since(now()) / 2))
 }

@@ -27,7 +27,8 @@ use crate::ranges::Ranges;
 use crate::token::JoinToken;
 use crate::virtual_ip::Holder;
 use crate::{
-    admission, backend, cluster, etcd, lifecycle, notify, paths, rings, server_token, upgrade,
+    admission, backend, cluster, etcd, lifecycle, notify, paths, rings, server_token, sites,
+    upgrade,
 };
 
 /// What `/version` calls us.
@@ -85,8 +86,7 @@ impl ControlPlane {
         upgrade::check(&flags.data_dir, &ranges.services)?;
         let (told, went_back) = watch::channel(());
         let joined = backend::open(flags, advertise, told).await?;
-        let members = joined.known_urls();
-        let (store, others) = (joined.store, joined.served);
+        let store = joined.store.clone();
         lifecycle::write_pid(&flags.data_dir)?;
         let dir = paths::pki(&flags.data_dir);
         let authority = Arc::new(Authority::load_or_create(&dir)?);
@@ -98,7 +98,8 @@ impl ControlPlane {
         let certificates = Certificates::new(authority.clone(), flags, urls, near, &ranges);
         let node_client = certificates.node_client()?;
         let config = config(flags, SocketAddr::new(advertise, port), &ranges, node_client)?;
-        let server = Server::new(store, &authority, config).await?;
+        let sites = joined.answering.clone().map(sites::page);
+        let server = Server::new(store, &authority, ServerConfig { sites, ..config }).await?;
         let (renewed, tls) = watch::channel(certificates.tls()?);
         let mut tasks = serve(&server, flags, listeners, &tls, &drain).await?;
         let facts = facts(&ranges, beside);
@@ -114,12 +115,12 @@ impl ControlPlane {
         server.create(&token.secret()).await;
         if server.store().group().is_some() {
             let ca = authority.certificate();
-            server_token::offer(&server, &flags.data_dir, ca, members).await?;
+            server_token::offer(&server, &flags.data_dir, ca, joined.known_urls()).await?;
         }
         certificates.write_kubeconfigs()?;
         tokio::spawn(certificates.keep(server.clone(), renewed, flags.certificate_check_interval));
         tokio::spawn(flags.access.clone().follow(ISSUER, Arc::downgrade(&server)));
-        upgrade::note(&flags.data_dir, &ranges.services)?;
+        upgrade::note(&flags.data_dir, &ranges.services, &configuration_files(flags))?;
         let kubeconfig = paths::kubeconfig(&flags.data_dir);
         info!(url, "API server ready");
         Ok(Self {
@@ -132,7 +133,7 @@ impl ControlPlane {
             cluster_cidrs: ranges.pods,
             tasks,
             went_back,
-            others,
+            others: joined.served,
         })
     }
 
@@ -235,6 +236,14 @@ async fn keep_furnished(server: Weak<Server>, facts: Facts, mut went_back: watch
     }
 }
 
+/// The files that the API server's flags name: a backup has them.
+fn configuration_files(flags: &ServerFlags) -> Vec<PathBuf> {
+    let encryption = flags.backend.encryption().map(|config| config.file);
+    let files = [&encryption, &flags.admission_control_config_file].into_iter();
+    let files = files.chain(flags.access.files()).chain(flags.audit.files()).flatten();
+    files.flat_map(std::path::absolute).collect()
+}
+
 /// What the API server is told.
 fn config(
     flags: &ServerFlags,
@@ -261,6 +270,7 @@ fn config(
         authentication,
         max_requests_inflight: flags.max_requests_inflight + flags.max_mutating_requests_inflight,
         cbor: flags.feature_gates.last().is_some_and(|gate| gate.enabled),
+        sites: None,
     })
 }
 

@@ -65,7 +65,7 @@ impl Servers {
         }
         let (data, backend) = (&flags.server.data_dir, &mut flags.server.backend);
         flags.server.virtual_ip = network.addresses(SEATS + 1).first().copied();
-        backend.begin_group(&name(1), owner_of(data)? == Owner::Store);
+        backend.begin_group(&name(1));
         for number in 2..=flags.servers {
             let data = paths::server(data, &name(number));
             // Of a start whose first process was killed.

@@ -7,18 +7,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use bytes::Bytes;
 use clap::{Args, Subcommand};
+use knarr_apiserver::Page;
+use knarr_client::{Client, Method};
 use knarr_etcd::Placed;
+use knarr_pki::Kubeconfig;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use crate::about::Format;
+use crate::kubeconfig;
 use crate::process::Fatal;
 use crate::socket::{self, Answering, Question};
 use report::Report;
 
 /// How long the leader may take to say how the group stands.
 const PATIENCE: Duration = Duration::from_secs(3);
+
+const DATA_DIR: &str = "/var/lib/knarr";
 
 /// Which member to ask.
 #[derive(Clone, Debug, Args)]
@@ -31,8 +38,12 @@ pub(crate) struct SitesFlags {
     #[arg(long, value_name = "NAME")]
     pub(crate) name: Option<String>,
     /// The data directory of a member on this machine.
-    #[arg(long, default_value = "/var/lib/knarr", value_name = "DIR", global = true)]
+    #[arg(long, default_value = DATA_DIR, value_name = "DIR", global = true)]
     data_dir: PathBuf,
+    /// Ask the API server of this kubeconfig [default: a member on this machine, or where there is
+    /// none, the server that kubectl asks].
+    #[arg(long, value_name = "FILE")]
+    kubeconfig: Option<PathBuf>,
     /// The form of the answer.
     #[arg(long, short, value_enum, default_value_t = Format::Text)]
     output: Format,
@@ -45,12 +56,20 @@ enum SitesCommand {
     Promote(promote::PromoteFlags),
 }
 
-/// Asks the member of a data directory.
+/// Asks the member of a data directory, or an API server.
 pub(crate) async fn run(flags: SitesFlags) -> Result<(), Fatal> {
     if let Some(SitesCommand::Promote(wanted)) = &flags.command {
         return promote::run(&flags.data_dir, wanted).await;
     }
-    let tree = ask(&flags.data_dir, Question::Sites).await?;
+    let tree = match &flags.kubeconfig {
+        Some(file) => ask_api(file).await?,
+        None => match (ask(&flags.data_dir, Question::Sites).await, kubeconfig::in_use()) {
+            (Err(_), file) if flags.data_dir == Path::new(DATA_DIR) && file.exists() => {
+                ask_api(&file).await?
+            }
+            (told, _) => told?,
+        },
+    };
     if let Some(why) = tree["refused"].as_str() {
         return Err(Fatal(why.to_owned()));
     }
@@ -68,13 +87,26 @@ async fn ask(data: &Path, question: Question) -> Result<Value, Fatal> {
     })
 }
 
+async fn ask_api(kubeconfig: &Path) -> Result<Value, Fatal> {
+    let client = Client::connect(&Kubeconfig::read(kubeconfig)?)?;
+    let page = client.send(Method::Get, "/sites", "application/json", Bytes::new()).await?;
+    Ok(serde_json::from_slice(&page)?)
+}
+
+/// The API server's page `/sites`.
+pub(crate) fn page(answering: Answering) -> Page {
+    Box::new(move || {
+        let answering = answering.clone();
+        Box::pin(async move { answer(Question::Sites, &answering).await })
+    })
+}
+
 /// Answers what is asked about sites.
 pub(crate) async fn answer(question: Question, answering: &Answering) -> Value {
     let Answering { server, store, .. } = answering;
     match question {
         _ if store.group().is_none() => json!({
-            "refused": "this store has no group: one start with --force-new-cluster makes it the \
-                        first member of one",
+            "refused": "this store has no group: a start with --site makes it the first of one",
         }),
         Question::Outlook => promote::outlook(server, store).await,
         Question::Promote => promote::promote(server, store).await,

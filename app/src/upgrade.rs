@@ -44,10 +44,18 @@ pub(crate) fn check(data: &Path, services: &[Cidr]) -> Result<(), Fatal> {
     }
 }
 
-/// Notes a start for the next one.
-pub(crate) fn note(data: &Path, services: &[Cidr]) -> Result<(), Fatal> {
+/// The files of configuration that the last start has read.
+pub(crate) fn files(data: &Path) -> Vec<PathBuf> {
+    let text = fs::read(file(data)).unwrap_or_default();
+    let last: Value = serde_json::from_slice(&text).unwrap_or_default();
+    serde_json::from_value(last["files"].clone()).unwrap_or_default()
+}
+
+/// Notes a start for the next one, and its files of configuration for backups.
+pub(crate) fn note(data: &Path, services: &[Cidr], files: &[PathBuf]) -> Result<(), Fatal> {
     let range = services.first().map(ToString::to_string);
-    let text = json!({"version": KUBERNETES, "services": range}).to_string();
+    let files: Vec<_> = files.iter().map(|file| file.to_string_lossy()).collect();
+    let text = json!({"version": KUBERNETES, "services": range, "files": files}).to_string();
     Ok(knarr_pki::write_public(&file(data), text.as_bytes())?)
 }
 
@@ -123,7 +131,7 @@ mod tests {
         };
         let first = ranges(&["10.43.0.0/16"]);
         check(dir.path(), &first).expect("nothing was there");
-        note(dir.path(), &first).expect("written");
+        note(dir.path(), &first, &[]).expect("written");
         check(dir.path(), &first).expect("the same");
         check(dir.path(), &ranges(&["10.43.0.0/16", "fd43::/108"])).expect("one more family");
         let refused = check(dir.path(), &ranges(&["10.50.0.0/16"])).expect_err("another").0;

@@ -220,14 +220,25 @@ fn secrets_are_stored_encrypted_and_encrypted_anew_when_written() {
         let watched = machine.kubectl("get secret old -o json --watch --request-timeout=1s");
         assert!(watched.contains("cGxhaW4tdGV4dA=="), "{watched}");
 
+        machine.knarr("backup @encrypted.knarr @data").success();
+
         // Without its key nothing is shown, and nothing shown in its place.
         server.end(rustix::process::Signal::TERM);
         write(machine, "encryption.yaml", &encryption("{aescbc: {KEYS}}"));
-        let _server = serve(machine, &flags);
+        let mut server = serve(machine, &flags);
         for what in ["secret old", "secrets"] {
             let refused = machine.try_kubectl(&format!("get {what}")).failure();
             assert!(refused.contains("unable to transform key"), "{refused}");
         }
+
+        // A backup has the keys.
+        server.end(rustix::process::Signal::TERM);
+        std::fs::remove_dir_all(machine.path("data")).unwrap();
+        let told = machine.knarr("restore @encrypted.knarr @data").success();
+        let (restored, _) = told.lines().find_map(|line| line.split_once(" was /")).unwrap();
+        std::fs::rename(restored, machine.path("encryption.yaml")).unwrap();
+        let _server = serve(machine, &flags);
+        assert_eq!(a("old"), "cGxhaW4tdGV4dA==");
     });
 }
 

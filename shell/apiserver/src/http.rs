@@ -350,7 +350,8 @@ async fn send(
         Body::Chunks(chunks) => whole(chunks),
         Body::Watch(spec) => {
             let schema = server.views().schema.clone();
-            Events { watcher: server.watch(spec), drain, encoding, schema }.body()
+            let is_cut_off = server.is_cut_off.subscribe();
+            Events { watcher: server.watch(spec), drain, is_cut_off, encoding, schema }.body()
         }
         Body::Proxy(target) => return nodes::carry(server, target, arrived).await,
         Body::Own(_) => whole(Vec::new()),
@@ -403,6 +404,7 @@ pub(crate) fn whole(chunks: Vec<Bytes>) -> OutBody {
 struct Events {
     watcher: Watcher,
     drain: watch::Receiver<bool>,
+    is_cut_off: watch::Receiver<bool>,
     encoding: Encoding,
     schema: Arc<Schema>,
 }
@@ -418,6 +420,7 @@ impl Events {
         let first = tokio::select! {
             next = self.watcher.next() => next,
             () = drained(&mut self.drain) => Err(WatcherEnd::Done),
+            () = drained(&mut self.is_cut_off) => Err(WatcherEnd::Done),
         };
         let mut out = Vec::new();
         match first {

@@ -108,10 +108,19 @@ impl Metrics {
             gauge.set(figure);
         }
         self.memory.set(resident_bytes().unwrap_or(0.0));
-        let mut text = String::new();
+        let mut text = group_lag(store);
         encode(&mut text, &self.registry).expect("writing to a string");
         text
     }
+}
+
+/// How far a member of a group is behind its leader, as far as it knows.
+fn group_lag(store: &Store) -> String {
+    let group = store.group().and_then(|group| group.borrow().behind_since(store.now()));
+    let (name, help) = ("knarr_group_lag_seconds", "So long ago this member had everything.");
+    group.map_or_else(String::new, |millis| {
+        format!("# HELP {name} {help}\n# TYPE {name} gauge\n{name} {}\n", millis as f64 / 1000.0)
+    })
 }
 
 fn resident_bytes() -> Option<f64> {

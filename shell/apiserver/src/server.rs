@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use futures_util::FutureExt;
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use jiff::Timestamp;
 use knarr_api::{Kind, Reason, Status};
 use knarr_audit::Trail;
@@ -23,6 +23,7 @@ use knarr_registry::{
 use knarr_schema::Schema;
 use knarr_store::{Store, StoreError};
 use rustls::ClientConfig;
+use tokio::sync::watch;
 use tracing::{info, warn};
 
 use crate::aggregation::authentication;
@@ -50,6 +51,9 @@ const LOOK_AGAIN: Duration = Duration::from_secs(5);
 /// How long a request waits for others to write something before it looks again.
 const PAUSE: Duration = Duration::from_millis(50);
 
+/// Makes a page of JSON whenever it is asked for.
+pub type Page = Box<dyn Fn() -> BoxFuture<'static, serde_json::Value> + Send + Sync>;
+
 /// What a server is made of.
 pub struct ServerConfig {
     /// What the pipeline has to know.
@@ -66,6 +70,8 @@ pub struct ServerConfig {
     pub max_requests_inflight: u32,
     /// Whether it takes and serves CBOR (`CBORServingAndStorage`).
     pub cbor: bool,
+    /// `/sites`: how the members of the store's group stand.
+    pub sites: Option<Page>,
 }
 
 impl ServerConfig {
@@ -79,6 +85,7 @@ impl ServerConfig {
             authentication: AuthenticationConfig::default(),
             max_requests_inflight: MAX_REQUESTS_INFLIGHT,
             cbor: false,
+            sites: None,
         }
     }
 }
@@ -113,6 +120,9 @@ pub struct Server {
     config: Arc<Config>,
     tokens: Tokens,
     ready: AtomicBool,
+    /// Whether the store has not reached a majority of its group for a while.
+    pub(crate) is_cut_off: watch::Sender<bool>,
+    sites: Option<Page>,
     documents: Documents,
     webhooks: Webhooks,
     meter: Meter,
@@ -189,6 +199,8 @@ impl Server {
             config: access.config.clone(),
             tokens,
             ready: AtomicBool::new(false),
+            is_cut_off: watch::Sender::new(false),
+            sites: config.sites,
             documents: Documents::default(),
             webhooks: Webhooks::default(),
             meter: Meter::default(),
@@ -203,6 +215,9 @@ impl Server {
             front_proxy: front_proxy(authority)?,
             authentication: authentication(authority),
         });
+        if server.store.group().is_some() {
+            tokio::spawn(crate::quorum::probe(Arc::downgrade(&server)));
+        }
         if may_be_unreadable {
             tokio::spawn(Self::find_policies(Arc::downgrade(&server)));
         }
@@ -443,7 +458,10 @@ impl Server {
             return refused(&error);
         }
         match self.pump(Call::new(request), body).await {
-            Ok(response) => self.own_pages(response),
+            Ok(Response { body: Body::Watch(_), .. }) if *self.is_cut_off.borrow() => {
+                refused(&StoreError::NoLeader)
+            }
+            Ok(response) => self.own_pages(response).await,
             Err(error) => refused(&error),
         }
     }
@@ -581,13 +599,19 @@ impl Server {
     }
 
     /// Fills in the pages about this process.
-    fn own_pages(&self, mut response: Response) -> Response {
+    async fn own_pages(&self, mut response: Response) -> Response {
         let Body::Own(path) = &response.body else { return response };
         match path.trim_matches('/') {
             "metrics" => {
                 self.flow_control.measure(&self.views().flow);
                 response = Response::text(200, self.metrics.render(&self.store));
                 response.content_type = "text/plain; version=0.0.4; charset=utf-8";
+            }
+            "sites" => {
+                response = match &self.sites {
+                    Some(page) => Response::json(200, &page().await),
+                    None => Status::no_such_path().into(),
+                };
             }
             ".well-known/openid-configuration" => {
                 response = Response::json(200, &self.tokens.discovery());

@@ -4,6 +4,7 @@
 //! requests through authorization, admission and audit. Nothing here knows a kind.
 
 mod remote;
+mod servers;
 mod stream;
 
 use std::sync::Arc;
@@ -19,7 +20,8 @@ pub use knarr_api::{ClientError, Method, PatchType};
 pub use knarr_registry::EventType;
 pub use stream::{StreamItem, WatchError, WatchStream};
 
-use remote::Remote;
+use remote::{Remote, Session};
+use servers::Servers;
 
 /// A client of the API; clones share their connections.
 #[derive(Clone)]
@@ -46,7 +48,38 @@ impl Client {
     /// # Errors
     /// When the kubeconfig's key material is of no use.
     pub fn connect(config: &Kubeconfig) -> Result<Self, PkiError> {
-        Ok(Self { transport: Transport::Tls(Arc::new(Remote::new(config)?)), agent: AGENT })
+        let remote = Remote::new(Servers::new(&config.server), Session::of(config)?);
+        Ok(Self { transport: Transport::Tls(Arc::new(remote)), agent: AGENT })
+    }
+
+    /// A client with the credentials of a kubeconfig that asks the same servers as this one.
+    ///
+    /// # Errors
+    /// As [`Client::connect`].
+    pub fn with_credentials(&self, config: &Kubeconfig) -> Result<Self, PkiError> {
+        let Transport::Tls(remote) = &self.transport else { return Self::connect(config) };
+        let remote = Remote::new(remote.servers.clone(), Session::of(config)?);
+        Ok(Self { transport: Transport::Tls(Arc::new(remote)), agent: self.agent })
+    }
+
+    /// Has this client and its clones use the credentials of a kubeconfig from now on. One in the
+    /// server's process has none.
+    ///
+    /// # Errors
+    /// As [`Client::connect`]; nothing changes then.
+    pub fn set_credentials(&self, config: &Kubeconfig) -> Result<(), PkiError> {
+        if let Transport::Tls(remote) = &self.transport {
+            remote.set_session(Session::of(config)?);
+        }
+        Ok(())
+    }
+
+    /// Says which servers it may ask, with commas between them. It stays with the one that it has,
+    /// if that is among them; one in the server's process always does.
+    pub fn set_servers(&self, urls: &str) {
+        if let Transport::Tls(remote) = &self.transport {
+            remote.servers.set(urls);
+        }
     }
 
     /// The same client for a component that upstream's name for it tells (`kubelet`).
@@ -255,7 +288,7 @@ fn unexpected(target: &str) -> ClientError {
 pub async fn fetch_ca(server: &str, hash: &str) -> Result<String, ClientError> {
     let (tls, ca) =
         knarr_pki::pinned_config(hash).map_err(|error| ClientError::Unknown(error.to_string()))?;
-    let remote = Remote::with_tls(server, None, tls);
+    let remote = Remote::new(Servers::new(server), Session::new(None, &tls));
     remote.send(Method::Get, "/version", (JSON, AGENT), Bytes::new()).await?;
     ca.get().cloned().ok_or_else(|| ClientError::Unknown("no TLS handshake".to_owned()))
 }

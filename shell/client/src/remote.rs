@@ -1,6 +1,6 @@
 //! The transport over TLS.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,116 +15,137 @@ use hyper_util::rt::{TokioExecutor, TokioTimer};
 use knarr_pki::{Kubeconfig, PkiError, Trust};
 use knarr_registry::Method;
 
+use crate::servers::{Current, Servers};
 use crate::stream::WatchStream;
 use crate::{AGENT, ClientError, JSON};
 
-/// A server that cannot be reached in this time is not there.
-const CONNECT: Duration = Duration::from_secs(10);
-/// A connection so quiet is asked whether somebody is there, who has to answer in time: upstream's
-/// `HTTP2_READ_IDLE_TIMEOUT_SECONDS` and `HTTP2_PING_TIMEOUT_SECONDS`.
-const QUIET: Duration = Duration::from_secs(30);
-const PING: Duration = Duration::from_secs(15);
+/// When a server that says nothing counts as gone.
+struct Timeouts {
+    connect: Duration,
+    /// A connection that is quiet for so long is pinged.
+    read_idle: Duration,
+    ping: Duration,
+}
+
+/// For the only server: upstream's `HTTP2_READ_IDLE_TIMEOUT_SECONDS` and
+/// `HTTP2_PING_TIMEOUT_SECONDS`.
+const ONLY: Timeouts = Timeouts {
+    connect: Duration::from_secs(10),
+    read_idle: Duration::from_secs(30),
+    ping: Duration::from_secs(15),
+};
+/// For one of several: it is left well before leases of nodes and controllers run out.
+const SEVERAL: Timeouts = Timeouts {
+    connect: Duration::from_secs(2),
+    read_idle: Duration::from_secs(2),
+    ping: Duration::from_secs(3),
+};
 /// An answer takes no longer than a server may work on a request, and its way.
 const ANSWER: Duration = Duration::from_secs(65);
 
-/// Servers somewhere that share their state, with a pool of connections. One of them is asked at a
-/// time, as long as it can be reached.
+type Connections = Pool<HttpsConnector<HttpConnector>, Full<Bytes>>;
+
+/// Servers somewhere that share their state. One of them is asked at a time, as long as it can be
+/// reached.
 pub(crate) struct Remote {
-    servers: Vec<String>,
-    /// Counts up; which server's turn it is, is its rest.
-    turn: AtomicUsize,
+    pub(crate) servers: Servers,
+    session: Mutex<Arc<Session>>,
+}
+
+/// Credentials, and the connections that were made with them.
+pub(crate) struct Session {
     token: Option<String>,
-    pool: Pool<HttpsConnector<HttpConnector>, Full<Bytes>>,
+    only: Connections,
+    several: Connections,
+}
+
+impl Session {
+    pub(crate) fn of(config: &Kubeconfig) -> Result<Self, PkiError> {
+        let tls = knarr_pki::client_config(Trust::Authority(&config.ca), config.client.as_ref())?;
+        Ok(Self::new(config.token.clone(), &tls))
+    }
+
+    pub(crate) fn new(token: Option<String>, tls: &rustls::ClientConfig) -> Self {
+        Self { token, only: connections(tls, &ONLY), several: connections(tls, &SEVERAL) }
+    }
+}
+
+fn connections(tls: &rustls::ClientConfig, timeouts: &Timeouts) -> Connections {
+    let mut tcp = HttpConnector::new();
+    // Requests are small and somebody waits for each: never hold one back for the next.
+    tcp.set_nodelay(true);
+    tcp.enforce_http(false);
+    tcp.set_connect_timeout(Some(timeouts.connect));
+    let connector = HttpsConnectorBuilder::new()
+        .with_tls_config(tls.clone())
+        .https_only()
+        .enable_http2()
+        .wrap_connector(tcp);
+    Pool::builder(TokioExecutor::new())
+        .timer(TokioTimer::new())
+        .http2_keep_alive_interval(timeouts.read_idle)
+        .http2_keep_alive_timeout(timeouts.ping)
+        .build(connector)
 }
 
 impl Remote {
-    pub(crate) fn new(config: &Kubeconfig) -> Result<Self, PkiError> {
-        let tls = knarr_pki::client_config(Trust::Authority(&config.ca), config.client.as_ref())?;
-        Ok(Self::with_tls(&config.server, config.token.clone(), (*tls).clone()))
+    pub(crate) fn new(servers: Servers, session: Session) -> Self {
+        Self { servers, session: Mutex::new(Arc::new(session)) }
     }
 
-    /// Servers that these TLS settings recognise, with commas between them.
-    pub(crate) fn with_tls(
-        servers: &str,
-        token: Option<String>,
-        tls: rustls::ClientConfig,
-    ) -> Self {
-        let mut tcp = HttpConnector::new();
-        // Requests are small and somebody waits for each: never hold one back for the next.
-        tcp.set_nodelay(true);
-        tcp.enforce_http(false);
-        tcp.set_connect_timeout(Some(CONNECT));
-        let connector = HttpsConnectorBuilder::new()
-            .with_tls_config(tls)
-            .https_only()
-            .enable_http2()
-            .wrap_connector(tcp);
-        let pool = Pool::builder(TokioExecutor::new())
-            .timer(TokioTimer::new())
-            .http2_keep_alive_interval(QUIET)
-            .http2_keep_alive_timeout(PING)
-            .build(connector);
-        let servers = servers.split(',').map(|server| server.trim_end_matches('/').to_owned());
-        Self { servers: servers.collect(), turn: AtomicUsize::new(0), token, pool }
+    /// Has further requests use other credentials; those under way go on.
+    pub(crate) fn set_session(&self, session: Session) {
+        *self.session.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(session);
     }
 
-    /// Asks the server whose turn it is, and others when it cannot be reached.
+    /// Asks the current server, and others when it cannot be reached; the answer, and whose it is.
     async fn request(
         &self,
         method: Method,
         target: &str,
         headers: (&str, &str),
         body: Bytes,
-    ) -> Result<http::Response<Incoming>, ClientError> {
+    ) -> Result<(http::Response<Incoming>, Current), ClientError> {
         let mut asked = 1;
         loop {
-            let turn = self.turn.load(Ordering::Relaxed);
-            let server = &self.servers[turn % self.servers.len()];
-            match self.ask(server, method, target, headers, body.clone()).await {
+            let server = self.servers.current();
+            let answer = self.ask(&server, method, target, headers, body.clone()).await;
+            // After a 503 the others may have the store that this one lacks.
+            if !answer.as_ref().is_ok_and(|it| it.status() != StatusCode::SERVICE_UNAVAILABLE) {
+                server.fail_over();
+            }
+            match answer {
+                Ok(answer) => return Ok((answer, server)),
                 // It has not heard of the request, or nothing changes when another hears it, too.
-                Err((_, true)) if asked < self.servers.len() => {
-                    self.leave(turn);
-                    asked += 1;
-                }
-                answer => {
-                    let code = answer.as_ref().map(http::Response::status);
-                    if code.is_ok_and(|code| code == StatusCode::SERVICE_UNAVAILABLE) {
-                        // The others may have the store that it lacks.
-                        self.leave(turn);
-                    }
-                    return answer.map_err(|(error, _)| error);
-                }
+                Err((_, true)) if asked < server.among => asked += 1,
+                Err((error, _)) => return Err(error),
             }
         }
-    }
-
-    /// Ends a server's turn. If it has ended already, somebody else has found out too.
-    fn leave(&self, turn: usize) {
-        let (next, order) = (turn.wrapping_add(1), Ordering::Relaxed);
-        let _ = self.turn.compare_exchange(turn, next, order, order);
     }
 
     /// Asks a server. An error comes with whether another one may be asked the same.
     async fn ask(
         &self,
-        server: &str,
+        server: &Current,
         method: Method,
         target: &str,
         (content_type, agent): (&str, &str),
         body: Bytes,
     ) -> Result<http::Response<Incoming>, (ClientError, bool)> {
         let unknown = |why: &dyn std::fmt::Display| (ClientError::Unknown(why.to_string()), false);
+        let session = self.session.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let pool = if server.among > 1 { &session.several } else { &session.only };
         let mut request = http::Request::builder()
             .method(wire(method))
-            .uri(format!("{server}{target}"))
+            .uri(format!("{}{target}", server.url))
             .header(ACCEPT, JSON)
             .header(USER_AGENT, agent)
             .header(CONTENT_TYPE, content_type);
-        if let Some(token) = &self.token {
+        if let Some(token) = &session.token {
             request = request.header(AUTHORIZATION, format!("Bearer {token}"));
         }
         let request = request.body(Full::new(body)).map_err(|error| unknown(&error))?;
-        let answer = tokio::time::timeout(ANSWER, self.pool.request(request)).await;
+        let answer = tokio::time::timeout(ANSWER, pool.request(request)).await;
         answer.map_err(|_| unknown(&"no answer in time"))?.map_err(|error| {
             let mut text = error.to_string();
             let mut cause = std::error::Error::source(&error);
@@ -145,7 +166,7 @@ impl Remote {
         headers: (&str, &str),
         body: Bytes,
     ) -> Result<(u16, Bytes), ClientError> {
-        let response = self.request(method, target, headers, body).await?;
+        let (response, _) = self.request(method, target, headers, body).await?;
         let code = response.status().as_u16();
         let unknown = |why: String| ClientError::Unknown(why);
         let body = tokio::time::timeout(ANSWER, response.into_body().collect()).await;
@@ -155,10 +176,11 @@ impl Remote {
 
     /// Opens a watch.
     pub(crate) async fn watch(&self, target: &str) -> Result<WatchStream, ClientError> {
-        let response = self.request(Method::Get, target, (JSON, AGENT), Bytes::new()).await?;
+        let (response, server) =
+            self.request(Method::Get, target, (JSON, AGENT), Bytes::new()).await?;
         let code = response.status().as_u16();
         if code == 200 {
-            return Ok(WatchStream::remote(response.into_body()));
+            return Ok(WatchStream::remote(response.into_body(), server));
         }
         let body = response.into_body().collect().await;
         Err(ClientError::of_answer(code, &body.map(|b| b.to_bytes()).unwrap_or_default()))

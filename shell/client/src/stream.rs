@@ -10,6 +10,8 @@ use knarr_registry::EventType;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
+use crate::servers::Current;
+
 /// A line longer than this is not an object that a server sends.
 const MAX_LINE: usize = 32 << 20;
 
@@ -62,7 +64,7 @@ pub struct WatchStream(Source);
 
 enum Source {
     InProcess(Watcher),
-    Remote(Incoming, BytesMut),
+    Remote(Incoming, BytesMut, Current),
 }
 
 impl WatchStream {
@@ -70,8 +72,8 @@ impl WatchStream {
         Self(Source::InProcess(watcher))
     }
 
-    pub(crate) fn remote(body: Incoming) -> Self {
-        Self(Source::Remote(body, BytesMut::new()))
+    pub(crate) fn remote(body: Incoming, server: Current) -> Self {
+        Self(Source::Remote(body, BytesMut::new(), server))
     }
 
     /// What comes next; waits for it. Cancel safe.
@@ -84,7 +86,12 @@ impl WatchStream {
                 WatcherEnd::Done => WatchError::Closed,
                 WatcherEnd::Expired { .. } => WatchError::Expired,
             }),
-            Source::Remote(body, buffer) => next_line(body, buffer).await,
+            Source::Remote(body, buffer, server) => tokio::select! {
+                biased;
+                line = next_line(body, buffer, server) => line,
+                // Its connection would take too long to find out that the server is gone.
+                () = server.gets_alternatives() => Err(WatchError::Closed),
+            },
         }
     }
 }
@@ -100,7 +107,11 @@ fn item(next: Next) -> StreamItem {
     }
 }
 
-async fn next_line(body: &mut Incoming, buffer: &mut BytesMut) -> Result<StreamItem, WatchError> {
+async fn next_line(
+    body: &mut Incoming,
+    buffer: &mut BytesMut,
+    server: &Current,
+) -> Result<StreamItem, WatchError> {
     loop {
         if let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
             let line = buffer.split_to(end + 1).freeze();
@@ -110,7 +121,7 @@ async fn next_line(body: &mut Incoming, buffer: &mut BytesMut) -> Result<StreamI
             return Err(WatchError::Garbled("a line without an end".to_owned()));
         }
         let frame = body.frame().await.ok_or(WatchError::Closed)?;
-        let frame = frame.map_err(|_| WatchError::Closed)?;
+        let frame = frame.inspect_err(|_| server.fail_over()).map_err(|_| WatchError::Closed)?;
         if let Ok(data) = frame.into_data() {
             buffer.extend_from_slice(&data);
         }

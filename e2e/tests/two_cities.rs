@@ -1,0 +1,261 @@
+//! Whole control planes in sites, as `docs/high-availability.md` has people set them up: their
+//! nodes and components outlive a site, a city, and their own certificates.
+#![allow(clippy::unwrap_used)] // a test fails by panicking
+
+use std::fs;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use knarr_e2e::{Machine, Neighbour, Outcome, PATIENCE, Running, alone};
+use rustix::process::Signal;
+use serde_json::Value;
+
+/// A machine at 10.9.0.N, with a data directory of its name.
+struct Host<'a> {
+    machine: &'a Machine,
+    name: &'a str,
+    address: String,
+    place: Neighbour,
+}
+
+/// Hosts at 10.9.0.1 and up. The test itself is on their link, too.
+fn hosts<'a, const N: usize>(machine: &'a Machine, names: [&'a str; N]) -> [Host<'a>; N] {
+    let mut n = 0;
+    let hosts = names.map(|name| {
+        n += 1;
+        let place = Neighbour::build(name, n);
+        place.run("ip route add default via 10.9.0.254");
+        Host { machine, name, address: format!("10.9.0.{n}"), place }
+    });
+    Outcome::of(Command::new("ip").args("address add 10.9.0.254/24 dev lan".split(' '))).success();
+    hosts
+}
+
+impl Host<'_> {
+    /// Starts a command line of knarr's, by the clock of [`set_clock`] if there is one.
+    fn start(&self, args: &str) -> Running {
+        let line = self.machine.command(&format!("-v 1 {args}"));
+        let mut command = self.place.inside(line.get_program().to_str().unwrap());
+        command.args(line.get_args());
+        let clock = self.machine.path("clock");
+        if clock.exists() {
+            command.env("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1");
+            command.env("FAKETIME_TIMESTAMP_FILE", clock).env("FAKETIME_CACHE_DURATION", "1");
+            command.env("FAKETIME_DONT_FAKE_MONOTONIC", "1").env("NO_FAKE_STAT", "1");
+        }
+        Running::start(self.name, &mut command)
+    }
+
+    fn start_member(&self, args: &str) -> Running {
+        let name = self.name;
+        self.start(&format!("{args} --site {name} --data-dir @{name} --kubeconfig @{name}.yaml"))
+    }
+
+    fn serve(&self, args: &str) -> Running {
+        let process = self.start_member(args);
+        says(&process, "Ready: ");
+        process
+    }
+
+    fn read(&self, file: &str) -> String {
+        fs::read_to_string(self.machine.path(self.name).join(file)).unwrap()
+    }
+
+    /// The flags by which another server joins this one.
+    fn join(&self) -> String {
+        format!("--join https://{}:6443 --token {}", self.address, self.read("server-token"))
+    }
+
+    fn kubectl_command(&self, args: &str) -> Command {
+        let mut command = self.machine.kubectl_command(args);
+        command.env("KUBECONFIG", self.machine.path(self.name).join("admin.kubeconfig"));
+        command
+    }
+
+    fn try_kubectl(&self, args: &str) -> Outcome {
+        Outcome::of(&mut self.kubectl_command(args))
+    }
+
+    #[track_caller]
+    fn kubectl(&self, args: &str) -> String {
+        self.try_kubectl(args).success()
+    }
+
+    /// Waits until any site may be lost, as this one knows.
+    fn until_redundant(&self) {
+        until("any site may be lost", || {
+            let told = self.machine.knarr(&format!("sites --data-dir @{} -o json", self.name));
+            let told: Value = serde_json::from_str(&told.success()).unwrap();
+            let sites = told["sites"].as_array().unwrap();
+            !sites.is_empty() && sites.iter().all(|site| site["loss"] == "None")
+        });
+    }
+
+    /// Pulls its plug: nobody is told, not even by a reset.
+    fn lose(&self, mut process: Running) {
+        self.place.cut_off();
+        process.end(Signal::KILL);
+    }
+}
+
+#[track_caller]
+fn says(process: &Running, text: &str) {
+    process.line(text, |line| line.contains(text));
+}
+
+#[track_caller]
+fn until(what: &str, mut is_so: impl FnMut() -> bool) {
+    let began = Instant::now();
+    while !is_so() {
+        assert!(began.elapsed() < PATIENCE, "never: {what}");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
+/// A Pod that needs its node alone.
+const POD: &str = r#"--image nginx:1 --overrides {"spec":{"nodeName":"worker"}}"#;
+
+#[test]
+fn a_cluster_outlives_a_site_and_then_its_city() {
+    alone(|machine| {
+        let [a, b, w, c, node] = hosts(machine, ["a", "b", "w", "c", "node"]);
+        let up = |name: &str| {
+            let taint = "--register-with-taints server=:NoSchedule";
+            format!("up --root-dir @root-{name} --node-name {name} {taint}")
+        };
+        let at_a = a.serve(&up("a"));
+        let at_b = b.serve(&format!("{} {}", up("b"), a.join()));
+        let at_w = w.serve(&format!("server --witness {}", a.join()));
+        let follower = format!("{} --follower {}", up("c"), a.join());
+        let _at_c = c.serve(&follower);
+        machine.import("nginx");
+        // It is told of one server.
+        let agent = "agent --server https://10.9.0.1:6443 --node-name worker @root --token";
+        let agent = format!("{agent} {}", a.read("token"));
+        let mut worker = node.start(&agent);
+        says(&worker, "https://10.9.0.4:6443");
+        a.kubectl("wait node/worker --for create --for condition=Ready");
+        a.until_redundant();
+
+        // An administrator can ask anywhere; a token of one server counts at another.
+        let sites = machine.knarr("sites --kubeconfig @c.yaml").success();
+        assert!(sites.contains("witness") && sites.contains("leads"), "{sites}");
+        let token = a.kubectl("create token default");
+        let other = "--kubeconfig /dev/null -s https://10.9.0.2:6443 --insecure-skip-tls-verify";
+        let refused = b.try_kubectl(&format!("get --raw /sites {other} --token {token}")).failure();
+        assert!(refused.contains("default:default\" cannot get path \"/sites\""), "{refused}");
+        assert!(c.kubectl("get --raw /metrics").contains("\nknarr_group_lag_seconds "));
+
+        // The node changes over before it would be given up, or upstream's pings would tell.
+        a.lose(at_a);
+        b.kubectl(&format!("run first {POD}"));
+        b.kubectl("wait pod/first --for condition=Ready --timeout 25s");
+        worker.end(Signal::TERM);
+        let worker = node.start(&agent);
+        says(&worker, "node registered");
+
+        // A server that is cut off says so to who watches. The node sees what never comes there.
+        let mut watch = Running::start("watch", &mut c.kubectl_command("get pods --watch"));
+        says(&watch, "first");
+        c.place.run("ip route add blackhole 10.9.0.2");
+        watch.wait();
+        let again = c.try_kubectl("get --raw /api/v1/pods?watch=1&resourceVersion=1").failure();
+        assert!(again.contains("ServiceUnavailable"), "{again}");
+        b.kubectl(&format!("run lost {POD}"));
+        b.kubectl("wait pod/lost --for condition=Ready --timeout 60s");
+
+        b.lose(at_b);
+        w.lose(at_w);
+        machine.knarr("sites promote c --data-dir @c --yes --others-are-off").success();
+        c.kubectl("get pod first");
+        c.try_kubectl("get pod lost").failure();
+        c.kubectl("create deployment web --image nginx:1 --replicas 2");
+        c.kubectl("rollout status deployment web --timeout 60s");
+        until("the Pod that the cluster has lost ends", || machine.running_containers() == 3);
+
+        // The near city comes back, and joins the far one.
+        c.place.run("ip route del blackhole 10.9.0.2");
+        b.place.reconnect();
+        b.start_member(&up("b")).wait();
+        let _at_b = b.serve(&up("b"));
+        b.kubectl("get deployment web");
+        b.try_kubectl("get pod lost").failure();
+    });
+}
+
+#[test]
+fn a_group_that_is_lost_whole_comes_back_from_a_backup() {
+    alone(|machine| {
+        let [a, b, c] = hosts(machine, ["a", "b", "c"]);
+        let join = |to: &Host<'_>| format!("kube-apiserver {}", to.join());
+        let lost = (a.serve("kube-apiserver"), b.serve(&join(&a)));
+        b.kubectl("create configmap kept");
+        machine.knarr("backup @saved.knarr --data-dir @b").success();
+        drop(lost);
+        for name in ["a", "b"] {
+            fs::remove_dir_all(machine.path(name)).unwrap();
+        }
+
+        machine.knarr("restore @saved.knarr --data-dir @a").success();
+        let mut at_a = a.serve("kube-apiserver");
+        let _others = (b.serve(&join(&a)), c.serve(&join(&a)));
+        a.until_redundant();
+        c.kubectl("get configmap kept");
+
+        // The server that started last is lost for good, and another takes its place.
+        at_a.end(Signal::TERM);
+        drop(a.serve("kube-apiserver"));
+        fs::remove_dir_all(machine.path("a")).unwrap();
+        let _at_a = a.serve(&join(&b));
+        a.kubectl("get configmap kept");
+    });
+}
+
+/// Sets the wall clock of all hosts, relative to the true time.
+fn set_clock(machine: &Machine, days: i32) {
+    fs::write(machine.path("clock.new"), format!("{days:+}d\n")).unwrap();
+    fs::rename(machine.path("clock.new"), machine.path("clock")).unwrap();
+}
+
+#[test]
+fn credentials_are_renewed_while_more_than_a_year_goes_by() {
+    alone(|machine| {
+        let [a, b, w] = hosts(machine, ["a", "b", "w"]);
+        set_clock(machine, -400);
+        let server = "kube-apiserver --certificate-check-interval 1s";
+        let at_a = a.serve(server);
+        let _at_b = b.serve(&format!("{server} {}", a.join()));
+        let _at_w = w.serve(&format!("server --witness {}", a.join()));
+        let manager = "--kubeconfig @a/controller-manager.kubeconfig --pki-dir @a/pki";
+        let components = [
+            w.start(&format!("kube-controller-manager {manager}")),
+            w.start("kube-scheduler --kubeconfig @a/scheduler.kubeconfig"),
+        ];
+        components.iter().for_each(|component| says(component, "leading"));
+        until("they know b", || components.iter().all(|it| it.output().contains(&b.address)));
+        let check = |name| machine.knarr(&format!("certificate check --data-dir @{name} @root"));
+        assert!(check("w").failure().contains("pki/peers/client.crt"));
+
+        set_clock(machine, -150);
+        until("all are renewed", || ["a", "b", "w"].iter().all(|it| check(it).status.success()));
+        components.iter().for_each(|component| says(component, "new credentials are taken up"));
+
+        // What they began with has ended, and all connections are made anew.
+        set_clock(machine, 0);
+        until("it is today", || {
+            let made = b.kubectl("create configmap now --dry-run=server -o json");
+            let today = Outcome::of(Command::new("date").args(["-u", "+\"%FT"])).success();
+            made.contains(today.trim())
+        });
+        for host in [&b, &w] {
+            let ended = host.place.run("ss --kill --tcp --numeric state established");
+            assert!(ended.contains(":2380"), "{ended}");
+        }
+        b.until_redundant();
+        a.lose(at_a);
+        b.kubectl("create deployment web --image nginx:1");
+        until("controllers and scheduler go on", || {
+            b.kubectl("get pods -o json").contains("PodScheduled")
+        });
+    });
+}
