@@ -213,6 +213,14 @@ fn a_gateway_leads_to_pods() {
         machine.apply(SERVICE);
         until("the definitions", || machine.try_kubectl("get gatewayclass knarr").status.success());
         machine.wait("gatewayclass/knarr", "condition=Accepted");
+        machine.wait("gatewayclass/knarr", "condition=SupportedVersion");
+        let features = machine.values("gatewayclass knarr", ".status.supportedFeatures[*].name");
+        assert!(
+            features.is_sorted() && features.iter().any(|it| it == "HTTPRoute"),
+            "{features:?}"
+        );
+        machine.kubectl("create namespace a");
+        machine.kubectl("create ingress web -n a --rule old.example/*=web:80");
         certificate(machine, "web.example");
         machine.apply(GATEWAY);
         machine.wait("gateway/web", "condition=Programmed");
@@ -227,6 +235,15 @@ fn a_gateway_leads_to_pods() {
         let secure = "--resolve web.example:443:198.51.100.10 https://web.example/";
         assert!(curl(&format!("--cacert {ca} {secure}")).status.success());
 
+        // An older Ingress of another namespace does not get the name, nor after the restart below.
+        machine.apply(
+            &INGRESS.replace("metadata: {name: web}", "metadata: {name: web, namespace: a}"),
+        );
+        let record = "get configmap gateway-hostnames -n kube-system -o jsonpath={.data.claims}";
+        let claims = "web.example default\nweb.example a";
+        until("the record", || machine.try_kubectl(record).out.trim_end() == claims);
+        assert!(curl(page).status.success());
+
         // Another release of the API that somebody installed stays as it is.
         let name = "gateway.networking.k8s.io";
         machine.kubectl(&format!("delete crd udproutes.{name}"));
@@ -235,6 +252,7 @@ fn a_gateway_leads_to_pods() {
         drop(up);
         let up = machine.up();
         until("a page again", || curl(page).status.success());
+        machine.wait("gatewayclass/knarr", "condition=SupportedVersion=False");
         assert!(!machine.try_kubectl(&format!("get crd udproutes.{name}")).status.success());
 
         drop(up);

@@ -11,7 +11,9 @@ use knarr_api::names::GATEWAY_CONTROLLER;
 use knarr_netplan::{Key, Services};
 use knarr_reconcile::{Change, or_default};
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 
+use crate::classes::Definition;
 use crate::facts::{Gateway, Grant, ListenerSet, NamespaceSelection, Policy, Route};
 use crate::ingress::Ingress;
 use crate::listeners::Listener;
@@ -34,6 +36,8 @@ pub enum Kind {
     Namespace,
     /// Who may refer to other namespaces' objects; known by its namespace alone.
     ReferenceGrant,
+    /// CustomResourceDefinitions, for those of the Gateway API.
+    Definition,
     /// The class of an Ingress.
     IngressClass,
     /// The class of a Gateway.
@@ -101,7 +105,8 @@ impl Kind {
     const CONFIG_MAPS: (Self, Resource) = (Self::ConfigMap, Resource::new("v1", "configmaps"));
 
     /// Kinds that every cluster has, and where they are.
-    pub const BUILT_IN: [(Self, Resource); 6] = [
+    pub const BUILT_IN: [(Self, Resource); 7] = [
+        (Self::Definition, Resource::new("apiextensions.k8s.io/v1", "customresourcedefinitions")),
         (Self::Service, Services::SERVICES),
         (Self::EndpointSlice, Services::SLICES),
         (Self::Secret, Resource::new("v1", "secrets")),
@@ -143,13 +148,17 @@ struct RawClass {
 pub(crate) struct Class {
     /// The generation of one that is this gateway's.
     pub(crate) own_generation: Option<i64>,
+    pub(crate) has_parameters: bool,
 }
 
 impl Class {
     fn new(RawClass { metadata, spec }: RawClass) -> Self {
         let names = [spec.controller, spec.controller_name];
         let is_ours = names.iter().any(|name| name == GATEWAY_CONTROLLER);
-        Self { own_generation: is_ours.then_some(metadata.generation) }
+        Self {
+            own_generation: is_ours.then_some(metadata.generation),
+            has_parameters: spec.parameters_ref.is_some(),
+        }
     }
 }
 
@@ -160,6 +169,7 @@ struct ClassSpec {
     controller: String,
     /// a GatewayClass so.
     controller_name: String,
+    parameters_ref: Option<IgnoredAny>,
 }
 
 #[derive(Default, Deserialize)]
@@ -193,6 +203,7 @@ pub(crate) struct Cluster<C> {
     authorities: Objects<Box<str>>,
     pub(crate) namespaces: Objects<BTreeMap<String, String>>,
     pub(crate) grants: Objects<Grant>,
+    pub(crate) definitions: Objects<Definition>,
     pub(crate) classes: BTreeMap<Kind, Objects<Class>>,
     pub(crate) policies: Objects<Policy>,
     pub(crate) ingresses: Objects<Ingress>,
@@ -218,6 +229,7 @@ impl<C: Clone + PartialEq> Cluster<C> {
             authorities,
             namespaces,
             grants,
+            definitions: Objects::default(),
             classes,
             policies,
             ingresses,
@@ -252,6 +264,7 @@ impl<C: Clone + PartialEq> Cluster<C> {
                 self.namespaces.apply(change, |namespace: Labelled| namespace.metadata.labels)
             }
             Kind::ReferenceGrant => self.grants.apply(change, |grant| grant),
+            Kind::Definition => self.definitions.apply(change, Definition::new),
             Kind::IngressClass | Kind::GatewayClass => {
                 self.classes.entry(kind).or_default().apply(change, Class::new)
             }
@@ -271,6 +284,7 @@ impl<C: Clone + PartialEq> Cluster<C> {
             Kind::ConfigMap => self.authorities.is_synced,
             Kind::Namespace => self.namespaces.is_synced,
             Kind::ReferenceGrant => self.grants.is_synced,
+            Kind::Definition => self.definitions.is_synced,
             Kind::IngressClass | Kind::GatewayClass => {
                 self.classes.get(&kind).is_some_and(|classes| classes.is_synced)
             }
@@ -294,9 +308,11 @@ impl<C: Clone + PartialEq> Cluster<C> {
 
     /// Whether a class is this gateway's.
     pub(crate) fn is_own_class(&self, kind: Kind, name: &str) -> bool {
-        let class = Key::new("", name);
-        let class = self.classes.get(&kind).and_then(|classes| classes.get(&class));
-        class.is_some_and(|class| class.own_generation.is_some())
+        self.class(kind, name).is_some_and(|class| class.own_generation.is_some())
+    }
+
+    pub(crate) fn class(&self, kind: Kind, name: &str) -> Option<&Class> {
+        self.classes.get(&kind)?.get(&Key::new("", name))
     }
 
     /// Whether a ReferenceGrant lets objects of a kind and namespace refer to one in another.

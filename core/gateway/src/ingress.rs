@@ -15,6 +15,7 @@ use crate::cluster::{Cluster, Kind};
 use crate::host::{covers, hostname};
 use crate::model::{Claim, Config, Offer};
 use crate::objects::Metadata;
+use crate::owners::Claimant;
 use crate::router::Protocol;
 use crate::rule::{Conditions, Entry, Origin, PathMatch, Rule, WeightedBackend};
 use crate::table::Terms;
@@ -115,17 +116,18 @@ impl Ingress {
         offer.references.extend(secrets);
         let backends = entries.iter().flat_map(|(_, entry)| &entry.rule.backends);
         offer.backends.extend(backends.map(|backend| backend.name.clone()));
-        let is_secure = !self.spec.tls.is_empty();
-        for (port, protocol, is_asked_for) in [
-            (config.http_port, Protocol::Http, true),
-            (config.https_port, Protocol::Tls, is_secure),
-        ] {
-            if port == 0 || !is_asked_for {
-                continue;
-            }
+        let https = (!self.spec.tls.is_empty()).then_some((443, Protocol::Tls));
+        for (port, protocol) in [(80, Protocol::Http)].into_iter().chain(https) {
             for (host, entry) in &entries {
+                let claimant =
+                    Claimant::new(host, (port, protocol), &self.metadata.namespace, None);
+                offer.names.insert(claimant.clone(), origin.clone());
+                let port = config.port(port);
+                if port == 0 {
+                    continue;
+                }
                 let new = || Claim {
-                    scope: self.metadata.namespace.as_str().into(),
+                    claimant,
                     origin: origin.clone(),
                     entries: Vec::new(),
                     terms: Terms {
@@ -136,7 +138,7 @@ impl Ingress {
                         stream: None,
                     },
                 };
-                let key = ((None, (port, protocol)), host.clone());
+                let key = (host.clone(), (None, (port, protocol)));
                 let claim = offer.claims.entry(key).or_insert_with(new);
                 claim.entries.push(entry.clone());
             }

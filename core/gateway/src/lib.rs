@@ -5,11 +5,13 @@
 //! certificate. The model also says what is to be written into the status of objects.
 //!
 //! The caller's duties: to show nobody a router before [`Model::is_synced`]; to read key pairs
-//! and authorities; to carry out [`Model::statuses`].
+//! and authorities; to watch [`Model::kinds`] and [`RECORD`]; to carry out [`Model::statuses`] and
+//! [`Model::record`].
 #![no_std]
 
 extern crate alloc;
 
+mod classes;
 mod clients;
 mod cluster;
 mod distinct;
@@ -22,6 +24,7 @@ mod ingress;
 mod listeners;
 mod model;
 mod objects;
+mod owners;
 mod policies;
 mod proxy_protocol;
 mod route_rules;
@@ -40,6 +43,7 @@ pub use cluster::Kind;
 pub use filters::{Cors, HeaderEdit, Headers, PathEdit, Place, Preflight, Redirect};
 pub use host::normalised;
 pub use model::{Config, Model};
+pub use owners::RECORD;
 pub use policies::{AltName, BackendTls};
 pub use proxy_protocol::{ProxyHeader, proxy_header};
 pub use router::{Backend, Decision, LocalPort, NoRoute, Port, Protocol, Router};

@@ -10,15 +10,16 @@ use core::net::IpAddr;
 
 use knarr_netplan::Key;
 
+use crate::classes::invalid_parameters;
 use crate::clients::{self, ClientTls};
 use crate::cluster::{Cluster, Id, Kind};
 use crate::distinct::Listeners;
 use crate::facts::{GROUP, Gateway, ListenerSet, ListenerSpec};
-use crate::host::hostname;
+use crate::host::{covers, hostname};
 use crate::model::Config;
 use crate::router::{Port, Protocol};
 use crate::sets::MAX_SETS;
-use crate::status::Condition;
+use crate::status::{Condition, INSECURE, OVERLAPPING};
 use crate::table::Terms;
 
 /// What a protocol of listeners is to the gateway.
@@ -78,6 +79,24 @@ impl<C> Listener<C> {
         }
     }
 
+    /// Whether it cannot be told apart from another one.
+    pub(crate) fn is_conflicted(&self) -> bool {
+        !self.fails("Conflicted")
+    }
+
+    /// `OverlappingTLSConfig`, where it shares names with another of its Gateway's listeners.
+    pub(crate) fn overlap(&self, all: &[&Self]) -> Option<Condition> {
+        self.protocol.filter(|protocol| *protocol == Protocol::Tls)?;
+        let own = &self.hostname;
+        let other = all.iter().find(|other| {
+            (other.port, other.protocol) == (self.port, self.protocol)
+                && other.hostname.len() != own.len()
+                && (covers(own, &other.hostname) || covers(&other.hostname, own))
+        })?;
+        let message = format!("its hostname overlaps with that of the listener {}", other.name);
+        Some(Condition { reason: "OverlappingHostnames", message, ..Condition::good(OVERLAPPING) })
+    }
+
     fn fails(&self, kind: &str) -> bool {
         self.conditions.iter().any(|condition| condition.kind == kind && !condition.is_true)
     }
@@ -95,9 +114,6 @@ struct Owner<'a> {
     namespace: &'a str,
     gateway: &'a Gateway,
 }
-
-/// Says that clients are let in whose certificates are nobody's.
-pub(crate) const INSECURE: &str = "InsecureFrontendValidationMode";
 
 /// A Gateway as it was found to be.
 pub(crate) struct Found<C> {
@@ -123,7 +139,7 @@ pub(crate) fn find<C: Clone + PartialEq>(
     });
     let mut listeners: Vec<_> = listeners.collect();
     let (addresses, unusable) = addresses(gateway, config, own);
-    let accepted = accepted(gateway, &listeners);
+    let accepted = accepted(gateway, &listeners, cluster);
     // A port that is taken stays wanted, so that it is tried again.
     let is_refused = !matches!(accepted.reason, "Accepted" | "ListenersNotValid");
     for listener in &mut listeners {
@@ -181,7 +197,7 @@ pub(crate) fn find_set<C: Clone + PartialEq>(
         return refused("NotAllowed", "NotAllowed", message, references);
     }
     let of_gateway = cluster.listeners.get(&(Kind::Gateway, key.clone()));
-    if !accepted(gateway, of_gateway.map_or(&[][..], Vec::as_slice)).is_true {
+    if !accepted(gateway, of_gateway.map_or(&[][..], Vec::as_slice), cluster).is_true {
         let message = "the Gateway is not accepted";
         return refused("ParentNotAccepted", "ParentNotProgrammed", message, references);
     }
@@ -226,10 +242,16 @@ fn conditions_of_set<C>(listeners: &[Listener<C>]) -> Vec<Condition> {
     }
 }
 
-fn accepted<C>(gateway: &Gateway, listeners: &[Listener<C>]) -> Condition {
-    if gateway.spec.infrastructure.parameters_ref.is_some() {
-        let message = "this gateway has no parameters";
-        return Condition::bad("Accepted", "InvalidParameters", message);
+fn accepted<C: Clone + PartialEq>(
+    gateway: &Gateway,
+    listeners: &[Listener<C>],
+    cluster: &Cluster<C>,
+) -> Condition {
+    let class = cluster.class(Kind::GatewayClass, &gateway.spec.gateway_class_name);
+    if gateway.spec.infrastructure.parameters_ref.is_some()
+        || class.is_some_and(|class| class.has_parameters)
+    {
+        return invalid_parameters();
     }
     let is_address = |kind: &Option<String>| kind.as_deref().is_none_or(|kind| kind == "IPAddress");
     if let Some(address) = gateway.spec.addresses.iter().find(|address| !is_address(&address.kind))

@@ -8,7 +8,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::net::{IpAddr, SocketAddr};
 
-use knarr_api::ObjectKey;
+use knarr_api::{ApiRequest, ObjectKey};
 use knarr_netplan::{Key, Protocol as Transport, Services};
 use knarr_reconcile::Change;
 use serde_json::{Value, json};
@@ -16,16 +16,16 @@ use serde_json::{Value, json};
 use crate::cluster::{Cluster, Id, Kind};
 use crate::expressions::Expressions;
 use crate::facts::{Address, Policy};
-use crate::features::FEATURES;
 use crate::listeners::Listener;
 use crate::objects::Metadata;
-use crate::router::{Backend, LocalPort, Router};
+use crate::owners::{Claimant, Owners};
+use crate::router::{Backend, LocalPort, Protocol, Router};
 use crate::routes::Context;
 use crate::rule::{Entry, Origin};
 use crate::secret::{HasCertificate, ReadKeyPair};
-use crate::status::{Condition, StatusUpdate, conditions};
+use crate::status::{StatusUpdate, conditions};
 use crate::table::{HostTable, Terms};
-use crate::{clients, listeners, policies};
+use crate::{classes, clients, listeners, policies};
 
 /// What the model is told.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -54,23 +54,20 @@ impl Config {
 }
 
 /// A hostname at a port.
-type Place = (LocalPort, Box<str>);
+type Place = (Box<str>, LocalPort);
 
 /// What an object asks for at a place.
 #[derive(Debug)]
 pub(crate) struct Claim<C> {
-    /// The namespace whose rules for a name belong together: nobody else's count for a name that is
-    /// taken.
-    pub(crate) scope: Box<str>,
+    pub(crate) claimant: Claimant,
     pub(crate) origin: Arc<Origin>,
     pub(crate) terms: Terms<C>,
     pub(crate) entries: Vec<Arc<Entry>>,
 }
 
 impl<C> Claim<C> {
-    /// Whose name it is: the oldest's who has rules for it.
-    fn order(&self) -> (bool, &Origin) {
-        (self.entries.is_empty() && self.terms.stream.is_none(), &self.origin)
+    fn has_rules(&self) -> bool {
+        !self.entries.is_empty() || self.terms.stream.is_some()
     }
 }
 
@@ -80,6 +77,8 @@ pub(crate) struct Offer<C> {
     /// What it depends on.
     pub(crate) references: BTreeSet<Id>,
     pub(crate) claims: BTreeMap<Place, Claim<C>>,
+    /// The names that it claims, served or not: a missing certificate does not free one.
+    pub(crate) names: BTreeMap<Claimant, Arc<Origin>>,
     pub(crate) backends: BTreeSet<Box<str>>,
     /// The listeners that it belongs to, with whose they are.
     pub(crate) attached: BTreeSet<(Id, Box<str>)>,
@@ -88,8 +87,8 @@ pub(crate) struct Offer<C> {
 
 impl<C> Default for Offer<C> {
     fn default() -> Self {
-        let (references, claims, backends, attached) = Default::default();
-        Self { references, claims, backends, attached, has_status: false }
+        let (references, claims, names, backends, attached) = Default::default();
+        Self { references, claims, names, backends, attached, has_status: false }
     }
 }
 
@@ -98,6 +97,7 @@ pub struct Model<C> {
     config: Config,
     cluster: Cluster<C>,
     expressions: Expressions,
+    owners: Owners,
     offers: BTreeMap<Id, Offer<C>>,
     dependents: BTreeMap<Id, BTreeSet<Id>>,
     claimants: BTreeMap<Place, BTreeSet<Id>>,
@@ -131,6 +131,7 @@ impl<C: Clone + PartialEq> Model<C> {
             config,
             cluster,
             expressions: Expressions::default(),
+            owners: Owners::default(),
             offers,
             dependents,
             claimants,
@@ -173,14 +174,42 @@ impl<C: Clone + PartialEq> Model<C> {
         Ok(())
     }
 
-    /// Whether everything there is of these kinds has been told once.
-    pub fn is_synced(&self, mut kinds: impl Iterator<Item = Kind>) -> bool {
-        kinds.all(|kind| self.cluster.is_synced(kind))
+    /// Takes a watch item of [`crate::RECORD`] in.
+    ///
+    /// # Errors
+    /// When it is no object; nothing changes then.
+    pub fn apply_record(&mut self, change: &Change) -> Result<(), serde_json::Error> {
+        self.owners.apply(change)
+    }
+
+    /// Whether [`Model::record`] is to be called. It stays so until the watch shows the write.
+    pub fn has_unrecorded_claims(&self) -> bool {
+        self.owners.is_unrecorded && self.is_synced()
+    }
+
+    /// The request that records the claims to hostnames as of the last [`Model::router`].
+    pub fn record(&mut self) -> Option<ApiRequest> {
+        self.owners.request()
+    }
+
+    /// The kinds that are to be watched by now.
+    pub fn kinds(&self) -> impl Iterator<Item = Kind> {
+        let custom = Kind::GATEWAY_API.into_iter();
+        let served =
+            custom.filter(|(kind, _)| classes::is_served(*kind, &self.cluster.definitions));
+        let kinds = Kind::BUILT_IN.into_iter().chain(served).map(|(kind, _)| kind);
+        kinds.chain(self.needs_authorities().then_some(Kind::ConfigMap))
+    }
+
+    /// Whether everything there is has been told once. Until then a hostname may look free that is
+    /// not.
+    pub fn is_synced(&self) -> bool {
+        self.owners.is_synced() && self.kinds().all(|kind| self.cluster.is_synced(kind))
     }
 
     /// Whether ConfigMaps are read, too: only BackendTLSPolicies name them, and Gateways whose
     /// clients have certificates.
-    pub fn needs_authorities(&self) -> bool {
+    fn needs_authorities(&self) -> bool {
         let mut gateways = self.cluster.gateways.iter();
         !self.cluster.policies.is_empty()
             || gateways.any(|(_, gateway)| clients::has_authorities(gateway))
@@ -220,7 +249,11 @@ impl<C: Clone + PartialEq> Model<C> {
                 None => {}
             }
         }
-        for (port, host) in places {
+        for host in self.owners.settle(&mut self.router.owners) {
+            let all = self.claimants.range((host.clone(), (None, (0, Protocol::Http)))..);
+            places.extend(all.map(|(place, _)| place.clone()).take_while(|place| place.0 == host));
+        }
+        for (host, port) in places {
             self.merge(port, &host);
         }
         self.router.clone()
@@ -257,14 +290,13 @@ impl<C: Clone + PartialEq> Model<C> {
                 (offer, status)
             }
             Kind::GatewayClass => {
-                let class = cluster.classes.get(kind).and_then(|classes| classes.get(key));
-                let conditions = |generation| {
-                    let good = ["Accepted", "SupportedVersion"].map(Condition::good);
-                    let features = FEATURES.iter().map(|name| json!({"name": name}));
-                    json!({"conditions": conditions(&good, generation),
-                        "supportedFeatures": features.collect::<Value>()})
+                let Some(class) = cluster.class(*kind, &key.name) else {
+                    return Default::default();
                 };
-                (Offer::default(), class.and_then(|class| class.own_generation).map(conditions))
+                let definition = |(kind, _)| (Kind::Definition, classes::definition(kind));
+                let references = Kind::GATEWAY_API.map(definition).into();
+                let status = classes::status(class, &cluster.definitions);
+                (Offer { references, ..Offer::default() }, status)
             }
             Kind::Gateway => self.gateway(key),
             Kind::ListenerSet => self.listener_set(key),
@@ -299,28 +331,30 @@ impl<C: Clone + PartialEq> Model<C> {
         let own = self.assigned.get(key).copied();
         let found = listeners::find(gateway, &self.cluster, &self.config, own);
         offer.references.extend(found.references);
-        offer.claims = self.claims(&found.listeners, &gateway.metadata);
+        self.claim(&mut offer, &found.listeners, &gateway.metadata, key);
         self.cluster.listeners.insert((Kind::Gateway, key.clone()), found.listeners);
         // It counts routes, which are still to come.
         (offer, Some(Value::Null))
     }
 
-    /// What served listeners ask for: the names that they have, in the scope of whose they are. A
-    /// ListenerSet has no part in the names of its Gateway's namespace.
-    fn claims(&self, listeners: &[Listener<C>], metadata: &Metadata) -> BTreeMap<Place, Claim<C>> {
-        let mut claims = BTreeMap::new();
-        for listener in listeners.iter().filter(|listener| listener.is_served) {
+    /// Claims the names of listeners, for the namespace of whose they are.
+    fn claim(&self, offer: &mut Offer<C>, all: &[Listener<C>], metadata: &Metadata, gateway: &Key) {
+        let origin = metadata.origin();
+        for listener in all.iter().filter(|listener| !listener.is_conflicted()) {
             let Some(protocol) = listener.protocol else { continue };
-            let port = (listener.address, (self.config.port(listener.port), protocol));
-            let claim = Claim {
-                scope: metadata.namespace.as_str().into(),
-                origin: metadata.origin(),
-                terms: listener.terms(),
-                entries: Vec::new(),
-            };
-            claims.insert((port, listener.hostname.clone()), claim);
+            let (host, port) = (&listener.hostname, (listener.port, protocol));
+            let claimant = Claimant::new(host, port, &metadata.namespace, Some(gateway.clone()));
+            // A whole port is claimed by routes only.
+            if !host.is_empty() {
+                offer.names.insert(claimant.clone(), origin.clone());
+            }
+            if listener.is_served {
+                let port = (listener.address, (self.config.port(listener.port), protocol));
+                let (origin, terms) = (origin.clone(), listener.terms());
+                let claim = Claim { claimant, origin, terms, entries: Vec::new() };
+                offer.claims.insert((host.clone(), port), claim);
+            }
         }
-        claims
     }
 
     /// Looks at a ListenerSet anew. What others for its Gateway may have, and which names their
@@ -350,7 +384,7 @@ impl<C: Clone + PartialEq> Model<C> {
         let own = self.assigned.get(&gateway_key).copied();
         let found = listeners::find_set(set, gateway, &self.cluster, &self.config, own);
         offer.references.extend(found.references);
-        offer.claims = self.claims(&found.listeners, &set.metadata);
+        self.claim(&mut offer, &found.listeners, &set.metadata, &gateway_key);
         if !found.listeners.is_empty() {
             self.cluster.sets.insert(gateway_key, set.metadata.origin());
         }
@@ -378,14 +412,18 @@ impl<C: Clone + PartialEq> Model<C> {
 
     fn listener_statuses(&self, id: &Id, all: &[Listener<C>], generation: i64) -> Value {
         let attached = self.attached.get(id);
+        let gateway = self.cluster.gateway_of(id);
+        let merged: Vec<_> = gateway.iter().flat_map(|key| self.cluster.merged(key)).collect();
         let listeners = all.iter().map(|listener| {
+            let mut found = listener.conditions.clone();
+            found.extend(listener.overlap(&merged));
             let routes = attached.and_then(|all| all.get(&listener.name)).copied().unwrap_or(0);
             let kinds = listener.kinds.iter();
             let kinds: Value = kinds
                 .map(|kind| json!({"group": crate::facts::GROUP, "kind": kind.name()}))
                 .collect();
             json!({"name": listener.name, "attachedRoutes": routes, "supportedKinds": kinds,
-                "conditions": conditions(&listener.conditions, generation)})
+                "conditions": conditions(&found, generation)})
         });
         listeners.collect()
     }
@@ -434,6 +472,7 @@ impl<C: Clone + PartialEq> Model<C> {
     fn replace(&mut self, id: &Id, offer: Offer<C>) -> BTreeSet<Place> {
         let old = self.offers.remove(id).unwrap_or_default();
         let places = old.claims.keys().chain(offer.claims.keys()).cloned().collect();
+        self.replace_names(&old, &offer);
         for reference in old.references.difference(&offer.references) {
             leave(&mut self.dependents, reference, id);
         }
@@ -490,6 +529,15 @@ impl<C: Clone + PartialEq> Model<C> {
             }
         }
         places
+    }
+
+    fn replace_names(&mut self, old: &Offer<C>, new: &Offer<C>) {
+        for claimant in old.names.keys().filter(|it| !new.names.contains_key(it)) {
+            self.owners.release(claimant);
+        }
+        for (claimant, origin) in new.names.iter().filter(|it| !old.names.contains_key(it.0)) {
+            self.owners.claim(claimant, origin);
+        }
     }
 
     /// The policies that name a Service.
@@ -550,16 +598,22 @@ impl<C: Clone + PartialEq> Model<C> {
         Some(Backend { endpoints, is_http2, tls })
     }
 
-    /// Makes the table of a hostname anew. The name belongs to the scope of the oldest object that
-    /// has rules for it; what others say of it does not count.
+    /// Makes the table of a hostname anew, from the claims of one namespace: of those that the
+    /// name's owner admits, the first that has rules.
     fn merge(&mut self, port: LocalPort, host: &str) {
-        let place = (port, host.into());
+        let place = (host.into(), port);
         let claimants = self.claimants.get(&place).into_iter().flatten();
         let mut claims: Vec<&Claim<C>> =
             claimants.filter_map(|id| self.offers.get(id)?.claims.get(&place)).collect();
-        claims.sort_by(|one, other| one.order().cmp(&other.order()));
-        let table = claims.first().map(|owner| {
-            let own = || claims.iter().filter(|claim| claim.scope == owner.scope);
+        if let Some(owner) = self.router.owners.get(host) {
+            claims.retain(|claim| owner.admits(&claim.claimant));
+        }
+        claims.sort_by_cached_key(|&claim| {
+            (!claim.has_rules(), self.owners.seniority(&claim.claimant), &claim.origin)
+        });
+        let table = claims.first().map(|first| {
+            let namespace = &first.claimant.namespace;
+            let own = || claims.iter().filter(|claim| claim.claimant.namespace == *namespace);
             let terms = Terms {
                 listener: own().find_map(|claim| claim.terms.listener.clone()),
                 certificate: own().find_map(|claim| claim.terms.certificate.clone()),
@@ -567,9 +621,10 @@ impl<C: Clone + PartialEq> Model<C> {
                 clients: own()
                     .filter_map(|claim| claim.terms.clients.clone())
                     .min_by_key(|clients| !clients.is_required),
-                ..owner.terms.clone()
+                ..first.terms.clone()
             };
-            HostTable::new(own().flat_map(|claim| claim.entries.iter().cloned()), terms)
+            let entries = own().flat_map(|claim| claim.entries.iter().cloned());
+            HostTable::new(entries, terms, first.claimant.clone())
         });
         let hosts = self.router.ports.entry(port).or_default();
         hosts.set(host, table);

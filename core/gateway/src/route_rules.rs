@@ -21,7 +21,7 @@ use crate::routes::Context;
 use crate::rule::{
     Conditions, Entry, Filters, Mirror, PathMatch, Retry, Rule, Session, TextMatch, WeightedBackend,
 };
-use crate::status::Condition;
+use crate::status::{Condition, PARTIALLY_INVALID};
 
 /// Repetitions where a route only says that there are some.
 const ATTEMPTS: u32 = 2;
@@ -39,6 +39,8 @@ pub(crate) struct Rules {
     pub(crate) resolved: Condition,
     /// Why the route is not accepted at all.
     pub(crate) unsupported: Option<Condition>,
+    /// Which rules are dropped, where others are not.
+    pub(crate) partially_invalid: Option<Condition>,
 }
 
 /// Why a value of a route is not supported.
@@ -60,42 +62,55 @@ impl Rules {
             references: BTreeSet::new(),
             resolved: Condition::good("ResolvedRefs"),
             unsupported: None,
+            partially_invalid: None,
         };
         let id = (context.kind, context.route.metadata.key());
         if let Some(why) = expressions.refusal(&id) {
             rules.unsupported = Some(unsupported(why));
             return rules;
         }
-        let origin = context.route.metadata.origin();
-        for (at, spec) in context.route.spec.rules.iter().enumerate() {
-            let rule = match rules.rule(context, spec) {
-                Ok(rule) => Arc::new(rule),
-                Err(condition) => {
-                    rules.unsupported = Some(condition);
-                    return rules;
-                }
-            };
-            if !matches!(context.kind, Kind::HttpRoute | Kind::GrpcRoute) {
-                rules.stream.get_or_insert(rule);
-                continue;
-            }
-            let everything = [RouteMatch::default()];
-            let matches = if spec.matches.is_empty() { &everything } else { &spec.matches[..] };
-            for (of_rule, wanted) in matches.iter().enumerate() {
-                match matched(wanted, expressions) {
-                    Ok((path, conditions)) => {
-                        let place = (&origin, (at, of_rule));
-                        let entry = Entry::new(path, conditions, place, rule.clone());
-                        rules.entries.push(Arc::new(entry));
-                    }
-                    Err(condition) => {
-                        rules.unsupported = Some(condition);
-                        return rules;
-                    }
-                }
+        let count = context.route.spec.rules.len();
+        let dropped = (0..count).filter_map(|at| {
+            let why = rules.add(context, at, expressions).err()?;
+            Some(format!("spec.rules[{at}]: {:.1000}", why.message))
+        });
+        let dropped: Vec<_> = dropped.collect();
+        match dropped.len() {
+            0 => {}
+            all if all == count => rules.unsupported = Some(unsupported(dropped.join("; "))),
+            _ => {
+                let why = unsupported(format!("Dropped Rule {}", dropped.join("; ")));
+                rules.partially_invalid =
+                    Some(Condition { kind: PARTIALLY_INVALID, is_true: true, ..why });
             }
         }
         rules
+    }
+
+    /// Adds a rule of the route. The valid matches of an invalid one lead to no backend: its
+    /// requests get an error, and do not get past its filters by another rule.
+    fn add<C: Clone + PartialEq>(
+        &mut self,
+        context: &Context<'_, C>,
+        at: usize,
+        expressions: &mut Expressions,
+    ) -> Result<(), Unsupported> {
+        let spec = &context.route.spec.rules[at];
+        let rule = self.rule(context, spec).map(Arc::new);
+        if !matches!(context.kind, Kind::HttpRoute | Kind::GrpcRoute) {
+            self.stream.get_or_insert(rule?);
+            return Ok(());
+        }
+        let everything = [RouteMatch::default()];
+        let matches = if spec.matches.is_empty() { &everything } else { &spec.matches[..] };
+        let matches: Vec<_> = matches.iter().map(|wanted| matched(wanted, expressions)).collect();
+        let rule = matches.iter().find_map(|one| one.as_ref().err().cloned()).map_or(rule, Err);
+        let (origin, served) = (context.route.metadata.origin(), rule.clone().unwrap_or_default());
+        for (of_rule, (path, conditions)) in matches.into_iter().flatten().enumerate() {
+            let entry = Entry::new(path, conditions, (&origin, (at, of_rule)), served.clone());
+            self.entries.push(Arc::new(entry));
+        }
+        rule.map(drop)
     }
 
     fn rule<C: Clone + PartialEq>(

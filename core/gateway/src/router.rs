@@ -8,6 +8,7 @@ use core::net::{IpAddr, SocketAddr};
 
 use crate::clients::ClientTls;
 use crate::host;
+use crate::owners::Owner;
 use crate::policies::BackendTls;
 use crate::rule::{RequestHead, Rule};
 use crate::shards::Shards;
@@ -38,17 +39,22 @@ pub type LocalPort = (Option<IpAddr>, Port);
 pub struct Router<C> {
     pub(crate) ports: BTreeMap<LocalPort, Shards<HostTable<C>>>,
     pub(crate) backends: Shards<Backend>,
+    pub(crate) owners: Shards<Owner>,
 }
 
 impl<C> Clone for Router<C> {
     fn clone(&self) -> Self {
-        Self { ports: self.ports.clone(), backends: self.backends.clone() }
+        Self {
+            ports: self.ports.clone(),
+            backends: self.backends.clone(),
+            owners: self.owners.clone(),
+        }
     }
 }
 
 impl<C> Default for Router<C> {
     fn default() -> Self {
-        Self { ports: BTreeMap::new(), backends: Shards::default() }
+        Self { ports: BTreeMap::new(), backends: Shards::default(), owners: Shards::default() }
     }
 }
 
@@ -93,13 +99,16 @@ impl<C> Router<C> {
     }
 
     /// Who answers for a name at a port: that of the most specific hostname, whatever its paths.
+    /// At a port where its owner does not serve it, nobody else's wildcard or default does.
     fn host(&self, port: LocalPort, host: &str) -> Option<&HostTable<C>> {
         let hosts = self.ports.get(&port).or_else(|| self.ports.get(&(None, port.1)))?;
+        let owner = || host::candidates(host).find_map(|name| self.owners.get(name));
         host::candidates(host).find_map(|name| {
             let table = hosts.get(name)?;
             let labels = || host[..host.len() - name.len()].contains('.');
             let too_deep = table.terms.listener.is_none() && name.starts_with('.') && labels();
-            (!too_deep).then_some(&**table)
+            let is_admitted = name == host || owner().is_none_or(|it| it.admits(&table.claimant));
+            (is_admitted && !too_deep).then_some(&**table)
         })
     }
 

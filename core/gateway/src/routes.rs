@@ -15,6 +15,7 @@ use crate::facts::{GROUP, ObjectReference, Route};
 use crate::host::{covers, hostname, intersection};
 use crate::listeners::Listener;
 use crate::model::{Claim, Config, Offer};
+use crate::owners::Claimant;
 use crate::route_rules::Rules;
 use crate::status::{Condition, conditions};
 use crate::table::Terms;
@@ -51,13 +52,16 @@ impl<C: Clone + PartialEq> Context<'_, C> {
                 Ok(attached) => {
                     for (listener, hosts) in attached {
                         offer.attached.insert((id.clone(), listener.name.clone()));
-                        self.claim(&mut offer, (&id.1, listener), &hosts, &rules);
+                        self.claim(&mut offer, (&id, listener), &hosts, &rules);
                     }
                     Condition::good("Accepted")
                 }
                 Err(condition) => condition,
             };
-            let found = conditions(&[accepted, rules.resolved.clone()], self.generation());
+            let dropped = rules.partially_invalid.clone().filter(|_| accepted.is_true);
+            let mut found = Vec::from([accepted, rules.resolved.clone()]);
+            found.extend(dropped);
+            let found = conditions(&found, self.generation());
             parents.push(json!({"parentRef": written(parent), "conditions": found,
                 "controllerName": GATEWAY_CONTROLLER}));
         }
@@ -129,24 +133,33 @@ impl<C: Clone + PartialEq> Context<'_, C> {
         shared.into_iter().filter(|host| !all.iter().any(|other| is_closer(other, host))).collect()
     }
 
-    /// Asks for hostnames at a listener's port, in the scope of whose listener it is.
+    /// Asks for hostnames at a listener's port, for the namespace of whose listener it is.
     fn claim(
         &self,
         offer: &mut Offer<C>,
-        (owner, listener): (&Key, &Listener<C>),
+        (owner, listener): (&Id, &Listener<C>),
         hosts: &BTreeSet<Box<str>>,
         rules: &Rules,
     ) {
-        let Some(protocol) = listener.protocol.filter(|_| listener.is_served) else { return };
+        let Some(protocol) = listener.protocol.filter(|_| !listener.is_conflicted()) else {
+            return;
+        };
         let port = (listener.address, (self.config.port(listener.port), protocol));
+        let origin = self.route.metadata.origin();
         for host in hosts {
+            let (namespace, gateway) = (&owner.1.namespace, self.cluster.gateway_of(owner));
+            let claimant = Claimant::new(host, (listener.port, protocol), namespace, gateway);
+            offer.names.insert(claimant.clone(), origin.clone());
+            if !listener.is_served {
+                continue;
+            }
             let claim = Claim {
-                scope: owner.namespace.as_str().into(),
-                origin: self.route.metadata.origin(),
+                claimant,
+                origin: origin.clone(),
                 terms: Terms { stream: rules.stream.clone(), ..listener.terms() },
                 entries: rules.entries.clone(),
             };
-            offer.claims.entry((port, host.clone())).or_insert(claim);
+            offer.claims.entry((host.clone(), port)).or_insert(claim);
         }
     }
 }

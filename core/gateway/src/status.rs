@@ -9,7 +9,12 @@ use knarr_api::names::GATEWAY_CONTROLLER;
 use knarr_api::{ApiRequest, ObjectKey, PatchType, Resource};
 use serde_json::{Map, Value, json};
 
-use crate::listeners::INSECURE;
+/// Says that clients are let in whose certificates are nobody's.
+pub(crate) const INSECURE: &str = "InsecureFrontendValidationMode";
+pub(crate) const OVERLAPPING: &str = "OverlappingTLSConfig";
+pub(crate) const PARTIALLY_INVALID: &str = "PartiallyInvalid";
+/// Conditions that are absent unless they are true.
+const ONLY_IF_TRUE: [&str; 3] = [INSECURE, OVERLAPPING, PARTIALLY_INVALID];
 
 /// A condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -108,8 +113,10 @@ fn list(name: &str, old: &Value, new: &Value, now: &str) -> Value {
     let new = new.as_array().unwrap_or(&none);
     let is_others = |entry: &&Value| match name {
         "parents" | "ancestors" => entry["controllerName"] != GATEWAY_CONTROLLER,
-        // Of ours this one is not there at all when it is not so.
-        "conditions" => entry["type"] != INSECURE && !new.iter().any(|new| is(new, entry)),
+        "conditions" => {
+            !ONLY_IF_TRUE.iter().any(|kind| entry["type"] == *kind)
+                && !new.iter().any(|new| is(new, entry))
+        }
         _ => false,
     };
     let others = old.iter().filter(is_others).cloned();
@@ -145,6 +152,14 @@ mod tests {
         );
         let live = json!({"status": {"conditions": [other, with(said("True"), "then")]}});
         assert_eq!(update(&live, json!({"conditions": [said("True")]})), None);
+    }
+
+    #[test]
+    fn conditions_that_must_not_be_false_are_removed() {
+        for kind in ["OverlappingTLSConfig", "PartiallyInvalid"] {
+            let live = json!({"status": {"conditions": [{"type": kind, "status": "True"}]}});
+            assert_eq!(update(&live, json!({"conditions": []})), Some(json!({"conditions": []})));
+        }
     }
 
     #[test]

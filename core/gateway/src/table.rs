@@ -6,6 +6,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use crate::clients::ClientTls;
+use crate::owners::Claimant;
 use crate::rule::{Entry, PathMatch, RequestHead, Rule};
 use crate::steps::Steps;
 
@@ -29,6 +30,8 @@ pub(crate) struct Terms<C> {
 #[derive(Debug)]
 pub(crate) struct HostTable<C> {
     pub(crate) terms: Terms<C>,
+    /// Whose they are.
+    pub(crate) claimant: Claimant,
     exact: BTreeMap<Box<str>, Vec<Arc<Entry>>>,
     /// Without slashes at the end.
     prefixes: BTreeMap<Box<str>, Vec<Arc<Entry>>>,
@@ -38,9 +41,13 @@ pub(crate) struct HostTable<C> {
 }
 
 impl<C> HostTable<C> {
-    pub(crate) fn new(entries: impl Iterator<Item = Arc<Entry>>, terms: Terms<C>) -> Self {
+    pub(crate) fn new(
+        entries: impl Iterator<Item = Arc<Entry>>,
+        terms: Terms<C>,
+        claimant: Claimant,
+    ) -> Self {
         let (exact, prefixes, regexes) = Default::default();
-        let mut table = Self { terms, exact, prefixes, regexes, longest: 0 };
+        let mut table = Self { terms, claimant, exact, prefixes, regexes, longest: 0 };
         for entry in entries {
             let bucket = match &entry.path {
                 PathMatch::Exact(path) => table.exact.entry(path.clone()).or_default(),

@@ -6,7 +6,8 @@
 //! script. Other lines ask: `GET http://HOST/PATH`, `certificate NAME`, `clients NAME`,
 //! `connect tls 443 NAME`; at
 //! the address of the last `at ADDRESS`. `own ADDRESS…` begins anew with addresses for single
-//! Gateways. What follows `=> ` is the answer; `KNARR_BLESS=1` writes it anew.
+//! Gateways. `record` writes the record of hostnames, `restart` begins anew with the same objects.
+//! What follows `=> ` is the answer; `KNARR_BLESS=1` writes it anew.
 #![allow(clippy::unwrap_used)]
 
 mod world;

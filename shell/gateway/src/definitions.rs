@@ -71,7 +71,7 @@ fn created(answer: Result<Value, ClientError>) -> Result<(), ClientError> {
 }
 
 /// The kinds of the Gateway API that the cluster serves.
-pub(crate) async fn served(client: &Client) -> BTreeSet<Kind> {
+async fn served(client: &Client) -> BTreeSet<Kind> {
     let mut served = BTreeSet::new();
     let versions = Kind::GATEWAY_API.iter().map(|(_, resource)| resource.api_version);
     for version in versions.collect::<BTreeSet<_>>() {

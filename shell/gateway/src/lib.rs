@@ -15,6 +15,7 @@ mod keys;
 mod opening;
 mod pool;
 mod proxy;
+mod record;
 mod sessions;
 mod sockets;
 mod statuses;
@@ -23,7 +24,6 @@ mod workers;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use knarr_api::Resource;
@@ -34,7 +34,6 @@ use knarr_gateway_model::{Kind, Router};
 use knarr_reconcile::Change;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
-use tokio::time::Instant;
 use tracing::warn;
 
 pub use definitions::install;
@@ -42,14 +41,11 @@ pub use keys::{KeyPair, has_certificate, read as read_key_pair};
 pub use knarr_gateway_model::{Config, Model};
 pub use sockets::Sockets;
 
+use record::Recorder;
 use statuses::Statuses;
 
 /// Watch items waiting for the gateway.
 const MAX_ITEMS: usize = 1024;
-/// Kinds of the Gateway API that are not there yet are looked for after this time at first, and
-/// this time at last.
-const FIRST_LOOK: Duration = Duration::from_millis(200);
-const LAST_LOOK: Duration = Duration::from_secs(30);
 
 /// What requests are judged by now.
 pub type Current = Arc<ArcSwap<Router<KeyPair>>>;
@@ -65,8 +61,6 @@ struct Watches {
     send: mpsc::Sender<(Resource, Change)>,
     kinds: BTreeSet<Kind>,
     reflectors: JoinSet<()>,
-    look_at: Instant,
-    pause: Duration,
 }
 
 impl Watches {
@@ -81,18 +75,6 @@ impl Watches {
         let (client, send) = (self.client.clone(), self.send.clone());
         self.reflectors.spawn(reflect(client, scope, Arc::default(), send));
     }
-
-    /// Looks for more kinds of the Gateway API when it is time to.
-    async fn discover(&mut self) {
-        if Kind::GATEWAY_API.iter().all(|(kind, _)| self.kinds.contains(kind)) {
-            std::future::pending::<()>().await;
-        }
-        tokio::time::sleep_until(self.look_at).await;
-        let served = definitions::served(&self.client).await;
-        self.look_at = Instant::now() + self.pause;
-        self.pause = (self.pause * 2).min(LAST_LOOK);
-        served.into_iter().for_each(|kind| self.add(kind));
-    }
 }
 
 /// Runs a gateway until `drain` says so; requests in flight are finished.
@@ -106,9 +88,8 @@ pub async fn run(
 ) {
     let (send, mut items) = mpsc::channel(MAX_ITEMS);
     let (kinds, reflectors) = Default::default();
-    let (look_at, pause) = (Instant::now(), FIRST_LOOK);
-    let mut watches = Watches { client: client.clone(), send, kinds, reflectors, look_at, pause };
-    Kind::BUILT_IN.iter().for_each(|(kind, _)| watches.add(*kind));
+    let mut watches = Watches { client: client.clone(), send, kinds, reflectors };
+    let mut recorder = Recorder::new(client.clone());
     let (host_ports, kept) = watch::channel(None);
     let mut keeper = JoinSet::new();
     keeper.spawn(host_ports::keep(client.clone(), config.addresses.clone(), kept));
@@ -117,6 +98,7 @@ pub async fn run(
     let mut sockets = Sockets::new(current.clone(), &balancers);
     let mut statuses = Statuses::new(client);
     loop {
+        model.kinds().for_each(|kind| watches.add(kind));
         tokio::select! {
             Some((resource, change)) = items.recv() => {
                 let mut next = Some((resource, change));
@@ -130,13 +112,10 @@ pub async fn run(
             }
             () = sockets.retry() => {}
             () = statuses.next() => continue,
-            () = watches.discover() => continue,
+            () = recorder.next(&mut model) => {}
             () = drained(&mut drain) => break,
         }
-        if model.needs_authorities() {
-            watches.add(Kind::ConfigMap);
-        }
-        if model.is_synced(watches.kinds.iter().copied()) {
+        if model.is_synced() {
             current.store(Arc::new(model.router()));
             if model.set_taken_ports(sockets.follow().await) {
                 current.store(Arc::new(model.router()));

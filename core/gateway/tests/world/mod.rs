@@ -12,7 +12,8 @@ use knarr_gateway_model::{
 use knarr_reconcile::Change;
 use serde_json::{Value, json};
 
-const KINDS: [(&str, Kind); 17] = [
+const KINDS: [(&str, Kind); 18] = [
+    ("definition", Kind::Definition),
     ("service", Kind::Service),
     ("slice", Kind::EndpointSlice),
     ("secret", Kind::Secret),
@@ -32,6 +33,9 @@ const KINDS: [(&str, Kind); 17] = [
     ("udp", Kind::UdpRoute),
 ];
 
+/// Of every object.
+const GENERATION: i64 = 7;
+
 /// The model, and the router of the moment.
 pub struct World {
     model: Model<String>,
@@ -40,6 +44,9 @@ pub struct World {
     at: Option<IpAddr>,
     /// When objects were made, by their kinds and names.
     ages: BTreeMap<String, usize>,
+    /// What the model was told, for a restart.
+    history: Vec<(Kind, Change)>,
+    record: Option<Change>,
 }
 
 fn key_pair(certificate: &[u8], _: &[u8]) -> Result<String, String> {
@@ -58,7 +65,10 @@ fn object(kind: Kind, name: &str, rest: &str) -> Value {
     let yaml = || serde_saphyr::from_str::<Value>(rest).unwrap();
     match kind {
         Kind::IngressClass => json!({"spec": {"controller": rest}}),
-        Kind::GatewayClass => json!({"spec": {"controllerName": rest}}),
+        Kind::Definition => {
+            json!({"metadata": {"annotations": {"gateway.networking.k8s.io/bundle-version": rest}}})
+        }
+        Kind::GatewayClass if !rest.starts_with('{') => json!({"spec": {"controllerName": rest}}),
         Kind::Secret => json!({"data": {"tls.crt": rest}}),
         Kind::ConfigMap => json!({"data": {"ca.crt": rest}}),
         Kind::Namespace => json!({"metadata": {"labels": yaml()}}),
@@ -86,9 +96,12 @@ fn endpoint(word: &str) -> Value {
 /// Conditions in a line, each with its reason where that says more.
 fn conditions(all: &Value) -> String {
     let one = |condition: &Value| {
+        assert_eq!(condition["observedGeneration"], GENERATION, "{condition}");
         let text = |key: &str| condition[key].as_str().unwrap().to_owned();
         let (kind, status, reason) = (text("type"), text("status"), text("reason"));
-        if reason == kind {
+        if kind == "PartiallyInvalid" {
+            format!("{kind}={status}({reason}: {})", text("message"))
+        } else if reason == kind {
             format!("{kind}={status}")
         } else {
             format!("{kind}={status}({reason})")
@@ -153,13 +166,20 @@ impl World {
             router: Router::default(),
             at: None,
             ages: BTreeMap::new(),
+            history: Vec::new(),
+            record: None,
         }
     }
 
     /// Carries a line out; what is to be told of it.
     pub fn line(&mut self, line: &str) -> String {
-        let (verb, rest) = line.split_once(' ').unwrap();
+        let (verb, rest) = line.split_once(' ').unwrap_or((line, ""));
         match verb {
+            "record" => self.record(rest),
+            "restart" => {
+                self.restart();
+                String::new()
+            }
             "delete" => {
                 let (kind, name) = rest.split_once(' ').unwrap();
                 self.put(kind, name, "{}", true)
@@ -196,6 +216,31 @@ impl World {
         }
     }
 
+    /// Writes the record of hostnames: this gateway's, or these lines as another one would.
+    fn record(&mut self, lines: &str) -> String {
+        let map = match lines {
+            "" => self.model.record().and_then(|request| request.body),
+            _ => {
+                Some(json!({"metadata": {"namespace": "kube-system", "name": "gateway-hostnames"},
+                "data": {"claims": lines.replace(", ", "\n")}}))
+            }
+        };
+        let Some(map) = map else { return "=> unchanged\n".to_owned() };
+        let change = self.record.insert(Change::Put(map.to_string().into(), 1));
+        self.model.apply_record(change).unwrap();
+        self.router = self.model.router();
+        format!("=> {}\n", map["data"]["claims"].as_str().unwrap().trim_end().replace('\n', ", "))
+    }
+
+    /// A new model, which sees all objects at once.
+    fn restart(&mut self) {
+        self.model = Self::new().model;
+        self.history.iter().for_each(|(kind, change)| self.model.apply(*kind, change).unwrap());
+        self.record.iter().for_each(|change| self.model.apply_record(change).unwrap());
+        self.router = self.model.router();
+        self.model.statuses();
+    }
+
     fn put(&mut self, word: &str, name: &str, rest: &str, gone: bool) -> String {
         let kind = KINDS.iter().find(|(known, _)| *known == word);
         let kind = kind.unwrap_or_else(|| panic!("no kind {word}")).1;
@@ -205,11 +250,13 @@ impl World {
         let age = *self.ages.entry(format!("{word} {namespace}/{name}")).or_insert(age);
         object["metadata"]["namespace"] = namespace.into();
         object["metadata"]["name"] = name.into();
+        object["metadata"]["generation"] = GENERATION.into();
         object["metadata"]["creationTimestamp"] =
             format!("2026-01-01T00:{:02}:{:02}Z", age / 60, age % 60).into();
         let bytes = Bytes::from(serde_json::to_vec(&object).unwrap());
         let change = if gone { Change::Deleted(bytes, 1) } else { Change::Put(bytes, 1) };
         self.model.apply(kind, &change).unwrap();
+        self.history.push((kind, change));
         self.router = self.model.router();
         self.model.statuses().iter().map(status).collect()
     }

@@ -1,0 +1,98 @@
+//! The status of a GatewayClass, and the CustomResourceDefinitions that it depends on.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_netplan::Key;
+use knarr_reconcile::or_default;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::cluster::{Class, Kind};
+use crate::facts::GROUP;
+use crate::features::FEATURES;
+use crate::objects::{Metadata, Objects};
+use crate::status::{Condition, conditions};
+
+const BUNDLE_VERSION: &str = "gateway.networking.k8s.io/bundle-version";
+/// How the versions begin that are supported; others are served as well as possible.
+const SUPPORTED: &str = "v1.6.";
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct RawDefinition {
+    metadata: Metadata,
+    spec: Spec,
+    status: Value,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Spec {
+    #[serde(deserialize_with = "or_default")]
+    versions: Vec<Version>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Version {
+    name: String,
+    served: bool,
+}
+
+/// What is read of a CustomResourceDefinition.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Definition {
+    is_supported: bool,
+    /// The versions that can be watched.
+    served: Vec<String>,
+}
+
+impl Definition {
+    pub(crate) fn new(RawDefinition { metadata, spec, status }: RawDefinition) -> Self {
+        let mut all = status["conditions"].as_array().into_iter().flatten();
+        let is_established = all.any(|one| one["type"] == "Established" && one["status"] == "True");
+        let served = spec.versions.into_iter().filter(|version| version.served && is_established);
+        let bundle = metadata.annotations.get(BUNDLE_VERSION);
+        Self {
+            is_supported: bundle.is_some_and(|version| version.starts_with(SUPPORTED)),
+            served: served.map(|version| version.name).collect(),
+        }
+    }
+}
+
+/// The definition of a kind of the Gateway API.
+pub(crate) fn definition(kind: Kind) -> Key {
+    Key::new("", &format!("{}.{GROUP}", kind.resource().plural))
+}
+
+/// Whether the API server serves a kind of the Gateway API in the version that is watched.
+pub(crate) fn is_served(kind: Kind, definitions: &Objects<Definition>) -> bool {
+    let version = kind.resource().api_version.rsplit('/').next().unwrap_or_default();
+    definitions.get(&definition(kind)).is_some_and(|one| one.served.iter().any(|it| it == version))
+}
+
+/// None for the class of another controller.
+pub(crate) fn status(class: &Class, definitions: &Objects<Definition>) -> Option<Value> {
+    let accepted = match class.has_parameters {
+        true => invalid_parameters(),
+        false => Condition::good("Accepted"),
+    };
+    let mut all = Kind::GATEWAY_API.iter().map(|(kind, _)| definition(*kind));
+    let version = match all.find(|key| definitions.get(key).is_some_and(|it| !it.is_supported)) {
+        None => Condition::good("SupportedVersion"),
+        Some(key) => {
+            let message = format!("the bundle version of {} is not {SUPPORTED}x", key.name);
+            Condition::bad("SupportedVersion", "UnsupportedVersion", message)
+        }
+    };
+    let features: Value = FEATURES.iter().map(|name| json!({"name": name})).collect();
+    Some(json!({"conditions": conditions(&[accepted, version], class.own_generation?),
+        "supportedFeatures": features}))
+}
+
+pub(crate) fn invalid_parameters() -> Condition {
+    let message = "neither a Gateway nor its class can have a parametersRef";
+    Condition::bad("Accepted", "InvalidParameters", message)
+}

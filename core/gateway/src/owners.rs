@@ -1,0 +1,295 @@
+//! Which namespace owns a hostname: the one that claimed it, or a wildcard above it, first.
+//!
+//! The age of an object does not say since when it names a host, and whatever is in an object its
+//! author can forge. So the order of claims is recorded in a ConfigMap, a line `HOSTNAME NAMESPACE`
+//! for each, which all gateways read and write. Claims that are not recorded yet come after those
+//! that are, in the order in which this gateway saw them.
+
+use alloc::boxed::Box;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::format;
+use alloc::string::String;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use knarr_api::{ApiRequest, Method, ObjectKey, PatchType};
+use knarr_netplan::Key;
+use knarr_reconcile::Change;
+use serde_json::{Value, json};
+
+use crate::cluster::Kind;
+use crate::host::{candidates, hostname};
+use crate::objects::Objects;
+use crate::router::Port;
+use crate::rule::Origin;
+use crate::shards::Shards;
+
+/// The namespace and name of the ConfigMap that records the order of claims.
+pub const RECORD: (&str, &str) = ("kube-system", "gateway-hostnames");
+/// A ConfigMap holds 1 MiB.
+const MAX_RECORD: usize = 1_000_000;
+
+/// Who claims which name.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Claimant {
+    /// A hostname; for rules without one their port, as in `:80/http`.
+    name: Box<str>,
+    /// Of the Ingress or the listener, never of a route.
+    pub(crate) namespace: Box<str>,
+    /// The Gateway of the listener.
+    gateway: Option<Key>,
+}
+
+impl Claimant {
+    /// `port` is as the object says it, which is the same in all gateways.
+    pub(crate) fn new(host: &str, port: Port, namespace: &str, gateway: Option<Key>) -> Self {
+        let name = match host {
+            "" => format!(":{}/{:?}", port.0, port.1).to_ascii_lowercase().into(),
+            host => host.into(),
+        };
+        Self { name, namespace: namespace.into(), gateway }
+    }
+}
+
+/// The owner of a hostname.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Owner {
+    namespace: Box<str>,
+    /// The Gateways by which it claims the name. Among the listeners of one Gateway and its
+    /// ListenerSets the rules of the Gateway API decide.
+    gateways: BTreeSet<Key>,
+}
+
+impl Owner {
+    /// Whether a claimant may serve the name.
+    pub(crate) fn admits(&self, claimant: &Claimant) -> bool {
+        self.namespace == claimant.namespace
+            || claimant.gateway.as_ref().is_some_and(|gateway| self.gateways.contains(gateway))
+    }
+}
+
+/// The place of a claim among all: the least was first.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Seniority {
+    /// In the record; the maximum for one that is not recorded.
+    line: usize,
+    /// Before which call of [`Owners::settle`] it was first seen.
+    round: u64,
+    origin: Arc<Origin>,
+}
+
+/// The claims of one namespace to one name.
+struct Claims {
+    seniority: Seniority,
+    /// How many objects make one, by their Gateways.
+    counts: BTreeMap<Option<Key>, usize>,
+}
+
+/// By name, then by namespace.
+type ByName<T> = BTreeMap<Box<str>, BTreeMap<Box<str>, T>>;
+
+/// What is read of the ConfigMap.
+#[derive(PartialEq)]
+struct Record {
+    resource_version: Value,
+    text: String,
+}
+
+/// All claims, and their record.
+#[derive(Default)]
+pub(crate) struct Owners {
+    claims: ByName<Claims>,
+    record: Objects<Record>,
+    lines: ByName<usize>,
+    round: u64,
+    /// Names whose owner may be another one now.
+    changed: BTreeSet<Box<str>>,
+    /// Whether the record may differ from the claims.
+    pub(crate) is_unrecorded: bool,
+}
+
+impl Owners {
+    pub(crate) fn is_synced(&self) -> bool {
+        self.record.is_synced
+    }
+
+    fn record(&self) -> Option<&Record> {
+        self.record.get(&Key::new(RECORD.0, RECORD.1))
+    }
+
+    /// Takes a watch item of the record in.
+    pub(crate) fn apply(&mut self, change: &Change) -> Result<(), serde_json::Error> {
+        self.record.apply(change, |map: Value| Record {
+            resource_version: map["metadata"]["resourceVersion"].clone(),
+            text: map["data"]["claims"].as_str().unwrap_or_default().into(),
+        })?;
+        self.lines = parse(self.record().map_or("", |record| &record.text));
+        for (name, all) in &mut self.claims {
+            for (namespace, claims) in all.iter_mut() {
+                claims.seniority.line = line(&self.lines, name, namespace);
+            }
+            // Other names have nobody to change places with.
+            if all.len() > 1 || is_domain(name) {
+                self.changed.insert(name.clone());
+            }
+        }
+        self.is_unrecorded = true;
+        Ok(())
+    }
+
+    /// Counts an object's claim.
+    pub(crate) fn claim(&mut self, claimant: &Claimant, origin: &Arc<Origin>) {
+        let Claimant { name, namespace, gateway } = claimant.clone();
+        let line = line(&self.lines, &name, &namespace);
+        let seniority = Seniority { line, round: self.round, origin: origin.clone() };
+        self.changed.insert(name.clone());
+        let new = || Claims { seniority: seniority.clone(), counts: BTreeMap::new() };
+        let claims = self.claims.entry(name).or_default().entry(namespace).or_insert_with(new);
+        claims.seniority = seniority.min(claims.seniority.clone());
+        *claims.counts.entry(gateway).or_default() += 1;
+    }
+
+    /// Takes it back. The namespace keeps its place until [`Owners::settle`].
+    pub(crate) fn release(&mut self, Claimant { name, namespace, gateway }: &Claimant) {
+        let claims = self.claims.get_mut(name).and_then(|all| all.get_mut(namespace));
+        let Some(claims) = claims else { return };
+        claims.counts.entry(gateway.clone()).and_modify(|count| *count -= 1);
+        claims.counts.retain(|_, count| *count > 0);
+        self.changed.insert(name.clone());
+    }
+
+    pub(crate) fn seniority(&self, claimant: &Claimant) -> Option<&Seniority> {
+        Some(&self.claims.get(&claimant.name)?.get(&claimant.namespace)?.seniority)
+    }
+
+    /// Brings `owners` up to date; the hostnames whose tables have to be made anew.
+    pub(crate) fn settle(&mut self, owners: &mut Shards<Owner>) -> BTreeSet<Box<str>> {
+        self.round += 1;
+        let changed = core::mem::take(&mut self.changed);
+        self.is_unrecorded |= !changed.is_empty();
+        changed.iter().for_each(|name| self.forget_released(name));
+        let is_below = |name: &str| candidates(name).any(|above| changed.contains(above));
+        let has_domain = changed.iter().any(|name| is_domain(name));
+        let below = has_domain.then(|| self.claims.keys().filter(|name| is_below(name)));
+        let mut hosts = BTreeSet::new();
+        for name in changed.iter().chain(below.into_iter().flatten()) {
+            if name.starts_with(':') {
+                hosts.insert(Box::default());
+                continue;
+            }
+            let owner = self.owner(name);
+            if owners.get(name).map(|old| &**old) != owner.as_ref() {
+                owners.set(name, owner);
+                hosts.insert(name.clone());
+            } else if changed.contains(name) {
+                hosts.insert(name.clone());
+            }
+        }
+        hosts
+    }
+
+    fn forget_released(&mut self, name: &str) {
+        let Some(all) = self.claims.get_mut(name) else { return };
+        all.retain(|_, claims| !claims.counts.is_empty());
+        if all.is_empty() {
+            self.claims.remove(name);
+        }
+    }
+
+    /// None for a name that nobody claims, and for a wildcard that reserves nothing.
+    fn owner(&self, name: &str) -> Option<Owner> {
+        self.claims.get(name)?;
+        let names = candidates(name).filter(|name| !name.starts_with('.') || is_domain(name));
+        let all = names.filter_map(|name| self.claims.get(name)).flatten();
+        let (namespace, claims) = all.min_by_key(|(_, claims)| &claims.seniority)?;
+        let gateways = claims.counts.keys().flatten().cloned().collect();
+        Some(Owner { namespace: namespace.clone(), gateways })
+    }
+
+    /// The request that records the claims; `None` where they are recorded.
+    pub(crate) fn request(&mut self) -> Option<ApiRequest> {
+        let text = self.text(MAX_RECORD);
+        self.is_unrecorded = text != self.record().map_or("", |record| &record.text);
+        if !self.is_unrecorded {
+            return None;
+        }
+        let (maps, key) = (Kind::ConfigMap.resource(), ObjectKey::new(RECORD.0, RECORD.1));
+        let mut map = json!({"apiVersion": "v1", "kind": "ConfigMap", "data": {"claims": text},
+            "metadata": {"namespace": RECORD.0, "name": RECORD.1}});
+        let Some(record) = self.record() else {
+            return Some(ApiRequest::new(Method::Post, maps.path(RECORD.0), Some(map)));
+        };
+        map["metadata"]["resourceVersion"] = record.resource_version.clone();
+        Some(ApiRequest::patch(maps, &key, "", PatchType::Merge, map))
+    }
+
+    /// The record in at most `room` bytes. Left out are the last claims of the namespaces that have
+    /// the most.
+    fn text(&self, room: usize) -> String {
+        let mut lines = Vec::new();
+        let mut sizes: BTreeMap<&str, usize> = BTreeMap::new();
+        for (name, all) in &self.claims {
+            let star = if name.starts_with(['.', ':']) { "*" } else { "" };
+            for (namespace, claims) in all {
+                let line = format!("{star}{name} {namespace}\n");
+                *sizes.entry(namespace).or_default() += line.len();
+                lines.push((&claims.seniority, &**namespace, line));
+            }
+        }
+        lines.sort_unstable();
+        let share = fair_share(sizes.into_values().collect(), room);
+        let mut used: BTreeMap<&str, usize> = BTreeMap::new();
+        let fitting = lines.into_iter().filter_map(|(_, namespace, line)| {
+            let used = used.entry(namespace).or_default();
+            *used += line.len();
+            (*used <= share).then_some(line)
+        });
+        fitting.collect()
+    }
+}
+
+/// The most that each may have so that all fit (max-min fairness).
+fn fair_share(mut sizes: Vec<usize>, mut room: usize) -> usize {
+    sizes.sort_unstable();
+    for (at, size) in sizes.iter().enumerate() {
+        let share = room / (sizes.len() - at);
+        if *size > share {
+            return share;
+        }
+        room -= size;
+    }
+    usize::MAX
+}
+
+/// Whether it is a wildcard that reserves the names below it: `*.example.com`, but not `*.com`.
+fn is_domain(name: &str) -> bool {
+    name.strip_prefix('.').is_some_and(|rest| rest.contains('.'))
+}
+
+fn parse(text: &str) -> ByName<usize> {
+    let mut lines = ByName::new();
+    for (at, (name, namespace)) in text.lines().filter_map(|it| it.split_once(' ')).enumerate() {
+        lines.entry(hostname(name)).or_default().entry(namespace.into()).or_insert(at);
+    }
+    lines
+}
+
+fn line(lines: &ByName<usize>, name: &str, namespace: &str) -> usize {
+    lines.get(name).and_then(|all| all.get(namespace)).copied().unwrap_or(usize::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Protocol;
+
+    #[test]
+    fn no_namespace_fills_the_record() {
+        let mut owners = Owners::default();
+        for (host, namespace) in [("a", "x"), ("b", "x"), ("c", "x"), ("d", "y")] {
+            let claimant = Claimant::new(host, (80, Protocol::Http), namespace, None);
+            owners.claim(&claimant, &Arc::default());
+        }
+        assert_eq!(owners.text(12), "a x\nb x\nd y\n");
+    }
+}
