@@ -192,7 +192,7 @@ impl Ingress {
 impl HttpPath {
     fn matched(&self) -> PathMatch {
         match self.path_type.as_str() {
-            "Exact" => PathMatch::Exact(self.path.as_str().into()),
+            "Exact" => PathMatch::exact(&self.path),
             _ => PathMatch::prefix(&self.path),
         }
     }

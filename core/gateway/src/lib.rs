@@ -25,6 +25,7 @@ mod listeners;
 mod model;
 mod objects;
 mod owners;
+mod path;
 mod policies;
 mod proxy_protocol;
 mod route_rules;
@@ -44,6 +45,7 @@ pub use filters::{Cors, HeaderEdit, Headers, PathEdit, Place, Preflight, Redirec
 pub use host::normalised;
 pub use model::{Config, Model};
 pub use owners::RECORD;
+pub use path::normalised_path;
 pub use policies::{AltName, BackendTls};
 pub use proxy_protocol::{ProxyHeader, proxy_header};
 pub use router::{Backend, Decision, LocalPort, NoRoute, Port, Protocol, Router};

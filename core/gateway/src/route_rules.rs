@@ -25,6 +25,11 @@ use crate::status::{Condition, PARTIALLY_INVALID};
 
 /// Repetitions where a route only says that there are some.
 const ATTEMPTS: u32 = 2;
+/// The most that it may ask for: each multiplies what one request costs the gateway.
+const MAX_ATTEMPTS: u32 = 10;
+/// Headers that say where a message ends or what follows it. Connections are shared with the
+/// routes of others, so these are the gateway's alone.
+const FRAMING: [&str; 4] = ["connection", "content-length", "transfer-encoding", "upgrade"];
 /// What a session's cookie or header is called, if a route does not say.
 const SESSION: &str = "knarr-session";
 
@@ -126,6 +131,9 @@ impl Rules {
         let retry = spec.retry.as_ref().map(|retry| -> Result<Retry, Unsupported> {
             let backoff = time(&retry.backoff)?.unwrap_or_default();
             let attempts = retry.attempts.unwrap_or(ATTEMPTS);
+            if attempts > MAX_ATTEMPTS {
+                return Err(unsupported(format!("retry.attempts is at most {MAX_ATTEMPTS}")));
+            }
             Ok(Retry { codes: retry.codes.clone(), attempts, backoff })
         });
         let session = spec.session_persistence.as_ref().map(|spec| -> Result<_, Unsupported> {
@@ -133,6 +141,9 @@ impl Rules {
             let is_permanent = spec.cookie_config.lifetime_type.as_deref() == Some("Permanent");
             let timeout = time(&spec.absolute_timeout)?;
             let in_header = spec.kind.as_deref() == Some("Header");
+            if in_header {
+                check_header(&name)?;
+            }
             Ok(Session { name, in_header, is_permanent, timeout })
         });
         Ok(Rule {
@@ -205,10 +216,10 @@ impl Rules {
         for filter in all {
             match filter {
                 RouteFilter { request_header_modifier: Some(edit), .. } => {
-                    filters.request = header_edit(edit);
+                    filters.request = header_edit(edit)?;
                 }
                 RouteFilter { response_header_modifier: Some(edit), .. } => {
-                    filters.response = header_edit(edit);
+                    filters.response = header_edit(edit)?;
                 }
                 RouteFilter { request_mirror: Some(mirror), .. } => {
                     let backend = self.backend(context, &mirror.backend_ref);
@@ -261,7 +272,7 @@ fn matched(
             match path.kind.as_deref() {
                 None | Some("PathPrefix") => PathMatch::prefix(value),
                 kind => match text(kind, Some(value), expressions)? {
-                    TextMatch::Exact(path) => PathMatch::Exact(path),
+                    TextMatch::Exact(path) => PathMatch::exact(&path),
                     TextMatch::Regex(regex) => PathMatch::Regex(regex),
                 },
             }
@@ -311,11 +322,19 @@ fn regex(text: &str, expressions: &mut Expressions) -> Result<Arc<Expression>, U
     expressions.compile(text).map_err(unsupported)
 }
 
-fn header_edit(spec: &HeaderFilter) -> HeaderEdit {
+fn check_header(name: &str) -> Result<(), Unsupported> {
+    match FRAMING.iter().any(|framing| framing.eq_ignore_ascii_case(name)) {
+        true => Err(unsupported(format!("the header {name} cannot be set"))),
+        false => Ok(()),
+    }
+}
+
+fn header_edit(spec: &HeaderFilter) -> Result<HeaderEdit, Unsupported> {
+    spec.set.iter().chain(&spec.add).try_for_each(|header| check_header(&header.name))?;
     let pairs = |all: &[TextMatchSpec]| -> Headers {
         all.iter().map(|one| (one.name.clone(), one.value.clone().unwrap_or_default())).collect()
     };
-    HeaderEdit { set: pairs(&spec.set), add: pairs(&spec.add), remove: spec.remove.clone() }
+    Ok(HeaderEdit { set: pairs(&spec.set), add: pairs(&spec.add), remove: spec.remove.clone() })
 }
 
 /// The part of requests that is mirrored, of 2^32.

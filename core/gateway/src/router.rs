@@ -62,7 +62,7 @@ impl<C> Default for Router<C> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Backend {
     /// Where requests can go: the endpoints that are ready, or those that end but still serve, if
-    /// there are no others.
+    /// there are no others. Sorted.
     pub endpoints: Vec<SocketAddr>,
     /// Whether they speak HTTP/2 without being asked.
     pub is_http2: bool,
@@ -147,6 +147,13 @@ impl<C> Router<C> {
     pub fn stream(&self, port: LocalPort, name: &str) -> Option<(&Arc<Rule>, bool)> {
         let terms = &self.host(port, name)?.terms;
         Some((terms.stream.as_ref()?, terms.is_passthrough))
+    }
+
+    /// Whether the route of a port without names leads to an endpoint.
+    pub fn leads_to(&self, port: LocalPort, endpoint: SocketAddr) -> bool {
+        let all = self.stream(port, "").into_iter().flat_map(|(rule, _)| &rule.backends);
+        let mut used = all.filter(|one| one.weight > 0).filter_map(|one| self.backend(&one.name));
+        used.any(|backend| backend.endpoints.binary_search(&endpoint).is_ok())
     }
 
     /// Whether a request for a host belongs on a TLS connection that was made for another name:

@@ -12,13 +12,14 @@ use knarr_netplan::Key;
 
 use crate::expressions::Expression;
 use crate::filters::{Cors, HeaderEdit, PathEdit, Redirect};
+use crate::path::normalised_path;
 use crate::steps::Steps;
 
 /// What a request is matched by.
 pub struct RequestHead<'a> {
     /// Its host without a port, in lower case (see [`crate::normalised`]).
     pub host: &'a str,
-    /// Its path as it came.
+    /// Its path (see [`crate::normalised_path`]).
     pub path: &'a str,
     /// What follows the question mark.
     pub query: &'a str,
@@ -40,7 +41,12 @@ pub(crate) enum PathMatch {
 }
 
 impl PathMatch {
+    pub(crate) fn exact(path: &str) -> Self {
+        Self::Exact(normalised_path(path).unwrap_or(path.into()).into())
+    }
+
     pub(crate) fn prefix(path: &str) -> Self {
+        let path = normalised_path(path).unwrap_or(path.into());
         Self::Prefix(path.trim_end_matches('/').into())
     }
 }

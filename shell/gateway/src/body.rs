@@ -1,4 +1,4 @@
-//! Bodies of requests on their way to endpoints.
+//! Bodies on their way through the gateway.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -8,45 +8,61 @@ use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use tokio::sync::mpsc;
-use tokio::time::Sleep;
+use tokio::time::{Instant, Sleep};
 
-type Error = Box<dyn std::error::Error + Send + Sync>;
+pub(crate) type Error = Box<dyn std::error::Error + Send + Sync>;
 
 /// Parts of a body that wait for who gets a copy; one who is slower gets none.
 const MAX_PARTS: usize = 64;
 
-/// A client that sends nothing more of a body for so long is let go.
+/// A body without a deadline is cut when nothing more of it comes for so long.
 const IDLE: Duration = Duration::from_secs(300);
 
-/// A client's body, and until when it may be silent.
-pub(crate) struct ClientBody {
-    body: Incoming,
+/// The body of a client or an endpoint, which fails when its time is over.
+pub(crate) struct TimedBody {
+    pub(crate) body: Incoming,
+    /// When all of it has to be there.
+    deadline: Option<Instant>,
     silent_until: Option<Pin<Box<Sleep>>>,
 }
 
-impl From<Incoming> for ClientBody {
+impl From<Incoming> for TimedBody {
     fn from(body: Incoming) -> Self {
-        Self { body, silent_until: None }
+        Self { body, deadline: None, silent_until: None }
     }
 }
 
-impl ClientBody {
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
+impl TimedBody {
+    /// Of several deadlines the earliest counts.
+    pub(crate) fn end_by(&mut self, deadline: Instant) {
+        self.deadline = Some(self.deadline.map_or(deadline, |other| other.min(deadline)));
+    }
+
+    pub(crate) fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
+        let timed_out = || Some(Err("a body timed out".into()));
+        if self.deadline.is_some_and(|deadline| deadline <= Instant::now()) {
+            return Poll::Ready(timed_out());
+        }
         if let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(cx) {
             self.silent_until = None;
             return Poll::Ready(frame.map(|frame| frame.map_err(Into::into)));
         }
-        let wait = self.silent_until.get_or_insert_with(|| Box::pin(tokio::time::sleep(IDLE)));
-        wait.as_mut().poll(cx).map(|()| Some(Err("a client that sends nothing".into())))
+        let end = || self.deadline.unwrap_or_else(|| Instant::now() + IDLE);
+        let wait =
+            self.silent_until.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(end())));
+        wait.as_mut().poll(cx).map(|()| timed_out())
     }
 }
 
 /// A request's body.
 pub(crate) enum RequestBody {
     /// As it comes from the client.
-    Stream(ClientBody),
+    Stream(TimedBody),
     /// The same, and others get it too.
-    Shared(ClientBody, Vec<mpsc::Sender<Bytes>>),
+    Shared(TimedBody, Vec<mpsc::Sender<Bytes>>),
     /// What others get.
     Copy(mpsc::Receiver<Bytes>),
     /// All of it.

@@ -1,57 +1,95 @@
-//! Datagrams: those of a client go to one endpoint while it sends some.
+//! Datagrams: those of a client go to one endpoint while it sends some and the route leads there.
+//!
+//! A flow costs a socket and a task. Nothing is queued, and all flows of a port share one buffer.
 
 use std::collections::HashMap;
+use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use knarr_gateway_model::LocalPort;
+use rustix::net::{RecvFlags, SendFlags, recv, send};
+use tokio::io::Interest;
 use tokio::net::UdpSocket;
-use tokio::sync::mpsc;
-use tokio::task::JoinSet;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+use tokio::task::{AbortHandle, JoinSet};
 
 use crate::Current;
 use crate::pool::Pool;
 
 /// A client that is quiet for so long may get another endpoint.
 const IDLE: Duration = Duration::from_secs(60);
-/// Clients at the same time; others' datagrams are lost, as they may be.
-const MAX_CLIENTS: usize = 16 << 10;
-/// Datagrams of a client that wait.
-const MAX_WAITING: usize = 64;
 const MAX_DATAGRAM: usize = 64 << 10;
 
-/// Passes datagrams on until it is dropped.
-pub(crate) async fn serve(socket: UdpSocket, port: LocalPort, current: Current) {
-    let socket = Arc::new(socket);
+/// What the flows of a port share.
+struct Listener {
+    socket: UdpSocket,
+    answer: Mutex<Vec<u8>>,
+}
+
+/// A client and its endpoint.
+struct Flow {
+    client: SocketAddr,
+    endpoint: SocketAddr,
+    socket: UdpSocket,
+    /// Told when the client has sent something.
+    used: Notify,
+    _permit: OwnedSemaphorePermit,
+}
+
+/// Passes datagrams on until it is dropped. Each flow has a permit of `budget`; datagrams of
+/// clients that get none are lost, as they may be.
+pub(crate) async fn serve(
+    socket: UdpSocket,
+    port: LocalPort,
+    current: Current,
+    budget: Arc<Semaphore>,
+) {
+    let listener = Arc::new(Listener { socket, answer: vec![0; MAX_DATAGRAM].into() });
     let pool = Pool::default();
-    let mut clients: HashMap<SocketAddr, mpsc::Sender<Vec<u8>>> = HashMap::new();
+    let mut flows: HashMap<SocketAddr, (Arc<Flow>, AbortHandle)> = HashMap::new();
     let mut tasks = JoinSet::new();
     let mut datagram = vec![0; MAX_DATAGRAM];
     loop {
-        tokio::select! {
-            received = socket.recv_from(&mut datagram) => {
-                let Ok((length, client)) = received else { continue };
-                if !clients.contains_key(&client) {
-                    let endpoint = endpoint(&current, port, &pool);
-                    let Some(endpoint) = endpoint.filter(|_| clients.len() < MAX_CLIENTS) else {
-                        continue;
-                    };
-                    let (send, waiting) = mpsc::channel(MAX_WAITING);
-                    clients.insert(client, send);
-                    tasks.spawn(talk(socket.clone(), client, endpoint, waiting));
+        let received = tokio::select! {
+            received = listener.socket.recv_from(&mut datagram) => received,
+            Some(ended) = tasks.join_next_with_id() => {
+                if let Ok((id, client)) = ended
+                    && flows.get(&client).is_some_and(|(_, task)| task.id() == id)
+                {
+                    flows.remove(&client);
                 }
-                if let Some(client) = clients.get(&client) {
-                    client.try_send(datagram[..length].to_vec()).ok();
-                }
+                continue;
             }
-            Some(ended) = tasks.join_next() => {
-                if let Ok(client) = ended {
-                    clients.remove(&client);
-                }
-            }
+        };
+        let Ok((length, client)) = received else { continue };
+        if let Some((flow, task)) = flows.get(&client)
+            && (task.is_finished() || !current.load().leads_to(port, flow.endpoint))
+        {
+            task.abort();
+            flows.remove(&client);
+        }
+        if !flows.contains_key(&client)
+            && let Some(endpoint) = endpoint(&current, port, &pool)
+            && let Some(permit) = permit(&budget, flows.len())
+            && let Ok(socket) = connect(endpoint)
+        {
+            let used = Notify::new();
+            let flow = Arc::new(Flow { client, endpoint, socket, used, _permit: permit });
+            flows.insert(client, (flow.clone(), tasks.spawn(answer(flow, listener.clone()))));
+        }
+        if let Some((flow, _)) = flows.get(&client) {
+            // `try_send` fails until the reactor has seen a new socket.
+            send(&flow.socket, &datagram[..length], SendFlags::empty()).ok();
+            flow.used.notify_one();
         }
     }
+}
+
+/// A port takes no more than it leaves to others.
+fn permit(budget: &Arc<Semaphore>, taken: usize) -> Option<OwnedSemaphorePermit> {
+    (taken < budget.available_permits()).then(|| budget.clone().try_acquire_owned().ok())?
 }
 
 fn endpoint(current: &Current, port: LocalPort, pool: &Pool) -> Option<SocketAddr> {
@@ -63,30 +101,46 @@ fn endpoint(current: &Current, port: LocalPort, pool: &Pool) -> Option<SocketAdd
     backend.endpoints.get(at as usize).copied()
 }
 
-/// Passes a client's datagrams to an endpoint, and its answers back, while there are some.
-async fn talk(
-    socket: Arc<UdpSocket>,
-    client: SocketAddr,
-    endpoint: SocketAddr,
-    mut waiting: mpsc::Receiver<Vec<u8>>,
-) -> SocketAddr {
+fn connect(endpoint: SocketAddr) -> io::Result<UdpSocket> {
     let any: SocketAddr = match endpoint {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
         SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
     };
-    let Ok(own) = UdpSocket::bind(any).await else { return client };
-    if own.connect(endpoint).await.is_err() {
-        return client;
-    }
-    let mut answer = vec![0; MAX_DATAGRAM];
+    let socket = std::net::UdpSocket::bind(any)?;
+    socket.connect(endpoint)?;
+    socket.set_nonblocking(true)?;
+    UdpSocket::from_std(socket)
+}
+
+/// Passes an endpoint's answers back until the flow is idle or refused; its client.
+async fn answer(flow: Arc<Flow>, listener: Arc<Listener>) -> SocketAddr {
+    let pass = || {
+        let mut answer = listener.answer.lock().unwrap_or_else(PoisonError::into_inner);
+        let (length, _) = recv(&flow.socket, &mut answer[..], RecvFlags::empty())?;
+        listener.socket.try_send_to(&answer[..length], flow.client).ok();
+        Ok(())
+    };
     loop {
-        tokio::select! {
-            Some(datagram) = waiting.recv() => drop(own.send(&datagram).await),
-            received = own.recv(&mut answer) => {
-                let Ok(length) = received else { return client };
-                socket.send_to(&answer[..length], client).await.ok();
-            }
-            () = tokio::time::sleep(IDLE) => return client,
+        let goes_on = tokio::select! {
+            sent = flow.socket.async_io(Interest::READABLE | Interest::ERROR, pass) => sent.is_ok(),
+            () = flow.used.notified() => true,
+            () = tokio::time::sleep(IDLE) => false,
+        };
+        if !goes_on {
+            return flow.client;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flooded_port_leaves_flows_to_others() {
+        let budget = Arc::new(Semaphore::new(16));
+        let flood = || (0..100).map_while(|taken| permit(&budget, taken)).collect::<Vec<_>>();
+        let (first, second) = (flood(), flood());
+        assert_eq!((first.len(), second.len()), (8, 4));
     }
 }

@@ -2,7 +2,9 @@
 //! the rule says so.
 
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use http::header::HOST;
 use http::uri::Scheme;
@@ -10,6 +12,7 @@ use http::{Request, Response, StatusCode, Uri, Version};
 use http_body::Body;
 use http_body_util::BodyExt;
 use knarr_gateway_model::{Backend, Rule};
+use tokio::time::Instant;
 use tracing::debug;
 
 use crate::body::RequestBody;
@@ -23,6 +26,9 @@ const MAX_ENDPOINTS: usize = 5;
 /// Larger bodies are not kept for another try.
 const MAX_KEPT: u64 = 64 << 10;
 
+/// The endpoint that answered, and its answer.
+type Answered = Result<(SocketAddr, Response<Answer>), Refusal>;
+
 /// Where a request goes, and how.
 pub(crate) struct Exchange<'a> {
     pub(crate) pool: &'a Arc<Pool>,
@@ -35,11 +41,13 @@ pub(crate) struct Exchange<'a> {
 }
 
 impl Exchange<'_> {
-    /// Sends a request as often as the rule allows; the endpoint that answered.
-    pub(crate) async fn carry_out(
-        &self,
-        mut request: Request<RequestBody>,
-    ) -> Result<(SocketAddr, Response<Answer>), Refusal> {
+    /// Sends a request within the rule's timeout.
+    pub(crate) async fn carry_out(&self, request: Request<RequestBody>) -> Answered {
+        within(self.rule.timeout, pin!(self.with_retries(request))).await
+    }
+
+    /// Sends a request as often as the rule allows.
+    async fn with_retries(&self, mut request: Request<RequestBody>) -> Answered {
         let Some(retry) = &self.rule.retry else { return self.within_time(request).await };
         let length = request.body().size_hint().upper();
         if length.is_some_and(|length| length <= MAX_KEPT) {
@@ -61,17 +69,8 @@ impl Exchange<'_> {
         self.within_time(request).await
     }
 
-    async fn within_time(
-        &self,
-        request: Request<RequestBody>,
-    ) -> Result<(SocketAddr, Response<Answer>), Refusal> {
-        let sent = self.send(request);
-        match self.rule.backend_timeout {
-            None => sent.await,
-            Some(timeout) => tokio::time::timeout(timeout, sent)
-                .await
-                .unwrap_or(Err((StatusCode::GATEWAY_TIMEOUT, "no answer in time\n"))),
-        }
+    async fn within_time(&self, request: Request<RequestBody>) -> Answered {
+        within(self.rule.backend_timeout, pin!(self.send(request))).await
     }
 
     /// Whether the client stays with this endpoint already.
@@ -80,10 +79,7 @@ impl Exchange<'_> {
     }
 
     /// Sends a request to an endpoint; to the next one, if the first does not take it.
-    async fn send(
-        &self,
-        mut request: Request<RequestBody>,
-    ) -> Result<(SocketAddr, Response<Answer>), Refusal> {
+    async fn send(&self, mut request: Request<RequestBody>) -> Answered {
         let all = &self.backend.endpoints;
         let drawn = ((u64::from(self.turn) * all.len() as u64) >> 32) as usize;
         let kept = all.iter().position(|endpoint| self.stayed(*endpoint));
@@ -142,6 +138,17 @@ impl Exchange<'_> {
             }
         }
     }
+}
+
+/// Waits for an answer; the timeout goes on to the end of its body.
+async fn within(timeout: Option<Duration>, answer: impl Future<Output = Answered>) -> Answered {
+    let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
+    let Some(deadline) = deadline else { return answer.await };
+    let late = Err((StatusCode::GATEWAY_TIMEOUT, "no answer in time\n"));
+    let (endpoint, mut response) =
+        tokio::time::timeout_at(deadline, answer).await.unwrap_or(late)?;
+    response.body_mut().timed.end_by(deadline);
+    Ok((endpoint, response))
 }
 
 /// The same request again, if its body is known.

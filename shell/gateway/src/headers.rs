@@ -60,6 +60,7 @@ impl Forwarded {
 }
 
 /// Removes what is about one connection only; the protocol that is to be upgraded to, if any.
+/// That is only ever WebSocket: after `h2c` a client would send requests that no rule has seen.
 pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) -> Option<HeaderValue> {
     let mut upgrades = false;
     if headers.contains_key(CONNECTION) {
@@ -84,7 +85,7 @@ pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) -> Option<HeaderValue> 
     if trailers {
         headers.insert(TE, HeaderValue::from_static("trailers"));
     }
-    upgrade.filter(|_| upgrades)
+    upgrade.filter(|protocol| upgrades && protocol.as_bytes().eq_ignore_ascii_case(b"websocket"))
 }
 
 /// HTTP/2 may have cookies in several headers, HTTP/1.1 has them in one.

@@ -17,7 +17,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
-use crate::body::RequestBody;
+use crate::body::{Error, RequestBody, TimedBody};
 use crate::trust::{Trust, Trusts};
 
 /// An endpoint that does not take a connection in this time is not there.
@@ -180,7 +180,7 @@ async fn sweep(pool: Arc<Pool>) {
 
 /// The body of an endpoint's answer; at its end the connection is free again.
 pub(crate) struct Answer {
-    body: Incoming,
+    pub(crate) timed: TimedBody,
     lease: Option<(Arc<Pool>, Endpoint, Sender)>,
 }
 
@@ -188,8 +188,8 @@ impl Answer {
     pub(crate) fn new(body: Incoming, pool: Arc<Pool>, endpoint: Endpoint, sender: Sender) -> Self {
         // One for many requests is in the pool all the time.
         let lease = matches!(sender, Sender::Http1(_)).then_some((pool, endpoint, sender));
-        let mut answer = Self { body, lease };
-        if answer.body.is_end_stream() {
+        let mut answer = Self { timed: body.into(), lease };
+        if answer.is_end_stream() {
             answer.release();
         }
         answer
@@ -204,16 +204,16 @@ impl Answer {
 
 impl Body for Answer {
     type Data = Bytes;
-    type Error = hyper::Error;
+    type Error = Error;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
-        let polled = Pin::new(&mut self.body).poll_frame(cx);
+    ) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
+        let polled = self.timed.poll(cx);
         match &polled {
             Poll::Ready(Some(Err(_))) => self.lease = None,
-            Poll::Ready(Some(Ok(_))) if !self.body.is_end_stream() => {}
+            Poll::Ready(Some(Ok(_))) if !self.is_end_stream() => {}
             Poll::Ready(_) => self.release(),
             Poll::Pending => {}
         }
@@ -221,10 +221,10 @@ impl Body for Answer {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
+        self.timed.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
+        self.timed.body.size_hint()
     }
 }

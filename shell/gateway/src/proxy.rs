@@ -16,7 +16,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use knarr_gateway_model::{
     Backend, ClientTls, Decision, Filters, LocalPort, NoRoute, Place, Preflight, RequestHead,
-    Router, Rule, WeightedBackend, normalised,
+    Router, Rule, WeightedBackend, normalised, normalised_path,
 };
 use tokio::sync::Notify;
 
@@ -69,8 +69,10 @@ struct Verdict {
     host: HeaderValue,
     decision: Decision,
     turn: u32,
-    /// Which of the rule's backends, and what is behind it; none where the gateway answers itself.
-    target: Option<(usize, Arc<Backend>)>,
+    /// Which of the rule's backends; none where it has none, or redirects.
+    chosen: Option<usize>,
+    /// What is behind that.
+    backend: Result<Arc<Backend>, Refusal>,
 }
 
 impl Verdict {
@@ -80,7 +82,7 @@ impl Verdict {
 
     /// The filters of the rule, then those of its backend.
     fn filters(&self) -> impl Iterator<Item = &Filters> {
-        let backend = self.target.as_ref().map(|(at, _)| &self.rule().backends[*at]);
+        let backend = self.chosen.map(|at| &self.rule().backends[at]);
         let of_backend = backend.and_then(|backend| backend.filters.as_deref());
         self.rule().filters.as_deref().into_iter().chain(of_backend)
     }
@@ -94,8 +96,8 @@ fn answer(code: StatusCode, text: &'static str) -> Response<ResponseBody> {
 
 impl Proxy {
     /// Answers a request.
-    pub(crate) async fn answer(&self, request: Request<Incoming>) -> Response<ResponseBody> {
-        let verdict = match self.judge(&request) {
+    pub(crate) async fn answer(&self, mut request: Request<Incoming>) -> Response<ResponseBody> {
+        let verdict = match normalise(request.uri_mut()).and_then(|()| self.judge(&request)) {
             Ok(verdict) => verdict,
             Err((code, why)) => return answer(code, why),
         };
@@ -103,13 +105,7 @@ impl Proxy {
             return response;
         }
         let origin = request.headers().get(ORIGIN).cloned();
-        let passed = self.pass(&verdict, request);
-        let passed = match verdict.rule().timeout {
-            None => passed.await,
-            Some(timeout) => tokio::time::timeout(timeout, passed)
-                .await
-                .unwrap_or(Err((StatusCode::GATEWAY_TIMEOUT, "no answer in time\n"))),
-        };
+        let passed = self.pass(&verdict, request).await;
         let mut response = passed.unwrap_or_else(|(code, why)| answer(code, why));
         for filters in verdict.filters() {
             edit(response.headers_mut(), &filters.response);
@@ -146,28 +142,21 @@ impl Proxy {
         })?;
         let (share, turn) = self.pool.draw();
         let rule = &decision.rule;
-        if rule.filters.as_ref().is_some_and(|filters| filters.redirect.is_some()) {
-            return Ok(Verdict { host, decision, turn, target: None });
-        }
+        let redirects = rule.filters.as_ref().is_some_and(|filters| filters.redirect.is_some());
         let told = rule.session.as_ref().and_then(|one| sessions::told(one, request.headers()));
         let has = |one: &WeightedBackend, told| {
             let backend = router.backend(&one.name);
             backend.is_some_and(|one| one.endpoints.iter().any(|at| sessions::is(*at, told)))
         };
         let kept = told.and_then(|told| rule.backends.iter().position(|one| has(one, told)));
-        let broken = (StatusCode::INTERNAL_SERVER_ERROR, "the rule has no usable backend\n");
-        let at = kept.or_else(|| rule.backend(share)).ok_or(broken)?;
-        let name = &rule.backends[at].name;
-        if name.is_empty() {
-            return Err(broken);
-        }
-        match router.backend(name) {
-            Some(backend) if !backend.endpoints.is_empty() => {
-                let target = Some((at, backend.clone()));
-                Ok(Verdict { host, decision, turn, target })
-            }
-            _ => Err((StatusCode::SERVICE_UNAVAILABLE, "the Service has no endpoint\n")),
-        }
+        let chosen = kept.or_else(|| rule.backend(share)).filter(|_| !redirects);
+        let name = chosen.map(|at| &rule.backends[at].name).filter(|name| !name.is_empty());
+        let backend = match name.map(|name| router.backend(name)) {
+            None => Err((StatusCode::INTERNAL_SERVER_ERROR, "the rule has no usable backend\n")),
+            Some(Some(backend)) if !backend.endpoints.is_empty() => Ok(backend.clone()),
+            Some(_) => Err((StatusCode::SERVICE_UNAVAILABLE, "the Service has no endpoint\n")),
+        };
+        Ok(Verdict { host, decision, turn, chosen, backend })
     }
 
     /// Whether a request for a host belongs on this connection, as things are now.
@@ -191,10 +180,11 @@ impl Proxy {
         verdict: &Verdict,
         request: &Request<Incoming>,
     ) -> Option<Response<ResponseBody>> {
-        let filters = verdict.rule().filters.as_ref()?;
+        let cors = verdict.filters().filter_map(|filters| filters.cors.as_ref()).last();
         let headers = request.headers();
         let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
-        if let Some((cors, origin)) = filters.cors.as_ref().zip(text(ORIGIN))
+        if let Some(cors) = cors
+            && let Some(origin) = text(ORIGIN)
             && request.method() == Method::OPTIONS
             && let Some(method) = text(ACCESS_CONTROL_REQUEST_METHOD)
         {
@@ -204,7 +194,7 @@ impl Proxy {
             put_all(response.headers_mut(), cors.preflight(origin, asked));
             return Some(response);
         }
-        let redirect = filters.redirect.as_ref()?;
+        let redirect = verdict.filters().find_map(|filters| filters.redirect.as_ref())?;
         let authority: Option<Authority> = verdict.host.as_bytes().try_into().ok();
         let from = Place {
             scheme: self.forwarded.scheme(),
@@ -218,7 +208,7 @@ impl Proxy {
         let mut response = answer(code, "");
         let location = HeaderValue::try_from(redirect.location(&from)).ok()?;
         response.headers_mut().insert(LOCATION, location);
-        edit(response.headers_mut(), &filters.response);
+        verdict.filters().for_each(|filters| edit(response.headers_mut(), &filters.response));
         Some(response)
     }
 
@@ -228,8 +218,7 @@ impl Proxy {
         verdict: &Verdict,
         mut request: Request<Incoming>,
     ) -> Result<Response<ResponseBody>, Refusal> {
-        let broken = (StatusCode::INTERNAL_SERVER_ERROR, "the rule has no usable backend\n");
-        let (_, backend) = verdict.target.as_ref().ok_or(broken)?;
+        let backend = verdict.backend.as_ref().map_err(|refusal| *refusal)?;
         let rule = verdict.rule();
         let session = rule.session.as_ref();
         let stays =
@@ -260,18 +249,24 @@ impl Proxy {
         if let Some(session) = session.filter(|_| !exchange.stayed(endpoint)) {
             sessions::tell(session, endpoint, response.headers_mut());
         }
-        Ok(self.finish(response, client))
+        self.finish(response, protocol.map(|_| client))
     }
 
     /// An endpoint's answer as the client gets it. After an upgrade the two are joined.
-    fn finish(&self, mut response: Response<Answer>, client: OnUpgrade) -> Response<ResponseBody> {
+    fn finish(
+        &self,
+        mut response: Response<Answer>,
+        client: Option<OnUpgrade>,
+    ) -> Result<Response<ResponseBody>, Refusal> {
         let switches = response.status() == StatusCode::SWITCHING_PROTOCOLS;
         let endpoint = switches.then(|| hyper::upgrade::on(&mut response));
         let protocol = remove_hop_by_hop(response.headers_mut());
         if let Some(endpoint) = endpoint {
+            let unasked = (StatusCode::BAD_GATEWAY, "an upgrade that was not asked for\n");
+            let (client, protocol) = client.zip(protocol).ok_or(unasked)?;
             let headers = response.headers_mut();
             headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
-            headers.extend(protocol.map(|protocol| (UPGRADE, protocol)));
+            headers.insert(UPGRADE, protocol);
             let (open, outdated) = (self.open.clone(), self.outdated());
             tokio::spawn(async move {
                 if let (Ok(client), Ok(endpoint)) = tokio::join!(client, endpoint) {
@@ -282,7 +277,7 @@ impl Proxy {
                 }
             });
         }
-        response.map(Either::Left)
+        Ok(response.map(Either::Left))
     }
 
     /// Waits until other clients are let in than when the connection began.
@@ -349,6 +344,16 @@ fn host(request: &Request<Incoming>) -> Option<HeaderValue> {
     }
 }
 
+/// Brings the path into the form that rules and endpoints both see.
+fn normalise(uri: &mut Uri) -> Result<(), Refusal> {
+    let ambiguous = (StatusCode::BAD_REQUEST, "a path that can be read in two ways\n");
+    let path = normalised_path(uri.path()).ok_or(ambiguous)?;
+    if path != uri.path() {
+        *uri = with_path(uri, &path).ok_or(ambiguous)?;
+    }
+    Ok(())
+}
+
 /// Path and query alone.
 fn origin_form(uri: &Uri) -> Uri {
     match uri.authority() {
@@ -357,11 +362,13 @@ fn origin_form(uri: &Uri) -> Uri {
     }
 }
 
-/// Another path with the same query.
+/// The same with another path.
 fn with_path(uri: &Uri, path: &str) -> Option<Uri> {
     let text = match uri.query() {
         Some(query) => format!("{path}?{query}"),
         None => path.to_owned(),
     };
-    PathAndQuery::try_from(text).ok().map(Uri::from)
+    let mut parts = uri.clone().into_parts();
+    parts.path_and_query = Some(PathAndQuery::try_from(text).ok()?);
+    Uri::from_parts(parts).ok()
 }

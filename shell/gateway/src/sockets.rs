@@ -42,6 +42,8 @@ pub struct Sockets {
     /// Each connection has one.
     permits: Arc<Semaphore>,
     max_connections: u32,
+    /// Each flow of datagrams has one. Their sources can be forged, so they take none of `permits`.
+    flows: Arc<Semaphore>,
 }
 
 impl Sockets {
@@ -63,6 +65,7 @@ impl Sockets {
             routed,
             permits,
             max_connections,
+            flows: Arc::new(Semaphore::new(max_connections.div_ceil(2) as usize)),
         }
     }
 
@@ -108,7 +111,12 @@ impl Sockets {
         if protocol == Protocol::Udp {
             let socket =
                 bind(address, number, UdpSocket::bind).await.map_err(|error| error.to_string())?;
-            acceptor.spawn(datagrams::serve(socket, port, self.current.clone()));
+            acceptor.spawn(datagrams::serve(
+                socket,
+                port,
+                self.current.clone(),
+                self.flows.clone(),
+            ));
             return Ok(acceptor);
         }
         let listener =

@@ -2,6 +2,10 @@
 //! sockets of the test.
 #![allow(clippy::unwrap_used)] // a test fails by panicking
 
+#[path = "traffic/requests.rs"]
+mod requests;
+#[path = "traffic/tls.rs"]
+mod tls;
 mod world;
 
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
@@ -64,6 +68,10 @@ fn a_load_balancer_names_the_client() {
     let header = "PROXY TCP4 192.0.2.7 192.0.2.8 4000 80\r\n";
     let asked = gateway.ask_from("127.0.0.9", &format!("{header}{request}"));
     assert!(asked.contains("\nx-forwarded-for: 192.0.2.7\n"), "{asked}");
+    // Version 2: signature, PROXY over TCP and IPv4, length, addresses, ports.
+    let binary = "\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c\x0a\0\0\x07\x0a\0\0\x08\x10\0\0\x50";
+    let asked = gateway.ask_from("127.0.0.9", &format!("{binary}{request}"));
+    assert!(asked.contains("\nx-forwarded-for: 10.0.0.7\n"), "{asked}");
     assert_eq!(gateway.ask_from("127.0.0.9", request), "");
     assert!(gateway.ask(&format!("{header}{request}")).starts_with("HTTP/1.1 400"));
 }
@@ -119,6 +127,15 @@ const RULES: &[(&str, &[&str])] = &[
     (
         "timeouts: {request: 100ms}, backendRefs: [{name: silent, port: 80}]",
         &["HTTP/1.1 504 Gateway Timeout"],
+    ),
+    (
+        "timeouts: {backendRequest: 100ms}, backendRefs: [{name: silent, port: 80}]",
+        &["HTTP/1.1 504 Gateway Timeout"],
+    ),
+    (
+        "backendRefs: [{name: empty, port: 80, filters: [{type: RequestRedirect, requestRedirect: \
+         {scheme: https}}]}]",
+        &["HTTP/1.1 302 Found", "location: https://h/foo/bar?q"],
     ),
     (
         "retry: {codes: [503], attempts: 2}, backendRefs: [{name: third, port: 80}]",

@@ -19,7 +19,7 @@ use knarr_reconcile::Change;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
-const PATIENCE: Duration = Duration::from_secs(10);
+pub const PATIENCE: Duration = Duration::from_secs(10);
 
 /// What the gateway knows, and what it serves.
 struct State {
@@ -65,8 +65,12 @@ impl Gateway {
         self.ports[name]
     }
 
-    pub fn tell(&self, kind: Kind, name: &str, mut object: Value) {
+    pub fn tell(&self, kind: Kind, name: &str, object: Value) {
         let namespace = if kind == Kind::GatewayClass { "" } else { "a" };
+        self.tell_in(namespace, kind, name, object);
+    }
+
+    pub fn tell_in(&self, namespace: &str, kind: Kind, name: &str, mut object: Value) {
         object["metadata"]["name"] = name.into();
         object["metadata"]["namespace"] = namespace.into();
         let bytes = Bytes::from(serde_json::to_vec(&object).unwrap());
@@ -111,6 +115,11 @@ impl Gateway {
     /// Sends a request as it is; all that comes back until the connection ends.
     pub fn ask(&self, request: &str) -> String {
         answer(self.connect(), request)
+    }
+
+    /// The same for a GET with more header lines.
+    pub fn get(&self, path: &str, headers: &str) -> String {
+        self.ask(&format!("GET {path} HTTP/1.1\r\nHost: h\r\n{headers}Connection: close\r\n\r\n"))
     }
 
     /// The same from another address of this machine.
@@ -164,7 +173,7 @@ pub fn endpoint(mut serve: impl FnMut(&mut TcpStream) + Send + 'static) -> Socke
 }
 
 /// The lines of a message up to the empty one.
-pub fn read_head(stream: &mut TcpStream) -> String {
+pub fn read_head(stream: &mut impl Read) -> String {
     let mut head = Vec::new();
     let mut byte = [0];
     while !head.ends_with(b"\r\n\r\n") && stream.read(&mut byte).is_ok_and(|length| length == 1) {

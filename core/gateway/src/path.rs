@@ -1,0 +1,53 @@
+//! Paths in their normal form (RFC 3986, 6.2.2), so that the endpoint serves the path that a rule
+//! was found for.
+
+use alloc::borrow::Cow;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+/// A path with unreserved characters decoded and without dot segments. `None` for one with a broken
+/// escape, or that some servers would still find a `..` in.
+pub fn normalised_path(path: &str) -> Option<Cow<'_, str>> {
+    if !path.contains(['%', '\\']) && !path.contains("/.") {
+        return Some(path.into());
+    }
+    let path = remove_dot_segments(&decode_unreserved(path)?)?;
+    (!hides_dot_segment(&path)).then_some(path.into())
+}
+
+fn decode_unreserved(path: &str) -> Option<String> {
+    let mut parts = path.split('%');
+    let mut decoded = String::from(parts.next()?);
+    for part in parts {
+        let digits = part.get(..2).filter(|two| two.bytes().all(|it| it.is_ascii_hexdigit()))?;
+        let byte = u8::from_str_radix(digits, 16).ok()?;
+        match byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
+            true => decoded.push(byte.into()),
+            false => decoded.extend(["%", digits]),
+        }
+        decoded.push_str(&part[2..]);
+    }
+    Some(decoded)
+}
+
+fn remove_dot_segments(path: &str) -> Option<String> {
+    let mut kept = Vec::new();
+    for segment in path.strip_prefix('/')?.split('/') {
+        match segment {
+            "." => {}
+            ".." => drop(kept.pop()),
+            _ => kept.push(segment),
+        }
+    }
+    if path.ends_with("/.") || path.ends_with("/..") {
+        kept.push("");
+    }
+    Some(format!("/{}", kept.join("/")))
+}
+
+/// Some servers take an encoded slash or a backslash for a slash, or cut a segment at `;`.
+fn hides_dot_segment(path: &str) -> bool {
+    let path = path.to_ascii_lowercase().replace("%2f", "/").replace("%5c", "/");
+    path.split(['/', '\\']).any(|segment| segment.split(';').next() == Some(".."))
+}

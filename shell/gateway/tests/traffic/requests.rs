@@ -1,0 +1,173 @@
+//! What reaches endpoints, and what does not.
+
+use std::io::{Read, Write};
+use std::net::{SocketAddr, UdpSocket};
+use std::sync::mpsc;
+
+use knarr_gateway_model::Kind;
+
+use crate::world::{Gateway, PATIENCE, echo, endpoint, grpc, read_head};
+use crate::{TO_ECHO, route};
+
+/// A gateway with one rule, and these endpoints of the Service `echo`.
+fn gateway(rule: &str, endpoints: &[SocketAddr]) -> Gateway {
+    let gateway = Gateway::new();
+    gateway.service("echo", endpoints);
+    gateway.put(Kind::HttpRoute, "r", &route(rule));
+    gateway
+}
+
+fn header<'a>(answer: &'a str, name: &str) -> Option<&'a str> {
+    answer.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
+}
+
+#[test]
+fn rules_and_endpoints_see_the_same_normalised_path() {
+    let matches = "matches: [{path: {value: /a}}, {path: {value: /%7Eme}}]";
+    let gateway = gateway(&format!("{matches}, {TO_ECHO}"), &[echo()]);
+    for (path, expected) in [
+        // The example of RFC 3986, 5.2.4.
+        ("/a/b/c/./../../g", "GET /a/g "),
+        ("http://h/../%61/b/..?q=/../%", "GET /a/?q=/../% "),
+        ("/a/.b//c%2Fd%20/..e/%252e%252e", "GET /a/.b//c%2Fd%20/..e/%252e%252e "),
+        ("/%7eme", "GET /~me "),
+        ("/a/../admin", "HTTP/1.1 404"),
+        ("/a/%2e%2E/admin", "HTTP/1.1 404"),
+        ("/a/..%2Fadmin", "HTTP/1.1 400"),
+        ("/a/..%5cadmin", "HTTP/1.1 400"),
+        ("/a/b\\..\\..\\admin", "HTTP/1.1 400"),
+        ("/a/..;x/admin", "HTTP/1.1 400"),
+        ("/a/%%32e%%32e/admin", "HTTP/1.1 400"),
+    ] {
+        let answer = gateway.get(path, "");
+        assert!(answer.contains(expected), "{path}: {answer}");
+    }
+}
+
+#[test]
+fn only_websocket_is_upgraded_to() {
+    let gateway = gateway(TO_ECHO, &[echo()]);
+    let ask = |to| gateway.get("/", &format!("Connection: Upgrade\r\nUpgrade: {to}\r\n"));
+    for protocol in ["h2c", "websocket, h2c"] {
+        let answer = ask(protocol);
+        assert!(answer.starts_with("HTTP/1.1 200") && !answer.contains("upgrade"), "{answer}");
+    }
+    for (asked, given) in [("websocket", "h2c"), ("h2c", "websocket")] {
+        let switches = endpoint(move |stream| {
+            read_head(stream);
+            write!(stream, "HTTP/1.1 101 X\r\nConnection: Upgrade\r\nUpgrade: {given}\r\n\r\n")
+                .ok();
+        });
+        gateway.service("echo", &[switches]);
+        let answer = ask(asked);
+        assert!(answer.starts_with("HTTP/1.1 502"), "{asked}: {answer}");
+    }
+}
+
+#[test]
+fn timeouts_cut_a_stalled_body() {
+    for timeouts in ["request: 500ms", "request: 1h, backendRequest: 500ms"] {
+        let stalls = endpoint(|stream| {
+            read_head(stream);
+            stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 8\r\n\r\nhalf").ok();
+            read_head(stream);
+        });
+        let gateway = gateway(&format!("timeouts: {{{timeouts}}}, {TO_ECHO}"), &[stalls]);
+        let mut stream = gateway.connect();
+        stream.write_all(b"GET / HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n").unwrap();
+        let end = stream.read_to_end(&mut Vec::new());
+        assert!(end.is_ok(), "{timeouts}: {end:?}");
+    }
+}
+
+#[test]
+fn preflights_are_answered_for_rules_and_for_backends() {
+    let cors = "filters: [{type: CORS, cors: {allowOrigins: [\"https://a.example\"], \
+                allowMethods: [PUT], allowHeaders: [x-a], maxAge: 60}}]";
+    let of_backend = format!("backendRefs: [{{name: echo, port: 80, {cors}}}]");
+    for rule in [format!("{cors}, {TO_ECHO}"), of_backend] {
+        let gateway = gateway(&rule, &[echo()]);
+        let ask = |origin| {
+            gateway.ask(&format!(
+                "OPTIONS / HTTP/1.1\r\nHost: h\r\nOrigin: {origin}\r\nConnection: close\r\n\
+                 Access-Control-Request-Method: PUT\r\nAccess-Control-Request-Headers: x-a\r\n\r\n"
+            ))
+        };
+        let answer = ask("https://a.example");
+        assert!(answer.starts_with("HTTP/1.1 204"), "{rule}: {answer}");
+        let names = ["allow-origin", "allow-methods", "allow-headers", "max-age"];
+        let values = names.map(|name| header(&answer, &format!("access-control-{name}")));
+        assert_eq!(values, ["https://a.example", "PUT", "x-a", "60"].map(Some));
+        assert!(!ask("https://b.example").contains("access-control-allow"));
+    }
+}
+
+/// The answers to 200 requests on one connection.
+fn many(gateway: &Gateway) -> String {
+    let request = "GET / HTTP/1.1\r\nHost: h\r\n";
+    let first = format!("{request}\r\n").repeat(199);
+    gateway.ask(&format!("{first}{request}Connection: close\r\n\r\n"))
+}
+
+#[test]
+fn requests_are_split_by_weight() {
+    let rule = "backendRefs: [{name: echo, port: 80, weight: 70}, {name: b, port: 80, weight: 30}, \
+                {name: c, port: 80, weight: 0}]";
+    let endpoints = [echo(), echo(), echo()];
+    let gateway = gateway(rule, &endpoints[..1]);
+    gateway.service("b", &endpoints[1..2]);
+    gateway.service("c", &endpoints[2..]);
+    let answers = many(&gateway);
+    let [a, b, c] = endpoints.map(|at| answers.matches(&format!("served-by: {at}\n")).count());
+    assert!(a.abs_diff(140) <= 10 && a + b == 200 && c == 0, "{a} {b} {c}");
+}
+
+#[test]
+fn a_mirror_gets_its_percentage() {
+    for share in ["percent: 20", "fraction: {numerator: 1, denominator: 5}"] {
+        let mirror = format!("requestMirror: {{{share}, backendRef: {{name: mirror, port: 80}}}}");
+        let gateway = gateway(&format!("filters: [{{{mirror}}}], {TO_ECHO}"), &[echo()]);
+        let (send, copies) = mpsc::channel();
+        gateway.service("mirror", &[endpoint(move |stream| drop(send.send(read_head(stream))))]);
+        many(&gateway);
+        // 40 are due; the last ones may be on their way.
+        (0..30).for_each(|_| drop(copies.recv_timeout(PATIENCE).unwrap()));
+        assert!(copies.try_iter().count() <= 20, "{share}");
+    }
+}
+
+#[test]
+fn a_session_is_kept_by_a_header() {
+    let rule = format!("sessionPersistence: {{type: Header, sessionName: X-Session}}, {TO_ECHO}");
+    let gateway = gateway(&rule, &[echo(), echo(), echo()]);
+    let first = gateway.get("/", "");
+    let session = format!("X-Session: {}\r\n", header(&first, "x-session").unwrap());
+    for _ in 0..10 {
+        assert_eq!(header(&gateway.get("/", &session), "served-by"), header(&first, "served-by"));
+    }
+}
+
+#[test]
+fn endpoints_speak_http2_where_their_service_says_so() {
+    let gateway = gateway(TO_ECHO, &[grpc()]);
+    assert!(gateway.get("/", "").starts_with("HTTP/1.1 502"));
+    gateway.put(Kind::Service, "echo", "{ports: [{port: 80, appProtocol: kubernetes.io/h2c}]}");
+    let answer = gateway.get("/", "");
+    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+}
+
+#[test]
+fn datagrams_leave_an_endpoint_that_is_removed() {
+    let gateway = Gateway::new();
+    gateway.put(Kind::UdpRoute, "r", &route("backendRefs: [{name: udp, port: 80}]"));
+    let [client, servers @ ..] = [(); 3].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
+    for server in &servers {
+        server.set_read_timeout(Some(PATIENCE)).unwrap();
+        gateway.service("udp", &[server.local_addr().unwrap()]);
+        let [first, second] = [(); 2].map(|()| {
+            client.send_to(b"x", ("127.0.0.1", gateway.port("udp"))).unwrap();
+            server.recv_from(&mut [0]).unwrap()
+        });
+        assert_eq!(first, second, "one flow while the endpoint stays");
+    }
+}

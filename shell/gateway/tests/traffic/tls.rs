@@ -1,0 +1,168 @@
+//! Certificates of listeners and of endpoints.
+
+use std::io::{self, BufRead, BufReader, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use knarr_gateway_model::Kind;
+use rcgen::{BasicConstraints, Certificate, CertificateParams, IsCa, Issuer, KeyPair, SanType};
+use rustls::pki_types::PrivateKeyDer;
+use rustls::{
+    ClientConfig, ClientConnection, RootCertStore, ServerConfig, ServerConnection, StreamOwned,
+};
+use serde_json::{Value, json};
+
+use crate::world::{Gateway, PATIENCE, echo, endpoint, free_port, read_answer, read_head};
+use crate::{Client, DAMAGED, TO_ECHO, route};
+
+/// A server's certificate for the name `h` and the URI `spiffe://h`, from an authority of its own.
+struct Identity {
+    authority: Certificate,
+    certificate: Certificate,
+    key: KeyPair,
+}
+
+impl Identity {
+    fn new() -> Self {
+        let [issuer, key] = [(); 2].map(|()| KeyPair::generate().unwrap());
+        let mut params = CertificateParams::default();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let authority = params.self_signed(&issuer).unwrap();
+        let mut own = CertificateParams::new(["h".to_owned()]).unwrap();
+        own.subject_alt_names.push(SanType::URI("spiffe://h".try_into().unwrap()));
+        let certificate = own.signed_by(&key, &Issuer::new(params, issuer)).unwrap();
+        Self { authority, certificate, key }
+    }
+
+    fn secret(&self) -> Value {
+        secret(&self.certificate.pem(), &self.key)
+    }
+
+    /// An endpoint that shows it.
+    fn endpoint(&self) -> SocketAddr {
+        let chain = vec![self.certificate.der().clone()];
+        let key = PrivateKeyDer::Pkcs8(self.key.serialize_der().into());
+        let config = ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key);
+        let config = Arc::new(config.unwrap());
+        endpoint(move |stream| {
+            let mut tls = StreamOwned::new(ServerConnection::new(config.clone()).unwrap(), stream);
+            if !read_head(&mut tls).is_empty() {
+                let answer = b"HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
+                tls.write_all(answer).unwrap();
+            }
+        })
+    }
+
+    /// A client that trusts nothing else.
+    fn client(&self, port: u16) -> Client {
+        let mut roots = RootCertStore::empty();
+        roots.add(self.authority.der().clone()).unwrap();
+        let config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+        let client = ClientConnection::new(config.into(), "h".try_into().unwrap()).unwrap();
+        let stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        BufReader::new(StreamOwned::new(client, stream))
+    }
+}
+
+fn secret(certificate: &str, key: &KeyPair) -> Value {
+    let key = STANDARD.encode(key.serialize_pem());
+    json!({"data": {"tls.crt": STANDARD.encode(certificate), "tls.key": key}})
+}
+
+/// An answer with status 200, or why the connection failed.
+fn ask(client: &mut Client) -> io::Result<String> {
+    client.get_mut().write_all(b"GET / HTTP/1.1\r\nHost: h\r\n\r\n")?;
+    client.fill_buf()?;
+    let answer = read_answer(client);
+    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+    Ok(answer)
+}
+
+/// A Gateway with one listener, whose certificate is the Secret `own`.
+fn listener(port: u16, hostname: &str, protocol: &str, mode: &str) -> Value {
+    let listener = json!({"name": "tls", "port": port, "hostname": hostname, "protocol": protocol,
+        "tls": {"mode": mode, "certificateRefs": [{"name": "own"}]}});
+    json!({"spec": {"gatewayClassName": "knarr", "listeners": [listener]}})
+}
+
+/// A gateway that serves `h` by HTTPS, and its port.
+fn https(own: &Identity) -> (Gateway, u16) {
+    let (gateway, port) = (Gateway::new(), free_port());
+    gateway.tell(Kind::Secret, "own", own.secret());
+    gateway.tell(Kind::Gateway, "g", listener(port, "h", "HTTPS", "Terminate"));
+    gateway.service("echo", &[echo()]);
+    gateway.put(Kind::HttpRoute, "r", &route(TO_ECHO));
+    (gateway, port)
+}
+
+#[test]
+fn endpoints_need_the_authority_and_a_name_of_their_policy() {
+    let (gateway, right, wrong) = (Gateway::new(), Identity::new(), Identity::new());
+    gateway.service("echo", &[right.endpoint()]);
+    gateway.put(Kind::HttpRoute, "r", &route(TO_ECHO));
+    for (trusted, names, code) in [
+        (&right, "hostname: h", 200),
+        (&wrong, "hostname: h", 502),
+        (&right, "hostname: other", 502),
+        (&right, "hostname: other, subjectAltNames: [{hostname: h}]", 200),
+        (&right, "hostname: h, subjectAltNames: [{hostname: other}]", 502),
+        (&right, "hostname: other, subjectAltNames: [{uri: 'spiffe://h'}]", 200),
+        (&right, "hostname: h, subjectAltNames: [{uri: 'spiffe://other'}]", 502),
+    ] {
+        gateway.tell(Kind::ConfigMap, "ca", json!({"data": {"ca.crt": trusted.authority.pem()}}));
+        let policy = format!(
+            "{{targetRefs: [{{group: '', kind: Service, name: echo}}], validation: {{{names}, \
+             caCertificateRefs: [{{group: '', kind: ConfigMap, name: ca}}]}}}}"
+        );
+        gateway.put(Kind::BackendTlsPolicy, "p", &policy);
+        let answer = gateway.get("/", "");
+        assert!(answer.starts_with(&format!("HTTP/1.1 {code}")), "{names}: {answer}");
+    }
+}
+
+#[test]
+fn tls_routes_end_tls_at_the_gateway_or_at_the_endpoint() {
+    let (own, of_endpoint) = (Identity::new(), Identity::new());
+    let (gateway, port) = https(&own);
+    gateway.put(Kind::TlsRoute, "r", &route(TO_ECHO));
+    gateway.tell(Kind::Gateway, "g", listener(port, "h", "TLS", "Terminate"));
+    let answer = ask(&mut own.client(port)).unwrap();
+    assert!(answer.ends_with("GET / HTTP/1.1\r\nHost: h\r\n\r\n"), "not as it was sent: {answer}");
+    gateway.service("echo", &[of_endpoint.endpoint()]);
+    gateway.tell(Kind::Gateway, "g", listener(port, "h", "TLS", "Passthrough"));
+    ask(&mut of_endpoint.client(port)).unwrap();
+    gateway.tell(Kind::Gateway, "g", listener(port, "other", "TLS", "Passthrough"));
+    ask(&mut of_endpoint.client(port)).unwrap_err();
+}
+
+#[test]
+fn an_open_connection_outlives_its_certificate() {
+    let (old, new) = (Identity::new(), Identity::new());
+    let (gateway, port) = https(&old);
+    let mut open = old.client(port);
+    ask(&mut open).unwrap();
+    gateway.tell(Kind::Secret, "own", new.secret());
+    ask(&mut new.client(port)).unwrap();
+    ask(&mut old.client(port)).unwrap_err();
+    ask(&mut open).unwrap();
+}
+
+#[test]
+fn a_hostile_certificate_changes_nothing_for_others() {
+    let (own, hostile) = (Identity::new(), Identity::new());
+    let (gateway, port) = https(&own);
+    let stolen = secret(&own.certificate.pem(), &hostile.key);
+    for secret in [hostile.secret(), stolen, secret(DAMAGED, &hostile.key)] {
+        // Its namespace comes first by name.
+        gateway.tell_in("0", Kind::Secret, "own", secret);
+        for host in ["h", "other", ""] {
+            gateway.tell_in("0", Kind::Gateway, "g", listener(port, host, "HTTPS", "Terminate"));
+            let rules = json!({"spec": {"parentRefs": [{"name": "g"}], "rules": [{}]}});
+            gateway.tell_in("0", Kind::HttpRoute, "r", rules);
+            ask(&mut own.client(port)).unwrap();
+        }
+    }
+}
