@@ -49,7 +49,7 @@ const BENCHMARKS: &[Benchmark] = &[
         scheduler::scheduler,
     ),
     ("dns", "questions for the addresses of 1,000 Services, beside unbound", dns),
-    ("gateway", "requests from outside, plain and with TLS, beside nginx", gateway),
+    ("gateway", "requests from outside, plain and with TLS, beside nginx; route changes", gateway),
 ];
 
 /// What benchmarks run that are programs of their own: crates' examples.
@@ -63,6 +63,7 @@ const EXAMPLES: &[(&str, &str, &str)] = &[
     ("scheduler", "knarr-scheduler", "backlog"),
     ("dns", "knarr-dns", "questions"),
     ("gateway", "knarr-gateway", "load"),
+    ("gateway", "knarr-gateway", "route_changes"),
 ];
 
 const RUNS: usize = 10;
@@ -409,7 +410,21 @@ fn gateway(_: &Site) -> Outcome<Vec<Row>> {
         rows.push(Row::new(format!("requests, {what}"), "k/core-s", rates));
         rows.push(Row::new(format!("p99 of requests, {what}"), "µs", figures("p99")));
     }
+    rows.extend(route_changes()?);
     Ok(rows)
+}
+
+fn route_changes() -> Outcome<Vec<Row>> {
+    let output = Command::new(root().join("target/release/examples/route_changes")).output()?;
+    if !output.status.success() {
+        return Err(String::from_utf8_lossy(&output.stderr).into_owned().into());
+    }
+    let figures: serde_json::Value = serde_json::from_slice(&output.stdout)?;
+    let row = |name: &str| -> Outcome<Row> {
+        let figure = figures[name].as_f64().ok_or("a figure is missing")?;
+        Ok(Row::new(format!("one of 10,000 routes changed, {name}"), "ms", vec![figure]))
+    };
+    Ok(vec![row("p50")?, row("p99")?, row("max")?.at_most(50.0)])
 }
 
 /// Median and p90 in milliseconds from a line like `crun: p50 5.3ms p90 812.5µs p99 1.2s of 200`.
