@@ -66,6 +66,26 @@ fn certificate(machine: &Machine, name: &str) {
     machine.apply(&machine.kubectl(&secret));
 }
 
+/// The document that Chromium shows for `https://web.example/`; it trusts the key of the last
+/// [`certificate`] only.
+fn browse(machine: &Machine) -> String {
+    let hash = "openssl pkey -in \"$0\" -pubout -outform der | openssl sha256 -binary | base64";
+    let hash = Outcome::of(Command::new("sh").args(["-c", hash]).arg(machine.path("key.pem"))).out;
+    let flags = "--headless --disable-gpu --disable-quic --no-first-run --no-proxy-server \
+                 --disable-background-networking --disable-component-update --disable-sync";
+    let home = machine.path("chromium");
+    std::fs::create_dir(&home).unwrap();
+    let mut chromium = Command::new("chromium");
+    chromium.args(flags.split(' ')).env("HOME", &home);
+    // As root it does not start with its sandbox.
+    chromium.args(rustix::process::geteuid().is_root().then_some("--no-sandbox"));
+    chromium.arg(format!("--user-data-dir={}", home.display()));
+    chromium.arg(format!("--ignore-certificate-errors-spki-list={}", hash.trim()));
+    chromium.arg("--host-resolver-rules=MAP web.example 198.51.100.10, MAP * ~NOTFOUND");
+    let outcome = Outcome::of(chromium.args(["--dump-dom", "https://web.example/"]));
+    outcome.out + &outcome.err
+}
+
 #[test]
 fn an_ingress_leads_to_pods() {
     alone(|machine| {
@@ -94,6 +114,8 @@ fn an_ingress_leads_to_pods() {
         );
         certificate(machine, "web.example");
         until("the new certificate", || curl(&trusted).status.success());
+        let shown = browse(machine);
+        assert!(shown.contains(">nginx on web-"), "{shown:.2000}");
 
         // Nobody takes the gateway's traffic by a Service for its port, which is free after it.
         let ports = "get service gateway -n kube-system -o jsonpath={.spec.ports[*].port}";
