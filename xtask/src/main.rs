@@ -4,6 +4,7 @@
 use std::process::ExitCode;
 
 mod bench;
+mod feature_tests;
 mod image;
 mod kinds;
 mod not_kept;

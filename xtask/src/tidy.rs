@@ -81,6 +81,7 @@ fn check(root: &Path) -> Vec<String> {
         check_source(&name, &text, &mut broken);
     }
     broken.extend(crate::not_kept::check(root));
+    broken.extend(crate::feature_tests::check(root));
     broken
 }
 
