@@ -21,10 +21,15 @@ use crate::routes::Context;
 use crate::rule::{
     Conditions, Entry, Filters, Mirror, PathMatch, Retry, Rule, Session, TextMatch, WeightedBackend,
 };
-use crate::status::Condition;
+use crate::status::{Condition, PARTIALLY_INVALID};
 
 /// Repetitions where a route only says that there are some.
 const ATTEMPTS: u32 = 2;
+/// The most that it may ask for: each multiplies what one request costs the gateway.
+const MAX_ATTEMPTS: u32 = 10;
+/// Headers that say where a message ends or what follows it. Connections are shared with the
+/// routes of others, so these are the gateway's alone.
+const FRAMING: [&str; 4] = ["connection", "content-length", "transfer-encoding", "upgrade"];
 /// What a session's cookie or header is called, if a route does not say.
 const SESSION: &str = "knarr-session";
 
@@ -39,6 +44,8 @@ pub(crate) struct Rules {
     pub(crate) resolved: Condition,
     /// Why the route is not accepted at all.
     pub(crate) unsupported: Option<Condition>,
+    /// Which rules are dropped, where others are not.
+    pub(crate) partially_invalid: Option<Condition>,
 }
 
 /// Why a value of a route is not supported.
@@ -60,42 +67,55 @@ impl Rules {
             references: BTreeSet::new(),
             resolved: Condition::good("ResolvedRefs"),
             unsupported: None,
+            partially_invalid: None,
         };
         let id = (context.kind, context.route.metadata.key());
         if let Some(why) = expressions.refusal(&id) {
             rules.unsupported = Some(unsupported(why));
             return rules;
         }
-        let origin = context.route.metadata.origin();
-        for (at, spec) in context.route.spec.rules.iter().enumerate() {
-            let rule = match rules.rule(context, spec) {
-                Ok(rule) => Arc::new(rule),
-                Err(condition) => {
-                    rules.unsupported = Some(condition);
-                    return rules;
-                }
-            };
-            if !matches!(context.kind, Kind::HttpRoute | Kind::GrpcRoute) {
-                rules.stream.get_or_insert(rule);
-                continue;
-            }
-            let everything = [RouteMatch::default()];
-            let matches = if spec.matches.is_empty() { &everything } else { &spec.matches[..] };
-            for (of_rule, wanted) in matches.iter().enumerate() {
-                match matched(wanted, expressions) {
-                    Ok((path, conditions)) => {
-                        let place = (&origin, (at, of_rule));
-                        let entry = Entry::new(path, conditions, place, rule.clone());
-                        rules.entries.push(Arc::new(entry));
-                    }
-                    Err(condition) => {
-                        rules.unsupported = Some(condition);
-                        return rules;
-                    }
-                }
+        let count = context.route.spec.rules.len();
+        let dropped = (0..count).filter_map(|at| {
+            let why = rules.add(context, at, expressions).err()?;
+            Some(format!("spec.rules[{at}]: {:.1000}", why.message))
+        });
+        let dropped: Vec<_> = dropped.collect();
+        match dropped.len() {
+            0 => {}
+            all if all == count => rules.unsupported = Some(unsupported(dropped.join("; "))),
+            _ => {
+                let why = unsupported(format!("Dropped Rule {}", dropped.join("; ")));
+                rules.partially_invalid =
+                    Some(Condition { kind: PARTIALLY_INVALID, is_true: true, ..why });
             }
         }
         rules
+    }
+
+    /// Adds a rule of the route. The valid matches of an invalid one lead to no backend: its
+    /// requests get an error, and do not get past its filters by another rule.
+    fn add<C: Clone + PartialEq>(
+        &mut self,
+        context: &Context<'_, C>,
+        at: usize,
+        expressions: &mut Expressions,
+    ) -> Result<(), Unsupported> {
+        let spec = &context.route.spec.rules[at];
+        let rule = self.rule(context, spec).map(Arc::new);
+        if !matches!(context.kind, Kind::HttpRoute | Kind::GrpcRoute) {
+            self.stream.get_or_insert(rule?);
+            return Ok(());
+        }
+        let everything = [RouteMatch::default()];
+        let matches = if spec.matches.is_empty() { &everything } else { &spec.matches[..] };
+        let matches: Vec<_> = matches.iter().map(|wanted| matched(wanted, expressions)).collect();
+        let rule = matches.iter().find_map(|one| one.as_ref().err().cloned()).map_or(rule, Err);
+        let (origin, served) = (context.route.metadata.origin(), rule.clone().unwrap_or_default());
+        for (of_rule, (path, conditions)) in matches.into_iter().flatten().enumerate() {
+            let entry = Entry::new(path, conditions, (&origin, (at, of_rule)), served.clone());
+            self.entries.push(Arc::new(entry));
+        }
+        rule.map(drop)
     }
 
     fn rule<C: Clone + PartialEq>(
@@ -111,6 +131,9 @@ impl Rules {
         let retry = spec.retry.as_ref().map(|retry| -> Result<Retry, Unsupported> {
             let backoff = time(&retry.backoff)?.unwrap_or_default();
             let attempts = retry.attempts.unwrap_or(ATTEMPTS);
+            if attempts > MAX_ATTEMPTS {
+                return Err(unsupported(format!("retry.attempts is at most {MAX_ATTEMPTS}")));
+            }
             Ok(Retry { codes: retry.codes.clone(), attempts, backoff })
         });
         let session = spec.session_persistence.as_ref().map(|spec| -> Result<_, Unsupported> {
@@ -118,6 +141,9 @@ impl Rules {
             let is_permanent = spec.cookie_config.lifetime_type.as_deref() == Some("Permanent");
             let timeout = time(&spec.absolute_timeout)?;
             let in_header = spec.kind.as_deref() == Some("Header");
+            if in_header {
+                check_header(&name)?;
+            }
             Ok(Session { name, in_header, is_permanent, timeout })
         });
         Ok(Rule {
@@ -190,10 +216,10 @@ impl Rules {
         for filter in all {
             match filter {
                 RouteFilter { request_header_modifier: Some(edit), .. } => {
-                    filters.request = header_edit(edit);
+                    filters.request = header_edit(edit)?;
                 }
                 RouteFilter { response_header_modifier: Some(edit), .. } => {
-                    filters.response = header_edit(edit);
+                    filters.response = header_edit(edit)?;
                 }
                 RouteFilter { request_mirror: Some(mirror), .. } => {
                     let backend = self.backend(context, &mirror.backend_ref);
@@ -246,7 +272,7 @@ fn matched(
             match path.kind.as_deref() {
                 None | Some("PathPrefix") => PathMatch::prefix(value),
                 kind => match text(kind, Some(value), expressions)? {
-                    TextMatch::Exact(path) => PathMatch::Exact(path),
+                    TextMatch::Exact(path) => PathMatch::exact(&path),
                     TextMatch::Regex(regex) => PathMatch::Regex(regex),
                 },
             }
@@ -296,11 +322,19 @@ fn regex(text: &str, expressions: &mut Expressions) -> Result<Arc<Expression>, U
     expressions.compile(text).map_err(unsupported)
 }
 
-fn header_edit(spec: &HeaderFilter) -> HeaderEdit {
+fn check_header(name: &str) -> Result<(), Unsupported> {
+    match FRAMING.iter().any(|framing| framing.eq_ignore_ascii_case(name)) {
+        true => Err(unsupported(format!("the header {name} cannot be set"))),
+        false => Ok(()),
+    }
+}
+
+fn header_edit(spec: &HeaderFilter) -> Result<HeaderEdit, Unsupported> {
+    spec.set.iter().chain(&spec.add).try_for_each(|header| check_header(&header.name))?;
     let pairs = |all: &[TextMatchSpec]| -> Headers {
         all.iter().map(|one| (one.name.clone(), one.value.clone().unwrap_or_default())).collect()
     };
-    HeaderEdit { set: pairs(&spec.set), add: pairs(&spec.add), remove: spec.remove.clone() }
+    Ok(HeaderEdit { set: pairs(&spec.set), add: pairs(&spec.add), remove: spec.remove.clone() })
 }
 
 /// The part of requests that is mirrored, of 2^32.
