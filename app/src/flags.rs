@@ -15,6 +15,7 @@ use crate::access::AccessFlags;
 use crate::audit::AuditFlags;
 use crate::backend::BackendFlags;
 use crate::backup::BackupFlags;
+use crate::check::NetworkFlags;
 use crate::credential_providers::CredentialProviderFlags;
 use crate::dns::{DnsFlags, DnsRoleFlags};
 use crate::etcd::{EtcdBesideFlags, EtcdFlags};
@@ -676,26 +677,11 @@ pub(crate) enum CheckCommand {
     /// The nine principles of the network model, with Pods on every node. They are in a namespace
     /// of their own, which is removed afterwards.
     Network(NetworkFlags),
+    /// What runs in those Pods.
+    #[command(hide = true)]
+    Probe(crate::check::probe::ProbeFlags),
     /// Whether this version may go on with the state of another.
     Upgrade(PlaceFlags),
-}
-
-/// How the network is tried.
-#[derive(Clone, Debug, Args)]
-pub(crate) struct NetworkFlags {
-    /// The cluster's name, if it was started with one.
-    #[arg(long, value_name = "NAME")]
-    pub(crate) name: Option<String>,
-    /// Whom to talk to, and as whom.
-    #[arg(long, value_name = "FILE", default_value = "/var/lib/knarr/admin.kubeconfig")]
-    pub(crate) kubeconfig: PathBuf,
-    /// An image with a shell, `httpd`, `ip` and `wget` [default: a busybox that all nodes have, or
-    /// docker.io/library/busybox:stable].
-    #[arg(long, value_name = "NAME")]
-    pub(crate) image: Option<String>,
-    /// How long Pods may take to start, and to answer.
-    #[arg(long, default_value_t = 60, value_name = "SECONDS")]
-    pub(crate) timeout: u64,
 }
 
 /// Images of a node.

@@ -161,6 +161,9 @@ fn start(line: etcd::CommandLine) -> Result<(), Fatal> {
         Command::Check(CheckFlags { command: CheckCommand::Upgrade(flags) }) => {
             upgrade::check(&flags.data_dir, &[])
         }
+        Command::Check(CheckFlags { command: CheckCommand::Probe(flags) }) => {
+            check::probe::run(&flags)
+        }
         Command::Certificate(CertificateFlags { command: CertificateCommand::Check(flags) }) => {
             certificates::check(&flags)
         }

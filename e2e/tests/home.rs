@@ -284,7 +284,6 @@ fn a_cluster_on_a_host_with_ipv6_keeps_its_network_principles() {
         sh("ip address add 2001:db8:7::10/64 dev uplink nodad
             ip -6 route add default via 2001:db8:7::1");
         let _up = machine.up();
-        machine.import("busybox");
         let check = format!("check network --kubeconfig {}", machine.kubeconfig().display());
         machine.knarr(&check).success();
     });

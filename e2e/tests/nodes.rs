@@ -121,10 +121,9 @@ fn two_nodes_come_up_and_go_without_a_trace() {
 fn the_network_keeps_its_nine_principles_and_a_lost_route_is_found() {
     alone(|machine| {
         let up = two_nodes(machine, "");
-        import(machine, "busybox");
-        // The nodes say which images they have as soon as they have them; the check asks them.
-        let check = "check network --kubeconfig @admin.kubeconfig --image busybox:1";
-        let told = machine.knarr(check).success();
+        // The nodes have no image, and reach no registry.
+        let check = "check network --kubeconfig @admin.kubeconfig";
+        let told = Outcome::of(&mut machine.command(check)).success();
         let kept = told.lines().filter(|line| line.starts_with("ok ")).count();
         assert_eq!((kept, told.lines().count()), (9, 9), "{told}");
         assert_eq!(machine.kubectl("get namespaces -o name").matches("knarr-check").count(), 0);
@@ -191,8 +190,8 @@ fn pods_and_services_have_both_families() {
         };
         both(".status.podIPs[*].ip");
         both(".status.hostIPs[*].ip");
-        let check = "check network --kubeconfig @admin.kubeconfig --image busybox:1";
-        let told = machine.knarr(check).success();
+        let check = "check network --kubeconfig @admin.kubeconfig";
+        let told = Outcome::of(&mut machine.command(check)).success();
         assert_eq!(told.lines().filter(|line| line.starts_with("ok ")).count(), 9, "{told}");
         a_pod_has_no_other_source_than_its_own(machine);
         drop(up);

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use knarr_api::ip::Cidr;
 use serde_json::Value;
 
-use super::objects::{HOST, PEER, Target, WEB};
+use super::objects::{HOST, PEER, Page, Target, WEB};
 use super::{ready, text};
 
 /// A node, as the API has it.
@@ -119,28 +119,28 @@ impl Findings {
     /// Everybody that every client asks.
     pub(super) fn targets(&self) -> Vec<Target> {
         let mut targets = Vec::new();
-        let mut add = |key: String, host: &dyn ToString, port: u16, page: &'static str| {
+        let mut add = |key: String, host: &dyn ToString, port: u16, page: Page| {
             let by_name = key == "name";
             targets.push(Target { key, host: host.to_string(), port, page, by_name });
         };
         for server in &self.servers {
             let name = &server.name;
             for ip in &server.addresses {
-                add(format!("pod/{name}/{ip}"), ip, WEB, "who");
+                add(format!("pod/{name}/{ip}"), ip, WEB, Page::Who);
             }
             let Some(ip) = server.addresses.first() else { continue };
-            add(format!("own/{name}/web"), ip, WEB, "own");
-            add(format!("own/{name}/peer"), ip, PEER, "own");
-            add(format!("local/{name}"), ip, PEER, "local");
+            add(format!("own/{name}/web"), ip, WEB, Page::Own);
+            add(format!("own/{name}/peer"), ip, PEER, Page::Own);
+            add(format!("local/{name}"), ip, PEER, Page::Local);
         }
         for ip in self.usable().flat_map(|node| &node.addresses) {
-            add(format!("node/{ip}"), ip, HOST, "who");
-            add(format!("nodeport/{ip}"), ip, self.node_port, "who");
+            add(format!("node/{ip}"), ip, HOST, Page::Who);
+            add(format!("nodeport/{ip}"), ip, self.node_port, Page::Who);
         }
         for ip in &self.services {
-            add(format!("service/{ip}"), ip, 80, "who");
+            add(format!("service/{ip}"), ip, 80, Page::Who);
         }
-        add("name".to_owned(), &"web", 80, "who");
+        add("name".to_owned(), &"web", 80, Page::Who);
         targets
     }
 

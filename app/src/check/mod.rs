@@ -6,18 +6,22 @@
 
 mod judge;
 mod objects;
+pub(crate) mod probe;
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::Args;
 use knarr_api::{ObjectKey, Reason, Resource};
 use knarr_client::{Client, EventType, StreamItem};
+use knarr_images::OWN_IMAGE;
+use knarr_oci::cri::EMBEDDED_RUNTIME;
 use knarr_pki::Kubeconfig;
 use knarr_registry::Method;
 use serde_json::{Value, json};
 
 use self::judge::{Findings, NodeFacts, Probe, Seen};
-use crate::flags::NetworkFlags;
 use crate::process::{Drain, Fatal};
 
 const NAMESPACES: Resource = Resource::new("v1", "namespaces");
@@ -25,10 +29,25 @@ const NODES: Resource = Resource::new("v1", "nodes");
 const PODS: Resource = Resource::new("v1", "pods");
 const SERVICES: Resource = Resource::new("v1", "services");
 const ACCOUNTS: Resource = Resource::new("v1", "serviceaccounts");
-/// What is asked for where no node has anything like it.
-const IMAGE: &str = "docker.io/library/busybox:stable";
 /// For the removal of what the check made.
 const CLEANUP: Duration = Duration::from_secs(60);
+
+/// How the network is tried.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct NetworkFlags {
+    /// The cluster's name, if it was started with one.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) name: Option<String>,
+    /// Whom to talk to, and as whom.
+    #[arg(long, value_name = "FILE", default_value = "/var/lib/knarr/admin.kubeconfig")]
+    pub(crate) kubeconfig: PathBuf,
+    /// An image whose entrypoint is knarr [default: one that each node makes of its binary].
+    #[arg(long, value_name = "NAME")]
+    pub(crate) image: Option<String>,
+    /// How long Pods may take to start, and to answer.
+    #[arg(long, default_value_t = 60, value_name = "SECONDS")]
+    pub(crate) timeout: u64,
+}
 
 /// Tries the principles; `Err` unless all hold.
 pub(crate) async fn run(flags: NetworkFlags, mut drain: Drain) -> Result<(), Fatal> {
@@ -63,7 +82,7 @@ impl Check {
     async fn run(&self, image: Option<String>) -> Result<(), Fatal> {
         let list = self.client.list(NODES, "", "").await?;
         let nodes: Vec<NodeFacts> = items(&list).map(NodeFacts::read).collect();
-        let image = image.unwrap_or_else(|| common_image(&list));
+        let image = image.unwrap_or_else(|| own_image(&list));
         let mut findings = Findings { nodes, ..Findings::default() };
         say(&format!(
             "{} nodes, image {image}, namespace {}",
@@ -235,21 +254,20 @@ fn states(all: &BTreeMap<String, Value>) -> String {
     all.iter().map(state).collect::<Vec<_>>().join(", ")
 }
 
-/// An image with a shell that all nodes have.
-fn common_image(nodes: &Value) -> String {
-    let names = |node: &Value| -> Vec<String> {
-        let images = node.pointer("/status/images").and_then(Value::as_array).cloned();
-        let names = images.unwrap_or_default();
-        let names = names.iter().flat_map(|image| image["names"].as_array().cloned());
-        names.flatten().filter_map(|name| Some(name.as_str()?.to_owned())).collect()
-    };
-    let mut nodes = items(nodes).map(names);
-    let mut common = nodes.next().unwrap_or_default();
-    for names in nodes {
-        common.retain(|name| names.contains(name));
+/// The image that each node makes of its own binary, but for those with another container runtime.
+fn own_image(nodes: &Value) -> String {
+    let image = format!("{OWN_IMAGE}:{}", env!("CARGO_PKG_VERSION"));
+    for node in items(nodes) {
+        let runtime = text(node, "/status/nodeInfo/containerRuntimeVersion");
+        if ready(node) && !runtime.starts_with(EMBEDDED_RUNTIME) {
+            say(&format!(
+                "node {} has {runtime}, which must have imported the archive of `knarr images \
+                 pull {image} && knarr images export {image} FILE`",
+                text(node, "/metadata/name")
+            ));
+        }
     }
-    let fit = |name: &&String| name.contains("busybox") && !name.contains('@');
-    common.iter().find(fit).cloned().unwrap_or(IMAGE.to_owned())
+    image
 }
 
 fn items(list: &Value) -> impl Iterator<Item = &Value> {

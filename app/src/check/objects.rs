@@ -1,5 +1,6 @@
-//! The Pods of the check and what runs in them: shell, with busybox's `httpd`, `ip` and `nc`.
+//! The Pods of the check; [`super::probe`] runs in them.
 
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 /// Ports of the two containers of a server.
@@ -16,7 +17,7 @@ pub(super) enum Place {
 }
 
 /// Somebody to ask.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Target {
     /// What the answer is noted under.
     pub(super) key: String,
@@ -24,61 +25,30 @@ pub(super) struct Target {
     pub(super) host: String,
     pub(super) port: u16,
     /// Which page of it.
-    pub(super) page: &'static str,
+    pub(super) page: Page,
     /// A name of the cluster, which nodes do not know.
     pub(super) by_name: bool,
 }
 
-/// `ask HOST PORT PAGE` prints the page, or nothing.
-const ASK: &str = r#"ask() { printf 'GET /cgi-bin/%s HTTP/1.0\r\n\r\n' $3 | nc -w 3 $1 $2 | \
-  tr -d '\r' | sed '1,/^$/d'; }"#;
-
-/// Pages: `who` asks, which addresses are one's `own`, what the other container says (`local`).
-fn httpd(port: u16, other: u16) -> String {
-    format!(
-        r#"mkdir -p /tmp/{port}/cgi-bin && cd /tmp/{port}/cgi-bin
-page() {{ (echo '#!/bin/sh'; echo 'echo "Content-Type: text/plain"; echo'; cat) >$1; chmod +x $1; }}
-page who <<'END'
-echo "$REMOTE_ADDR"
-END
-page own <<'END'
-ip -o addr | while read -r n dev family address rest; do echo "$address"; done
-END
-page local <<'END'
-{ASK}
-ask 127.0.0.1 {other} who
-END
-exec httpd -f -p {port} -h /tmp/{port}"#
-    )
+/// What a server is asked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Page {
+    /// The client's address.
+    Who,
+    /// Its own addresses.
+    Own,
+    /// What the container at [`WEB`] says who asks by the loopback address.
+    Local,
 }
 
-/// Asks everybody at once; who does not answer is asked again, as rules follow the API in a moment.
-fn asking(targets: &[&Target]) -> String {
-    let mut script = format!(
-        r#"ip -o addr | while read -r n dev family address rest; do echo "own $address"; done
-{ASK}
-get() {{
-  for i in 1 2 3 4 5 6; do
-    answer=$(ask "$2" "$3" "$4" 2>/dev/null)
-    if [ -n "$answer" ]; then echo "got $1 "$answer; return; fi
-    sleep 1
-  done
-  echo "failed $1"
-}}
-"#
-    );
-    for Target { key, host, port, page, .. } in targets {
-        script += &format!("get {key} {host} {port} {page} &\n");
-    }
-    script + "wait\n"
+fn container(name: &str, image: &str, args: impl IntoIterator<Item = String>) -> Value {
+    let args: Value = ["check", "probe"].map(str::to_owned).into_iter().chain(args).collect();
+    json!({"name": name, "image": image, "imagePullPolicy": "IfNotPresent", "args": args})
 }
 
-fn container(name: &str, image: &str, script: &str, port: Option<u16>) -> Value {
-    let mut container = json!({"name": name, "image": image, "imagePullPolicy": "IfNotPresent",
-        "command": ["sh", "-c", script]});
-    if let Some(port) = port {
-        container["ports"] = json!([{"containerPort": port}]);
-    }
+fn serving(name: &str, image: &str, port: u16) -> Value {
+    let mut container = container(name, image, [format!("--serve={port}")]);
+    container["ports"] = json!([{"containerPort": port}]);
     container
 }
 
@@ -91,16 +61,13 @@ fn pod(name: String, labels: Value, node: &str, containers: Value) -> Value {
 
 /// A Pod with two containers that serve.
 pub(super) fn server(number: usize, node: &str, image: &str) -> Value {
-    let containers = json!([
-        container("web", image, &httpd(WEB, PEER), Some(WEB)),
-        container("peer", image, &httpd(PEER, WEB), Some(PEER))
-    ]);
+    let containers = json!([serving("web", image, WEB), serving("peer", image, PEER)]);
     pod(format!("server-{number}"), json!({"app": "web"}), node, containers)
 }
 
 /// A Pod in its node's own network that serves.
 pub(super) fn host_server(number: usize, node: &str, image: &str) -> Value {
-    let containers = json!([container("web", image, &httpd(HOST, HOST), Some(HOST))]);
+    let containers = json!([serving("web", image, HOST)]);
     let mut pod = pod(format!("host-{number}"), json!({}), node, containers);
     pod["spec"]["hostNetwork"] = true.into();
     pod
@@ -121,9 +88,9 @@ pub(super) fn client(
     place: Place,
     targets: &[Target],
 ) -> Value {
-    let targets: Vec<&Target> =
-        targets.iter().filter(|target| place == Place::Pod || !target.by_name).collect();
-    let containers = json!([container("ask", image, &asking(&targets), None)]);
+    let targets = targets.iter().filter(|target| place == Place::Pod || !target.by_name);
+    let targets = targets.map(|target| json!(target).to_string());
+    let containers = json!([container("ask", image, targets)]);
     let (name, host) = match place {
         Place::Pod => (format!("client-{number}"), false),
         Place::Node => (format!("hostclient-{number}"), true),

@@ -26,6 +26,7 @@ mod implied;
 mod import;
 mod keyed;
 mod lookup;
+mod own;
 mod proxied;
 mod pull;
 mod registry;
@@ -40,6 +41,7 @@ use knarr_oci::image::ImageError;
 use knarr_oci::reference::ReferenceError;
 
 pub use hosts::Scheme;
+pub use own::OWN_IMAGE;
 pub use proxied::Connector;
 pub use pull::{PeerBody, Peers, Progress, PullOptions, Puller, Stage, Watcher};
 pub use registry::RegistryError;
