@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use knarr_announce::AnnounceConfig;
+use knarr_announce::{AnnounceConfig, PodRouters};
 use knarr_api::ip::{Cidr, Family};
 use knarr_client::Client;
 use knarr_dns::DnsConfig;
@@ -164,7 +164,9 @@ impl ReadyNode {
     /// Runs the agent, the Service proxy, routes, network policies, DNS, and who announces load
     /// balancer addresses, all as the node.
     pub(crate) async fn run(self, drain: Drain) -> Result<(), Fatal> {
+        let pod_routers = PodRouters::default();
         let routes = RoutesConfig {
+            pod_routers: pod_routers.subscribe(),
             node_name: self.config.name.clone(),
             instance: self.config.instance.clone(),
             encryption: self.encryption,
@@ -187,7 +189,7 @@ impl ReadyNode {
                 false => knarr_dns::run(self.dns, self.client.clone(), drain.clone()).await,
             }
         };
-        let announce = AnnounceConfig { node_name: self.config.name.clone() };
+        let announce = AnnounceConfig { node_name: self.config.name.clone(), pod_routers };
         let announce = knarr_announce::run(announce, self.client.clone(), drain.clone());
         let local = localhost::run(self.client.clone(), self.published, drain.clone());
         let local = async {

@@ -5,6 +5,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use knarr_e2e::{Machine, Outcome, PATIENCE, Running, UP, alone};
+use rustix::process::Signal;
 
 mod manifests;
 use manifests::nginx;
@@ -19,18 +20,23 @@ fn run(line: &str) -> String {
 struct Neighbour(Running);
 
 impl Neighbour {
-    /// Plugs one into a bridge.
-    fn plug(bridge: &str, addresses: &[&str]) -> Self {
+    /// One without links.
+    fn new() -> Self {
         let script = "ip link set lo up && echo there && exec sleep 1000";
         let own = Running::start(
             "neighbour",
             Command::new("unshare").args(["--net", "sh", "-c", script]),
         );
         own.line("namespace", |line| line == "there");
-        let process = own.pid().as_raw_nonzero();
+        Self(own)
+    }
+
+    /// Plugs one into a bridge.
+    fn plug(bridge: &str, addresses: &[&str]) -> Self {
+        let this = Self::new();
+        let process = this.0.pid().as_raw_nonzero();
         run(&format!("ip link add beside type veth peer name eth0 netns {process}"));
         run(&format!("ip link set beside master {bridge} up"));
-        let this = Self(own);
         this.run("ip link set eth0 up");
         for address in addresses {
             let no_wait = if address.contains(':') { " nodad" } else { "" };
@@ -49,6 +55,16 @@ impl Neighbour {
     #[track_caller]
     fn run(&self, line: &str) -> String {
         Outcome::of(&mut self.command(line)).success()
+    }
+
+    /// Starts BIRD there, and waits until it listens.
+    fn bird(&self, machine: &Machine, config: &str) -> Running {
+        let (file, socket) = (machine.path("bird.conf"), machine.path("bird.ctl"));
+        std::fs::write(&file, config).unwrap();
+        let line = format!("bird -f -c {} -s {}", file.display(), socket.display());
+        let bird = Running::start("bird", &mut self.command(&line));
+        until("BIRD listens", || self.run("ss -ltn").contains(":179"));
+        bird
     }
 
     /// Whether it gets a page, in a time that a person does not notice.
@@ -188,10 +204,7 @@ protocol bgp node {
 fn a_router_learns_where_a_service_is_and_that_it_is_gone() {
     alone(|machine| {
         let router = Neighbour::plug("uplink", &["198.51.100.1/24"]);
-        std::fs::write(machine.path("bird.conf"), BIRD).unwrap();
-        let (config, socket) = (machine.path("bird.conf"), machine.path("bird.ctl"));
-        let line = format!("bird -f -c {} -s {}", config.display(), socket.display());
-        let _bird = Running::start("bird", &mut router.command(&line));
+        let (_bird, socket) = (router.bird(machine, BIRD), machine.path("bird.ctl"));
         let _up = machine.up();
         machine.import("nginx");
         let peer = "---
@@ -213,5 +226,85 @@ spec: {peerAddress: 198.51.100.1, peerASN: 64512, myASN: 64513}
         until("a page", || router.gets_page("203.0.113.10"));
         machine.kubectl("scale deployment/web --replicas 0");
         until("no route", || !route().contains("203.0.113.10"));
+    });
+}
+
+const SECOND_RACK: &str = "protocol bgp far {
+  local 203.0.113.1 as 64512;
+  neighbor 203.0.113.10 as 64513;
+  passive;
+  ipv4 { import all; export none; };
+}
+";
+
+/// A machine 203.0.113.10 on another link of a router.
+fn behind(router: &Neighbour) -> Neighbour {
+    let far = Neighbour::new();
+    let process = far.0.pid().as_raw_nonzero();
+    router.run(&format!("ip link add eth1 type veth peer name eth0 netns {process}"));
+    router.run("ip address add 203.0.113.1/24 dev eth1");
+    router.run("ip link set eth1 up");
+    router.run("busybox sysctl -w net.ipv4.ip_forward=1");
+    far.run("ip address add 203.0.113.10/24 dev eth0");
+    far.run("ip link set eth0 up");
+    far.run("ip route add default via 203.0.113.1");
+    far
+}
+
+/// The nodes `near`, here, and `far`, each with a Pod of its name.
+fn near_and_far(machine: &Machine, far: &Neighbour) -> [Running; 2] {
+    let up = machine.start("up @data @root @kubeconfig --node-name near");
+    up.line("Ready", |line| line.starts_with("Ready"));
+    let token = std::fs::read_to_string(machine.path("data/token")).unwrap();
+    let agent = machine.command(&format!(
+        "agent --server https://198.51.100.10:6443 --token {token} --root-dir @far \
+         --node-name far --node-index 1"
+    ));
+    let mut inside = far.command("env");
+    let agent = Running::start("agent", inside.arg(agent.get_program()).args(agent.get_args()));
+    machine.import("busybox");
+    let archive = machine.archive("busybox");
+    machine.knarr(&format!("images import {} --root-dir @far", archive.display())).success();
+    machine.wait("node/far", "create");
+    for name in ["near", "far"] {
+        machine.apply(&BOTH_FAMILIES.replace("web", name).replace("node-1", name));
+    }
+    ["pod/near", "pod/far"].iter().for_each(|pod| machine.wait(pod, "condition=Ready"));
+    [up, agent]
+}
+
+fn pod_router(node: &str, address: &str) -> String {
+    format!(
+        "---
+apiVersion: network.knarr.io/v1
+kind: BGPPeer
+metadata: {{name: {node}}}
+spec: {{peerAddress: {address}, peerASN: 64512, myASN: 64513, advertisePodCIDRs: true,
+  nodeSelector: {{matchLabels: {{kubernetes.io/hostname: {node}}}}}}}
+"
+    )
+}
+
+#[test]
+fn pods_need_no_tunnel_while_a_router_knows_them() {
+    alone(|machine| {
+        let router = Neighbour::plug("uplink", &["198.51.100.1/24"]);
+        let far = behind(&router);
+        let mut bird = router.bird(machine, &(BIRD.to_owned() + SECOND_RACK));
+        let _nodes = near_and_far(machine, &far);
+        let get = format!("exec near -- wget -qO- {}", machine.value("pod/far", ".status.podIP"));
+        let routes = || run("ip route show proto 107") + &far.run("ip route show proto 107");
+
+        machine.apply(&(pod_router("near", "198.51.100.1") + &pod_router("far", "203.0.113.1")));
+        until("both go by the router", || routes().matches(".1 dev").count() == 2);
+        until("it knows both", || router.run("ip route").matches("10.42.").count() == 2);
+        assert_eq!(run("ip link show type vxlan") + &far.run("ip link show type vxlan"), "");
+        assert_eq!(machine.kubectl(&get).trim(), "far");
+        let trace = machine.knarr("trace pod/near pod/far:80 @kubeconfig").success();
+        assert!(trace.contains("by the router 198.51.100.1"), "{trace}");
+
+        bird.end(Signal::TERM);
+        until("both go by the tunnel", || routes().matches("encap").count() == 2);
+        assert_eq!(machine.kubectl(&get).trim(), "far");
     });
 }

@@ -11,6 +11,7 @@ use core::net::IpAddr;
 
 use knarr_api::Resource;
 use knarr_api::bgp_peer::{BGP_PEERS, BgpPeer};
+use knarr_api::ip::{Cidr, Family};
 use knarr_api::ip_pool::{Announcement, BgpPath, IP_POOLS, IpPool};
 use knarr_netplan::{Key, NodeTable, Policy, ServiceType, Services};
 use knarr_reconcile::Change;
@@ -36,6 +37,7 @@ struct Node {
     is_entry: bool,
     labels: BTreeMap<String, String>,
     addresses: Vec<IpAddr>,
+    pod_cidrs: Vec<Cidr>,
     /// Where its agent takes heartbeats.
     peer: Option<Peer>,
 }
@@ -93,16 +95,11 @@ impl Cluster {
         }
     }
 
-    /// What has to be watched: without a pool only pools.
+    /// What has to be watched: pools and routers, and what those need.
     pub fn resources(&self) -> impl Iterator<Item = Resource> {
-        let has = |wanted: Option<Announcement>| {
-            let mut pools = self.pools.iter().map(|(_, pool)| pool.announcement);
-            pools.any(|how| wanted.is_none_or(|wanted| how == wanted))
-        };
-        let rest = [Services::SERVICES, Services::SLICES, NodeTable::NODES];
-        let rest = rest.into_iter().filter(move |_| has(None));
-        let routers = has(Some(Announcement::Bgp)).then_some(BGP_PEERS);
-        [IP_POOLS].into_iter().chain(rest).chain(routers)
+        let services = self.has_pools().then_some([Services::SERVICES, Services::SLICES]);
+        let nodes = self.is_needed().then_some(NodeTable::NODES);
+        [IP_POOLS, BGP_PEERS].into_iter().chain(services.into_iter().flatten()).chain(nodes)
     }
 
     /// Takes a watch item in.
@@ -127,14 +124,19 @@ impl Cluster {
         Ok(())
     }
 
-    /// Whether there is a pool.
-    pub fn has_pools(&self) -> bool {
+    /// Whether anything may have to be announced.
+    pub fn is_needed(&self) -> bool {
+        self.has_pools() || self.routers.iter().any(|(_, router)| router.advertise_pod_cidrs)
+    }
+
+    fn has_pools(&self) -> bool {
         self.pools.iter().next().is_some()
     }
 
     /// Whether everything there is has been told once.
     pub fn is_synced(&self) -> bool {
-        self.services.is_synced() && self.nodes.is_synced() && self.pools.is_synced()
+        let services = self.services.is_synced() || !self.has_pools();
+        services && self.nodes.is_synced() && self.pools.is_synced()
     }
 
     /// The addresses that are announced by ARP and NDP, each with the nodes that may do it, the
@@ -151,17 +153,28 @@ impl Cluster {
     pub fn routes(&self) -> Routes {
         let routes = self.announced.iter().filter_map(|(address, how)| match how {
             Announced::Layer2(_) => None,
-            Announced::Bgp(path) => Some((*address, path.clone())),
+            Announced::Bgp(path) => {
+                Some((Cidr::new(*address, Family::of(*address).bits())?, path.clone()))
+            }
         });
         routes.collect()
     }
 
+    /// What a router is told besides: this node's Pod CIDRs, if it asks for them.
+    pub fn pod_routes(&self, router: &BgpPeer) -> Routes {
+        let own = self.nodes.get(&self.own).filter(|_| router.advertise_pod_cidrs);
+        let pods = own.into_iter().flat_map(|own| &own.pod_cidrs);
+        pods.map(|pods| (*pods, BgpPath::default())).collect()
+    }
+
     /// The routers that this node speaks with, by name.
     pub fn routers(&self) -> impl Iterator<Item = (&str, &BgpPeer)> {
+        let has_pools = self.pools.iter().any(|(_, pool)| pool.announcement == Announcement::Bgp);
         let own = self.nodes.get(&self.own).into_iter();
-        own.flat_map(|own| {
-            let selects = |router: &BgpPeer| {
-                router.nodes.as_ref().is_some_and(|nodes| nodes.matches_map(&own.labels))
+        own.flat_map(move |own| {
+            let selects = move |router: &BgpPeer| {
+                (has_pools || router.advertise_pod_cidrs)
+                    && router.nodes.as_ref().is_some_and(|nodes| nodes.matches_map(&own.labels))
             };
             self.routers.iter().filter(move |(_, router)| selects(router))
         })
@@ -307,7 +320,15 @@ fn weight(node: &str, address: IpAddr) -> u64 {
 struct RawNode {
     metadata: RawMetadata,
     #[serde(default)]
+    spec: RawSpec,
+    #[serde(default)]
     status: RawStatus,
+}
+
+#[derive(Default, Deserialize)]
+struct RawSpec {
+    #[serde(default, rename = "podCIDRs")]
+    pod_cidrs: Vec<String>,
 }
 
 #[derive(Deserialize)]
@@ -353,7 +374,7 @@ struct RawEndpoint {
 }
 
 impl From<RawNode> for Node {
-    fn from(RawNode { metadata, status }: RawNode) -> Self {
+    fn from(RawNode { metadata, spec, status }: RawNode) -> Self {
         let is_ready =
             |condition: &RawCondition| condition.kind == "Ready" && condition.status == "True";
         let parse = |raw: &RawAddress| raw.address.parse().ok();
@@ -366,6 +387,7 @@ impl From<RawNode> for Node {
                 && metadata.deletion_timestamp.is_none()
                 && !metadata.labels.contains_key(EXCLUDED),
             labels: metadata.labels,
+            pod_cidrs: spec.pod_cidrs.iter().filter_map(|range| range.parse().ok()).collect(),
             peer: internal.find_map(parse).map(|address| Peer { address, port }),
             addresses: status.addresses.iter().filter_map(parse).collect(),
         }

@@ -1,11 +1,9 @@
 //! A session with a router that is written by hand here; `shell/announce` meets a real one.
 #![allow(clippy::unwrap_used)]
 
-use std::net::IpAddr;
-
 use knarr_announce_model::Time;
 use knarr_announce_model::bgp::{Ended, Problem, Routes, Session, Speaker};
-use knarr_api::ip_pool::BgpPath;
+use knarr_api::ip_pool::{BgpPath, IpPool};
 use proptest::prelude::*;
 
 const KEEPALIVE: &str = "0013 04";
@@ -59,10 +57,9 @@ fn established() -> Session {
     session
 }
 
-fn routes(addresses: &[&str]) -> Routes {
+fn routes(prefixes: &[&str]) -> Routes {
     let path = BgpPath { communities: vec![65000 << 16 | 7], ..BgpPath::default() };
-    let parse = |ip: &&str| -> IpAddr { ip.parse().unwrap() };
-    addresses.iter().map(|ip| (parse(ip), path.clone())).collect()
+    prefixes.iter().map(|prefix| (prefix.parse().unwrap(), path.clone())).collect()
 }
 
 #[test]
@@ -71,7 +68,7 @@ fn routes_are_announced_and_taken_back() {
     let own_open = "0033 01 04 5ba0 0009 c0000201 16 02 14 0104 0001 0001 0104 0002 0001 0200 \
                     4104 fa56ea01";
     assert_eq!(told(&mut session), [hex(own_open)]);
-    session.set_routes(&routes(&["198.51.100.10", "2001:db8:1::10"]));
+    session.set_routes(&routes(&["198.51.100.10/32", "2001:db8:1::10/128"]));
     assert_eq!(told(&mut session), [""; 0], "nothing before the other side has agreed");
     session.receive(&open(), Time::ZERO).unwrap();
     assert_eq!(told(&mut session), [hex(KEEPALIVE)]);
@@ -86,6 +83,20 @@ fn routes_are_announced_and_taken_back() {
     let gone_v4 = "001c 02 0005 20 c633640a 0000";
     let gone_v6 = "002f 02 0000 0018 900f0014 0002 01 80 20010db8000100000000000000000010";
     assert_eq!(told(&mut session), [hex(gone_v4), hex(gone_v6)]);
+}
+
+/// RFC 4271, 4.3 and 5.1.5: a prefix has the octets that it covers; LOCAL_PREF stays in the AS.
+#[test]
+fn the_own_as_hears_the_local_preference() {
+    let mut session = Session::new(Speaker { asn: 64512, ..speaker() }, Time::ZERO);
+    session.receive(&[open(), message(KEEPALIVE)].concat(), Time::ZERO).unwrap();
+    session.take_output();
+    let pool: IpPool =
+        serde_json::from_str(r#"{"spec": {"bgp": {"localPreference": 300}}}"#).unwrap();
+    session.set_routes(&[("10.42.16.0/20".parse().unwrap(), pool.path)].into());
+    let update = "0034 02 0000 0019 50010001 00 50020000 50030004 c0000201 50050004 0000012c \
+                  14 0a2a10";
+    assert_eq!(told(&mut session), [hex(update)]);
 }
 
 #[test]
@@ -118,7 +129,7 @@ fn routes_outlive_a_restart_where_both_sides_want_it() {
     session.receive(&open_that_keeps_routes(), Time::ZERO).unwrap();
     session.receive(&message(KEEPALIVE), Time::ZERO).unwrap();
     assert_eq!(told(&mut session), [hex(KEEPALIVE)], "not all is told before anything is known");
-    session.set_routes(&routes(&["198.51.100.10"]));
+    session.set_routes(&routes(&["198.51.100.10/32"]));
     let ends = ["0017 02 0000 0000", "001e 02 0000 0007 900f0003 0002 01"].map(hex);
     assert_eq!(told(&mut session)[1..], ends);
     session.set_routes(&Routes::new());

@@ -4,6 +4,7 @@
 //! SERVICE NODE…` for its endpoints, `gone KIND NAME`, `heard NODE`, `left NODE`, `wait
 //! MILLISECONDS`, `cut NODE` for one that cannot reach the API until `back NODE`); an empty line
 //! ends a step, and its answer are the lines that open with `=> `. Specs are YAML in one line;
+//! `router NAME SPEC` is a BGPPeer;
 //! `ingress` in a Service's spec goes to its status. `KNARR_BLESS=1` rewrites the answers.
 #![allow(clippy::unwrap_used)]
 
@@ -16,6 +17,7 @@ use std::{env, fs};
 use bytes::Bytes;
 use knarr_announce_model::{Cluster, Duties, Heartbeat, Peers, Time};
 use knarr_api::Resource;
+use knarr_api::bgp_peer::BGP_PEERS;
 use knarr_api::ip_pool::IP_POOLS;
 use knarr_netplan::{NodeTable, Services};
 use knarr_reconcile::Change;
@@ -72,12 +74,13 @@ impl World {
                     "daemonEndpoints": {"kubeletEndpoint": {"Port": 10250}}});
                 let labels = node.get("labels").cloned().unwrap_or(json!({}));
                 let metadata = json!({"name": name, "labels": labels});
-                let object = json!({"metadata": metadata, "status": status});
+                let spec = json!({"podCIDRs": node.get("pods").unwrap_or(&json!([]))});
+                let object = json!({"metadata": metadata, "spec": spec, "status": status});
                 self.apply(NodeTable::NODES, &object, false);
             }
-            "pool" => {
+            "pool" | "router" => {
                 let object = json!({"metadata": {"name": name}, "spec": yaml(rest)});
-                self.apply(IP_POOLS, &object, false);
+                self.apply(if verb == "pool" { IP_POOLS } else { BGP_PEERS }, &object, false);
             }
             "service" => {
                 let mut spec = yaml(rest);
@@ -135,8 +138,8 @@ impl World {
             for address in Duties::of(view, &self.peers, self.now).addresses {
                 by_arp.entry(address).or_default().insert(name);
             }
-            for address in view.routes().into_keys() {
-                by_bgp.entry(address).or_default().insert(name);
+            for prefix in view.routes().into_keys() {
+                by_bgp.entry(prefix.network()).or_default().insert(name);
             }
         }
         let mut out = String::new();
@@ -152,6 +155,13 @@ impl World {
         for (address, names) in by_bgp {
             let names: Vec<&str> = names.into_iter().collect();
             writeln!(out, "=> {address}: routes to {}", names.join(", ")).unwrap();
+        }
+        for (name, view) in &self.views {
+            for (router, peer) in view.routers() {
+                for pods in view.pod_routes(peer).keys() {
+                    writeln!(out, "=> {pods}: {name} tells {router}").unwrap();
+                }
+            }
         }
         if out.is_empty() { "=> nothing\n".into() } else { out }
     }

@@ -1,4 +1,4 @@
-//! BGPPeers: routers that nodes tell where the addresses of IPPools are.
+//! BGPPeers: routers that nodes tell where the addresses of IPPools and of Pods are.
 
 use alloc::string::String;
 use core::net::IpAddr;
@@ -30,6 +30,8 @@ pub struct BgpPeer {
     pub hold_seconds: u16,
     /// Whether it keeps a node's routes while knarr restarts there.
     pub graceful_restart: bool,
+    /// Whether nodes tell it their Pod CIDRs, and send it packets for other nodes' Pods.
+    pub advertise_pod_cidrs: bool,
     /// Under which key its password is in [`PASSWORDS`]; `None` where it has none.
     pub password_key: Option<String>,
     /// Which nodes speak with it; `None` for nobody: their selector cannot be read.
@@ -55,6 +57,8 @@ struct Spec {
     hold_time_seconds: u16,
     #[serde(default)]
     graceful_restart: bool,
+    #[serde(default, rename = "advertisePodCIDRs")]
+    advertise_pod_cidrs: bool,
     password_key: Option<String>,
     #[serde(default, deserialize_with = "selector")]
     node_selector: Selector,
@@ -95,6 +99,7 @@ impl From<Object> for BgpPeer {
             my_asn: spec.my_asn,
             hold_seconds: spec.hold_time_seconds,
             graceful_restart: spec.graceful_restart,
+            advertise_pod_cidrs: spec.advertise_pod_cidrs,
             password_key: spec.password_key,
             nodes: spec.node_selector.0,
         }

@@ -37,7 +37,7 @@ pub use model::{
 };
 pub use nodes::NodeTable;
 pub use policies::{Access, Connection, Direction, LocalPod, NamedPort, Policies, TooLarge};
-pub use routes::{LINKS, PodRoute, RoutePlan, Way};
+pub use routes::{LINKS, POD_ROUTERS, PodRoute, RoutePlan, Way};
 pub use rules::{Config, Delta, Nodes, Rules};
 pub use tunnel::{TUNNEL_PORT, tunnel_rules};
 pub use wireguard::{Peer, PublicKey, WIREGUARD_KEY, WIREGUARD_PORT};

@@ -25,6 +25,8 @@ pub(crate) struct Node {
     pub(crate) pod_cidrs: Vec<Cidr>,
     /// Packets for its Pods are to be encrypted for it.
     pub(crate) key: Option<PublicKey>,
+    /// See [`crate::POD_ROUTERS`].
+    pub(crate) routers: Vec<IpAddr>,
 }
 
 /// The nodes, by name.
@@ -51,11 +53,14 @@ struct RawMetadata {
     annotations: Option<RawAnnotations>,
 }
 
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 struct RawAnnotations {
     /// [`crate::WIREGUARD_KEY`]
     #[serde(rename = "network.knarr.io/wireguard-public-key")]
     key: Option<String>,
+    /// [`crate::POD_ROUTERS`]
+    #[serde(default, rename = "network.knarr.io/pod-routers")]
+    routers: String,
 }
 
 #[derive(Default, Deserialize)]
@@ -86,8 +91,10 @@ fn decode(bytes: &[u8]) -> Result<(String, Node), serde_json::Error> {
     let zone = metadata.labels.and_then(|mut labels| labels.remove(ZONE)).unwrap_or_default();
     // Host names among them are no addresses.
     let addresses = addresses.iter().filter_map(|raw| raw.address.parse().ok()).collect();
-    let key = metadata.annotations.and_then(|annotations| annotations.key?.parse().ok());
-    Ok((metadata.name, Node { zone, addresses, internal, pod_cidrs, key }))
+    let RawAnnotations { key, routers } = metadata.annotations.unwrap_or_default();
+    let key = key.and_then(|key| key.parse().ok());
+    let routers = routers.split(',').filter_map(|router| router.parse().ok()).collect();
+    Ok((metadata.name, Node { zone, addresses, internal, pod_cidrs, key, routers }))
 }
 
 impl NodeTable {
@@ -97,6 +104,11 @@ impl NodeTable {
     /// The WireGuard key that a node's object says it has; `None` where there is no such object.
     pub fn wireguard_key(&self, node: &str) -> Option<Option<PublicKey>> {
         Some(self.nodes.get(node)?.key)
+    }
+
+    /// What a node's object says in [`crate::POD_ROUTERS`]; `None` where there is no such object.
+    pub fn pod_routers(&self, node: &str) -> Option<&[IpAddr]> {
+        Some(&self.nodes.get(node)?.routers)
     }
 
     /// Takes a watch item in; whether something that counts is different now.

@@ -1,6 +1,7 @@
 //! Which way Pods of other nodes are: each node's Pod ranges by way of its InternalIP (host-gw)
 //! where that is a neighbour on a link of this node, and else in packets to it (VXLAN-GPE, which
-//! has IP packets without frames inside): routers between nodes need not know of Pods.
+//! has IP packets without frames inside): routers between nodes need not know of Pods. Where both
+//! nodes have told routers of theirs by BGP, packets go to the router as they are.
 //!
 //! A node that has a WireGuard key sends other nodes' Pods nothing but what it has encrypted: a
 //! node without a key is not reached. Whether it has one is what its Node says, for all who ask.
@@ -19,6 +20,10 @@ use crate::wireguard::{self, Peer};
 /// know which way it goes otherwise.
 pub const LINKS: &str = "network.knarr.io/links";
 
+/// The annotation by which a Node says which routers on its links have its Pod CIDRs by BGP, with
+/// commas. Both ends go by it, so that both have a tunnel or neither.
+pub const POD_ROUTERS: &str = "network.knarr.io/pod-routers";
+
 /// A range of Pod addresses, and how packets get there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PodRoute {
@@ -31,7 +36,7 @@ pub struct PodRoute {
 /// How packets get to a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Way {
-    /// It is a neighbour at this address, of the Pods' family.
+    /// It, or a router that knows the way, is a neighbour at this address, of the Pods' family.
     Gateway(IpAddr),
     /// They are wrapped in packets to this address, of either family.
     Tunnel(IpAddr),
@@ -97,6 +102,7 @@ impl NodeTable {
             (plan.own_pods, plan.own) = (node.pod_cidrs.clone(), node.internal.clone());
             plan.peers = node.key.map(|_| Vec::new());
         }
+        let routers = self.pod_routers(own).unwrap_or_default();
         // Two nodes that claim one range are not both right: the first by name has it.
         let mut taken: Vec<Cidr> = Vec::new();
         for (name, node) in self.iter() {
@@ -110,7 +116,9 @@ impl NodeTable {
                 }
                 let way = match &mut plan.peers {
                     Some(peers) => Some(wireguard::way(node, *pods, &plan.own, peers)),
-                    None => way(node, *pods, links, &plan.own),
+                    None => gateway(node, pods.family(), links, routers)
+                        .map(Way::Gateway)
+                        .or_else(|| endpoint(node, &plan.own).map(Way::Tunnel)),
                 };
                 // Who has not said yet where it is will do so in a moment.
                 let Some(way) = way else { continue };
@@ -124,16 +132,13 @@ impl NodeTable {
     }
 }
 
-/// The first of a node's addresses that is a neighbour, of the Pods' family; else a tunnel to one
-/// of them, if possible of a family that this node has, too.
-fn way(node: &Node, pods: Cidr, links: &[Cidr], own: &[IpAddr]) -> Option<Way> {
-    let is_near = |address: &&IpAddr| {
-        Family::of(**address) == pods.family() && links.iter().any(|link| link.contains(**address))
-    };
-    if let Some(gateway) = node.internal.iter().find(is_near) {
-        return Some(Way::Gateway(*gateway));
-    }
-    endpoint(node, own).map(Way::Tunnel)
+/// The first of a node's addresses that is a neighbour; else the first of this node's `routers`, if
+/// the other has one, too.
+fn gateway(node: &Node, family: Family, links: &[Cidr], routers: &[IpAddr]) -> Option<IpAddr> {
+    let of_family = |address: &IpAddr| Family::of(*address) == family;
+    let routers = if node.routers.iter().any(of_family) { routers } else { &[] };
+    let mut all = node.internal.iter().chain(routers).copied().filter(of_family);
+    all.find(|address| links.iter().any(|link| link.contains(*address)))
 }
 
 /// Where packets go that are wrapped: the first address of a family that both nodes have.

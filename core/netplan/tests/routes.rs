@@ -1,18 +1,19 @@
 //! Golden script: nodes in, routes out. A line is `node NAME INTERNAL,… PODS,… KEY` or
 //! `gone NAME`; an empty line ends a step, and its answer are the lines that open with `=> `: the
 //! routes of node `a`, which is on the links of the last line `links RANGE…`. `KNARR_BLESS=1`
-//! rewrites them.
+//! rewrites them. A node's line may end in `behind ROUTER,…`.
 #![allow(clippy::unwrap_used)]
 
 use std::fmt::Write as _;
 use std::{env, fs};
 
 use bytes::Bytes;
-use knarr_netplan::{Cidr, NodeTable, PublicKey, WIREGUARD_KEY, tunnel_rules};
+use knarr_netplan::{Cidr, NodeTable, POD_ROUTERS, PublicKey, WIREGUARD_KEY, tunnel_rules};
 use knarr_reconcile::Change;
 use serde_json::{Value, json};
 
 fn change(line: &str) -> Option<Change> {
+    let (line, routers) = line.split_once(" behind ").unwrap_or((line, ""));
     let words: Vec<&str> = line.split(' ').collect();
     let list = |at: usize| words.get(at).into_iter().flat_map(|word| word.split(','));
     let bytes = |object: Value| Bytes::from(serde_json::to_vec(&object).unwrap());
@@ -24,7 +25,7 @@ fn change(line: &str) -> Option<Change> {
             addresses.push(json!({"type": "Hostname", "address": words[1]}));
             let pods: Vec<&str> = list(3).collect();
             let key = words.get(4).map(|key| PublicKey([key.as_bytes()[0]; 32]).to_string());
-            let annotations = json!({WIREGUARD_KEY: key, "other": "text"});
+            let annotations = json!({WIREGUARD_KEY: key, POD_ROUTERS: routers, "other": "text"});
             let metadata = json!({"name": words[1], "annotations": annotations});
             let object = json!({"metadata": metadata, "spec": {"podCIDRs": pods},
                 "status": {"addresses": addresses}});

@@ -68,9 +68,13 @@ impl Passwords {
     }
 }
 
+/// The routers that have this node's Pod CIDRs by a session that is established, by name.
+pub type PodRouters = watch::Sender<BTreeMap<String, IpAddr>>;
+
 /// The routers that this node speaks with.
 pub(crate) struct Speakers {
     passwords: Passwords,
+    pod_routers: PodRouters,
     speakers: BTreeMap<String, Speaking>,
     /// Those that take leave, by the router's name.
     leaving: BTreeMap<String, Speaking>,
@@ -84,16 +88,17 @@ struct Speaking {
 }
 
 /// A router, and who speaks with it.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug)]
 struct Router {
     name: String,
     peer: BgpPeer,
     own: Vec<IpAddr>,
+    pod_routers: PodRouters,
 }
 
 impl Speakers {
-    pub(crate) fn new(passwords: Passwords) -> Self {
-        Self { passwords, speakers: BTreeMap::new(), leaving: BTreeMap::new() }
+    pub(crate) fn new(passwords: Passwords, pod_routers: PodRouters) -> Self {
+        Self { passwords, pod_routers, speakers: BTreeMap::new(), leaving: BTreeMap::new() }
     }
 
     /// Speaks with the routers there are, and tells them what there is to tell.
@@ -115,11 +120,12 @@ impl Speakers {
         let routes = cluster.routes();
         for (name, peer) in wanted {
             let speaking = self.speakers.entry(name.to_owned()).or_insert_with(|| {
-                let own = cluster.addresses().to_vec();
-                let router = Router { name: name.to_owned(), peer: peer.clone(), own };
+                let (own, pod_routers) = (cluster.addresses().to_vec(), self.pod_routers.clone());
+                let router = Router { name: name.to_owned(), peer: peer.clone(), own, pod_routers };
                 router.start(self.leaving.remove(name), self.passwords.clone())
             });
-            let routes = Told::Routes(routes.clone());
+            let routes =
+                Told::Routes(routes.clone().into_iter().chain(cluster.pod_routes(peer)).collect());
             speaking.told.send_if_modified(|told| {
                 let differs = *told != routes;
                 *told = routes;
@@ -164,6 +170,10 @@ impl Router {
                 Ok(password) => self.converse(&mut told, password.as_deref()).await,
                 Err(error) => Err(error),
             };
+            // A node that stops changes its routes no more, so others must not change theirs.
+            if *told.borrow() != Told::Restart {
+                self.pod_routers.send_if_modified(|all| all.remove(&self.name).is_some());
+            }
             if told.borrow().is_last() {
                 return;
             }
@@ -206,7 +216,7 @@ impl Router {
             timeout(PATIENCE, stream.write_all(&session.take_output())).await??;
             if session.is_established() && !established {
                 established = true;
-                info!(router = self.name, address = %self.peer.address, "a BGP session is there");
+                self.established();
             }
             let deadline = session.deadline().map(|deadline| began + deadline);
             let step = tokio::select! {
@@ -225,6 +235,14 @@ impl Router {
                 timeout(PATIENCE, stream.write_all(&session.take_output())).await??;
                 return Err(why(ended));
             }
+        }
+    }
+
+    fn established(&self) {
+        let (name, address) = (self.name.clone(), self.peer.address);
+        info!(router = name, %address, "a BGP session is there");
+        if self.peer.advertise_pod_cidrs {
+            self.pod_routers.send_modify(|all| all.extend([(name, address)]));
         }
     }
 

@@ -83,11 +83,16 @@ impl Bird {
         let text = r#"{"spec": {"peerAddress": "192.0.2.1", "peerASN": 64512, "myASN": 64513}}"#;
         let peer: BgpPeer = serde_json::from_str(text).unwrap();
         let peer = BgpPeer { graceful_restart, ..peer };
-        let router = Router { name: "bird".into(), peer, own: Vec::new() };
+        let router = Router {
+            name: "bird".into(),
+            peer,
+            own: Vec::new(),
+            pod_routers: PodRouters::default(),
+        };
         knarr_net::inside(&File::open(self.node.path()).unwrap(), || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             runtime.unwrap().block_on(async {
-                let route = ("203.0.113.10".parse().unwrap(), Default::default());
+                let route = ("203.0.113.10/32".parse().unwrap(), Default::default());
                 let (tell, mut told) = watch::channel(Told::Routes(Routes::from([route])));
                 let speaks = async {
                     while !told.borrow().is_last() {
@@ -178,7 +183,7 @@ fn a_router_that_is_taken_back_is_told() {
     let (socket, client) = (bird.socket(), client(bird.dir.path()));
     let speaks = async {
         let (mut cluster, runtime) = (cluster(), Handle::current());
-        let mut speakers = Speakers::new(Passwords { client, runtime });
+        let mut speakers = Speakers::new(Passwords { client, runtime }, PodRouters::default());
         until("a router that listens", || socket.exists()).await;
         speakers.follow(&cluster);
         until("a session", || has_session(&socket)).await;

@@ -1,7 +1,7 @@
 //! Load balancer addresses of IPPools, announced by a node: watches in, frames and heartbeats out,
 //! or routes to routers.
 //!
-//! `core/announce` decides. Without a pool only pools are watched. The packets that come in for an
+//! `core/announce` decides. Without a pool no Services are watched. The packets that come in for an
 //! address are the Service proxy's work, on every node.
 
 mod bgp;
@@ -24,6 +24,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tracing::warn;
 
+pub use bgp::PodRouters;
 use bgp::{Passwords, Speakers};
 use layer2::Announcer;
 pub use virtual_ip::{VirtualIp, VirtualIpError};
@@ -36,6 +37,8 @@ const MAX_ITEMS: usize = 1024;
 pub struct AnnounceConfig {
     /// The node it is on.
     pub node_name: String,
+    /// Where it says which routers know the way to the node's Pods.
+    pub pod_routers: PodRouters,
 }
 
 /// How much more of the processor its thread gets than others, as `nice` has it.
@@ -106,7 +109,7 @@ async fn drained(drain: &mut watch::Receiver<bool>) {
     drain.wait_for(|drain| *drain).await.ok();
 }
 
-/// Announces addresses until `drain` says so. It has a thread of its own, once there is a pool:
+/// Announces addresses until `drain` says so. It has a thread of its own, once it is needed:
 /// who is kept waiting by the rest of a node counts as dead with others.
 ///
 /// # Errors
@@ -117,7 +120,7 @@ pub async fn run(
     mut drain: watch::Receiver<bool>,
 ) -> Result<(), AnnounceError> {
     let mut watches = Watches::new(&config.node_name, client);
-    while !watches.cluster.has_pools() {
+    while !watches.cluster.is_needed() {
         tokio::select! {
             () = watches.changed() => {}
             () = drained(&mut drain) => return Ok(()),
@@ -131,7 +134,7 @@ pub async fn run(
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let announced = runtime
             .map_err(AnnounceError::Thread)
-            .and_then(|runtime| runtime.block_on(announce(watches, drain)));
+            .and_then(|runtime| runtime.block_on(announce(watches, config.pod_routers, drain)));
         // Nobody waits any more when the caller was dropped.
         send.send(announced).ok();
     });
@@ -141,11 +144,12 @@ pub async fn run(
 
 async fn announce(
     mut watches: Watches,
+    pod_routers: PodRouters,
     mut drain: watch::Receiver<bool>,
 ) -> Result<(), AnnounceError> {
     let mut announcer = Announcer::new().map_err(AnnounceError::Network)?;
     let (client, runtime) = (watches.client.clone(), watches.runtime.clone());
-    let mut speakers = Speakers::new(Passwords { client, runtime });
+    let mut speakers = Speakers::new(Passwords { client, runtime }, pod_routers);
     loop {
         tokio::select! {
             () = watches.changed() => {

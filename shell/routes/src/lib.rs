@@ -2,7 +2,8 @@
 //!
 //! When this ends the routes stay: packets go on without it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use knarr_api::ip::Cidr;
 use knarr_client::{Client, ClientError, PatchType};
 use knarr_driver::{Scope, reflect};
 use knarr_net::{NetError, Network};
-use knarr_netplan::{LINKS, NodeTable, PublicKey, WIREGUARD_KEY};
+use knarr_netplan::{LINKS, NodeTable, POD_ROUTERS, PublicKey, WIREGUARD_KEY};
 use serde_json::{Value, json};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -43,6 +44,8 @@ pub struct RoutesConfig {
     pub encryption: Encryption,
     /// Where Pods of the cluster have their addresses from.
     pub cluster_cidrs: Vec<Cidr>,
+    /// The routers that have this node's Pod CIDRs by BGP, by name.
+    pub pod_routers: watch::Receiver<BTreeMap<String, IpAddr>>,
 }
 
 /// The routes of a node, without their watch.
@@ -132,6 +135,10 @@ pub async fn run(
                     routes.commit().await;
                 }
             }
+            Ok(()) = routes.config.pod_routers.changed() => {
+                routes.done = false;
+                routes.commit().await;
+            }
             () = tokio::time::sleep(RETRY), if waits => routes.commit().await,
             () = drained(&mut drain) => return Ok(()),
         }
@@ -145,7 +152,7 @@ impl Routes {
             return;
         }
         match self.sync().await {
-            Ok(()) => self.done = true,
+            Ok(links) => self.done = self.says_routers(&links).await,
             Err(error) => warn!(%error, "routes to other nodes could not be changed"),
         }
     }
@@ -165,7 +172,23 @@ impl Routes {
         false
     }
 
-    async fn sync(&mut self) -> Result<(), NetError> {
+    /// As [`Self::says_key`], of the routers on these links that have the node's Pod CIDRs.
+    async fn says_routers(&self, links: &[Cidr]) -> bool {
+        let mut routers: Vec<IpAddr> = self.config.pod_routers.borrow().values().copied().collect();
+        routers.retain(|router| links.iter().any(|link| link.contains(*router)));
+        if self.nodes.pod_routers(&self.config.node_name).is_none_or(|said| said == routers) {
+            return true;
+        }
+        let words: Vec<String> = routers.iter().map(ToString::to_string).collect();
+        let value = (!words.is_empty()).then(|| words.join(","));
+        if let Err(error) = self.say(POD_ROUTERS, json!(value)).await {
+            warn!(%error, "the Node does not say which routers know its Pods");
+        }
+        false
+    }
+
+    /// Changes the routes; the ranges that links lead to.
+    async fn sync(&mut self) -> Result<Vec<Cidr>, NetError> {
         let links = self.network.neighbourhoods().await?;
         let mut plan = self.nodes.routes(&self.config.node_name, &links);
         plan.encrypt(&self.config.cluster_cidrs);
@@ -176,7 +199,7 @@ impl Routes {
         if !plan.own.is_empty() {
             self.tell(&links).await;
         }
-        Ok(())
+        Ok(links)
     }
 
     /// Has the Node say where its links lead, for those who ask which way packets take. A link to

@@ -5,7 +5,7 @@
 use alloc::vec::Vec;
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use knarr_api::ip::Family;
+use knarr_api::ip::{Cidr, Family};
 use knarr_api::ip_pool::BgpPath;
 
 use super::Speaker;
@@ -213,13 +213,16 @@ pub(super) fn notification(Problem(code, subcode): Problem) -> Vec<u8> {
     message(NOTIFICATION, &[code, subcode])
 }
 
-/// Routes to single addresses, as they stand in a message.
-fn routes(addresses: &[IpAddr]) -> Vec<u8> {
-    let route = |address: &IpAddr| match address {
-        IpAddr::V4(v4) => [&[32][..], &v4.octets()].concat(),
-        IpAddr::V6(v6) => [&[128][..], &v6.octets()].concat(),
+/// Prefixes as they stand in a message: the length, and the octets that it covers.
+fn routes(prefixes: &[Cidr]) -> Vec<u8> {
+    let route = |prefix: &Cidr| {
+        let octets = usize::from(prefix.prefix().div_ceil(8));
+        match prefix.network() {
+            IpAddr::V4(v4) => [&[prefix.prefix()], &v4.octets()[..octets]].concat(),
+            IpAddr::V6(v6) => [&[prefix.prefix()], &v6.octets()[..octets]].concat(),
+        }
     };
-    addresses.iter().flat_map(route).collect()
+    prefixes.iter().flat_map(route).collect()
 }
 
 /// Attributes of a path, in the order of their numbers.
@@ -250,15 +253,17 @@ impl Attributes {
 }
 
 /// Messages that take routes of one family back.
-pub(super) fn withdraw(addresses: &[IpAddr]) -> Vec<Vec<u8>> {
-    let message = |addresses: &[IpAddr]| match addresses {
-        [IpAddr::V4(_), ..] => Attributes::default().update(&routes(addresses), &[]),
+pub(super) fn withdraw(prefixes: &[Cidr]) -> Vec<Vec<u8>> {
+    let message = |prefixes: &[Cidr]| match prefixes {
+        [first, ..] if first.family() == Family::V4 => {
+            Attributes::default().update(&routes(prefixes), &[])
+        }
         _ => {
-            let value = [&[0, 2, 1][..], &routes(addresses)].concat();
+            let value = [&[0, 2, 1][..], &routes(prefixes)].concat();
             Attributes::default().put(OPTIONAL, 15, &value).update(&[], &[])
         }
     };
-    addresses.chunks(MAX_ROUTES).map(message).collect()
+    prefixes.chunks(MAX_ROUTES).map(message).collect()
 }
 
 /// How a path is to be told.
@@ -273,14 +278,15 @@ pub(super) struct Telling<'a> {
 impl Telling<'_> {
     /// Messages that announce routes of one family, which lead to this speaker; none where it has
     /// no address of that family.
-    pub(super) fn announce(&self, addresses: &[IpAddr], path: &BgpPath) -> Vec<Vec<u8>> {
-        let Some(first) = addresses.first() else { return Vec::new() };
-        let next_hop = self.speaker.next_hops.iter().find(|hop| hop.is_ipv4() == first.is_ipv4());
-        let message = |next_hop: &IpAddr, addresses: &[IpAddr]| match next_hop {
-            IpAddr::V4(v4) => self.path(path, Some(*v4), None).update(&[], &routes(addresses)),
-            IpAddr::V6(v6) => self.path(path, None, Some((*v6, addresses))).update(&[], &[]),
+    pub(super) fn announce(&self, prefixes: &[Cidr], path: &BgpPath) -> Vec<Vec<u8>> {
+        let Some(first) = prefixes.first() else { return Vec::new() };
+        let next_hop =
+            self.speaker.next_hops.iter().find(|hop| Family::of(**hop) == first.family());
+        let message = |next_hop: &IpAddr, prefixes: &[Cidr]| match next_hop {
+            IpAddr::V4(v4) => self.path(path, Some(*v4), None).update(&[], &routes(prefixes)),
+            IpAddr::V6(v6) => self.path(path, None, Some((*v6, prefixes))).update(&[], &[]),
         };
-        let chunks = addresses.chunks(MAX_ROUTES);
+        let chunks = prefixes.chunks(MAX_ROUTES);
         next_hop.map(|hop| chunks.map(|chunk| message(hop, chunk)).collect()).unwrap_or_default()
     }
 
@@ -288,7 +294,7 @@ impl Telling<'_> {
         &self,
         path: &BgpPath,
         v4: Option<Ipv4Addr>,
-        v6: Option<(Ipv6Addr, &[IpAddr])>,
+        v6: Option<(Ipv6Addr, &[Cidr])>,
     ) -> Attributes {
         let asn = self.speaker.asn;
         let short = u16::try_from(asn).unwrap_or(AS_TRANS).to_be_bytes();
@@ -310,9 +316,9 @@ impl Telling<'_> {
                 path.communities.iter().flat_map(|community| community.to_be_bytes()).collect();
             all = all.put(OPTIONAL | TRANSITIVE, 8, &value);
         }
-        if let Some((next_hop, addresses)) = v6 {
+        if let Some((next_hop, prefixes)) = v6 {
             let head = [&[0, 2, 1, 16][..], &next_hop.octets(), &[0]].concat();
-            all = all.put(OPTIONAL, 14, &[head, routes(addresses)].concat());
+            all = all.put(OPTIONAL, 14, &[head, routes(prefixes)].concat());
         }
         if !self.internal && !self.four_octets && asn > u32::from(u16::MAX) {
             all = all.put(OPTIONAL | TRANSITIVE, 17, &[&[2, 1][..], &asn.to_be_bytes()].concat());
@@ -321,7 +327,7 @@ impl Telling<'_> {
     }
 }
 
-/// Whether the other side takes routes to an address.
-pub(super) fn takes(open: &Open, address: IpAddr) -> bool {
-    open.takes[usize::from(Family::of(address) == Family::V6)]
+/// Whether the other side takes routes of a family.
+pub(super) fn takes(open: &Open, family: Family) -> bool {
+    open.takes[usize::from(family == Family::V6)]
 }

@@ -1,4 +1,4 @@
-//! A BGP speaker that announces routes to single addresses, and takes none.
+//! A BGP speaker that announces routes, and takes none.
 //!
 //! One [`Session`] is one connection, from when it is there: bytes in, bytes out, and when to look
 //! again. The caller connects, and connects again when a session has ended.

@@ -3,9 +3,9 @@
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::fmt;
-use core::net::IpAddr;
 use core::time::Duration;
 
+use knarr_api::ip::{Cidr, Family};
 use knarr_api::ip_pool::BgpPath;
 
 use super::Speaker;
@@ -17,8 +17,8 @@ const OPENING: Duration = Duration::from_secs(60);
 /// A hold time must be 0 (no timer) or so many seconds.
 const LEAST_HOLD: u16 = 3;
 
-/// Routes to single addresses.
-pub type Routes = BTreeMap<IpAddr, BgpPath>;
+/// Routes, by prefix.
+pub type Routes = BTreeMap<Cidr, BgpPath>;
 
 /// Why a session has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -206,24 +206,24 @@ impl Session {
             internal: open.asn == self.speaker.asn,
             four_octets: open.four_octets,
         };
-        wanted.retain(|address, _| {
+        wanted.retain(|prefix, _| {
             let hops = &self.speaker.next_hops;
-            message::takes(&open, *address)
-                && hops.iter().any(|hop| hop.is_ipv4() == address.is_ipv4())
+            message::takes(&open, prefix.family())
+                && hops.iter().any(|hop| Family::of(*hop) == prefix.family())
         });
-        for is_v4 in [true, false] {
-            let of_family = |address: &&IpAddr| address.is_ipv4() == is_v4;
-            let gone = self.told.keys().filter(|address| !wanted.contains_key(address));
-            let gone: Vec<IpAddr> = gone.filter(of_family).copied().collect();
+        for family in Family::ALL {
+            let of_family = |prefix: &&Cidr| prefix.family() == family;
+            let gone = self.told.keys().filter(|prefix| !wanted.contains_key(prefix));
+            let gone: Vec<Cidr> = gone.filter(of_family).copied().collect();
             self.output.extend(message::withdraw(&gone).concat());
-            let mut new = BTreeMap::<&BgpPath, Vec<IpAddr>>::new();
-            for (address, path) in wanted.iter().filter(|(address, _)| of_family(address)) {
-                if self.told.get(address) != Some(path) {
-                    new.entry(path).or_default().push(*address);
+            let mut new = BTreeMap::<&BgpPath, Vec<Cidr>>::new();
+            for (prefix, path) in wanted.iter().filter(|(prefix, _)| of_family(prefix)) {
+                if self.told.get(prefix) != Some(path) {
+                    new.entry(path).or_default().push(*prefix);
                 }
             }
-            for (path, addresses) in new {
-                self.output.extend(telling.announce(&addresses, path).concat());
+            for (path, prefixes) in new {
+                self.output.extend(telling.announce(&prefixes, path).concat());
             }
         }
         self.told = wanted;

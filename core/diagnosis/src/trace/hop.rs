@@ -28,6 +28,8 @@ enum Kind {
     Own,
     /// The other node is a neighbour.
     Gateway,
+    /// Routers know the way to its Pods.
+    Router,
     /// Wrapped.
     Tunnel,
 }
@@ -161,7 +163,11 @@ impl Client<'_> {
         let links = self.links(own)?;
         let plan = self.nodes.routes(own, links.as_deref().unwrap_or_default());
         let route = plan.routes.iter().find(|route| route.pods.contains(to));
+        let routers = self.nodes.pod_routers(own).unwrap_or_default();
         Ok(match route.map(|route| route.way) {
+            Some(Way::Gateway(at)) if routers.contains(&at) => {
+                (Kind::Router, format!("{ends}, by the router {at}, which is told by BGP"))
+            }
             Some(Way::Gateway(at)) => (Kind::Gateway, format!("{ends}, a neighbour at {at}")),
             Some(Way::Tunnel(at)) if links.is_some() => {
                 let how = format!("in packets to UDP port {TUNNEL_PORT} of {at}");
