@@ -26,6 +26,7 @@ use crate::localhost::Published;
 use crate::node_resources::NodeResourceFlags;
 use crate::registration::{Label, Taint};
 use crate::restore::RestoreFlags;
+use crate::service_addresses::ServiceAddressFlags;
 use crate::sites::SitesFlags;
 use crate::snapshots::StoreFlags;
 use crate::why::{TraceFlags, WhyFlags};
@@ -172,6 +173,8 @@ pub(crate) struct ServerFlags {
         long, default_value = "30000-32767", value_name = "FIRST-LAST", value_parser = port_range
     )]
     pub(crate) service_node_port_range: RangeInclusive<u16>,
+    #[command(flatten)]
+    pub(crate) service_addresses: ServiceAddressFlags,
     /// Admission plugins that are on besides the default ones: AlwaysPullImages,
     /// DenyServiceExternalIPs, ExtendedResourceToleration, LimitPodHardAntiAffinityTopology.
     #[arg(long, value_name = "NAME,…", value_delimiter = ',')]

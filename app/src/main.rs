@@ -52,6 +52,7 @@ mod s3;
 mod server;
 mod server_token;
 mod servers;
+mod service_addresses;
 mod settings;
 mod sites;
 mod snapshots;

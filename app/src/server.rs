@@ -104,6 +104,7 @@ impl ControlPlane {
         let facts = facts(&ranges, beside);
         furnish(&server, &facts).await?;
         tokio::spawn(keep_furnished(Arc::downgrade(&server), facts, went_back.clone()));
+        tokio::spawn(flags.service_addresses.clone().write_pool(client_of(server.clone())));
         if server.store().is_shared() {
             tasks.spawn(server.clone().stay_announced(drain.clone()));
         }

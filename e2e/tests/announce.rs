@@ -139,6 +139,23 @@ fn two_nodes(machine: &Machine) -> Running {
 }
 
 #[test]
+fn a_flag_says_the_addresses_of_a_pool_at_each_start() {
+    alone(|machine| {
+        let server = "server @data @kubeconfig --load-balancer-ip-range";
+        let refused = machine.knarr(&format!("{server} 127.0.0.0/24")).failure();
+        assert!(refused.contains("loopback"), "{refused}");
+        for address in ["192.0.2.7", "192.0.2.8"] {
+            let mut running = machine.start(&format!("{server} {address}/32"));
+            running.line("Ready", |line| line.starts_with("Ready"));
+            machine.apply(&service("web", ""));
+            let given = format!("jsonpath={{.status.loadBalancer.ingress[0].ip}}={address}");
+            machine.wait("service/web", &given);
+            running.end(Signal::TERM);
+        }
+    });
+}
+
+#[test]
 fn neighbours_reach_a_service_and_again_when_its_node_dies() {
     alone(|machine| {
         // Else the first node has its way with packets for the second, since it is their bridge.
