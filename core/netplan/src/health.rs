@@ -12,8 +12,8 @@ use knarr_api::ip::Family;
 pub struct LocalEndpoints {
     /// The Service.
     pub service: Key,
-    /// Ready ones, counted by address.
-    pub count: usize,
+    /// Ready ones, counted by address, of IPv4 and of IPv6.
+    pub counts: [usize; 2],
 }
 
 impl LocalEndpoints {
@@ -21,29 +21,40 @@ impl LocalEndpoints {
     pub fn of(services: &Services, key: &Key, node: &str) -> Option<(u16, Self)> {
         let service = services.get(key).filter(|service| service.is_proxied())?;
         let port = Some(service.health_check_node_port).filter(|port| *port != 0)?;
-        let mut addresses = BTreeSet::new();
-        for family in Family::ALL {
+        let counts = Family::ALL.map(|family| {
+            let mut addresses = BTreeSet::new();
             for at in &service.ports {
                 let found = services.endpoints(key, (&at.name, at.protocol), family);
                 let here = found.into_iter().filter(|(_, e)| e.ready && e.node_name == node);
                 addresses.extend(here.map(|((address, _), _)| address));
             }
-        }
-        Some((port, Self { service: key.clone(), count: addresses.len() }))
+            addresses.len()
+        });
+        Some((port, Self { service: key.clone(), counts }))
     }
 
-    /// The status of the answer.
-    pub fn status(&self) -> u16 {
-        if self.count > 0 { 200 } else { 503 }
+    /// How many there are for a load balancer that asks by this family.
+    pub fn count(&self, family: Family) -> usize {
+        self.counts[usize::from(family == Family::V6)]
     }
 
-    /// The answer, JSON, as upstream's.
-    pub fn body(&self) -> String {
+    /// Status and JSON of the answer, as upstream's.
+    pub fn answer(&self, family: Family, proxy: ProxyHealth) -> (u16, String) {
         let Key { namespace, name } = &self.service;
-        let count = self.count;
-        format!(
+        let (count, healthy) = (self.count(family), proxy == ProxyHealth::Healthy);
+        let body = format!(
             "{{\"service\":{{\"namespace\":\"{namespace}\",\"name\":\"{name}\"}},\
-             \"localEndpoints\":{count},\"serviceProxyHealthy\":true}}"
-        )
+             \"localEndpoints\":{count},\"serviceProxyHealthy\":{healthy}}}"
+        );
+        (if count > 0 && healthy { 200 } else { 503 }, body)
     }
+}
+
+/// Whether the kernel has the packet rules that the proxy wants.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ProxyHealth {
+    /// It has.
+    Healthy,
+    /// The last change failed.
+    Unhealthy,
 }

@@ -28,7 +28,7 @@ mod wireguard;
 
 pub use choose::Place;
 pub use conntrack::{Flow, stale};
-pub use health::LocalEndpoints;
+pub use health::{LocalEndpoints, ProxyHealth};
 pub use host_ports::{HostPort, HostPorts, host_ports, outdated};
 pub use knarr_api::ip::{Cidr, Family};
 pub use model::{

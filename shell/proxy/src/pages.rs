@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use knarr_netplan::LocalEndpoints;
+use knarr_netplan::{Family, LocalEndpoints, ProxyHealth};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -62,6 +62,13 @@ impl Told {
         count.fetch_add(1, Ordering::Relaxed);
     }
 
+    fn health(&self) -> ProxyHealth {
+        match self.healthy.load(Ordering::Relaxed) {
+            true => ProxyHealth::Healthy,
+            false => ProxyHealth::Unhealthy,
+        }
+    }
+
     fn metrics(&self) -> String {
         let mut text = String::new();
         let durations = *self.durations.lock().unwrap_or_else(PoisonError::into_inner);
@@ -97,11 +104,11 @@ pub(crate) enum Subject {
     /// The proxy: the one path that is served.
     Proxy(&'static str, Arc<Told>),
     /// A Service's endpoints on this node, whatever the path.
-    Service(watch::Receiver<LocalEndpoints>),
+    Service(watch::Receiver<LocalEndpoints>, Arc<Told>),
 }
 
-/// Status, more headers, and text of a path.
-fn page(subject: &Subject, path: &str) -> (u16, String, String) {
+/// Status, more headers, and text of a path, for a client of this family.
+fn page(subject: &Subject, path: &str, family: Family) -> (u16, String, String) {
     match subject {
         Subject::Proxy(HEALTHZ, told) if [HEALTHZ, "/livez", "/readyz"].contains(&path) => {
             let healthy = told.healthy.load(Ordering::Relaxed);
@@ -116,14 +123,15 @@ fn page(subject: &Subject, path: &str) -> (u16, String, String) {
             (200, String::new(), "nftables".to_owned())
         }
         Subject::Proxy(..) => (404, String::new(), "404 page not found\n".to_owned()),
-        Subject::Service(local) => {
+        Subject::Service(local, told) => {
             let local = local.borrow();
-            let weight = local.count;
+            let weight = local.count(family);
             let headers = format!(
                 "content-type: application/json\r\nx-content-type-options: nosniff\r\n\
                  x-load-balancing-endpoint-weight: {weight}\r\n"
             );
-            (local.status(), headers, local.body())
+            let (status, body) = local.answer(family, told.health());
+            (status, headers, body)
         }
     }
 }
@@ -157,7 +165,8 @@ async fn answer(mut stream: TcpStream, subject: Subject) -> std::io::Result<()> 
     }
     let text = String::from_utf8_lossy(&request);
     let path = text.split([' ', '?']).nth(1).unwrap_or_default();
-    let (status, headers, body) = page(&subject, path);
+    let family = Family::of(stream.local_addr()?.ip().to_canonical());
+    let (status, headers, body) = page(&subject, path, family);
     let reason = if status == 200 { "OK" } else { "Unavailable" };
     let length = body.len();
     let head = format!("HTTP/1.1 {status} {reason}\r\n{headers}content-length: {length}\r\n");
@@ -176,11 +185,11 @@ mod tests {
     fn metrics_have_upstreams_names() {
         let told = Arc::new(Told::default());
         let healthz = Subject::Proxy(HEALTHZ, told.clone());
-        assert_eq!(page(&healthz, HEALTHZ).0, 503, "nothing is loaded yet");
+        assert_eq!(page(&healthz, HEALTHZ, Family::V4).0, 503, "nothing is loaded yet");
         told.synced(Duration::from_millis(3));
         told.count_change(true);
-        assert_eq!(page(&healthz, HEALTHZ).0, 200);
-        let (_, _, text) = page(&Subject::Proxy(METRICS, told.clone()), METRICS);
+        assert_eq!(page(&healthz, HEALTHZ, Family::V4).0, 200);
+        let (_, _, text) = page(&Subject::Proxy(METRICS, told.clone()), METRICS, Family::V4);
         let prefix = "kubeproxy_sync_proxy_rules";
         for line in [
             "duration_seconds_bucket{le=\"0.002\"} 0",
@@ -191,33 +200,20 @@ mod tests {
             assert!(text.contains(&format!("{prefix}_{line}\n")), "{line} in {text}");
         }
         told.failed();
-        assert_eq!(page(&healthz, HEALTHZ).0, 503);
-        assert_eq!(page(&healthz, METRICS).0, 404);
+        assert_eq!(page(&healthz, HEALTHZ, Family::V4).0, 503);
+        assert_eq!(page(&healthz, METRICS, Family::V4).0, 404);
     }
 
-    #[tokio::test]
-    async fn a_load_balancer_is_told() {
-        let local = LocalEndpoints { service: Key::new("a", "web"), count: 0 };
-        let (send, receive) = watch::channel(local.clone());
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-        let address = listener.local_addr().expect("it is bound");
-        let ask = async {
-            let mut stream = TcpStream::connect(address).await.expect("somebody listens");
-            stream.write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n").await.expect("it is read");
-            let mut answer = String::new();
-            stream.read_to_string(&mut answer).await.expect("it answers");
-            answer
-        };
-        let checks = async {
-            let first = ask.await;
-            assert!(first.starts_with("HTTP/1.1 503 "), "{first}");
-            assert!(first.ends_with("\"localEndpoints\":0,\"serviceProxyHealthy\":true}"));
-        };
-        tokio::select! {
-            () = checks => {}
-            () = serve(listener, Subject::Service(receive.clone())) => unreachable!("it serves on"),
-        }
-        send.send_replace(LocalEndpoints { count: 2, ..local });
-        assert_eq!(page(&Subject::Service(receive), "/").0, 200);
+    #[test]
+    fn a_load_balancer_is_told() {
+        let local = LocalEndpoints { service: Key::new("a", "web"), counts: [2, 0] };
+        let told = Arc::new(Told::default());
+        let subject = Subject::Service(watch::channel(local).1, told.clone());
+        told.synced(Duration::ZERO);
+        assert_eq!(page(&subject, "/", Family::V4).0, 200);
+        told.failed();
+        let (status, _, body) = page(&subject, "/", Family::V4);
+        assert_eq!(status, 503);
+        assert!(body.ends_with("\"localEndpoints\":2,\"serviceProxyHealthy\":false}"), "{body}");
     }
 }

@@ -167,18 +167,21 @@ impl Proxy {
 
     /// Keeps a port open for every Service whose load balancer asks, with a fresh answer.
     async fn tell_balancers(&mut self, changed: &BTreeSet<Key>) {
+        // A port that goes from one Service to another stays open.
+        let mut unused: BTreeSet<u16> =
+            changed.iter().filter_map(|key| self.health_ports.remove(key)).collect();
         for key in changed {
             let now = LocalEndpoints::of(&self.services, key, &self.node);
-            let port = now.as_ref().map(|(port, _)| *port);
-            if let Some(old) = self.health_ports.remove(key).filter(|old| Some(*old) != port) {
-                self.health.remove(&old);
-            }
             let Some((port, local)) = now else { continue };
+            unused.remove(&port);
             self.health_ports.insert(key.clone(), port);
             match self.health.get(&port) {
                 Some(open) => drop(open.send.send_replace(local)),
                 None => self.open_health(port, local).await,
             }
+        }
+        for port in unused {
+            self.health.remove(&port);
         }
     }
 
@@ -192,7 +195,7 @@ impl Proxy {
         match listener {
             Ok(listener) => {
                 let (send, receive) = watch::channel(local);
-                let server = pages::serve(listener, pages::Subject::Service(receive));
+                let server = pages::serve(listener, pages::Subject::Service(receive, self.told()));
                 let server = tokio::spawn(server).abort_handle();
                 self.health.insert(port, HealthPort { send, server });
             }

@@ -12,6 +12,7 @@ use knarr_api::Resource;
 use knarr_netplan::{Cidr, NodeTable, Services};
 use knarr_proxy::{Proxy, ProxyConfig};
 use knarr_reconcile::Change;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 mod namespaces;
 use namespaces::{Namespace, block_on, ip, nft, open};
@@ -306,4 +307,43 @@ fn udp_flows_leave_endpoints_that_are_gone() {
     assert_eq!(ask(), "one 192.0.2.1");
     world.endpoints(&[BOTH[1]]);
     assert_eq!(ask(), "two 192.0.2.1", "the same socket, another endpoint");
+}
+
+/// The status and the number of endpoints that a load balancer hears at port 31000.
+async fn health(host: &str) -> Option<String> {
+    let mut stream = tokio::net::TcpStream::connect((host, 31000)).await.ok()?;
+    stream.write_all(b"GET /healthz HTTP/1.1\r\n\r\n").await.ok()?;
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).await.ok()?;
+    let count = answer.split("\"localEndpoints\":").nth(1)?.split(',').next()?;
+    Some(format!("{} {count}", answer.split(' ').nth(1)?))
+}
+
+#[test]
+fn a_health_check_port_counts_local_endpoints_of_the_family_that_asks() {
+    let mut world = World::new();
+    world.endpoints(&[BOTH[0], BOTH[1], ("fd88::2", "n1"), ("10.88.1.2", "n2")]);
+    let World { node, mut proxy, .. } = world;
+    let service = |name: &str, port: u16| {
+        let text = format!(
+            r#"{{"metadata":{{"namespace":"a","name":"{name}"}},"spec":{{"type":"LoadBalancer",
+            "clusterIPs":["10.96.0.1","fd96::1"],"externalTrafficPolicy":"Local",
+            "healthCheckNodePort":{port},{TCP}}}}}"#
+        );
+        Change::Put(text.into(), 1)
+    };
+    let checks = async move {
+        proxy.take(Services::SERVICES, &service("web", 31000));
+        proxy.commit().await;
+        assert_eq!(health("192.0.2.1").await.as_deref(), Some("200 2"));
+        assert_eq!(health("::1").await.as_deref(), Some("200 1"));
+        proxy.take(Services::SERVICES, &service("web", 0));
+        proxy.take(Services::SERVICES, &service("next", 31000));
+        proxy.commit().await;
+        assert_eq!(health("192.0.2.1").await.as_deref(), Some("503 0"), "another has the port");
+        proxy.take(Services::SERVICES, &service("next", 0));
+        proxy.commit().await;
+        assert_eq!(health("192.0.2.1").await, None);
+    };
+    node.run(|| block_on(checks));
 }
