@@ -9,7 +9,7 @@ use knarr_apiserver::{Server, ServerConfig};
 use knarr_client::Client;
 use knarr_driver::Lease;
 use knarr_pki::{Authority, Signed};
-use knarr_registry::{Config, User};
+use knarr_registry::{Config, ExternalIps, User};
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::IpFreebind;
 use tokio::net::{TcpListener, TcpSocket};
@@ -104,7 +104,7 @@ impl ControlPlane {
         let facts = facts(&ranges, beside);
         furnish(&server, &facts).await?;
         tokio::spawn(keep_furnished(Arc::downgrade(&server), facts, went_back.clone()));
-        tokio::spawn(flags.service_addresses.clone().write_pool(client_of(server.clone())));
+        flags.service_addresses.write_pool(&client_of(server.clone())).await?;
         if server.store().is_shared() {
             tasks.spawn(server.clone().stay_announced(drain.clone()));
         }
@@ -250,6 +250,11 @@ fn config(
         advertise: advertise.to_string(),
         service_cidrs: ranges.services.clone(),
         node_ports: flags.service_node_port_range.clone(),
+        external_ips: ExternalIps {
+            allowed: flags.service_addresses.service_external_ip_range.clone(),
+            cluster_cidrs: ranges.pods.clone(),
+            virtual_ip: flags.virtual_ip,
+        },
         plugins: admission::plugins(flags)?,
         pod_security: admission::pod_security(flags.admission_control_config_file.as_deref())?,
         access,

@@ -271,6 +271,7 @@ mod tests {
             service_cidrs: Vec::new(),
             node_ports: 30_000..=32_767,
             plugins: crate::Plugins::default(),
+            external_ips: Default::default(),
             pod_security: crate::PodSecurity::default(),
             access: Access::default(),
         };

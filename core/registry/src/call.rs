@@ -13,6 +13,7 @@ use knarr_audit::Trail;
 use knarr_schema::Schema;
 
 use crate::admission::Plugins;
+use crate::admission::external_ip_ranger::ExternalIps;
 use crate::admission::pod_security::PodSecurity;
 use crate::exchange::Exchange;
 use crate::object::Snapshot;
@@ -40,6 +41,8 @@ pub struct Config {
     pub service_cidrs: Vec<Cidr>,
     /// Where Services get their node ports from.
     pub node_ports: RangeInclusive<u16>,
+    /// Which `externalIPs` Services may have.
+    pub external_ips: ExternalIps,
     /// Which admission plugins are on.
     pub plugins: Plugins,
     /// What PodSecurity admission exempts, and what holds without labels.

@@ -60,6 +60,7 @@ mod webhook;
 mod write;
 
 pub use admission::Plugins;
+pub use admission::external_ip_ranger::ExternalIps;
 pub use admission::node_restriction::is_label_for_others;
 pub use admission::pod_security::{Level, LevelVersion, PodSecurity, Policy, Version};
 pub use aggregation::{Availability, availability, discovery_check, openapi_request};

@@ -8,6 +8,7 @@
 //! since, `WAIT seconds` turns the clock, `WEBHOOK url` says what a webhook there
 //! answers, `AUDIT` has requests audited by a policy, `AUTHORIZERS` says who decides,
 //! `PLUGINS +NAME -NAME` which admission plugins are on besides the default ones, or off,
+//! `EXTERNAL-IPS CIDR…` where Services may have such,
 //! `ENCRYPTED /key` makes what is stored there unreadable,
 //! `BASE /path` names a collection and the object that
 //! `TRY path = json; path -` lines vary and create in a dry run, `LIVE /path` the object that they
@@ -109,6 +110,10 @@ impl Player {
             }
             "PLUGINS" => {
                 self.cluster.admit_by(argument);
+                String::new()
+            }
+            "EXTERNAL-IPS" => {
+                self.cluster.allow_external_ips(argument);
                 String::new()
             }
             "BASE" => {
@@ -287,6 +292,7 @@ golden! {
     past
     persistent_volumes
     plugins
+    external_ips
     pod_resources
     pod_security
     pod_updates

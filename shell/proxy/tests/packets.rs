@@ -265,6 +265,21 @@ fn source_ranges_guard_load_balancer_addresses() {
 }
 
 #[test]
+fn external_and_load_balancer_addresses_follow_the_external_policy() {
+    let mut world = World::new();
+    let ingress = r#""loadBalancer":{"ingress":[{"ip":"198.51.100.1"}]}"#;
+    let spec = format!(r#""type":"LoadBalancer","externalIPs":["198.51.100.2"],{TCP}"#);
+    let masqueraded = set(&["one 192.0.2.1", "two 192.0.2.1"]);
+    for (policy, seen) in [("Cluster", masqueraded), ("Local", set(&["one 203.0.113.5"]))] {
+        let spec = format!(r#""externalTrafficPolicy":"{policy}",{spec}"#);
+        world.service(&spec, ingress, &[("10.88.0.2", "n1"), ("10.88.0.3", "n2")]);
+        for to in ["198.51.100.1:80", "198.51.100.2:80"] {
+            assert_eq!(world.outside.who(to), seen, "{policy} at {to}");
+        }
+    }
+}
+
+#[test]
 fn pods_leave_the_cluster_as_the_node() {
     let world = World::new();
     assert_eq!(world.one.ask("203.0.113.5:8080").expect("reachable"), "outside 192.0.2.1");

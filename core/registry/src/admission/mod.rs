@@ -16,6 +16,7 @@ mod default_toleration_seconds;
 mod deny_service_external_ips;
 pub(crate) mod expression;
 mod extended_resource_toleration;
+pub(crate) mod external_ip_ranger;
 mod limit_pod_hard_anti_affinity_topology;
 mod limit_ranger;
 pub(crate) mod match_conditions;

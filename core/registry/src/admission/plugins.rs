@@ -10,9 +10,9 @@ use serde_json::Value;
 use super::{
     Attributes, always_pull_images, certificates, claim_resize, default_class,
     default_toleration_seconds, deny_service_external_ips, extended_resource_toleration,
-    limit_pod_hard_anti_affinity_topology, limit_ranger, namespace_lifecycle, node_restriction,
-    node_taint, pod_resize, pod_security, pod_topology_labels, priority, runtime_class,
-    service_account, storage_object_in_use_protection,
+    external_ip_ranger, limit_pod_hard_anti_affinity_topology, limit_ranger, namespace_lifecycle,
+    node_restriction, node_taint, pod_resize, pod_security, pod_topology_labels, priority,
+    runtime_class, service_account, storage_object_in_use_protection,
 };
 use crate::call::World;
 
@@ -57,6 +57,7 @@ const PLUGINS: &[Plugin] = &[
     ("CertificateSubjectRestriction", On, None, Some(certificates::subject)),
     ("DefaultIngressClass", On, Some(default_class::ingress), None),
     ("DenyServiceExternalIPs", Off, None, Some(deny_service_external_ips::validate)),
+    ("ExternalIPRanger", On, None, Some(external_ip_ranger::validate)),
     ("PodTopologyLabels", On, Some(pod_topology_labels::admit), None),
     ("PodResizeValidator", On, None, Some(pod_resize::validate)),
 ];

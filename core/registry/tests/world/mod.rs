@@ -161,6 +161,7 @@ impl Cluster {
                 service_cidrs: vec!["10.96.0.0/16".parse().unwrap()],
                 node_ports: 30000..=32767,
                 plugins: Plugins::default(),
+                external_ips: Default::default(),
                 pod_security: PodSecurity::default(),
                 access: Access::default(),
             }),
@@ -222,6 +223,15 @@ impl Cluster {
         let plugins =
             Plugins::choose(&named('+').collect::<Vec<_>>(), &named('-').collect::<Vec<_>>());
         Arc::make_mut(&mut self.config).plugins = plugins.unwrap();
+    }
+
+    /// Allows `externalIPs` in these ranges, with Pods in 10.42.0.0/16 and a virtual IP 10.0.0.9.
+    pub fn allow_external_ips(&mut self, ranges: &str) {
+        Arc::make_mut(&mut self.config).external_ips = knarr_registry::ExternalIps {
+            allowed: ranges.split_whitespace().map(|range| range.parse().unwrap()).collect(),
+            cluster_cidrs: vec!["10.42.0.0/16".parse().unwrap()],
+            virtual_ip: Some([10, 0, 0, 9].into()),
+        };
     }
 
     /// Has these decide who may do what.

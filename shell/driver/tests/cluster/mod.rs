@@ -26,6 +26,7 @@ pub async fn cluster() -> Client {
         service_cidrs: vec!["10.43.0.0/16".parse().unwrap()],
         node_ports: 30_000..=32_767,
         plugins: Plugins::default(),
+        external_ips: Default::default(),
         pod_security: PodSecurity::default(),
         access: Access::default(),
     };
