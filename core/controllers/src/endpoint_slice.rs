@@ -1,23 +1,26 @@
 //! EndpointSlices: which Pods are behind a Service, and in what state (KEP-752, KEP-1672).
 
+use alloc::format;
 use alloc::string::ToString;
 use alloc::vec::Vec;
 
 use knarr_api::ObjectKey;
 use knarr_api::ip::Family;
-use knarr_reconcile::{Controller, Ctx, Delta, Key, Plan, Row, View, Wake, Watch};
+use knarr_reconcile::{
+    Controller, Ctx, Delta, Event, EventKind, Key, Plan, Row, View, Wake, Watch,
+};
 use serde_json::{Value, json};
 
 use crate::facts::{BY_CONTROLLER, BY_LABEL, BY_NODE, Selects, Service, controlled_by, selecting};
 use crate::fields::{ENDPOINT_SLICES, NODES, PODS, SERVICES, items, text};
 use crate::selected::{Backend, backends, endpoint_port, is_headless, services_of};
 use crate::slices::{Group, Owned, reconcile as settle};
+use crate::topology_hints::{self, BY_CAPACITY, BY_TOPOLOGY_MODE, ZONE};
 
 const MANAGER: &str = "endpointslice-controller.k8s.io";
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
 const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 const HEADLESS: &str = "service.kubernetes.io/headless";
-const ZONE: &str = "topology.kubernetes.io/zone";
 
 /// The row.
 pub fn controller() -> Controller {
@@ -25,11 +28,12 @@ pub fn controller() -> Controller {
         name: "endpointslice-controller",
         user: "system:serviceaccount:kube-system:endpointslice-controller",
         watches: Vec::from([
-            Watch::new(SERVICES, Wake::Itself).with_indexes(&[Service::BY_SELECTOR]),
+            Watch::new(SERVICES, Wake::Itself)
+                .with_indexes(&[Service::BY_SELECTOR, BY_TOPOLOGY_MODE]),
             Watch::new(PODS, Wake::With(services_of)).with_indexes(&[BY_LABEL, BY_NODE]),
             Watch::new(ENDPOINT_SLICES, Wake::Controller(SERVICES, "Service"))
                 .with_indexes(&[BY_CONTROLLER]),
-            Watch::new(NODES, Wake::With(on_node)),
+            Watch::new(NODES, Wake::With(on_node)).with_indexes(&[BY_CAPACITY]),
         ]),
         reconcile,
     }
@@ -37,11 +41,12 @@ pub fn controller() -> Controller {
 
 /// A node that comes, or changes its zone, concerns the Services of its Pods.
 fn on_node(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+    let hinted = topology_hints::concerned(view, delta);
     if !delta.differs(|node| node.meta.labels.get(ZONE)) {
-        return Vec::new();
+        return hinted;
     }
     let pods = view.by_index(PODS, &BY_NODE, &delta.latest().key.name);
-    pods.flat_map(|pod| selecting::<Service>(view, SERVICES, pod)).collect()
+    pods.flat_map(|pod| selecting::<Service>(view, SERVICES, pod)).chain(hinted).collect()
 }
 
 fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
@@ -88,7 +93,19 @@ fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
         annotations: Value::Null,
         seed: ctx.seed,
     };
-    settle(&owned, &families, &existing, groups)
+    let hinted = families.iter().filter(|_| Service::of(row).wants_hints);
+    let events: Vec<_> = hinted.filter_map(|it| add_hints(view, row, *it, &mut groups)).collect();
+    events.into_iter().fold(settle(&owned, &families, &existing, groups), Plan::with_event)
+}
+
+/// Adds topology aware hints to the endpoints of a family; else the Event that says why not.
+fn add_hints(view: &View, row: &Row, family: Family, groups: &mut [Group]) -> Option<Event> {
+    let groups = groups.iter_mut().filter(|group| group.family == family);
+    let endpoints = groups.flat_map(|group| &mut group.endpoints);
+    let ready = endpoints.filter(|endpoint| endpoint["conditions"]["ready"] == true);
+    let why = topology_hints::add(view, ready.collect()).err()?;
+    let why = format!("{why}, addressType: {}", family.word());
+    Some(Event::about(row, "v1", "Service", EventKind::Warning, "TopologyAwareHintsDisabled", why))
 }
 
 fn ports(service: &Value, pod: &Backend<'_>) -> Value {
@@ -135,7 +152,10 @@ fn endpoint(
     if let Some(name) = pod.hostname(row) {
         endpoint["hostname"] = name.into();
     }
-    if ready && let Some(hints) = hints(service, pod, zone.map(ToString::to_string)) {
+    if ready
+        && !Service::of(row).wants_hints
+        && let Some(hints) = hints(service, pod, zone.map(ToString::to_string))
+    {
         endpoint["hints"] = hints;
     }
     endpoint

@@ -50,6 +50,7 @@ pub mod service_load_balancer;
 mod slices;
 pub mod stateful_set;
 pub mod taint_eviction;
+mod topology_hints;
 pub mod ttl;
 pub mod ttl_after_finished;
 pub mod validating_admission_policy_status;

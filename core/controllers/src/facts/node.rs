@@ -7,9 +7,11 @@ use alloc::vec::Vec;
 use core::net::IpAddr;
 
 use jiff::Timestamp;
+use knarr_api::quantity::Quantity;
 use knarr_csi_model::MANAGED_ATTACH;
 use knarr_reconcile::{Row, or_default, timestamp};
 use serde::Deserialize;
+use serde_json::Value;
 
 const NOT_READY: [&str; 2] = ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"];
 
@@ -36,6 +38,7 @@ pub(crate) struct Node {
     pub(crate) addresses: Vec<IpAddr>,
     /// Where others reach it: its external addresses, or the internal ones.
     pub(crate) entry_addresses: Vec<Box<str>>,
+    pub(crate) allocatable_millicores: i64,
     /// The port of its agent.
     pub(crate) kubelet_port: i64,
     /// Whether volumes are attached to it by a controller.
@@ -111,6 +114,8 @@ struct Taint {
 #[serde(rename_all = "camelCase", default)]
 struct Status {
     #[serde(deserialize_with = "or_default")]
+    allocatable: Allocatable,
+    #[serde(deserialize_with = "or_default")]
     conditions: Vec<Condition>,
     #[serde(deserialize_with = "or_default")]
     addresses: Vec<Address>,
@@ -142,7 +147,17 @@ struct DaemonEndpoint {
     port: i64,
 }
 
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Allocatable {
+    cpu: Value,
+}
+
 impl Status {
+    fn allocatable_millicores(&self) -> Option<i64> {
+        Some(self.allocatable.cpu.as_str()?.parse::<Quantity>().ok()?.milli_value())
+    }
+
     fn entry_addresses(&self) -> Vec<Box<str>> {
         let of = |kind: &str| -> Vec<Box<str>> {
             let own = self.addresses.iter().filter(|address| address.kind == kind);
@@ -184,6 +199,7 @@ impl From<Object> for Node {
             taints: all,
             addresses: status.addresses.iter().filter_map(|it| it.address.parse().ok()).collect(),
             entry_addresses: status.entry_addresses(),
+            allocatable_millicores: status.allocatable_millicores().unwrap_or(0),
             kubelet_port: status.daemon_endpoints.kubelet_endpoint.port,
             managed_attach: metadata.annotations.contains_key(MANAGED_ATTACH),
             volumes_attached: status.volumes_attached.into_iter().map(|own| own.name).collect(),

@@ -36,6 +36,8 @@ pub(crate) struct Service {
     pub(crate) ingress: Box<[IpAddr]>,
     /// Which it asks for, where the cluster itself gives them.
     pub(crate) wish: Option<Box<AddressWish>>,
+    /// Whether it asks for topology aware hints, which count before `trafficDistribution`.
+    pub(crate) wants_hints: bool,
     has_local_policy: bool,
 }
 
@@ -130,10 +132,14 @@ struct Metadata {
     annotations: Annotations,
 }
 
-/// Those that say something about load balancer addresses; MetalLB's too, for who comes from there.
+/// Those about topology and load balancer addresses; MetalLB's too, for who comes from there.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Annotations {
+    #[serde(rename = "service.kubernetes.io/topology-mode")]
+    topology_mode: Option<Box<str>>,
+    #[serde(rename = "service.kubernetes.io/topology-aware-hints")]
+    topology_aware_hints: Option<Box<str>>,
     #[serde(rename = "network.knarr.io/load-balancer-ips")]
     ips: Option<Box<str>>,
     #[serde(rename = "network.knarr.io/ip-pool")]
@@ -213,7 +219,10 @@ impl From<Object> for Service {
         let is_ours = is_balancer && class.is_none();
         let is_balanced = is_ours || is_balancer && class == Some(GATEWAY_CONTROLLER);
         let ingress = status.load_balancer.ingress.into_iter();
+        let Annotations { topology_aware_hints, topology_mode, .. } = &metadata.annotations;
+        let mode = topology_aware_hints.as_deref().or(topology_mode.as_deref());
         Self {
+            wants_hints: matches!(mode, Some("Auto" | "auto")),
             selector: selects.then(|| LabelSelector::from_map(&spec.selector)),
             balanced_ports: if is_balanced {
                 spec.numbered(|port| port.port)
