@@ -3,6 +3,7 @@
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
 use alloc::string::{String, ToString};
+use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -25,10 +26,10 @@ pub struct Zone {
     /// Whose reverse names are ours even while nobody has them.
     ranges: Vec<Cidr>,
     services: Services,
-    /// Names by address.
-    reverse: BTreeMap<IpAddr, BTreeSet<String>>,
+    /// The Services that have an address, as their own or an endpoint's.
+    reverse: BTreeSet<(IpAddr, Arc<Key>)>,
     /// The addresses under which a Service stands in `reverse`.
-    listed: BTreeMap<Key, Vec<(IpAddr, String)>>,
+    listed: BTreeMap<Key, Vec<IpAddr>>,
     /// Namespaces that have Services, and how many.
     namespaces: BTreeMap<String, usize>,
 }
@@ -40,7 +41,7 @@ impl Zone {
             domain: domain.trim_matches('.').to_ascii_lowercase(),
             ranges,
             services: Services::default(),
-            reverse: BTreeMap::new(),
+            reverse: BTreeSet::new(),
             listed: BTreeMap::new(),
             namespaces: BTreeMap::new(),
         }
@@ -74,10 +75,10 @@ impl Zone {
 
     /// Brings the reverse names of a Service up to date.
     fn relist(&mut self, key: Key) {
-        let names = self.reverse_names(&key);
-        let old = match names.is_empty() && self.services.get(&key).is_none() {
+        let addresses = self.addresses(&key);
+        let old = match self.services.get(&key).is_none() {
             true => self.listed.remove(&key),
-            false => self.listed.insert(key.clone(), names.clone()),
+            false => self.listed.insert(key.clone(), addresses.clone()),
         };
         match (&old, self.services.get(&key).is_some()) {
             (None, true) => *self.namespaces.entry(key.namespace.clone()).or_default() += 1,
@@ -91,26 +92,32 @@ impl Zone {
             }
             _ => {}
         }
-        for (address, name) in old.into_iter().flatten() {
-            if let Some(known) = self.reverse.get_mut(&address) {
-                known.remove(&name);
-                if known.is_empty() {
-                    self.reverse.remove(&address);
-                }
-            }
+        let key = Arc::new(key);
+        for address in old.into_iter().flatten() {
+            self.reverse.remove(&(address, key.clone()));
         }
-        for (address, name) in names {
-            self.reverse.entry(address).or_default().insert(name);
-        }
+        self.reverse.extend(addresses.into_iter().map(|address| (address, key.clone())));
     }
 
-    fn reverse_names(&self, key: &Key) -> Vec<(IpAddr, String)> {
+    fn addresses(&self, key: &Key) -> Vec<IpAddr> {
         let Some(service) = self.services.get(key) else { return Vec::new() };
-        let own = service.cluster_ips.iter().map(|ip| (*ip, self.name_of(key)));
-        let hosts = self.endpoints(key).filter(|(endpoint, _)| !endpoint.hostname.is_empty());
-        let hosts =
-            hosts.map(|(endpoint, _)| (endpoint.address, self.host_name(key, &endpoint.hostname)));
-        own.chain(hosts).collect()
+        let endpoints = self.endpoints(key).map(|(endpoint, _)| endpoint.address);
+        service.cluster_ips.iter().copied().chain(endpoints).collect()
+    }
+
+    /// As CoreDNS: the Service with this cluster IP, or else all endpoints with this address,
+    /// whether or not they have a hostname.
+    fn reverse_names(&self, address: IpAddr) -> BTreeSet<String> {
+        let from = self.reverse.range((address, Arc::default())..);
+        let mut names = BTreeSet::new();
+        for (_, key) in from.take_while(|(other, _)| *other == address) {
+            if self.services.get(key).is_some_and(|it| it.cluster_ips.contains(&address)) {
+                return [self.name_of(key)].into();
+            }
+            let own = self.endpoints(key).filter(|(endpoint, _)| endpoint.address == address);
+            names.extend(own.map(|(endpoint, _)| self.host_name(key, &host_of(endpoint))));
+        }
+        names
     }
 
     fn name_of(&self, key: &Key) -> String {
@@ -172,10 +179,11 @@ impl Zone {
     }
 
     fn pointer(&self, address: IpAddr) -> Found {
-        match self.reverse.get(&address) {
-            Some(names) => Found::of(names.iter().cloned().map(Record::Pointer).collect()),
-            None if self.ranges.iter().any(|range| range.contains(address)) => Found::Nothing,
-            None => Found::Elsewhere,
+        let names = self.reverse_names(address);
+        match names.is_empty() {
+            false => Found::of(names.into_iter().map(Record::Pointer).collect()),
+            true if self.ranges.iter().any(|range| range.contains(address)) => Found::Nothing,
+            true => Found::Elsewhere,
         }
     }
 

@@ -8,12 +8,11 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant};
 
-use knarr_dns::{Answerer, DnsConfig, Forwarder, Known, Resolvers, serve};
+use knarr_dns::{Answerer, DnsConfig, Forwarder, Known, Resolvers, Threads};
 use knarr_dns_zone::{Clients, Query, Zone, addresses_in, kind};
 use knarr_netplan::Services;
 use knarr_pki::Trust;
 use knarr_reconcile::Change;
-use tokio::task::JoinSet;
 
 const SERVICES: usize = 1_000;
 /// Questions on their way at a time.
@@ -31,7 +30,7 @@ fn address(at: usize) -> String {
 }
 
 /// A node's DNS that knows the Services.
-fn ours(tasks: &mut JoinSet<()>) {
+fn ours(threads: &Threads) {
     let mut zone = Zone::new("cluster.local", Vec::new());
     for at in 0..SERVICES {
         let ip = address(at);
@@ -55,7 +54,7 @@ fn ours(tasks: &mut JoinSet<()>) {
     });
     let forwarder = Forwarder::new(resolvers, Trust::System).expect("none is asked by TLS");
     let answerer = Arc::new(Answerer::new(known, forwarder));
-    serve(&answerer, OURS.into(), tasks).expect("the port is free");
+    threads.serve(&answerer, OURS.into()).expect("the port is free");
 }
 
 struct Unbound(Child);
@@ -136,10 +135,8 @@ fn main() {
     let rounds = std::env::args().nth(1).and_then(|word| word.parse().ok()).unwrap_or(3);
     let dir = std::env::temp_dir().join(format!("questions-{}", std::process::id()));
     std::fs::create_dir_all(&dir).expect("a folder");
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let _inside = runtime.enter();
-    let mut tasks = JoinSet::new();
-    ours(&mut tasks);
+    let threads = Threads::start().expect("threads");
+    ours(&threads);
     let unbound = theirs(&dir);
     let mut all = [("knarr", OURS), ("unbound", THEIRS)]
         .map(|(name, at)| (name, SocketAddr::from(at), Vec::new(), Vec::new()));

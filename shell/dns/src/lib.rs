@@ -30,7 +30,7 @@ use tracing::{info, warn};
 
 pub use forward::Forwarder;
 pub use resolvers::{Resolvers, Server, StubDomain};
-pub use server::{Answerer, Counters, serve};
+pub use server::{Answerer, Counters, Threads};
 
 /// Watch items waiting for the zone.
 const MAX_ITEMS: usize = 1024;
@@ -66,6 +66,8 @@ pub enum DnsError {
     Listen(IpAddr, u16, std::io::Error),
     /// Servers that are asked by TLS cannot be trusted.
     Tls(PkiError),
+    /// It gets no threads.
+    Threads(std::io::Error),
 }
 
 impl std::error::Error for DnsError {}
@@ -75,6 +77,7 @@ impl fmt::Display for DnsError {
         match self {
             Self::Link(error) => write!(f, "the cluster's DNS address: {error}"),
             Self::Tls(error) => write!(f, "cannot ask DNS servers by TLS: {error}"),
+            Self::Threads(error) => write!(f, "no threads for DNS: {error}"),
             Self::Listen(address, port, error) => write!(
                 f,
                 "cannot answer DNS at {address} port {port}: {error} (is another cluster with the \
@@ -127,8 +130,10 @@ pub async fn run(
     }
     let forwarder = Forwarder::new(Resolvers::new(&config), Trust::System);
     let answerer = Arc::new(Answerer::new(known, forwarder.map_err(DnsError::Tls)?));
+    let threads = Threads::start().map_err(DnsError::Threads)?;
     for address in &config.addresses {
-        serve(&answerer, (*address, config.port).into(), &mut tasks)
+        threads
+            .serve(&answerer, (*address, config.port).into())
             .map_err(|error| DnsError::Listen(*address, config.port, error))?;
     }
     info!(addresses = ?config.addresses, "DNS answers");

@@ -11,8 +11,8 @@ use knarr_dns_zone::{
 };
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::{TcpListener, UdpSocket};
+use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Semaphore;
-use tokio::task::JoinSet;
 
 use crate::batch::{self, Batch};
 use crate::forward::Forwarder;
@@ -22,6 +22,8 @@ use crate::{Known, tcp};
 const MAX_ALIASES: usize = 8;
 /// Questions for others that wait at a time; more are dropped, and the client asks again.
 const MAX_WAITING: usize = 4_096;
+/// One answers more than 100,000 questions a second.
+const MAX_THREADS: usize = 4;
 const BACKLOG: i32 = 512;
 const SOCKET_BUFFER: usize = 1 << 20;
 
@@ -205,23 +207,42 @@ fn fit(query: &Query, reply: Vec<u8>, limit: usize) -> Vec<u8> {
     cut
 }
 
-/// Listens at an address, by UDP (one socket a core) and TCP.
-///
-/// # Errors
-/// When the address cannot be had.
-pub fn serve(
-    answerer: &Arc<Answerer>,
-    address: SocketAddr,
-    tasks: &mut JoinSet<()>,
-) -> io::Result<()> {
-    let cores = available_parallelism().map_or(1, usize::from);
-    let listener = listening(address)?;
-    for _ in 0..cores {
-        let socket = receiving(address)?;
-        tasks.spawn(receive(answerer.clone(), socket));
+/// The threads that answer: no question waits for the rest of a node. They have ended, and their
+/// sockets are closed, when this is dropped.
+pub struct Threads(Option<Runtime>);
+
+impl Threads {
+    /// Starts them.
+    ///
+    /// # Errors
+    /// When the process can have no more threads or files.
+    pub fn start() -> io::Result<Self> {
+        let count = available_parallelism().map_or(1, usize::from).min(MAX_THREADS);
+        let mut builder = Builder::new_multi_thread();
+        Ok(Self(Some(builder.worker_threads(count).thread_name("dns").enable_all().build()?)))
     }
-    tasks.spawn(tcp::serve(answerer.clone(), listener));
-    Ok(())
+
+    /// Listens at an address, by UDP (one socket a thread) and TCP.
+    ///
+    /// # Errors
+    /// When the address cannot be had.
+    pub fn serve(&self, answerer: &Arc<Answerer>, address: SocketAddr) -> io::Result<()> {
+        let runtime = self.0.as_ref().expect("it is there until the drop");
+        let _inside = runtime.enter();
+        tokio::spawn(tcp::serve(answerer.clone(), listening(address)?));
+        for _ in 0..runtime.metrics().num_workers() {
+            tokio::spawn(receive(answerer.clone(), receiving(address)?));
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Threads {
+    fn drop(&mut self) {
+        // A runtime cannot be dropped on a thread of another.
+        let runtime = self.0.take();
+        std::thread::spawn(|| drop(runtime)).join().ok();
+    }
 }
 
 fn receiving(address: SocketAddr) -> io::Result<Arc<UdpSocket>> {

@@ -1,12 +1,13 @@
 //! Questions over real sockets, with a server for the rest of the world that the test plays.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
-use knarr_dns::{Answerer, DnsConfig, Forwarder, Known, Resolvers, Server, StubDomain, serve};
+use knarr_dns::{Answerer, DnsConfig, Forwarder, Known, Resolvers, Server, StubDomain, Threads};
 use knarr_dns_zone::{Clients, Code, Query, Record, Reply, Zone, addresses_in, kind};
 use knarr_netplan::Services;
 use knarr_pki::{Authority, Clients as TlsClients, Identity, Trust, Usage, server_config};
@@ -88,7 +89,8 @@ async fn write(stream: &mut (impl AsyncWrite + Unpin), message: &[u8]) {
 
 struct Served {
     address: SocketAddr,
-    _tasks: JoinSet<()>,
+    known: Arc<RwLock<Known>>,
+    _threads: Threads,
 }
 
 impl Served {
@@ -126,13 +128,13 @@ impl Served {
             node: String::new(),
         };
         let forwarder = Forwarder::new(Resolvers::new(&config), trust).unwrap();
-        let answerer = Answerer::new(known, forwarder);
-        let mut tasks = JoinSet::new();
+        let answerer = Answerer::new(known.clone(), forwarder);
+        let threads = Threads::start().unwrap();
         // An address of this process alone.
         let [.., high, low] = std::process::id().to_be_bytes();
         let address = SocketAddr::from(([127, 1, high, low], 5300));
-        serve(&Arc::new(answerer), address, &mut tasks).unwrap();
-        Self { address, _tasks: tasks }
+        threads.serve(&Arc::new(answerer), address).unwrap();
+        Self { address, known, _threads: threads }
     }
 
     async fn ask(&self, name: &str) -> Vec<u8> {
@@ -171,25 +173,31 @@ async fn names_of_the_cluster_and_of_the_world_are_answered() {
     drop(world.tasks);
 }
 
-/// They are there before the server, on the same thread, reads any.
+/// They are there before the server, which waits for its zone, answers any.
 #[tokio::test]
 async fn questions_that_come_together_are_each_answered_to_who_asked() {
     let dns = Served::new(vec![]).await;
     let names = ["web.a.svc.cluster.local", "none.a.svc.cluster.local"];
     let mut clients = Vec::new();
-    for name in names {
-        let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-        for id in 0..40 {
-            socket.send_to(&Query::new(id, name, kind::A).bytes(), dns.address).unwrap();
+    {
+        let _held = dns.known.write().unwrap();
+        for name in names {
+            let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+            for id in 0..40 {
+                socket.send_to(&Query::new(id, name, kind::A).bytes(), dns.address).unwrap();
+            }
+            socket.set_nonblocking(true).unwrap();
+            clients.push(UdpSocket::from_std(socket).unwrap());
         }
-        socket.set_nonblocking(true).unwrap();
-        clients.push(UdpSocket::from_std(socket).unwrap());
     }
     for (name, socket) in names.iter().zip(clients) {
-        for id in 0..40 {
+        let mut open: BTreeSet<u16> = (0..40).collect();
+        while !open.is_empty() {
             let mut buffer = vec![0; 4096];
             let received = timeout(Duration::from_secs(20), socket.recv(&mut buffer)).await;
             buffer.truncate(received.expect("an answer").unwrap());
+            let id = u16::from_be_bytes([buffer[0], buffer[1]]);
+            assert!(open.remove(&id), "{name} {id}");
             assert!(Query::new(id, name, kind::A).is_answered_by(&buffer), "{name} {id}");
             assert_eq!(addresses_in(&buffer).len(), usize::from(name.starts_with("web")));
         }
@@ -393,4 +401,17 @@ async fn a_server_by_tls_has_to_be_who_it_should() {
     let dns = asking_by_tls(&authority, address, "other.example").await;
     assert_eq!(code(&dns.ask("www.example.com").await), Code::ServFail as u8);
     assert_eq!(connections.load(Ordering::SeqCst), 0, "it was told nothing");
+}
+
+#[tokio::test]
+async fn questions_are_answered_while_the_rest_of_the_node_is_busy() {
+    let served = Served::new(Vec::new()).await;
+    // This blocks the only thread of the test's runtime.
+    let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    socket.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+    let query = Query::new(77, "web.a.svc.cluster.local", kind::A);
+    socket.send_to(&query.bytes(), served.address).unwrap();
+    let mut buffer = [0; 512];
+    let length = socket.recv(&mut buffer).expect("an answer");
+    assert_eq!(addresses_in(&buffer[..length]), [IpAddr::from([10, 43, 0, 5])]);
 }
