@@ -1,11 +1,17 @@
 //! Load balancer addresses of IPPools, as other machines on the link and routers see them.
 #![allow(clippy::unwrap_used)] // a test fails by panicking
 
+use std::fs::File;
+use std::io::Write;
+use std::net::{SocketAddr, TcpStream};
+use std::os::fd::AsFd;
 use std::process::Command;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use knarr_e2e::{Machine, Outcome, PATIENCE, Running, UP, alone};
 use rustix::process::Signal;
+use rustix::thread::move_into_link_name_space;
 
 mod manifests;
 use manifests::nginx;
@@ -194,14 +200,52 @@ fn neighbours_reach_a_service_and_again_when_its_node_dies() {
         let ports = run("ip -o link show type veth");
         let port = ports.split(": ").find(|word| word.starts_with("kn") && word.contains("n2"));
         let port = port.unwrap().split('@').next().unwrap();
-        run(&format!("ip link set {port} down"));
-        let began = Instant::now();
-        for address in &moving {
-            until(address, || client.gets_page(address));
-        }
-        let took = began.elapsed();
-        assert!(took < Duration::from_secs(3), "addresses moved after {took:?}");
+        under_load(&client, &all, || drop(run(&format!("ip link set {port} down"))));
+        assert!(!all.iter().any(|address| on_second(&address)));
+        let ready = ".status.conditions[?(@.type=='Ready')].status";
+        assert_eq!(machine.value("node/node-1-2", ready), "True", "they moved before the API knew");
     });
+}
+
+/// Has a client for each address ask for page after page, from before a failure until all get
+/// theirs again. Prints the longest gap; its bound is tested in `core/announce`.
+fn under_load(client: &Neighbour, addresses: &[String], fail: impl FnOnce()) {
+    let netns = File::open(format!("/proc/{}/ns/net", client.0.pid().as_raw_nonzero())).unwrap();
+    // When each request began that was answered.
+    let answered: Vec<Mutex<Vec<Instant>>> = addresses.iter().map(|_| Mutex::default()).collect();
+    let all_since = |at| answered.iter().all(|all| all.lock().unwrap().last() > Some(&at));
+    let began = Instant::now();
+    std::thread::scope(|scope| {
+        let running = Arc::new(());
+        for (address, answered) in addresses.iter().zip(&answered) {
+            let (running, netns) = (Arc::downgrade(&running), netns.as_fd());
+            scope.spawn(move || {
+                move_into_link_name_space(netns, None).unwrap();
+                while running.strong_count() > 0 {
+                    let at = Instant::now();
+                    let is_page = page(address).is_ok_and(|page| page.ends_with("web\n"));
+                    answered.lock().unwrap().extend(is_page.then_some(at));
+                }
+            });
+        }
+        until("all get pages", || all_since(began));
+        fail();
+        let failed = Instant::now();
+        until("all get pages again", || all_since(failed));
+    });
+    let answered: Vec<_> = answered.into_iter().map(|all| all.into_inner().unwrap()).collect();
+    let gap = answered.iter().flat_map(|all| all.windows(2).map(|two| two[1] - two[0])).max();
+    let (pages, took) = (answered.concat().len(), began.elapsed());
+    eprintln!("{pages} pages in {took:?}; the longest gap at an address: {:?}", gap.unwrap());
+}
+
+/// A lost packet is not waited for: the kernel would send it again only after a second.
+fn page(address: &str) -> std::io::Result<String> {
+    let address = SocketAddr::new(address.parse().unwrap(), 80);
+    let mut stream = TcpStream::connect_timeout(&address, Duration::from_millis(50))?;
+    stream.set_read_timeout(Some(Duration::from_millis(500)))?;
+    stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
+    std::io::read_to_string(stream)
 }
 
 const BIRD: &str = "router id 198.51.100.1;

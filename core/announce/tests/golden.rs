@@ -15,7 +15,7 @@ use std::path::Path;
 use std::{env, fs};
 
 use bytes::Bytes;
-use knarr_announce_model::{Cluster, Duties, Heartbeat, Peers, Time};
+use knarr_announce_model::{Cluster, Duties, Heartbeat, INTERVAL, Layer2, Peers, Time};
 use knarr_api::Resource;
 use knarr_api::bgp_peer::BGP_PEERS;
 use knarr_api::ip_pool::IP_POOLS;
@@ -66,17 +66,7 @@ impl World {
         match verb {
             "node" => {
                 self.join(name);
-                let node = yaml(rest);
-                let ready = if node["ready"] == false { "False" } else { "True" };
-                let status = json!({
-                    "conditions": [{"type": "Ready", "status": ready}],
-                    "addresses": [{"type": "InternalIP", "address": node["address"]}],
-                    "daemonEndpoints": {"kubeletEndpoint": {"Port": 10250}}});
-                let labels = node.get("labels").cloned().unwrap_or(json!({}));
-                let metadata = json!({"name": name, "labels": labels});
-                let spec = json!({"podCIDRs": node.get("pods").unwrap_or(&json!([]))});
-                let object = json!({"metadata": metadata, "spec": spec, "status": status});
-                self.apply(NodeTable::NODES, &object, false);
+                self.apply(NodeTable::NODES, &node(name, &yaml(rest)), false);
             }
             "pool" | "router" => {
                 let object = json!({"metadata": {"name": name}, "spec": yaml(rest)});
@@ -167,6 +157,18 @@ impl World {
     }
 }
 
+fn node(name: &str, node: &Value) -> Value {
+    let ready = if node["ready"] == false { "False" } else { "True" };
+    let status = json!({
+        "conditions": [{"type": "Ready", "status": ready}],
+        "addresses": [{"type": "InternalIP", "address": node["address"]}],
+        "daemonEndpoints": {"kubeletEndpoint": {"Port": 10250}}});
+    let labels = node.get("labels").cloned().unwrap_or(json!({}));
+    let metadata = json!({"name": name, "labels": labels});
+    let spec = json!({"podCIDRs": node.get("pods").unwrap_or(&json!([]))});
+    json!({"metadata": metadata, "spec": spec, "status": status})
+}
+
 fn run(script: &str) -> String {
     let mut world = World::default();
     let mut out = String::new();
@@ -196,6 +198,27 @@ fn a_node_without_the_api_hears_those_before_it() {
     assert_eq!(duties.addresses.len(), 1);
     let told: Vec<IpAddr> = duties.successors.iter().map(|peer| peer.address).collect();
     assert_eq!(told, ["192.0.2.1".parse::<IpAddr>().unwrap()]);
+}
+
+/// A node dies just after a heartbeat; the next looks once an interval, at whichever moment of it.
+#[test]
+fn the_next_node_announces_an_address_within_a_second() {
+    let mut world = World::default();
+    let script = "node n1 {address: 192.0.2.1}
+        node n2 {address: 192.0.2.2}
+        pool lan {addresses: [192.0.2.0/24]}
+        service mail {ingress: [192.0.2.12]}
+        heard n2";
+    script.lines().for_each(|line| world.line(line.trim()));
+    for first in (0..).map(Time::from_millis).take_while(|first| *first < INTERVAL) {
+        let mut layer2 = Layer2::default();
+        let announced = (0..100).map(|look| first + INTERVAL * look).find(|now| {
+            layer2.set(&Duties::of(&world.views["n1"], &world.peers, *now).addresses, *now);
+            !layer2.due(*now).is_empty()
+        });
+        let in_time = INTERVAL * 3..Time::from_secs(1);
+        assert!(in_time.contains(&announced.unwrap()), "{announced:?}");
+    }
 }
 
 #[test]
