@@ -170,9 +170,14 @@ fn networks_are_denied_to_pods() {
     assert!(world.one.ask("10.88.0.3:8080").is_ok(), "and another network");
 }
 
-/// Packets of a protocol that nobody knows, which come as they were sent.
-fn raw() -> UdpSocket {
-    let socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(253))).expect("root");
+/// A protocol that nobody knows (RFC 3692).
+const UNKNOWN: i32 = 253;
+const SCTP: i32 = 132;
+
+/// Packets of a protocol, which come as they were sent.
+fn raw(protocol: i32) -> UdpSocket {
+    let socket =
+        Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(protocol))).expect("root");
     socket.set_read_timeout(Some(Duration::from_millis(700))).expect("set");
     std::os::fd::OwnedFd::from(socket).into()
 }
@@ -182,12 +187,50 @@ fn raw() -> UdpSocket {
 fn what_is_too_short_for_ports_does_not_slip_through() {
     let mut world = World::new();
     let passes = |world: &World, bytes: &'static [u8]| {
-        let inbox = world.one.run(raw);
-        world.two.run(move || raw().send_to(bytes, "10.88.0.2:0").expect("sent"));
+        let inbox = world.one.run(|| raw(UNKNOWN));
+        world.two.run(move || raw(UNKNOWN).send_to(bytes, "10.88.0.2:0").expect("sent"));
         inbox.recv(&mut [0; 64]).is_ok()
     };
     assert!(passes(&world, b"ab"));
     world.policy("deny", "Admin", &from_two("Deny", 22));
     assert!(passes(&world, b"abcd"));
     assert!(!passes(&world, b"ab"));
+}
+
+/// The first packet of an SCTP association (RFC 9260, 3.1 and 3.3.2).
+fn sctp_init(port: u16) -> Vec<u8> {
+    let chunk = [1, 0, 0, 20, 0, 0, 0, 1, 0, 1, 0, 0, 0, 1, 0, 1, 0, 0, 0, 1];
+    let mut packet = [&5000_u16.to_be_bytes()[..], &port.to_be_bytes(), &[0; 8], &chunk].concat();
+    let bit = |sum: u32, _| (sum >> 1) ^ ((sum & 1) * 0x82F6_3B78);
+    let crc32c = !packet.iter().fold(!0, |sum, byte| (0..8).fold(sum ^ u32::from(*byte), bit));
+    packet[8..12].copy_from_slice(&crc32c.to_le_bytes());
+    packet
+}
+
+/// By raw sockets: not every kernel has those of SCTP.
+#[test]
+fn sctp_is_allowed_by_its_own_ports() {
+    let mut world = World::new();
+    world.isolate(&json!([{"ports": [{"protocol": "TCP", "port": 80},
+        {"protocol": "SCTP", "port": 8080}, {"protocol": "SCTP", "port": 90, "endPort": 92}]}]));
+    for (port, passes) in [(8080, true), (92, true), (93, false), (80, false)] {
+        let inbox = world.one.run(|| raw(SCTP));
+        world.two.run(move || raw(SCTP).send_to(&sctp_init(port), "10.88.0.2:0").expect("sent"));
+        assert_eq!(inbox.recv(&mut [0; 64]).is_ok(), passes, "{port}");
+    }
+    assert_eq!(world.two.ask("10.88.0.2:8080"), Err(ErrorKind::TimedOut));
+}
+
+#[test]
+fn exceptions_of_an_ip_block_are_kept_out() {
+    let mut world = World::new();
+    for (to, cidr, own, around) in [
+        ("10.88.0.2:8080", "10.88.0.0/24", "10.88.0.3/32", ["10.88.0.2/32", "10.88.0.4/30"]),
+        ("[fd88::2]:8080", "::/0", "fd88::3/128", ["fd88::2/128", "fd88::4/126"]),
+    ] {
+        world.isolate(&json!([{"from": [{"ipBlock": {"cidr": cidr, "except": around}}]}]));
+        assert!(world.two.ask(to).is_ok(), "{to}");
+        world.isolate(&json!([{"from": [{"ipBlock": {"cidr": cidr, "except": [own]}}]}]));
+        assert_eq!(world.two.ask(to), Err(ErrorKind::TimedOut), "{to}");
+    }
 }

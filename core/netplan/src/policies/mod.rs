@@ -30,7 +30,7 @@ pub use self::access::{Access, Connection};
 use self::chains::{LET_PASS, frame};
 use self::cluster::ClusterPolicies;
 pub use self::namespace::TooLarge;
-use self::namespace::{ListNumbers, MAX_RANGES, NamespacePlan, Planner};
+use self::namespace::{ListNumbers, MAX_SIZE, NamespacePlan, Planner, Size};
 use self::pods::OwnPods;
 pub use self::pods::{LocalPod, NamedPort};
 use crate::decode;
@@ -39,9 +39,9 @@ use crate::nft::{Element, Side};
 use crate::rules::Delta;
 use crate::sets::Role;
 
-/// What all namespaces together have of [`MAX_RANGES`]: a new table is in force before a new Pod
-/// gives up waiting for it.
-const MAX_NODE_RANGES: usize = 2 * MAX_RANGES;
+/// What all namespaces may have together: a new table is in force before a new Pod gives up waiting
+/// for it.
+const MAX_NODE_SIZE: Size = Size { ranges: 2 * MAX_SIZE.ranges, single: 4 * MAX_SIZE.single };
 
 /// Addresses of Pods on the other side, and the ports that all of them have names for.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,8 +61,8 @@ pub struct Policies {
     pods: OwnPods,
     /// What the kernel has been told, by namespace; only of those that need something.
     told: BTreeMap<String, NamespacePlan>,
-    /// How many ranges the namespaces want that need something.
-    wanted: BTreeMap<String, usize>,
+    /// How much the namespaces want that need something.
+    wanted: BTreeMap<String, Size>,
     numbers: ListNumbers,
     /// Namespaces where something has changed.
     changed: BTreeSet<String>,
@@ -196,15 +196,23 @@ impl Policies {
 
     /// What is to be done to the table since the last call.
     pub fn plan(&mut self) -> Delta {
+        self.plan_within(MAX_NODE_SIZE)
+    }
+
+    fn plan_within(&mut self, node: Size) -> Delta {
         let mut before = BTreeMap::new();
         for namespace in core::mem::take(&mut self.changed) {
-            let ranges = self.plan_namespace(&namespace, MAX_RANGES, &mut before);
+            let size = self.plan_namespace(&namespace, MAX_SIZE, &mut before);
             self.wanted.remove(&namespace);
-            self.wanted.extend((ranges > 0).then_some((namespace, ranges)));
+            self.wanted.extend((size != Size::default()).then_some((namespace, size)));
         }
-        let share = fair_share(self.wanted.values().copied());
-        let limit = |ranges: usize| if ranges > share { share } else { MAX_RANGES };
-        let wanted = self.wanted.iter().map(|(namespace, ranges)| (namespace, limit(*ranges)));
+        let ranges = fair_share(&self.wanted, node, |size| size.ranges);
+        let single = fair_share(&self.wanted, node, |size| size.single);
+        let limit = |size: &Size| match size.ranges > ranges || size.single > single {
+            true => Size { ranges: size.ranges.min(ranges), single: size.single.min(single) },
+            false => MAX_SIZE,
+        };
+        let wanted = self.wanted.iter().map(|(namespace, size)| (namespace, limit(size)));
         let unfair = wanted
             .filter(|(name, limit)| self.told.get(*name).is_some_and(|plan| plan.limit != *limit));
         let unfair: Vec<_> = unfair.map(|(name, limit)| (name.clone(), limit)).collect();
@@ -218,20 +226,19 @@ impl Policies {
         delta
     }
 
-    /// Plans a namespace anew, and keeps in `before` what the kernel has of it; how many ranges
-    /// that comes to.
+    /// Plans a namespace anew, and keeps in `before` what the kernel has of it; its size.
     fn plan_namespace(
         &mut self,
         namespace: &str,
-        limit: usize,
+        limit: Size,
         before: &mut BTreeMap<String, NamespacePlan>,
-    ) -> usize {
+    ) -> Size {
         let old = self.told.remove(namespace).unwrap_or_default();
         let new = self.namespace(namespace, &old, limit);
-        let ranges = new.ranges;
+        let size = new.size;
         before.entry(namespace.to_string()).or_insert(old);
         self.told.insert(namespace.to_string(), new);
-        ranges
+        size
     }
 
     /// What is different from before.
@@ -270,7 +277,7 @@ impl Policies {
         of_namespaces.chain(cluster)
     }
 
-    fn namespace(&mut self, namespace: &str, old: &NamespacePlan, limit: usize) -> NamespacePlan {
+    fn namespace(&mut self, namespace: &str, old: &NamespacePlan, limit: Size) -> NamespacePlan {
         let policies = within(&self.policies, namespace);
         let policies = policies.map(|(key, policy)| (&*key.name, policy)).collect();
         let slices = within(&self.slices, namespace).map(|(_, slice)| slice);
@@ -284,14 +291,14 @@ impl Policies {
     }
 }
 
-/// How many ranges a namespace can have when all together want more than a node takes: those that
-/// want fewer have all of theirs. It halves, so that it seldom changes.
-fn fair_share(wanted: impl Iterator<Item = usize> + Clone) -> usize {
+/// How much of something a namespace can have when all together want more than a node takes: those
+/// that want less have all of theirs. It halves, so that it seldom changes.
+fn fair_share(wanted: &BTreeMap<String, Size>, node: Size, of: fn(&Size) -> usize) -> usize {
     let fits = |share: &usize| {
-        let all = wanted.clone().map(|ranges| ranges.min(*share));
-        all.sum::<usize>() <= MAX_NODE_RANGES
+        let all = wanted.values().map(|size| of(size).min(*share));
+        all.sum::<usize>() <= of(&node)
     };
-    let shares = core::iter::successors(Some(MAX_RANGES), |share| Some(share / 2));
+    let shares = core::iter::successors(Some(of(&MAX_SIZE)), |share| Some(share / 2));
     { shares }.find(fits).unwrap_or_default()
 }
 
@@ -348,5 +355,32 @@ impl Direction {
             Self::Ingress => [Side::Destination, Side::Source],
             Self::Egress => [Side::Source, Side::Destination],
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[test]
+    fn the_largest_namespaces_give_way_when_a_node_has_too_many_single_ports() {
+        let mut policies = Policies::default();
+        for (name, count) in [("small", 10_u8), ("large", 90)] {
+            let ports: Value = (1..=count).map(|at| json!({"port": 2 * at})).collect();
+            let policy = json!({"metadata": {"namespace": name, "name": "p"},
+                "spec": {"podSelector": {}, "ingress": [{"ports": ports}]}});
+            policies.apply(NETWORK_POLICIES, &Change::Put(policy.to_string().into(), 1)).unwrap();
+            let addresses = [IpAddr::from([10, 42, 0, count])].into();
+            let pod = LocalPod { namespace: name.into(), addresses, ..LocalPod::default() };
+            policies.set_pod(name, Some(pod));
+        }
+        // Each has one more element, for its peers.
+        let added = policies.plan_within(Size { single: 101, ..MAX_NODE_SIZE }).add;
+        assert_eq!(added.iter().filter(|(key, _)| key.set.role == Role::AllowedPorts).count(), 10);
+        assert!(policies.too_large().eq([(Key::new("large", "p"), TooLarge::Node)]));
+        policies.plan_within(Size { single: 102, ..MAX_NODE_SIZE });
+        assert_eq!(policies.too_large().count(), 0);
     }
 }

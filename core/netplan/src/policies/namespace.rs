@@ -29,6 +29,17 @@ const MAX_SINGLE: usize = 1 << 18;
 /// What is looked at to work all of it out.
 const MAX_STEPS: usize = 1 << 21;
 
+/// How much policies come to, or may.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Size {
+    pub(super) ranges: usize,
+    /// Elements of hash tables.
+    pub(super) single: usize,
+}
+
+/// What one namespace may have.
+pub(super) const MAX_SIZE: Size = Size { ranges: MAX_RANGES, single: MAX_SINGLE };
+
 /// Why policies allow less than they say.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TooLarge {
@@ -144,10 +155,10 @@ pub(super) struct NamespacePlan {
     pub(super) elements: Vec<Element>,
     /// Policies that allow less than they say.
     pub(super) too_large: BTreeMap<String, TooLarge>,
-    /// How many ranges it could have.
-    pub(super) limit: usize,
-    /// How many it has.
-    pub(super) ranges: usize,
+    /// How much it could have.
+    pub(super) limit: Size,
+    /// How much it has.
+    pub(super) size: Size,
     lists: Lists,
 }
 
@@ -205,7 +216,7 @@ impl<'a> Planner<'a> {
         slices: impl Iterator<Item = &'a PeerSlice>,
         before: &'a NamespacePlan,
         numbers: &'a mut ListNumbers,
-        limit: usize,
+        limit: Size,
     ) -> Self {
         let mut pods: BTreeMap<_, BTreeMap<IpAddr, BTreeSet<_>>> = BTreeMap::new();
         let mut named = PortNumbers::new();
@@ -218,7 +229,7 @@ impl<'a> Planner<'a> {
         }
         let (peers, ports) = Default::default();
         let plan = NamespacePlan { limit, ..NamespacePlan::default() };
-        let left = Limits { ranges: limit, single: MAX_SINGLE, steps: MAX_STEPS };
+        let left = Limits { ranges: limit.ranges, single: limit.single, steps: MAX_STEPS };
         let before = &before.lists;
         Self { policies, pods, named, before, numbers, peers, ports, left, plan }
     }
@@ -226,7 +237,8 @@ impl<'a> Planner<'a> {
     pub(super) fn finish(mut self) -> NamespacePlan {
         self.plan.elements.sort_unstable();
         self.plan.elements.dedup();
-        self.plan.ranges = self.plan.limit - self.left.ranges;
+        self.plan.size.ranges = self.plan.limit.ranges - self.left.ranges;
+        self.plan.size.single = self.plan.limit.single - self.left.single;
         self.plan
     }
 
@@ -275,7 +287,7 @@ impl<'a> Planner<'a> {
                 rules.map(|rule| rule.ports.len() + rule.peers.len()).sum::<usize>()
             };
             let largest = selected.2.iter().max_by_key(size).copied().unwrap_or_default();
-            let is_whole = self.plan.limit == MAX_RANGES;
+            let is_whole = self.plan.limit == MAX_SIZE;
             self.refuse(largest, if is_whole { TooLarge::Together } else { TooLarge::Node });
             None
         });
@@ -442,6 +454,7 @@ impl<'a> Planner<'a> {
         let known = (&self.before.peers, &mut self.plan.lists.peers);
         let all = || about.1.iter().map(|source| &self.peers[&(family, *source)]);
         if all().any(|peers| peers.blocks == [everybody(family)]) {
+            self.left.single = self.left.single.checked_sub(1)?;
             let list = number(about, known, self.numbers);
             let key = Bytes::default().index(list);
             self.put(family, Role::AllowedEverybody, key, Value::Member);
