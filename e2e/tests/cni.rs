@@ -269,3 +269,31 @@ fn a_pod_whose_connecting_was_broken_off_gets_another_sandbox() {
         machine.assert_as_before();
     });
 }
+
+#[test]
+fn installed_plugins_collect_garbage_and_say_their_status() {
+    alone(|machine| {
+        plugin(machine, "ptp", "exit 1");
+        let told = machine.knarr("cni install @bin").success();
+        assert!(told.contains(": ptp (--replace)"), "{told}");
+        assert!(machine.path("bin/bridge").is_symlink() && !machine.path("bin/ptp").is_symlink());
+        machine.knarr("cni install @bin --replace").success();
+
+        let lost = machine.path("addresses/test/10.88.0.7");
+        fs::create_dir_all(lost.parent().unwrap()).unwrap();
+        fs::write(&lost, "lost\r\neth0").unwrap();
+        let network = json!({"cniVersion": "1.1.0", "name": "test", "plugins": [
+            {"type": "ptp", "ipam": {"type": "host-local", "subnet": "10.88.0.0/24",
+                "dataDir": machine.path("addresses")}},
+            {"type": "macvlan", "master": "uplink", "ipam": {"type": "dhcp",
+                "daemonSocketPath": machine.path("nobody.sock")}}]});
+        configure(machine, "10-test.conflist", &network.to_string());
+        let _up = machine.start(&format!("{UP} --cni-bin-dir @bin"));
+        until("a kubeconfig", || machine.kubeconfig().exists());
+        machine.wait("node/node-1", "create");
+        machine.wait("node/node-1", "condition=Ready=False");
+        let why = machine.value("node/node-1", ".status.conditions[?(@.type=='Ready')].message");
+        assert!(why.contains(r#"plugin type="macvlan" failed (status)"#), "{why}");
+        assert!(!lost.exists());
+    });
+}

@@ -16,6 +16,10 @@ pub enum Verb {
     Add,
     /// Undo that.
     Del,
+    /// Say whether Pods can be connected.
+    Status,
+    /// Free what it has for connections that are no more.
+    Gc,
 }
 
 impl Verb {
@@ -23,7 +27,14 @@ impl Verb {
         match self {
             Self::Add => "ADD",
             Self::Del => "DEL",
+            Self::Status => "STATUS",
+            Self::Gc => "GC",
         }
+    }
+
+    /// The environment of a call that is about no Pod, all of it but `PATH`.
+    pub fn environment(self, bin_dirs: &[String]) -> Vec<(&'static str, String)> {
+        Vec::from([("CNI_COMMAND", self.command().into()), ("CNI_PATH", bin_dirs.join(":"))])
     }
 
     /// How errors call it.
@@ -31,6 +42,8 @@ impl Verb {
         match self {
             Self::Add => "add",
             Self::Del => "delete",
+            Self::Status => "status",
+            Self::Gc => "gc",
         }
     }
 }
@@ -141,14 +154,44 @@ impl Wanted {
     }
 }
 
+impl List {
+    /// What a plugin is told at every call.
+    fn request(&self, plugin: &Plugin) -> Map<String, Value> {
+        let mut config = plugin.config.clone();
+        config.remove("cniVersions");
+        config.insert("name".into(), self.name.clone().into());
+        config.insert("cniVersion".into(), self.version.clone().into());
+        config
+    }
+
+    /// The plugins that are asked for their STATUS, each with its standard input.
+    pub fn status_calls(&self) -> Vec<(&Plugin, Value)> {
+        let plugins = self.plugins.iter().filter(|_| self.version.as_str() >= "1.1.0");
+        plugins.map(|plugin| (plugin, self.request(plugin).into())).collect()
+    }
+
+    /// The same for GC; what is `known` stays.
+    pub fn gc_calls<'a>(
+        &self,
+        known: impl Iterator<Item = &'a Attachment>,
+    ) -> Vec<(&Plugin, Value)> {
+        let own = known.filter(|known| known.list.name == self.name).map(|known| &known.wanted);
+        let valid: Value =
+            own.map(|own| json!({"containerID": own.sandbox, "ifname": own.interface})).collect();
+        let mut calls = if self.disable_gc { Vec::new() } else { self.status_calls() };
+        for (_, input) in &mut calls {
+            input["cni.dev/valid-attachments"] = valid.clone();
+            // As the specification had it at first; libcni says both.
+            input["cni.dev/attachments"] = valid.clone();
+        }
+        calls
+    }
+}
+
 impl Attachment {
     /// The standard input of one of the plugins.
     pub fn input(&self, plugin: &Plugin, verb: Verb) -> Vec<u8> {
-        let List { name, version, .. } = &self.list;
-        let mut config = plugin.config.clone();
-        config.remove("cniVersions");
-        config.insert("name".into(), name.clone().into());
-        config.insert("cniVersion".into(), version.clone().into());
+        let mut config = self.list.request(plugin);
         let told = self.wanted.runtime_config(plugin);
         if !told.is_empty() {
             config.insert("runtimeConfig".into(), told.into());
@@ -156,6 +199,7 @@ impl Attachment {
         let previous = match verb {
             Verb::Add => true,
             Verb::Del => self.list.undoes_with_result(),
+            Verb::Status | Verb::Gc => false,
         };
         if let Some(result) = self.result.as_ref().filter(|_| previous) {
             config.insert("prevResult".into(), result.clone());

@@ -43,6 +43,9 @@ pub struct List {
     pub version: String,
     /// At least one.
     pub plugins: Vec<Plugin>,
+    /// Whether GC must not be called, as where other runtimes use the network, too.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub disable_gc: bool,
 }
 
 /// One plugin of a network.
@@ -102,11 +105,12 @@ impl List {
         }
         let name = name.to_owned();
         let version = version(&config)?;
+        let disable_gc = config.get("disableGC").is_some_and(|it| it != false && it != "false");
         let plugins = match file.ends_with(".conflist") {
             false => Vec::from([Plugin::new(config)?]),
             true => plugins(&config)?,
         };
-        Ok(Self { name, version, plugins })
+        Ok(Self { name, version, plugins, disable_gc })
     }
 
     /// Whether plugins are told the last result when they undo.

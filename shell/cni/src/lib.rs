@@ -24,6 +24,8 @@ use records::Records;
 
 /// How long upstream waits for a call of the runtime.
 pub const PATIENCE: Duration = Duration::from_secs(120);
+/// For STATUS and GC, which the node's heartbeat and its start wait for.
+const BRIEF_PATIENCE: Duration = Duration::from_secs(10);
 /// The binary that runs.
 const OWN: &str = "/proc/self/exe";
 /// Lost connections with one further network, more than a node has Pods. Each attempt to start a
@@ -119,6 +121,46 @@ impl Cni {
         };
         let list = List::decode(&file, &content);
         list.map(Some).map_err(|refused| CniError::Config(path, refused.into()))
+    }
+
+    /// Asks the configured network whether it can connect Pods (STATUS).
+    ///
+    /// # Errors
+    /// As [`Self::network`]; the first plugin that cannot.
+    pub async fn check_status(&self) -> Result<(), CniError> {
+        let Some(list) = self.network()? else { return Ok(()) };
+        for (plugin, input) in list.status_calls() {
+            self.call_network(plugin, Verb::Status, &input).await?;
+        }
+        Ok(())
+    }
+
+    /// Has the configured network free what it has for connections that are not known here (GC).
+    /// Nothing may be connected meanwhile.
+    ///
+    /// # Errors
+    /// As [`Self::network`]; the first plugin that failed, after all were called.
+    pub async fn collect_garbage(&mut self) -> Result<(), CniError> {
+        let Some(list) = self.network()? else { return Ok(()) };
+        let (calls, mut outcome) = (list.gc_calls(self.records().all()), Ok(()));
+        for (plugin, input) in calls {
+            outcome = outcome.and(self.call_network(plugin, Verb::Gc, &input).await);
+        }
+        outcome
+    }
+
+    async fn call_network(
+        &self,
+        plugin: &Plugin,
+        verb: Verb,
+        input: &Value,
+    ) -> Result<(), CniError> {
+        let failed = |why| CniError::Plugin(plugin.description(), verb, why);
+        let (dirs, input): (Vec<_>, _) = (self.bin_dirs().collect(), input.to_string());
+        let program = find(&plugin.kind, &dirs).map_err(failed)?;
+        let program = (&*program, &*plugin.kind);
+        let said = program::run(program, verb.environment(&dirs), input.as_bytes(), BRIEF_PATIENCE);
+        said.await.map(drop).map_err(failed)
     }
 
     /// Connects a Pod with a network; its addresses there, of which its own network has to give

@@ -289,3 +289,32 @@ async fn what_is_no_result_is_no_connection() {
     assert!(why.starts_with("failed to load CNI config list file /"), "{why}");
     assert!(why.contains("00-first.conf: cniVersion \"9\" is not one of"), "{why}");
 }
+
+#[tokio::test]
+async fn status_ends_at_a_failure_and_gc_names_what_stays_to_all() {
+    let place = Place::new();
+    place.chain("1.0.0");
+    place.plugin("first", OK);
+    place.plugin("second", OK);
+    let mut cni = place.cni(60);
+    connect(&cni).await.unwrap();
+    place.calls();
+    place.plugin("first", r#"echo '{"code":50,"msg":"m"}'; exit 1"#);
+    cni.check_status().await.expect("1.0.0 has no STATUS");
+    cni.collect_garbage().await.expect("nor GC");
+
+    place.chain("1.1.0");
+    let why = cni.check_status().await.unwrap_err().to_string();
+    assert_eq!(why, r#"plugin type="first" failed (status): m"#);
+    assert_eq!(place.calls(), ["STATUS first after nothing"]);
+    cni.collect_garbage().await.unwrap_err();
+    let log = fs::read_to_string(place.path().join("log")).unwrap();
+    let valid = r#""cni.dev/valid-attachments":[{"containerID":"box","ifname":"eth0"}]"#;
+    assert!(log.contains(valid), "{log}");
+    assert_eq!(place.calls(), ["GC first after nothing", "GC second after nothing"]);
+
+    let shared = json!({"cniVersion": "1.1.0", "name": "net", "disableGC": true,
+        "plugins": [{"type": "first"}]});
+    place.configure("10-net.conflist", &shared);
+    cni.collect_garbage().await.expect("nobody is called");
+}

@@ -110,7 +110,7 @@ impl Runtime {
             node: config.index,
             selinux: config.selinux,
         })?;
-        let network = PodNetwork::open(&config, &sandboxes)?;
+        let network = PodNetwork::open(&config, &sandboxes).await?;
         let (streaming, listener) = StreamingServer::open().await?;
         let events = Events::default();
         let cdi_dirs = config.cdi_dirs;

@@ -37,17 +37,24 @@ pub(crate) struct PodNetwork {
 }
 
 impl PodNetwork {
-    /// Reads what is connected.
-    pub(crate) fn open(config: &Config, sandboxes: &knarr_sandbox::Runtime) -> Result<Self, Why> {
+    /// Reads what is connected, and has plugins free the rest.
+    pub(crate) async fn open(
+        config: &Config,
+        sandboxes: &knarr_sandbox::Runtime,
+    ) -> Result<Self, Why> {
         let addresses_dir = config.state_dir.join("addresses");
         // Nothing is given out before the node's ranges are known.
         let pool = Pool::open(&addresses_dir, &[])?;
         let host_ports = PortRules::open(&config.instance)?;
         host_ports.restore(sandboxes, &pool);
+        let mut cni = Cni::open(config.cni.clone())?;
+        if let Err(error) = cni.collect_garbage().await {
+            warn!(%error, "what CNI plugins have of lost sandboxes stays");
+        }
         Ok(Self {
             links: Network::open()?,
             link_prefix: format!("kn{}", config.instance),
-            cni: Cni::open(config.cni.clone())?,
+            cni,
             host_ports,
             addresses_dir,
             pool: Mutex::new(pool),
@@ -68,8 +75,8 @@ impl PodNetwork {
     }
 
     /// Whether sandboxes can be connected; the text is containerd's.
-    pub(crate) fn condition(&self) -> RuntimeCondition {
-        let trouble = self.cni.network().err();
+    pub(crate) async fn condition(&self) -> RuntimeCondition {
+        let trouble = self.cni.check_status().await.err();
         let message = trouble.map(|why| format!("Network plugin returns error: {why}"));
         RuntimeCondition {
             r#type: NETWORK_READY.to_owned(),

@@ -65,7 +65,7 @@ impl RuntimeService for Runtime {
             RuntimeHandlerFeatures { recursive_read_only_mounts: true, user_namespaces: true };
         let handler = |name: &&str| RuntimeHandler { name: (*name).to_owned(), features };
         Ok(StatusResponse {
-            conditions: vec![ready, self.inner.network.condition()],
+            conditions: vec![ready, self.inner.network.condition().await],
             runtime_handlers: HANDLERS.iter().map(handler).collect(),
             features: RuntimeFeatures { supplemental_groups_policy: true },
         })
