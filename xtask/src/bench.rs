@@ -5,6 +5,7 @@
 
 mod api;
 mod cluster;
+mod cni;
 mod etcd;
 mod group;
 mod network;
@@ -50,6 +51,8 @@ const BENCHMARKS: &[Benchmark] = &[
     ),
     ("dns", "questions for the addresses of 1,000 Services, beside unbound", dns),
     ("gateway", "requests from outside, plain and with TLS, beside nginx", gateway),
+    // Last: plugins leave their bridge and chains.
+    ("cni", "ADD and DEL of the built-in CNI plugins, beside Debian's", cni::cni),
 ];
 
 /// What benchmarks run that are programs of their own: crates' examples.
