@@ -143,6 +143,13 @@ fn a_trace_says_where_a_connection_ends() {
         let end =
             "ingress   ends here: pod/web has its ingress restricted by networkpolicy/friends";
         assert!(refused.out.contains(end), "{}", refused.out);
+        for (from, verdict) in
+            [("friend", "is free to connect"), ("stranger", "restricted by networkpolicy/friends")]
+        {
+            let told =
+                machine.knarr(&format!("why connection {from} web:80 @kubeconfig")).success();
+            assert!(told.contains(verdict), "{told}");
+        }
 
         machine.kubectl("delete networkpolicies --all");
         machine.kubectl("delete service web");

@@ -2,11 +2,17 @@
 #![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs::File;
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::process::Command;
+use std::time::Duration;
 
 use knarr_api::ip::Cidr;
 use knarr_net::{Namespace, Network, RoutesChanged};
 use knarr_netplan::{PodRoute, RoutePlan, Way};
+
+#[path = "../../proxy/tests/namespaces/mod.rs"]
+mod namespaces;
 
 const INSTANCE: &str = "rt00";
 const PODS: [&str; 2] = ["10.42.1.0/24", "fd42:0:0:1::/64"];
@@ -86,4 +92,52 @@ fn nothing_leaves_in_the_clear_before_it_is_known_who_encrypts() {
         let done = network.set_pod_routes(INSTANCE, &near).await.unwrap();
         assert_eq!(done, RoutesChanged { added: 2, removed: 2 });
     });
+}
+
+/// Makes the node `own` of two, whose addresses begin with `wire`, with a tunnel to the other; its
+/// Pod.
+fn tunnel_end(node: &namespaces::Namespace, own: u8, wire: &str) -> namespaces::Namespace {
+    let pod = namespaces::Namespace::new();
+    node.attach([("knrt00pod", &pod, [&format!("10.42.{own}.2"), &format!("fd42:{own}::2")])]);
+    let pods = |at| [format!("10.42.{at}.0/24"), format!("fd42:{at}::/64")];
+    let pods = |at: u8| pods(at).map(|range| range.parse().unwrap());
+    let [near, far] = [own, 3 - own].map(|at| format!("{wire}{at}").parse().unwrap());
+    let plan = RoutePlan {
+        routes: pods(3 - own).map(|pods| PodRoute { pods, way: Way::Tunnel(far) }).into(),
+        own_pods: pods(own).into(),
+        own: vec![near],
+        far: [far].into(),
+        ..RoutePlan::default()
+    };
+    let link = node.run(move || {
+        ip(&format!("addr add {near}/24 dev eth0 nodad"));
+        ip("link set eth0 mtu 1400 up");
+        let set = async { Network::open().unwrap().set_pod_routes(INSTANCE, &plan).await };
+        namespaces::block_on(set).unwrap();
+        ip("link show type vxlan")
+    });
+    assert!(link.contains("mtu 1344 "), "less the headers of IPv6, UDP and VXLAN: {link}");
+    pod
+}
+
+#[test]
+fn a_tunnel_of_either_family_carries_full_packets_of_both_over_a_small_mtu() {
+    const PATIENCE: Duration = Duration::from_secs(30);
+    for wire in ["10.0.0.", "fd00::"] {
+        let [a, b] = [(); 2].map(|()| namespaces::Namespace::new());
+        let pair = format!("link add eth0 type veth peer name eth0 netns {}", b.path.display());
+        a.run(move || ip(&pair));
+        let (one, two) = (tunnel_end(&a, 1, wire), tunnel_end(&b, 2, wire));
+        for (from, to) in [("10.42.1.2", "10.42.2.2:80"), ("fd42:1::2", "[fd42:2::2]:80")] {
+            let to: SocketAddr = to.parse().unwrap();
+            let listener = two.run(move || TcpListener::bind(to)).unwrap();
+            let client = one.run(move || TcpStream::connect_timeout(&to, PATIENCE));
+            let mut client = client.unwrap_or_else(|error| panic!("{to} by {wire}: {error}"));
+            let (mut server, peer) = listener.accept().unwrap();
+            assert_eq!(peer.ip().to_string(), from);
+            client.write_all(&[7; 10_000]).unwrap();
+            server.set_read_timeout(Some(PATIENCE)).unwrap();
+            server.read_exact(&mut [0; 10_000]).unwrap();
+        }
+    }
 }
