@@ -9,8 +9,8 @@ use knarr_api::ip::Cidr;
 use knarr_netplan::{PodRoute, RoutePlan, Way};
 use netlink_packet_route::address::AddressAttribute;
 use netlink_packet_route::route::{
-    RouteAddress, RouteAttribute, RouteIp6Tunnel, RouteIpTunnel, RouteLwEnCapType,
-    RouteLwTunnelEncap, RouteMessage, RouteProtocol, RouteScope, RouteType,
+    RouteAddress, RouteAttribute, RouteIp6Tunnel, RouteIp6TunnelFlags, RouteIpTunnel,
+    RouteLwEnCapType, RouteLwTunnelEncap, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
 use rtnetlink::RouteMessageBuilder;
 
@@ -189,10 +189,14 @@ fn message(route: &PodRoute, metric: u32, links: Links) -> RouteMessage {
                 IpAddr::V4(_) => RouteLwEnCapType::Ip,
                 IpAddr::V6(_) => RouteLwEnCapType::Ip6,
             }),
-            RouteAttribute::Encap(vec![match remote {
-                IpAddr::V4(v4) => RouteLwTunnelEncap::Ip(RouteIpTunnel::Destination(v4)),
-                IpAddr::V6(v6) => RouteLwTunnelEncap::Ip6(RouteIp6Tunnel::Destination(v6)),
-            }]),
+            RouteAttribute::Encap(match remote {
+                IpAddr::V4(v4) => vec![RouteLwTunnelEncap::Ip(RouteIpTunnel::Destination(v4))],
+                IpAddr::V6(v6) => vec![
+                    RouteLwTunnelEncap::Ip6(RouteIp6Tunnel::Destination(v6)),
+                    // Receivers drop UDP over IPv6 without a checksum (RFC 8200, 8.1).
+                    RouteLwTunnelEncap::Ip6(RouteIp6Tunnel::Flags(RouteIp6TunnelFlags::Checksum)),
+                ],
+            }),
         ],
     });
     message
