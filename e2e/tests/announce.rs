@@ -351,10 +351,13 @@ fn pods_need_no_tunnel_while_a_router_knows_them() {
     alone(|machine| {
         let router = Neighbour::plug("uplink", &["198.51.100.1/24"]);
         let far = behind(&router);
+        std::fs::write("/proc/sys/net/ipv4/ip_forward", "0").unwrap();
         let mut bird = router.bird(machine, &(BIRD.to_owned() + SECOND_RACK));
         let _nodes = near_and_far(machine, &far);
         let get = format!("exec near -- wget -qO- {}", machine.value("pod/far", ".status.podIP"));
         let routes = || run("ip route show proto 107") + &far.run("ip route show proto 107");
+        // The answer comes in by the node's own link, which has to forward it.
+        machine.kubectl("exec near -- ping -c 1 -W 20 198.51.100.1");
 
         machine.apply(&(pod_router("near", "198.51.100.1") + &pod_router("far", "203.0.113.1")));
         until("both go by the router", || routes().matches(".1 dev").count() == 2);

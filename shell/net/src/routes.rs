@@ -12,6 +12,7 @@ use netlink_packet_route::route::{
     RouteAddress, RouteAttribute, RouteIp6Tunnel, RouteIp6TunnelFlags, RouteIpTunnel,
     RouteLwEnCapType, RouteLwTunnelEncap, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
+use nix::net::if_::if_indextoname;
 use rtnetlink::RouteMessageBuilder;
 
 use crate::veth::{NetError, Network, during};
@@ -131,6 +132,21 @@ impl Network {
         metric: u32,
         links: Links,
     ) -> Result<Vec<(PodRoute, RouteMessage)>, NetError> {
+        let ours = self.routes_where(|message| {
+            message.header.protocol == PROTOCOL
+                && message.attributes.contains(&RouteAttribute::Priority(metric))
+        });
+        Ok(ours
+            .await?
+            .into_iter()
+            .filter_map(|message| Some((read(&message, links)?, message)))
+            .collect())
+    }
+
+    async fn routes_where(
+        &self,
+        wanted: impl Fn(&RouteMessage) -> bool,
+    ) -> Result<Vec<RouteMessage>, NetError> {
         let mut found = Vec::new();
         for family in [
             RouteMessageBuilder::<Ipv4Addr>::new().build(),
@@ -138,15 +154,39 @@ impl Network {
         ] {
             let mut all = self.host.route().get(family).execute();
             while let Some(message) = all.try_next().await.map_err(during("list routes"))? {
-                let ours = message.header.protocol == PROTOCOL
-                    && message.attributes.contains(&RouteAttribute::Priority(metric));
-                if let Some(route) = read(&message, links).filter(|_| ours) {
-                    found.push((route, message));
-                }
+                found.extend(Some(message).filter(&wanted));
             }
         }
         Ok(found)
     }
+
+    /// Has the links with one of the node's addresses or a default route forward what comes in:
+    /// Linux goes by the link where a packet arrives, and those for Pods arrive there.
+    ///
+    /// # Errors
+    /// [`NetError`].
+    pub async fn forward_from_uplinks(&self, own: &[IpAddr]) -> Result<(), NetError> {
+        let defaults = self.routes_where(|it| it.header.destination_prefix_length == 0).await?;
+        let mut all = self.host.address().get().execute();
+        let mut uplinks: BTreeSet<u32> = defaults.iter().flat_map(links_of).collect();
+        while let Some(message) = all.try_next().await.map_err(during("list addresses"))? {
+            let has = |ip: &IpAddr| message.attributes.contains(&AddressAttribute::Address(*ip));
+            uplinks.extend(own.iter().any(has).then_some(message.header.index));
+        }
+        uplinks.into_iter().try_for_each(|index| {
+            let name = if_indextoname(index).map_err(during("find the name of a link"))?;
+            self.forward_from(&name.to_string_lossy())
+        })
+    }
+}
+
+/// The links by which a route leaves.
+fn links_of(route: &RouteMessage) -> impl Iterator<Item = u32> {
+    route.attributes.iter().flat_map(|attribute| match attribute {
+        RouteAttribute::Oif(link) => vec![*link],
+        RouteAttribute::MultiPath(hops) => hops.iter().map(|hop| hop.interface_index).collect(),
+        _ => Vec::new(),
+    })
 }
 
 /// Links that wrap packets for other nodes, by their indexes.

@@ -196,6 +196,9 @@ impl Routes {
         if done.added + done.removed > 0 {
             info!(added = done.added, removed = done.removed, "routes to other nodes' Pods");
         }
+        if let Err(error) = self.network.forward_from_uplinks(&plan.own).await {
+            warn!(%error, "packets from other machines may not reach Pods");
+        }
         if !plan.own.is_empty() {
             self.tell(&links).await;
         }
