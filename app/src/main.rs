@@ -53,6 +53,7 @@ mod s3;
 mod server;
 mod server_token;
 mod servers;
+mod service_addresses;
 mod settings;
 mod sites;
 mod snapshots;
@@ -161,6 +162,9 @@ fn start(line: etcd::CommandLine) -> Result<(), Fatal> {
         }
         Command::Check(CheckFlags { command: CheckCommand::Upgrade(flags) }) => {
             upgrade::check(&flags.data_dir, &[])
+        }
+        Command::Check(CheckFlags { command: CheckCommand::Probe(flags) }) => {
+            check::probe::run(&flags)
         }
         Command::Certificate(CertificateFlags { command: CertificateCommand::Check(flags) }) => {
             certificates::check(&flags)

@@ -1,10 +1,17 @@
 //! Load balancer addresses of IPPools, as other machines on the link and routers see them.
 #![allow(clippy::unwrap_used)] // a test fails by panicking
 
+use std::fs::File;
+use std::io::Write;
+use std::net::{SocketAddr, TcpStream};
+use std::os::fd::AsFd;
 use std::process::Command;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use knarr_e2e::{Machine, Outcome, PATIENCE, Running, UP, alone};
+use rustix::process::Signal;
+use rustix::thread::move_into_link_name_space;
 
 mod manifests;
 use manifests::nginx;
@@ -19,18 +26,23 @@ fn run(line: &str) -> String {
 struct Neighbour(Running);
 
 impl Neighbour {
-    /// Plugs one into a bridge.
-    fn plug(bridge: &str, addresses: &[&str]) -> Self {
+    /// One without links.
+    fn new() -> Self {
         let script = "ip link set lo up && echo there && exec sleep 1000";
         let own = Running::start(
             "neighbour",
             Command::new("unshare").args(["--net", "sh", "-c", script]),
         );
         own.line("namespace", |line| line == "there");
-        let process = own.pid().as_raw_nonzero();
+        Self(own)
+    }
+
+    /// Plugs one into a bridge.
+    fn plug(bridge: &str, addresses: &[&str]) -> Self {
+        let this = Self::new();
+        let process = this.0.pid().as_raw_nonzero();
         run(&format!("ip link add beside type veth peer name eth0 netns {process}"));
         run(&format!("ip link set beside master {bridge} up"));
-        let this = Self(own);
         this.run("ip link set eth0 up");
         for address in addresses {
             let no_wait = if address.contains(':') { " nodad" } else { "" };
@@ -49,6 +61,16 @@ impl Neighbour {
     #[track_caller]
     fn run(&self, line: &str) -> String {
         Outcome::of(&mut self.command(line)).success()
+    }
+
+    /// Starts BIRD there, and waits until it listens.
+    fn bird(&self, machine: &Machine, config: &str) -> Running {
+        let (file, socket) = (machine.path("bird.conf"), machine.path("bird.ctl"));
+        std::fs::write(&file, config).unwrap();
+        let line = format!("bird -f -c {} -s {}", file.display(), socket.display());
+        let bird = Running::start("bird", &mut self.command(&line));
+        until("BIRD listens", || self.run("ss -ltn").contains(":179"));
+        bird
     }
 
     /// Whether it gets a page, in a time that a person does not notice.
@@ -123,6 +145,23 @@ fn two_nodes(machine: &Machine) -> Running {
 }
 
 #[test]
+fn a_flag_says_the_addresses_of_a_pool_at_each_start() {
+    alone(|machine| {
+        let server = "server @data @kubeconfig --load-balancer-ip-range";
+        let refused = machine.knarr(&format!("{server} 127.0.0.0/24")).failure();
+        assert!(refused.contains("loopback"), "{refused}");
+        for address in ["192.0.2.7", "192.0.2.8"] {
+            let mut running = machine.start(&format!("{server} {address}/32"));
+            running.line("Ready", |line| line.starts_with("Ready"));
+            machine.apply(&service("web", ""));
+            let given = format!("jsonpath={{.status.loadBalancer.ingress[0].ip}}={address}");
+            machine.wait("service/web", &given);
+            running.end(Signal::TERM);
+        }
+    });
+}
+
+#[test]
 fn neighbours_reach_a_service_and_again_when_its_node_dies() {
     alone(|machine| {
         // Else the first node has its way with packets for the second, since it is their bridge.
@@ -161,14 +200,52 @@ fn neighbours_reach_a_service_and_again_when_its_node_dies() {
         let ports = run("ip -o link show type veth");
         let port = ports.split(": ").find(|word| word.starts_with("kn") && word.contains("n2"));
         let port = port.unwrap().split('@').next().unwrap();
-        run(&format!("ip link set {port} down"));
-        let began = Instant::now();
-        for address in &moving {
-            until(address, || client.gets_page(address));
-        }
-        let took = began.elapsed();
-        assert!(took < Duration::from_secs(3), "addresses moved after {took:?}");
+        under_load(&client, &all, || drop(run(&format!("ip link set {port} down"))));
+        assert!(!all.iter().any(|address| on_second(&address)));
+        let ready = ".status.conditions[?(@.type=='Ready')].status";
+        assert_eq!(machine.value("node/node-1-2", ready), "True", "they moved before the API knew");
     });
+}
+
+/// Has a client for each address ask for page after page, from before a failure until all get
+/// theirs again. Prints the longest gap; its bound is tested in `core/announce`.
+fn under_load(client: &Neighbour, addresses: &[String], fail: impl FnOnce()) {
+    let netns = File::open(format!("/proc/{}/ns/net", client.0.pid().as_raw_nonzero())).unwrap();
+    // When each request began that was answered.
+    let answered: Vec<Mutex<Vec<Instant>>> = addresses.iter().map(|_| Mutex::default()).collect();
+    let all_since = |at| answered.iter().all(|all| all.lock().unwrap().last() > Some(&at));
+    let began = Instant::now();
+    std::thread::scope(|scope| {
+        let running = Arc::new(());
+        for (address, answered) in addresses.iter().zip(&answered) {
+            let (running, netns) = (Arc::downgrade(&running), netns.as_fd());
+            scope.spawn(move || {
+                move_into_link_name_space(netns, None).unwrap();
+                while running.strong_count() > 0 {
+                    let at = Instant::now();
+                    let is_page = page(address).is_ok_and(|page| page.ends_with("web\n"));
+                    answered.lock().unwrap().extend(is_page.then_some(at));
+                }
+            });
+        }
+        until("all get pages", || all_since(began));
+        fail();
+        let failed = Instant::now();
+        until("all get pages again", || all_since(failed));
+    });
+    let answered: Vec<_> = answered.into_iter().map(|all| all.into_inner().unwrap()).collect();
+    let gap = answered.iter().flat_map(|all| all.windows(2).map(|two| two[1] - two[0])).max();
+    let (pages, took) = (answered.concat().len(), began.elapsed());
+    eprintln!("{pages} pages in {took:?}; the longest gap at an address: {:?}", gap.unwrap());
+}
+
+/// A lost packet is not waited for: the kernel would send it again only after a second.
+fn page(address: &str) -> std::io::Result<String> {
+    let address = SocketAddr::new(address.parse().unwrap(), 80);
+    let mut stream = TcpStream::connect_timeout(&address, Duration::from_millis(50))?;
+    stream.set_read_timeout(Some(Duration::from_millis(500)))?;
+    stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
+    std::io::read_to_string(stream)
 }
 
 const BIRD: &str = "router id 198.51.100.1;
@@ -188,10 +265,7 @@ protocol bgp node {
 fn a_router_learns_where_a_service_is_and_that_it_is_gone() {
     alone(|machine| {
         let router = Neighbour::plug("uplink", &["198.51.100.1/24"]);
-        std::fs::write(machine.path("bird.conf"), BIRD).unwrap();
-        let (config, socket) = (machine.path("bird.conf"), machine.path("bird.ctl"));
-        let line = format!("bird -f -c {} -s {}", config.display(), socket.display());
-        let _bird = Running::start("bird", &mut router.command(&line));
+        let (_bird, socket) = (router.bird(machine, BIRD), machine.path("bird.ctl"));
         let _up = machine.up();
         machine.import("nginx");
         let peer = "---
@@ -213,5 +287,88 @@ spec: {peerAddress: 198.51.100.1, peerASN: 64512, myASN: 64513}
         until("a page", || router.gets_page("203.0.113.10"));
         machine.kubectl("scale deployment/web --replicas 0");
         until("no route", || !route().contains("203.0.113.10"));
+    });
+}
+
+const SECOND_RACK: &str = "protocol bgp far {
+  local 203.0.113.1 as 64512;
+  neighbor 203.0.113.10 as 64513;
+  passive;
+  ipv4 { import all; export none; };
+}
+";
+
+/// A machine 203.0.113.10 on another link of a router.
+fn behind(router: &Neighbour) -> Neighbour {
+    let far = Neighbour::new();
+    let process = far.0.pid().as_raw_nonzero();
+    router.run(&format!("ip link add eth1 type veth peer name eth0 netns {process}"));
+    router.run("ip address add 203.0.113.1/24 dev eth1");
+    router.run("ip link set eth1 up");
+    router.run("busybox sysctl -w net.ipv4.ip_forward=1");
+    far.run("ip address add 203.0.113.10/24 dev eth0");
+    far.run("ip link set eth0 up");
+    far.run("ip route add default via 203.0.113.1");
+    far
+}
+
+/// The nodes `near`, here, and `far`, each with a Pod of its name.
+fn near_and_far(machine: &Machine, far: &Neighbour) -> [Running; 2] {
+    let up = machine.start("up @data @root @kubeconfig --node-name near");
+    up.line("Ready", |line| line.starts_with("Ready"));
+    let token = std::fs::read_to_string(machine.path("data/token")).unwrap();
+    let agent = machine.command(&format!(
+        "agent --server https://198.51.100.10:6443 --token {token} --root-dir @far \
+         --node-name far --node-index 1"
+    ));
+    let mut inside = far.command("env");
+    let agent = Running::start("agent", inside.arg(agent.get_program()).args(agent.get_args()));
+    machine.import("busybox");
+    let archive = machine.archive("busybox");
+    machine.knarr(&format!("images import {} --root-dir @far", archive.display())).success();
+    machine.wait("node/far", "create");
+    for name in ["near", "far"] {
+        machine.apply(&BOTH_FAMILIES.replace("web", name).replace("node-1", name));
+    }
+    ["pod/near", "pod/far"].iter().for_each(|pod| machine.wait(pod, "condition=Ready"));
+    [up, agent]
+}
+
+fn pod_router(node: &str, address: &str) -> String {
+    format!(
+        "---
+apiVersion: network.knarr.io/v1
+kind: BGPPeer
+metadata: {{name: {node}}}
+spec: {{peerAddress: {address}, peerASN: 64512, myASN: 64513, advertisePodCIDRs: true,
+  nodeSelector: {{matchLabels: {{kubernetes.io/hostname: {node}}}}}}}
+"
+    )
+}
+
+#[test]
+fn pods_need_no_tunnel_while_a_router_knows_them() {
+    alone(|machine| {
+        let router = Neighbour::plug("uplink", &["198.51.100.1/24"]);
+        let far = behind(&router);
+        std::fs::write("/proc/sys/net/ipv4/ip_forward", "0").unwrap();
+        let mut bird = router.bird(machine, &(BIRD.to_owned() + SECOND_RACK));
+        let _nodes = near_and_far(machine, &far);
+        let get = format!("exec near -- wget -qO- {}", machine.value("pod/far", ".status.podIP"));
+        let routes = || run("ip route show proto 107") + &far.run("ip route show proto 107");
+        // The answer comes in by the node's own link, which has to forward it.
+        machine.kubectl("exec near -- ping -c 1 -W 20 198.51.100.1");
+
+        machine.apply(&(pod_router("near", "198.51.100.1") + &pod_router("far", "203.0.113.1")));
+        until("both go by the router", || routes().matches(".1 dev").count() == 2);
+        until("it knows both", || router.run("ip route").matches("10.42.").count() == 2);
+        assert_eq!(run("ip link show type vxlan") + &far.run("ip link show type vxlan"), "");
+        assert_eq!(machine.kubectl(&get).trim(), "far");
+        let trace = machine.knarr("trace pod/near pod/far:80 @kubeconfig").success();
+        assert!(trace.contains("by the router 198.51.100.1"), "{trace}");
+
+        bird.end(Signal::TERM);
+        until("both go by the tunnel", || routes().matches("encap").count() == 2);
+        assert_eq!(machine.kubectl(&get).trim(), "far");
     });
 }

@@ -4,6 +4,7 @@
 //! SERVICE NODE…` for its endpoints, `gone KIND NAME`, `heard NODE`, `left NODE`, `wait
 //! MILLISECONDS`, `cut NODE` for one that cannot reach the API until `back NODE`); an empty line
 //! ends a step, and its answer are the lines that open with `=> `. Specs are YAML in one line;
+//! `router NAME SPEC` is a BGPPeer;
 //! `ingress` in a Service's spec goes to its status. `KNARR_BLESS=1` rewrites the answers.
 #![allow(clippy::unwrap_used)]
 
@@ -14,8 +15,9 @@ use std::path::Path;
 use std::{env, fs};
 
 use bytes::Bytes;
-use knarr_announce_model::{Cluster, Duties, Heartbeat, Peers, Time};
+use knarr_announce_model::{Cluster, Duties, Heartbeat, INTERVAL, Layer2, Peers, Time};
 use knarr_api::Resource;
+use knarr_api::bgp_peer::BGP_PEERS;
 use knarr_api::ip_pool::IP_POOLS;
 use knarr_netplan::{NodeTable, Services};
 use knarr_reconcile::Change;
@@ -64,20 +66,11 @@ impl World {
         match verb {
             "node" => {
                 self.join(name);
-                let node = yaml(rest);
-                let ready = if node["ready"] == false { "False" } else { "True" };
-                let status = json!({
-                    "conditions": [{"type": "Ready", "status": ready}],
-                    "addresses": [{"type": "InternalIP", "address": node["address"]}],
-                    "daemonEndpoints": {"kubeletEndpoint": {"Port": 10250}}});
-                let labels = node.get("labels").cloned().unwrap_or(json!({}));
-                let metadata = json!({"name": name, "labels": labels});
-                let object = json!({"metadata": metadata, "status": status});
-                self.apply(NodeTable::NODES, &object, false);
+                self.apply(NodeTable::NODES, &node(name, &yaml(rest)), false);
             }
-            "pool" => {
+            "pool" | "router" => {
                 let object = json!({"metadata": {"name": name}, "spec": yaml(rest)});
-                self.apply(IP_POOLS, &object, false);
+                self.apply(if verb == "pool" { IP_POOLS } else { BGP_PEERS }, &object, false);
             }
             "service" => {
                 let mut spec = yaml(rest);
@@ -135,8 +128,8 @@ impl World {
             for address in Duties::of(view, &self.peers, self.now).addresses {
                 by_arp.entry(address).or_default().insert(name);
             }
-            for address in view.routes().into_keys() {
-                by_bgp.entry(address).or_default().insert(name);
+            for prefix in view.routes().into_keys() {
+                by_bgp.entry(prefix.network()).or_default().insert(name);
             }
         }
         let mut out = String::new();
@@ -153,8 +146,27 @@ impl World {
             let names: Vec<&str> = names.into_iter().collect();
             writeln!(out, "=> {address}: routes to {}", names.join(", ")).unwrap();
         }
+        for (name, view) in &self.views {
+            for (router, peer) in view.routers() {
+                for pods in view.pod_routes(peer).keys() {
+                    writeln!(out, "=> {pods}: {name} tells {router}").unwrap();
+                }
+            }
+        }
         if out.is_empty() { "=> nothing\n".into() } else { out }
     }
+}
+
+fn node(name: &str, node: &Value) -> Value {
+    let ready = if node["ready"] == false { "False" } else { "True" };
+    let status = json!({
+        "conditions": [{"type": "Ready", "status": ready}],
+        "addresses": [{"type": "InternalIP", "address": node["address"]}],
+        "daemonEndpoints": {"kubeletEndpoint": {"Port": 10250}}});
+    let labels = node.get("labels").cloned().unwrap_or(json!({}));
+    let metadata = json!({"name": name, "labels": labels});
+    let spec = json!({"podCIDRs": node.get("pods").unwrap_or(&json!([]))});
+    json!({"metadata": metadata, "spec": spec, "status": status})
 }
 
 fn run(script: &str) -> String {
@@ -186,6 +198,27 @@ fn a_node_without_the_api_hears_those_before_it() {
     assert_eq!(duties.addresses.len(), 1);
     let told: Vec<IpAddr> = duties.successors.iter().map(|peer| peer.address).collect();
     assert_eq!(told, ["192.0.2.1".parse::<IpAddr>().unwrap()]);
+}
+
+/// A node dies just after a heartbeat; the next looks once an interval, at whichever moment of it.
+#[test]
+fn the_next_node_announces_an_address_within_a_second() {
+    let mut world = World::default();
+    let script = "node n1 {address: 192.0.2.1}
+        node n2 {address: 192.0.2.2}
+        pool lan {addresses: [192.0.2.0/24]}
+        service mail {ingress: [192.0.2.12]}
+        heard n2";
+    script.lines().for_each(|line| world.line(line.trim()));
+    for first in (0..).map(Time::from_millis).take_while(|first| *first < INTERVAL) {
+        let mut layer2 = Layer2::default();
+        let announced = (0..100).map(|look| first + INTERVAL * look).find(|now| {
+            layer2.set(&Duties::of(&world.views["n1"], &world.peers, *now).addresses, *now);
+            !layer2.due(*now).is_empty()
+        });
+        let in_time = INTERVAL * 3..Time::from_secs(1);
+        assert!(in_time.contains(&announced.unwrap()), "{announced:?}");
+    }
 }
 
 #[test]
