@@ -21,6 +21,8 @@ pub struct Summary {
     pub reads: u64,
     pub lost: usize,
     pub epochs: usize,
+    /// Simulated time.
+    pub millis: u64,
 }
 
 /// What is possible in a run, drawn from its seed.
@@ -63,6 +65,7 @@ pub fn run(seed: u64, trace: Option<Trace>) -> Summary {
         reads: world.check.reads,
         lost: world.members.values().filter(|member| member.is_lost).count(),
         epochs: world.check.histories.len(),
+        millis: world.now,
     }
 }
 

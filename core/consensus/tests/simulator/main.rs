@@ -34,6 +34,7 @@ const ENOUGH: usize = 10;
 /// Runs many seeds, and names those that fail.
 fn seeds(from: u64, to: u64) {
     let mut sum = (0, 0, 0, 0);
+    let mut millis = 0;
     let mut failed = Vec::new();
     set_hook(Box::new(|_| {}));
     for seed in from..to {
@@ -41,6 +42,7 @@ fn seeds(from: u64, to: u64) {
             Ok(run) => {
                 let (writes, reads) = (sum.0 + run.writes, sum.1 + run.reads);
                 sum = (writes, reads, sum.2 + run.lost, sum.3 + run.epochs - 1);
+                millis += run.millis;
             }
             Err(why) => failed.push(format!("seed {seed}: {}", text(&*why))),
         }
@@ -50,6 +52,7 @@ fn seeds(from: u64, to: u64) {
     }
     drop(take_hook());
     println!("writes, reads, members lost for good, promotions: {sum:?}");
+    println!("simulated time: {} s ({:.2} h)", millis / 1000, millis as f64 / 3_600_000.0);
     let failed = failed.join("\n");
     assert!(failed.is_empty(), "\n{failed}\nreplay one with `cargo xtask sim --seed N`");
     assert!(sum.0 > 20 * (to - from), "clients get something done");
@@ -79,6 +82,14 @@ fn seeds_from_500() {
 #[test]
 fn seeds_from_750() {
     seeds(750, 1000);
+}
+
+/// Longer runs failed with these.
+#[test]
+fn seeds_that_failed() {
+    for seed in [14_258, 61_169] {
+        chaos::run(seed, None);
+    }
 }
 
 #[test]
