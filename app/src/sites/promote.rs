@@ -1,4 +1,4 @@
-//! `knarr sites promote`: a follower in another city goes on alone after the near one is lost.
+//! `knarr sites promote`: a member in another city goes on alone after the near one is lost.
 //!
 //! Nobody can know whether the others are gone or only silent: a person does. What can be known is
 //! told before, and asked: whether any of them answers.
@@ -29,12 +29,12 @@ pub(crate) struct PromoteFlags {
     /// Do not ask: for scripts, which have to say what they know, too.
     #[arg(long, requires = "others_are_off")]
     yes: bool,
-    /// All members that vote are off, and stay off until they can hear of this.
+    /// All other members that vote are off, and stay off until they can hear of this.
     #[arg(long, requires = "yes")]
     others_are_off: bool,
 }
 
-/// Tells what would be lost, asks, and has the follower go on.
+/// Tells what would be lost, asks, and has the member go on.
 pub(super) async fn run(data: &Path, flags: &PromoteFlags) -> Result<(), Fatal> {
     let outlook = ask(data, Question::Outlook).await?;
     if outlook["site"] != flags.site {
@@ -120,11 +120,9 @@ async fn refusal(server: &EtcdServer, placed: &[Placed], own: u64) -> Option<Str
     let votes = |id: u64| {
         placed.iter().any(|member| member.id == id && member.member.role != Role::Learner)
     };
-    if votes(own) {
-        return Some("this member votes already: only a follower is promoted".to_owned());
-    }
     let mut asked = JoinSet::new();
-    for member in server.members().into_iter().filter(|member| votes(member.id)) {
+    for member in server.members().into_iter().filter(|member| member.id != own && votes(member.id))
+    {
         for address in addresses(&member.peer_ur_ls).into_iter().flatten() {
             let name = member.name.clone();
             asked.spawn(async move {

@@ -1,4 +1,4 @@
-//! Promotion of a follower in another city after the group is lost, and what becomes of the group
+//! Promotion of a member in another city after the group is lost, and what becomes of the group
 //! if it was not.
 //!
 //! Nobody can know whether the other city is gone or only silent, so a person decides. The promoted
@@ -33,9 +33,9 @@ pub struct Fence {
 /// Why a member cannot be promoted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PromoteError {
-    /// It is not a learner, or stopped itself.
-    NotLearner,
-    /// It has heard of the leader a moment ago.
+    /// It is no member, or a newer epoch has stopped it.
+    NotMember,
+    /// It leads, or has heard of the leader a moment ago.
     LeaderLives,
 }
 
@@ -87,7 +87,7 @@ impl Raft {
         }
     }
 
-    /// Makes this learner a group of its own, in a new epoch. What the lost group had committed and
+    /// Makes this member a group of its own, in a new epoch. What the lost group had committed and
     /// not sent is lost: [`Raft::last`] and [`Raft::leader_commit`] tell how much that is, as far
     /// as this member heard. The caller makes sure that the group is off, and that only one member
     /// is promoted.
@@ -97,10 +97,11 @@ impl Raft {
     pub fn promote(&mut self, now: Millis) -> Result<(), PromoteError> {
         self.pass(now);
         let id = self.config.id;
-        if self.membership().role(id) != Some(Role::Learner) || self.is_fenced() {
-            return Err(PromoteError::NotLearner);
+        if self.membership().role(id).is_none() || self.is_fenced() {
+            return Err(PromoteError::NotMember);
         }
-        if self.now < self.ballot.heard_at + self.config.election_timeout {
+        let is_led = self.now < self.ballot.heard_at + self.config.election_timeout;
+        if is_led || self.state == State::Leader {
             return Err(PromoteError::LeaderLives);
         }
         let term = self.term().promoted(id);
@@ -112,7 +113,6 @@ impl Raft {
         self.ballot.adopt(term);
         self.ballot.vote = Some(id);
         self.epoch = term.epoch();
-        debug_assert!(self.state != State::Leader, "a learner does not lead");
         self.become_leader(Payload::Membership(membership));
         Ok(())
     }
@@ -126,7 +126,7 @@ impl Raft {
 impl fmt::Display for PromoteError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::NotLearner => "only a follower of another city can be promoted",
+            Self::NotMember => "only a member of the group can be promoted",
             Self::LeaderLives => "the group has a leader",
         })
     }

@@ -40,7 +40,7 @@
 //! the witness knows that they existed. [`Raft::loss_of`] says at any moment what the loss of given
 //! members would cost. `commit.rs` has the rule, and `docs/adr/consensus.md` why it is enough.
 //!
-//! *A whole city*: a learner elsewhere is promoted by a person ([`Raft::promote`]). What it had not
+//! *A whole city*: a member elsewhere is promoted by a person ([`Raft::promote`]). What it had not
 //! received is lost, and [`Raft::members`] shows all the time how much that would be.
 #![no_std]
 

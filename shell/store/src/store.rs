@@ -240,11 +240,11 @@ impl Store {
         }
     }
 
-    /// Makes this follower a group of its own. What the others have and it has not is lost, so that
+    /// Makes this member a group of its own. What the others have and it has not is lost, so that
     /// a person has to know that they are gone. The revision up to which both are the same.
     ///
     /// # Errors
-    /// `Group` when it is no follower, or hears of a leader.
+    /// `Group` when it leads, or hears of a leader.
     pub async fn promote(&self) -> Result<Revision, StoreError> {
         match &self.shared.backend {
             Backend::Log(log) if log.group.is_some() => log.ask(group::Input::Promote).await,

@@ -31,6 +31,8 @@ struct Faults {
     jumps: bool,
     drift: u64,
     promotions: bool,
+    /// Who is promoted.
+    promoted: Role,
     /// How often something happens, in milliseconds.
     every: u64,
 }
@@ -46,6 +48,7 @@ pub fn run(seed: u64, trace: Option<Trace>) -> Summary {
         jumps: reads == ReadMode::Index,
         drift,
         promotions: random.percent(25),
+        promoted: if seed.is_multiple_of(3) { Role::Voter } else { Role::Learner },
         every: random.between(10, 80),
     };
     let mut world = World::new(seed, &first, reads, trace);
@@ -128,7 +131,7 @@ fn trouble(world: &mut World, random: &mut Random, faults: &Faults) {
         13 => hand_over(world, other),
         14..=16 => change(world, random),
         17 | 18 => destroy(world, one),
-        _ if faults.promotions => promote(world, random),
+        _ if faults.promotions => promote(world, random, faults.promoted),
         _ => {}
     }
 }
@@ -233,6 +236,8 @@ fn is_settled(world: &World, leader: &Raft) -> bool {
     let terms = world.members.values().filter_map(|member| member.raft()).map(Raft::term);
     let since = leader.membership();
     terms.max() == Some(leader.term())
+        // A promoted member that is down may still be a voter to the old group.
+        && world.check.histories.keys().max() == Some(&leader.epoch())
         && !since.is_joint()
         && leader.position(leader.commit()).is_some_and(|last| last.term == leader.term())
 }
@@ -258,14 +263,14 @@ pub fn lose(world: &mut World, id: MemberId) {
     world.lost_at = world.now;
 }
 
-/// A learner loses sight of everybody, and a person promotes it.
-fn promote(world: &mut World, random: &mut Random) {
+/// A member loses sight of everybody, and a person promotes it.
+fn promote(world: &mut World, random: &mut Random, promoted: Role) {
     let ids: Vec<MemberId> = world.members.keys().copied().collect();
     let role = |raft: &Raft| raft.membership().role(raft.id());
     let rafts = || world.members.values().filter_map(|member| member.raft());
-    let learners: Vec<MemberId> =
-        rafts().filter(|raft| role(raft) == Some(Role::Learner)).map(Raft::id).collect();
-    let Some(id) = random.pick(&learners) else { return };
+    let candidates: Vec<MemberId> =
+        rafts().filter(|raft| role(raft) == Some(promoted)).map(Raft::id).collect();
+    let Some(id) = random.pick(&candidates) else { return };
     let links = ids.iter().flat_map(|other| [(*other, id), (id, *other)]);
     world.network.cut.extend(links);
     world.run_until(world.now + 2 * ELECTION);
@@ -293,7 +298,8 @@ pub fn begin_epoch(world: &mut World, id: MemberId) {
 fn promote_again(world: &mut World) {
     let rafts = world.members.values().filter_map(|member| member.raft());
     let newest = rafts.max_by_key(|raft| (raft.epoch(), raft.last()));
-    let torn = newest.filter(|raft| raft.epoch() > 0 && raft.leader().is_none());
+    let begun = |raft: &Raft| raft.membership().epochs.last().map_or(0, |start| start.term.epoch());
+    let torn = newest.filter(|raft| raft.epoch() > begun(raft) && raft.leader().is_none());
     if let Some(id) = torn.map(Raft::id) {
         begin_epoch(world, id);
     }

@@ -24,7 +24,7 @@ pub(crate) enum Input {
     Fresh(Asker<()>),
     /// Somebody wants something of the leader.
     Ask(Question, Asker<Told>),
-    /// Somebody wants this follower to go on alone.
+    /// Somebody wants this member to go on alone.
     Promote(Asker<Revision>),
 }
 
