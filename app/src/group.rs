@@ -404,6 +404,7 @@ impl EtcdGroupFlags {
             members: first,
             election_timeout: self.election_timeout,
             heartbeat_interval: self.heartbeat_interval,
+            versions: self.versions(),
             seed: seed()?,
             network: peers.clone(),
         };

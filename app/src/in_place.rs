@@ -4,6 +4,8 @@
 use std::sync::Arc;
 
 use knarr_etcd::EtcdServer;
+pub(crate) use knarr_store::group::BUMP;
+use knarr_store::group::KNOWS_ADVANCE;
 use knarr_store::mvcc::{
     Command, Item, KeyRange, Keyspace, Meaning, Refusal, Restore, Revert, Revision, Txn,
 };
@@ -15,15 +17,10 @@ use tokio::task::spawn_blocking;
 use crate::process::Fatal;
 use crate::socket::Answering;
 
-/// How far revisions go on after a state that somebody may have seen the rest of: as many as etcd's
-/// `--bump-revision` is told in its own documentation.
-pub(crate) const BUMP: u64 = 1_000_000_000;
 /// What a transaction writes at most, where the store takes so much.
 const TOGETHER: usize = 1 << 20;
 /// How often what still differs is written, when leases end or leaders are lost meanwhile.
 const ATTEMPTS: usize = 5;
-/// The version of a group that knows [`Command::Advance`].
-const KNOWS_ADVANCE: u32 = 2;
 /// How the API server marks what it has encrypted.
 const ENCRYPTED: &[u8] = b"k8s:enc:";
 

@@ -50,7 +50,10 @@ pub(super) async fn run(data: &Path, flags: &PromoteFlags) -> Result<(), Fatal> 
     }
     let done = ask(data, Question::Promote).await?;
     refuse(&done)?;
-    println!("{} goes on by itself after revision {}.", flags.site, done["revision"]);
+    println!(
+        "{} goes on by itself after revision {}, from revision {}.",
+        flags.site, done["revision"], done["next"]
+    );
     Ok(())
 }
 
@@ -78,11 +81,14 @@ fn text(outlook: &Value) -> String {
         Some(at) => format!("{last}; everything until {at} is there."),
         None => format!("{last}; since its start this member never had everything."),
     };
-    match outlook["missing"].as_u64() {
-        Some(0) => format!("{when}\nNo newer entry was heard of."),
+    // Leaders say how many entries they have committed, and an entry makes one revision or none.
+    let number = |name: &str| outlook[name].as_u64().unwrap_or_default();
+    let newest = number("revision") + number("missing");
+    match number("missing") {
+        0 => format!("{when}\nThe newest revision heard of is {newest}, too."),
         missing => format!(
-            "{when}\n{} newer entries were heard of, and are lost with the others.",
-            missing.unwrap_or_default()
+            "{when}\nThe newest revision heard of is at most {newest}: {missing} newer entries, of \
+             one revision or none each, are lost with the others."
         ),
     }
 }
@@ -110,8 +116,8 @@ pub(super) async fn promote(server: &EtcdServer, store: &Store) -> Value {
     if let Some(why) = refusal(server, &server.placed(), store.identity().member).await {
         return json!({"refused": why});
     }
-    match server.promote().await {
-        Ok(last) => json!({"revision": last.0}),
+    match store.promote().await {
+        Ok(last) => json!({"revision": last.0, "next": store.durable().0}),
         Err(error) => json!({"refused": error.to_string()}),
     }
 }
@@ -137,4 +143,16 @@ async fn refusal(server: &EtcdServer, placed: &[Placed], own: u64) -> Option<Str
             there.join(", ")
         )
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_newest_revision_heard_of_is_told() {
+        let told = |missing: u64| text(&json!({"revision": 40, "at": "noon", "missing": missing}));
+        assert!(told(0).ends_with("noon is there.\nThe newest revision heard of is 40, too."));
+        assert!(told(3).contains("\nThe newest revision heard of is at most 43: 3 newer entries"));
+    }
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use knarr_etcdpb::etcdserverpb as pb;
 use knarr_mvcc::{Change, Command, Refusal, Revision};
-use knarr_store::group::GroupStatus;
 use knarr_store::group::consensus::{Member, Role};
+use knarr_store::group::{GroupStatus, VERSION, agreed, promoted_after};
 use knarr_store::{Store, StoreError};
 use pb::cluster_server::Cluster;
 use prost::Message as _;
@@ -20,14 +20,10 @@ use crate::server::{EtcdServer, Named};
 
 /// Before the names of members' settings.
 const MEMBERS: &str = "members/";
-/// Before the terms that began with a promotion, each with the last revision from before it.
-const EPOCHS: &str = "epochs/";
 /// Before those that say where a member stands.
 const SITES: &str = "sites/";
 /// Before those of members that have no room for more.
 const FULL: &str = "full/";
-/// The setting that has the version that the group has agreed on.
-const VERSION: Bytes = Bytes::from_static(b"version");
 /// Between two attempts to take part in a group.
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -212,9 +208,7 @@ impl EtcdServer {
 
     /// The version that the group has agreed on, if it has.
     pub fn agreed(&self) -> Option<u32> {
-        self.store.read(|keyspace, _| {
-            str::from_utf8(keyspace.settings().get(&VERSION)?).ok()?.parse().ok()
-        })
+        self.store.read(|keyspace, _| agreed(keyspace))
     }
 
     /// Has the group go on to a version. It never goes back to an older one.
@@ -249,30 +243,12 @@ impl EtcdServer {
     /// Whether another site was promoted while this member belonged to the group, and it has not
     /// joined again.
     pub fn went_on_without(&self, id: u64) -> bool {
-        let was_promoted = self
-            .store
-            .read(|keyspace, _| keyspace.settings().iter(EPOCHS.as_bytes()).next().is_some());
-        was_promoted && self.former().iter().any(|member| member.id == id)
-    }
-
-    /// Has this follower go on without the others ([`Store::promote`]).
-    ///
-    /// # Errors
-    /// [`StoreError`].
-    pub async fn promote(&self) -> Result<Revision, StoreError> {
-        let last = self.store.promote().await?;
-        self.store.fresh().await?;
-        let began = setting(EPOCHS, self.store.term());
-        self.note(vec![(began, Some(last.0.to_string().into()))]).await?;
-        Ok(last)
+        self.promoted_after() > 0 && self.former().iter().any(|member| member.id == id)
     }
 
     /// The last revision from before the newest promotion; 0 if there was none.
     pub fn promoted_after(&self) -> u64 {
-        self.store.read(|keyspace, _| {
-            let newest = keyspace.settings().iter(EPOCHS.as_bytes()).last();
-            newest.and_then(|(_, last)| str::from_utf8(last).ok()?.parse().ok()).unwrap_or(0)
-        })
+        self.store.read(|keyspace, _| promoted_after(keyspace)).map_or(0, |last| last.0)
     }
 
     /// Where everybody stands who belongs to the group.

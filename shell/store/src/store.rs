@@ -241,13 +241,17 @@ impl Store {
     }
 
     /// Makes this member a group of its own. What the others have and it has not is lost, so that
-    /// a person has to know that they are gone. The revision up to which both are the same.
+    /// a person has to know that they are gone. The revision up to which both are the same; newer
+    /// ones begin [`group::BUMP`] later.
     ///
     /// # Errors
     /// `Group` when it leads, or hears of a leader.
     pub async fn promote(&self) -> Result<Revision, StoreError> {
         match &self.shared.backend {
-            Backend::Log(log) if log.group.is_some() => log.ask(group::Input::Promote).await,
+            Backend::Log(log) if log.group.is_some() => {
+                let shared = log.ask(group::Input::Promote).await?;
+                self.fresh().await.map(|()| shared)
+            }
             _ => Err(StoreError::Group("this store is no member of a group".into())),
         }
     }

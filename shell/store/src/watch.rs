@@ -64,6 +64,9 @@ pub(crate) struct Hub {
     published: AtomicU64,
     /// The version of the settings that was published.
     settings: AtomicU64,
+    /// The revisions between these two were skipped last.
+    skipped_after: AtomicU64,
+    skipped_to: AtomicU64,
 }
 
 #[derive(Debug, Default)]
@@ -142,6 +145,21 @@ impl Hub {
         }
         self.settings.store(keyspace.settings().version(), Ordering::Release);
         self.published.store(revision.0, Ordering::Release);
+    }
+
+    /// Has a state published that skipped revisions. Watches that wait at one of these know it from
+    /// a state that is lost: they end. All others go on.
+    pub(crate) fn skip(&self, to: Revision, publish: impl FnOnce()) {
+        self.skipped_after.store(self.published().0, Ordering::Release);
+        self.skipped_to.store(to.0, Ordering::Release);
+        publish();
+        let next = self.published().next();
+        lock(&self.watched).all().for_each(|listener| listener.ring(next));
+    }
+
+    fn has_skipped(&self, revision: Revision) -> bool {
+        revision.0 < self.skipped_to.load(Ordering::Acquire)
+            && revision.0 > self.skipped_after.load(Ordering::Acquire)
     }
 
     pub(crate) fn settings(&self) -> u64 {
@@ -235,6 +253,7 @@ impl Watch {
         let published = self.store.hub().published();
         {
             let mut rung = lock(&self.bell.rung);
+            self.level &= !self.store.hub().has_skipped(self.cursor);
             match rung.first.remove(&self.token) {
                 // Nothing before it touched the range: there is no need to look there.
                 Some(first) if self.level => self.cursor = self.cursor.max(first.previous()),
@@ -270,7 +289,7 @@ impl Watch {
         let published = self.store.hub().published();
         let rung = lock(&self.bell.rung).first.get(&self.token).copied();
         match rung {
-            _ if !self.level => self.cursor,
+            _ if !self.level || self.store.hub().has_skipped(self.cursor) => self.cursor,
             Some(first) => self.cursor.max(first.previous()),
             None => self.cursor.max(published),
         }

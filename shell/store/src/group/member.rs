@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use knarr_consensus::{
     Body, Config, Entry, HardState, MemberId, Membership, Message, Payload, Position, ProposeError,
-    Raft, Ready, ReceivedPiece, Restored, Role, Snapshot, State, Term,
+    Raft, Ready, ReceivedPiece, Restored, Role, Snapshot, State, Term, Versions,
 };
 use knarr_mvcc::{Command, LeaseId, Outcome, Revision};
 use tokio::sync::watch;
@@ -18,6 +18,7 @@ use crate::config::StoreConfig;
 use crate::disk::Disk;
 use crate::engine::Engine;
 use crate::error::{OpenError, StoreError};
+use crate::group::epoch::{self, KNOWS_ADVANCE};
 use crate::group::frame::Frame;
 use crate::group::record::Record;
 use crate::group::restore::recover;
@@ -55,6 +56,9 @@ pub(crate) struct Member {
     revoking: BTreeSet<LeaseId>,
     /// When a leader last said how far it is.
     heard_at: Option<u64>,
+    versions: Versions,
+    /// The revision at the last entry that was known to be committed when the epoch began.
+    shared: Revision,
 }
 
 /// What is to be written, and what the log has.
@@ -84,6 +88,8 @@ pub(super) struct Done {
     /// What they free of the queue.
     pub(super) room: usize,
     pub(super) has_applied: bool,
+    /// Revisions were skipped up to this one.
+    pub(super) skipped_to: Option<Revision>,
     /// The disk had no space.
     pub(super) is_full: bool,
 }
@@ -118,7 +124,8 @@ impl Member {
         now: u64,
     ) -> (Self, watch::Receiver<GroupStatus>) {
         let id = engine.identity().member;
-        let GroupConfig { election_timeout, heartbeat_interval, seed, network, .. } = group;
+        let GroupConfig { election_timeout, heartbeat_interval, seed, network, versions, .. } =
+            group;
         let config = Config { election_timeout, heartbeat_interval, ..Config::new(id, seed) };
         let position = restored.snapshot.position;
         let last = restored.entries.last().map_or(position.index, |entry| entry.position.index);
@@ -141,6 +148,8 @@ impl Member {
             applied: (position.term, position.index),
             revoking: BTreeSet::new(),
             heard_at: None,
+            versions,
+            shared: engine.revision(),
         };
         member.tell(now, engine);
         (member, watched)
@@ -203,7 +212,7 @@ impl Member {
         }
         let new = self.taken.1.new_ones(from, proposal);
         let tickets = tickets(&new);
-        if new.is_empty() || !engine.holds_back() && self.raft.propose(now, new).is_ok() {
+        if new.is_empty() || self.takes_commands(engine) && self.raft.propose(now, new).is_ok() {
             return;
         }
         self.taken.1.give_back(from, session, &tickets);
@@ -233,7 +242,9 @@ impl Member {
             // What was applied may have made a command lost, or this member the leader.
             self.send_commands(now, engine);
         }
-        done.readers = self.reads.applied(self.applied.1);
+        if self.first_commands(engine).is_empty() {
+            done.readers = self.reads.applied(self.applied.1);
+        }
         self.save(now, engine);
         self.give_up(now, engine, &mut done);
         self.promote(now);
@@ -350,7 +361,14 @@ impl Member {
         entries: Vec<Entry>,
         done: &mut Done,
     ) -> Result<(), StoreError> {
-        for entries in entries.chunk_by(|a, b| a.position.term == b.position.term) {
+        let fork = self.raft.membership().epochs.last().map(|start| start.committed);
+        let together = |a: &Entry, b: &Entry| {
+            a.position.term == b.position.term && Some(a.position.index) != fork
+        };
+        for entries in entries.chunk_by(together) {
+            if Some(self.applied.1) == fork {
+                self.shared = engine.revision();
+            }
             let mut commands = Vec::with_capacity(entries.len());
             for Entry { position, payload } in entries {
                 if self.applied.0 != position.term {
@@ -366,6 +384,11 @@ impl Member {
                             "entry {position} is of a newer version: start a newer knarr"
                         ))
                     })?;
+                    if let Command::Advance { revision } = command
+                        && revision > engine.revision()
+                    {
+                        done.skipped_to = Some(revision);
+                    }
                     commands.push((position.index, command, waiting));
                 }
             }
@@ -416,7 +439,29 @@ impl Member {
             tracing::info!(term = %self.applied.0, "this member leads");
             // Nobody else knew when leases were renewed.
             write_lock(&engine.keyspace()).renew_all(now);
+            let first = self.first_commands(engine);
+            if !first.is_empty() {
+                self.propose(now, &first);
+            }
         }
+    }
+
+    /// What has to be applied after a promotion before anybody is served, or joins.
+    fn first_commands(&self, engine: &Engine) -> Vec<Command> {
+        let membership = self.raft.membership();
+        let is_alone = || membership.ids().eq([self.raft.id()]);
+        match membership.epochs.last() {
+            Some(start) if is_alone() && self.versions.newest >= KNOWS_ADVANCE => {
+                epoch::first_commands(&read_lock(&engine.keyspace()), start, self.shared)
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    /// Whether callers' commands may be appended. Once it leads, an epoch's first ones are in front
+    /// of them.
+    fn takes_commands(&self, engine: &Engine) -> bool {
+        !engine.holds_back() && (self.leads() || self.first_commands(engine).is_empty())
     }
 
     /// Gives the leader what it does not have yet.
@@ -439,7 +484,7 @@ impl Member {
                 return;
             }
             let is_sent = match leader == own {
-                true => !engine.holds_back() && self.raft.propose(now, commands).is_ok(),
+                true => self.takes_commands(engine) && self.raft.propose(now, commands).is_ok(),
                 false => {
                     let proposal = self.commands.proposal(term, commands);
                     self.network.send(leader, Frame::Propose(proposal).encode())
@@ -609,7 +654,7 @@ impl Member {
         });
     }
 
-    /// Makes this follower a group of its own, as a person wants who knows that the others are
+    /// Makes this member a group of its own, as a person wants who knows that the others are
     /// gone. What it has up to the revision that this answers was committed; what comes after it
     /// here may be something else elsewhere.
     pub(super) fn begin_epoch(
@@ -617,6 +662,13 @@ impl Member {
         now: u64,
         engine: &Engine,
     ) -> Result<Revision, StoreError> {
+        if self.versions.newest < KNOWS_ADVANCE {
+            let why = format!(
+                "lost revisions are skipped from version {KNOWS_ADVANCE} on: start this member \
+                 without --group-version"
+            );
+            return Err(StoreError::Group(why.into()));
+        }
         let revision = engine.revision();
         let begun = self.raft.promote(now);
         begun.map_err(|error| StoreError::Group(error.to_string().into()))?;

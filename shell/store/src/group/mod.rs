@@ -11,11 +11,12 @@
 //! * `witness` – a member that only votes, without a store;
 //! * `record` – the log's records; `frame` – what members tell each other; `codec` – the bytes of
 //!   both; `restore` – what a start makes of the log; `rejoin` – what a member keeps whose group
-//!   went on elsewhere.
+//!   went on elsewhere; `epoch` – the first commands after a promotion.
 //!
 //! Invariant: no command is given to a leader while it may be in the log of another one.
 
 mod codec;
+mod epoch;
 mod frame;
 mod member;
 mod pump;
@@ -31,8 +32,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 pub use knarr_consensus as consensus;
-use knarr_consensus::{EpochStart, Loss, MemberId, MemberStatus, Members};
+use knarr_consensus::{EpochStart, Loss, MemberId, MemberStatus, Members, Versions};
 
+pub use epoch::{BUMP, KNOWS_ADVANCE, VERSION, agreed, promoted_after};
 pub(crate) use member::Member;
 pub(crate) use pump::Input;
 pub use rejoin::keep_shared;
@@ -59,6 +61,8 @@ pub struct GroupConfig {
     pub election_timeout: u64,
     /// How often a leader is heard of, in milliseconds.
     pub heartbeat_interval: u64,
+    /// The versions of a group that it takes part in.
+    pub versions: Versions,
     /// A random number, another one at each start.
     pub seed: u64,
     /// The way to the others.

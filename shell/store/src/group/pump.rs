@@ -49,8 +49,10 @@ impl Writer {
         if can_write {
             self.note_room(!done.is_full);
         }
-        if done.has_applied {
-            self.publish();
+        match done.skipped_to {
+            Some(revision) => self.hub.skip(revision, || self.publish()),
+            None if done.has_applied => self.publish(),
+            None => {}
         }
         for reader in done.readers {
             // Who left does not want to know any more.

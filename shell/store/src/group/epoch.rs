@@ -1,0 +1,55 @@
+//! How the state goes on after a promotion. Clients may have seen revisions that are lost with the
+//! old group, and these must never stand for something else: before the new epoch's first write the
+//! revision is bumped and all before it compacted, as by `etcdutl snapshot restore --bump-revision
+//! --mark-compacted`.
+//!
+//! What is left to do is read from the state, so a crash at any point only delays it.
+
+use bytes::Bytes;
+use knarr_consensus::EpochStart;
+use knarr_mvcc::{Change, Command, Keyspace, Revision};
+
+/// How far revisions go on after a state that somebody may have seen the rest of: as many as etcd's
+/// `--bump-revision` is told in its own documentation.
+pub const BUMP: u64 = 1_000_000_000;
+/// The version of a group that knows [`Command::Advance`].
+pub const KNOWS_ADVANCE: u32 = 2;
+/// The setting that has the version that the group has agreed on.
+pub const VERSION: Bytes = Bytes::from_static(b"version");
+/// Before the terms that began with a promotion, each with the last revision from before it.
+const EPOCHS: &str = "epochs/";
+
+fn number<T: std::str::FromStr>(text: &Bytes) -> Option<T> {
+    str::from_utf8(text).ok()?.parse().ok()
+}
+
+/// The version that the group has agreed on, if it has.
+pub fn agreed(state: &Keyspace) -> Option<u32> {
+    number(state.settings().get(&VERSION)?)
+}
+
+/// The last revision from before the newest promotion, if there was one.
+pub fn promoted_after(state: &Keyspace) -> Option<Revision> {
+    number(state.settings().iter(EPOCHS.as_bytes()).last()?.1).map(Revision)
+}
+
+/// What a promoted member, which is alone, has yet to apply before it serves. `shared` is the last
+/// revision that the old group is known to have committed.
+pub(super) fn first_commands(
+    state: &Keyspace,
+    start: &EpochStart,
+    shared: Revision,
+) -> Vec<Command> {
+    let key = Bytes::from(format!("{EPOCHS}{:016x}", start.term.0));
+    let noted = state.settings().get(&key).and_then(number::<u64>);
+    let advance = Command::Advance { revision: Revision(state.revision().0 + BUMP) };
+    if noted.is_some_and(|shared| state.revision().0 >= shared + BUMP) {
+        return Vec::new();
+    }
+    let version = agreed(state).unwrap_or(0).max(KNOWS_ADVANCE);
+    let entries = vec![
+        (key, Some(noted.unwrap_or(shared.0).to_string().into())),
+        (VERSION, Some(version.to_string().into())),
+    ];
+    vec![Command::Settings(Change { expect: state.settings().version(), entries }), advance]
+}
