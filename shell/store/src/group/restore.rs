@@ -4,7 +4,8 @@ use std::sync::{Arc, RwLock};
 
 use bytes::Bytes;
 use knarr_consensus::{
-    Entry, HardState, Member, Members, Membership, Position, Restored, Role, Snapshot, Term,
+    Config, Entry, HardState, Member, Members, Membership, Position, Raft, Restored, Role,
+    Snapshot, Term,
 };
 use knarr_mvcc::{Keyspace, Revision};
 
@@ -126,6 +127,7 @@ fn writer(disk: &dyn Disk, first: u64) -> Result<Owner, OpenError> {
 /// [`OpenError`]. It may be repeated then.
 pub fn found(disk: &Arc<dyn Disk>, config: &StoreConfig) -> Result<(), OpenError> {
     let config = config.clone().fitted();
+    let mut epochs = Vec::new();
     let (keyspace, log, term) = match owner(&**disk)? {
         // A witness has nothing to begin with, which is said there.
         Owner::Nobody | Owner::Store | Owner::Witness(_) => {
@@ -138,6 +140,7 @@ pub fn found(disk: &Arc<dyn Disk>, config: &StoreConfig) -> Result<(), OpenError
             for (index, command) in restored.entries.iter().filter_map(waiting::command) {
                 let _ = keyspace.apply(index, &command);
             }
+            epochs.clone_from(&Raft::new(Config::new(0, 0), restored, 0).membership().epochs);
             (keyspace, recovered.log, hard_state.term)
         }
     };
@@ -147,11 +150,12 @@ pub fn found(disk: &Arc<dyn Disk>, config: &StoreConfig) -> Result<(), OpenError
     let job = CheckpointJob::new(disk.clone(), identity, 1, items, pace);
     let index = job.run().map_err(io_error("a checkpoint"))?;
     let own = (identity.member, Member { role: Role::Voter, priority: 0 });
-    let membership = Membership::new(Members::from([own]));
+    let epoch = epochs.last().map_or(0, |start| start.term.epoch());
+    let membership = Membership { epochs, ..Membership::new(Members::from([own])) };
     // Nothing is before the first entry, of any term.
     let position = if index == 0 { Position::default() } else { Position { term, index } };
     let snapshot = Snapshot { position, membership };
-    let hard_state = HardState { term, ..HardState::default() };
+    let hard_state = HardState { term, epoch, ..HardState::default() };
     let records = [Record::Received(snapshot).encode(), Record::HardState(hard_state).encode()];
     let header = FileHeader { magic: Magic::GroupLog, identity, index: log.next };
     let log = Log::create(disk.clone(), header, config.segment_bytes as u64, &records);
