@@ -678,16 +678,16 @@ impl Member {
 
     /// Lets a learner vote that has caught up, if it was added for that.
     fn promote(&mut self, now: u64) {
-        let members = &self.raft.membership().members;
-        let waits =
-            |member: &consensus::Member| member.role == Role::Learner && member.priority > 0;
-        let Some(id) = members.iter().find(|(_, member)| waits(member)).map(|(id, _)| *id) else {
+        if !self.leads() {
             return;
-        };
-        if self.leads() {
-            let mut members = members.clone();
+        }
+        let members = self.raft.membership().members.iter();
+        let waiting =
+            members.filter(|(_, member)| member.role == Role::Learner && member.priority > 0);
+        for id in waiting.map(|(id, _)| *id).collect::<Vec<_>>() {
+            let mut members = self.raft.membership().members.clone();
             members.insert(id, consensus::Member { role: Role::Voter, priority: 0 });
-            // Until it has caught up, this is refused.
+            // This is refused until it has caught up, and while another change is under way.
             let _ = self.raft.change_membership(now, members);
         }
     }
