@@ -84,12 +84,18 @@ impl Raft {
         Ok(self.log.last())
     }
 
-    fn check_change(&self, members: &Members) -> Result<(), ProposeError> {
-        let (since, Membership { members: now, outgoing, .. }) = self.log.membership();
+    /// Whether the newest membership is committed, and no change is under way.
+    pub fn is_settled(&self) -> bool {
+        let (since, membership) = self.log.membership();
         // Without an entry of its own term committed, the leader may not know of a change that an
         // earlier one has committed: two majorities could miss each other.
-        let is_settled = since <= self.commit && self.log.term(self.commit) == Some(self.term());
-        if !is_settled || !outgoing.is_empty() {
+        let knows = self.log.term(self.commit) == Some(self.term());
+        knows && since <= self.commit && !membership.is_joint()
+    }
+
+    fn check_change(&self, members: &Members) -> Result<(), ProposeError> {
+        let now = &self.membership().members;
+        if !self.is_settled() {
             return Err(ProposeError::Changing);
         }
         let leads = |(id, member): (&_, &Member)| member.role == Role::Voter && self.answers(*id);

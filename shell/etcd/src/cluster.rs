@@ -332,6 +332,21 @@ impl EtcdServer {
         Ok(())
     }
 
+    /// Removes a member and what is noted of it. One that has left can note nothing, so this one
+    /// takes its own notes away first.
+    async fn remove(&self, id: u64) -> Result<(), StoreError> {
+        if id != self.store.identity().member {
+            self.store.change_member(id, None).await?;
+            return self.note(facts(id, None)).await;
+        }
+        self.note(facts(id, None)).await?;
+        let removed = self.store.change_member(id, None).await;
+        if removed.is_err() {
+            self.publish().await?;
+        }
+        removed
+    }
+
     fn administrator<T>(&self, request: &Request<T>) -> Result<(), Status> {
         let caller = self.caller(request)?;
         self.administrates(&self.auth(), &caller)
@@ -398,8 +413,7 @@ impl Cluster for EtcdServer {
                 "etcdserver: re-configuration failed due to not enough started members",
             ));
         }
-        self.store.change_member(id, None).await.map_err(failed)?;
-        self.note(facts(id, None)).await.map_err(failed)?;
+        self.remove(id).await.map_err(failed)?;
         let (header, members) = (self.header_now(), self.members());
         Ok(Response::new(pb::MemberRemoveResponse { header, members }))
     }

@@ -1,14 +1,16 @@
 //! One member: the core of consensus, and what it wants done with the disk, the state, the others
 //! and those who wait.
 
+mod requests;
+
 use std::collections::{BTreeSet, VecDeque};
 use std::mem;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use knarr_consensus::{
-    Body, Config, Entry, HardState, MemberId, Membership, Message, Payload, Position, ProposeError,
-    Raft, Ready, ReceivedPiece, Restored, Role, Snapshot, State, Term, Versions,
+    Body, Config, Entry, HardState, MemberId, Membership, Message, Payload, Position, Raft, Ready,
+    ReceivedPiece, Restored, Role, Snapshot, State, Term, Versions,
 };
 use knarr_mvcc::{Command, LeaseId, Outcome, Revision};
 use tokio::sync::watch;
@@ -23,10 +25,8 @@ use crate::group::frame::Frame;
 use crate::group::record::Record;
 use crate::group::restore::recover;
 use crate::group::snapshots::Snapshots;
-use crate::group::waiting::{
-    self, Asker, Commands, Proposal, Question, Questions, Reads, Taken, Told,
-};
-use crate::group::{GroupConfig, GroupStatus, Network, Standing, consensus};
+use crate::group::waiting::{self, Asker, Commands, Proposal, Questions, Reads, Request, Taken};
+use crate::group::{GroupConfig, GroupStatus, Network, consensus};
 use crate::store::{read_lock, write_lock};
 use crate::writer::Reply;
 
@@ -46,6 +46,8 @@ pub(crate) struct Member {
     pub(super) commands: Commands,
     pub(super) reads: Reads,
     pub(super) questions: Questions,
+    /// The change of the membership that this leader has under way.
+    change: Option<Request>,
     /// Until then no commands are sent.
     rests_until: u64,
     /// What it has appended for others while it leads in a term.
@@ -143,6 +145,7 @@ impl Member {
             commands: Commands::new(id, seed),
             reads: Reads::default(),
             questions: Questions::default(),
+            change: None,
             rests_until: 0,
             taken: Default::default(),
             applied: (position.term, position.index),
@@ -187,9 +190,7 @@ impl Member {
                 tickets.into_iter().for_each(|ticket| self.commands.declined(term, ticket));
             }
             Frame::Ask(ticket, question) => {
-                if let Some(told) = self.see_to(now, engine, question) {
-                    self.network.send(from, Frame::Tell(ticket, told).encode());
-                }
+                self.take_request(now, engine, Request { from, ticket, question });
             }
             Frame::Tell(ticket, told) => self.questions.answer(ticket, told),
         }
@@ -239,16 +240,17 @@ impl Member {
                     break;
                 }
             }
+            self.answer_waiting(now, engine, &mut done);
+            // Who came while the leader was asked has waited for that answer.
+            self.ask(now, engine);
             // What was applied may have made a command lost, or this member the leader.
             self.send_commands(now, engine);
-        }
-        if self.first_commands(engine).is_empty() {
-            done.readers = self.reads.applied(self.applied.1);
         }
         self.save(now, engine);
         self.give_up(now, engine, &mut done);
         self.promote(now);
         self.tell(now, engine);
+        self.questions.pass_on();
         done
     }
 
@@ -435,6 +437,7 @@ impl Member {
     fn begin_term(&mut self, now: u64, engine: &Engine) {
         self.commands.begin_term(self.applied.0);
         self.revoking.clear();
+        self.change = None;
         if self.leads() {
             tracing::info!(term = %self.applied.0, "this member leads");
             // Nobody else knew when leases were renewed.
@@ -515,74 +518,6 @@ impl Member {
 
     pub(super) fn revoking(&mut self, ids: Vec<LeaseId>) {
         self.revoking.extend(ids);
-    }
-
-    /// Asks the leader what is to be asked.
-    fn ask(&mut self, now: u64, engine: &Engine) {
-        if let Some(context) = self.reads.question(now) {
-            // Without a leader it is asked again.
-            self.raft.read_index(now, context);
-        }
-        let Some(leader) = self.raft.leader().filter(|_| self.questions.are_waiting()) else {
-            return;
-        };
-        for (ticket, question) in self.questions.due(now) {
-            if leader != self.raft.id() {
-                self.network.send(leader, Frame::Ask(ticket, question).encode());
-            } else if let Some(told) = self.see_to(now, engine, question) {
-                self.questions.answer(ticket, told);
-            }
-        }
-    }
-
-    /// Sees to what only a leader can. Without an answer it is asked again, or somebody else is.
-    fn see_to(&mut self, now: u64, engine: &Engine, question: Question) -> Option<Told> {
-        if !self.leads() {
-            return None;
-        }
-        match question {
-            Question::Lease { id, renew } => {
-                let left = look_at_lease(now, engine, id, renew);
-                // It may be granted, and not applied here yet.
-                let is_known = left.is_some() || self.applied.1 >= self.raft.commit();
-                is_known.then_some(Told::Lease(left))
-            }
-            Question::Standing(sets) => {
-                let losses = sets.iter().map(|lost| self.raft.loss_of(lost)).collect::<Option<_>>();
-                let (leader, commit) = (self.raft.id(), self.raft.commit());
-                let members = self.raft.members();
-                Some(Told::Standing(Standing { leader, commit, members, losses: losses? }))
-            }
-            Question::MoveLeader(to) if to == self.raft.id() => Some(Told::Done),
-            Question::MoveLeader(to) if !self.raft.membership().may_lead(to) => {
-                Some(Told::Refused("bad leader transferee".into()))
-            }
-            Question::MoveLeader(to) => {
-                self.raft.transfer_leader(now, to);
-                None
-            }
-            Question::Member(id, member) => {
-                let membership = self.raft.membership();
-                let mut members = membership.members.clone();
-                match member {
-                    Some(member) => members.insert(id, member),
-                    None => members.remove(&id),
-                };
-                if membership.members == members && !membership.is_joint() {
-                    return Some(Told::Done);
-                }
-                match self.raft.change_membership(now, members) {
-                    Err(
-                        error @ (ProposeError::NotCaughtUp(_)
-                        | ProposeError::NoVoter
-                        | ProposeError::Unhealthy
-                        | ProposeError::OtherKind(_)),
-                    ) => Some(Told::Refused(error.to_string())),
-                    // It is under way, or others are.
-                    _ => None,
-                }
-            }
-        }
     }
 
     /// Lets the log go up to a new checkpoint.
@@ -760,15 +695,4 @@ fn stopped(ready: &Ready) -> Option<String> {
     let fence =
         ready.fence.map(|fence| format!("another group began after entry {}", fence.received));
     ready.amnesia.map(amnesia).or(fence)
-}
-
-/// What the leader knows of a lease.
-fn look_at_lease(now: u64, engine: &Engine, id: LeaseId, renew: bool) -> Option<(u64, i64)> {
-    let keyspace = engine.keyspace();
-    if renew {
-        let ttl_secs = write_lock(&keyspace).keep_alive(id, now)?;
-        return Some((ttl_secs as u64 * 1000, ttl_secs));
-    }
-    let keyspace = read_lock(&keyspace);
-    keyspace.lease(id).map(|lease| (lease.deadline.saturating_sub(now), lease.ttl_secs))
 }

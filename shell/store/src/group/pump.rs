@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 use crate::error::StoreError;
 use crate::group::Member;
 use crate::group::frame::Frame;
-use crate::group::waiting::{Asker, Question, Told};
+use crate::group::waiting::{Asker, Question, Reader, Told};
 use crate::store::read_lock;
 use crate::writer::{Job, MARK_EVERY, Message, Writer};
 
@@ -102,7 +102,7 @@ impl Writer {
                 }
                 self.frames.add_permits(room as usize);
             }
-            Input::Fresh(answer) => member.reads.add(now, answer),
+            Input::Fresh(answer) => member.reads.add(now, Reader::Caller(answer)),
             Input::Ask(question, asker) => member.questions.add(now, question, asker),
             // Who does not wait for the answer sees it by who leads.
             Input::Promote(answer) => drop(answer.send(member.begin_epoch(now, &self.engine))),

@@ -264,8 +264,33 @@ impl Commands {
 /// Where an answer goes.
 pub(crate) type Asker<T> = oneshot::Sender<Result<T, StoreError>>;
 
+/// A question that has come to the leader, from another member or from itself.
+#[derive(Debug)]
+pub(super) struct Request {
+    pub(super) from: MemberId,
+    pub(super) ticket: u64,
+    pub(super) question: Question,
+}
+
+/// Who waits for a linearizable read.
+#[derive(Debug)]
+pub(super) enum Reader {
+    Caller(Asker<()>),
+    /// It is answered once a majority has confirmed that this member still leads.
+    Request(Request),
+}
+
+impl Reader {
+    /// A request is asked again by its member.
+    fn fail(self, why: &StoreError) {
+        if let Self::Caller(asker) = self {
+            let _ = asker.send(Err(why.clone()));
+        }
+    }
+}
+
 /// Who waits, and until when.
-type Waiters = Vec<(u64, Asker<()>)>;
+type Waiters = Vec<(u64, Reader)>;
 
 /// Those who wait until this member shows all that anybody was told before. Who comes while a
 /// leader is asked waits for the next answer, together with others.
@@ -280,8 +305,8 @@ pub(super) struct Reads {
 }
 
 impl Reads {
-    pub(super) fn add(&mut self, now: u64, answer: Asker<()>) {
-        self.next.push((now + PATIENCE, answer));
+    pub(super) fn add(&mut self, now: u64, reader: Reader) {
+        self.next.push((now + PATIENCE, reader));
     }
 
     /// What the leader is to be asked now.
@@ -308,15 +333,15 @@ impl Reads {
     }
 
     /// Those who can read what they want once everything up to an index is announced.
-    pub(super) fn applied(&mut self, index: u64) -> Vec<Asker<()>> {
+    pub(super) fn applied(&mut self, index: u64) -> Vec<Reader> {
         let applied = self.applying.extract_if(.., |(wanted, _)| *wanted <= index);
         applied.flat_map(|(_, askers)| askers).map(|(_, asker)| asker).collect()
     }
 
     /// Nothing is applied for a while.
     pub(super) fn give_up_applying(&mut self, why: &StoreError) {
-        for (_, answer) in self.applying.drain(..).flat_map(|(_, askers)| askers) {
-            let _ = answer.send(Err(why.clone()));
+        for (_, reader) in self.applying.drain(..).flat_map(|(_, askers)| askers) {
+            reader.fail(why);
         }
     }
 
@@ -324,8 +349,8 @@ impl Reads {
         let asked = self.asked.iter_mut().map(|(.., askers)| askers);
         let applying = self.applying.iter_mut().map(|(_, askers)| askers);
         for askers in asked.chain(applying).chain([&mut self.next]) {
-            for (_, answer) in askers.extract_if(.., |(until, _)| *until <= now) {
-                let _ = answer.send(Err(why.clone()));
+            for (_, reader) in askers.extract_if(.., |(until, _)| *until <= now) {
+                reader.fail(why);
             }
         }
     }
@@ -370,6 +395,7 @@ struct Asked {
 #[derive(Debug, Default)]
 pub(super) struct Questions {
     waiting: BTreeMap<u64, Asked>,
+    answered: Vec<(Asker<Told>, Told)>,
     next: u64,
 }
 
@@ -397,7 +423,14 @@ impl Questions {
 
     pub(super) fn answer(&mut self, ticket: u64, told: Told) {
         if let Some(asked) = self.waiting.remove(&ticket) {
-            let _ = asked.asker.send(Ok(told));
+            self.answered.push((asked.asker, told));
+        }
+    }
+
+    /// Passes the answers on, once the group's status shows what they speak of.
+    pub(super) fn pass_on(&mut self) {
+        for (asker, told) in self.answered.drain(..) {
+            let _ = asker.send(Ok(told));
         }
     }
 

@@ -1,0 +1,130 @@
+//! What only the leader can tell or see to: how it is asked, and when it answers.
+
+use knarr_consensus::ProposeError;
+use knarr_mvcc::LeaseId;
+
+use super::{Done, Member};
+use crate::engine::Engine;
+use crate::group::Standing;
+use crate::group::frame::Frame;
+use crate::group::waiting::{Question, Reader, Request, Told};
+use crate::store::{read_lock, write_lock};
+
+impl Member {
+    /// Asks the leader what is to be asked.
+    pub(super) fn ask(&mut self, now: u64, engine: &Engine) {
+        let from = self.raft.id();
+        if let Some(leader) = self.raft.leader().filter(|_| self.questions.are_waiting()) {
+            for (ticket, question) in self.questions.due(now) {
+                if leader == from {
+                    self.take_request(now, engine, Request { from, ticket, question });
+                } else {
+                    self.network.send(leader, Frame::Ask(ticket, question).encode());
+                }
+            }
+        }
+        if let Some(context) = self.reads.question(now) {
+            // Without a leader it is asked again.
+            self.raft.read_index(now, context);
+        }
+    }
+
+    /// A question about a lease waits for a linearizable read. Renewals are not in the log: one
+    /// holds only if every later leader, which renews all leases, begins after it was asked for.
+    pub(super) fn take_request(&mut self, now: u64, engine: &Engine, request: Request) {
+        match request.question {
+            Question::Lease { .. } if self.is_leader() => {
+                self.reads.add(now, Reader::Request(request));
+            }
+            _ => self.answer(now, engine, request),
+        }
+    }
+
+    /// Answers who has waited for a read, or for a change of the membership.
+    pub(super) fn answer_waiting(&mut self, now: u64, engine: &Engine, done: &mut Done) {
+        if !self.first_commands(engine).is_empty() {
+            return;
+        }
+        for reader in self.reads.applied(self.applied.1) {
+            match reader {
+                Reader::Caller(asker) => done.readers.push(asker),
+                Reader::Request(request) => self.answer(now, engine, request),
+            }
+        }
+        // A member that has removed itself could not ask again.
+        if let Some(request) = self.change.take_if(|_| self.raft.is_settled()) {
+            self.answer(now, engine, request);
+        }
+    }
+
+    fn answer(&mut self, now: u64, engine: &Engine, request: Request) {
+        let Request { from, ticket, .. } = request;
+        match self.see_to(now, engine, request) {
+            Some(told) if from == self.raft.id() => self.questions.answer(ticket, told),
+            Some(told) => _ = self.network.send(from, Frame::Tell(ticket, told).encode()),
+            None => {}
+        }
+    }
+
+    /// Sees to what only a leader can. Without an answer it is asked again, or somebody else is.
+    fn see_to(&mut self, now: u64, engine: &Engine, request: Request) -> Option<Told> {
+        if !self.leads() {
+            return None;
+        }
+        match request.question {
+            Question::Lease { id, renew } => {
+                Some(Told::Lease(look_at_lease(now, engine, id, renew)))
+            }
+            Question::Standing(sets) => {
+                let losses = sets.iter().map(|lost| self.raft.loss_of(lost)).collect::<Option<_>>();
+                let (leader, commit) = (self.raft.id(), self.raft.commit());
+                let members = self.raft.members();
+                Some(Told::Standing(Standing { leader, commit, members, losses: losses? }))
+            }
+            Question::MoveLeader(to) if to == self.raft.id() => Some(Told::Done),
+            Question::MoveLeader(to) if !self.raft.membership().may_lead(to) => {
+                Some(Told::Refused("bad leader transferee".into()))
+            }
+            Question::MoveLeader(to) => {
+                self.raft.transfer_leader(now, to);
+                None
+            }
+            Question::Member(id, member) => {
+                let membership = self.raft.membership();
+                let mut members = membership.members.clone();
+                match member {
+                    Some(member) => members.insert(id, member),
+                    None => members.remove(&id),
+                };
+                if membership.members == members && self.raft.is_settled() {
+                    return Some(Told::Done);
+                }
+                match self.raft.change_membership(now, members) {
+                    Err(
+                        error @ (ProposeError::NotCaughtUp(_)
+                        | ProposeError::NoVoter
+                        | ProposeError::Unhealthy
+                        | ProposeError::OtherKind(_)),
+                    ) => Some(Told::Refused(error.to_string())),
+                    Ok(_) => {
+                        self.change = Some(request);
+                        None
+                    }
+                    // It is under way, or others are.
+                    Err(_) => None,
+                }
+            }
+        }
+    }
+}
+
+/// What the leader knows of a lease.
+fn look_at_lease(now: u64, engine: &Engine, id: LeaseId, renew: bool) -> Option<(u64, i64)> {
+    let keyspace = engine.keyspace();
+    if renew {
+        let ttl_secs = write_lock(&keyspace).keep_alive(id, now)?;
+        return Some((ttl_secs as u64 * 1000, ttl_secs));
+    }
+    let keyspace = read_lock(&keyspace);
+    keyspace.lease(id).map(|lease| (lease.deadline.saturating_sub(now), lease.ttl_secs))
+}
