@@ -305,6 +305,11 @@ pub(super) struct Reads {
 }
 
 impl Reads {
+    /// Contexts begin with a random number: answers to an earlier start may still come.
+    pub(super) fn new(seed: u64) -> Self {
+        Self { contexts: seed / 2, ..Self::default() }
+    }
+
     pub(super) fn add(&mut self, now: u64, reader: Reader) {
         self.next.push((now + PATIENCE, reader));
     }
@@ -400,6 +405,11 @@ pub(super) struct Questions {
 }
 
 impl Questions {
+    /// Tickets begin with a random number, as the contexts of [`Reads`] do.
+    pub(super) fn new(seed: u64) -> Self {
+        Self { next: seed / 2, ..Self::default() }
+    }
+
     pub(super) fn add(&mut self, now: u64, question: Question, asker: Asker<Told>) {
         self.next += 1;
         let asked = Asked { question, asker, until: now + PATIENCE, at: None };
