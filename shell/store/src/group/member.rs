@@ -92,6 +92,8 @@ pub(super) struct Done {
     pub(super) has_applied: bool,
     /// Revisions were skipped up to this one.
     pub(super) skipped_to: Option<Revision>,
+    /// The turn has ended before a sync, which these answers need not wait for: another one is due.
+    pub(super) is_partial: bool,
     /// The disk had no space.
     pub(super) is_full: bool,
 }
@@ -223,43 +225,55 @@ impl Member {
     /// Does all that can be done now.
     pub(super) fn turn(&mut self, now: u64, engine: &mut Engine, can_write: bool) -> Done {
         let mut done = Done { is_full: !can_write, ..Done::default() };
-        if can_write && let Err(StoreError::Full(_)) = self.write(now, engine, &mut done) {
-            done.is_full = true;
-        }
         self.raft.handle_timeout(now);
-        self.ask(now, engine);
-        self.send_commands(now, engine);
-        loop {
-            let ready = self.raft.ready();
-            if ready.is_empty() {
-                break;
-            }
-            if let Err(error) = self.take(now, engine, ready, !done.is_full, &mut done) {
-                done.is_full = matches!(error, StoreError::Full(_));
-                if !done.is_full {
-                    break;
-                }
-            }
-            self.answer_waiting(now, engine, &mut done);
-            // Who came while the leader was asked has waited for that answer.
-            self.ask(now, engine);
-            // What was applied may have made a command lost, or this member the leader.
-            self.send_commands(now, engine);
+        if self.advance(now, engine, &mut done).is_err() || !done.is_partial {
+            self.save(now, engine);
+            self.give_up(now, engine, &mut done);
+            self.promote(now);
         }
-        self.save(now, engine);
-        self.give_up(now, engine, &mut done);
-        self.promote(now);
         self.tell(now, engine);
         self.questions.pass_on();
         done
     }
 
+    /// Does what the core wants, until that is nothing or somebody is to be answered before a sync.
+    fn advance(
+        &mut self,
+        now: u64,
+        engine: &mut Engine,
+        done: &mut Done,
+    ) -> Result<(), StoreError> {
+        loop {
+            // A failure is kept by the engine.
+            if !done.is_full
+                && let Err(StoreError::Full(_)) = self.write(now, engine, done)
+            {
+                done.is_full = true;
+            }
+            // What was applied may have made a command lost, or this member the leader.
+            self.ask(now, engine);
+            self.send_commands(now, engine);
+            let ready = self.raft.ready();
+            if ready.is_empty() {
+                return Ok(());
+            }
+            let syncs = ready.must_persist() && !done.is_full;
+            self.take(now, engine, ready, done)?;
+            self.answer_waiting(now, engine, done);
+            let has_news = done.has_applied || !done.readers.is_empty();
+            if syncs && has_news && self.first_commands(engine).is_empty() {
+                done.is_partial = true;
+                return Ok(());
+            }
+        }
+    }
+
+    /// What is committed is durable here already: it is applied before what is newer is written.
     fn take(
         &mut self,
         now: u64,
         engine: &mut Engine,
         ready: Ready,
-        can_write: bool,
         done: &mut Done,
     ) -> Result<(), StoreError> {
         if let Some(why) = stopped(&ready) {
@@ -267,10 +281,8 @@ impl Member {
         }
         ready.messages.into_iter().for_each(|message| self.send(now, engine, message));
         self.disk.add(ready.number, ready.hard_state, ready.pieces, ready.entries);
-        let written = if can_write { self.write(now, engine, done) } else { Ok(()) };
-        self.apply(now, engine, ready.committed, done)?;
         ready.reads.into_iter().for_each(|read| self.reads.answered(read));
-        written
+        self.apply(now, engine, ready.committed, done)
     }
 
     fn send(&mut self, now: u64, engine: &Engine, mut message: Message) {

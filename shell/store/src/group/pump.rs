@@ -43,8 +43,13 @@ impl Writer {
         }
         let now = self.clock.now();
         self.lead(now);
+        while self.take_turn(now) {}
+    }
+
+    /// Has the member do what it can, and answers who waited. Whether there is more.
+    fn take_turn(&mut self, now: u64) -> bool {
         let can_write = !self.usage.disk_full();
-        let Some(member) = &mut self.group else { return };
+        let Some(member) = &mut self.group else { return false };
         let done = member.turn(now, &mut self.engine, can_write);
         if can_write {
             self.note_room(!done.is_full);
@@ -63,6 +68,7 @@ impl Writer {
             let _ = reply.send(result);
         }
         self.room.add_permits(done.room);
+        done.is_partial
     }
 
     /// Takes a command, which some leader will append.
