@@ -17,7 +17,7 @@ use std::sync::Arc;
 use clap::{ArgAction, Args, ValueEnum};
 use knarr_etcd::{EtcdConfig, EtcdServer, Named};
 use knarr_peers::{Address, Admitted, Caller, Introduction, MemberId, Own, Peers, Versions};
-use knarr_store::group::consensus::{Member, Members, Role};
+use knarr_store::group::consensus::{Member, Members, ReadMode, Role};
 use knarr_store::group::{GroupConfig, Owner, found, owner};
 use knarr_store::{Disk, Identity, RealDisk, Store, StoreConfig, SystemClock};
 use tokio::net::TcpListener;
@@ -103,6 +103,9 @@ pub(crate) struct EtcdGroupFlags {
     /// How long a member waits for news of a leader before it campaigns, in milliseconds.
     #[arg(long, value_name = "MS", default_value_t = 1000)]
     election_timeout: u64,
+    /// How this member, while it leads, makes sure of that before it answers a read.
+    #[arg(long, value_enum, value_name = "BY", default_value_t = Reads::Index)]
+    linearizable_reads: Reads,
     /// This member's certificate for the others, PEM: as server and as client.
     #[arg(long, value_name = "FILE", requires = "peer_key_file")]
     peer_cert_file: Option<PathBuf>,
@@ -144,6 +147,24 @@ fn known_version(text: &str) -> Result<u32, String> {
 enum ClusterState {
     New,
     Existing,
+}
+
+/// How reads are made linearizable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Reads {
+    /// It asks a majority each time.
+    Index,
+    /// It trusts the clocks, and that all members have the same --election-timeout.
+    Lease,
+}
+
+impl From<Reads> for ReadMode {
+    fn from(reads: Reads) -> Self {
+        match reads {
+            Reads::Index => Self::Index,
+            Reads::Lease => Self::Lease { drift_percent: 10 },
+        }
+    }
 }
 
 /// What a member knows when it starts.
@@ -400,14 +421,7 @@ impl EtcdGroupFlags {
         let own = Own { cluster: identity.cluster, member: identity.member };
         let peers = Peers::new(own, self.caller(), tls.clone());
         let listeners = self.listen(&tls).await?;
-        let group = GroupConfig {
-            members: first,
-            election_timeout: self.election_timeout,
-            heartbeat_interval: self.heartbeat_interval,
-            versions: self.versions(),
-            seed: seed()?,
-            network: peers.clone(),
-        };
+        let group = self.group_config(first, peers.clone())?;
         let (config, clock) = (StoreConfig { identity, ..config }, SystemClock::default());
         if let Some(superseded) = superseded.as_ref().filter(|_| is_new) {
             // Before there is a new member: another start would not know since when.
@@ -426,6 +440,18 @@ impl EtcdGroupFlags {
         let (urls, site) = (self.initial_advertise_peer_urls.clone(), self.site.clone());
         let (priority, versions, peers) = (self.leader_priority, self.versions(), Some(peers));
         Ok(Opened::Member(Joined { store, others, urls, site, priority, versions, peers, served }))
+    }
+
+    fn group_config(&self, members: Members, network: Arc<Peers>) -> Result<GroupConfig, Fatal> {
+        Ok(GroupConfig {
+            members,
+            election_timeout: self.election_timeout,
+            heartbeat_interval: self.heartbeat_interval,
+            reads: self.linearizable_reads.into(),
+            versions: self.versions(),
+            seed: seed()?,
+            network,
+        })
     }
 
     fn alone(&self, disk: Arc<RealDisk>, config: StoreConfig) -> Result<Opened, Fatal> {

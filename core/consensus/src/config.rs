@@ -43,6 +43,9 @@ pub struct Config {
 }
 
 impl Config {
+    /// The default of [`Config::learner_lag`].
+    pub const LEARNER_LAG: Millis = 5000;
+
     /// etcd's times, for members within one city.
     pub fn new(id: MemberId, seed: u64) -> Self {
         Self {
@@ -55,7 +58,7 @@ impl Config {
             inflight_messages: 256,
             inflight_bytes: 16 << 20,
             uncommitted_bytes: 64 << 20,
-            learner_lag: 5000,
+            learner_lag: Self::LEARNER_LAG,
         }
     }
 

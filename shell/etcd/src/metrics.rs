@@ -265,6 +265,10 @@ impl EtcdServer {
             let (entries, millis) = (group.entries_behind(), group.behind_since(self.store.now()));
             let help = "Entries that the leader has committed and this member has not applied.";
             text.one("knarr_group_entries_behind", "gauge", help, entries);
+            let help = "A follower that is further behind is late. No write waits for it.";
+            let limit = knarr_store::group::consensus::Config::LEARNER_LAG;
+            let limit = Duration::from_millis(limit).as_secs_f64();
+            text.one("knarr_group_follower_lag_limit_seconds", "gauge", help, limit);
             // Who has not caught up since its start does not know.
             if let Some(millis) = millis {
                 let help = "So long ago this member had everything.";

@@ -130,7 +130,12 @@ impl Member {
         let id = engine.identity().member;
         let GroupConfig { election_timeout, heartbeat_interval, seed, network, versions, .. } =
             group;
-        let config = Config { election_timeout, heartbeat_interval, ..Config::new(id, seed) };
+        let config = Config {
+            election_timeout,
+            heartbeat_interval,
+            reads: group.reads,
+            ..Config::new(id, seed)
+        };
         let position = restored.snapshot.position;
         let last = restored.entries.last().map_or(position.index, |entry| entry.position.index);
         let written = VecDeque::from([(last, engine.first_record())]);

@@ -32,7 +32,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 pub use knarr_consensus as consensus;
-use knarr_consensus::{EpochStart, Loss, MemberId, MemberStatus, Members, Versions};
+use knarr_consensus::{EpochStart, Loss, MemberId, MemberStatus, Members, ReadMode, Versions};
 
 pub use epoch::{BUMP, KNOWS_ADVANCE, VERSION, agreed, promoted_after};
 pub(crate) use member::Member;
@@ -61,6 +61,8 @@ pub struct GroupConfig {
     pub election_timeout: u64,
     /// How often a leader is heard of, in milliseconds.
     pub heartbeat_interval: u64,
+    /// How it knows that it still leads when it answers a read.
+    pub reads: ReadMode,
     /// The versions of a group that it takes part in.
     pub versions: Versions,
     /// A random number, another one at each start.

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
-use knarr_store::group::consensus::{Member, Members, Role, Versions};
+use knarr_store::group::consensus::{Member, Members, ReadMode, Role, Versions};
 use knarr_store::group::{GroupConfig, Network, WitnessStore, keep_shared};
 use knarr_store::mvcc::*;
 use knarr_store::sim::{Pump, Rng, SimClock, SimDisk};
@@ -479,6 +479,7 @@ impl World {
             members: self.members.clone(),
             election_timeout: ELECTION,
             heartbeat_interval: HEARTBEAT,
+            reads: ReadMode::Index,
             versions: Versions::OWN,
             seed: self.rng.draw(),
             network,
