@@ -18,10 +18,14 @@ const FIRST: &str = "m0=http://127.0.0.1:2380,m1=http://127.0.0.1:2390";
 /// etcdctl, which asks member `n`.
 #[track_caller]
 fn etcdctl(n: usize, args: &str) -> String {
+    try_etcdctl(n, args).success()
+}
+
+fn try_etcdctl(n: usize, args: &str) -> Outcome {
     let endpoint = format!("http://127.0.0.1:{}", 2379 + 10 * n);
     let mut command = Command::new("etcdctl");
     command.env("ETCDCTL_API", "3").args(["--command-timeout=15s", "--endpoints", &endpoint]);
-    Outcome::of(command.args(args.split_whitespace())).success()
+    Outcome::of(command.args(args.split_whitespace()))
 }
 
 /// Starts member `n`.
@@ -152,13 +156,21 @@ fn members_are_upgraded_one_by_one() {
         let refused = restore().failure();
         assert!(refused.contains("have to know version 2"), "{refused}");
 
+        // A downgrade job keeps the way back open when all are newer.
+        downgrade("ENABLE", "1.0", r#""version":"1.0""#);
         change(2, "");
+        says(machine, 0, "who knows what", |told| knows(told, [2, 2, 2]));
+        downgrade("VALIDATE", "1.0", "has a downgrade job in progress");
+        change(2, old);
+        change(2, "");
+        downgrade("CANCEL", "", r#""version":"1.0""#);
         says(machine, 0, "its version", |told| told["version"] == 2);
         restore().success();
         for n in 0..3 {
             assert_eq!(etcdctl(n, "get a"), "a\n40\n");
         }
         // Now nobody can go back, and nobody else comes who is too old.
+        downgrade("ENABLE", "1.0", "invalid downgrade target version");
         members[1].1.end(Signal::TERM);
         let (_, mut late) = start(1, old);
         late.line("why it ends", |line| {
@@ -171,6 +183,15 @@ fn members_are_upgraded_one_by_one() {
         stranger.line("why", |line| line.contains("the group uses version 2"));
         assert!(!stranger.wait().success());
     });
+}
+
+/// What `etcdctl downgrade` sends, which Debian's does not have.
+#[track_caller]
+fn downgrade(action: &str, version: &str, expected: &str) {
+    let body = serde_json::json!({"action": action, "version": version}).to_string();
+    let url = "http://127.0.0.1:2379/v3/maintenance/downgrade";
+    let told = Outcome::of(Command::new("curl").args(["-s", url, "-d", &body])).success();
+    assert!(told.contains(expected), "{told}");
 }
 
 /// A backup of a store that has come further than any other here: the revisions that its clients
@@ -278,16 +299,17 @@ fn the_member_with_the_least_memory_says_what_there_is_room_for() {
             let told = etcdctl(n, "alarm list");
             assert!(told.contains(&format!("memberID:{full} alarm:NOSPACE")), "m{n}: {told}");
         }
+        assert!(try_etcdctl(0, "alarm disarm").failure().contains("still has no space"));
         // As the manual of etcd says.
         etcdctl(0, "del key- --prefix");
         etcdctl(0, "compact 5");
         etcdctl(0, "defrag --cluster");
-        etcdctl(0, "alarm disarm");
         let began = Instant::now();
         while (0..3).any(|n| !etcdctl(n, "alarm list").is_empty()) {
             assert!(began.elapsed() < PATIENCE, "the alarm does not end");
             std::thread::sleep(Duration::from_millis(50));
         }
+        etcdctl(0, "alarm disarm");
         put(1, "key", &value).0.success();
     });
 }

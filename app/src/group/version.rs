@@ -39,7 +39,7 @@ pub(super) async fn keep(
             let connected = connected.borrow_and_update();
             next_version(agreed, now.members.keys().map(|id| connected.get(id).copied()))
         };
-        if let Some(next) = next.filter(|_| now.leader == Some(own)) {
+        if let Some(next) = next.filter(|_| now.leader == Some(own) && !server.is_downgrading()) {
             match server.agree(next).await {
                 Ok(()) => info!("the group uses version {next}: all members know it"),
                 Err(error) => {

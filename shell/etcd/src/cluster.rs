@@ -211,14 +211,14 @@ impl EtcdServer {
         self.store.read(|keyspace, _| agreed(keyspace))
     }
 
-    /// Has the group go on to a version. It never goes back to an older one.
+    /// Has the group go on to a version, unless a downgrade job keeps it. It never goes back.
     ///
     /// # Errors
     /// [`StoreError`].
     pub async fn agree(&self, version: u32) -> Result<(), StoreError> {
         loop {
             let expect = self.store.read(|keyspace, _| keyspace.settings().version());
-            if self.agreed().is_some_and(|agreed| agreed >= version) {
+            if self.is_downgrading() || self.agreed().is_some_and(|agreed| agreed >= version) {
                 return Ok(());
             }
             let entries = vec![(VERSION, Some(version.to_string().into()))];

@@ -16,6 +16,7 @@ mod alive;
 mod auth;
 mod authority;
 mod cluster;
+mod downgrade;
 mod election;
 mod gateway;
 mod http2;

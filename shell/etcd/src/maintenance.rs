@@ -1,13 +1,15 @@
 //! The Maintenance service: status, backups, hashes, alarms. What etcd's operators have to do by
-//! hand (defragment, disarm) is not needed here, and says so by doing nothing.
+//! hand (defragment, disarm) is not needed here: space is reclaimed, and alarms end, by themselves.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
 use knarr_etcd_model::Image;
 use knarr_etcdpb::etcdserverpb as pb;
 use knarr_mvcc::Revision;
+use pb::alarm_request::AlarmAction;
 use pb::maintenance_server::Maintenance;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -20,6 +22,10 @@ use crate::wire::{revision, signed};
 
 /// How many pieces of a snapshot wait for its reader.
 const PIECES_AHEAD: usize = 4;
+/// An alarm that is disarmed has so many pauses to end in: what was just deleted has to leave the
+/// memory, and members tell each other once a second.
+const DISARM_PAUSES: usize = 30;
+const PAUSE: Duration = Duration::from_millis(100);
 
 /// The service needs to outlive a call for its streams.
 #[derive(Clone, Debug)]
@@ -39,10 +45,21 @@ impl Maintenance for Keeper {
         request: Request<pb::AlarmRequest>,
     ) -> Result<Response<pb::AlarmResponse>, Status> {
         self.administrator(&request)?;
-        Ok(Response::new(pb::AlarmResponse {
-            header: self.0.header_now(),
-            alarms: self.0.alarms(),
-        }))
+        let pb::AlarmRequest { action, member_id, alarm } = request.into_inner();
+        let is_none = alarm == i32::from(pb::AlarmType::None);
+        let alarms = match AlarmAction::try_from(action) {
+            Ok(AlarmAction::Get) => {
+                self.0.alarms().into_iter().filter(|on| is_none || on.alarm == alarm).collect()
+            }
+            Ok(AlarmAction::Deactivate) => {
+                self.0.disarm(pb::AlarmMember { member_id, alarm }).await?
+            }
+            Ok(AlarmAction::Activate) if is_none => Vec::new(),
+            Ok(AlarmAction::Activate) | Err(_) => {
+                return Err(Status::unimplemented("etcdserver: only its cause raises an alarm"));
+            }
+        };
+        Ok(Response::new(pb::AlarmResponse { header: self.0.header_now(), alarms }))
     }
 
     async fn status(
@@ -109,13 +126,8 @@ impl Maintenance for Keeper {
         request: Request<pb::DowngradeRequest>,
     ) -> Result<Response<pb::DowngradeResponse>, Status> {
         self.administrator(&request)?;
-        let (code, text) = match request.get_ref().action() {
-            pb::downgrade_request::DowngradeAction::Cancel => {
-                (tonic::Code::FailedPrecondition, "no inflight downgrade job")
-            }
-            _ => (tonic::Code::InvalidArgument, "invalid downgrade target version"),
-        };
-        Err(Status::new(code, format!("etcdserver: {text}")))
+        let version = self.0.downgrade(request.get_ref()).await?;
+        Ok(Response::new(pb::DowngradeResponse { header: self.0.header_now(), version }))
     }
 }
 
@@ -128,6 +140,26 @@ impl EtcdServer {
         let full = is_full.then_some(own).into_iter().chain(others);
         let alarm = pb::AlarmType::Nospace.into();
         full.map(|member_id| pb::AlarmMember { member_id, alarm }).collect()
+    }
+
+    /// Ends an alarm, and names it if it was on. Refused while its cause lasts.
+    async fn disarm(&self, alarm: pb::AlarmMember) -> Result<Vec<pb::AlarmMember>, Status> {
+        if !self.alarms().contains(&alarm) {
+            return Ok(Vec::new());
+        }
+        if alarm.member_id == self.store.identity().member {
+            self.store.disarm();
+        }
+        for _ in 0..DISARM_PAUSES {
+            if !self.alarms().contains(&alarm) {
+                return Ok(vec![alarm]);
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+        Err(Status::failed_precondition(format!(
+            "etcdserver: member {:x} still has no space: its alarm ends by itself once it has",
+            alarm.member_id
+        )))
     }
 
     fn status(&self) -> pb::StatusResponse {
@@ -151,7 +183,9 @@ impl EtcdServer {
             is_learner: group.is_learner,
             raft_term: self.store.term(),
             storage_version: ETCD_VERSION.rsplit_once('.').map_or("", |(minor, _)| minor).into(),
-            ..Default::default()
+            downgrade_info: self.agreed().filter(|_| self.is_downgrading()).map(|version| {
+                pb::DowngradeInfo { enabled: true, target_version: format!("{version}.0.0") }
+            }),
         }
     }
 

@@ -77,6 +77,13 @@ impl Store {
         }
     }
 
+    /// Forgets that a write was refused: it is full again with the next one that does not fit.
+    pub fn disarm(&self) {
+        if let (_, Some(usage)) = self.budget() {
+            usage.refused_at.store(usize::MAX, Ordering::Relaxed);
+        }
+    }
+
     /// What it weighs now.
     pub fn weights(&self) -> Weights {
         let (budget, usage) = self.budget();
