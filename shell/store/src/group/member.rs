@@ -49,7 +49,7 @@ pub(crate) struct Member {
     /// The change of the membership that this leader has under way.
     change: Option<Request>,
     /// Until then no commands are sent.
-    rests_until: u64,
+    pub(super) rests_until: u64,
     /// What it has appended for others while it leads in a term.
     taken: (Term, Taken),
     /// The term of the last entry that is applied, and its index.
@@ -521,7 +521,11 @@ impl Member {
     /// Appends commands of the leader's own.
     pub(super) fn propose(&mut self, now: u64, commands: &[Command]) -> bool {
         let payload = |command: &Command| waiting::payload(0, 0, &command.encode());
-        self.raft.propose(now, commands.iter().map(payload).collect()).is_ok()
+        let is_taken = self.raft.propose(now, commands.iter().map(payload).collect()).is_ok();
+        if !is_taken {
+            self.rests_until = now + REST;
+        }
+        is_taken
     }
 
     /// Ended leases whose end is not on its way yet.
@@ -624,6 +628,8 @@ impl Member {
         let revision = engine.revision();
         let begun = self.raft.promote(now);
         begun.map_err(|error| StoreError::Group(error.to_string().into()))?;
+        // They were meant for the old group.
+        self.questions.give_up(u64::MAX, &StoreError::NoLeader);
         tracing::warn!(term = %self.raft.term(), "this member goes on without the others");
         Ok(revision)
     }

@@ -160,8 +160,10 @@ impl Writer {
         let is_due = |at: &u64| member.leads() && (*at > now || !member.is_revoking());
         let expiry = expiry.filter(is_due);
         let compaction = self.compactor.deadline().filter(|_| member.leads());
+        // A leader that hands over appends nothing.
+        let due = expiry.into_iter().chain(compaction).min().map(|at| at.max(member.rests_until));
         let probe = self.usage.disk_full().then_some(self.probe_at);
         let own = Some(member.wake_at());
-        [expiry, compaction, probe, own].into_iter().flatten().min()
+        [due, probe, own].into_iter().flatten().min()
     }
 }
