@@ -20,7 +20,7 @@ const CHORES: &[Chore] = &[
     ("tidy", "check the rules that no compiler checks", tidy::run),
     ("bench", "measure the release binary: [NAME…] [--knarr PATH] [--json FILE]", bench::run),
     ("image", "make an OCI archive of Debian's files: --out FILE [--name NAME] nginx", image::run),
-    ("sim", "simulate consensus: --seed N, with its trace, or --seeds FROM..TO", sim::run),
+    ("sim", "simulate consensus, or --stores: --seed N, traced, or --seeds FROM..TO", sim::run),
     ("kinds", "write core/api/data/kinds.txt: --discovery DIR --swagger FILE", kinds::run),
     ("types", "write core/schema/data/types.txt: --go-api DIR --go-apimachinery DIR", |args| {
         types::run(args).map(|text| print!("{text}"))

@@ -1,4 +1,5 @@
-//! Runs seeds of the consensus simulator: one with all that happens in it, or many.
+//! Runs seeds of the simulator of consensus, or with `--stores` of that of whole stores: one with
+//! all that happens in it, or many.
 
 use std::process::Command;
 
@@ -6,8 +7,12 @@ use crate::flag;
 
 /// Runs the chore.
 pub fn run(args: &[String]) -> Result<(), String> {
+    let (package, test) = match args.iter().any(|arg| arg == "--stores") {
+        true => ("knarr-store", "group"),
+        false => ("knarr-consensus", "simulator"),
+    };
     let mut simulator = Command::new("cargo");
-    simulator.args(["test", "--quiet", "--package", "knarr-consensus", "--test", "simulator"]);
+    simulator.args(["test", "--quiet", "--package", package, "--test", test]);
     simulator.args(["--", "--ignored", "--nocapture", "replay"]);
     if let Ok(seeds) = flag(args, "--seeds") {
         let (from, to) = seeds.split_once("..").ok_or("--seeds needs FROM..TO")?;

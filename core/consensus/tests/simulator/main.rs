@@ -66,22 +66,22 @@ fn text(why: &dyn Any) -> &str {
 
 #[test]
 fn seeds_from_0() {
-    seeds(0, 250);
-}
-
-#[test]
-fn seeds_from_250() {
-    seeds(250, 500);
+    seeds(0, 500);
 }
 
 #[test]
 fn seeds_from_500() {
-    seeds(500, 750);
+    seeds(500, 1000);
 }
 
 #[test]
-fn seeds_from_750() {
-    seeds(750, 1000);
+fn seeds_from_1000() {
+    seeds(1000, 1500);
+}
+
+#[test]
+fn seeds_from_1500() {
+    seeds(1500, 2000);
 }
 
 /// Longer runs failed with these.

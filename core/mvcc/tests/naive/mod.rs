@@ -43,6 +43,23 @@ impl Model {
         Self { states: vec![(Revision(1), State::new())], events: vec![], aside }
     }
 
+    /// Goes on from a keyspace, with all the states that can be read there.
+    pub fn of(keyspace: &Keyspace) -> Self {
+        let state = |at| {
+            let kvs = keyspace.iter(&KeyRange::prefix(""), Revision(at)).unwrap();
+            (Revision(at), kvs.map(|kv| (kv.key.clone(), kv)).collect())
+        };
+        let revisions = keyspace.oldest_readable().0.max(1)..=keyspace.revision().0;
+        let settings =
+            keyspace.settings().iter(b"").map(|(key, value)| (key.clone(), value.clone()));
+        let aside = Aside {
+            compacted: keyspace.compacted(),
+            leases: keyspace.leases().map(|lease| (lease.id, lease.ttl_secs)).collect(),
+            settings: (keyspace.settings().version(), settings.collect()),
+        };
+        Self { states: revisions.map(state).collect(), events: vec![], aside }
+    }
+
     pub fn now(&self) -> (Revision, &State) {
         let (revision, state) = self.states.last().unwrap();
         (*revision, state)

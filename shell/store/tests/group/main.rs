@@ -1,72 +1,88 @@
-//! Members of a group in one process, on simulated disks, a simulated clock and a network that
-//! loses and delays, all by seed; and the checker of `linearizable`, which decides whether what
-//! clients of all members were told can be true.
+//! Members of a group in one process, on simulated disks and clocks and a network that loses and
+//! delays, all by seed; and the checker of `linearizable`, which decides whether what clients of
+//! all members were told can be true.
 //!
-//! A failing seed says how to run it alone, and then shows its history: `KNARR_SEED=n`.
-//! `KNARR_SEEDS=n` runs more of them.
+//! `cargo xtask sim --stores --seed N` replays one seed, `--seeds FROM..TO` runs many.
 #![allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 
+mod chaos;
 #[path = "../linearizable/check.rs"]
 #[allow(dead_code, reason = "stores of their own are told more")]
 mod check;
+mod clients;
 #[path = "../../../../core/mvcc/tests/naive/mod.rs"]
 mod naive;
 #[path = "../linearizable/room.rs"]
 mod room;
+mod scenarios;
 #[path = "../linearizable/traffic.rs"]
 #[allow(dead_code, reason = "stores of their own are asked for more")]
 mod traffic;
 mod world;
 
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::ops::Range;
+use std::panic::catch_unwind;
 
-use world::{Seen, World};
+use chaos::{Seen, run};
 
-const SEEDS: u64 = 300;
+/// So many kinds of things are counted in [`Seen`].
+const KINDS: usize = 24;
 
 fn from_env(name: &str) -> Option<u64> {
     Some(std::env::var(name).ok()?.parse().expect("a number"))
 }
 
-/// Runs one seed; a failure says how to see it again.
-fn seed(seed: u64) -> (u64, Seen) {
-    let run = || World::new(seed).play();
-    catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
-        eprintln!(
-            "replay with: KNARR_SEED={seed} cargo nextest run -p knarr-store --test group \
-             members_are_one_store"
-        );
-        resume_unwind(panic)
-    })
+/// Whether one seed is shown to a person.
+fn is_replay() -> bool {
+    from_env("KNARR_SIM_FROM").is_some() && from_env("KNARR_SIM_TO").is_none()
 }
 
-#[test]
-fn members_are_one_store() {
-    if let Some(only) = from_env("KNARR_SEED") {
-        eprintln!("{:?}", seed(only).1);
-        return;
-    }
-    let mut total = Seen::default();
-    for number in 0..from_env("KNARR_SEEDS").unwrap_or(SEEDS) {
-        let (_, mut seen) = seed(number);
-        total.all().into_iter().zip(seen.all()).for_each(|(total, seen)| *total += *seen);
+/// Runs many seeds, and names those that fail.
+fn seeds(seeds: Range<u64>) -> Seen {
+    let (mut total, mut failed) = (Seen::default(), Vec::new());
+    for seed in seeds {
+        match catch_unwind(|| run(seed)) {
+            Ok((_, seen)) => {
+                seen.0.into_iter().for_each(|(what, n)| *total.0.entry(what).or_default() += n);
+            }
+            Err(_) => {
+                eprintln!("replay with: cargo xtask sim --stores --seed {seed}");
+                failed.push(seed);
+            }
+        }
     }
     eprintln!("{total:?}");
-    assert!(total.all().iter().all(|count| **count > 20), "the runs are too tame: {total:?}");
+    assert!(failed.is_empty(), "seeds {failed:?} failed");
+    total
 }
 
-/// Seeds of groups with a follower.
+fn members_are_one_store(range: Range<u64>) {
+    let often = seeds(range).0.into_values().filter(|count| *count > 20).count();
+    assert_eq!(often, KINDS, "the runs are too tame");
+}
+
 #[test]
-fn a_promoted_follower_stops_the_others() {
-    let kept = (2..100).step_by(3).filter(|number| World::new(*number).part()).count();
-    eprintln!("{kept} of 33 kept what both groups had");
-    assert!((3..33).contains(&kept), "one of the two ways was hardly tried: {kept}");
+fn seeds_from_0() {
+    members_are_one_store(0..250);
+}
+
+#[test]
+fn seeds_from_250() {
+    members_are_one_store(250..500);
 }
 
 #[test]
 fn the_same_seed_gives_the_same_history() {
-    for number in 0..10 {
-        assert_eq!(seed(number).0, seed(number).0, "seed {number}");
+    for seed in 0..10 {
+        assert_eq!(run(seed).0, run(seed).0, "seed {seed}");
     }
-    assert_ne!(seed(0).0, seed(1).0);
+    assert_ne!(run(0).0, run(1).0);
+}
+
+/// `cargo xtask sim --stores` runs it.
+#[test]
+#[ignore = "replays what it is told"]
+fn replay() {
+    let from = from_env("KNARR_SIM_FROM").expect("`cargo xtask sim` says which seeds");
+    seeds(from..from_env("KNARR_SIM_TO").unwrap_or(from + 1));
 }

@@ -116,10 +116,20 @@ pub enum Past {
 
 /// Finds an order; what everything came to in the end.
 pub fn check(calls: &[Call], told: &[Told], past: Past) -> Result<Model, String> {
+    check_from(Model::new(), calls, told, past)
+}
+
+/// The same, for a history that begins with a state.
+pub fn check_from(
+    model: Model,
+    calls: &[Call],
+    told: &[Told],
+    past: Past,
+) -> Result<Model, String> {
     let done = vec![false; calls.len()];
     let tried = HashSet::new();
     let best = (0, String::new());
-    let mut search = Search { calls, told, past, model: Model::new(), done, begun: 0, tried, best };
+    let mut search = Search { calls, told, past, model, done, begun: 0, tried, best };
     if search.go() { Ok(search.model) } else { Err(search.best.1) }
 }
 

@@ -1,0 +1,317 @@
+//! One run from its seed: all that goes wrong, what an operator does meanwhile, and the peace at
+//! its end.
+
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::mem;
+
+use bytes::Bytes;
+use knarr_store::group::consensus::Role::{Learner, Voter, Witness};
+use knarr_store::group::consensus::{Member, ReadMode, Role};
+use knarr_store::group::promoted_after;
+use knarr_store::mvcc::*;
+use knarr_store::{Store, WatchError};
+
+use crate::check::What;
+use crate::clients::{Clients, next};
+use crate::naive::Model;
+use crate::traffic;
+use crate::world::{ELECTION, JOINER, Pending, World, poll};
+
+const STEPS: usize = 8000;
+const DRIFT_PERCENT: u8 = 10;
+const GROUPS: [&[Role]; 3] =
+    [&[Voter, Voter, Voter], &[Voter, Voter, Witness], &[Voter, Voter, Witness, Learner]];
+
+/// How often the interesting things happen.
+#[derive(Debug, Default)]
+pub struct Seen(pub BTreeMap<&'static str, u64>);
+
+impl Seen {
+    pub fn count(&mut self, what: &'static str) {
+        *self.0.entry(what).or_default() += 1;
+    }
+}
+
+struct Run {
+    world: World,
+    clients: Clients,
+    /// What the operator waits for.
+    change: Option<(&'static str, Pending<()>)>,
+    /// Frames that come much later than they were sent.
+    late: Vec<(u64, u64, Bytes)>,
+    /// The machines of this epoch, members or not.
+    current: Vec<u64>,
+    /// Members of the epoch before that have not joined this one.
+    former: Vec<u64>,
+    promotions: usize,
+}
+
+/// Plays a seed to the end, and checks it; a hash of all that was answered and written.
+pub fn run(seed: u64) -> (u64, Seen) {
+    let reads = [ReadMode::Index, ReadMode::Lease { drift_percent: DRIFT_PERCENT }];
+    let world = World::new(seed, GROUPS[seed as usize % 3], reads[seed as usize % 2]);
+    let (clients, current) = (Clients::new(Model::new(), Seen::default()), world.ids().collect());
+    let mut run = Run {
+        world,
+        clients,
+        change: None,
+        late: Vec::new(),
+        current,
+        former: Vec::new(),
+        promotions: 0,
+    };
+    (0..STEPS).for_each(|_| run.step());
+    run.end();
+    let Run { world, clients: Clients { calls, mut seen, .. }, .. } = run;
+    let states = world.nodes.values().filter(|node| node.was_sent_state).count() as u64;
+    let terms = world.leaders.len() as u64;
+    seen.0.extend([("milliseconds", world.now), ("leaders", terms), ("snapshots", states)]);
+    let mut hasher = DefaultHasher::new();
+    let traces: Vec<u64> = world.nodes.values().map(|node| node.disk.trace()).collect();
+    (traces, format!("{calls:?}")).hash(&mut hasher);
+    (hasher.finish(), seen)
+}
+
+impl Run {
+    fn step(&mut self) {
+        let id = self.world.pick(&self.current);
+        match self.world.rng.below(2000) {
+            0..850 => _ = self.world.deliver(),
+            850..1500 => self.pump(id),
+            1500..1540 => _ = self.world.work(id),
+            1540..1750 => self.client(),
+            1750..1950 => {
+                let millis = self.world.rng.below(8);
+                self.world.advance(millis);
+                self.clients.pass(self.world.now);
+            }
+            1950..1962 => self.former.iter().for_each(|id| _ = self.world.pump(*id)),
+            1962..1966 => drop(self.world.take_frame()),
+            1966..1970 => self.late.extend(self.world.take_frame()),
+            1970..1972 => self.world.wire.lock().unwrap().append(&mut self.late),
+            1972..1976 => self.world.cut.clear(),
+            1976..1988 => self.world.start(id),
+            1988..1993 => self.operate(),
+            _ => self.fault(id),
+        }
+    }
+
+    fn note(&mut self, what: &'static str, id: u64) {
+        self.clients.seen.count(what);
+        if crate::is_replay() {
+            eprintln!("{:6} {what}: {id}", self.world.now);
+        }
+    }
+
+    fn pump(&mut self, id: u64) {
+        if self.world.pump(id)
+            && let Some(store) = self.world.running(id)
+        {
+            store.read(|keyspace, _| self.clients.observe(self.world.now, keyspace));
+        }
+    }
+
+    fn any_store(&mut self) -> Option<Store> {
+        let id = self.world.pick(&self.world.data());
+        self.world.running(id)
+    }
+
+    fn client(&mut self) {
+        let Some(store) = self.any_store() else { return };
+        match self.world.rng.below(10) {
+            0 => self.clients.renew(&mut self.world, store),
+            1 | 2 => self.clients.watch(&mut self.world, &store),
+            _ => self.clients.call(&mut self.world, store),
+        }
+    }
+
+    fn fault(&mut self, id: u64) {
+        let world = &mut self.world;
+        let (kind, amount) = (world.rng.below(12), world.rng.below(3 * ELECTION));
+        let node = world.nodes.get_mut(&id).unwrap();
+        let what = match kind {
+            0 => {
+                world.crash(id);
+                "crashes"
+            }
+            1 => {
+                node.disk.crash_after(amount % 12);
+                "torn writes"
+            }
+            2 => {
+                node.disk.set_capacity(node.disk.used() + 10 * amount);
+                "full disks"
+            }
+            3 => {
+                node.sync_millis = amount % 20;
+                "slow disks"
+            }
+            4 => {
+                node.busy_until = world.now + amount;
+                "pauses"
+            }
+            // Reads by lease trust the clocks.
+            5 | 6 if world.reads == ReadMode::Index => {
+                node.clock.advance(amount);
+                node.clock.set_wall(world.rng.below(1 << 40));
+                world.now += amount;
+                self.clients.pass(world.now);
+                "clock jumps"
+            }
+            5..=7 => {
+                let most = if world.reads == ReadMode::Index { 90 } else { DRIFT_PERCENT };
+                node.drift = amount % u64::from(most);
+                "slow clocks"
+            }
+            8 if amount.is_multiple_of(4) => return self.promote(),
+            _ => {
+                self.partition(id);
+                "partitions"
+            }
+        };
+        self.note(what, id);
+    }
+
+    /// A member does not hear, is not heard, or both: by all others, or by some.
+    fn partition(&mut self, id: u64) {
+        let world = &mut self.world;
+        let (ways, is_whole) = (world.rng.below(3) as usize, world.rng.one_in(2));
+        for other in world.ids() {
+            if is_whole || world.rng.one_in(2) {
+                let links = [(id, other), (other, id)];
+                world.cut.extend([&links[..1], &links[1..], &links[..]][ways]);
+            }
+        }
+    }
+
+    /// The operator changes the group, one thing at a time.
+    fn operate(&mut self) {
+        if let Some((what, change)) = &mut self.change {
+            let std::task::Poll::Ready(done) = poll(change.as_mut()) else { return };
+            if done.is_ok() {
+                self.clients.seen.count(what);
+            }
+            self.change = None;
+        }
+        let Some(store) = self.any_store() else { return };
+        let ids: Vec<u64> = self.world.members.keys().copied().collect();
+        let (id, priority) = (self.world.pick(&ids), self.world.rng.below(2) as u8);
+        let (what, id, member) = match self.world.rng.below(4) + ids.len() as u64 {
+            ..4 => {
+                let role = if self.world.rng.one_in(4) { Witness } else { Learner };
+                let member = if ids.len() == 1 { JOINER } else { Member { role, priority } };
+                ("joins", self.build(member.role, &store), Some(member))
+            }
+            4 => ("new roles", id, Some(Member { role: Voter, priority })),
+            5 => {
+                return self.begin(
+                    "transfers",
+                    id,
+                    Box::pin(async move { store.move_leader(id).await }),
+                );
+            }
+            _ => ("removals", id, None),
+        };
+        // A witness never becomes something else under its id.
+        if what != "new roles" || self.world.data().contains(&id) {
+            self.begin(what, id, Box::pin(async move { store.change_member(id, member).await }));
+        }
+    }
+
+    fn begin(&mut self, what: &'static str, id: u64, mut change: Pending<()>) {
+        if crate::is_replay() {
+            eprintln!("{:6} {what}: {id}", self.world.now);
+        }
+        self.change = poll(change.as_mut()).is_pending().then_some((what, change));
+    }
+
+    /// Starts a new machine, with what a member of the epoch before had, if there is one.
+    fn build(&mut self, role: Role, asked: &Store) -> u64 {
+        let (id, status) = (self.world.build(role), asked.group().unwrap().borrow().clone());
+        let is_newest = status.epochs.len() == self.promotions;
+        if let Some(old) = self.former.pop_if(|_| role != Witness && is_newest)
+            && self.world.inherit(old, id, &status).is_some()
+        {
+            self.note("returns without a full copy", id);
+        }
+        self.world.start(id);
+        self.current.push(id);
+        id
+    }
+
+    /// A member loses sight of the others and is promoted, while they run on. One history ends, and
+    /// another one begins with what that member has.
+    fn promote(&mut self) {
+        let id = self.world.pick(&self.world.data());
+        self.mend(id);
+        self.world.isolate(id);
+        self.world.settle(3 * ELECTION);
+        self.clients.pass(self.world.now);
+        let (store, status) = (self.world.store(id), self.world.status(id));
+        let is_newest = status.epochs.len() == self.promotions;
+        if status.leader.is_some() || !status.members.contains_key(&id) || !is_newest {
+            return;
+        }
+        self.note("promotions", id);
+        self.promotions += 1;
+        let (all, shared) = (KeyRange::prefix(""), store.durable());
+        let had = store.read(|keyspace, at| keyspace.iter(&all, at).unwrap().collect());
+        if shared >= self.clients.began_at() {
+            self.clients.note(What::Old(all.clone(), shared, had));
+        }
+        let newest = self.clients.check();
+        let mut resumed = store.watch(all, newest);
+        next(&mut resumed).unwrap();
+        self.former = self.world.data().into_iter().filter(|other| *other != id).collect();
+        (self.current, self.change) = (vec![id], None);
+        assert_eq!(self.world.wait(store.promote()).unwrap(), shared);
+        // What waited there for a leader is carried out.
+        self.world.settle(ELECTION);
+        assert_eq!(store.read(|keyspace, _| promoted_after(keyspace)), Some(shared));
+        assert!(store.read(|keyspace, _| keyspace.compacted()) > newest, "revisions come again");
+        let is_told = matches!(next(&mut resumed), Err(WatchError::Compacted(_)));
+        assert!(is_told || newest == shared, "a watch goes on from what is lost");
+        let first = store.read(|keyspace, _| Model::of(keyspace));
+        self.clients = Clients::new(first, mem::take(&mut self.clients.seen));
+        self.clients.pass(self.world.now);
+    }
+
+    /// A machine runs, and has no fault.
+    fn mend(&mut self, id: u64) {
+        let is_full = self.world.running(id).is_some_and(|store| store.weights().disk_full);
+        let node = self.world.node(id);
+        (node.drift, node.sync_millis, node.busy_until) = (0, 0, 0);
+        if is_full || !node.disk.healthy() {
+            self.world.crash(id);
+        }
+        self.world.start(id);
+    }
+
+    /// Everything is mended, and all lose their power once: the group writes, and all members have
+    /// the same state, which is the one that the history comes to.
+    fn end(&mut self) {
+        self.world.cut.clear();
+        self.current.clone().into_iter().for_each(|id| self.mend(id));
+        self.world.settle(6 * ELECTION);
+        self.world.ids().for_each(|id| self.world.crash(id));
+        self.current.iter().for_each(|id| self.world.start(*id));
+        self.world.settle(6 * ELECTION);
+        self.clients.pass(u64::MAX);
+        let (id, call) =
+            (self.world.pick(&self.world.data()), self.clients.begin(traffic::marker()));
+        let answer = self.world.write(id);
+        let running = self.current.iter().filter(|id| self.world.running(**id).is_some());
+        let all: Vec<_> = running.map(|id| (id, self.world.status(*id))).collect();
+        assert!(answer.is_ok(), "{id} does not write: {answer:?}, {all:?}");
+        self.clients.answered(call, answer);
+        self.world.settle(ELECTION);
+        for other in self.world.data() {
+            assert_eq!(self.world.state(other), self.world.state(id), "{other} and {id} differ");
+        }
+        let query = Query::of(KeyRange::prefix(""));
+        let (answer, at) = self.world.store(id).read(|keyspace, at| (keyspace.query(&query), at));
+        self.clients.note(What::Read(query, answer, at));
+        self.clients.check();
+    }
+}

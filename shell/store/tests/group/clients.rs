@@ -1,0 +1,270 @@
+//! Clients at every member, and the history of what they were told in one epoch.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::task::Poll;
+
+use knarr_store::mvcc::*;
+use knarr_store::{Store, StoreError, Watch, WatchError};
+
+use crate::chaos::Seen;
+use crate::check::{Call, FOREVER, Past, Told, What, check_from};
+use crate::naive::Model;
+use crate::traffic;
+use crate::world::{Pending, World, poll};
+
+const CLIENTS: usize = 5;
+const WATCHERS: usize = 4;
+/// The first of the leases that are renewed. They have no keys, and are no part of the history.
+const RENEWED: i64 = 100;
+
+enum Client {
+    Writes(usize, Pending<Answer>),
+    Reads(u64, Query, Pending<(Result<RangeResult, ReadError>, Revision)>),
+}
+
+/// A lease of one second that is granted once, and then renewed.
+#[derive(Default)]
+struct Held {
+    /// Its holder was told that it lives until then.
+    promised: u64,
+    /// When a member first ended it.
+    ended: Option<u64>,
+    /// The first entry after which a member had it.
+    since: Option<u64>,
+}
+
+pub struct Clients {
+    first: Model,
+    time: u64,
+    pub calls: Vec<Call>,
+    told: Vec<Told>,
+    clients: [Option<Client>; CLIENTS],
+    /// Each with its place in `told`.
+    watchers: Vec<(Watch, usize)>,
+    /// When each lease that was asked for may end.
+    expiries: Vec<(u64, LeaseId)>,
+    held: BTreeMap<LeaseId, Held>,
+    /// Grants and renewals of these: since when, and whether the lease lives.
+    renewals: Vec<(LeaseId, u64, Pending<bool>)>,
+    pub seen: Seen,
+}
+
+impl Clients {
+    pub fn new(first: Model, seen: Seen) -> Self {
+        let leases = first.aside.leases.keys().filter(|id| id.0 < RENEWED);
+        Self {
+            expiries: leases.map(|id| (0, *id)).collect(),
+            first,
+            time: 0,
+            calls: Vec::new(),
+            told: Vec::new(),
+            clients: Default::default(),
+            watchers: Vec::new(),
+            held: BTreeMap::new(),
+            renewals: Vec::new(),
+            seen,
+        }
+    }
+
+    pub fn began_at(&self) -> Revision {
+        self.first.now().0
+    }
+
+    fn tick(&mut self) -> u64 {
+        self.time += 1;
+        self.time
+    }
+
+    /// Notes something that is known now.
+    pub fn note(&mut self, what: What) {
+        let (called, until) = (self.tick(), self.tick());
+        self.calls.push(Call { called, until, what });
+    }
+
+    /// Notes a command that may happen from now on; its place in the history.
+    pub fn begin(&mut self, command: Command) -> usize {
+        let called = self.tick();
+        self.calls.push(Call { called, until: FOREVER, what: What::Write(command, None) });
+        self.calls.len() - 1
+    }
+
+    /// Time has passed: leases may have ended.
+    pub fn pass(&mut self, now: u64) {
+        for (_, id) in self.expiries.extract_if(.., |(at, _)| *at <= now).collect::<Vec<_>>() {
+            self.begin(Command::LeaseRevoke { id });
+        }
+    }
+
+    /// Some client looks for its answer, or calls.
+    pub fn call(&mut self, world: &mut World, store: Store) {
+        let at = world.rng.below(CLIENTS as u64) as usize;
+        if self.clients[at].is_some() {
+            return self.look(at);
+        }
+        // Too many commands of which nobody hears again are too many ways for the checker.
+        if store.group().unwrap().borrow().leader.is_none() && !world.rng.one_in(8) {
+            return;
+        }
+        let (rng, revision) = (&mut world.rng, store.durable());
+        self.clients[at] = Some(if rng.one_in(3) {
+            let query = Query { at: Revision(0), ..traffic::query(rng, revision) };
+            let wanted = query.clone();
+            let reading = Box::pin(async move {
+                store.fresh().await?;
+                Ok(store.read(|keyspace, at| (keyspace.query(&wanted), at)))
+            });
+            Client::Reads(self.tick(), query, reading)
+        } else {
+            // Each lease may have ended at any time after its own: few of them are enough.
+            let mut command = traffic::command(rng, revision, store.now());
+            while matches!(command, Command::LeaseGrant { .. }) && !rng.one_in(4) {
+                command = traffic::command(rng, revision, store.now());
+            }
+            if let Command::LeaseGrant { id, ttl_secs, .. } = command {
+                self.expiries.push((world.now + ttl_secs as u64 * 1000, id));
+            }
+            let call = self.begin(command.clone());
+            Client::Writes(call, Box::pin(async move { store.command(command).await }))
+        });
+        self.look(at);
+    }
+
+    fn look(&mut self, at: usize) {
+        let Some(mut client) = self.clients[at].take() else { return };
+        match &mut client {
+            Client::Reads(called, query, reading) => match poll(reading.as_mut()) {
+                Poll::Pending => self.clients[at] = Some(client),
+                Poll::Ready(Err(_)) => {}
+                Poll::Ready(Ok((answer, revision))) => {
+                    self.seen.count("reads");
+                    let (until, what) = (self.tick(), What::Read(query.clone(), answer, revision));
+                    self.calls.push(Call { called: *called, until, what });
+                }
+            },
+            Client::Writes(call, writing) => match poll(writing.as_mut()) {
+                Poll::Pending => self.clients[at] = Some(client),
+                Poll::Ready(answer) => self.answered(*call, answer),
+            },
+        }
+    }
+
+    pub fn answered(&mut self, call: usize, answer: Result<Answer, StoreError>) {
+        let outcome = match answer {
+            Ok(answer) => Ok(answer),
+            Err(StoreError::Refused(refusal)) => Err(refusal),
+            Err(StoreError::Unknown(_) | StoreError::Failed(_) | StoreError::Closed) => {
+                self.seen.count("writes of unknown outcome");
+                return;
+            }
+            // All others say that nothing happened.
+            Err(_) => {
+                self.calls[call].until = 0;
+                return;
+            }
+        };
+        self.seen.count("writes");
+        self.calls[call].until = self.tick();
+        let What::Write(_, answered) = &mut self.calls[call].what else { unreachable!() };
+        *answered = Some(outcome);
+    }
+
+    /// Grants a lease, or renews one: the older ones seldom, so that they end.
+    pub fn renew(&mut self, world: &mut World, store: Store) {
+        let alive = self.held.iter().rev().filter(|(_, held)| held.ended.is_none());
+        let alive: Vec<_> = alive.map(|(id, _)| *id).take(3).collect();
+        let known = alive.get(world.rng.below(4) as usize).copied();
+        let id =
+            known.unwrap_or(LeaseId(RENEWED + (world.rng.draw() >> 48 | world.now << 16) as i64));
+        self.held.entry(id).or_default();
+        let renewal = Box::pin(async move {
+            match known {
+                Some(id) => Ok(store.lease_keep_alive(id).await?.is_some()),
+                None => store.lease_grant(id, 1).await.map(|_| true),
+            }
+        });
+        self.renewals.push((id, world.now, renewal));
+        self.look_at_renewals();
+    }
+
+    fn look_at_renewals(&mut self) {
+        self.renewals.retain_mut(|(id, called, renewal)| {
+            let Poll::Ready(answer) = poll(renewal.as_mut()) else { return true };
+            if let Ok(true) = answer {
+                self.seen.count("renewals");
+                let held = self.held.get_mut(id).unwrap();
+                held.promised = held.promised.max(*called + 1000);
+            }
+            false
+        });
+    }
+
+    /// Looks which leases a member has ended.
+    pub fn observe(&mut self, now: u64, keyspace: &Keyspace) {
+        for (id, held) in self.held.iter_mut().filter(|(_, held)| held.ended.is_none()) {
+            if keyspace.lease(*id).is_some() {
+                held.since.get_or_insert(keyspace.index());
+            } else if held.since.is_some_and(|since| since < keyspace.index()) {
+                self.seen.count("expiries");
+                held.ended = Some(now);
+            }
+        }
+    }
+
+    /// A watcher begins, or reads. When its member is gone, and now and then, it resumes here.
+    pub fn watch(&mut self, world: &mut World, store: &Store) {
+        if self.watchers.len() < WATCHERS {
+            // A member that joins may not have come to this epoch yet.
+            let after = store.durable().max(self.began_at());
+            let range = traffic::range(&mut world.rng);
+            self.watchers.push((store.watch(range.clone(), after), self.told.len()));
+            return self.told.push(Told::new(range, after));
+        }
+        let at = world.rng.below(WATCHERS as u64) as usize;
+        match self.drain(at) {
+            Ok(()) if !world.rng.one_in(5) => {}
+            Ok(()) | Err(WatchError::Closed) => {
+                self.seen.count("resumed watches");
+                let Told { range, upto, .. } = &self.told[self.watchers[at].1];
+                self.watchers[at].0 = store.watch(range.clone(), *upto);
+            }
+            // The member was sent a state, or what it watched was compacted.
+            Err(WatchError::Compacted(_)) => drop(self.watchers.swap_remove(at)),
+            Err(error) => panic!("{error}"),
+        }
+    }
+
+    fn drain(&mut self, at: usize) -> Result<(), WatchError> {
+        let (watch, told) = &mut self.watchers[at];
+        while let Some(batch) = next(watch)? {
+            self.seen.count("batches of events");
+            self.told[*told].batch(batch).unwrap();
+        }
+        self.told[*told].progress(watch.progress()).unwrap();
+        Ok(())
+    }
+
+    /// Takes the answers that are there, and checks all that was told. The newest revision of it.
+    pub fn check(&mut self) -> Revision {
+        (0..CLIENTS).for_each(|at| self.look(at));
+        (0..self.watchers.len()).for_each(|at| _ = self.drain(at));
+        self.look_at_renewals();
+        for (id, Held { promised, ended, .. }) in &self.held {
+            let is_kept = ended.is_none_or(|ended| ended >= *promised);
+            assert!(is_kept, "{id:?} ended early, at {ended:?} and not at {promised}");
+        }
+        self.note(What::Saw(self.told.iter().map(|told| told.upto).max().unwrap_or(Revision(0))));
+        if crate::is_replay() {
+            self.calls.iter().for_each(|call| eprintln!("{call:?}"));
+            self.told.iter().for_each(|told| eprintln!("{told:?}"));
+        }
+        let last = check_from(self.first.clone(), &self.calls, &self.told, Past::Short);
+        last.unwrap_or_else(|why| panic!("no order of the calls explains it: {why}")).now().0
+    }
+}
+
+/// What a watch has now.
+pub fn next(watch: &mut Watch) -> Result<Option<EventBatch>, WatchError> {
+    let Poll::Ready(news) = poll(pin!(watch.try_next())) else { panic!("no history is on disk") };
+    news
+}

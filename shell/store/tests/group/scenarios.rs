@@ -1,0 +1,263 @@
+//! What seeds seldom come to, step by step.
+
+use std::pin::pin;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, Wake, Waker};
+
+use knarr_etcd::{EtcdConfig, EtcdServer};
+use knarr_etcdpb::etcdserverpb::MemberRemoveRequest;
+use knarr_etcdpb::etcdserverpb::cluster_server::Cluster as _;
+use knarr_store::group::consensus::ReadMode;
+use knarr_store::group::consensus::Role::{self, Learner, Voter};
+use knarr_store::group::{BUMP, agreed, found, promoted_after};
+use knarr_store::mvcc::*;
+use knarr_store::sim::SimDisk;
+use knarr_store::{StoreError, WatchError};
+
+use crate::clients::next;
+use crate::traffic;
+use crate::world::{ELECTION, JOINER, World, config, poll};
+
+/// The follower, in groups that have one.
+const FAR: u64 = 4;
+
+/// A group that has a leader, and has written.
+fn group(seed: u64, roles: &[Role]) -> World {
+    let mut world = World::new(seed, roles, ReadMode::Index);
+    world.write(1).unwrap();
+    world
+}
+
+/// Three voters, with who leads and one who does not.
+fn three() -> (World, u64, u64) {
+    let world = group(0, &[Voter; 3]);
+    let leader = world.leader();
+    (world, leader, leader % 3 + 1)
+}
+
+/// The follower has lost sight of the others, which have written on.
+fn apart(seed: u64) -> World {
+    let mut world = group(seed, &[Voter, Voter, Voter, Learner]);
+    for id in world.ids() {
+        let refused = world.wait(world.store(id).promote()).unwrap_err();
+        assert_eq!(refused.to_string(), "the group has a leader");
+    }
+    (0..world.rng.below(30)).for_each(|_| _ = world.write(1).unwrap());
+    world.isolate(FAR);
+    world.settle(3 * ELECTION);
+    (0..=world.rng.below(10)).for_each(|_| _ = world.write(1).unwrap());
+    world
+}
+
+/// The follower goes on alone, and meets the others again. Whether one of these kept what both had.
+fn part(seed: u64) -> bool {
+    let mut world = apart(seed);
+    let far = world.store(FAR);
+    let (last, shared) = far.read(|keyspace, at| (at, keyspace.index()));
+    assert_eq!(world.wait(far.promote()).unwrap(), last);
+    // Whoever said that the others are off was wrong: until they meet there are two.
+    world.write(FAR).unwrap();
+    world.write(1).unwrap();
+    world.cut.clear();
+    world.settle(1000);
+    assert!((1..FAR).all(|id| world.status(id).is_superseded));
+    assert!(matches!(world.write(1 + seed % 3), Err(StoreError::NoLeader)));
+    let new = world.build(Learner);
+    world.wait(far.change_member(new, Some(JOINER))).unwrap();
+    let kept = world.inherit(1, new, &world.status(FAR));
+    assert!(kept.is_none_or(|kept| kept == shared), "{kept:?} is not {shared}");
+    world.start(new);
+    world.write(FAR).unwrap();
+    world.settle(500);
+    assert_eq!(world.state(new), world.state(FAR));
+    assert_eq!(world.members[&new].role, Voter);
+    assert!(kept.is_none() || !world.node(new).was_sent_state, "it was sent the whole state");
+    kept.is_some()
+}
+
+#[test]
+fn a_promoted_follower_stops_the_others() {
+    let kept = (0..33).filter(|seed| part(*seed)).count();
+    assert!((3..33).contains(&kept), "one of the two ways was hardly tried: {kept}");
+}
+
+#[test]
+fn a_promotion_ends_the_watches_of_lost_revisions_only() {
+    let mut world = apart(0);
+    let (far, lost) = (world.store(FAR), world.store(1).durable());
+    let (last, watch) = (far.durable(), |after| far.watch(KeyRange::prefix(""), after));
+    let (mut level, mut ahead) = (watch(last), watch(lost));
+    assert!(next(&mut level).unwrap().is_none() && next(&mut ahead).unwrap().is_none());
+    let mut waiting = pin!(far.command(traffic::marker()));
+    assert!(poll(waiting.as_mut()).is_pending());
+    world.wait(far.promote()).unwrap();
+    world.wait(waiting).unwrap();
+    assert_eq!(next(&mut level).unwrap().unwrap().events[0].revision.0, last.0 + BUMP + 1);
+    assert_eq!(ahead.progress(), lost);
+    for mut watch in [ahead, watch(lost)] {
+        assert!(matches!(next(&mut watch), Err(WatchError::Compacted(_))));
+    }
+}
+
+#[test]
+fn a_promotion_outlives_a_crash_at_any_point() {
+    for seed in 0..48 {
+        let mut world = apart(seed);
+        let last = world.store(FAR).durable();
+        world.node(FAR).disk.crash_after(seed % 6);
+        let _ = world.wait(world.store(FAR).promote());
+        world.crash(FAR);
+        world.start(FAR);
+        let far = world.store(FAR);
+        let mut first = pin!(far.command(traffic::marker()));
+        assert!(poll(first.as_mut()).is_pending());
+        world.settle(3 * ELECTION);
+        let is_torn = world.status(FAR).leader.is_none();
+        let shared = if is_torn { world.wait(far.promote()).unwrap() } else { last };
+        let Ok(Answer::Txn(first)) = world.wait(first) else { panic!("seed {seed}") };
+        assert_eq!(first.revision.0, last.0 + BUMP + 1, "seed {seed}");
+        let noted = far.read(|keyspace, _| (promoted_after(keyspace), agreed(keyspace)));
+        assert_eq!(noted, (Some(shared), Some(2)), "seed {seed}");
+    }
+}
+
+#[test]
+fn a_member_that_is_kept_at_version_1_is_not_promoted() {
+    let mut world = apart(0);
+    world.versions.newest = 1;
+    world.crash(FAR);
+    world.start(FAR);
+    world.settle(3 * ELECTION);
+    let refused = world.wait(world.store(FAR).promote()).unwrap_err();
+    assert!(refused.to_string().contains("without --group-version"), "{refused}");
+}
+
+#[test]
+fn a_promoted_member_can_be_forced_to_be_a_new_cluster() {
+    let mut world = apart(0);
+    world.wait(world.store(FAR).promote()).unwrap();
+    world.crash(FAR);
+    found(&(Arc::new(world.node(FAR).disk.clone()) as _), &config(FAR)).unwrap();
+    world.start(FAR);
+    world.write(FAR).unwrap();
+    assert!(!world.status(FAR).is_superseded);
+}
+
+#[test]
+fn a_joiner_that_never_comes_keeps_nobody_from_voting() {
+    let (mut world, leader, _) = three();
+    let [dead, alive] = [Learner; 2].map(|role| world.build(role));
+    world.start(alive);
+    for id in [dead, alive] {
+        world.wait(world.store(leader).change_member(id, Some(JOINER))).unwrap();
+    }
+    world.settle(3 * ELECTION);
+    assert_eq!([dead, alive].map(|id| world.members[&id].role), [Learner, Voter]);
+}
+
+#[test]
+fn a_deposed_leader_renews_no_lease() {
+    let (mut world, leader, other) = three();
+    let old = world.store(leader);
+    let (lease, _) = world.wait(old.lease_grant(LeaseId(0), 1)).unwrap();
+    // Its machine is suspended, while the others end the lease.
+    world.isolate(leader);
+    world.node(leader).drift = 100;
+    world.settle(2000);
+    assert_eq!(world.wait(world.store(other).lease_left(lease)).unwrap(), None);
+    world.node(leader).drift = 0;
+    assert!(matches!(world.wait(old.lease_keep_alive(lease)), Err(StoreError::NoLeader)));
+}
+
+/// `etcdctl member remove`, of the leader and of another one, asked of either.
+#[test]
+fn any_member_removes_any_member() {
+    for (removed, asked) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
+        let (mut world, leader, other) = three();
+        let third = other % 3 + 1;
+        let serve = |id| EtcdServer::new(world.store(id), EtcdConfig::default()).unwrap();
+        let servers = [leader, other, third].map(serve);
+        servers.iter().for_each(|server| world.wait(server.join()));
+        let (id, began) = ([leader, other][removed], world.now);
+        let request = tonic::Request::new(MemberRemoveRequest { id });
+        let left = world.wait(servers[asked].member_remove(request)).unwrap().into_inner();
+        assert_eq!(left.members.len(), 2);
+        world.settle(ELECTION / 2);
+        assert_ne!(world.leader(), id);
+        world.write(third).unwrap();
+        assert!(world.now < began + 2 * ELECTION, "somebody waited for a timeout");
+        assert_eq!(servers[2].former(), []);
+    }
+}
+
+#[test]
+fn an_answer_to_an_earlier_start_makes_no_read_fresh() {
+    let (mut world, leader, other) = three();
+    assert!(poll(pin!(world.store(other).fresh())).is_pending());
+    world.pump(other);
+    world.crash(other);
+    let mut late = Vec::new();
+    for id in [leader, other % 3 + 1, leader] {
+        while world.deliver() {}
+        world.pump(id);
+        late.extend(world.wire.lock().unwrap().extract_if(.., |(_, to, _)| *to == other));
+    }
+    world.write(leader).unwrap();
+    world.cut.insert((other, leader));
+    world.start(other);
+    let store = world.store(other);
+    let mut read = pin!(store.fresh());
+    assert!(poll(read.as_mut()).is_pending());
+    world.pump(other);
+    world.wire.lock().unwrap().extend(late);
+    world.quiesce();
+    assert!(poll(read).is_pending());
+}
+
+#[test]
+fn a_read_by_lease_asks_nobody() {
+    for reads in [ReadMode::Index, ReadMode::Lease { drift_percent: 10 }] {
+        let mut world = World::new(0, &[Voter; 3], reads);
+        world.write(1).unwrap();
+        world.isolate(world.leader());
+        let read = world.wait(world.store(world.leader()).fresh());
+        assert_eq!(read.is_ok(), reads != ReadMode::Index);
+    }
+}
+
+/// Notes how often a disk was synced when a caller is woken.
+struct SyncsAtWake(SimDisk, OnceLock<u64>);
+
+impl Wake for SyncsAtWake {
+    fn wake(self: Arc<Self>) {
+        self.1.get_or_init(|| self.0.syncs());
+    }
+}
+
+#[test]
+fn a_write_waits_for_its_own_sync_only() {
+    let (mut world, leader, other) = three();
+    let (store, disk) = (world.store(leader), world.node(leader).disk.clone());
+    let before = [disk.syncs(), world.node(other).disk.syncs()];
+    let woken = Arc::new(SyncsAtWake(disk, OnceLock::new()));
+    let mut first = pin!(store.command(traffic::marker()));
+    assert!(
+        first.as_mut().poll(&mut Context::from_waker(&Waker::from(woken.clone()))).is_pending()
+    );
+    for id in [leader, other] {
+        world.pump(id);
+        while world.deliver() {}
+    }
+    // The follower's answer and the next write are taken in one turn.
+    assert!(poll(pin!(store.command(traffic::marker()))).is_pending());
+    world.pump(leader);
+    assert!(matches!(poll(first), Poll::Ready(Ok(_))));
+    assert_eq!(woken.1.get(), Some(&(before[0] + 1)));
+    // That the two are committed costs a follower no sync.
+    for id in [other, leader, other] {
+        while world.deliver() {}
+        world.pump(id);
+    }
+    assert_eq!(world.store(other).durable(), store.durable());
+    assert_eq!(world.node(other).disk.syncs(), before[1] + 2);
+}
