@@ -1,16 +1,21 @@
 //! Machines beside each other, as far as the network goes: namespaces on one link, 10.9.0.0/24.
 
 use std::process::Command;
+use std::time::Duration;
 
 use crate::{Outcome, Running};
 
 /// The link that all have in common.
 const LINK: &str = "lan";
+/// A relay's second device, until that is in its namespace.
+const INNER: &str = "inner";
 
 /// One of them, at 10.9.0.N.
 pub struct Neighbour {
     name: String,
     space: Running,
+    /// What delays its frames.
+    _relay: Option<Running>,
 }
 
 #[track_caller]
@@ -19,9 +24,23 @@ fn run(line: &str) -> String {
     Outcome::of(Command::new(words.next().unwrap()).args(words)).success()
 }
 
+/// Two tap devices with a delay between them: not every kernel has netem.
+fn relay(name: &str, delay: Duration) -> Running {
+    let mut command = Command::new("/usr/bin/python3");
+    command.args(["-c", include_str!("delay.py"), name, INNER, &delay.as_secs_f64().to_string()]);
+    let relay = Running::start("delay", &mut command);
+    relay.line("its devices", |line| line == "there");
+    relay
+}
+
 impl Neighbour {
     /// Builds one; its end of the link here has its name.
     pub fn build(name: &str, n: u8) -> Self {
+        Self::build_away(name, n, Duration::ZERO)
+    }
+
+    /// Builds one whose frames take so long to the link, and so long from it.
+    pub fn build_away(name: &str, n: u8, delay: Duration) -> Self {
         if !Outcome::of(Command::new("ip").args(["link", "show", LINK])).status.success() {
             run(&format!("ip link add {LINK} type bridge"));
             run(&format!("ip link set {LINK} up"));
@@ -31,9 +50,13 @@ impl Neighbour {
         let space = Running::start(name, command.args(["--net", "sh", "-c", script]));
         space.line("its namespace", |line| line == "there");
         let process = space.pid().as_raw_nonzero();
-        run(&format!("ip link add name {name} type veth peer name eth0 netns {process}"));
+        let relay = (!delay.is_zero()).then(|| relay(name, delay));
+        run(&match relay {
+            Some(_) => format!("ip link set dev {INNER} netns {process} name eth0"),
+            None => format!("ip link add name {name} type veth peer name eth0 netns {process}"),
+        });
         run(&format!("ip link set dev {name} master {LINK} up"));
-        let this = Self { name: name.to_owned(), space };
+        let this = Self { name: name.to_owned(), space, _relay: relay };
         this.run(&format!("ip address add 10.9.0.{n}/24 dev eth0"));
         this.run("ip link set eth0 up");
         this

@@ -75,10 +75,11 @@ fn replace(machine: &Machine) -> [Running; 2] {
         };
         votes("m3") && votes("m4")
     });
-    for name in ["m0", "m1"] {
+    for (n, name) in ["m0", "m1"].into_iter().enumerate() {
         let members = etcdctl(3, "member list");
         let line = members.lines().find(|line| line.contains(&format!(", {name}, "))).unwrap();
-        etcdctl(3, &format!("member remove {}", line.split(',').next().unwrap()));
+        // Each removes itself, whether it leads or not.
+        etcdctl(n, &format!("member remove {}", line.split(',').next().unwrap()));
     }
     new
 }
@@ -473,5 +474,35 @@ fn control_planes_go_back_to_a_backup_while_they_run() {
         at(1, "get configmap kept").failure();
         // The control planes went on all the while.
         at(2, "create configmap new").success();
+    });
+}
+
+/// Revisions jump under an API server that goes on running.
+#[test]
+fn a_promoted_control_plane_keeps_its_watches() {
+    alone(|machine| {
+        let [mut near, _far] = [0, 1].map(|n| control_plane(machine, n));
+        let kubectl = |args: &str| {
+            let mut command = machine.kubectl_command(args);
+            command.env("KUBECONFIG", machine.path("k1"));
+            command
+        };
+        let far = |args: &str| Outcome::of(&mut kubectl(args)).success();
+        let version = far("create secret generic before -o jsonpath={.metadata.resourceVersion}");
+        let watch = Running::start("kubectl", &mut kubectl("get secrets --watch"));
+        watch.line("what is there", |line| line.starts_with("before"));
+        near.end(Signal::KILL);
+        let began = Instant::now();
+        // It is refused until the leader has been silent for an election timeout.
+        let promote = "sites promote s1 --data-dir @s1 --yes --others-are-off";
+        while !machine.knarr(promote).status.success() {
+            assert!(began.elapsed() < PATIENCE, "{}", machine.knarr(promote).failure());
+        }
+        far("create secret generic after");
+        watch.line("what is new", |line| line.starts_with("after"));
+        let lost = version.parse::<u64>().unwrap() + 1000;
+        let query = format!("watch=1&timeoutSeconds=30&resourceVersion={lost}");
+        let told = far(&format!("get --raw /api/v1/secrets?{query}"));
+        assert!(told.contains(r#""code":410"#), "{told}");
     });
 }

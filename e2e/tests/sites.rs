@@ -12,6 +12,9 @@ use serde_json::Value;
 
 /// The members that the group begins with.
 const FIRST: &str = "north=http://10.9.0.1:2380,south=http://10.9.0.2:2380";
+/// The way from a near site to the link of all, and that from the far one.
+const NEAR: Duration = Duration::from_millis(1);
+const FAR: Duration = Duration::from_millis(20);
 
 /// A site, with one member in it.
 struct Site<'a> {
@@ -28,7 +31,8 @@ struct Site<'a> {
 impl<'a> Site<'a> {
     /// Builds a site; its member is started with these flags.
     fn build(machine: &'a Machine, n: u8, name: &'a str, flags: &str) -> Self {
-        let (flags, known, place) = (flags.to_owned(), FIRST, Neighbour::build(name, n));
+        let place = Neighbour::build_away(name, n, if name == "far" { FAR } else { NEAR });
+        let (flags, known) = (flags.to_owned(), FIRST);
         Self { machine, name, n, flags, known, place, member: None }
     }
 
@@ -40,7 +44,9 @@ impl<'a> Site<'a> {
 
     fn start(&mut self) {
         let (n, name) = (self.n, self.name);
-        let (peer, client) = (format!("http://10.9.0.{n}:2380"), format!("http://10.9.0.{n}:2379"));
+        let scheme = if self.known.contains("https:") { "https" } else { "http" };
+        let (peer, client) =
+            (format!("{scheme}://10.9.0.{n}:2380"), format!("http://10.9.0.{n}:2379"));
         let at = self.machine.path(name).display().to_string();
         let mut command = self.inside(self.machine.binary().to_str().unwrap());
         command.args(["-v", "1", "etcd", "--name", name, "--site", name, "--data-dir", &at]);
@@ -81,6 +87,21 @@ impl<'a> Site<'a> {
         let began = Instant::now();
         self.etcdctl(&format!("put {key} in-{key}")).success();
         began.elapsed()
+    }
+
+    /// Waits until a metric of its member is so.
+    #[track_caller]
+    fn measures(&self, name: &str, is_so: impl Fn(f64) -> bool) {
+        let began = Instant::now();
+        loop {
+            let page = self.place.run(&format!("curl -s http://10.9.0.{}:2379/metrics", self.n));
+            let value = page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
+            if value.is_some_and(&is_so) {
+                return;
+            }
+            assert!(began.elapsed() < PATIENCE, "{name} is {value:?}");
+            std::thread::sleep(Duration::from_millis(50));
+        }
     }
 
     /// What `knarr sites` says there.
@@ -305,19 +326,29 @@ fn the_far_site_goes_on_alone() {
         assert!(refused.contains("still takes connections"), "{refused}");
 
         // What is written while the far site hears nothing is lost with the near ones.
+        far.etcdctl("get received").success();
+        far.measures("knarr_group_follower_lag_limit_seconds", |limit| limit == 5.0);
+        far.measures("knarr_group_entries_behind", |entries| entries == 0.0);
+        far.measures("knarr_group_lag_seconds", |lag| lag < 1.0);
         far.place.cut_off();
         north.put("unseen");
+        let refused = far.etcdctl("--command-timeout 2s put apart x");
+        assert!(!refused.status.success(), "both cities take writes");
+        far.measures("knarr_group_lag_seconds", |lag| lag >= 2.0);
         [&mut north, &mut south, &mut room].into_iter().for_each(Site::lose);
         far.place.reconnect();
         let began = Instant::now();
         let told = promote().success();
-        assert!(told.contains("The last revision received is"), "{told}");
+        assert!(told.contains("The last revision received is 2;"), "{told}");
+        assert!(told.contains("The newest revision heard of is 2,"), "{told}");
         far.put("after");
         assert!(began.elapsed() < BACK, "it took {:?}", began.elapsed());
         let get = |site: &Site<'_>, key: &str| {
             site.etcdctl(&format!("get {key} --print-value-only")).success()
         };
         assert_eq!([get(&far, "received"), get(&far, "unseen")], ["in-received\n", ""]);
+        let lost = far.etcdctl("get unseen --rev 3").failure();
+        assert!(lost.contains("has been compacted"), "a lost revision is used again: {lost}");
 
         // The others hear of it when they are back, stop, and join again.
         join_the_newer([&mut north, &mut south]);
@@ -330,6 +361,7 @@ fn the_far_site_goes_on_alone() {
             assert_eq!(lists.len(), 1);
             let unseen = lists[0].lines().find(|line| line.ends_with("create unseen"));
             assert!(unseen.is_some(), "{} does not list it: {}", site.name, lists[0]);
+            assert!(!lists[0].contains("received"), "{}", lists[0]);
             // What both groups had is not sent again.
             let output = site.member.as_ref().unwrap().output();
             assert!(output.contains("is kept"), "{} was sent everything", site.name);
@@ -352,5 +384,66 @@ fn the_far_site_goes_on_alone() {
         room.ready();
         let told = far.says(&[("room", "None"), ("far", "None")], 3);
         assert_ne!(id(&told), id(&before), "its promises are asked of somebody who forgot them");
+    });
+}
+
+/// etcd's flags for the certificate by which a member is known to the others, as server and client.
+fn peer_certificate(machine: &Machine, n: u8, name: &str) -> String {
+    let dir = machine.path("peers");
+    let openssl = |name: &str, rest: &str| {
+        let line = format!(
+            "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN={name} \
+             -keyout {name}.key -out {name}.crt {rest}"
+        );
+        Outcome::of(Command::new("openssl").current_dir(&dir).args(line.split_whitespace()))
+            .success();
+    };
+    if fs::create_dir(&dir).is_ok() {
+        openssl("ca", "");
+    }
+    let signed = "-CA ca.crt -CAkey ca.key -addext basicConstraints=CA:FALSE";
+    openssl(name, &format!("{signed} -addext subjectAltName=IP:10.9.0.{n}"));
+    let dir = dir.display();
+    format!(
+        "--peer-cert-file {dir}/{name}.crt --peer-key-file {dir}/{name}.key \
+         --peer-trusted-ca-file {dir}/ca.crt --peer-client-cert-auth"
+    )
+}
+
+#[test]
+fn without_a_witness_the_third_vote_is_the_far_sites() {
+    alone(|machine| {
+        let all = [(1, "north", 2), (2, "south", 1), (4, "far", 0)].map(|(n, name, priority)| {
+            let tls = peer_certificate(machine, n, name);
+            let flags = format!("{tls} --leader-priority {priority} --linearizable-reads lease");
+            let mut site = Site::build(machine, n, name, &flags);
+            site.known = "north=https://10.9.0.1:2380,south=https://10.9.0.2:2380,\
+                          far=https://10.9.0.4:2380";
+            site.start();
+            site
+        });
+        all.iter().for_each(Site::ready);
+        let [mut north, mut south, far] = all;
+        north.put("first");
+        north.says(&[("north", "None"), ("south", "None"), ("far", "None")], 3);
+
+        north.lose();
+        south.put("second");
+        assert!(south.put("third") >= 2 * FAR, "a write did not wait for the far site");
+        south.says(&[("south", "Availability"), ("far", "Availability")], 2);
+        let promote = || machine.knarr("sites promote far --data-dir @far --yes --others-are-off");
+        assert!(promote().failure().contains("south (https://10.9.0.2:2380) still takes"));
+
+        south.lose();
+        let refused = far.etcdctl("--command-timeout 2s put alone x");
+        assert!(!refused.status.success(), "one vote of three takes writes");
+        promote().success();
+        far.put("after");
+        join_the_newer([&mut north, &mut south]);
+        north.ready();
+        for key in ["third", "after"] {
+            let read = north.etcdctl(&format!("get {key} --print-value-only")).success();
+            assert_eq!(read, format!("in-{key}\n"));
+        }
     });
 }
