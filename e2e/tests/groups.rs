@@ -18,10 +18,14 @@ const FIRST: &str = "m0=http://127.0.0.1:2380,m1=http://127.0.0.1:2390";
 /// etcdctl, which asks member `n`.
 #[track_caller]
 fn etcdctl(n: usize, args: &str) -> String {
+    try_etcdctl(n, args).success()
+}
+
+fn try_etcdctl(n: usize, args: &str) -> Outcome {
     let endpoint = format!("http://127.0.0.1:{}", 2379 + 10 * n);
     let mut command = Command::new("etcdctl");
     command.env("ETCDCTL_API", "3").args(["--command-timeout=15s", "--endpoints", &endpoint]);
-    Outcome::of(command.args(args.split_whitespace())).success()
+    Outcome::of(command.args(args.split_whitespace()))
 }
 
 /// Starts member `n`.
@@ -71,10 +75,11 @@ fn replace(machine: &Machine) -> [Running; 2] {
         };
         votes("m3") && votes("m4")
     });
-    for name in ["m0", "m1"] {
+    for (n, name) in ["m0", "m1"].into_iter().enumerate() {
         let members = etcdctl(3, "member list");
         let line = members.lines().find(|line| line.contains(&format!(", {name}, "))).unwrap();
-        etcdctl(3, &format!("member remove {}", line.split(',').next().unwrap()));
+        // Each removes itself, whether it leads or not.
+        etcdctl(n, &format!("member remove {}", line.split(',').next().unwrap()));
     }
     new
 }
@@ -152,13 +157,21 @@ fn members_are_upgraded_one_by_one() {
         let refused = restore().failure();
         assert!(refused.contains("have to know version 2"), "{refused}");
 
+        // A downgrade job keeps the way back open when all are newer.
+        downgrade("ENABLE", "1.0", r#""version":"1.0""#);
         change(2, "");
+        says(machine, 0, "who knows what", |told| knows(told, [2, 2, 2]));
+        downgrade("VALIDATE", "1.0", "has a downgrade job in progress");
+        change(2, old);
+        change(2, "");
+        downgrade("CANCEL", "", r#""version":"1.0""#);
         says(machine, 0, "its version", |told| told["version"] == 2);
         restore().success();
         for n in 0..3 {
             assert_eq!(etcdctl(n, "get a"), "a\n40\n");
         }
         // Now nobody can go back, and nobody else comes who is too old.
+        downgrade("ENABLE", "1.0", "invalid downgrade target version");
         members[1].1.end(Signal::TERM);
         let (_, mut late) = start(1, old);
         late.line("why it ends", |line| {
@@ -171,6 +184,15 @@ fn members_are_upgraded_one_by_one() {
         stranger.line("why", |line| line.contains("the group uses version 2"));
         assert!(!stranger.wait().success());
     });
+}
+
+/// What `etcdctl downgrade` sends, which Debian's does not have.
+#[track_caller]
+fn downgrade(action: &str, version: &str, expected: &str) {
+    let body = serde_json::json!({"action": action, "version": version}).to_string();
+    let url = "http://127.0.0.1:2379/v3/maintenance/downgrade";
+    let told = Outcome::of(Command::new("curl").args(["-s", url, "-d", &body])).success();
+    assert!(told.contains(expected), "{told}");
 }
 
 /// A backup of a store that has come further than any other here: the revisions that its clients
@@ -278,16 +300,17 @@ fn the_member_with_the_least_memory_says_what_there_is_room_for() {
             let told = etcdctl(n, "alarm list");
             assert!(told.contains(&format!("memberID:{full} alarm:NOSPACE")), "m{n}: {told}");
         }
+        assert!(try_etcdctl(0, "alarm disarm").failure().contains("still has no space"));
         // As the manual of etcd says.
         etcdctl(0, "del key- --prefix");
         etcdctl(0, "compact 5");
         etcdctl(0, "defrag --cluster");
-        etcdctl(0, "alarm disarm");
         let began = Instant::now();
         while (0..3).any(|n| !etcdctl(n, "alarm list").is_empty()) {
             assert!(began.elapsed() < PATIENCE, "the alarm does not end");
             std::thread::sleep(Duration::from_millis(50));
         }
+        etcdctl(0, "alarm disarm");
         put(1, "key", &value).0.success();
     });
 }
@@ -451,5 +474,35 @@ fn control_planes_go_back_to_a_backup_while_they_run() {
         at(1, "get configmap kept").failure();
         // The control planes went on all the while.
         at(2, "create configmap new").success();
+    });
+}
+
+/// Revisions jump under an API server that goes on running.
+#[test]
+fn a_promoted_control_plane_keeps_its_watches() {
+    alone(|machine| {
+        let [mut near, _far] = [0, 1].map(|n| control_plane(machine, n));
+        let kubectl = |args: &str| {
+            let mut command = machine.kubectl_command(args);
+            command.env("KUBECONFIG", machine.path("k1"));
+            command
+        };
+        let far = |args: &str| Outcome::of(&mut kubectl(args)).success();
+        let version = far("create secret generic before -o jsonpath={.metadata.resourceVersion}");
+        let watch = Running::start("kubectl", &mut kubectl("get secrets --watch"));
+        watch.line("what is there", |line| line.starts_with("before"));
+        near.end(Signal::KILL);
+        let began = Instant::now();
+        // It is refused until the leader has been silent for an election timeout.
+        let promote = "sites promote s1 --data-dir @s1 --yes --others-are-off";
+        while !machine.knarr(promote).status.success() {
+            assert!(began.elapsed() < PATIENCE, "{}", machine.knarr(promote).failure());
+        }
+        far("create secret generic after");
+        watch.line("what is new", |line| line.starts_with("after"));
+        let lost = version.parse::<u64>().unwrap() + 1000;
+        let query = format!("watch=1&timeoutSeconds=30&resourceVersion={lost}");
+        let told = far(&format!("get --raw /api/v1/secrets?{query}"));
+        assert!(told.contains(r#""code":410"#), "{told}");
     });
 }

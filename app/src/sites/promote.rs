@@ -1,4 +1,4 @@
-//! `knarr sites promote`: a follower in another city goes on alone after the near one is lost.
+//! `knarr sites promote`: a member in another city goes on alone after the near one is lost.
 //!
 //! Nobody can know whether the others are gone or only silent: a person does. What can be known is
 //! told before, and asked: whether any of them answers.
@@ -29,12 +29,12 @@ pub(crate) struct PromoteFlags {
     /// Do not ask: for scripts, which have to say what they know, too.
     #[arg(long, requires = "others_are_off")]
     yes: bool,
-    /// All members that vote are off, and stay off until they can hear of this.
+    /// All other members that vote are off, and stay off until they can hear of this.
     #[arg(long, requires = "yes")]
     others_are_off: bool,
 }
 
-/// Tells what would be lost, asks, and has the follower go on.
+/// Tells what would be lost, asks, and has the member go on.
 pub(super) async fn run(data: &Path, flags: &PromoteFlags) -> Result<(), Fatal> {
     let outlook = ask(data, Question::Outlook).await?;
     if outlook["site"] != flags.site {
@@ -50,7 +50,10 @@ pub(super) async fn run(data: &Path, flags: &PromoteFlags) -> Result<(), Fatal> 
     }
     let done = ask(data, Question::Promote).await?;
     refuse(&done)?;
-    println!("{} goes on by itself after revision {}.", flags.site, done["revision"]);
+    println!(
+        "{} goes on by itself after revision {}, from revision {}.",
+        flags.site, done["revision"], done["next"]
+    );
     Ok(())
 }
 
@@ -78,11 +81,14 @@ fn text(outlook: &Value) -> String {
         Some(at) => format!("{last}; everything until {at} is there."),
         None => format!("{last}; since its start this member never had everything."),
     };
-    match outlook["missing"].as_u64() {
-        Some(0) => format!("{when}\nNo newer entry was heard of."),
+    // Leaders say how many entries they have committed, and an entry makes one revision or none.
+    let number = |name: &str| outlook[name].as_u64().unwrap_or_default();
+    let newest = number("revision") + number("missing");
+    match number("missing") {
+        0 => format!("{when}\nThe newest revision heard of is {newest}, too."),
         missing => format!(
-            "{when}\n{} newer entries were heard of, and are lost with the others.",
-            missing.unwrap_or_default()
+            "{when}\nThe newest revision heard of is at most {newest}: {missing} newer entries, of \
+             one revision or none each, are lost with the others."
         ),
     }
 }
@@ -110,8 +116,8 @@ pub(super) async fn promote(server: &EtcdServer, store: &Store) -> Value {
     if let Some(why) = refusal(server, &server.placed(), store.identity().member).await {
         return json!({"refused": why});
     }
-    match server.promote().await {
-        Ok(last) => json!({"revision": last.0}),
+    match store.promote().await {
+        Ok(last) => json!({"revision": last.0, "next": store.durable().0}),
         Err(error) => json!({"refused": error.to_string()}),
     }
 }
@@ -120,11 +126,9 @@ async fn refusal(server: &EtcdServer, placed: &[Placed], own: u64) -> Option<Str
     let votes = |id: u64| {
         placed.iter().any(|member| member.id == id && member.member.role != Role::Learner)
     };
-    if votes(own) {
-        return Some("this member votes already: only a follower is promoted".to_owned());
-    }
     let mut asked = JoinSet::new();
-    for member in server.members().into_iter().filter(|member| votes(member.id)) {
+    for member in server.members().into_iter().filter(|member| member.id != own && votes(member.id))
+    {
         for address in addresses(&member.peer_ur_ls).into_iter().flatten() {
             let name = member.name.clone();
             asked.spawn(async move {
@@ -139,4 +143,16 @@ async fn refusal(server: &EtcdServer, placed: &[Placed], own: u64) -> Option<Str
             there.join(", ")
         )
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_newest_revision_heard_of_is_told() {
+        let told = |missing: u64| text(&json!({"revision": 40, "at": "noon", "missing": missing}));
+        assert!(told(0).ends_with("noon is there.\nThe newest revision heard of is 40, too."));
+        assert!(told(3).contains("\nThe newest revision heard of is at most 43: 3 newer entries"));
+    }
 }

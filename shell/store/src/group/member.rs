@@ -1,14 +1,16 @@
 //! One member: the core of consensus, and what it wants done with the disk, the state, the others
 //! and those who wait.
 
+mod requests;
+
 use std::collections::{BTreeSet, VecDeque};
 use std::mem;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use knarr_consensus::{
-    Body, Config, Entry, HardState, MemberId, Membership, Message, Payload, Position, ProposeError,
-    Raft, Ready, ReceivedPiece, Restored, Role, Snapshot, State, Term,
+    Body, Config, Entry, HardState, MemberId, Membership, Message, Payload, Position, Raft, Ready,
+    ReceivedPiece, Restored, Role, Snapshot, State, Term, Versions,
 };
 use knarr_mvcc::{Command, LeaseId, Outcome, Revision};
 use tokio::sync::watch;
@@ -18,14 +20,13 @@ use crate::config::StoreConfig;
 use crate::disk::Disk;
 use crate::engine::Engine;
 use crate::error::{OpenError, StoreError};
+use crate::group::epoch::{self, KNOWS_ADVANCE};
 use crate::group::frame::Frame;
 use crate::group::record::Record;
 use crate::group::restore::recover;
 use crate::group::snapshots::Snapshots;
-use crate::group::waiting::{
-    self, Asker, Commands, Proposal, Question, Questions, Reads, Taken, Told,
-};
-use crate::group::{GroupConfig, GroupStatus, Network, Standing, consensus};
+use crate::group::waiting::{self, Asker, Commands, Proposal, Questions, Reads, Request, Taken};
+use crate::group::{GroupConfig, GroupStatus, Network, consensus};
 use crate::store::{read_lock, write_lock};
 use crate::writer::Reply;
 
@@ -45,8 +46,10 @@ pub(crate) struct Member {
     pub(super) commands: Commands,
     pub(super) reads: Reads,
     pub(super) questions: Questions,
+    /// The change of the membership that this leader has under way.
+    change: Option<Request>,
     /// Until then no commands are sent.
-    rests_until: u64,
+    pub(super) rests_until: u64,
     /// What it has appended for others while it leads in a term.
     taken: (Term, Taken),
     /// The term of the last entry that is applied, and its index.
@@ -55,6 +58,9 @@ pub(crate) struct Member {
     revoking: BTreeSet<LeaseId>,
     /// When a leader last said how far it is.
     heard_at: Option<u64>,
+    versions: Versions,
+    /// The revision at the last entry that was known to be committed when the epoch began.
+    shared: Revision,
 }
 
 /// What is to be written, and what the log has.
@@ -84,6 +90,10 @@ pub(super) struct Done {
     /// What they free of the queue.
     pub(super) room: usize,
     pub(super) has_applied: bool,
+    /// Revisions were skipped up to this one.
+    pub(super) skipped_to: Option<Revision>,
+    /// The turn has ended before a sync, which these answers need not wait for: another one is due.
+    pub(super) is_partial: bool,
     /// The disk had no space.
     pub(super) is_full: bool,
 }
@@ -118,8 +128,14 @@ impl Member {
         now: u64,
     ) -> (Self, watch::Receiver<GroupStatus>) {
         let id = engine.identity().member;
-        let GroupConfig { election_timeout, heartbeat_interval, seed, network, .. } = group;
-        let config = Config { election_timeout, heartbeat_interval, ..Config::new(id, seed) };
+        let GroupConfig { election_timeout, heartbeat_interval, seed, network, versions, .. } =
+            group;
+        let config = Config {
+            election_timeout,
+            heartbeat_interval,
+            reads: group.reads,
+            ..Config::new(id, seed)
+        };
         let position = restored.snapshot.position;
         let last = restored.entries.last().map_or(position.index, |entry| entry.position.index);
         let written = VecDeque::from([(last, engine.first_record())]);
@@ -134,13 +150,16 @@ impl Member {
             disk,
             snapshots: Snapshots::default(),
             commands: Commands::new(id, seed),
-            reads: Reads::default(),
-            questions: Questions::default(),
+            reads: Reads::new(seed),
+            questions: Questions::new(seed),
+            change: None,
             rests_until: 0,
             taken: Default::default(),
             applied: (position.term, position.index),
             revoking: BTreeSet::new(),
             heard_at: None,
+            versions,
+            shared: engine.revision(),
         };
         member.tell(now, engine);
         (member, watched)
@@ -178,9 +197,7 @@ impl Member {
                 tickets.into_iter().for_each(|ticket| self.commands.declined(term, ticket));
             }
             Frame::Ask(ticket, question) => {
-                if let Some(told) = self.see_to(now, engine, question) {
-                    self.network.send(from, Frame::Tell(ticket, told).encode());
-                }
+                self.take_request(now, engine, Request { from, ticket, question });
             }
             Frame::Tell(ticket, told) => self.questions.answer(ticket, told),
         }
@@ -203,7 +220,7 @@ impl Member {
         }
         let new = self.taken.1.new_ones(from, proposal);
         let tickets = tickets(&new);
-        if new.is_empty() || !engine.holds_back() && self.raft.propose(now, new).is_ok() {
+        if new.is_empty() || self.takes_commands(engine) && self.raft.propose(now, new).is_ok() {
             return;
         }
         self.taken.1.give_back(from, session, &tickets);
@@ -213,40 +230,55 @@ impl Member {
     /// Does all that can be done now.
     pub(super) fn turn(&mut self, now: u64, engine: &mut Engine, can_write: bool) -> Done {
         let mut done = Done { is_full: !can_write, ..Done::default() };
-        if can_write && let Err(StoreError::Full(_)) = self.write(now, engine, &mut done) {
-            done.is_full = true;
-        }
         self.raft.handle_timeout(now);
-        self.ask(now, engine);
-        self.send_commands(now, engine);
-        loop {
-            let ready = self.raft.ready();
-            if ready.is_empty() {
-                break;
-            }
-            if let Err(error) = self.take(now, engine, ready, !done.is_full, &mut done) {
-                done.is_full = matches!(error, StoreError::Full(_));
-                if !done.is_full {
-                    break;
-                }
-            }
-            // What was applied may have made a command lost, or this member the leader.
-            self.send_commands(now, engine);
+        if self.advance(now, engine, &mut done).is_err() || !done.is_partial {
+            self.save(now, engine);
+            self.give_up(now, engine, &mut done);
+            self.promote(now);
         }
-        done.readers = self.reads.applied(self.applied.1);
-        self.save(now, engine);
-        self.give_up(now, engine, &mut done);
-        self.promote(now);
         self.tell(now, engine);
+        self.questions.pass_on();
         done
     }
 
+    /// Does what the core wants, until that is nothing or somebody is to be answered before a sync.
+    fn advance(
+        &mut self,
+        now: u64,
+        engine: &mut Engine,
+        done: &mut Done,
+    ) -> Result<(), StoreError> {
+        loop {
+            // A failure is kept by the engine.
+            if !done.is_full
+                && let Err(StoreError::Full(_)) = self.write(now, engine, done)
+            {
+                done.is_full = true;
+            }
+            // What was applied may have made a command lost, or this member the leader.
+            self.ask(now, engine);
+            self.send_commands(now, engine);
+            let ready = self.raft.ready();
+            if ready.is_empty() {
+                return Ok(());
+            }
+            let syncs = ready.must_persist() && !done.is_full;
+            self.take(now, engine, ready, done)?;
+            self.answer_waiting(now, engine, done);
+            let has_news = done.has_applied || !done.readers.is_empty();
+            if syncs && has_news && self.first_commands(engine).is_empty() {
+                done.is_partial = true;
+                return Ok(());
+            }
+        }
+    }
+
+    /// What is committed is durable here already: it is applied before what is newer is written.
     fn take(
         &mut self,
         now: u64,
         engine: &mut Engine,
         ready: Ready,
-        can_write: bool,
         done: &mut Done,
     ) -> Result<(), StoreError> {
         if let Some(why) = stopped(&ready) {
@@ -254,10 +286,8 @@ impl Member {
         }
         ready.messages.into_iter().for_each(|message| self.send(now, engine, message));
         self.disk.add(ready.number, ready.hard_state, ready.pieces, ready.entries);
-        let written = if can_write { self.write(now, engine, done) } else { Ok(()) };
-        self.apply(now, engine, ready.committed, done)?;
         ready.reads.into_iter().for_each(|read| self.reads.answered(read));
-        written
+        self.apply(now, engine, ready.committed, done)
     }
 
     fn send(&mut self, now: u64, engine: &Engine, mut message: Message) {
@@ -350,7 +380,14 @@ impl Member {
         entries: Vec<Entry>,
         done: &mut Done,
     ) -> Result<(), StoreError> {
-        for entries in entries.chunk_by(|a, b| a.position.term == b.position.term) {
+        let fork = self.raft.membership().epochs.last().map(|start| start.committed);
+        let together = |a: &Entry, b: &Entry| {
+            a.position.term == b.position.term && Some(a.position.index) != fork
+        };
+        for entries in entries.chunk_by(together) {
+            if Some(self.applied.1) == fork {
+                self.shared = engine.revision();
+            }
             let mut commands = Vec::with_capacity(entries.len());
             for Entry { position, payload } in entries {
                 if self.applied.0 != position.term {
@@ -366,6 +403,11 @@ impl Member {
                             "entry {position} is of a newer version: start a newer knarr"
                         ))
                     })?;
+                    if let Command::Advance { revision } = command
+                        && revision > engine.revision()
+                    {
+                        done.skipped_to = Some(revision);
+                    }
                     commands.push((position.index, command, waiting));
                 }
             }
@@ -412,11 +454,34 @@ impl Member {
     fn begin_term(&mut self, now: u64, engine: &Engine) {
         self.commands.begin_term(self.applied.0);
         self.revoking.clear();
+        self.change = None;
         if self.leads() {
             tracing::info!(term = %self.applied.0, "this member leads");
             // Nobody else knew when leases were renewed.
             write_lock(&engine.keyspace()).renew_all(now);
+            let first = self.first_commands(engine);
+            if !first.is_empty() {
+                self.propose(now, &first);
+            }
         }
+    }
+
+    /// What has to be applied after a promotion before anybody is served, or joins.
+    fn first_commands(&self, engine: &Engine) -> Vec<Command> {
+        let membership = self.raft.membership();
+        let is_alone = || membership.ids().eq([self.raft.id()]);
+        match membership.epochs.last() {
+            Some(start) if is_alone() && self.versions.newest >= KNOWS_ADVANCE => {
+                epoch::first_commands(&read_lock(&engine.keyspace()), start, self.shared)
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    /// Whether callers' commands may be appended. Once it leads, an epoch's first ones are in front
+    /// of them.
+    fn takes_commands(&self, engine: &Engine) -> bool {
+        !engine.holds_back() && (self.leads() || self.first_commands(engine).is_empty())
     }
 
     /// Gives the leader what it does not have yet.
@@ -439,7 +504,7 @@ impl Member {
                 return;
             }
             let is_sent = match leader == own {
-                true => !engine.holds_back() && self.raft.propose(now, commands).is_ok(),
+                true => self.takes_commands(engine) && self.raft.propose(now, commands).is_ok(),
                 false => {
                     let proposal = self.commands.proposal(term, commands);
                     self.network.send(leader, Frame::Propose(proposal).encode())
@@ -456,7 +521,11 @@ impl Member {
     /// Appends commands of the leader's own.
     pub(super) fn propose(&mut self, now: u64, commands: &[Command]) -> bool {
         let payload = |command: &Command| waiting::payload(0, 0, &command.encode());
-        self.raft.propose(now, commands.iter().map(payload).collect()).is_ok()
+        let is_taken = self.raft.propose(now, commands.iter().map(payload).collect()).is_ok();
+        if !is_taken {
+            self.rests_until = now + REST;
+        }
+        is_taken
     }
 
     /// Ended leases whose end is not on its way yet.
@@ -470,74 +539,6 @@ impl Member {
 
     pub(super) fn revoking(&mut self, ids: Vec<LeaseId>) {
         self.revoking.extend(ids);
-    }
-
-    /// Asks the leader what is to be asked.
-    fn ask(&mut self, now: u64, engine: &Engine) {
-        if let Some(context) = self.reads.question(now) {
-            // Without a leader it is asked again.
-            self.raft.read_index(now, context);
-        }
-        let Some(leader) = self.raft.leader().filter(|_| self.questions.are_waiting()) else {
-            return;
-        };
-        for (ticket, question) in self.questions.due(now) {
-            if leader != self.raft.id() {
-                self.network.send(leader, Frame::Ask(ticket, question).encode());
-            } else if let Some(told) = self.see_to(now, engine, question) {
-                self.questions.answer(ticket, told);
-            }
-        }
-    }
-
-    /// Sees to what only a leader can. Without an answer it is asked again, or somebody else is.
-    fn see_to(&mut self, now: u64, engine: &Engine, question: Question) -> Option<Told> {
-        if !self.leads() {
-            return None;
-        }
-        match question {
-            Question::Lease { id, renew } => {
-                let left = look_at_lease(now, engine, id, renew);
-                // It may be granted, and not applied here yet.
-                let is_known = left.is_some() || self.applied.1 >= self.raft.commit();
-                is_known.then_some(Told::Lease(left))
-            }
-            Question::Standing(sets) => {
-                let losses = sets.iter().map(|lost| self.raft.loss_of(lost)).collect::<Option<_>>();
-                let (leader, commit) = (self.raft.id(), self.raft.commit());
-                let members = self.raft.members();
-                Some(Told::Standing(Standing { leader, commit, members, losses: losses? }))
-            }
-            Question::MoveLeader(to) if to == self.raft.id() => Some(Told::Done),
-            Question::MoveLeader(to) if !self.raft.membership().may_lead(to) => {
-                Some(Told::Refused("bad leader transferee".into()))
-            }
-            Question::MoveLeader(to) => {
-                self.raft.transfer_leader(now, to);
-                None
-            }
-            Question::Member(id, member) => {
-                let membership = self.raft.membership();
-                let mut members = membership.members.clone();
-                match member {
-                    Some(member) => members.insert(id, member),
-                    None => members.remove(&id),
-                };
-                if membership.members == members && !membership.is_joint() {
-                    return Some(Told::Done);
-                }
-                match self.raft.change_membership(now, members) {
-                    Err(
-                        error @ (ProposeError::NotCaughtUp(_)
-                        | ProposeError::NoVoter
-                        | ProposeError::Unhealthy
-                        | ProposeError::OtherKind(_)),
-                    ) => Some(Told::Refused(error.to_string())),
-                    // It is under way, or others are.
-                    _ => None,
-                }
-            }
-        }
     }
 
     /// Lets the log go up to a new checkpoint.
@@ -609,7 +610,7 @@ impl Member {
         });
     }
 
-    /// Makes this follower a group of its own, as a person wants who knows that the others are
+    /// Makes this member a group of its own, as a person wants who knows that the others are
     /// gone. What it has up to the revision that this answers was committed; what comes after it
     /// here may be something else elsewhere.
     pub(super) fn begin_epoch(
@@ -617,25 +618,34 @@ impl Member {
         now: u64,
         engine: &Engine,
     ) -> Result<Revision, StoreError> {
+        if self.versions.newest < KNOWS_ADVANCE {
+            let why = format!(
+                "lost revisions are skipped from version {KNOWS_ADVANCE} on: start this member \
+                 without --group-version"
+            );
+            return Err(StoreError::Group(why.into()));
+        }
         let revision = engine.revision();
         let begun = self.raft.promote(now);
         begun.map_err(|error| StoreError::Group(error.to_string().into()))?;
+        // They were meant for the old group.
+        self.questions.give_up(u64::MAX, &StoreError::NoLeader);
         tracing::warn!(term = %self.raft.term(), "this member goes on without the others");
         Ok(revision)
     }
 
     /// Lets a learner vote that has caught up, if it was added for that.
     fn promote(&mut self, now: u64) {
-        let members = &self.raft.membership().members;
-        let waits =
-            |member: &consensus::Member| member.role == Role::Learner && member.priority > 0;
-        let Some(id) = members.iter().find(|(_, member)| waits(member)).map(|(id, _)| *id) else {
+        if !self.leads() {
             return;
-        };
-        if self.leads() {
-            let mut members = members.clone();
+        }
+        let members = self.raft.membership().members.iter();
+        let waiting =
+            members.filter(|(_, member)| member.role == Role::Learner && member.priority > 0);
+        for id in waiting.map(|(id, _)| *id).collect::<Vec<_>>() {
+            let mut members = self.raft.membership().members.clone();
             members.insert(id, consensus::Member { role: Role::Voter, priority: 0 });
-            // Until it has caught up, this is refused.
+            // This is refused until it has caught up, and while another change is under way.
             let _ = self.raft.change_membership(now, members);
         }
     }
@@ -708,15 +718,4 @@ fn stopped(ready: &Ready) -> Option<String> {
     let fence =
         ready.fence.map(|fence| format!("another group began after entry {}", fence.received));
     ready.amnesia.map(amnesia).or(fence)
-}
-
-/// What the leader knows of a lease.
-fn look_at_lease(now: u64, engine: &Engine, id: LeaseId, renew: bool) -> Option<(u64, i64)> {
-    let keyspace = engine.keyspace();
-    if renew {
-        let ttl_secs = write_lock(&keyspace).keep_alive(id, now)?;
-        return Some((ttl_secs as u64 * 1000, ttl_secs));
-    }
-    let keyspace = read_lock(&keyspace);
-    keyspace.lease(id).map(|lease| (lease.deadline.saturating_sub(now), lease.ttl_secs))
 }

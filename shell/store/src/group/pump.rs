@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 use crate::error::StoreError;
 use crate::group::Member;
 use crate::group::frame::Frame;
-use crate::group::waiting::{Asker, Question, Told};
+use crate::group::waiting::{Asker, Question, Reader, Told};
 use crate::store::read_lock;
 use crate::writer::{Job, MARK_EVERY, Message, Writer};
 
@@ -24,7 +24,7 @@ pub(crate) enum Input {
     Fresh(Asker<()>),
     /// Somebody wants something of the leader.
     Ask(Question, Asker<Told>),
-    /// Somebody wants this follower to go on alone.
+    /// Somebody wants this member to go on alone.
     Promote(Asker<Revision>),
 }
 
@@ -43,14 +43,21 @@ impl Writer {
         }
         let now = self.clock.now();
         self.lead(now);
+        while self.take_turn(now) {}
+    }
+
+    /// Has the member do what it can, and answers who waited. Whether there is more.
+    fn take_turn(&mut self, now: u64) -> bool {
         let can_write = !self.usage.disk_full();
-        let Some(member) = &mut self.group else { return };
+        let Some(member) = &mut self.group else { return false };
         let done = member.turn(now, &mut self.engine, can_write);
         if can_write {
             self.note_room(!done.is_full);
         }
-        if done.has_applied {
-            self.publish();
+        match done.skipped_to {
+            Some(revision) => self.hub.skip(revision, || self.publish()),
+            None if done.has_applied => self.publish(),
+            None => {}
         }
         for reader in done.readers {
             // Who left does not want to know any more.
@@ -61,6 +68,7 @@ impl Writer {
             let _ = reply.send(result);
         }
         self.room.add_permits(done.room);
+        done.is_partial
     }
 
     /// Takes a command, which some leader will append.
@@ -100,7 +108,7 @@ impl Writer {
                 }
                 self.frames.add_permits(room as usize);
             }
-            Input::Fresh(answer) => member.reads.add(now, answer),
+            Input::Fresh(answer) => member.reads.add(now, Reader::Caller(answer)),
             Input::Ask(question, asker) => member.questions.add(now, question, asker),
             // Who does not wait for the answer sees it by who leads.
             Input::Promote(answer) => drop(answer.send(member.begin_epoch(now, &self.engine))),
@@ -152,8 +160,10 @@ impl Writer {
         let is_due = |at: &u64| member.leads() && (*at > now || !member.is_revoking());
         let expiry = expiry.filter(is_due);
         let compaction = self.compactor.deadline().filter(|_| member.leads());
+        // A leader that hands over appends nothing.
+        let due = expiry.into_iter().chain(compaction).min().map(|at| at.max(member.rests_until));
         let probe = self.usage.disk_full().then_some(self.probe_at);
         let own = Some(member.wake_at());
-        [expiry, compaction, probe, own].into_iter().flatten().min()
+        [due, probe, own].into_iter().flatten().min()
     }
 }
