@@ -146,3 +146,46 @@ fn a_node_may_not_touch_what_is_not_its_own() {
         assert!(refused.contains("Forbidden"), "{refused}");
     });
 }
+
+#[test]
+fn a_start_adds_to_bootstrap_objects_what_they_lack() {
+    alone(|machine| {
+        let serve = || {
+            let server = machine.start("-v 1 kube-apiserver @data @kubeconfig");
+            server.line("that it serves", |line| line.contains("API server ready"));
+            server
+        };
+        let kubectl = |args: &str| {
+            let file = machine.path("data/admin.kubeconfig");
+            machine.kubectl(&format!("--kubeconfig {} {args}", file.display()))
+        };
+        let server = serve();
+        let field = "/spec/versions/0/schema/openAPIV3Schema/properties/spec/properties/peerPort";
+        let objects = [
+            ("clusterrole/system:controller:gateway", "/rules"),
+            ("clusterrolebinding/system:discovery", "/subjects"),
+            ("crd/bgppeers.network.knarr.io", field),
+            ("clusterrolebinding/system:public-info-viewer", "/subjects"),
+        ];
+        let read = || {
+            objects.map(|(object, path)| {
+                let tree: serde_json::Value =
+                    kubectl(&format!("get {object} -o json")).parse().unwrap();
+                tree.pointer(path).cloned()
+            })
+        };
+        let mut expected = read();
+        for (object, path) in objects {
+            kubectl(&format!(
+                r#"patch {object} --type json -p [{{"op":"remove","path":"{path}"}}]"#
+            ));
+        }
+        let never = "rbac.authorization.kubernetes.io/autoupdate=false --overwrite";
+        kubectl(&format!("annotate {} {never}", objects[3].0));
+        expected[3] = None;
+        drop(server);
+        let server = serve();
+        assert_eq!(read(), expected);
+        assert_eq!(server.output().matches("bootstrap object ").count(), 3);
+    });
+}

@@ -1,8 +1,8 @@
 //! The objects that every cluster starts with: system namespaces, RBAC, priority classes, kinds
 //! for load balancer addresses and networks, the Services of the API server and of DNS.
 //!
-//! They are reconciled at every start, as upstream does: missing ones are made, others are left to
-//! the administrator who changed them.
+//! They are reconciled at every start, as upstream does: missing ones are made, and others get
+//! what they lack ([`updated`]).
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeSet;
@@ -16,6 +16,8 @@ use knarr_api::names::GATEWAY_CONTROLLER;
 use knarr_api::storage::LOCAL_PATH_PROVISIONER;
 use serde_json::{Value, json};
 
+use crate::bootstrap_update::AUTOUPDATE;
+pub use crate::bootstrap_update::updated;
 use crate::call::Config;
 use crate::rbac::Rule;
 
@@ -205,7 +207,7 @@ fn object(line: &str) -> Value {
         "metadata": {
             "name": words[0],
             "labels": {"kubernetes.io/bootstrapping": "rbac-defaults"},
-            "annotations": {format!("{API}/autoupdate"): "true"},
+            "annotations": {AUTOUPDATE: "true"},
         },
     });
     if let Some(namespace) = namespace {

@@ -17,6 +17,7 @@ mod aggregation;
 mod audit;
 mod auth;
 pub mod bootstrap;
+mod bootstrap_update;
 mod call;
 mod claims;
 mod conversion_webhook;

@@ -5,6 +5,7 @@
 use std::sync::Weak;
 use std::time::Duration;
 
+use knarr_store::StoreError;
 use tokio::time::{sleep, timeout};
 
 use crate::server::Server;
@@ -17,9 +18,30 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) async fn probe(server: Weak<Server>) {
     while let Some(server) = server.upgrade() {
         let next = sleep(PROBE_INTERVAL);
-        let is_cut_off = !matches!(timeout(PATIENCE, server.store().fresh()).await, Ok(Ok(())));
-        server.is_cut_off.send_if_modified(|was| std::mem::replace(was, is_cut_off) != is_cut_off);
+        server.set_cut_off(!matches!(timeout(PATIENCE, server.store().fresh()).await, Ok(Ok(()))));
         drop(server);
         next.await;
+    }
+}
+
+impl Server {
+    fn set_cut_off(&self, is_so: bool) {
+        if *self.is_cut_off.borrow() != is_so {
+            self.is_cut_off.send_replace(is_so);
+        }
+    }
+
+    /// [`knarr_store::Store::fresh`], given up early while this server is cut off: its clients need
+    /// the time to ask another.
+    pub(crate) async fn fresh(&self) -> Result<(), StoreError> {
+        let given_up = async {
+            self.is_cut_off.subscribe().wait_for(|is_so| *is_so).await.ok();
+            sleep(PROBE_INTERVAL).await;
+        };
+        tokio::select! {
+            biased;
+            fresh = self.store().fresh() => fresh.inspect(|()| self.set_cut_off(false)),
+            () = given_up => Err(StoreError::NoLeader),
+        }
     }
 }

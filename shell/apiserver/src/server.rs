@@ -316,10 +316,11 @@ impl Server {
         objects: &[&serde_json::Value],
     ) -> Result<usize, StartError> {
         let mut made = 0;
-        for response in join_all(objects.iter().map(|object| self.create(object))).await {
+        let responses = join_all(objects.iter().map(|object| self.create(object))).await;
+        for (object, response) in objects.iter().zip(responses) {
             match response.code {
                 201 => made += 1,
-                409 => {}
+                409 => self.update(object).await,
                 _ => {
                     let text = response.bytes().unwrap_or_default();
                     let text = String::from_utf8_lossy(&text).into_owned();
@@ -328,6 +329,19 @@ impl Server {
             }
         }
         Ok(made)
+    }
+
+    /// Adds to a bootstrap object what this build has more of it.
+    async fn update(self: &Arc<Self>, wanted: &serde_json::Value) {
+        let path = self.object_path(wanted);
+        let live = self.send(Method::Get, path.clone(), &serde_json::Value::Null).await;
+        let live = live.bytes().filter(|_| live.code == 200);
+        let live = live.and_then(|live| serde_json::from_slice(&live).ok());
+        let Some(new) = live.and_then(|live| bootstrap::updated(&live, wanted)) else { return };
+        match self.send(Method::Put, path.clone(), &new).await.code {
+            200 => info!(path, "bootstrap object updated"),
+            code => warn!(path, code, "a bootstrap object was not updated"),
+        }
     }
 
     /// Creates an object as the server itself.
@@ -341,9 +355,12 @@ impl Server {
         if made.code != 409 {
             return made;
         }
+        self.send(Method::Put, self.object_path(object), object).await
+    }
+
+    fn object_path(&self, object: &serde_json::Value) -> String {
         let name = object.pointer("/metadata/name").and_then(|name| name.as_str());
-        let path = format!("{}/{}", self.collection_path(object), name.unwrap_or_default());
-        self.send(Method::Put, path, object).await
+        format!("{}/{}", self.collection_path(object), name.unwrap_or_default())
     }
 
     pub(crate) async fn send(
@@ -453,7 +470,7 @@ impl Server {
         body: impl Future<Output = Result<Content, Status>>,
     ) -> Response {
         if !request.content_with(self.store.durable())
-            && let Err(error) = self.store.fresh().await
+            && let Err(error) = self.fresh().await
         {
             return refused(&error);
         }

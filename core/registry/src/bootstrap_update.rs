@@ -1,0 +1,47 @@
+//! What a newer build adds to bootstrap objects that an older one has made: rules of roles and
+//! subjects of bindings, as upstream's auto-reconciliation does, and fields of knarr's own custom
+//! kinds. Nothing is taken away, so that servers of several builds agree.
+
+use alloc::vec::Vec;
+
+use serde_json::Value;
+
+use crate::references::items;
+
+/// `"false"` keeps an object as its administrator has it.
+pub(crate) const AUTOUPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
+
+/// The `live` object with what it lacks of a bootstrap object; `None` where it stays as it is.
+pub fn updated(live: &Value, wanted: &Value) -> Option<Value> {
+    let mut new = live.clone();
+    match wanted["kind"].as_str()? {
+        _ if live["metadata"]["annotations"][AUTOUPDATE] == "false" => {}
+        "ClusterRole" | "Role" if live["aggregationRule"].is_null() => {
+            add_items(&mut new, wanted, "rules");
+        }
+        "ClusterRoleBinding" | "RoleBinding" if live["roleRef"] == wanted["roleRef"] => {
+            add_items(&mut new, wanted, "subjects");
+        }
+        "CustomResourceDefinition" if wanted["spec"]["group"] == "network.knarr.io" => {
+            let schema = "/spec/versions/0/schema";
+            add_fields(new.pointer_mut(schema)?, wanted.pointer(schema)?);
+        }
+        _ => {}
+    }
+    (new != *live).then_some(new)
+}
+
+fn add_items(live: &mut Value, wanted: &Value, list: &str) {
+    let is_missing = |item: &&Value| !items(live, list).any(|there| there == *item);
+    let missing: Vec<&Value> = items(wanted, list).filter(is_missing).collect();
+    if !missing.is_empty() {
+        live[list] = items(live, list).chain(missing).cloned().collect();
+    }
+}
+
+fn add_fields(live: &mut Value, wanted: &Value) {
+    let (Value::Object(live), Value::Object(wanted)) = (live, wanted) else { return };
+    for (name, value) in wanted {
+        add_fields(live.entry(name).or_insert_with(|| value.clone()), value);
+    }
+}
