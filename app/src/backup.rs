@@ -116,10 +116,10 @@ impl<W: Write> Backup<W> {
         Ok(())
     }
 
-    /// Adds a file that a flag names. Without it the state may be unreadable.
+    /// Adds a file that a flag names. A backup without it is better than none.
     fn add_named(&mut self, file: &Path) -> io::Result<()> {
-        let needed = |error| io::Error::other(format!("it needs {}: {error}", file.display()));
-        let text = fs::read(file).map_err(needed)?;
+        let lacks = |error| eprintln!("knarr: the backup LACKS {}: {error}", file.display());
+        let Ok(text) = fs::read(file).map_err(lacks) else { return Ok(()) };
         let parts = file.components().filter(|part| matches!(part, Component::Normal(_)));
         let name = Path::new(FILES).join(parts.collect::<PathBuf>());
         self.add(&name.to_string_lossy(), text.len() as u64, &text[..])

@@ -190,7 +190,7 @@ pub(crate) fn check(flags: &CertificateCheckFlags) -> Result<(), Fatal> {
     let place = &flags.place;
     let node = NodePaths::new(&place.root_dir);
     let pki = paths::pki(&place.data_dir);
-    let mut dirs = vec![pki.join("peers"), pki.join("etcd"), pki, node.state.join("node")];
+    let mut dirs = vec![pki.join("peers"), pki, node.state.join("node")];
     dirs.extend(node.further().into_values().map(|paths| paths.state.join("node")));
     let entries = dirs.iter().flat_map(|dir| fs::read_dir(dir).into_iter().flatten().flatten());
     let mut files: Vec<PathBuf> = entries

@@ -45,6 +45,9 @@ async fn reload(client: Client, file: PathBuf, mut known: Kubeconfig) {
                 Ok(()) => info!(file = %file.display(), "new credentials are taken up"),
                 Err(error) => warn!(%error, "the new credentials are not usable"),
             }
+            if config.server != known.server {
+                warn!(server = config.server, "another server counts from the next start on");
+            }
             known = config;
         }
     }

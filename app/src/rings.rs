@@ -29,8 +29,8 @@ const MANAGER_LEASE: &str = "kube-controller-manager";
 const MANAGER_PORT: u16 = 10257;
 const SCHEDULER_PORT: u16 = 10259;
 const ACCOUNTS: Resource = Resource::new("v1", "serviceaccounts");
-/// Tokens of controllers in a process of their own.
-const TOKEN_SECONDS: u64 = 24 * 3600;
+/// Tokens of controllers in a process of their own last as long as upstream's.
+const TOKEN_SECONDS: u64 = 3600;
 
 /// What the controllers are told.
 pub(crate) fn config(
@@ -192,13 +192,6 @@ async fn account_client(
 ) -> Result<Client, Fatal> {
     let account = user.strip_prefix("system:serviceaccount:").and_then(|rest| rest.split_once(':'));
     let Some((namespace, name)) = account else { return Ok(client.clone()) };
-    let object = json!({"apiVersion": "v1", "kind": "ServiceAccount",
-        "metadata": {"name": name, "namespace": namespace}});
-    if let Err(error) = client.create(ACCOUNTS, namespace, &object).await
-        && !error.is(knarr_api::Reason::AlreadyExists)
-    {
-        warn!(name, %error, "the service account was refused");
-    }
     let (manager, kubeconfig) = (client.clone(), kubeconfig.clone());
     let account = ObjectKey::new(namespace, name);
     let (config, mut renew_at) = token(&manager, &kubeconfig, &account).await?;
@@ -223,10 +216,18 @@ async fn token(
     kubeconfig: &Kubeconfig,
     account: &ObjectKey,
 ) -> Result<(Kubeconfig, Timestamp), Fatal> {
+    let object = json!({"apiVersion": "v1", "kind": "ServiceAccount",
+        "metadata": {"name": account.name, "namespace": account.namespace}});
+    if let Err(error) = client.create(ACCOUNTS, &account.namespace, &object).await
+        && !error.is(knarr_api::Reason::AlreadyExists)
+    {
+        warn!(%account, %error, "the service account was refused");
+    }
     let request = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest",
         "spec": {"expirationSeconds": TOKEN_SECONDS}});
     let status = client.create_sub(ACCOUNTS, account, "token", &request).await?["status"].take();
-    let end: Timestamp = status["expirationTimestamp"].as_str().unwrap_or_default().parse()?;
+    let end = status["expirationTimestamp"].as_str().and_then(|end| end.parse().ok());
+    let end: Timestamp = end.ok_or_else(|| Fatal("a token has no expirationTimestamp".into()))?;
     let token = status["token"].as_str().map(str::to_owned);
     let config = Kubeconfig { client: None, token, ..kubeconfig.clone() };
     Ok((config, end - end.duration_since(now()) / 2))

@@ -65,6 +65,8 @@ pub(crate) async fn run(flags: SitesFlags) -> Result<(), Fatal> {
         Some(file) => ask_api(file).await?,
         None => match (ask(&flags.data_dir, Question::Sites).await, kubeconfig::in_use()) {
             (Err(_), file) if flags.data_dir == Path::new(DATA_DIR) && file.exists() => {
+                let server = Kubeconfig::read(&file)?.server;
+                eprintln!("No member answers on this machine: asking {server}");
                 ask_api(&file).await?
             }
             (told, _) => told?,

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs;
+use std::net::TcpListener;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -36,7 +37,7 @@ impl Host<'_> {
     fn start(&self, args: &str) -> Running {
         let line = self.machine.command(&format!("-v 1 {args}"));
         let mut command = self.place.inside(line.get_program().to_str().unwrap());
-        command.args(line.get_args());
+        command.args(line.get_args()).env("HOME", self.machine.path("home"));
         let clock = self.machine.path("clock");
         if clock.exists() {
             command.env("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1");
@@ -150,9 +151,12 @@ fn a_cluster_outlives_a_site_and_then_its_city() {
         a.lose(at_a);
         b.kubectl(&format!("run first {POD}"));
         b.kubectl("wait pod/first --for condition=Ready --timeout 25s");
+        // It starts without that server, too, where one that hangs takes connections.
         worker.end(Signal::TERM);
-        let worker = node.start(&agent);
+        let hanging = TcpListener::bind("10.9.0.254:6443").unwrap();
+        let worker = node.start(&agent.replace("10.9.0.1", "10.9.0.254"));
         says(&worker, "node registered");
+        drop(hanging);
 
         // A server that is cut off says so to who watches. The node sees what never comes there.
         let mut watch = Running::start("watch", &mut c.kubectl_command("get pods --watch"));
@@ -224,7 +228,7 @@ fn credentials_are_renewed_while_more_than_a_year_goes_by() {
         set_clock(machine, -400);
         let server = "kube-apiserver --certificate-check-interval 1s";
         let at_a = a.serve(server);
-        let _at_b = b.serve(&format!("{server} {}", a.join()));
+        let mut at_b = b.serve(&format!("{server} {}", a.join()));
         let _at_w = w.serve(&format!("server --witness {}", a.join()));
         let manager = "--kubeconfig @a/controller-manager.kubeconfig --pki-dir @a/pki";
         let components = [
@@ -240,17 +244,15 @@ fn credentials_are_renewed_while_more_than_a_year_goes_by() {
         until("all are renewed", || ["a", "b", "w"].iter().all(|it| check(it).status.success()));
         components.iter().for_each(|component| says(component, "new credentials are taken up"));
 
-        // What they began with has ended, and all connections are made anew.
+        // What they began with has ended, and b connects anew with those that never stopped.
         set_clock(machine, 0);
         until("it is today", || {
             let made = b.kubectl("create configmap now --dry-run=server -o json");
             let today = Outcome::of(Command::new("date").args(["-u", "+\"%FT"])).success();
             made.contains(today.trim())
         });
-        for host in [&b, &w] {
-            let ended = host.place.run("ss --kill --tcp --numeric state established");
-            assert!(ended.contains(":2380"), "{ended}");
-        }
+        at_b.end(Signal::TERM);
+        let _at_b = b.serve(server);
         b.until_redundant();
         a.lose(at_a);
         b.kubectl("create deployment web --image nginx:1");

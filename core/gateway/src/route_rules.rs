@@ -149,8 +149,8 @@ impl Rules {
         Ok(Rule {
             filters: self.filters(context, &spec.filters)?,
             backends,
-            timeout: time(&spec.timeouts.request)?,
-            backend_timeout: time(&spec.timeouts.backend_request)?,
+            timeout: timeout(spec.timeouts.request.as_deref())?,
+            backend_timeout: timeout(spec.timeouts.backend_request.as_deref())?,
             retry: retry.transpose()?,
             session: session.transpose()?,
             is_grpc: context.kind == Kind::GrpcRoute,
@@ -374,6 +374,13 @@ fn cors(spec: &CorsFilter) -> Cors {
         exposed: spec.expose_headers.clone(),
         max_age: spec.max_age.unwrap_or(5),
     }
+}
+
+/// A timeout of a rule. `0s` is "the longest possible value", as the specification has it: the
+/// gateway's own limit on silence does not count then.
+fn timeout(text: Option<&str>) -> Result<Option<Duration>, Unsupported> {
+    const LONGEST: Duration = Duration::from_hours(365 * 24);
+    text.map(|text| Ok(duration(text)?.unwrap_or(LONGEST))).transpose()
 }
 
 /// A duration of the Gateway API, such as `1m30s`; none where it is 0.

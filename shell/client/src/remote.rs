@@ -1,11 +1,13 @@
 //! The transport over TLS.
 
+use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::StatusCode;
 use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, USER_AGENT};
+use http::{StatusCode, Uri};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
@@ -14,6 +16,7 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use knarr_pki::{Kubeconfig, PkiError, Trust};
 use knarr_registry::Method;
+use tower_service::Service;
 
 use crate::servers::{Current, Servers};
 use crate::stream::WatchStream;
@@ -43,7 +46,27 @@ const SEVERAL: Timeouts = Timeouts {
 /// An answer takes no longer than a server may work on a request, and its way.
 const ANSWER: Duration = Duration::from_secs(65);
 
-type Connections = Pool<HttpsConnector<HttpConnector>, Full<Bytes>>;
+type Connections = Pool<Connector, Full<Bytes>>;
+
+/// Connects within a time, the TLS handshake included: the kernel of a server that hangs still
+/// accepts connections.
+#[derive(Clone)]
+struct Connector(HttpsConnector<HttpConnector>, Duration);
+
+impl Service<Uri> for Connector {
+    type Response = <HttpsConnector<HttpConnector> as Service<Uri>>::Response;
+    type Error = Box<dyn std::error::Error + Send + Sync>;
+    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Self::Error>> + Send>>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        self.0.poll_ready(cx)
+    }
+
+    fn call(&mut self, uri: Uri) -> Self::Future {
+        let connecting = tokio::time::timeout(self.1, self.0.call(uri));
+        Box::pin(async { connecting.await? })
+    }
+}
 
 /// Servers somewhere that share their state. One of them is asked at a time, as long as it can be
 /// reached.
@@ -85,7 +108,7 @@ fn connections(tls: &rustls::ClientConfig, timeouts: &Timeouts) -> Connections {
         .timer(TokioTimer::new())
         .http2_keep_alive_interval(timeouts.read_idle)
         .http2_keep_alive_timeout(timeouts.ping)
-        .build(connector)
+        .build(Connector(connector, timeouts.connect + timeouts.ping))
 }
 
 impl Remote {
@@ -110,8 +133,13 @@ impl Remote {
         loop {
             let server = self.servers.current();
             let answer = self.ask(&server, method, target, headers, body.clone()).await;
-            // After a 503 the others may have the store that this one lacks.
-            if !answer.as_ref().is_ok_and(|it| it.status() != StatusCode::SERVICE_UNAVAILABLE) {
+            let is_unavailable =
+                |it: &http::Response<_>| it.status() == StatusCode::SERVICE_UNAVAILABLE;
+            // A 503 to a read may be that of an aggregated API, which other servers cannot help.
+            let is_in_doubt = server.among > 1 && answer.as_ref().is_ok_and(is_unavailable);
+            if answer.is_err()
+                || is_in_doubt && (method != Method::Get || !self.is_ready(&server).await)
+            {
                 server.fail_over();
             }
             match answer {
@@ -121,6 +149,11 @@ impl Remote {
                 Err((error, _)) => return Err(error),
             }
         }
+    }
+
+    async fn is_ready(&self, server: &Current) -> bool {
+        let answer = self.ask(server, Method::Get, "/readyz", (JSON, AGENT), Bytes::new()).await;
+        answer.is_ok_and(|answer| answer.status().is_success())
     }
 
     /// Asks a server. An error comes with whether another one may be asked the same.
