@@ -1,11 +1,12 @@
 //! A task for each Pod, and the dispatch of what happens to those whom it concerns.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use knarr_api::Resource;
+use bytes::Bytes;
+use knarr_api::{ObjectKey, Resource};
 use knarr_oci::cri::{
     ContainerEventResponse, ContainerEventType, PodSandboxFilter, PodSandboxMetadata,
 };
@@ -194,11 +195,13 @@ pub(crate) struct PodWorkers {
     node: Arc<Node>,
     running: HashMap<String, Running>,
     tasks: JoinSet<String>,
+    /// The Pods of a list that is not complete yet.
+    listed: Option<Vec<(Pod, Bytes)>>,
 }
 
 impl PodWorkers {
     pub(crate) fn new(node: Arc<Node>) -> Self {
-        Self { node, running: HashMap::new(), tasks: JoinSet::new() }
+        Self { node, running: HashMap::new(), tasks: JoinSet::new(), listed: None }
     }
 
     /// Follows the Pods of the API server and the events of the runtime.
@@ -245,13 +248,10 @@ impl PodWorkers {
     async fn handle_change(&mut self, change: Change) {
         match change {
             Change::Put(bytes, _) => match Pod::decode(&bytes) {
-                Ok(pod) if mirrored_uid(&pod).is_some() => self.handle_mirror(pod).await,
-                Ok(pod) => {
-                    let pod = from_api(pod);
-                    let rejection = self.admit(&pod, &bytes).await;
-                    self.update(pod, rejection);
-                    self.resize().await;
-                }
+                Ok(pod) => match &mut self.listed {
+                    Some(listed) => listed.push((pod, bytes)),
+                    None => self.handle_pod(pod, &bytes).await,
+                },
                 Err(error) => warn!(%error, "a Pod that cannot be read"),
             },
             Change::Deleted(bytes, _) => {
@@ -262,15 +262,41 @@ impl PodWorkers {
                     }
                     self.node.mirrors_changed.notify_one();
                 } else if let Some(uid) = &pod.metadata.uid {
-                    // The next may come at once, though this one's containers still end.
-                    self.node.admission().remove_pod(&key(&pod), uid);
-                    self.abandon(uid);
+                    self.abandon(&key(&pod), uid);
                     self.resize().await;
                 }
             }
-            Change::Synced(_) => self.remove_orphans().await,
-            Change::Restarted(_) => {}
+            Change::Restarted(_) => self.listed = Some(Vec::new()),
+            Change::Synced(_) => self.handle_list().await,
         }
+    }
+
+    /// Takes in all Pods that there are. Those that went while no watch told of it make room first.
+    async fn handle_list(&mut self) {
+        let Some(listed) = self.listed.take() else { return };
+        let uids: HashSet<&String> = listed.iter().flat_map(|(pod, _)| &pod.metadata.uid).collect();
+        let of_api = self.running.iter().filter(|(_, own)| !is_static(&own.latest));
+        let gone = of_api.filter(|(uid, _)| !uids.contains(uid));
+        let gone: Vec<_> = gone.map(|(uid, own)| (key(&own.latest), uid.clone())).collect();
+        gone.iter().for_each(|(key, uid)| self.abandon(key, uid));
+        for mirror in self.node.mirrors().values_mut().filter(|it| !uids.contains(&it.uid)) {
+            mirror.is_going = true;
+            self.node.mirrors_changed.notify_one();
+        }
+        for (pod, bytes) in listed {
+            self.handle_pod(pod, &bytes).await;
+        }
+        self.remove_orphans().await;
+    }
+
+    async fn handle_pod(&mut self, pod: Pod, bytes: &[u8]) {
+        if mirrored_uid(&pod).is_some() {
+            return self.handle_mirror(pod).await;
+        }
+        let pod = from_api(pod);
+        let rejection = self.admit(&pod, bytes).await;
+        self.update(pod, rejection);
+        self.resize().await;
     }
 
     /// Runs what a mirror Pod shows. Whoever may write Pods can say that one is a mirror: without a
@@ -481,7 +507,9 @@ impl PodWorkers {
     }
 
     /// A Pod that the API no longer has is taken down, as if deleted with a short grace period.
-    fn abandon(&mut self, uid: &str) {
+    fn abandon(&mut self, key: &ObjectKey, uid: &str) {
+        // The next may come at once, though this one's containers still end.
+        self.node.admission().remove_pod(key, uid);
         let Some(known) = self.running.get_mut(uid) else { return };
         known.update(deleted(Pod::clone(&known.latest)));
     }
