@@ -282,7 +282,8 @@ fn installed_plugins_collect_garbage_and_say_their_status() {
         let lost = machine.path("addresses/test/10.88.0.7");
         fs::create_dir_all(lost.parent().unwrap()).unwrap();
         fs::write(&lost, "lost\r\neth0").unwrap();
-        let network = json!({"cniVersion": "1.1.0", "name": "test", "plugins": [
+        let network = json!({"cniVersion": "1.1.0", "name": "test", "disableGC": false,
+            "plugins": [
             {"type": "ptp", "ipam": {"type": "host-local", "subnet": "10.88.0.0/24",
                 "dataDir": machine.path("addresses")}},
             {"type": "macvlan", "master": "uplink", "ipam": {"type": "dhcp",

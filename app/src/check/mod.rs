@@ -256,7 +256,7 @@ fn states(all: &BTreeMap<String, Value>) -> String {
 
 /// The image that each node makes of its own binary, but for those with another container runtime.
 fn own_image(nodes: &Value) -> String {
-    let image = format!("{OWN_IMAGE}:{}", env!("CARGO_PKG_VERSION"));
+    let image = OWN_IMAGE.to_owned();
     for node in items(nodes) {
         let runtime = text(node, "/status/nodeInfo/containerRuntimeVersion");
         if ready(node) && !runtime.starts_with(EMBEDDED_RUNTIME) {

@@ -178,7 +178,7 @@ impl List {
         let own = known.filter(|known| known.list.name == self.name).map(|known| &known.wanted);
         let valid: Value =
             own.map(|own| json!({"containerID": own.sandbox, "ifname": own.interface})).collect();
-        let mut calls = if self.disable_gc { Vec::new() } else { self.status_calls() };
+        let mut calls = if self.wants_gc { self.status_calls() } else { Vec::new() };
         for (_, input) in &mut calls {
             input["cni.dev/valid-attachments"] = valid.clone();
             // As the specification had it at first; libcni says both.

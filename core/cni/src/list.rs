@@ -43,9 +43,9 @@ pub struct List {
     pub version: String,
     /// At least one.
     pub plugins: Vec<Plugin>,
-    /// Whether GC must not be called, as where other runtimes use the network, too.
+    /// Whether it says `disableGC: false`. Unasked, GC would free what other runtimes have there.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
-    pub disable_gc: bool,
+    pub wants_gc: bool,
 }
 
 /// One plugin of a network.
@@ -105,12 +105,12 @@ impl List {
         }
         let name = name.to_owned();
         let version = version(&config)?;
-        let disable_gc = config.get("disableGC").is_some_and(|it| it != false && it != "false");
+        let wants_gc = config.get("disableGC").is_some_and(|it| it == false || it == "false");
         let plugins = match file.ends_with(".conflist") {
             false => Vec::from([Plugin::new(config)?]),
             true => plugins(&config)?,
         };
-        Ok(Self { name, version, plugins, disable_gc })
+        Ok(Self { name, version, plugins, wants_gc })
     }
 
     /// Whether plugins are told the last result when they undo.

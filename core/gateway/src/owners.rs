@@ -200,9 +200,11 @@ impl Owners {
     fn owner(&self, name: &str) -> Option<Owner> {
         self.claims.get(name)?;
         let names = candidates(name).filter(|name| !name.starts_with('.') || is_domain(name));
-        let all = names.filter_map(|name| self.claims.get(name)).flatten();
-        let (namespace, claims) = all.min_by_key(|(_, claims)| &claims.seniority)?;
-        let gateways = claims.counts.keys().flatten().cloned().collect();
+        let all: Vec<_> = names.filter_map(|name| self.claims.get(name)).flatten().collect();
+        let (namespace, _) = *all.iter().min_by_key(|(_, claims)| &claims.seniority)?;
+        let own = all.iter().filter(|(other, _)| *other == namespace);
+        let gateways =
+            own.flat_map(|(_, claims)| claims.counts.keys().flatten().cloned()).collect();
         Some(Owner { namespace: namespace.clone(), gateways })
     }
 

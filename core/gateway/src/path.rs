@@ -24,7 +24,7 @@ fn decode_unreserved(path: &str) -> Option<String> {
         let byte = u8::from_str_radix(digits, 16).ok()?;
         match byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
             true => decoded.push(byte.into()),
-            false => decoded.extend(["%", digits]),
+            false => decoded.extend(["%", &digits.to_ascii_uppercase()]),
         }
         decoded.push_str(&part[2..]);
     }

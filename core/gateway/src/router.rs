@@ -99,15 +99,19 @@ impl<C> Router<C> {
     }
 
     /// Who answers for a name at a port: that of the most specific hostname, whatever its paths.
-    /// At a port where its owner does not serve it, nobody else's wildcard or default does.
+    /// At a port where its owner does not serve it, nobody else's wildcard or default does,
+    /// but for that of a Gateway at an address of its own.
     fn host(&self, port: LocalPort, host: &str) -> Option<&HostTable<C>> {
-        let hosts = self.ports.get(&port).or_else(|| self.ports.get(&(None, port.1)))?;
+        let own = self.ports.get(&port).filter(|_| port.0.is_some());
+        let hosts = own.or_else(|| self.ports.get(&(None, port.1)))?;
         let owner = || host::candidates(host).find_map(|name| self.owners.get(name));
         host::candidates(host).find_map(|name| {
             let table = hosts.get(name)?;
             let labels = || host[..host.len() - name.len()].contains('.');
             let too_deep = table.terms.listener.is_none() && name.starts_with('.') && labels();
-            let is_admitted = name == host || owner().is_none_or(|it| it.admits(&table.claimant));
+            let is_admitted = name == host
+                || own.is_some()
+                || owner().is_none_or(|it| it.admits(&table.claimant));
             (is_admitted && !too_deep).then_some(&**table)
         })
     }

@@ -72,7 +72,8 @@ impl Place {
 
     fn chain(&self, version: &str) {
         let plugins = json!([{"type": "first"}, {"type": "second"}]);
-        let list = json!({"cniVersion": version, "name": "net", "plugins": plugins});
+        let list = json!({"cniVersion": version, "name": "net", "disableGC": false,
+            "plugins": plugins});
         self.configure("10-net.conflist", &list);
     }
 }
@@ -313,8 +314,7 @@ async fn status_ends_at_a_failure_and_gc_names_what_stays_to_all() {
     assert!(log.contains(valid), "{log}");
     assert_eq!(place.calls(), ["GC first after nothing", "GC second after nothing"]);
 
-    let shared = json!({"cniVersion": "1.1.0", "name": "net", "disableGC": true,
-        "plugins": [{"type": "first"}]});
+    let shared = json!({"cniVersion": "1.1.0", "name": "net", "plugins": [{"type": "first"}]});
     place.configure("10-net.conflist", &shared);
     cni.collect_garbage().await.expect("nobody is called");
 }

@@ -13,8 +13,8 @@ use crate::blobs::{Hashing, digest_of};
 use crate::store::{Arrival, Store, chains};
 use crate::{Error, io_error};
 
-/// Its name, with any tag. No registry can have that domain (RFC 2606).
-pub const OWN_IMAGE: &str = "knarr.invalid/knarr";
+/// Its name. No registry can have that domain (RFC 2606).
+pub const OWN_IMAGE: &str = concat!("knarr.invalid/knarr:", env!("CARGO_PKG_VERSION"));
 /// Not by name: an upgrade may have put another file there.
 const EXECUTABLE: &str = "/proc/self/exe";
 /// The entry of the auxiliary vector with the address of the dynamic loader; 0 without one.

@@ -192,7 +192,7 @@ impl Puller {
     /// [`Error::Pull`]; what came meanwhile is kept for the next try.
     pub async fn pull(&self, name: &str, options: &PullOptions) -> Result<Image, Error> {
         let reference = parse(name)?;
-        if reference.name() == crate::OWN_IMAGE && reference.digest.is_none() {
+        if reference.to_string() == crate::OWN_IMAGE {
             let (store, _alone) = (self.0.store.clone(), self.0.locks.lock(crate::OWN_IMAGE).await);
             return blocking(move || store.make_own(reference.to_string())).await;
         }

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use knarr_api::ObjectKey;
 use knarr_api::ip::Cidr;
@@ -22,6 +22,8 @@ use tracing::{info, warn};
 const MAX_ITEMS: usize = 256;
 /// After routes could not be changed.
 const RETRY: Duration = Duration::from_secs(1);
+/// After a start, BGP sessions have so long to come back before their routers are given up.
+const SESSIONS_BACK: Duration = Duration::from_secs(5);
 
 /// How packets for other nodes' Pods are protected on their way.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -60,6 +62,7 @@ struct Routes {
     key: Option<PublicKey>,
     /// Whether the kernel has the routes as they are.
     done: bool,
+    started: Instant,
 }
 
 /// What the Node says of this node's key.
@@ -122,6 +125,7 @@ pub async fn run(
         client,
         told: String::new(),
         done: false,
+        started: Instant::now(),
     };
     loop {
         let waits = routes.nodes.is_synced() && !routes.done;
@@ -178,6 +182,9 @@ impl Routes {
         routers.retain(|router| links.iter().any(|link| link.contains(*router)));
         if self.nodes.pod_routers(&self.config.node_name).is_none_or(|said| said == routers) {
             return true;
+        }
+        if routers.is_empty() && self.started.elapsed() < SESSIONS_BACK {
+            return false;
         }
         let words: Vec<String> = routers.iter().map(ToString::to_string).collect();
         let value = (!words.is_empty()).then(|| words.join(","));

@@ -30,6 +30,7 @@ fn rules_and_endpoints_see_the_same_normalised_path() {
         ("/a/b/c/./../../g", "GET /a/g "),
         ("http://h/../%61/b/..?q=/../%", "GET /a/?q=/../% "),
         ("/a/.b//c%2Fd%20/..e/%252e%252e", "GET /a/.b//c%2Fd%20/..e/%252e%252e "),
+        ("/a/caf%c3%a9", "GET /a/caf%C3%A9 "),
         ("/%7eme", "GET /~me "),
         ("/a/../admin", "HTTP/1.1 404"),
         ("/a/%2e%2E/admin", "HTTP/1.1 404"),
