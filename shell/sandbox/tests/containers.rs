@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use knarr_oci::cri::*;
 use knarr_oci::spec::{NetworkNs, Rootfs};
-use knarr_sandbox::{CreateContainer, Error, Hierarchies};
+use knarr_sandbox::{CreateContainer, Error, Hierarchies, Session, StreamOptions};
 use support::{ExecSync, World, can_run, output, probe};
 
 /// A world with one sandbox; the test is skipped without root.
@@ -344,6 +344,16 @@ fn exec_runs_inside_and_is_killed_in_time() {
     }
     let missing = world.runtime().exec_sync(&id, &["gone".into()], Duration::ZERO).unwrap_err();
     assert_eq!(missing.to_string(), r#"exec: "gone": executable file not found in $PATH"#);
+
+    // Only the shim hangs a terminal up: this command lives until its container is killed.
+    let streams = StreamOptions { tty: true, ..StreamOptions::default() };
+    let command = ["probe".into(), "pause".into()];
+    let mut session = world.runtime().exec(&id, &command, streams, Duration::ZERO).unwrap();
+    exec(&["echo", "the shim is done with it"], Duration::ZERO).unwrap();
+    (session.output, session.terminal) = (None, None);
+    world.runtime().stop_container(&id, Duration::ZERO).unwrap();
+    rustix::io::ioctl_fionbio(session.control(), false).unwrap();
+    assert_eq!(Session::hear_exit(session.control()).unwrap(), Some(128 + 9));
     world.finish();
 }
 

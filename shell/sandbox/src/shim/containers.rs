@@ -63,6 +63,8 @@ pub(super) struct Exec {
     cgroup: String,
     setup: Option<Setup>,
     failure: Option<Failure>,
+    /// The master, kept open to the end: the kernel would hang up on the session's leader alone,
+    /// which could be gone before [`hang_up`] comes to the others.
     terminal: Option<OwnedFd>,
     kill_at: Option<Instant>,
     timed_out: bool,
@@ -421,9 +423,9 @@ impl Shim {
         let exec = self.execs.get_mut(&id).expect("it was just found");
         exec.setup = None;
         if exec.failure.is_none() {
-            let (client, terminal) = (exec.client, exec.terminal.take());
+            let (client, terminal) = (exec.client, exec.terminal.iter());
             let started = Reply::Started { pid: exec.process.pid, at: state::now() };
-            let fds: Vec<OwnedFd> = terminal.into_iter().collect();
+            let fds: Vec<OwnedFd> = terminal.flat_map(OwnedFd::try_clone).collect();
             self.tell_with(client, &started, &fds);
         }
     }
