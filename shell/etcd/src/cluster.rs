@@ -163,7 +163,26 @@ impl EtcdServer {
     async fn publish(&self) -> Result<(), StoreError> {
         self.store.fresh().await?;
         let own = self.own();
-        note(&self.store, facts(own.id, Some((&own, &self.config.site)))).await
+        self.note(facts(own.id, Some((&own, &self.config.site)))).await
+    }
+
+    /// Notes what is known of a member, or that it is none.
+    async fn note(&self, facts: Vec<Fact>) -> Result<(), StoreError> {
+        loop {
+            let (expect, entries) = self.store.read(|keyspace, _| {
+                let settings = keyspace.settings();
+                let is_news = |(key, value): &&Fact| settings.get(key) != value.as_ref();
+                let news: Vec<Fact> = facts.iter().filter(is_news).cloned().collect();
+                (settings.version(), news)
+            });
+            if entries.is_empty() {
+                return Ok(());
+            }
+            match self.store.command(Command::Settings(Change { expect, entries })).await {
+                Err(StoreError::Refused(Refusal::SettingsChanged(_))) => {}
+                result => return result.map(drop),
+            }
+        }
     }
 
     /// The members that have said that they have no room for more.
@@ -184,7 +203,7 @@ impl EtcdServer {
         let own = self.store.identity().member;
         self.store.set_crowded(self.full_members().iter().any(|id| *id != own));
         let is_full = self.store.weights().is_full();
-        note(&self.store, vec![(setting(FULL, own), is_full.then(Bytes::new))]).await
+        self.note(vec![(setting(FULL, own), is_full.then(Bytes::new))]).await
     }
 
     /// The version that the group has agreed on, if it has.
@@ -267,7 +286,7 @@ impl EtcdServer {
             true if has_joined => {
                 let facts = facts(id, Some((&own, &site)));
                 if self.group_now().leader.is_some() {
-                    note(&self.store, facts).await.map_err(|error| error.to_string())?;
+                    self.note(facts).await.map_err(|error| error.to_string())?;
                 }
                 return Ok(());
             }
@@ -275,9 +294,7 @@ impl EtcdServer {
             _ => {}
         }
         self.make_room(&own).await?;
-        note(&self.store, facts(id, Some((&own, &site))))
-            .await
-            .map_err(|error| error.to_string())?;
+        self.note(facts(id, Some((&own, &site)))).await.map_err(|error| error.to_string())?;
         self.store.change_member(id, Some(member)).await.map_err(|error| error.to_string())?;
         tracing::info!(name = own.name, site, role = ?member.role, "member {id:x} has joined");
         Ok(())
@@ -310,7 +327,7 @@ impl EtcdServer {
             }
             let removed = self.store.change_member(old.id, None).await;
             removed.map_err(|error| error.to_string())?;
-            note(&self.store, facts(old.id, None)).await.map_err(|error| error.to_string())?;
+            self.note(facts(old.id, None)).await.map_err(|error| error.to_string())?;
         }
         Ok(())
     }
@@ -320,21 +337,14 @@ impl EtcdServer {
     async fn remove(&self, id: u64) -> Result<(), StoreError> {
         if id != self.store.identity().member {
             self.store.change_member(id, None).await?;
-            return note(&self.store, facts(id, None)).await;
+            return self.note(facts(id, None)).await;
         }
-        let (store, own) = (self.store.clone(), facts(id, Some((&self.own(), &self.config.site))));
-        // A task of its own: the notes come back also when the caller has lost patience.
-        let removal = tokio::spawn(async move {
-            let removed = match note(&store, facts(id, None)).await {
-                Ok(()) => store.change_member(id, None).await,
-                failed => failed,
-            };
-            if removed.is_err() {
-                note(&store, own).await?;
-            }
-            removed
-        });
-        removal.await.unwrap_or_else(|error| Err(StoreError::Unknown(error.to_string().into())))
+        self.note(facts(id, None)).await?;
+        let removed = self.store.change_member(id, None).await;
+        if removed.is_err() {
+            self.publish().await?;
+        }
+        removed
     }
 
     fn administrator<T>(&self, request: &Request<T>) -> Result<(), Status> {
@@ -354,25 +364,6 @@ impl EtcdServer {
     fn known(&self, id: u64) -> Result<pb::Member, Status> {
         let known = self.members().into_iter().find(|member| member.id == id);
         known.ok_or_else(|| Status::not_found("etcdserver: member not found"))
-    }
-}
-
-/// Notes what is known of a member, or that it is none.
-async fn note(store: &Store, facts: Vec<Fact>) -> Result<(), StoreError> {
-    loop {
-        let (expect, entries) = store.read(|keyspace, _| {
-            let settings = keyspace.settings();
-            let is_news = |(key, value): &&Fact| settings.get(key) != value.as_ref();
-            let news: Vec<Fact> = facts.iter().filter(is_news).cloned().collect();
-            (settings.version(), news)
-        });
-        if entries.is_empty() {
-            return Ok(());
-        }
-        match store.command(Command::Settings(Change { expect, entries })).await {
-            Err(StoreError::Refused(Refusal::SettingsChanged(_))) => {}
-            result => return result.map(drop),
-        }
     }
 }
 
@@ -402,7 +393,7 @@ impl Cluster for EtcdServer {
         getrandom::fill(&mut id).map_err(|error| Status::internal(error.to_string()))?;
         let id = u64::from_le_bytes(id);
         let member = pb::Member { id, peer_ur_ls, is_learner, ..pb::Member::default() };
-        note(&self.store, facts(id, Some((&member, "")))).await.map_err(failed)?;
+        self.note(facts(id, Some((&member, "")))).await.map_err(failed)?;
         // It votes once it has caught up: until then it would only be missing.
         let learner = Member { role: Role::Learner, priority: u8::from(!is_learner) };
         self.store.change_member(id, Some(learner)).await.map_err(failed)?;
@@ -443,7 +434,7 @@ impl Cluster for EtcdServer {
             }
             let moved = pb::Member { peer_ur_ls, ..known };
             let fact = (setting(MEMBERS, id), Some(moved.encode_to_vec().into()));
-            note(&self.store, vec![fact]).await.map_err(failed)?;
+            self.note(vec![fact]).await.map_err(failed)?;
         }
         let (header, members) = (self.header_now(), self.members());
         Ok(Response::new(pb::MemberUpdateResponse { header, members }))
