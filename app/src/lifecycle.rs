@@ -89,7 +89,7 @@ pub(crate) fn nodes(flags: &PlaceFlags) -> Vec<(String, NodePaths)> {
 /// Waits until a node says that it is ready and takes Pods.
 pub(crate) async fn node_ready(server: &Arc<Server>, name: &str) -> Result<(), Fatal> {
     let user = User::new("system:apiserver", &["system:masters"]);
-    let client = Client::in_process(server.clone(), user);
+    let client = server.clone().client(user);
     let query = format!("fieldSelector=metadata.name%3D{name}");
     loop {
         let mut watch = client.watch(NODES, "", &query).await?;
@@ -117,7 +117,7 @@ pub(crate) fn is_ready(node: &Value) -> bool {
 /// Marks the node that has the control plane, as kubeadm does. A node may not do it by itself.
 pub(crate) async fn mark_control_plane(server: &Arc<Server>, name: &str) -> Result<(), Fatal> {
     let user = User::new("system:apiserver", &["system:masters"]);
-    let client = Client::in_process(server.clone(), user);
+    let client = server.clone().client(user);
     let patch = json!({"metadata": {"labels": {"node-role.kubernetes.io/control-plane": ""}}});
     let key = ObjectKey::new("", name);
     client.patch(NODES, &key, "", PatchType::Merge, &patch).await?;

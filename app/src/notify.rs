@@ -50,7 +50,7 @@ fn interval() -> Option<Duration> {
 /// etcd that is away is not cured by a restart.
 pub(crate) async fn watchdog(server: Arc<Server>) {
     let Some(interval) = interval() else { return };
-    let client = Client::in_process(server, User::new("system:apiserver", &["system:masters"]));
+    let client = server.client(User::new("system:apiserver", &["system:masters"]));
     loop {
         let _ = client.get(NAMESPACES, &ObjectKey::new("", "default")).await;
         tell(&[NotifyState::Watchdog]);

@@ -90,12 +90,10 @@ pub(crate) fn manager_in_process(
     let of = server.clone();
     Ring {
         controllers: knarr_controllers::all(&config),
-        watcher: Client::in_process(server.clone(), user(MANAGER)).named(MANAGER_LEASE),
+        watcher: server.clone().client(user(MANAGER)).named(MANAGER_LEASE),
         config,
         authority: Some(authority),
-        client_of: Box::new(move |name| {
-            Client::in_process(of.clone(), user(name)).named(MANAGER_LEASE)
-        }),
+        client_of: Box::new(move |name| of.clone().client(user(name)).named(MANAGER_LEASE)),
         gauges: Arc::default(),
     }
 }

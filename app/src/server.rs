@@ -160,7 +160,7 @@ impl ControlPlane {
         let config = rings::config(&self.authority, &self.cluster_cidrs, &flags.controllers);
         let (server, authority) = (self.server.clone(), self.authority.clone());
         let lease = Lease { name: "kube-controller-manager", holder: holder.clone() };
-        let client = Client::in_process(server.clone(), rings::user(rings::MANAGER));
+        let client = server.clone().client(rings::user(rings::MANAGER));
         let client = client.named(lease.name);
         let ring = move || rings::manager_in_process(&server, authority.clone(), config.clone());
         let (store, end) = (self.server.store().clone(), drain.clone());
@@ -169,7 +169,7 @@ impl ControlPlane {
             rings::run_leading(client, lease, end, ring).await;
         });
         let lease = Lease { name: "kube-scheduler", holder };
-        let client = Client::in_process(self.server.clone(), rings::user(rings::SCHEDULER));
+        let client = self.server.clone().client(rings::user(rings::SCHEDULER));
         let client = client.named(lease.name);
         let (flags, drain) = (flags.scheduler.clone(), drain.clone());
         let store = self.server.store().clone();
@@ -181,7 +181,7 @@ impl ControlPlane {
 
     /// Starts the gateway in this process; `own` are addresses of this machine.
     pub(crate) fn start_gateway(&mut self, flags: &GatewayFlags, own: &[IpAddr], drain: &Drain) {
-        let client = Client::in_process(self.server.clone(), rings::user(gateway::USER));
+        let client = self.server.clone().client(rings::user(gateway::USER));
         let client = client.named("knarr-gateway");
         let balancers = flags.gateway_proxy_protocol.clone();
         let run = knarr_gateway::run(flags.config(own), balancers, client, drain.clone());
@@ -217,7 +217,7 @@ fn facts(ranges: &Ranges, beside: &Beside) -> Facts {
 /// The server as its own client.
 fn client_of(server: Arc<Server>) -> Client {
     let user = User::new("system:apiserver", &["system:masters"]);
-    Client::in_process(server, user).named("kube-apiserver")
+    server.client(user).named("kube-apiserver")
 }
 
 /// Writes the objects that every cluster has, where they are missing.

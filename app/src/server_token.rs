@@ -144,7 +144,7 @@ pub(crate) async fn offer(
     let binding = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "RoleBinding",
         "metadata": meta, "subjects": [group], "roleRef": to});
     let user = User::new("system:apiserver", &["system:masters"]);
-    let client = Client::in_process(server.clone(), user).named("kube-apiserver");
+    let client = server.clone().client(user).named("kube-apiserver");
     for (resource, object) in
         [(SECRETS, secret), (SECRETS, kept), (SECRETS, known), (ROLES, role), (BINDINGS, binding)]
     {

@@ -26,7 +26,7 @@ pub fn alone<F: FnOnce(&Machine)>(test: F) {
         prepare();
         let dir = PathBuf::from(dir);
         fs::write(dir.join(BEGUN), "").unwrap();
-        return test(&Machine::new(dir));
+        return test(&Machine::new(dir, name));
     }
     assert!(
         rustix::process::geteuid().is_root(),

@@ -23,16 +23,14 @@ pub struct Machine {
 }
 
 impl Machine {
-    pub(crate) fn new(dir: PathBuf) -> Self {
+    pub(crate) fn new(dir: PathBuf, test: &str) -> Self {
         let built = built("knarr");
         let knarr = std::env::var_os("KNARR_BIN").map_or(built, PathBuf::from);
         assert!(knarr.exists(), "{}: run `cargo build` first", knarr.display());
         let kubectl = kubectl();
         assert!(kubectl.exists(), "{}: run scripts/setup first", kubectl.display());
         let before = Snapshot::take();
-        let test = std::env::current_exe().unwrap();
-        let is_on = test.file_stem().unwrap().to_string_lossy().starts_with(ON_CONTAINERD);
-        let containerd = is_on.then(Mutex::default);
+        let containerd = test.starts_with(ON_CONTAINERD).then(Mutex::default);
         Self { dir, knarr, kubectl, before, containerd }
     }
 
@@ -263,7 +261,7 @@ impl Drop for Machine {
 pub const UP: &str = "up @data @root @kubeconfig --bind-address 127.0.0.1 --node-name node-1";
 
 /// The tests that run a second time, with containerd.
-const ON_CONTAINERD: &str = "on_containerd";
+const ON_CONTAINERD: &str = "on_containerd::";
 
 fn runs_a_node(args: &str) -> bool {
     matches!(args.split_whitespace().next(), Some("up" | "agent"))
@@ -294,6 +292,8 @@ fn archive(word: &str) -> PathBuf {
     let xtask = built("xtask");
     let archive = built(&format!("{word}.oci.tar"));
     let age = |path: &Path| fs::metadata(path).and_then(|meta| meta.modified()).ok();
+    let lock = fs::File::create(archive.with_extension("lock")).unwrap();
+    lock.lock().unwrap();
     if age(&archive) <= age(&xtask) {
         let mut command = Command::new(&xtask);
         Outcome::of(command.arg("image").arg("--out").arg(&archive).arg(word)).success();

@@ -1,12 +1,10 @@
 //! Who may do what: RBAC is on, for people and for our own parts alike.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs;
 
 use knarr_e2e::{Machine, Outcome, alone};
 
-mod manifests;
-use manifests::nginx;
+use crate::manifests::nginx;
 
 /// A kubeconfig with nothing in it but the server and a token.
 fn kubeconfig_of(machine: &Machine, token: &str) -> String {

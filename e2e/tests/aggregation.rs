@@ -1,6 +1,5 @@
 //! An aggregated API server as its author writes one: it believes the front-proxy certificate, and
 //! asks nobody else who a request is from.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs;
 use std::time::{Duration, Instant};

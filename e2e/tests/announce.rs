@@ -1,5 +1,4 @@
 //! Load balancer addresses of IPPools, as other machines on the link and routers see them.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs::File;
 use std::io::Write;
@@ -13,8 +12,7 @@ use knarr_e2e::{Machine, Outcome, PATIENCE, Running, UP, alone};
 use rustix::process::Signal;
 use rustix::thread::move_into_link_name_space;
 
-mod manifests;
-use manifests::nginx;
+use crate::manifests::nginx;
 
 #[track_caller]
 fn run(line: &str) -> String {

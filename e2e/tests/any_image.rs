@@ -1,6 +1,5 @@
 //! Images as strangers' tools make them run as they are: each is made here in the shape of one that
 //! many people use, and says by its output that it found what it counts on.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,6 +1,5 @@
 //! Server-side apply with upstream's kubectl: conflicts, the way from client-side apply and back,
 //! `diff`, and sets that are pruned.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs;
 

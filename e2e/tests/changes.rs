@@ -1,6 +1,5 @@
 //! What people do to a Pod that runs: they look into it, and give it other resources; and what it
 //! sees of other images.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::process::Command;
 

@@ -1,5 +1,4 @@
 //! Starting, dying, stopping and removing a cluster; and the situations in which it refuses.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::net::TcpListener;
 use std::process::Command;
@@ -7,8 +6,7 @@ use std::process::Command;
 use knarr_e2e::{Machine, Outcome, Running, UP, alone};
 use rustix::process::Signal;
 
-mod manifests;
-use manifests::{READY_3, nginx};
+use crate::manifests::{READY_3, nginx};
 
 fn with_web(machine: &Machine) -> Running {
     let up = machine.up();

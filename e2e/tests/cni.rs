@@ -1,5 +1,4 @@
 //! Networks by CNI plugins: Debian's bridge, host-local and portmap, and plugins that fail.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs;
 use std::io::{Read, Write};
@@ -13,8 +12,7 @@ use knarr_e2e::{Machine, PATIENCE, UP, alone};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-mod manifests;
-use manifests::busybox;
+use crate::manifests::busybox;
 
 /// Both families on one bridge, and ports of the node.
 fn bridge(machine: &Machine) -> String {

@@ -1,6 +1,5 @@
 //! The container runtime interface from both sides: a node whose containers are containerd's, and a
 //! client that asks the embedded runtime.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::process::Command;
 

@@ -1,5 +1,4 @@
 //! Volumes of a third party's CSI driver: ours for tests, `e2e/src/bin/csi-driver.rs`.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs;
 use std::path::PathBuf;

@@ -1,6 +1,5 @@
 //! Kinds of one's own, as operators bring them: seen with upstream's kubectl as its conformance
 //! tests do (`crd_publish_openapi.go`, `crd_conversion_webhook.go`).
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs;
 use std::sync::Arc;

@@ -1,11 +1,10 @@
 //! The main job: a Deployment of a real nginx, seen and changed with upstream's kubectl.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use knarr_e2e::{Machine, alone};
 use rustix::process::Signal;
 
-mod manifests;
-use manifests::{READY_3, nginx};
+use crate::manifests;
+use crate::manifests::{READY_3, nginx};
 
 /// A cluster with a Deployment `web` of that many replicas, all available.
 fn with_web(machine: &Machine, replicas: u32) -> knarr_e2e::Running {

@@ -1,5 +1,4 @@
 //! Devices of a plugin: ours for tests, `e2e/src/bin/device-plugin.rs`.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs;
 use std::process::Command;

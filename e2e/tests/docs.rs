@@ -1,7 +1,6 @@
 //! Every command in the documentation: blocks marked `sh` are run, in their order, on a machine
 //! where knarr is installed and runs; those marked `sh parsed` need another machine or more time,
 //! and only their command lines are checked.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,4 @@
 //! Devices of a third party's DRA driver: ours for tests, `e2e/src/bin/dra-driver.rs`.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs;
 use std::process::Command;

@@ -1,6 +1,5 @@
 //! How people find a control plane of several servers when some of them are gone: by an address
 //! that moves to whoever leads, and by a name with the addresses of all.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs;
 use std::process::Command;

@@ -1,5 +1,4 @@
 //! One format of backup: what etcd saves is read here, and what is written here etcd goes on from.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs;
 use std::process::Command;

@@ -1,5 +1,4 @@
 //! `knarr etcd` as those who run an etcd meet it: flags, manifests, logs, health, metrics.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

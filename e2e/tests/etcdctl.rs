@@ -1,6 +1,5 @@
 //! `knarr etcd` as etcd's own tools see it: everything that Debian's etcdctl and curl can ask is
 //! asked of Debian's etcd too, and the answers are compared.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs;
 use std::process::{Command, Stdio};

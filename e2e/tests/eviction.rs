@@ -1,5 +1,4 @@
 //! A node that runs out of something: Pods go, and others are not let in until it is over.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs;
 

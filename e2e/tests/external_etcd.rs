@@ -1,6 +1,5 @@
 //! The control plane on an etcd of its own (`--etcd-servers`), Debian's or knarr's: two servers
 //! share three members, and members die under load.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 #![allow(clippy::print_stdout)] // what it measured
 
 use std::collections::BTreeMap;

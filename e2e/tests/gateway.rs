@@ -1,5 +1,4 @@
 //! The gateway from outside: Ingresses and the Gateway API with a real nginx behind them.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -11,8 +10,7 @@ use std::time::{Duration, Instant};
 
 use knarr_e2e::{Machine, Outcome, alone};
 
-mod manifests;
-use manifests::{READY_3, nginx};
+use crate::manifests::{READY_3, nginx};
 
 const SERVICE: &str = "\
 apiVersion: v1

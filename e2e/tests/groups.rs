@@ -1,6 +1,5 @@
 //! Groups whose members are replaced, upgraded one by one, and taken back to an earlier state, and
 //! whose disks fill.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs;
 use std::io::Write as _;

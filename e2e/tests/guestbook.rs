@@ -1,6 +1,5 @@
 //! Two tiers that talk over Services and DNS: the example `guestbook.yaml`, its images pulled from
 //! a registry, with upstream's kubectl, a real redis and a busybox web server.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs;
 use std::io::{Read, Write};

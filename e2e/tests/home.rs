@@ -1,6 +1,5 @@
 //! What people touch first: a cluster in the background, kubectl without root, several clusters,
 //! images from a pipe.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};

@@ -1,6 +1,5 @@
 //! Ports of the node that lead to Pods (`hostPort`) of the built-in network: as upstream's
 //! conformance test has them, and gone with their Pods.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream, UdpSocket};

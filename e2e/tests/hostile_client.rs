@@ -1,5 +1,4 @@
 //! What strangers send to the API server and to a node: refused, and nobody else notices.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs;
 use std::process::Command;

@@ -1,15 +1,12 @@
 //! Whoever takes a node over has its credential, and must not take the cluster with it.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use knarr_e2e::{Machine, UP, alone};
 use knarr_pki::{Identity, new_request};
 
-mod attacker;
-mod manifests;
-use attacker::Attacker;
-use manifests::busybox;
+use crate::attacker::Attacker;
+use crate::manifests::busybox;
 
 const OTHER: &str = "node-1-2";
 

@@ -1,5 +1,4 @@
 //! A Pod that tries to take its node, by whoever may create Pods. MARK is a file of the node.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs;
 

@@ -1,15 +1,12 @@
 //! Whoever may do a little must not get at the rest by it.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use knarr_e2e::{Machine, alone};
 use knarr_pki::{Identity, new_request};
 
-mod attacker;
-mod manifests;
-use attacker::Attacker;
-use manifests::busybox;
+use crate::attacker::Attacker;
+use crate::manifests::busybox;
 
 const NOT_HELD: &str = "is attempting to grant RBAC permissions not currently held";
 

@@ -1,5 +1,4 @@
 //! Images from registries: Debian's docker-registry on the loopback, filled by skopeo.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read, Write};

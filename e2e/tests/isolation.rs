@@ -1,6 +1,5 @@
 //! Each example of isolation keeps apart what it says. Machines are objects only, but for one:
 //! where Pods go is decided all the same.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -1,5 +1,4 @@
 //! A Pod's life on the node: probes, hooks, last words, its environment, what its containers share.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use knarr_e2e::{Machine, Running, alone};
 

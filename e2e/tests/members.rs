@@ -1,6 +1,5 @@
 //! Several members that are one store: `knarr etcd` under etcdctl, and control planes that share
 //! their state.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs;
 use std::process::Command;

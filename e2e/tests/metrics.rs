@@ -1,5 +1,4 @@
 //! `kubectl top` and autoscaling work with nothing installed.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::path::Path;
 

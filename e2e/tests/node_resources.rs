@@ -1,5 +1,4 @@
 //! What of a machine is whose: it needs two CPUs.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::collections::BTreeSet;
 use std::fs;

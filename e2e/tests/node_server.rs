@@ -1,5 +1,4 @@
 //! What monitoring reads of a node's own server: who may, and what Pods and volumes use.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::process::Command;
 

@@ -1,5 +1,4 @@
 //! A machine that is shut down: it waits for its Pods, and these end in order.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::process::Command;
 use std::thread::sleep;

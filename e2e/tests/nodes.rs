@@ -1,14 +1,12 @@
 //! Several nodes on one machine: Pods of all reach each other, nodes are lost and come back, and
 //! nothing stays behind.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::process::Command;
 
 use knarr_e2e::{Machine, Outcome, Running, UP, alone};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
-mod manifests;
-use manifests::nginx;
+use crate::manifests::nginx;
 
 /// The first node is `node-1`; the second is named after it.
 const SECOND: &str = "node-1-2";

@@ -2,7 +2,7 @@
 //! this file has one, and its nodes use it.
 //!
 //! `.config/nextest.toml` leaves out what containerd does otherwise.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
+#![allow(clippy::duplicate_mod, reason = "the same tests, on another runtime")]
 
 #[path = "changes.rs"]
 mod changes;

@@ -1,5 +1,4 @@
 //! What people install: the packages, on a root without a compiler or anything else but a shell.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,7 +1,6 @@
 //! Looking back: an object that was changed and deleted, read as it was, by kubectl and by knarr,
 //! beside the running server, after a restart, and without a server; and a whole control plane, of
 //! a backup that was made while it ran.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs;
 use std::process::Command;

@@ -1,13 +1,11 @@
 //! Network policies on the node's own packet rules, with real connections.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 use knarr_e2e::{Machine, Outcome, alone};
 
-mod manifests;
-use manifests::busybox;
+use crate::manifests::busybox;
 
 /// Pods without privileges, so that each has what its policies leave it.
 fn pod(name: &str, script: &str) -> String {

@@ -1,6 +1,5 @@
 //! What protects a cluster and records what is done to it: the audit log, encryption at rest, and
 //! who is let in by others' word.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs;
 use std::process::Command;

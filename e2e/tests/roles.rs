@@ -1,14 +1,12 @@
 //! The smoke test, twice: everything in one process, and a process for each role. It guards
 //! against shortcuts that exist only inside one process.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs;
 
 use knarr_e2e::{Machine, Running, alone};
 use rustix::process::Signal;
 
-mod manifests;
-use manifests::{READY_3, nginx};
+use crate::manifests::{READY_3, nginx};
 
 /// What a cluster must do, however its roles are spread over processes.
 fn smoke(machine: &Machine) {

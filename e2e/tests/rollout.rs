@@ -1,5 +1,4 @@
 //! A rolling update under load: a client that never retries loses nothing.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -10,8 +9,7 @@ use std::time::{Duration, Instant};
 
 use knarr_e2e::{Machine, alone};
 
-mod manifests;
-use manifests::{READY_3, nginx};
+use crate::manifests::{READY_3, nginx};
 
 const CLIENTS: usize = 8;
 const SERVICE: &str = "\

@@ -1,5 +1,4 @@
 //! Who is more important gets the room: real Pods end for it.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use knarr_e2e::alone;
 

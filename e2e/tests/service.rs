@@ -1,6 +1,5 @@
 //! The systemd unit, by a real systemd: the first process of process and control group namespaces
 //! of its own, with nothing to start but what a test asks for.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs;
 use std::os::unix::fs::symlink;

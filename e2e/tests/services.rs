@@ -1,5 +1,4 @@
 //! Services through the node's own packet rules, with upstream's kubectl and a real nginx.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -9,8 +8,7 @@ use std::time::{Duration, Instant};
 
 use knarr_e2e::alone;
 
-mod manifests;
-use manifests::nginx;
+use crate::manifests::nginx;
 
 const ADDRESS: &str = "10.43.0.50";
 

@@ -1,6 +1,5 @@
 //! Two near sites, a room with a witness and a site far away, each a network namespace of its own:
 //! what the loss of each costs, and what `knarr sites` says of it.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs;
 use std::process::Command;

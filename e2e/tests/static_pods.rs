@@ -1,5 +1,4 @@
 //! Pods from files of the node, which the API shows and nobody there can end.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs;
 

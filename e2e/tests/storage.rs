@@ -1,5 +1,4 @@
 //! Volumes that outlive their Pods, made of folders on the node.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -1,6 +1,5 @@
 //! Sessions with containers, as upstream's kubectl opens them: commands, attachments, copies,
 //! logs, forwarded ports. Whoever opens one and goes away leaves nothing behind.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::io::Write;
 use std::process::Stdio;

@@ -1,6 +1,5 @@
 //! Whole control planes in sites, as `docs/high-availability.md` has people set them up: their
 //! nodes and components outlive a site, a city, and their own certificates.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs;
 use std::net::TcpListener;

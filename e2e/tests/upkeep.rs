@@ -1,6 +1,5 @@
 //! What a node looks after while Pods run: limits on its disk, logs, images that come from
 //! elsewhere; and fields of Pods that are easily accepted and forgotten.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs;
 use std::time::{Duration, Instant};

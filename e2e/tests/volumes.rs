@@ -1,5 +1,4 @@
 //! Volumes: what containers find in them, and what becomes of it while they run.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs;
 

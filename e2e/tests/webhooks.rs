@@ -1,6 +1,5 @@
 //! Admission webhooks as an operator's author writes them: a server in Python with a certificate
 //! that OpenSSL made, found by its URL and behind a Service.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use knarr_e2e::alone;
 

@@ -1,13 +1,11 @@
 //! Sessions over plain WebSockets, as upstream's conformance tests and older clients open them.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use knarr_e2e::{PATIENCE, Running, alone};
 
-mod manifests;
-use manifests::busybox;
+use crate::manifests::busybox;
 
 /// The messages of a WebSocket until its other side closes it, (is text, bytes), by way of a
 /// `kubectl proxy`.

@@ -1,12 +1,10 @@
 //! `knarr why` names what is in the way, and what it proposes helps.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::process::Command;
 
 use knarr_e2e::{Machine, Outcome, alone};
 
-mod manifests;
-use manifests::busybox;
+use crate::manifests::busybox;
 
 /// Does what an answer proposes last, as somebody at a shell would.
 fn take_the_advice(machine: &Machine, answer: &str) {

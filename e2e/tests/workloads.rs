@@ -1,5 +1,4 @@
 //! StatefulSets, DaemonSets, Jobs and CronJobs run real Pods; budgets and quotas hold.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::time::{Duration, Instant};
 

@@ -9,6 +9,8 @@ mod image;
 mod kinds;
 mod not_kept;
 mod sim;
+mod test;
+mod test_layout;
 mod tidy;
 #[cfg(test)]
 mod tour;
@@ -19,6 +21,7 @@ type Chore = (&'static str, &'static str, fn(&[String]) -> Result<(), String>);
 
 const CHORES: &[Chore] = &[
     ("tidy", "check the rules that no compiler checks", tidy::run),
+    ("test", "build and run the tests of one crate: DIRECTORY [nextest arguments]", test::run),
     ("bench", "measure the release binary: [NAME…] [--knarr PATH] [--json FILE]", bench::run),
     ("image", "make an OCI archive of Debian's files: --out FILE [--name NAME] nginx", image::run),
     ("sim", "simulate consensus, or --stores: --seed N, traced, or --seeds FROM..TO", sim::run),

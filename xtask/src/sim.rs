@@ -7,13 +7,13 @@ use crate::flag;
 
 /// Runs the chore.
 pub fn run(args: &[String]) -> Result<(), String> {
-    let (package, test) = match args.iter().any(|arg| arg == "--stores") {
+    let (package, module) = match args.iter().any(|arg| arg == "--stores") {
         true => ("knarr-store", "group"),
         false => ("knarr-consensus", "simulator"),
     };
     let mut simulator = Command::new("cargo");
-    simulator.args(["test", "--quiet", "--package", package, "--test", test]);
-    simulator.args(["--", "--ignored", "--nocapture", "replay"]);
+    simulator.args(["test", "--quiet", "--package", package, "--package", "knarr", "--test", "it"]);
+    simulator.args(["--", "--ignored", "--nocapture", "--exact", &format!("{module}::replay")]);
     if let Ok(seeds) = flag(args, "--seeds") {
         let (from, to) = seeds.split_once("..").ok_or("--seeds needs FROM..TO")?;
         simulator.env("KNARR_SIM_FROM", from).env("KNARR_SIM_TO", to);

@@ -47,6 +47,8 @@ const FORBIDDEN_EDGES: &[(&str, &str, &str)] = &[
     ("shell/node", "knarr-net", "a node knows the network of Pods by CRI"),
     ("shell/node", "knarr-cni", "a node knows the network of Pods by CRI"),
     ("shell/client", "knarr-store", "only the API server touches the store"),
+    ("shell/client", "knarr-apiserver", "every component would be rebuilt with the API server"),
+    ("shell/client", "knarr-registry", "every component would be rebuilt with the API server"),
 ];
 
 /// Calls that some crates must not make: (crates, call, what to use).
@@ -80,6 +82,7 @@ fn check(root: &Path) -> Vec<String> {
         let name = source.strip_prefix(root).unwrap_or(&source).display().to_string();
         check_source(&name, &text, &mut broken);
     }
+    broken.extend(crate::test_layout::check(root));
     broken.extend(crate::not_kept::check(root));
     broken.extend(crate::feature_tests::check(root));
     broken
@@ -180,7 +183,7 @@ fn check_functions(name: &str, lines: &[&str], broken: &mut Vec<String>) {
     }
 }
 
-fn children(dir: &Path) -> Vec<PathBuf> {
+pub(crate) fn children(dir: &Path) -> Vec<PathBuf> {
     let mut paths: Vec<_> =
         fs::read_dir(dir).into_iter().flatten().filter_map(|e| Some(e.ok()?.path())).collect();
     paths.sort();

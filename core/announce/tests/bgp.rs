@@ -1,5 +1,4 @@
 //! A session with a router that is written by hand here; `shell/announce` meets a real one.
-#![allow(clippy::unwrap_used)]
 
 use knarr_announce_model::Time;
 use knarr_announce_model::bgp::{Ended, Problem, Routes, Session, Speaker};

@@ -1,5 +1,4 @@
 //! Frames as other machines send them, and what no machine sends.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -6,7 +6,6 @@
 //! ends a step, and its answer are the lines that open with `=> `. Specs are YAML in one line;
 //! `router NAME SPEC` is a BGPPeer;
 //! `ingress` in a Service's spec goes to its status. `KNARR_BLESS=1` rewrites the answers.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;

@@ -26,7 +26,7 @@ pub mod sysctl;
 mod user;
 
 pub use catalog::{Catalog, GroupResource, Kind, ObjectKey, Scope, Subresource};
-pub use client::{ApiRequest, ClientError, Method, PatchType};
+pub use client::{ApiRequest, ClientError, EventType, Method, PatchType};
 pub use definition::{DefinitionVersion, PrinterColumn, ScalePaths, compare_versions};
 pub use resource::{Resource, encoded};
 pub use selector::{FieldSelector, LabelSelector, SelectorError};

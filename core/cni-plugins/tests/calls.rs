@@ -1,6 +1,5 @@
 //! Calls as the reference plugins understand and refuse them: expected values are from the tests of
 //! containernetworking/plugins and containernetworking/cni.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::net::IpAddr;
 

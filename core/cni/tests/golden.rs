@@ -6,7 +6,6 @@
 //! shows what each plugin hears, `networks NAMESPACE` reads a Pod's annotation, `further NAME` the
 //! configuration of such a network, `status LINK` says what the Pod is told of a result,
 //! `addresses`, `failure` and `first` show theirs.
-#![allow(clippy::unwrap_used)]
 
 use std::{env, fs};
 

@@ -1,15 +1,13 @@
 //! No volume that only one node may have is attached to two, however many plans are on their way
 //! at once.
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
-
-#[path = "../../reconcile/tests/sim/mod.rs"]
-mod sim;
 
 use knarr_api::Resource;
 use knarr_reconcile::{Config, Controller, Job};
 use proptest::prelude::*;
 use serde_json::{Value, json};
-use sim::{Sim, key_of};
+
+use crate::sim;
+use crate::sim::{Sim, key_of};
 
 const PODS: Resource = Resource::new("v1", "pods");
 const NODES: usize = 3;

@@ -1,9 +1,8 @@
 //! Golden scripts: what each controller does about what.
 
-#[path = "../../reconcile/tests/sim/mod.rs"]
-mod sim;
-
 use knarr_reconcile::Controller;
+
+use crate::sim;
 
 fn named(name: &str) -> Vec<Controller> {
     let mut all = knarr_controllers::all(&knarr_reconcile::Config {

@@ -1,13 +1,11 @@
 //! What a change costs the controllers does not depend on how much else there is.
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
-
-#[path = "../../reconcile/tests/sim/mod.rs"]
-mod sim;
 
 use knarr_api::{ObjectKey, Resource};
 use knarr_reconcile::Config;
 use serde_json::{Value, json};
-use sim::Sim;
+
+use crate::sim;
+use crate::sim::Sim;
 
 const NODES: Resource = Resource::new("v1", "nodes");
 const PODS: Resource = Resource::new("v1", "pods");

@@ -1,11 +1,8 @@
 //! What one NetworkPolicy may make of a cluster's Pods.
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
-
-#[path = "../../reconcile/tests/sim/mod.rs"]
-mod sim;
 
 use serde_json::{Value, json};
-use sim::Sim;
+
+use crate::sim::Sim;
 
 #[test]
 fn a_policy_whose_peers_are_all_pods_over_and_over_is_cut_short() {

@@ -1,9 +1,5 @@
 //! No address of a pool is given twice, however many plans are on their way at once, and none is
 //! taken away because a controller has just begun.
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
-
-#[path = "../../reconcile/tests/sim/mod.rs"]
-mod sim;
 
 use std::collections::BTreeSet;
 
@@ -11,7 +7,9 @@ use knarr_api::{ObjectKey, Resource};
 use knarr_reconcile::{Change, Config, Controller, Engine, Job};
 use proptest::prelude::*;
 use serde_json::{Value, json};
-use sim::Sim;
+
+use crate::sim;
+use crate::sim::Sim;
 
 const SERVICES: Resource = Resource::new("v1", "services");
 const POOLS: Resource = Resource::new("network.knarr.io/v1", "ippools");

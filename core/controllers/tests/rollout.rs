@@ -1,13 +1,11 @@
 //! What a rolling update promises at every single write, over many sizes and bounds.
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
-
-#[path = "../../reconcile/tests/sim/mod.rs"]
-mod sim;
 
 use knarr_api::{ObjectKey, Resource};
 use knarr_reconcile::Config;
 use serde_json::{Value, json};
-use sim::Sim;
+
+use crate::sim;
+use crate::sim::Sim;
 
 const PODS: Resource = Resource::new("v1", "pods");
 

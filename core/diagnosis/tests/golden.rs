@@ -3,7 +3,6 @@
 //! The objects end at a line of `===`. A question is a line `why KIND/NAME`, `denied MESSAGE`,
 //! `connection FROM TO:PORT` or `trace FROM TO:PORT`; the answer are the lines that open with
 //! `=> `. `KNARR_BLESS=1` rewrites the answers.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,7 +1,5 @@
 //! Golden scripts: objects in, questions asked, answers read off the wire.
 
-#![allow(clippy::unwrap_used, reason = "tests")]
-
 use std::fmt::Write;
 use std::net::IpAddr;
 use std::path::Path as File;

@@ -1,6 +1,5 @@
 //! What upstream's allocator of v1.36.2 makes of the cases of its own tests, with the features that
 //! are on by default: a case and its answer a line.
-#![allow(clippy::unwrap_used)]
 
 use knarr_dra::{
     AllocatedState, Allocation, AllocationError, Allocator, Classes, DeviceClass, Node,

@@ -1,6 +1,5 @@
 //! What selectors may cost, and what is wrong with some: the expected values are those of
 //! upstream's own tests of v1.36.2 (`cel/compile_test.go`).
-#![allow(clippy::unwrap_used)]
 
 use knarr_dra::{CheckError, Selector};
 

@@ -1,6 +1,5 @@
 //! Golden scripts of users, roles and permissions: `> ` lines are commands, the lines below them
 //! the answers. `KNARR_BLESS=1` writes the answers anew.
-#![allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 
 use std::fmt::Write as _;
 

@@ -1,5 +1,4 @@
 //! The database against itself, against the rules of bbolt's own check, and against damage.
-#![allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 
 use std::collections::BTreeMap;
 

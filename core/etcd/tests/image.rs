@@ -1,5 +1,4 @@
 //! States of random histories, through etcd's format and back.
-#![allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 
 use std::collections::BTreeMap;
 

@@ -4,17 +4,15 @@
 //! Blocks with an empty line between them: `SERVE version` with an openAPIV3Schema, or nothing to
 //! end a version; `APPLY`, `FORCE` and `UPDATE manager version` with an object. The answer follows
 //! as lines that begin with `=> `: the object, then its managers with their fields, or the refusal.
-#![allow(clippy::unwrap_used)]
-
-mod object;
 
 use std::fmt::Write as _;
 use std::path::Path;
 use std::{env, fs};
 
 use knarr_fieldmanager::Mode;
-use object::Object;
 use serde_json::Value;
+
+use crate::object::Object;
 
 fn check(file: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(file);

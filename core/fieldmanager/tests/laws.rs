@@ -1,15 +1,13 @@
 //! Whatever was written before: applying twice changes nothing more, what is applied is there, and
 //! `managedFields` mean the same however their fields are written.
-#![allow(clippy::unwrap_used)]
-
-mod object;
 
 use knarr_fieldmanager::Mode;
-use object::Object;
 use proptest::collection::{btree_map, btree_set, vec};
 use proptest::option;
 use proptest::prelude::*;
 use serde_json::{Value, json};
+
+use crate::object::Object;
 
 const VERSION: &str = "v1";
 const MANAGERS: [&str; 3] = ["ann", "ben", "cat"];

@@ -1,10 +1,6 @@
 //! What routes may ask of the gateway with regular expressions.
-#![allow(clippy::unwrap_used)]
-#![allow(dead_code, reason = "a world is also asked other things")]
 
-mod world;
-
-use world::World;
+use crate::world::World;
 
 const REFUSED: &str = "Accepted=False(UnsupportedValue)";
 

@@ -8,14 +8,11 @@
 //! the address of the last `at ADDRESS`. `own ADDRESS…` begins anew with addresses for single
 //! Gateways. `record` writes the record of hostnames, `restart` begins anew with the same objects.
 //! What follows `=> ` is the answer; `KNARR_BLESS=1` writes it anew.
-#![allow(clippy::unwrap_used)]
-
-mod world;
 
 use std::path::Path;
 use std::{env, fs};
 
-use world::World;
+use crate::world::World;
 
 fn run(script: &str) -> String {
     let mut world = World::new();

@@ -1,10 +1,8 @@
 //! The router against a matcher that reads the rules one after the other, as the API words them.
-#![allow(clippy::unwrap_used)]
-
-mod world;
 
 use proptest::prelude::*;
-use world::World;
+
+use crate::world::World;
 
 /// A match: an element or none for each part.
 #[derive(Clone, Debug)]

@@ -1,5 +1,4 @@
 //! Many keys: where they are kept must not show.
-#![allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 
 use std::collections::BTreeMap;
 

@@ -1,10 +1,9 @@
 //! A mirror shows what its original shows, however often it is told the same.
-#![allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 
 use bytes::Bytes;
 use knarr_mvcc::*;
 
-mod script;
+use crate::script;
 
 const ALL: &str = "txn [ ] [ put a 1 ; put b 1 ]
 put a 2

@@ -1,13 +1,11 @@
 //! The keyspace against the naive model, and the codec against itself and against garbage.
-#![allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 
 use bytes::Bytes;
 use knarr_mvcc::*;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-mod naive;
-use naive::Model;
+use crate::naive::Model;
 
 fn key() -> impl Strategy<Value = Bytes> {
     "[abc]{1,2}".prop_map(Bytes::from)

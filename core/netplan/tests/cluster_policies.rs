@@ -7,7 +7,6 @@
 //! What peers mean is told as the controller does. `try FROM TO PROTOCOL/PORT…` asks for each
 //! connection, at those ends that are on this node. A step ends at an empty line; with `table` in
 //! it, what changed of the table is shown. `KNARR_BLESS=1` rewrites the answers.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -5,7 +5,6 @@
 //! and its answer are the lines that open with `=> `. `all` shows the whole table. Specs are YAML
 //! in one line; `ingress` in a Service's spec goes to its status. `KNARR_BLESS=1` rewrites the
 //! answers.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;

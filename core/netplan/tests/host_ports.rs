@@ -1,5 +1,4 @@
 //! Which packets get to which Pod by a port of the node, and what is left when one goes.
-#![allow(clippy::unwrap_used)]
 
 use std::net::IpAddr;
 

@@ -1,5 +1,4 @@
 //! The model: what of Services and EndpointSlices it keeps, and which changes it tells.
-#![allow(clippy::unwrap_used)]
 
 use bytes::Bytes;
 use knarr_netplan::{Family, Key, Policy, Protocol, ServiceType, Services};

@@ -3,7 +3,6 @@
 //! `policy NAME SPEC` and `delete policy NAME`; `pod NAME LABELS [ports] ADDRESS…` and `gone NAME`;
 //! `peers PEER ADDRESS…` says which Pods a peer means (`@NAME=NUMBER` among the addresses is a port
 //! that all of them have). An empty line ends a step. `KNARR_BLESS=1` rewrites the answers.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;

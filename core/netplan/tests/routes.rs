@@ -2,7 +2,6 @@
 //! `gone NAME`; an empty line ends a step, and its answer are the lines that open with `=> `: the
 //! routes of node `a`, which is on the links of the last line `links RANGE…`. `KNARR_BLESS=1`
 //! rewrites them. A node's line may end in `behind ROUTER,…`.
-#![allow(clippy::unwrap_used)]
 
 use std::fmt::Write as _;
 use std::{env, fs};

@@ -1,5 +1,4 @@
 //! What CDI devices change of a container. The files are as their specification has them.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,4 @@
 //! Pull secrets and challenges, read.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use knarr_oci::challenge::Challenge;
 use knarr_oci::credentials::{ConfigForm, Keyring};

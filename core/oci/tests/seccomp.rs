@@ -1,5 +1,4 @@
 //! The compiled filter against the profile read literally, on every call and many arguments.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use knarr_oci::capability;
 use knarr_oci::cri::{ContainerConfig, SecurityProfile};

@@ -1,5 +1,4 @@
 //! References, users, logs, limits and specifications: what goes in and what comes out.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::collections::BTreeMap;
 

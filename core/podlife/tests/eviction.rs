@@ -2,7 +2,6 @@
 //! as time goes by, and after `=> ` what it does. `KNARR_BLESS=1` writes the answers.
 //!
 //! `then` is what a node sees after dead containers and unused images were removed.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;

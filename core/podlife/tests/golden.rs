@@ -5,7 +5,6 @@
 //! the end of the step asks for a decision. Its answer are the lines that open with `=> `: the
 //! actions, the events, when to wake, and of the status what is new since the step before.
 //! `KNARR_BLESS=1` rewrites the answers. Times are seconds after midnight.
-#![allow(clippy::unwrap_used)]
 
 use std::fmt::Write as _;
 use std::path::Path;

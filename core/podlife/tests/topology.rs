@@ -1,7 +1,6 @@
 //! Pods on a machine with two NUMA nodes: what the topology manager makes of the hints of CPUs,
 //! memory and devices, and what containers get. Each node has four CPUs of two cores, 4 GiB and two
 //! devices.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -1,5 +1,4 @@
 //! What a Pod's environment, volumes and CRI configurations are made of.
-#![allow(clippy::unwrap_used)]
 
 use jiff::Timestamp;
 use knarr_oci::cri;

@@ -1,5 +1,4 @@
 //! Which Events are written: counted, combined, or not at all.
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use jiff::{SignedDuration, Timestamp};
 use knarr_api::Method;

@@ -11,7 +11,7 @@ use alloc::vec::Vec;
 
 use bytes::Bytes;
 use jiff::Timestamp;
-use knarr_api::{Kind, Reason, Status};
+use knarr_api::{EventType, Kind, Reason, Status};
 use knarr_audit::Trail;
 use knarr_mvcc::{Event, KeyRange, KeyValue, RangeEnd, Revision};
 use serde_json::{Value, json};
@@ -28,27 +28,6 @@ pub enum WatchStart {
     After(Revision),
     /// With everything there is, as ADDED events, then what changes.
     Initial,
-}
-
-/// What a watcher is told of an object.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum EventType {
-    /// It is there (again).
-    Added,
-    /// It changed.
-    Modified,
-    /// It is gone, or matches no longer.
-    Deleted,
-}
-
-impl EventType {
-    fn name(self) -> &'static str {
-        match self {
-            Self::Added => "ADDED",
-            Self::Modified => "MODIFIED",
-            Self::Deleted => "DELETED",
-        }
-    }
 }
 
 /// One thing a watcher sees.

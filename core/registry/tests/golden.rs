@@ -15,9 +15,6 @@
 //! vary and update in a dry run; both take `as:`. Who owns which fields is left out where a script
 //! does not ask for it (`show: /metadata/managedFields`). The answers in `upstream*.txt` are those
 //! of upstream's own server and are not rewritten.
-#![allow(clippy::unwrap_used)]
-
-mod world;
 
 use std::fmt::Write as _;
 use std::path::Path;
@@ -25,7 +22,8 @@ use std::{env, fs};
 
 use knarr_registry::Method;
 use serde_json::{Value, json};
-use world::{Cluster, Sent};
+
+use crate::world::{Cluster, Sent};
 
 fn check(file: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(file);

@@ -1,16 +1,14 @@
 //! What upstream's API server stores becomes what is stored here.
-#![allow(clippy::unwrap_used)]
 
 #[allow(dead_code, reason = "scripts need more of it")]
-mod world;
-
 use bytes::Bytes;
 use knarr_api::Catalog;
 use knarr_mvcc::{Item, KeyRange, KeyValue, Keyspace, LeaseId, Restore, Revision, Version};
 use knarr_registry::{Takeover, Tally, Unreadable, canonical, everything};
 use knarr_schema::{Schema, to_cbor};
 use serde_json::{Value, json};
-use world::Cluster;
+
+use crate::world::Cluster;
 
 /// A value as upstream writes it.
 fn protobuf(schema: &Schema, object: &Value) -> Bytes {

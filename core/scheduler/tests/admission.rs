@@ -1,5 +1,4 @@
 //! What a node says to Pods that were sent to it.
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 use knarr_api::ObjectKey;
 use knarr_scheduler::NodeAdmission;

@@ -2,20 +2,18 @@
 //!
 //! A script is plain text: commands, each with the YAML documents that follow it, and below a line
 //! `----` what the scheduler did. `KNARR_BLESS=1` writes the answers anew.
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
-
-mod cluster;
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::path::Path;
 
-use cluster::Cluster;
 use knarr_api::ObjectKey;
 use knarr_scheduler::{
     Action, BindingOutcome, Configuration, ExtenderCall, Kind, PodRef, PreBindRequest, Verb,
 };
 use serde_json::Value;
+
+use crate::cluster::Cluster;
 
 /// How the API server takes bindings.
 enum Api {

@@ -1,13 +1,11 @@
 //! The scheduler against a naive implementation of filter and score, on random clusters: sharing
 //! results among Pods changes no decision.
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
 
-mod cluster;
-
-use cluster::random::Random;
-use cluster::{Cluster, naive};
 use knarr_api::ObjectKey;
 use knarr_scheduler::{Action, BindingOutcome, Kind};
+
+use crate::cluster::random::Random;
+use crate::cluster::{Cluster, naive};
 
 /// Carries out what there is to do; the node that the Pod went to.
 fn settle(cluster: &mut Cluster, random: &mut Random) -> Option<String> {

@@ -4,17 +4,16 @@
 //! What holds all the time: no node has more than it can, no port is taken twice. What holds in the
 //! end: no Pod waits that fits somewhere, or would without less important ones. The same seed twice
 //! gives the same.
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
-
-mod cluster;
 
 use std::fmt::Write;
 
-use cluster::random::Random;
-use cluster::{Cluster, naive};
 use knarr_api::ObjectKey;
 use knarr_scheduler::{Action, BindingOutcome, Kind, PodRef};
 use serde_json::Value;
+
+use crate::cluster;
+use crate::cluster::random::Random;
+use crate::cluster::{Cluster, naive};
 
 /// A binding that the API server has and does not answer. It is carried out before the next one for
 /// that Pod, or never.

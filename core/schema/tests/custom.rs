@@ -1,12 +1,10 @@
 //! Laws of types declared at run time: any schema makes a type, its objects reach a fixpoint.
-#![allow(clippy::unwrap_used)]
 
-mod grow;
-
-use grow::SCHEMA;
 use knarr_schema::{Schema, TypeId, encode};
 use proptest::prelude::*;
 use serde_json::{Map, Value, json};
+
+use crate::grow::SCHEMA;
 
 fn declared(described: &Value) -> (Schema, TypeId) {
     let schema = SCHEMA.clone().with_custom("example.com", "v1", "Widget", described);

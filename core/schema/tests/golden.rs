@@ -1,6 +1,5 @@
 //! Golden scripts: each case names an operation, gives its inputs line by line and, after `=> `,
 //! what comes out. `KNARR_BLESS=1` rewrites the outputs.
-#![allow(clippy::unwrap_used)]
 
 use knarr_schema::{
     PatchError, Schema, TypeId, encode, json_patch, merge_patch, resource_version_offset,

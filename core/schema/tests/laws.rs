@@ -1,10 +1,6 @@
 //! Laws: the table is consistent with itself, decoding and encoding reach a fixpoint, patches
 //! never panic, the OpenAPI documents refer to nothing they lack.
-#![allow(clippy::unwrap_used)]
 
-mod grow;
-
-use grow::{SCHEMA, every_kind, object};
 use knarr_schema::{
     ApiKind, ListKind, Presence, Scope, Shape, encode, json_patch, merge_patch,
     resource_version_offset, with_resource_version,
@@ -12,6 +8,8 @@ use knarr_schema::{
 use proptest::prelude::*;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
+
+use crate::grow::{SCHEMA, every_kind, object};
 
 fn inner(shape: &Shape) -> &Shape {
     match shape {

@@ -1,12 +1,10 @@
 //! Laws of the protobuf codec: what is written is read back, nothing makes it panic.
-#![allow(clippy::unwrap_used)]
 
-mod grow;
-
-use grow::{SCHEMA, object};
 use knarr_schema::{Envelope, ProtobufError, Schema, Shape, TypeId};
 use proptest::prelude::*;
 use serde_json::{Map, Value, json};
+
+use crate::grow::{SCHEMA, object};
 
 fn kind(group: &str, version: &str, kind: &str) -> TypeId {
     SCHEMA.kind_type(group, version, kind).unwrap()

@@ -1,5 +1,4 @@
 //! Somebody with a credential of their own, who tries what it is not for.
-#![allow(dead_code, reason = "each test file uses some of it")]
 
 use std::io::Write;
 use std::path::PathBuf;

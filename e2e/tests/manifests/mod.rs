@@ -1,5 +1,4 @@
 //! What the tests apply.
-#![allow(dead_code, reason = "each test file uses some of it")]
 
 /// Three replicas are ready.
 pub const READY_3: &str = "jsonpath={.status.readyReplicas}=3";

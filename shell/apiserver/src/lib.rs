@@ -15,6 +15,7 @@ mod encoding;
 mod encryption;
 mod flow_control;
 mod http;
+mod in_process;
 mod links;
 mod metrics;
 mod nodes;

@@ -7,18 +7,17 @@ mod remote;
 mod servers;
 mod stream;
 
+use std::pin::Pin;
 use std::sync::Arc;
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use knarr_api::{ApiRequest, ObjectKey, Resource};
-use knarr_apiserver::Server;
 use knarr_pki::{Kubeconfig, PkiError};
-use knarr_registry::{Body, Credential, Request, User};
 use serde_json::Value;
 
-pub use knarr_api::{ClientError, Method, PatchType};
-pub use knarr_registry::EventType;
-pub use stream::{StreamItem, WatchError, WatchStream};
+pub use knarr_api::{ClientError, EventType, Method, PatchType};
+pub use stream::{EventSource, StreamItem, WatchError, WatchStream};
 
 use remote::{Remote, Session};
 use servers::Servers;
@@ -31,16 +30,40 @@ pub struct Client {
     agent: &'static str,
 }
 
+/// An API server in this process, called with a component's identity.
+#[async_trait]
+pub trait InProcess: Send + Sync {
+    /// Serves a request; returns the status code and the body.
+    async fn send(&self, request: RawRequest<'_>) -> Result<(u16, Bytes), ClientError>;
+
+    /// Starts a watch.
+    async fn watch(&self, request: RawRequest<'_>) -> Result<Box<dyn EventSource>, ClientError>;
+}
+
+/// A request to an [`InProcess`] server.
+pub struct RawRequest<'a> {
+    /// The HTTP method.
+    pub method: Method,
+    /// Path and query.
+    pub target: &'a str,
+    /// The media type of the body.
+    pub content_type: &'a str,
+    /// `User-Agent`.
+    pub agent: &'a str,
+    /// The body; empty for none.
+    pub body: Bytes,
+}
+
 #[derive(Clone)]
 enum Transport {
-    InProcess(Arc<Server>, User),
+    InProcess(Arc<dyn InProcess>),
     Tls(Arc<Remote>),
 }
 
 impl Client {
     /// A client inside the server's process, with the identity of its component.
-    pub fn in_process(server: Arc<Server>, user: User) -> Self {
-        Self { transport: Transport::InProcess(server, user), agent: AGENT }
+    pub fn in_process(server: Arc<dyn InProcess>) -> Self {
+        Self { transport: Transport::InProcess(server), agent: AGENT }
     }
 
     /// A client of a server somewhere.
@@ -98,24 +121,20 @@ impl Client {
         content_type: &str,
         body: Bytes,
     ) -> Result<Bytes, ClientError> {
-        let (code, body) = match &self.transport {
-            Transport::InProcess(server, user) => {
-                let posted = (method == Method::Post).then(|| body.clone());
-                let mut request = request(user, method, target, content_type, body);
-                request.user_agent = self.agent.to_owned();
-                let response = server.call(request).await;
-                match &response.body {
-                    Body::Proxy(whom) if matches!(method, Method::Get | Method::Post) => {
-                        server.delegate(whom, posted).await.map_err(ClientError::Refused)?
-                    }
-                    _ => (response.code, response.bytes().ok_or_else(|| unexpected(target))?),
-                }
-            }
-            Transport::Tls(remote) => {
-                remote.send(method, target, (content_type, self.agent), body).await?
-            }
-        };
+        let request = RawRequest { method, target, content_type, agent: self.agent, body };
+        let (code, body) = self.round_trip(request).await?;
         if (200..300).contains(&code) { Ok(body) } else { Err(ClientError::of_answer(code, &body)) }
+    }
+
+    /// Boxed, so that callers in other crates do not compile the HTTP client again.
+    fn round_trip<'a>(&'a self, request: RawRequest<'a>) -> BoxFuture<'a, (u16, Bytes)> {
+        match &self.transport {
+            Transport::InProcess(server) => server.send(request),
+            Transport::Tls(remote) => {
+                let RawRequest { method, target, content_type, agent, body } = request;
+                Box::pin(remote.send(method, target, (content_type, agent), body))
+            }
+        }
     }
 
     async fn json(
@@ -247,39 +266,27 @@ impl Client {
         query: &str,
     ) -> Result<WatchStream, ClientError> {
         let target = format!("{}?watch=true&{query}", resource.path(namespace));
+        self.open_watch(&target).await
+    }
+
+    /// Boxed as [`Self::round_trip`] is.
+    fn open_watch<'a>(&'a self, target: &'a str) -> BoxFuture<'a, WatchStream> {
         match &self.transport {
-            Transport::InProcess(server, user) => {
-                let request = request(user, Method::Get, &target, JSON, Bytes::new());
-                let response = server.call(request).await;
-                match response.body {
-                    Body::Watch(spec) => Ok(WatchStream::in_process(server.watch(spec))),
-                    _ => {
-                        let body = response.bytes().unwrap_or_default();
-                        Err(ClientError::of_answer(response.code, &body))
-                    }
-                }
-            }
-            Transport::Tls(remote) => remote.watch(&target).await,
+            Transport::InProcess(server) => Box::pin(async move {
+                let (method, body) = (Method::Get, Bytes::new());
+                let request = RawRequest { method, target, content_type: JSON, agent: "", body };
+                server.watch(request).await.map(WatchStream::in_process)
+            }),
+            Transport::Tls(remote) => Box::pin(remote.watch(target)),
         }
     }
 }
 
+type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, ClientError>> + Send + 'a>>;
+
 const JSON: &str = "application/json";
 /// `User-Agent` of a program that has no name of its own.
 const AGENT: &str = "knarr";
-
-fn request(user: &User, method: Method, target: &str, content_type: &str, body: Bytes) -> Request {
-    let (path, query) = target.split_once('?').unwrap_or((target, ""));
-    let mut request = Request::new(method, path, Credential::Component(user.clone()));
-    request.query = query.to_owned();
-    request.content_type = content_type.to_owned();
-    request.body = Some(body);
-    request
-}
-
-fn unexpected(target: &str) -> ClientError {
-    ClientError::Unknown(format!("{target} answers with a stream"))
-}
 
 /// The CA of a server that is only known by its hash (from a join token), PEM.
 ///

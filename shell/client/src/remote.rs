@@ -14,8 +14,8 @@ use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client as Pool;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
+use knarr_api::Method;
 use knarr_pki::{Kubeconfig, PkiError, Trust};
-use knarr_registry::Method;
 use tower_service::Service;
 
 use crate::servers::{Current, Servers};

@@ -2,11 +2,11 @@
 
 use std::fmt;
 
+use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use knarr_apiserver::{Next, Watcher, WatcherEnd};
-use knarr_registry::EventType;
+use knarr_api::EventType;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
@@ -59,16 +59,23 @@ impl fmt::Display for WatchError {
     }
 }
 
+/// The events of a watch on an [`InProcess`](crate::InProcess) server.
+#[async_trait]
+pub trait EventSource: Send + Sync {
+    /// Waits for the next item. Cancel safe.
+    async fn next(&mut self) -> Result<StreamItem, WatchError>;
+}
+
 /// A watch in progress.
 pub struct WatchStream(Source);
 
 enum Source {
-    InProcess(Watcher),
+    InProcess(Box<dyn EventSource>),
     Remote(Incoming, BytesMut, Current),
 }
 
 impl WatchStream {
-    pub(crate) fn in_process(watcher: Watcher) -> Self {
+    pub(crate) fn in_process(watcher: Box<dyn EventSource>) -> Self {
         Self(Source::InProcess(watcher))
     }
 
@@ -82,27 +89,13 @@ impl WatchStream {
     /// [`WatchError`]; the watch is over then.
     pub async fn next(&mut self) -> Result<StreamItem, WatchError> {
         match &mut self.0 {
-            Source::InProcess(watcher) => watcher.next().await.map(item).map_err(|end| match end {
-                WatcherEnd::Done => WatchError::Closed,
-                WatcherEnd::Expired { .. } => WatchError::Expired,
-            }),
+            Source::InProcess(watcher) => watcher.next().await,
             Source::Remote(body, buffer, server) => tokio::select! {
                 biased;
                 line = next_line(body, buffer, server) => line,
                 // Its connection would take too long to find out that the server is gone.
                 () = server.gets_alternatives() => Err(WatchError::Closed),
             },
-        }
-    }
-}
-
-fn item(next: Next) -> StreamItem {
-    match next {
-        Next::Seen(seen) => {
-            StreamItem::Event { event: seen.event, object: seen.value, revision: seen.revision.0 }
-        }
-        Next::Bookmark(revision, initial_end) => {
-            StreamItem::Bookmark { revision: revision.0, initial_end }
         }
     }
 }

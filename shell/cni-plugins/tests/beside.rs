@@ -1,7 +1,6 @@
 //! The built-in plugins beside the reference ones (Debian's `containernetworking-plugins`): the
 //! same calls in network namespaces of their own, the same answers, and the same links, addresses,
 //! routes and rules; and each undoes what the other did. Needs root.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

@@ -1,6 +1,5 @@
 //! Addresses of a real DHCP server (dnsmasq) for links of containers, beside the reference plugin
 //! and its daemon. Needs root.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
@@ -149,7 +148,7 @@ impl Host {
 
     fn own_daemon(&self) -> Process {
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["--ignored", "--exact", "daemon"]).env(DAEMON, self.socket());
+        command.args(["--ignored", "--exact", "dhcp::daemon"]).env(DAEMON, self.socket());
         self.daemon(command)
     }
 

@@ -1,5 +1,4 @@
 //! Plugins are programs: these are shell scripts that write down what they were told.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -1,5 +1,4 @@
 //! A driver that only writes down what it is told, and a node that loses track of it.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs;
 use std::path::{Path, PathBuf};

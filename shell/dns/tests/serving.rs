@@ -1,5 +1,4 @@
 //! Questions over real sockets, with a server for the rest of the world that the test plays.
-#![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};

@@ -1,7 +1,4 @@
 //! Events on a real API server in this process.
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
-
-mod cluster;
 
 use std::collections::BTreeMap;
 
@@ -9,6 +6,8 @@ use knarr_api::Resource;
 use knarr_driver::Recorder;
 use knarr_reconcile::{Event, EventKind, EventSource};
 use serde_json::json;
+
+use crate::cluster;
 
 #[tokio::test]
 async fn what_was_told_before_a_stop_is_written_and_counted() {

@@ -1,13 +1,9 @@
 //! The scheduler on a real API server in this process: every Pod gets a node, and whoever is told
 //! to stop does so at once and leaves the rest to the next.
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
-
-mod cluster;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::cluster;
 use knarr_api::{ObjectKey, Resource};
 use knarr_client::Client;
 use knarr_driver::{Figures, Gauges, run_scheduler};
@@ -17,6 +13,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
+
+use crate::cluster::cluster;
 
 const PODS: Resource = Resource::new("v1", "pods");
 const NODES: Resource = Resource::new("v1", "nodes");

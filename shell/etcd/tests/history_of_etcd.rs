@@ -24,7 +24,6 @@
 //! "Several members" waits for consensus: one member has nobody to differ from or to lag behind.
 //! That a watch which is resumed after a crash does not go back, and that no read is stale, the
 //! simulation of the store shows for one (`shell/store/tests/linearizable`).
-#![allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

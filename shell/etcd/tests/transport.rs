@@ -1,6 +1,5 @@
 //! Connections as a server of HTTP/2 meets them: many calls at once, large answers to slow readers,
 //! clients that leave, and what is no HTTP/2 at all.
-#![allow(clippy::unwrap_used, reason = "a test fails where it stands")]
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

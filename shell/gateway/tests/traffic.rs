@@ -1,12 +1,8 @@
 //! Requests through a gateway without a cluster: objects are told to the model, endpoints are
 //! sockets of the test.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
-#[path = "traffic/requests.rs"]
 mod requests;
-#[path = "traffic/tls.rs"]
 mod tls;
-mod world;
 
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -21,7 +17,9 @@ use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use serde_json::json;
-use world::{Gateway, echo, endpoint, free_port};
+
+use crate::world;
+use crate::world::{Gateway, echo, endpoint, free_port};
 
 /// A route whose one rule has these fields.
 fn route(rule: &str) -> String {

@@ -156,25 +156,23 @@ impl Guest {
         String::from_utf8_lossy(&out.stdout).replace('\r', "")
     }
 
-    /// Runs tests of the calling test's own package there, each an executable with arguments
-    /// (`containers`, or `beside --ignored`), and hands back what came to the console.
+    /// Runs modules of the calling test's executable there, each with libtest's arguments
+    /// (`containers`, or `beside --ignored`), and returns the console output.
     ///
     /// # Panics
-    /// One of them fails.
-    pub fn run_tests(mut self, tests: &[&str]) -> String {
+    /// A test fails, or a module has none that would run.
+    pub fn run_tests(mut self, modules: &[&str]) -> String {
+        let own = std::env::current_exe().unwrap();
         let mut script = String::new();
-        for test in tests {
-            let (name, arguments) = test.split_once(' ').unwrap_or((test, ""));
-            let path = newest(name);
-            writeln!(script, "{} {arguments}; echo {name} ended with $?", path.display()).unwrap();
-            self.program(path);
+        for module in modules {
+            let (name, arguments) = module.split_once(' ').unwrap_or((module, ""));
+            let tests = tests_of(&own, name).join(" ");
+            writeln!(script, "{} {arguments} --exact {tests}", own.display()).unwrap();
         }
-        let said = self.run(&script);
-        for test in tests {
-            let name = test.split(' ').next().unwrap();
-            assert!(said.contains(&format!("{name} ended with 0")), "{said}");
-        }
-        said
+        self.program(own);
+        let output = self.run(&script);
+        assert_eq!(passing_runs(&output), modules.len(), "{output}");
+        output
     }
 
     fn copy_programs(&self) {
@@ -231,16 +229,21 @@ fn kernel_dir() -> PathBuf {
     set("XDG_CACHE_HOME").unwrap_or_else(home).join("knarr/guest")
 }
 
-/// The executable of another test of the calling one's package, built last.
-fn newest(test: &str) -> PathBuf {
-    let own = std::env::current_exe().unwrap();
-    let all = fs::read_dir(own.parent().unwrap()).unwrap().map(|entry| entry.unwrap().path());
-    let is_it = |path: &PathBuf| {
-        let name = path.file_name().unwrap().to_string_lossy();
-        name.strip_prefix(test).is_some_and(|rest| rest.starts_with('-') && !rest.contains('.'))
-    };
-    let age = |path: &PathBuf| fs::metadata(path).unwrap().modified().unwrap();
-    all.filter(is_it).max_by_key(age).unwrap_or_else(|| panic!("build the test {test:?} first"))
+/// The names of the tests in one module of a test executable.
+fn tests_of(executable: &Path, module: &str) -> Vec<String> {
+    let listed = Command::new(executable).args(["--list", "--format=terse"]).output().unwrap();
+    let listed = String::from_utf8(listed.stdout).unwrap();
+    let names = listed.lines().filter_map(|line| line.strip_suffix(": test"));
+    let prefix = format!("{module}::");
+    let names: Vec<_> = names.filter(|name| name.starts_with(&prefix)).map(str::to_owned).collect();
+    assert!(!names.is_empty(), "no test in module {module}");
+    names
+}
+
+/// How many runs of libtest succeeded with at least one test.
+fn passing_runs(output: &str) -> usize {
+    let results = output.lines().filter_map(|line| line.split_once("test result: ok. "));
+    results.filter(|(_, counts)| !counts.starts_with("0 passed")).count()
 }
 
 fn libraries(file: &Path) -> Vec<PathBuf> {
@@ -248,4 +251,23 @@ fn libraries(file: &Path) -> Vec<PathBuf> {
     let text = String::from_utf8(out.stdout).unwrap();
     let words = text.split_whitespace().filter(|word| word.starts_with('/'));
     words.map(PathBuf::from).filter(|path| path.is_file()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_run_without_tests_does_not_pass() {
+        let output = "test result: ok. 0 passed; 0 failed; 2 ignored
+            test result: ok. 10 passed; 0 failed; 0 ignored
+            test result: FAILED. 3 passed; 1 failed; 0 ignored";
+        assert_eq!(passing_runs(output), 1);
+    }
+
+    #[test]
+    #[should_panic(expected = "no test in module missing")]
+    fn a_module_without_tests_is_refused() {
+        tests_of(&std::env::current_exe().unwrap(), "missing");
+    }
 }

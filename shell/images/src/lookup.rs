@@ -71,10 +71,7 @@ mod tests {
 
     #[test]
     fn upper_layers_hide_lower_ones() {
-        if !rustix::process::geteuid().is_root() {
-            eprintln!("SKIPPED: needs root");
-            return;
-        }
+        assert!(rustix::process::geteuid().is_root(), "this test needs root");
         let dir = tempfile::tempdir().expect("a folder");
         let (upper, lower) = (dir.path().join("upper"), dir.path().join("lower"));
         for folder in ["upper/both", "upper/opaque", "lower/both", "lower/opaque", "lower/gone"] {

@@ -427,19 +427,13 @@ mod tests {
         Ok(unpacked.is_ok())
     }
 
-    fn is_root() -> bool {
-        let root = rustix::process::geteuid().is_root();
-        if !root {
-            eprintln!("SKIPPED: needs root");
-        }
-        root
+    fn require_root() {
+        assert!(rustix::process::geteuid().is_root(), "this test needs root");
     }
 
     /// Unpacks many layers, of which some must be such that they can be.
     fn check<S: Strategy>(layers: &S, tar: impl Fn(S::Value, &Path) -> Vec<u8>) {
-        if !is_root() {
-            return;
-        }
+        require_root();
         let unpacked = std::cell::Cell::new(0);
         let config =
             ProptestConfig { source_file: Some(file!()), ..ProptestConfig::with_cases(1000) };
@@ -471,9 +465,7 @@ mod tests {
     /// As containerd does, which resolves the parent of an entry in the layer and makes it.
     #[test]
     fn what_a_link_leads_to_is_made_for_what_lies_there() {
-        if !is_root() {
-            return;
-        }
+        require_root();
         let row = |kind, name: &str, target: &str| {
             let (name, target) = (name.into(), target.into());
             Row { kind, name, target }
@@ -497,9 +489,7 @@ mod tests {
 
     #[test]
     fn long_names_take_no_more_memory_than_they_may() {
-        if !is_root() {
-            return;
-        }
+        require_root();
         let deep = format!("/{}", "d/".repeat(500));
         let link = Row { kind: tar::EntryType::Symlink, name: "l".into(), target: deep };
         let unpacked = |rows: Vec<Row>| {
@@ -520,9 +510,7 @@ mod tests {
     /// Each link leads through folders that are missing to the next.
     #[test]
     fn links_that_lead_far_take_no_stack() {
-        if !is_root() {
-            return;
-        }
+        require_root();
         let dir = tempfile::tempdir_in("/dev/shm").expect("a folder");
         let links = (0..30).map(|number| Row {
             kind: tar::EntryType::Symlink,

@@ -1,5 +1,4 @@
 //! Archives, honest and hostile: what the store keeps of them.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -117,15 +116,12 @@ struct World {
     store: Store,
 }
 
-fn world() -> Option<World> {
-    if !rustix::process::geteuid().is_root() {
-        eprintln!("SKIPPED: needs root");
-        return None;
-    }
+fn world() -> World {
+    assert!(rustix::process::geteuid().is_root(), "this test needs root");
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("outside"), "untouched").unwrap();
     let store = Store::open(dir.path().join("store")).unwrap();
-    Some(World { dir, store })
+    World { dir, store }
 }
 
 impl World {
@@ -153,7 +149,7 @@ impl World {
 
 #[test]
 fn docker_and_oci_archives_of_one_image_are_one_image() {
-    let Some(world) = world() else { return };
+    let world = world();
     let layers = vec![
         tar_of(&[(DIR, "etc/", ""), (FILE, "etc/a", "one"), (FILE, "gone", "x")]),
         tar_of(&[(FILE, "etc/b", "two"), (FILE, ".wh.gone", ""), (HARD, "etc/c", "etc/b")]),
@@ -195,7 +191,7 @@ impl Read for Unlocked<'_> {
 
 #[test]
 fn nobody_waits_while_an_archive_is_read() {
-    let Some(world) = world() else { return };
+    let world = world();
     let archive = docker("a", &[tar_of(&[(FILE, "a", "one")])]);
     let lock = world.dir.path().join("store/lock");
     fs::write(&lock, "").unwrap();
@@ -204,7 +200,7 @@ fn nobody_waits_while_an_archive_is_read() {
 
 #[test]
 fn opaque_folders_and_replaced_names_are_overlay_s() {
-    let Some(world) = world() else { return };
+    let world = world();
     let layer = tar_of(&[
         (DIR, "d/", ""),
         (FILE, "d/.wh..wh..opq", ""),
@@ -228,7 +224,7 @@ fn opaque_folders_and_replaced_names_are_overlay_s() {
 
 #[test]
 fn hostile_archives_are_refused_and_leave_nothing() {
-    let Some(world) = world() else { return };
+    let world = world();
     let before = world.contents();
     let cases: [(&str, &[Row<'_>]); 6] = [
         ("a name with ..", &[(FILE, "../outside", "x")]),
@@ -251,7 +247,7 @@ fn hostile_archives_are_refused_and_leave_nothing() {
 /// Images of Nix, kaniko and bazel write their names so.
 #[test]
 fn a_leading_slash_is_the_root_of_the_image() {
-    let Some(world) = world() else { return };
+    let world = world();
     let outside = world.dir.path().join("outside");
     let outside = outside.to_str().unwrap();
     let layer = tar_of(&[
@@ -271,7 +267,7 @@ fn a_leading_slash_is_the_root_of_the_image() {
 /// `tmp/x` without an entry for `tmp`: it is as the layer below has it.
 #[test]
 fn folders_that_a_layer_does_not_describe_are_those_below() {
-    let Some(world) = world() else { return };
+    let world = world();
     let tmp = {
         let mut out = tar::Builder::new(Vec::new());
         let mut header = tar::Header::new_gnu();
@@ -302,7 +298,7 @@ fn folders_that_a_layer_does_not_describe_are_those_below() {
 
 #[test]
 fn rights_that_files_give_are_kept() {
-    let Some(world) = world() else { return };
+    let world = world();
     // cap_net_bind_service=ep, as setcap(8) writes it.
     let capability = [1, 0, 0, 2, 0, 4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     let mut out = tar::Builder::new(Vec::new());
@@ -335,7 +331,7 @@ fn rights_that_files_give_are_kept() {
 
 #[test]
 fn links_of_a_layer_lead_nowhere_else() {
-    let Some(world) = world() else { return };
+    let world = world();
     let outside = world.dir.path().join("outside");
     let dir = world.dir.path().to_str().unwrap();
     let layer = tar_of(&[
@@ -359,7 +355,7 @@ fn links_of_a_layer_lead_nowhere_else() {
 
 #[test]
 fn wrong_digests_sizes_and_platforms_are_refused() {
-    let Some(world) = world() else { return };
+    let world = world();
     let before = world.contents();
     let (layer, other) = (tar_of(&[(FILE, "a", "one")]), tar_of(&[(FILE, "a", "two")]));
     let honest = docker("a", std::slice::from_ref(&layer));
@@ -407,7 +403,7 @@ fn wrong_digests_sizes_and_platforms_are_refused() {
 
 #[test]
 fn what_an_interrupted_import_left_is_removed_by_the_next_change() {
-    let Some(world) = world() else { return };
+    let world = world();
     let left = world.dir.path().join("store/tmp/work/image0/abc/fs");
     fs::create_dir_all(&left).unwrap();
     let orphan = world.dir.path().join("store/layers/abc/fs");

@@ -1,5 +1,4 @@
 //! Layers from other nodes, which send what they like.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,8 +12,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::{Body, Frame};
 use knarr_images::{PeerBody, Peers, PullOptions, Puller, Store};
 
-mod support;
-use support::{Fake, Image, digest};
+use crate::support::{Fake, Image, digest};
 
 /// What another node makes of a layer before it sends it.
 type Answer = fn(Vec<u8>) -> Option<PeerBody>;
@@ -60,10 +58,7 @@ impl Body for Silence {
 
 #[tokio::test]
 async fn another_node_s_layer_is_taken_for_what_it_is() {
-    if !rustix::process::geteuid().is_root() {
-        eprintln!("SKIPPED: needs root");
-        return;
-    }
+    assert!(rustix::process::geteuid().is_root(), "this test needs root");
     let image = Image::new(&[("big", &[7; 100_000])]);
     let (layer, manifest) = (image.layers[0].clone(), digest(&image.manifest));
     let bytes = image.parts[&layer].clone();

@@ -1,5 +1,4 @@
 //! Pulls from registries that break off, lie, ask for proofs and send elsewhere.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs;
 use std::path::PathBuf;
@@ -10,8 +9,7 @@ use std::time::{Duration, Instant};
 use knarr_images::{Error, PullOptions, Puller, RegistryError, Stage, Store};
 use knarr_oci::credentials::AuthConfig;
 
-mod support;
-use support::{Fake, Image, Reply, architecture, digest};
+use crate::support::{Fake, Image, Reply, architecture, digest};
 
 struct World {
     dir: tempfile::TempDir,
@@ -19,14 +17,11 @@ struct World {
     puller: Puller,
 }
 
-fn world() -> Option<World> {
-    if !rustix::process::geteuid().is_root() {
-        eprintln!("SKIPPED: needs root");
-        return None;
-    }
+fn world() -> World {
+    assert!(rustix::process::geteuid().is_root(), "this test needs root");
     let dir = tempfile::tempdir().unwrap();
     let (store, puller) = open(&dir);
-    Some(World { dir, store, puller })
+    World { dir, store, puller }
 }
 
 fn open(dir: &tempfile::TempDir) -> (Arc<Store>, Puller) {
@@ -59,7 +54,7 @@ fn big() -> Image {
 
 #[tokio::test]
 async fn an_image_comes_by_tag_and_is_not_fetched_again() {
-    let Some(world) = world() else { return };
+    let world = world();
     let image = Image::new(&[("one", b"1"), ("two", b"2")]);
     let wanted = digest(&image.manifest);
     let fake = Fake::serve(move |request| image.reply(request));
@@ -85,7 +80,7 @@ async fn an_image_comes_by_tag_and_is_not_fetched_again() {
 
 #[tokio::test]
 async fn a_broken_connection_is_taken_up_where_it_broke() {
-    let Some(world) = world() else { return };
+    let world = world();
     let image = big();
     let layer = image.layers[0].clone();
     let size = image.parts[&layer].len();
@@ -106,7 +101,7 @@ async fn a_broken_connection_is_taken_up_where_it_broke() {
 
 #[tokio::test]
 async fn a_document_that_breaks_off_comes_anew() {
-    let Some(world) = world() else { return };
+    let world = world();
     let image = Image::new(&[("one", b"1")]);
     let count = AtomicUsize::new(0);
     let fake = Fake::serve(move |request| {
@@ -120,7 +115,7 @@ async fn a_document_that_breaks_off_comes_anew() {
 
 #[tokio::test]
 async fn what_came_survives_a_restart() {
-    let Some(world) = world() else { return };
+    let world = world();
     let image = big();
     let layer = image.layers[0].clone();
     let (part, count) = (layer.clone(), AtomicUsize::new(0));
@@ -144,7 +139,7 @@ async fn what_came_survives_a_restart() {
 
 #[tokio::test]
 async fn a_server_that_knows_no_ranges_begins_anew() {
-    let Some(world) = world() else { return };
+    let world = world();
     let image = big();
     let layer = image.layers[0].clone();
     let (part, count) = (layer.clone(), AtomicUsize::new(0));
@@ -163,7 +158,7 @@ async fn a_server_that_knows_no_ranges_begins_anew() {
 
 #[tokio::test]
 async fn a_token_is_fetched_once_with_the_credentials() {
-    let Some(world) = world() else { return };
+    let world = world();
     let image = Image::new(&[("one", b"1")]);
     let fake = Fake::serve(move |request| {
         let host = request.header("host");
@@ -192,7 +187,7 @@ async fn a_token_is_fetched_once_with_the_credentials() {
 
 #[tokio::test]
 async fn too_many_requests_are_repeated_when_the_registry_says() {
-    let Some(world) = world() else { return };
+    let world = world();
     let image = Image::new(&[("one", b"1")]);
     let count = AtomicUsize::new(0);
     let fake = Fake::serve(move |request| match count.fetch_add(1, Ordering::SeqCst) {
@@ -207,7 +202,7 @@ async fn too_many_requests_are_repeated_when_the_registry_says() {
 
 #[tokio::test]
 async fn a_registry_that_stays_broken_is_given_up() {
-    let Some(world) = world() else { return };
+    let world = world();
     let fake = Fake::serve(|_| Reply::of(500).with("Retry-After", "0"));
     let why = world.refused(&fake.name("a:1")).await;
     assert!(matches!(why, RegistryError::Status(500, _)), "{why:?}");
@@ -216,7 +211,7 @@ async fn a_registry_that_stays_broken_is_given_up() {
 
 #[tokio::test]
 async fn other_contents_than_named_are_refused_and_not_kept() {
-    let Some(world) = world() else { return };
+    let world = world();
     for what in ["blobs/sha256:layer", "config", "manifest", "longer"] {
         let mut image = Image::new(&[("one", b"1")]);
         let layer = image.layers[0].clone();
@@ -248,7 +243,7 @@ async fn other_contents_than_named_are_refused_and_not_kept() {
 
 #[tokio::test]
 async fn limits_hold_before_anything_big_is_fetched() {
-    let Some(world) = world() else { return };
+    let world = world();
     let fake = Fake::serve(|_| Reply::ok(vec![b' '; (4 << 20) + 1]));
     let why = world.refused(&fake.name("a:1")).await.to_string();
     assert!(why.contains("is longer than 4194304 bytes"), "{why}");
@@ -262,7 +257,7 @@ async fn limits_hold_before_anything_big_is_fetched() {
 
 #[tokio::test]
 async fn a_redirect_to_another_host_takes_no_credentials_along() {
-    let Some(world) = world() else { return };
+    let world = world();
     let image = Image::new(&[("one", b"1")]);
     let blobs = image.clone();
     let elsewhere = Fake::serve(move |request| blobs.reply(request));
@@ -284,7 +279,7 @@ async fn a_redirect_to_another_host_takes_no_credentials_along() {
 
 #[tokio::test]
 async fn a_host_that_a_registry_leads_to_gets_no_credentials_for_the_asking() {
-    let Some(world) = world() else { return };
+    let world = world();
     let image = Image::new(&[("one", b"1")]);
     let elsewhere = Fake::serve(move |request| match request.path.starts_with("/token") {
         true => Reply::ok(r#"{"token": "t0ken"}"#),
@@ -308,7 +303,7 @@ async fn a_host_that_a_registry_leads_to_gets_no_credentials_for_the_asking() {
 
 #[tokio::test]
 async fn an_index_leads_to_this_machine_s_image() {
-    let Some(world) = world() else { return };
+    let world = world();
     let (own, other) = (Image::new(&[("own", b"1")]), Image::new(&[("other", b"2")]));
     let row = |image: &Image, architecture: &str| {
         serde_json::json!({"mediaType": "application/vnd.oci.image.manifest.v1+json",
@@ -338,7 +333,7 @@ async fn an_index_leads_to_this_machine_s_image() {
 
 #[tokio::test]
 async fn docker_s_first_schema_is_refused_by_name() {
-    let Some(world) = world() else { return };
+    let world = world();
     let manifest = br#"{"schemaVersion": 1}"#.to_vec();
     let parts = [(digest(&manifest), manifest.clone())].into();
     let image = Image { manifest, parts, ..Image::default() };
@@ -349,7 +344,7 @@ async fn docker_s_first_schema_is_refused_by_name() {
 
 #[tokio::test]
 async fn a_layer_that_two_pulls_want_comes_once() {
-    let Some(world) = world() else { return };
+    let world = world();
     let bytes = vec![7; 1_000_000];
     let one = Image::new(&[("shared", &bytes), ("one", b"1")]);
     let two = Image::new(&[("shared", &bytes), ("two", b"2")]);
@@ -368,7 +363,7 @@ async fn a_layer_that_two_pulls_want_comes_once() {
 
 #[tokio::test]
 async fn a_pull_that_is_dropped_stops_and_the_next_one_goes_on() {
-    let Some(world) = world() else { return };
+    let world = world();
     let image = big();
     let layer = image.layers[0].clone();
     let part = layer.clone();
@@ -398,7 +393,7 @@ async fn a_pull_that_is_dropped_stops_and_the_next_one_goes_on() {
 
 #[tokio::test]
 async fn what_failed_pulls_left_goes_after_a_day() {
-    let Some(world) = world() else { return };
+    let world = world();
     let image = Image::new(&[("good", b"1"), ("bad", b"2")]);
     let (good, bad) = (image.layers[0].clone(), image.layers[1].clone());
     let (done, unpacked) = std::sync::mpsc::channel();
@@ -432,7 +427,7 @@ async fn what_failed_pulls_left_goes_after_a_day() {
 
 #[tokio::test]
 async fn a_mirror_comes_first_and_never_sees_credentials() {
-    let Some(world) = world() else { return };
+    let world = world();
     let image = Image::new(&[("one", b"1")]);
     let (own, tag) = (image.clone(), digest(&image.manifest));
     let mirror = Fake::serve(move |request| match request.path.contains("/blobs/") {
@@ -464,7 +459,7 @@ async fn a_mirror_comes_first_and_never_sees_credentials() {
 
 #[tokio::test]
 async fn an_exported_image_is_imported_as_it_was() {
-    let Some(world) = world() else { return };
+    let world = world();
     let image = Image::new(&[("one", b"1"), ("two", b"2")]);
     let fake = Fake::serve(move |request| image.reply(request));
     let name = fake.name("a:1");

@@ -115,10 +115,7 @@ mod tests {
 
     #[test]
     fn nothing_below_a_mount_is_removed() {
-        if !rustix::process::geteuid().is_root() {
-            eprintln!("SKIPPED: needs root");
-            return;
-        }
+        assert!(rustix::process::geteuid().is_root(), "this test needs root");
         let dir = tempfile::tempdir().expect("a folder");
         let (tree, other) = (dir.path().join("tree"), dir.path().join("other"));
         fs::create_dir_all(tree.join("a/mounted")).expect("made");

@@ -1,5 +1,4 @@
 //! Quotas on another kernel than the one that runs this: not every one has them.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 #[test]
 fn folders_are_bounded_where_file_systems_can() {

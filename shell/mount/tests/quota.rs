@@ -1,5 +1,4 @@
 //! What a folder with a bound takes, on the file systems that keep project quotas.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs;
 use std::io::ErrorKind;

@@ -1,5 +1,4 @@
 //! Datagrams that only neighbours can send.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;

@@ -1,5 +1,4 @@
 //! Routes to other nodes' Pods, as the kernel has them while they change. Needs root.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -11,8 +10,7 @@ use knarr_api::ip::Cidr;
 use knarr_net::{Namespace, Network, RoutesChanged};
 use knarr_netplan::{PodRoute, RoutePlan, Way};
 
-#[path = "../../proxy/tests/namespaces/mod.rs"]
-mod namespaces;
+use crate::namespaces;
 
 const INSTANCE: &str = "rt00";
 const PODS: [&str; 2] = ["10.42.1.0/24", "fd42:0:0:1::/64"];

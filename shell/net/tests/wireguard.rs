@@ -1,5 +1,4 @@
 //! Two nodes that encrypt for each other, and somebody on the wire between them who listens.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
 
 use std::fs::File;
 use std::io::{ErrorKind, Read};

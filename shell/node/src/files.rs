@@ -426,10 +426,7 @@ mod tests {
 
     #[test]
     fn a_folder_in_memory_has_its_bound() {
-        if !rustix::process::geteuid().is_root() {
-            eprintln!("SKIPPED: needs root");
-            return;
-        }
+        assert!(rustix::process::geteuid().is_root(), "this test needs root");
         let dir = tempfile::tempdir().expect("a folder");
         let own = dir.path().join("volume");
         empty(&own, Some(1 << 20), None).expect("made");

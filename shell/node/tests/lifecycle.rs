@@ -1,8 +1,5 @@
 //! Pods from their binding to their end, on a real API server in this process and a runtime
 //! without containers: what the node asks of CRI, and what it tells of it.
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
-
-mod support;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,8 +16,9 @@ use knarr_registry::{Access, Config, Plugins, PodSecurity, User};
 use knarr_store::sim::{SimClock, SimDisk};
 use knarr_store::{Store, StoreConfig};
 use serde_json::{Value, json};
-use support::FakeRuntime;
 use tokio::sync::{mpsc, watch};
+
+use crate::support::FakeRuntime;
 
 const PODS: Resource = Resource::new("v1", "pods");
 const EVENTS: Resource = Resource::new("v1", "events");
@@ -193,7 +191,7 @@ async fn api_server(authority: &Authority) -> Client {
     let server =
         Server::new(store, authority, ServerConfig::new(pipeline, node_client)).await.unwrap();
     server.bootstrap().await.unwrap();
-    let client = Client::in_process(server, User::new("system:apiserver", &["system:masters"]));
+    let client = server.client(User::new("system:apiserver", &["system:masters"]));
     let account = json!({"metadata": {"name": "default"}});
     client.create(ACCOUNTS, "default", &account).await.unwrap();
     client

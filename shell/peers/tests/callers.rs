@@ -1,6 +1,5 @@
 //! Who is let in, and who is not: members that somebody does not know yet, and those that do not
 //! know the group's version.
-#![allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

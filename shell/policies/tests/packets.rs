@@ -18,9 +18,7 @@ use knarr_reconcile::Change;
 use serde_json::{Value, json};
 use socket2::{Domain, Protocol, Socket, Type};
 
-#[path = "../../proxy/tests/namespaces/mod.rs"]
-mod namespaces;
-use namespaces::{Namespace, ip, nft, open};
+use crate::namespaces::{Namespace, ip, nft, open};
 
 struct World {
     node: Namespace,

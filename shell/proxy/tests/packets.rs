@@ -14,8 +14,7 @@ use knarr_proxy::{Proxy, ProxyConfig};
 use knarr_reconcile::Change;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-mod namespaces;
-use namespaces::{Namespace, block_on, ip, nft, open};
+use crate::namespaces::{Namespace, block_on, ip, nft, open};
 
 struct World {
     node: Namespace,

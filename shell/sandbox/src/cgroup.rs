@@ -425,10 +425,8 @@ mod tests {
     #[test]
     fn version_2_fences_devices_by_a_program() {
         let found = Hierarchies::detect().expect("a mount table");
-        let Some(point) = found.unified.filter(|_| rustix::process::geteuid().is_root()) else {
-            eprintln!("SKIPPED: needs root and a version 2 hierarchy");
-            return;
-        };
+        assert!(rustix::process::geteuid().is_root(), "this test needs root");
+        let point = found.unified.expect("this test needs a cgroup v2 hierarchy");
         let dir = point.join(format!("knarr-devices-{}", std::process::id()));
         fs::create_dir(&dir).expect("a group");
         let rule = |allow, kind, major, minor, access: &str| DeviceRule {

@@ -1,7 +1,4 @@
 //! Containers that AppArmor confines. `guest.rs` runs this: the machine of the tests may have none.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
-
-mod support;
 
 use std::collections::BTreeMap;
 
@@ -11,7 +8,8 @@ use knarr_oci::image::ImageConfig;
 use knarr_oci::spec::Rootfs;
 use knarr_sandbox::CreateContainer;
 use rustix::process::Pid;
-use support::{World, probe};
+
+use crate::support::{World, probe};
 
 #[test]
 #[ignore = "needs a kernel with AppArmor, and apparmor_parser"]

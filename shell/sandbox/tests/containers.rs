@@ -1,7 +1,4 @@
 //! Real containers: what runs in them sees what CRI promises, and nothing is left of them.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
-
-mod support;
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -9,22 +6,13 @@ use std::time::{Duration, Instant};
 use knarr_oci::cri::*;
 use knarr_oci::spec::{NetworkNs, Rootfs};
 use knarr_sandbox::{CreateContainer, Error, Hierarchies, Session, StreamOptions};
-use support::{ExecSync, World, can_run, output, probe};
 
-/// A world with one sandbox; the test is skipped without root.
-macro_rules! sandbox_or_skip {
-    ($world:ident, $sandbox:ident) => {
-        if !can_run() {
-            return;
-        }
-        let $world = World::new();
-        let $sandbox = $world.sandbox();
-    };
-}
+use crate::support::{ExecSync, World, output, probe};
 
 #[test]
 fn a_container_runs_logs_and_ends() {
-    sandbox_or_skip!(world, sandbox);
+    let world = World::new();
+    let sandbox = world.sandbox();
     let commands =
         ["echo", "hello", "err", "oops", "pid", "cat", "/proc/sys/kernel/hostname", "exit", "3"];
     let (status, out) = world.run(&sandbox, &probe(&commands));
@@ -36,7 +24,8 @@ fn a_container_runs_logs_and_ends() {
 
 #[test]
 fn log_lines_name_their_stream_and_partial_lines() {
-    sandbox_or_skip!(world, sandbox);
+    let world = World::new();
+    let sandbox = world.sandbox();
     let id = world.start(&sandbox, &probe(&["err", "oops", "partial", "no newline"]));
     let log = fs::read_to_string(world.exit_of(&id).log_path).unwrap();
     let tails: Vec<&str> = log.lines().map(|line| line.split_once(' ').unwrap().1).collect();
@@ -47,7 +36,8 @@ fn log_lines_name_their_stream_and_partial_lines() {
 
 #[test]
 fn a_rotated_log_goes_on_in_a_new_file() {
-    sandbox_or_skip!(world, sandbox);
+    let world = World::new();
+    let sandbox = world.sandbox();
     let id = world.start(&sandbox, &probe(&["polite", "echo", "up", "pause"]));
     wait_for_output(&world, &id, "up\n");
     let path = world.runtime().container_status(&id).unwrap().log_path;
@@ -62,7 +52,8 @@ fn a_rotated_log_goes_on_in_a_new_file() {
 
 #[test]
 fn a_process_has_the_user_groups_home_and_folder_asked_for() {
-    sandbox_or_skip!(world, sandbox);
+    let world = World::new();
+    let sandbox = world.sandbox();
     let mut config = probe(&["id"]);
     config.working_dir = "/tmp".into();
     let security = &mut config.linux.security_context;
@@ -75,7 +66,8 @@ fn a_process_has_the_user_groups_home_and_folder_asked_for() {
 
 #[test]
 fn a_part_of_a_volume_is_never_a_part_of_the_node() {
-    sandbox_or_skip!(world, sandbox);
+    let world = World::new();
+    let sandbox = world.sandbox();
     let volume = world.dir.path().join("volume");
     fs::create_dir_all(volume.join("part/deep")).unwrap();
     fs::write(volume.join("part/file"), "mine\n").unwrap();
@@ -118,7 +110,8 @@ fn a_part_of_a_volume_is_never_a_part_of_the_node() {
 
 #[test]
 fn capabilities_no_new_privs_and_seccomp_hold() {
-    sandbox_or_skip!(world, sandbox);
+    let world = World::new();
+    let sandbox = world.sandbox();
     let commands = ["status", "unshare", "clone3", "keyctl"];
     let (_, root) = world.run(&sandbox, &probe(&commands));
     for expected in [
@@ -160,7 +153,8 @@ fn capabilities_no_new_privs_and_seccomp_hold() {
 #[test]
 fn a_container_has_the_huge_pages_that_the_node_has() {
     rustix::thread::disable_transparent_huge_pages(true).unwrap();
-    sandbox_or_skip!(world, sandbox);
+    let world = World::new();
+    let sandbox = world.sandbox();
     let (_, status) = world.run(&sandbox, &probe(&["status"]));
     assert!(status.contains("THP_enabled:\t1"), "{status}");
     world.finish();
@@ -168,7 +162,8 @@ fn a_container_has_the_huge_pages_that_the_node_has() {
 
 #[test]
 fn proc_sys_and_devices_are_fenced() {
-    sandbox_or_skip!(world, sandbox);
+    let world = World::new();
+    let sandbox = world.sandbox();
     let commands = [
         "cat",
         "/proc/interrupts",
@@ -205,7 +200,8 @@ fn proc_sys_and_devices_are_fenced() {
 
 #[test]
 fn mounts_are_bound_read_only_and_never_outside_the_root() {
-    sandbox_or_skip!(world, sandbox);
+    let world = World::new();
+    let sandbox = world.sandbox();
     let volume = world.dir.path().join("volume");
     fs::create_dir_all(&volume).unwrap();
     fs::write(volume.join("file"), "from the host\n").unwrap();
@@ -253,7 +249,8 @@ fn mounts_are_bound_read_only_and_never_outside_the_root() {
 
 #[test]
 fn programs_that_cannot_start_are_explained() {
-    sandbox_or_skip!(world, sandbox);
+    let world = World::new();
+    let sandbox = world.sandbox();
     for (command, expected) in [
         ("nothing", r#"exec: "nothing": executable file not found in $PATH"#),
         ("/nothing", r#"exec: "/nothing": stat /nothing: no such file or directory"#),
@@ -280,7 +277,8 @@ fn programs_that_cannot_start_are_explained() {
 
 #[test]
 fn stopping_asks_first_and_kills_at_the_deadline() {
-    sandbox_or_skip!(world, sandbox);
+    let world = World::new();
+    let sandbox = world.sandbox();
     let polite = world.start(&sandbox, &probe(&["polite", "echo", "up", "pause"]));
     wait_for_output(&world, &polite, "up\n");
     world.runtime().stop_container(&polite, Duration::from_secs(10)).unwrap();
@@ -310,7 +308,8 @@ fn wait_for_output(world: &World, id: &str, wanted: &str) {
 
 #[test]
 fn memory_beyond_the_limit_is_an_oom_kill() {
-    sandbox_or_skip!(world, sandbox);
+    let world = World::new();
+    let sandbox = world.sandbox();
     let mut config = probe(&["eat", "64"]);
     config.linux.resources.memory_limit_in_bytes = 16 << 20;
     config.linux.resources.memory_swap_limit_in_bytes = 16 << 20;
@@ -325,7 +324,8 @@ fn memory_beyond_the_limit_is_an_oom_kill() {
 
 #[test]
 fn exec_runs_inside_and_is_killed_in_time() {
-    sandbox_or_skip!(world, sandbox);
+    let world = World::new();
+    let sandbox = world.sandbox();
     let id = world.start(&sandbox, &probe(&["polite", "pause"]));
     let exec = |commands: &[&str], timeout| {
         let command: Vec<String> =
@@ -359,7 +359,8 @@ fn exec_runs_inside_and_is_killed_in_time() {
 
 #[test]
 fn standard_streams_belong_to_the_user() {
-    sandbox_or_skip!(world, sandbox);
+    let world = World::new();
+    let sandbox = world.sandbox();
     let commands =
         ["write", "/dev/stdout", "a", "write", "/dev/stderr", "b", "access", "/dev/null"];
     let written = "/dev/stdout write ok\n/dev/stderr write ok\n/dev/null access ok\n";
@@ -384,7 +385,8 @@ fn standard_streams_belong_to_the_user() {
 
 #[test]
 fn a_command_has_an_environment_of_any_length() {
-    sandbox_or_skip!(world, sandbox);
+    let world = World::new();
+    let sandbox = world.sandbox();
     let mut config = probe(&["polite", "pause"]);
     let value = "x".repeat(100_000);
     config.envs =
@@ -401,7 +403,8 @@ fn a_command_has_an_environment_of_any_length() {
 /// As the image says, whatever the root is and whoever the user.
 #[test]
 fn volumes_and_folders_of_an_image_are_there() {
-    sandbox_or_skip!(world, sandbox);
+    let world = World::new();
+    let sandbox = world.sandbox();
     fs::create_dir_all(world.layer().join("data/sub")).unwrap();
     fs::write(world.layer().join("data/file"), "of the image\n").unwrap();
     let mut image = knarr_oci::image::ImageConfig::default();
@@ -448,7 +451,8 @@ fn volumes_and_folders_of_an_image_are_there() {
 
 #[test]
 fn a_terminal_is_one() {
-    sandbox_or_skip!(world, sandbox);
+    let world = World::new();
+    let sandbox = world.sandbox();
     let config = ContainerConfig { tty: true, ..probe(&["tty"]) };
     assert_eq!(world.run(&sandbox, &config).1.trim_end(), "tty=1");
     world.finish();
@@ -456,9 +460,6 @@ fn a_terminal_is_one() {
 
 #[test]
 fn processes_are_shared_when_asked() {
-    if !can_run() {
-        return;
-    }
     let world = World::new();
     let mut config = world.sandbox_config();
     config.linux.security_context.namespace_options.pid = NamespaceMode::Pod;
@@ -473,9 +474,6 @@ fn processes_are_shared_when_asked() {
 
 #[test]
 fn a_pod_has_clocks_of_its_own_if_it_asks() {
-    if !can_run() {
-        return;
-    }
     let world = World::new();
     for users in [UserNamespace::Node, UserNamespace::Pod] {
         let mut config = world.sandbox_config();
@@ -491,9 +489,6 @@ fn a_pod_has_clocks_of_its_own_if_it_asks() {
 
 #[test]
 fn another_image_is_a_volume_for_reading() {
-    if !can_run() {
-        return;
-    }
     let world = World::new();
     let upper = world.dir.path().join("upper-layer");
     fs::create_dir_all(upper.join("etc")).unwrap();
@@ -527,7 +522,8 @@ fn another_image_is_a_volume_for_reading() {
 
 #[test]
 fn a_container_sees_the_processes_of_its_target() {
-    sandbox_or_skip!(world, sandbox);
+    let world = World::new();
+    let sandbox = world.sandbox();
     let target = world.start(&sandbox, &probe(&["polite", "pause"]));
     let mut config = probe(&["cat", "/proc/1/cmdline", "kill", "1"]);
     let options = &mut config.linux.security_context.namespace_options;
@@ -542,7 +538,8 @@ fn a_container_sees_the_processes_of_its_target() {
 
 #[test]
 fn huge_pages_are_for_those_that_have_a_limit() {
-    sandbox_or_skip!(world, sandbox);
+    let world = World::new();
+    let sandbox = world.sandbox();
     let mut config = probe(&["polite", "pause"]);
     let limit = |limit| HugepageLimit { page_size: "2MB".into(), limit };
     config.linux.resources.hugepage_limits = vec![limit(4 << 20)];
@@ -559,7 +556,8 @@ fn huge_pages_are_for_those_that_have_a_limit() {
 
 #[test]
 fn limits_change_while_it_runs() {
-    sandbox_or_skip!(world, sandbox);
+    let world = World::new();
+    let sandbox = world.sandbox();
     let mut config = probe(&["polite", "pause"]);
     config.linux.resources.memory_limit_in_bytes = 64 << 20;
     let id = world.start(&sandbox, &config);

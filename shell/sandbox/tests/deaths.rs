@@ -1,7 +1,4 @@
 //! Agents and shims that die: what runs goes on or ends as promised, and nothing is left behind.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
-
-mod support;
 
 use std::fs;
 use std::time::Duration;
@@ -9,13 +6,11 @@ use std::time::Duration;
 use knarr_oci::cri::*;
 use knarr_oci::spec::NetworkNs;
 use knarr_sandbox::{Error, Event, cleanup};
-use support::{ExecSync, World, can_run, probe};
+
+use crate::support::{ExecSync, World, probe};
 
 #[test]
 fn a_new_agent_adopts_what_runs_and_hears_what_ended() {
-    if !can_run() {
-        return;
-    }
     let mut world = World::new();
     let sandbox = world.sandbox();
     let lasting = world.start(&sandbox, &probe(&["polite", "echo", "up", "pause"]));
@@ -61,9 +56,6 @@ fn wait_for_file(world: &World, sandbox: &str, container: &str, name: &str) {
 
 #[test]
 fn a_killed_shim_takes_its_containers_along() {
-    if !can_run() {
-        return;
-    }
     let world = World::new();
     let sandbox = world.sandbox();
     let mut shared = probe(&["deaf", "orphans", "pause"]);
@@ -114,9 +106,6 @@ fn has_ended(process: &std::os::fd::OwnedFd) -> bool {
 
 #[test]
 fn a_shim_that_does_not_answer_is_killed() {
-    if !can_run() {
-        return;
-    }
     let world = World::new();
     let sandbox = world.sandbox();
     let id = world.start(&sandbox, &probe(&["deaf", "orphans", "pause"]));
@@ -131,9 +120,6 @@ fn a_shim_that_does_not_answer_is_killed() {
 /// An older agent may come back after a newer one.
 #[test]
 fn a_sandbox_of_an_unknown_version_does_not_run_on() {
-    if !can_run() {
-        return;
-    }
     for (name, known) in [("container.json", "\"Cgroup\""), ("sandbox.json", "\"network\":\"New\"")]
     {
         let mut world = World::new();
@@ -157,9 +143,6 @@ fn a_sandbox_of_an_unknown_version_does_not_run_on() {
 
 #[test]
 fn a_shim_that_died_unseen_is_found_dead() {
-    if !can_run() {
-        return;
-    }
     let mut world = World::new();
     let sandbox = world.sandbox();
     let mut config = probe(&["pause"]);
@@ -179,9 +162,6 @@ fn a_shim_that_died_unseen_is_found_dead() {
 
 #[test]
 fn cleanup_removes_a_whole_instance() {
-    if !can_run() {
-        return;
-    }
     let mut world = World::new();
     for _ in 0..2 {
         let sandbox = world.sandbox();
@@ -205,9 +185,6 @@ fn cleanup_removes_a_whole_instance() {
 
 #[test]
 fn a_sandbox_that_cannot_be_made_leaves_nothing() {
-    if !can_run() {
-        return;
-    }
     let world = World::new();
     let path = NetworkNs::Path("/nowhere/netns".into());
     let error = world.runtime().run_pod_sandbox(&world.sandbox_config(), path).unwrap_err();
@@ -217,9 +194,6 @@ fn a_sandbox_that_cannot_be_made_leaves_nothing() {
 
 #[test]
 fn a_group_outside_the_pods_is_refused() {
-    if !can_run() {
-        return;
-    }
     let world = World::new();
     for group in ["", "/", "kubepods", "/a/../b"] {
         let mut config = world.sandbox_config();
@@ -232,9 +206,6 @@ fn a_group_outside_the_pods_is_refused() {
 
 #[test]
 fn a_shim_starts_though_another_program_has_its_place() {
-    if !can_run() {
-        return;
-    }
     let mut world = World::new();
     let program = world.dir.path().join("shim");
     fs::copy(env!("CARGO_BIN_EXE_knarr-pod-shim"), &program).unwrap();
@@ -251,9 +222,6 @@ fn a_shim_starts_though_another_program_has_its_place() {
 /// Hundreds of containers that do not listen to SIGTERM hold up nobody, and all go when told to.
 #[test]
 fn slow_ends_hold_nobody_up() {
-    if !can_run() {
-        return;
-    }
     let world = World::new();
     let many = || {
         let sandbox = world.sandbox();

@@ -1,11 +1,10 @@
 //! The same containers on the kernel that most people have: Debian's cloud kernel, whose control
 //! groups are version 2 alone, and which has AppArmor. Machines that run these tests may have
 //! neither.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
-
-mod support;
 
 use knarr_guest::Guest;
+
+use crate::support;
 
 fn guest() -> Guest {
     let mut guest = Guest::new();

@@ -2,9 +2,6 @@
 //!
 //! Each test is written as an attacker, by what it may do: nothing, a capability that was given to
 //! it, or a volume that it fills before another container starts.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
-
-mod support;
 
 use std::fs;
 use std::path::PathBuf;
@@ -12,7 +9,9 @@ use std::time::Duration;
 
 use knarr_oci::cri::*;
 use knarr_oci::spec::NetworkNs;
-use support::{ExecSync, World, can_run, output, probe};
+
+use crate::support;
+use crate::support::{ExecSync, World, output, probe};
 
 /// What nobody in a container may read.
 const SECRET: &str = "the node's own";
@@ -23,14 +22,11 @@ struct Node {
     mark: PathBuf,
 }
 
-fn node() -> Option<Node> {
-    if !can_run() {
-        return None;
-    }
+fn node() -> Node {
     let world = World::new();
     let mark = world.dir.path().join("mark");
     fs::write(&mark, SECRET).unwrap();
-    Some(Node { world, mark })
+    Node { world, mark }
 }
 
 impl Node {
@@ -85,7 +81,7 @@ const OUTSIDE: &str = "current working directory is outside of container mount n
 
 #[test]
 fn a_working_folder_is_one_of_the_container() {
-    let Some(node) = node() else { return };
+    let node = node();
     // Whoever started the agent left it a folder open, and so may have left it to its shims.
     let left = rustix::fs::open("/", rustix::fs::OFlags::RDONLY, rustix::fs::Mode::empty());
     let sandbox = node.shared();
@@ -109,7 +105,7 @@ fn a_working_folder_is_one_of_the_container() {
 
 #[test]
 fn the_first_process_of_a_pod_has_nothing_to_take() {
-    let Some(node) = node() else { return };
+    let node = node();
     let sandbox = node.shared();
     let through = format!("/proc/1/root{}", node.mark());
     let commands =
@@ -126,7 +122,7 @@ fn the_first_process_of_a_pod_has_nothing_to_take() {
 
 #[test]
 fn orphans_of_a_pod_are_reaped() {
-    let Some(node) = node() else { return };
+    let node = node();
     let sandbox = node.shared();
     let (_, out) = node.world.run(&sandbox, &sharing(&["leave", "zombies"]));
     assert_eq!(out, "zombies=0\n");
@@ -135,7 +131,7 @@ fn orphans_of_a_pod_are_reaped() {
 
 #[test]
 fn what_enters_a_container_shows_nothing_of_the_node() {
-    let Some(node) = node() else { return };
+    let node = node();
     let hunt = |config: ContainerConfig| able(config, "SYS_PTRACE");
     let exec = |id: &str, times: usize| {
         for _ in 0..times {
@@ -170,7 +166,7 @@ fn what_enters_a_container_shows_nothing_of_the_node() {
 
 #[test]
 fn what_hides_is_the_node_s_null_device() {
-    let Some(node) = node() else { return };
+    let node = node();
     let sandbox = node.world.sandbox();
     let dev = node.world.dir.path().join("dev");
     fs::create_dir(&dev).unwrap();
@@ -197,7 +193,7 @@ fn what_hides_is_the_node_s_null_device() {
 /// Each would have the node's own device with another mode or owner.
 #[test]
 fn the_node_s_null_device_stays_as_it_is() {
-    let Some(node) = node() else { return };
+    let node = node();
     let sandbox = node.world.sandbox();
     let commands = ["chmod", "/proc/keys", "chmod", "/proc/self/fd/0", "chmod", "/dev/null"];
     let (_, out) = node.world.run(&sandbox, &probe(&commands));
@@ -208,7 +204,7 @@ fn the_node_s_null_device_stays_as_it_is() {
 
 #[test]
 fn a_container_has_a_keyring_of_its_own() {
-    let Some(node) = node() else { return };
+    let node = node();
     let sandbox = node.world.sandbox();
     let mut config = probe(&["keyring"]);
     config.linux.security_context.seccomp = SecurityProfile::Unconfined;
@@ -221,7 +217,7 @@ fn a_container_has_a_keyring_of_its_own() {
 
 #[test]
 fn links_of_an_image_do_not_move_what_fences_it_in() {
-    let Some(node) = node() else { return };
+    let node = node();
     let sandbox = node.world.sandbox();
     let layer = node.world.layer();
     fs::create_dir(layer.join("elsewhere")).unwrap();
@@ -245,7 +241,7 @@ fn links_of_an_image_do_not_move_what_fences_it_in() {
 
 #[test]
 fn nothing_is_mounted_over_the_root() {
-    let Some(node) = node() else { return };
+    let node = node();
     let sandbox = node.world.sandbox();
     std::os::unix::fs::symlink("/bin/..", node.world.layer().join("top")).unwrap();
     let over_root = "nothing can be mounted over the container's root";
@@ -267,7 +263,7 @@ fn nothing_is_mounted_over_the_root() {
 
 #[test]
 fn volumes_of_an_image_uncover_nothing() {
-    let Some(node) = node() else { return };
+    let node = node();
     let sandbox = node.world.sandbox();
     std::os::unix::fs::symlink("/proc/sys", node.world.layer().join("trap")).unwrap();
     let ttl = "/proc/sys/net/ipv4/ip_default_ttl";
@@ -286,7 +282,7 @@ fn volumes_of_an_image_uncover_nothing() {
 
 #[test]
 fn kernel_parameters_are_those_of_the_pod() {
-    let Some(node) = node() else { return };
+    let node = node();
     let (up, dots) = (format!("..{}", node.mark()), node.mark().replace('/', "."));
     let ttl = "net.ipv4.ip_default_ttl";
     for name in
@@ -311,7 +307,7 @@ fn kernel_parameters_are_those_of_the_pod() {
 
 #[test]
 fn set_user_id_gives_nothing_without_new_privileges() {
-    let Some(node) = node() else { return };
+    let node = node();
     let sandbox = node.world.sandbox();
     let suid = node.world.layer().join("bin/suid");
     fs::copy(node.world.layer().join("bin/probe"), &suid).unwrap();
@@ -330,7 +326,7 @@ fn set_user_id_gives_nothing_without_new_privileges() {
 
 #[test]
 fn root_in_a_user_namespace_is_nobody_outside() {
-    let Some(node) = node() else { return };
+    let node = node();
     let (first, second) = (node.own_users(), node.own_users());
     let data = node.world.dir.path().join("data");
     fs::create_dir(&data).unwrap();
@@ -387,7 +383,7 @@ fn root_in_a_user_namespace_is_nobody_outside() {
 /// The kernel runs what `release_agent` of a control group names, as the node's root.
 #[test]
 fn control_groups_run_no_program_for_a_container() {
-    let Some(node) = node() else { return };
+    let node = node();
     let sandbox = node.world.sandbox();
     let names = fs::read_dir("/sys/fs/cgroup").unwrap().flatten();
     let groups = names.filter(|entry| entry.path().is_dir() && !entry.path().is_symlink());
@@ -412,7 +408,7 @@ fn control_groups_run_no_program_for_a_container() {
 #[test]
 fn no_swapped_part_of_a_volume_leads_to_the_node() {
     const ROUNDS: usize = 200;
-    let Some(node) = node() else { return };
+    let node = node();
     let sandbox = node.world.sandbox();
     let volume = node.world.dir.path().join("volume");
     let (part, trap) = (volume.join("part"), volume.join("trap"));

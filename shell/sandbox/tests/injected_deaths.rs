@@ -1,9 +1,6 @@
 //! Agents, shims and containers on their way that are killed before each system call with effects,
 //! from a Pod's start to its end. Whatever there is then, the next agent can remove it; what ran
 //! goes on, unless its shim died. `strace` does the killing.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
-
-mod support;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,7 +11,8 @@ use std::time::Duration;
 use knarr_oci::cri::ContainerState;
 use knarr_oci::spec::NetworkNs;
 use knarr_sandbox::Error;
-use support::{Folder, World, can_run, probe};
+
+use crate::support::{Folder, World, probe};
 
 /// What changes files, mounts, namespaces, control groups or processes. Not every architecture has
 /// all of them.
@@ -96,9 +94,6 @@ fn agent() {
 
 #[test]
 fn an_agent_may_die_at_any_step() {
-    if !can_run() {
-        return;
-    }
     let mut world = World::new();
     world.close();
     let dir = world.dir.path().to_owned();
@@ -107,7 +102,7 @@ fn an_agent_may_die_at_any_step() {
         let words = strace(&log, kill);
         let mut command = Command::new(&words[0]);
         command.args(&words[1..]).arg(std::env::current_exe().unwrap());
-        command.args(["agent", "--exact", "--ignored", "--test-threads=1"]);
+        command.args(["injected_deaths::agent", "--exact", "--ignored", "--test-threads=1"]);
         command.env(WORLD, &dir).output().unwrap()
     };
     let out = agent(None);
@@ -133,9 +128,6 @@ fn an_agent_may_die_at_any_step() {
 
 #[test]
 fn a_shim_may_die_at_any_step() {
-    if !can_run() {
-        return;
-    }
     let mut world = World::new();
     let log = world.dir.path().join("steps");
     let mut shim = |kill: Option<&str>| {

@@ -1,14 +1,12 @@
 //! Containers that SELinux confines. `guest.rs` runs this, with a policy of its own: the machine of
 //! the tests may have none.
-#![allow(clippy::unwrap_used)] // a test fails by panicking
-
-mod support;
 
 use std::fs;
 
 use knarr_oci::cri::{Mount, SeLinuxOption};
 use rustix::mount::MountFlags;
-use support::{World, probe};
+
+use crate::support::{World, probe};
 
 const PROCESS: &str = "system_u:system_r:container_t:";
 const FILE: &str = "system_u:object_r:container_file_t:";

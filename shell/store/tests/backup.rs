@@ -1,5 +1,4 @@
 //! A state out in etcd's format and into a new directory, with power cuts on the way.
-#![allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 
 use std::sync::Arc;
 

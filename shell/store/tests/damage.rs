@@ -1,5 +1,4 @@
 //! Bytes that change after they were acknowledged: refused with file and offset, never guessed at.
-#![allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 
 use std::sync::Arc;
 

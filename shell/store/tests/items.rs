@@ -1,5 +1,4 @@
 //! A state that is read in steps is that of one moment, whatever is written meanwhile.
-#![allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 
 use std::pin::pin;
 use std::sync::Arc;

@@ -7,7 +7,6 @@
 //! * the same seed gives the same bytes on the disk, in the same order.
 //!
 //! A failing seed says how to run it alone: `KNARR_SEED=n`. `KNARR_SEEDS=n` runs more of them.
-#![allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;

@@ -1,5 +1,4 @@
 //! The handle as its callers use it.
-#![allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 
 use std::future::Future;
 use std::pin::pin;
@@ -18,8 +17,7 @@ use knarr_store::{
     RealDisk, Store, StoreConfig, StoreError, SystemClock, Watch, WatchError, read_etcd_snapshot,
 };
 
-mod slow;
-use slow::SlowDisk;
+use crate::slow::SlowDisk;
 
 fn put(key: &str, value: &[u8]) -> Txn {
     put_with(key, value, LeaseId(0))

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use knarr_consensus::{Loss, Member, MemberId, Members, Raft, ReadMode, Role, State};
 
-use crate::random::Random;
-use crate::world::{ELECTION, Event, Trace, World, members};
+use super::random::Random;
+use super::world::{ELECTION, Event, Trace, World, members};
 
 /// So long everything goes wrong.
 const TROUBLE: u64 = 30 * ELECTION;
@@ -259,7 +259,7 @@ pub fn lose(world: &mut World, id: MemberId) {
     world.note(|| format!("{id} is lost for good"));
     let member = world.members.get_mut(&id).expect("it exists");
     (member.running, member.is_lost) = (None, true);
-    member.disk = crate::disk::Disk::default();
+    member.disk = super::disk::Disk::default();
     world.lost_at = world.now;
 }
 
@@ -379,7 +379,7 @@ fn has_converged(world: &World) -> bool {
             Some((member.running.as_ref()?.machine.digest, member.raft()?.epoch()))
         })
         .collect();
-    let leads = |member: &crate::member::Member| {
+    let leads = |member: &super::member::Member| {
         member.raft().is_some_and(|raft| raft.state() == State::Leader)
     };
     states.len() == 1 && world.members.values().any(leads)

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use knarr_consensus::{Body, Campaign, Entry, MemberId, Message, Position, Raft, Term};
 
-use crate::disk::{Machine, bytes};
-use crate::random::digest;
+use super::disk::{Machine, bytes};
+use super::random::digest;
 
 /// What one epoch has committed.
 #[derive(Clone, Debug, Default)]

@@ -7,7 +7,7 @@ use knarr_consensus::{
     Snapshot, WitnessState,
 };
 
-use crate::random::{Random, digest, mix};
+use super::random::{Random, digest, mix};
 
 /// The state machine: it knows how many entries it has applied, and which.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -6,7 +6,7 @@ use knarr_consensus::{
     Config, Entry, MemberId, Message, Millis, Raft, ReadState, Ready, Snapshot, Witness,
 };
 
-use crate::disk::{Disk, Machine, Part, Write};
+use super::disk::{Disk, Machine, Part, Write};
 
 /// After so many entries a snapshot is written, and so many stay in the log.
 const SNAPSHOT_EVERY: u64 = 12;
@@ -184,7 +184,7 @@ impl Member {
         write.replies
     }
 
-    pub fn crash(&mut self, random: &mut crate::random::Random) {
+    pub fn crash(&mut self, random: &mut super::random::Random) {
         self.running = None;
         self.disk.crash(random);
     }

@@ -23,8 +23,8 @@ use std::path::Path;
 
 use knarr_consensus::{Member, MemberId, Members, ReadMode, Role, State};
 
-use crate::chaos;
-use crate::world::{Held, Trace, World};
+use super::chaos;
+use super::world::{Held, Trace, World};
 
 /// Runs a script and returns it with what happened.
 pub fn run(script: &str) -> String {

@@ -10,10 +10,10 @@ use knarr_consensus::{
     Snapshot, State,
 };
 
-use crate::check::Check;
-use crate::disk::{Disk, Machine, Stored};
-use crate::member::{Clock, Core, Member};
-use crate::random::Random;
+use super::check::Check;
+use super::disk::{Disk, Machine, Stored};
+use super::member::{Clock, Core, Member};
+use super::random::Random;
 
 pub const ELECTION: u64 = 100;
 const HEARTBEAT: u64 = 20;
@@ -230,7 +230,7 @@ impl World {
             return;
         }
         if !self.is_scripted {
-            self.note(|| format!("{id} ← {} {}", message.from, crate::show(message)));
+            self.note(|| format!("{id} ← {} {}", message.from, super::show(message)));
         }
         let member = self.members.get_mut(&id).expect("it exists");
         let writes = member.disk.pending.len();
@@ -277,7 +277,7 @@ impl World {
             if let Some(index) = ready.amnesia {
                 assert!(self.is_scripted, "no disk forgets what was synced, by chance");
                 self.note(|| format!("{id} has forgotten entries up to {index}"));
-                return crate::chaos::lose(self, id);
+                return super::chaos::lose(self, id);
             }
             if let Some(fence) = ready.fence {
                 return self.rejoin(id, fence);

@@ -8,7 +8,7 @@ use knarr_reconcile::{Change, Cursor, WatchItem};
 use knarr_registry::{Body, EventType, Seen, WatchSpec, WatchStart};
 use serde_json::Value;
 
-use crate::world::{Cluster, Sent};
+use super::world::{Cluster, Sent};
 
 pub const ADMIN: &str = "admin system:masters";
 

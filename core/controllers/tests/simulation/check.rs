@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use knarr_api::{LabelSelector, Resource};
 use serde_json::Value;
 
-use crate::api::list;
-use crate::machine::{NODES, PODS, key_of};
-use crate::world::Cluster;
+use super::api::list;
+use super::machine::{NODES, PODS, key_of};
+use super::world::Cluster;
 
 const MAX_PODS: usize = 10;
 

@@ -7,8 +7,8 @@ use knarr_api::{ApiRequest, ClientError, Method, ObjectKey, PatchType, Reason, R
 use knarr_reconcile::Change;
 use serde_json::{Value, json};
 
-use crate::api::{Reflector, request};
-use crate::world::Cluster;
+use super::api::{Reflector, request};
+use super::world::Cluster;
 
 pub const NODES: Resource = Resource::new("v1", "nodes");
 pub const PODS: Resource = Resource::new("v1", "pods");

@@ -7,10 +7,10 @@ use knarr_api::{ApiRequest, ClientError, Resource};
 use knarr_reconcile::{Config, Engine, Execution, Finished, Job, Outcome, Step};
 use serde_json::Value;
 
-use crate::Log;
-use crate::api::{Reflector, request};
-use crate::random::Random;
-use crate::world::Cluster;
+use super::Log;
+use super::api::{Reflector, request};
+use super::random::Random;
+use super::world::Cluster;
 
 const MANAGER: &str = "system:kube-controller-manager";
 /// Plans carried out at the same time.

@@ -6,11 +6,11 @@ use knarr_reconcile::Change;
 use knarr_scheduler::{Action, BindingOutcome, Configuration, Kind, PreBindRequest, Scheduler};
 use serde_json::json;
 
-use crate::Log;
-use crate::api::{Reflector, request};
-use crate::machine::PODS;
-use crate::random::Random;
-use crate::world::Cluster;
+use super::Log;
+use super::api::{Reflector, request};
+use super::machine::PODS;
+use super::random::Random;
+use super::world::Cluster;
 
 const NAME: &str = "default-scheduler";
 const USER: &str = "system:kube-scheduler";

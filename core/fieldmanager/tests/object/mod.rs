@@ -1,5 +1,4 @@
 //! One object of a kind whose types a test chooses, and those who write it.
-#![allow(dead_code, reason = "each test uses a part of it")]
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;

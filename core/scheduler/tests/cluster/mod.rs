@@ -1,5 +1,4 @@
 //! An API server in memory, as far as the scheduler knows it: objects, watches, bindings.
-#![allow(dead_code, reason = "not every test file uses all of it")]
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 pub mod naive;

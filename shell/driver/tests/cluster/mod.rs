@@ -33,7 +33,7 @@ pub async fn cluster() -> Client {
     let server =
         Server::new(store, &authority, ServerConfig::new(pipeline, node_client)).await.unwrap();
     server.bootstrap().await.unwrap();
-    let client = Client::in_process(server, User::new("system:apiserver", &["system:masters"]));
+    let client = server.client(User::new("system:apiserver", &["system:masters"]));
     let account = json!({"metadata": {"name": "default"}});
     client.create(ACCOUNTS, "default", &account).await.unwrap();
     client

@@ -20,7 +20,7 @@ use tokio::runtime::Runtime;
 use tonic::Code;
 use tonic::transport::Channel;
 
-use crate::served::{ByHand, Client, Served, quick};
+use super::served::{ByHand, Client, Served, quick};
 
 /// One server for all cases, which has to survive them.
 static FACE: LazyLock<(Runtime, Served, KvClient<Channel>)> = LazyLock::new(|| {

@@ -4,7 +4,7 @@ use knarr_mvcc::{LeaseId, Op, Revision, Txn};
 use knarr_store::StoreConfig;
 use serde_json::json;
 
-use crate::served::{ByHand, Served, quick};
+use super::served::{ByHand, Served, quick};
 
 #[tokio::test]
 async fn what_memory_let_go_is_told_from_disk() {

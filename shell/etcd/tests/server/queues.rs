@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::served::{ByHand, Client, Served, quick};
+use super::served::{ByHand, Client, Served, quick};
 
 const PATIENCE: Duration = Duration::from_secs(10);
 

@@ -17,7 +17,7 @@ use tokio::task::yield_now;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
-use crate::served::{ByHand, Client, Served, quick};
+use super::served::{ByHand, Client, Served, quick};
 
 /// Root, and Ann who may write `a`.
 async fn users(client: &Client) {

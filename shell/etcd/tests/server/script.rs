@@ -23,8 +23,8 @@ use knarr_store::sim::{SimClock, SimDisk};
 use knarr_store::{Store, StoreConfig};
 use serde_json::Value;
 
-use crate::etcd::Etcd;
-use crate::served::{Client, Served, quick};
+use super::etcd::Etcd;
+use super::served::{Client, Served, quick};
 
 /// Names of fields that are bytes.
 const BYTES: &[&str] = &["key", "value", "range_end"];

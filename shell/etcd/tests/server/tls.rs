@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use tonic::Code;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig};
 
-use crate::served::{Client, Served, quick};
+use super::served::{Client, Served, quick};
 
 struct Place {
     dir: TempDir,

@@ -6,8 +6,8 @@ use std::sync::mpsc;
 
 use knarr_gateway_model::Kind;
 
+use super::{TO_ECHO, route};
 use crate::world::{Gateway, PATIENCE, echo, endpoint, grpc, read_head};
-use crate::{TO_ECHO, route};
 
 /// A gateway with one rule, and these endpoints of the Service `echo`.
 fn gateway(rule: &str, endpoints: &[SocketAddr]) -> Gateway {

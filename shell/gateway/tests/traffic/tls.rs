@@ -14,8 +14,8 @@ use rustls::{
 };
 use serde_json::{Value, json};
 
+use super::{Client, DAMAGED, TO_ECHO, route};
 use crate::world::{Gateway, PATIENCE, echo, endpoint, free_port, read_answer, read_head};
-use crate::{Client, DAMAGED, TO_ECHO, route};
 
 /// A server's certificate for the name `h` and the URI `spiffe://h`, from an authority of its own.
 struct Identity {

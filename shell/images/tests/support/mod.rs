@@ -1,5 +1,4 @@
 //! A registry of lies: a server that answers as its script says and remembers what it was asked.
-#![allow(dead_code)] // every test binary uses its own part
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};

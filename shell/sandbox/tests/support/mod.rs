@@ -1,6 +1,5 @@
 //! A runtime in a folder of its own, a root file system with the probe, and the check that
 //! nothing of it is left.
-#![allow(dead_code)] // every test binary uses its own part
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -21,16 +20,6 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 const TRACER: &str = "Name:\tstrace\n";
 /// No test of a real container waits longer for anything.
 const PATIENCE: Duration = Duration::from_secs(20);
-
-/// Whether this machine can run containers; says why not.
-pub(crate) fn can_run() -> bool {
-    // SAFETY of meaning: the effective user decides, as it does for the product.
-    let root = rustix::process::geteuid().is_root();
-    if !root {
-        eprintln!("SKIPPED: needs root");
-    }
-    root
-}
 
 /// The folder of an instance.
 pub(crate) enum Folder {
@@ -59,6 +48,7 @@ pub(crate) struct World {
 
 impl World {
     pub(crate) fn new() -> World {
+        assert!(rustix::process::geteuid().is_root(), "this test needs root");
         let dir = tempfile::Builder::new().prefix("knarr-sandbox-").tempdir().unwrap();
         let world = World::at(Folder::Own(dir));
         build_rootfs(&world.layer());

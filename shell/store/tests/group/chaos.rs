@@ -12,11 +12,11 @@ use knarr_store::group::promoted_after;
 use knarr_store::mvcc::*;
 use knarr_store::{Store, WatchError};
 
-use crate::check::What;
-use crate::clients::{Clients, next};
-use crate::naive::Model;
-use crate::traffic;
-use crate::world::{ELECTION, JOINER, Pending, World, poll};
+use super::check::What;
+use super::clients::{Clients, next};
+use super::naive::Model;
+use super::traffic;
+use super::world::{ELECTION, JOINER, Pending, World, poll};
 
 const STEPS: usize = 8000;
 const DRIFT_PERCENT: u8 = 10;
@@ -99,7 +99,7 @@ impl Run {
 
     fn note(&mut self, what: &'static str, id: u64) {
         self.clients.seen.count(what);
-        if crate::is_replay() {
+        if super::is_replay() {
             eprintln!("{:6} {what}: {id}", self.world.now);
         }
     }
@@ -220,7 +220,7 @@ impl Run {
     }
 
     fn begin(&mut self, what: &'static str, id: u64, mut change: Pending<()>) {
-        if crate::is_replay() {
+        if super::is_replay() {
             eprintln!("{:6} {what}: {id}", self.world.now);
         }
         self.change = poll(change.as_mut()).is_pending().then_some((what, change));

@@ -7,11 +7,11 @@ use std::task::Poll;
 use knarr_store::mvcc::*;
 use knarr_store::{Store, StoreError, Watch, WatchError};
 
-use crate::chaos::Seen;
-use crate::check::{Call, FOREVER, Past, Told, What, check_from};
-use crate::naive::Model;
-use crate::traffic;
-use crate::world::{Pending, World, poll};
+use super::chaos::Seen;
+use super::check::{Call, FOREVER, Past, Told, What, check_from};
+use super::naive::Model;
+use super::traffic;
+use super::world::{Pending, World, poll};
 
 const CLIENTS: usize = 5;
 const WATCHERS: usize = 4;
@@ -254,7 +254,7 @@ impl Clients {
             assert!(is_kept, "{id:?} ended early, at {ended:?} and not at {promised}");
         }
         self.note(What::Saw(self.told.iter().map(|told| told.upto).max().unwrap_or(Revision(0))));
-        if crate::is_replay() {
+        if super::is_replay() {
             self.calls.iter().for_each(|call| eprintln!("{call:?}"));
             self.told.iter().for_each(|told| eprintln!("{told:?}"));
         }

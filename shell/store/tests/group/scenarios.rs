@@ -14,9 +14,9 @@ use knarr_store::mvcc::*;
 use knarr_store::sim::SimDisk;
 use knarr_store::{StoreError, WatchError};
 
-use crate::clients::next;
-use crate::traffic;
-use crate::world::{ELECTION, JOINER, World, config, poll};
+use super::clients::next;
+use super::traffic;
+use super::world::{ELECTION, JOINER, World, config, poll};
 
 /// The follower, in groups that have one.
 const FAR: u64 = 4;

@@ -15,8 +15,8 @@ use knarr_store::{
     ArchiveConfig, Clock as _, Disk, Identity, OpenError, Store, StoreConfig, StoreError,
 };
 
-use crate::check::FOREVER;
-use crate::traffic;
+use super::check::FOREVER;
+use super::traffic;
 
 pub const ELECTION: u64 = 100;
 const HEARTBEAT: u64 = 20;

@@ -6,7 +6,7 @@ use std::slice::from_ref;
 use bytes::Bytes;
 use knarr_store::mvcc::*;
 
-use crate::check::{Call, FOREVER, Past, Told, What, check};
+use super::check::{Call, FOREVER, Past, Told, What, check};
 
 fn call(called: u64, until: u64, what: What) -> Call {
     Call { called, until, what }

@@ -11,8 +11,8 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 use knarr_store::mvcc::*;
 
-use crate::naive::{Model, within};
-use crate::room;
+use super::naive::{Model, within};
+use super::room;
 
 /// A history that is true is explained much sooner; the search for one that is not could go on for
 /// ever.

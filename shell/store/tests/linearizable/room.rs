@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use knarr_store::mvcc::*;
 
-use crate::naive::{Model, State};
+use super::naive::{Model, State};
 
 /// Whether there is room for a command in so many bytes, beside a model's state and all that came
 /// from a revision on. A key that is there may grow a sixteenth beyond.

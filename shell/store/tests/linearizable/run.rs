@@ -17,8 +17,8 @@ use knarr_store::{
 
 use tokio::runtime::{Builder, Runtime};
 
-use crate::check::{Call, FOREVER, Past, Told, What, check};
-use crate::traffic;
+use super::check::{Call, FOREVER, Past, Told, What, check};
+use super::traffic;
 
 const CLIENTS: usize = 4;
 const BELLS: usize = 2;

@@ -3,7 +3,6 @@
 //! etcd, which is the judge of the others. All must print the same.
 //!
 //! `KNARR_BLESS=1` writes the judge's answers into the scripts.
-#![allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 
 use std::fs;
 use std::future::Future;
@@ -20,7 +19,7 @@ use knarr_store::{Store, StoreConfig, WatchError};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-mod etcd;
+pub(crate) mod etcd;
 mod oracle;
 #[path = "../../../../core/mvcc/tests/script/mod.rs"]
 mod script;

@@ -1,5 +1,4 @@
 //! What the external backend promises when etcd's members die, hang, or forget.
-#![allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 #![allow(clippy::print_stdout, reason = "what it measured")]
 
 use std::collections::BTreeMap;
@@ -16,12 +15,10 @@ use knarr_store::{Store, StoreConfig, StoreError, WatchError};
 use tokio::task::JoinSet;
 
 mod compaction;
-#[path = "../contract/etcd.rs"]
-mod etcd;
 mod road;
 mod rotation;
 
-use etcd::Etcd;
+use crate::contract::etcd::{self, Etcd};
 use road::Road;
 
 async fn connect(endpoints: Vec<String>, scope: Scope) -> Store {

@@ -3,26 +3,16 @@
 //! all members were told can be true.
 //!
 //! `cargo xtask sim --stores --seed N` replays one seed, `--seeds FROM..TO` runs many.
-#![allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 
 mod chaos;
-#[path = "../linearizable/check.rs"]
-#[allow(dead_code, reason = "stores of their own are told more")]
-mod check;
 mod clients;
-#[path = "../../../../core/mvcc/tests/naive/mod.rs"]
-mod naive;
-#[path = "../linearizable/room.rs"]
-mod room;
 mod scenarios;
-#[path = "../linearizable/traffic.rs"]
-#[allow(dead_code, reason = "stores of their own are asked for more")]
-mod traffic;
 mod world;
 
 use std::ops::Range;
 use std::panic::catch_unwind;
 
+use crate::linearizable::{check, naive, traffic};
 use chaos::{Seen, run};
 
 /// So many kinds of things are counted in [`Seen`].

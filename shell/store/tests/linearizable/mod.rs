@@ -9,15 +9,14 @@
 //!
 //! A failing seed says how to run it alone, and then shows its history: `KNARR_SEED=n`.
 //! `KNARR_SEEDS=n` runs more of them.
-#![allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 
 mod bad;
-mod check;
+pub(crate) mod check;
 #[path = "../../../../core/mvcc/tests/naive/mod.rs"]
-mod naive;
+pub(crate) mod naive;
 mod room;
 mod run;
-mod traffic;
+pub(crate) mod traffic;
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 

@@ -7,7 +7,6 @@
 //! twice gives the same.
 //!
 //! `KNARR_SIM_SEEDS` says how many seeds run, `KNARR_SIM_SEED` runs one and prints what happened.
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod api;
 mod check;

@@ -4,7 +4,6 @@
 //!   newer etcd than the judge; `script` – their language; `served` – a server and its clients.
 //! * `tls` – certificates; `queues` – locks and elections; `rights` – rights that change while
 //!   something is under way; `past` – what memory has let go; `gateway` – JSON, right and hostile.
-#![allow(clippy::unwrap_used, reason = "a test may fail where it stands")]
 
 #[path = "../../../store/tests/contract/etcd.rs"]
 mod etcd;

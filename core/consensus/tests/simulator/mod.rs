@@ -14,7 +14,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind, set_hook, take_h
 
 use knarr_consensus::{Body, Message};
 
-use crate::world::Trace;
+use self::world::Trace;
 
 /// A message in one line.
 fn show(message: &Message) -> String {
@@ -111,7 +111,7 @@ mod scenario {
             $(
                 #[test]
                 fn $name() {
-                    crate::script::check(stringify!($name));
+                    self::script::check(stringify!($name));
                 }
             )*
         };

@@ -1,0 +1,12 @@
+//! The integration tests of this crate, linked into one executable.
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod attachments;
+mod golden;
+mod growth;
+mod network_policy;
+mod pools;
+mod rollout;
+#[path = "../../reconcile/tests/sim/mod.rs"]
+mod sim;
+mod simulation;

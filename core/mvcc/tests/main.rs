@@ -1,0 +1,9 @@
+//! The integration tests of this crate, linked into one executable.
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod golden;
+mod keys;
+mod mirror;
+mod model;
+mod naive;
+mod script;

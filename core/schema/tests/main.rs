@@ -1,0 +1,8 @@
+//! The integration tests of this crate, linked into one executable.
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod custom;
+mod golden;
+mod grow;
+mod laws;
+mod protobuf;

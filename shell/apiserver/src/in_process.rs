@@ -1,0 +1,80 @@
+//! The client transport for components in the API server's own process.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use knarr_client::{
+    Client, ClientError, EventSource, InProcess, Method, RawRequest, StreamItem, WatchError,
+};
+use knarr_registry::{Body, Credential, Request, User};
+
+use crate::{Next, Server, Watcher, WatcherEnd};
+
+impl Server {
+    /// A client whose requests go straight into the pipeline, authorized as `user`.
+    pub fn client(self: Arc<Self>, user: User) -> Client {
+        Client::in_process(Arc::new(Component { server: self, user }))
+    }
+}
+
+struct Component {
+    server: Arc<Server>,
+    user: User,
+}
+
+impl Component {
+    fn request(&self, raw: RawRequest<'_>) -> Request {
+        let (path, query) = raw.target.split_once('?').unwrap_or((raw.target, ""));
+        let mut request = Request::new(raw.method, path, Credential::Component(self.user.clone()));
+        request.query = query.to_owned();
+        request.content_type = raw.content_type.to_owned();
+        request.user_agent = raw.agent.to_owned();
+        request.body = Some(raw.body);
+        request
+    }
+}
+
+#[async_trait]
+impl InProcess for Component {
+    async fn send(&self, raw: RawRequest<'_>) -> Result<(u16, Bytes), ClientError> {
+        let (method, target) = (raw.method, raw.target);
+        let posted = (method == Method::Post).then(|| raw.body.clone());
+        let response = self.server.call(self.request(raw)).await;
+        match &response.body {
+            Body::Proxy(backend) if matches!(method, Method::Get | Method::Post) => {
+                self.server.delegate(backend, posted).await.map_err(ClientError::Refused)
+            }
+            _ => {
+                let streamed = || ClientError::Unknown(format!("{target} answers with a stream"));
+                Ok((response.code, response.bytes().ok_or_else(streamed)?))
+            }
+        }
+    }
+
+    async fn watch(&self, raw: RawRequest<'_>) -> Result<Box<dyn EventSource>, ClientError> {
+        let response = self.server.call(self.request(raw)).await;
+        match response.body {
+            Body::Watch(spec) => Ok(Box::new(self.server.watch(spec))),
+            _ => Err(ClientError::of_answer(response.code, &response.bytes().unwrap_or_default())),
+        }
+    }
+}
+
+#[async_trait]
+impl EventSource for Watcher {
+    async fn next(&mut self) -> Result<StreamItem, WatchError> {
+        match Watcher::next(self).await {
+            Ok(Next::Seen(seen)) => Ok(StreamItem::Event {
+                event: seen.event,
+                object: seen.value,
+                revision: seen.revision.0,
+            }),
+            Ok(Next::Bookmark(revision, initial_end)) => {
+                Ok(StreamItem::Bookmark { revision: revision.0, initial_end })
+            }
+            Err(WatcherEnd::Done) => Err(WatchError::Closed),
+            Err(WatcherEnd::Expired { .. }) => Err(WatchError::Expired),
+        }
+    }
+}

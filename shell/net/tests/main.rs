@@ -1,0 +1,11 @@
+//! The integration tests of this crate, linked into one executable.
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod guest;
+#[path = "../../proxy/tests/namespaces/mod.rs"]
+mod namespaces;
+mod near;
+mod nft;
+mod routes;
+mod veth;
+mod wireguard;

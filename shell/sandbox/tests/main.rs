@@ -1,0 +1,11 @@
+//! The integration tests of this crate, linked into one executable.
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod apparmor;
+mod containers;
+mod deaths;
+mod guest;
+mod hostile;
+mod injected_deaths;
+mod selinux;
+mod support;

@@ -1,0 +1,36 @@
+//! Builds and runs the tests of one crate, and nothing else.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+/// Runs the chore.
+pub fn run(args: &[String]) -> Result<(), String> {
+    let (directory, rest) = args.split_first().ok_or("name a crate's directory, as core/dns")?;
+    let directory = Path::new(directory);
+    let manifest = directory.join("Cargo.toml");
+    let text = fs::read_to_string(&manifest);
+    let text = text.map_err(|error| format!("{}: {error}", manifest.display()))?;
+    let name = text.lines().find_map(|line| line.strip_prefix("name = "));
+    let name = name.ok_or("the manifest names no package")?.trim_matches('"');
+    if name == "knarr-e2e" {
+        cargo(&["build", "--workspace", "--bins"], &[])?;
+    }
+    // Selecting the binary's package too keeps the features of a workspace build.
+    let mut nextest = vec!["nextest", "run", "--package", name, "--package", "knarr"];
+    if !directory.join("src/lib.rs").exists() {
+        nextest.extend(["--bin", name]);
+    } else if !text.contains("[lib]\ntest = false") {
+        nextest.push("--lib");
+    }
+    if directory.join("tests/main.rs").exists() {
+        nextest.extend(["--test", "it"]);
+    }
+    cargo(&nextest, rest)
+}
+
+fn cargo(args: &[&str], more: &[String]) -> Result<(), String> {
+    let status = Command::new("cargo").args(args).args(more).status();
+    let status = status.map_err(|error| format!("failed to run cargo: {error}"))?;
+    if status.success() { Ok(()) } else { Err(format!("cargo {} failed", args[0])) }
+}
