@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use knarr_api::{ObjectKey, Resource};
 use knarr_apiserver::Server;
-use knarr_client::{Client, PatchType, StreamItem};
+use knarr_client::{PatchType, StreamItem};
 use knarr_net::Network;
 use knarr_netplan::RoutePlan;
 use knarr_netplan::sets::TableKind;

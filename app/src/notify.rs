@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use knarr_api::{ObjectKey, Resource};
 use knarr_apiserver::Server;
-use knarr_client::Client;
 use knarr_registry::User;
 use sd_notify::NotifyState;
 use tracing::debug;

@@ -111,7 +111,7 @@ mod scenario {
             $(
                 #[test]
                 fn $name() {
-                    self::script::check(stringify!($name));
+                    super::script::check(stringify!($name));
                 }
             )*
         };
