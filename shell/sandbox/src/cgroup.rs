@@ -4,6 +4,8 @@
 //! made per controller used here, and, where version 2 is mounted beside it, one there too: it
 //! has the only way to kill a group at once (`cgroup.kill`).
 
+mod subtree_control;
+
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -15,10 +17,13 @@ use knarr_oci::cri::{CpuUsage, LinuxContainerResources, MemoryUsage};
 use knarr_oci::device_filter;
 use knarr_oci::spec::DeviceRule;
 
-use crate::sys;
+use crate::{named, sys};
 
 /// Version 1 controllers that are used, those whose groups need something first.
 const CONTROLLERS: [&str; 7] = ["cpu", "cpuacct", "cpuset", "memory", "devices", "pids", "hugetlb"];
+/// Without these controllers, limits of containers cannot be enforced.
+const NEEDED_V1: [&str; 5] = ["cpu", "cpuacct", "memory", "pids", "devices"];
+const NEEDED_V2: [&str; 3] = ["cpu", "memory", "pids"];
 /// How long a killed group may take to empty.
 const EMPTY_WITHIN: Duration = Duration::from_secs(10);
 
@@ -69,6 +74,26 @@ impl Hierarchies {
         self.v1.is_empty()
     }
 
+    /// The controllers that containers need and that are not available.
+    pub(crate) fn missing_controllers(&self) -> io::Result<Vec<&'static str>> {
+        let (needed, available): (&[&str], Vec<String>) = match &self.unified {
+            Some(point) if self.is_unified() => (&NEEDED_V2, subtree_control::available(point)?),
+            _ => (&NEEDED_V1, self.v1.iter().flat_map(|(names, _)| names.clone()).collect()),
+        };
+        Ok(needed.iter().copied().filter(|name| !available.iter().any(|own| own == name)).collect())
+    }
+
+    /// Whether a group exists in any hierarchy.
+    pub(crate) fn exists(&self, path: &str) -> bool {
+        self.dirs(path).any(|dir| dir.is_dir())
+    }
+
+    /// Whether a group has an interface file of cgroup v2, such as `memory.swap.max`.
+    #[must_use]
+    pub fn has_v2_file(&self, path: &str, file: &str) -> bool {
+        self.unified.as_ref().is_some_and(|point| under(point, path).join(file).exists())
+    }
+
     /// Folder of a group in the hierarchy of a version 1 controller.
     fn v1_dir(&self, controller: &str, path: &str) -> Option<PathBuf> {
         let row = self.v1.iter().find(|(names, _)| names.iter().any(|name| name == controller));
@@ -110,10 +135,7 @@ impl Hierarchies {
             )?;
         }
         if let Some(point) = &self.unified {
-            make_dirs(point, path, |parent, _| {
-                enable_controllers(parent);
-                Ok(())
-            })?;
+            make_dirs(point, path, |parent, _| subtree_control::enable(point, parent))?;
         }
         self.update(path, resources)?;
         match &self.unified {
@@ -315,10 +337,6 @@ fn filter_devices(dir: &Path, rules: &[DeviceRule]) -> io::Result<()> {
         .map_err(|error| io::Error::new(error.kind(), format!("device rules: {error}")))
 }
 
-fn named(file: &Path, error: io::Error) -> io::Error {
-    io::Error::new(error.kind(), format!("{}: {error}", file.display()))
-}
-
 fn is_missing(error: &io::Error) -> bool {
     // A kernel without swap accounting lacks the file; creating one in cgroupfs is EACCES/EPERM.
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied)
@@ -337,11 +355,16 @@ fn make_dirs(
     let mut parent = point.to_path_buf();
     for part in path.split('/').filter(|part| !part.is_empty()) {
         let child = parent.join(part);
-        match fs::create_dir(&child) {
-            Err(error) if error.kind() != ErrorKind::AlreadyExists => {
-                return Err(named(&child, error));
+        let is_new = match fs::create_dir(&child) {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => false,
+            result => result.map(|()| true).map_err(|error| named(&child, error))?,
+        };
+        if let Err(error) = prepare(&parent, &child) {
+            if is_new {
+                // The next attempt would take it for prepared. The first error is the one to report.
+                let _ = fs::remove_dir(&child);
             }
-            _ => prepare(&parent, &child)?,
+            return Err(error);
         }
         parent = child;
     }
@@ -356,15 +379,6 @@ fn inherit_cpuset(parent: &Path, child: &Path) -> io::Result<()> {
         }
     }
     Ok(())
-}
-
-/// Hands the controllers that are there down to the children of a version 2 group.
-fn enable_controllers(parent: &Path) {
-    for controller in ["cpu", "cpuset", "memory", "pids", "io", "hugetlb"] {
-        // Refused where the controller belongs to a version 1 hierarchy or is not compiled in; a
-        // limit that then cannot be set is an error where it is written.
-        let _ = fs::write(parent.join("cgroup.subtree_control"), format!("+{controller}"));
-    }
 }
 
 fn processes_below(dir: &Path) -> Vec<i32> {

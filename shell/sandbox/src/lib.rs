@@ -20,6 +20,8 @@
 mod apparmor;
 mod cgroup;
 mod cleanup;
+mod overlay;
+mod probe;
 mod protocol;
 mod runtime;
 mod selinux;
@@ -32,6 +34,7 @@ mod watch;
 pub use apparmor::has_apparmor;
 pub use cgroup::Hierarchies;
 pub use cleanup::cleanup;
+pub use probe::{probe_cgroups, probe_overlay};
 pub use runtime::{Config, CreateContainer, Event, Events, Runtime};
 pub use session::{Session, StreamOptions};
 pub use shim::shim_main;
@@ -65,3 +68,8 @@ impl std::fmt::Display for Error {
 }
 
 impl std::error::Error for Error {}
+
+/// Adds the path to an error about it.
+fn named(path: &std::path::Path, error: std::io::Error) -> std::io::Error {
+    std::io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+}

@@ -15,7 +15,9 @@ fn guest() -> Guest {
 
 #[test]
 fn containers_run_where_control_groups_are_version_2_alone() {
-    let said = guest().run_tests(&["containers", "deaths", "hostile"]);
+    let mut guest = guest();
+    guest.program("/usr/bin/unshare");
+    let said = guest.run_tests(&["containers", "deaths", "hostile", "probes --include-ignored"]);
     assert!(said.contains("control groups: cpuset cpu io memory"), "{said}");
 }
 

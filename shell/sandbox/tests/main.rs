@@ -7,5 +7,6 @@ mod deaths;
 mod guest;
 mod hostile;
 mod injected_deaths;
+mod probes;
 mod selinux;
 mod support;

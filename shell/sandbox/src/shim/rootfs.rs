@@ -23,13 +23,12 @@ use rustix::fs::{
     AtFlags, CWD, FileType, Gid, Mode, OFlags, ResolveFlags, StatxFlags, Uid, XattrFlags,
 };
 use rustix::io::Errno;
-use rustix::mount::{
-    FsMountFlags, FsOpenFlags, MountAttrFlags, MountFlags, MoveMountFlags, OpenTreeFlags,
-};
+use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, OpenTreeFlags};
 
 use super::child::{Processes, Users};
 use super::hooks;
 use crate::cgroup::Hierarchies;
+use crate::overlay::Overlay;
 use crate::state::ContainerDir;
 use crate::sys::{self, Recursion};
 
@@ -230,10 +229,8 @@ fn mount_overlay(
         std::os::unix::fs::chown(&upper, root, root).doing(|| "own the root".into())?;
     }
     let layers = own_layers(&dir.0.join("layer"), rootfs, users)?;
-    let text = |path: &Path| path.to_string_lossy().into_owned();
-    // `volatile`: the writable layer is worth nothing after a crash of the node.
-    let writable = [("upperdir", text(&upper)), ("workdir", text(&dir.0.join("work")))];
-    overlay(&layers, &writable, &["volatile"], label, point).doing(|| "mount the overlay".into())
+    let overlay = Overlay { lower: &layers, writable: Some(&dir.0), label };
+    overlay.mount(point).doing(|| "mount the overlay".into())
 }
 
 /// The files of an image, or a part of them, as a mount that is attached nowhere. `point` is a
@@ -257,7 +254,8 @@ fn open_image(
         [only] => Path::new(only),
         layers => {
             fs::create_dir_all(point).doing(|| "make a volume".into())?;
-            overlay(layers, &[], &[], label, point).doing(|| "mount an image".into())?;
+            let overlay = Overlay { lower: layers, writable: None, label };
+            overlay.mount(point).doing(|| "mount an image".into())?;
             point
         }
     };
@@ -266,30 +264,6 @@ fn open_image(
         part => beneath::open(whole, part).and_then(|place| clone_tree(place.as_fd(), "")),
     };
     tree.doing(|| format!("open {sub_path:?} of an image"))
-}
-
-/// Mounts layers over each other.
-///
-/// mount(2) takes one page of options; with more layers than fit, each is given on its own.
-fn overlay(
-    layers: &[String],
-    writable: &[(&str, String)],
-    flags: &[&str],
-    label: Option<&str>,
-    point: &Path,
-) -> Result<(), Errno> {
-    let escaped = |path: &str| path.replace('\\', "\\\\").replace(':', "\\:").replace(',', "\\,");
-    let lower: Vec<String> = layers.iter().map(|path| escaped(path)).collect();
-    let mut options: Vec<String> = flags.iter().map(ToString::to_string).collect();
-    options.push(format!("lowerdir={}", lower.join(":")));
-    options.extend(writable.iter().map(|(key, path)| format!("{key}={}", escaped(path))));
-    options.extend(label.map(|label| format!("context=\"{label}\"")));
-    let options = options.join(",");
-    if options.len() < 4096 {
-        let data = std::ffi::CString::new(options).map_err(|_| Errno::INVAL)?;
-        return rustix::mount::mount("overlay", point, "overlay", MountFlags::empty(), &*data);
-    }
-    many_layers(layers, writable, flags, label, point)
 }
 
 /// The layers as folders that belong to a Pod's own users, mounted in this namespace alone, at
@@ -311,32 +285,6 @@ fn own_layers(
         layers.push(point.to_string_lossy().into_owned());
     }
     Ok(layers)
-}
-
-fn many_layers(
-    lower: &[String],
-    writable: &[(&str, String)],
-    flags: &[&str],
-    label: Option<&str>,
-    point: &Path,
-) -> Result<(), Errno> {
-    use rustix::mount as m;
-    let fs = m::fsopen("overlay", FsOpenFlags::FSOPEN_CLOEXEC)?;
-    for layer in lower {
-        m::fsconfig_set_string(fs.as_fd(), "lowerdir+", layer.as_str())?;
-    }
-    for (key, path) in writable {
-        m::fsconfig_set_string(fs.as_fd(), *key, path.as_str())?;
-    }
-    for flag in flags {
-        m::fsconfig_set_flag(fs.as_fd(), *flag)?;
-    }
-    if let Some(label) = label {
-        m::fsconfig_set_string(fs.as_fd(), "context", label)?;
-    }
-    m::fsconfig_create(fs.as_fd())?;
-    let mount = m::fsmount(fs, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::empty())?;
-    m::move_mount(mount, "", CWD, point, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
 }
 
 fn attributes(flags: &[MountFlag]) -> MountAttrFlags {

@@ -1,0 +1,96 @@
+//! Tests by trying whether this machine can run containers: cgroups and overlay mounts.
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::Path;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use knarr_oci::cri::LinuxContainerResources;
+use knarr_oci::spec::{DeviceKind, DeviceRule};
+use rustix::mount::{MountPropagationFlags, UnmountFlags, mount_change};
+
+use crate::overlay::{Overlay, writable_dirs};
+use crate::{Hierarchies, named, sys};
+
+/// Creates a cgroup with the limits and device rules that containers get, and removes it.
+///
+/// `name` is a top-level cgroup, such as a node's; what it already contains is not touched. In a
+/// cgroup namespace this first moves the processes of the namespace's root to `/init`.
+///
+/// # Errors
+/// Controllers are missing (the text names them), or the kernel refuses a step.
+pub fn probe_cgroups(name: &str) -> io::Result<()> {
+    let hierarchies = Hierarchies::detect()?;
+    let missing = hierarchies.missing_controllers()?;
+    if !missing.is_empty() {
+        let text = format!("missing cgroup controllers: {}", missing.join(", "));
+        return Err(io::Error::new(ErrorKind::Unsupported, text));
+    }
+    let limits = LinuxContainerResources {
+        cpu_shares: 1024,
+        cpu_period: 100_000,
+        cpu_quota: -1,
+        memory_limit_in_bytes: 64 << 20,
+        pids_limit: 16,
+        ..LinuxContainerResources::default()
+    };
+    let (kind, access) = (DeviceKind::All, "rwm".to_owned());
+    let deny = DeviceRule { allow: false, kind, major: None, minor: None, access };
+    let (existed, group) = (hierarchies.exists(name), format!("{name}/{}", unique_name()));
+    let created = hierarchies.create(&group, &limits, &[deny]);
+    let removed = hierarchies.remove(&group);
+    if !existed {
+        hierarchies.remove_if_empty(name);
+    }
+    created.and(removed)
+}
+
+/// Mounts an overlay whose writable layer is in `dir`, writes to it, and removes all of it. If
+/// `dir` does not exist yet, its nearest existing ancestor is tried.
+///
+/// # Errors
+/// The kernel refuses a step; the text says so if `dir` is itself on overlayfs.
+pub fn probe_overlay(dir: &Path) -> io::Result<()> {
+    let dir = std::path::absolute(dir)?;
+    let dir = dir.ancestors().find(|dir| dir.exists()).unwrap_or(&dir);
+    let scratch = dir.join(format!(".knarr-overlay-{}", unique_name()));
+    fs::create_dir(&scratch).map_err(|error| named(&scratch, error))?;
+    // The thread's mount namespace ends with it, so no mount is left even if the process is killed.
+    let tried = std::thread::scope(|scope| scope.spawn(|| try_overlay(&scratch)).join());
+    let tried = tried.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    let removed = knarr_mount::remove_dir_all(&scratch);
+    tried.map_err(|error| explain(dir, &error)).and(removed)
+}
+
+fn try_overlay(scratch: &Path) -> io::Result<()> {
+    sys::unshare(libc::CLONE_NEWNS)?;
+    mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
+    let (lower, point) = (scratch.join("lower"), scratch.join("rootfs"));
+    writable_dirs(scratch).iter().chain([&lower, &point]).try_for_each(fs::create_dir)?;
+    fs::write(lower.join("file"), "lower")?;
+    let lower = [lower.to_string_lossy().into_owned()];
+    Overlay { lower: &lower, writable: Some(scratch), label: None }.mount(&point)?;
+    let written = fs::write(point.join("file"), "upper");
+    rustix::mount::unmount(&point, UnmountFlags::DETACH)?;
+    written
+}
+
+fn explain(dir: &Path, error: &io::Error) -> io::Error {
+    let is_overlay = |found: rustix::fs::StatFs| found.f_type == libc::OVERLAYFS_SUPER_MAGIC;
+    let cause = if rustix::fs::statfs(dir).is_ok_and(is_overlay) {
+        " (the directory is itself on overlayfs)"
+    } else if error.raw_os_error() == Some(libc::ENODEV) {
+        " (the kernel has no overlayfs)"
+    } else {
+        ""
+    };
+    let text = format!("failed to mount an overlay in {}: {error}{cause}", dir.display());
+    io::Error::new(error.kind(), text)
+}
+
+/// Differs between concurrent probes, and from what a killed process with the same PID has left.
+fn unique_name() -> String {
+    static NEXT: AtomicU32 = AtomicU32::new(0);
+    let number = NEXT.fetch_add(1, Ordering::Relaxed);
+    format!("probe-{}-{}-{number}", std::process::id(), crate::state::now())
+}
