@@ -1,19 +1,32 @@
 //! Aggregated ClusterRoles: the rules of all roles that their selectors find.
 
+use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api::LabelSelector;
-use knarr_reconcile::{Controller, Ctx, Delta, Key, Plan, Row, View, Wake, Watch, Write};
+use knarr_reconcile::{Controller, Ctx, Delta, Index, Key, Plan, Row, View, Wake, Watch, Write};
 use serde_json::{Value, json};
 
 use crate::fields::{CLUSTER_ROLES, items};
+
+/// Finds the roles that may have an aggregation rule, by the empty value.
+const AGGREGATED: Index = Index {
+    name: "aggregated",
+    values: |role| {
+        let word = b"aggregationRule";
+        let has_word = role.bytes.windows(word.len()).any(|bytes| bytes == word);
+        has_word.then(String::new).into_iter().collect()
+    },
+};
 
 /// The row.
 pub fn controller() -> Controller {
     Controller {
         name: "clusterrole-aggregation-controller",
         user: "system:serviceaccount:kube-system:clusterrole-aggregation-controller",
-        watches: Vec::from([Watch::new(CLUSTER_ROLES, Wake::With(aggregates))]),
+        watches: Vec::from([
+            Watch::new(CLUSTER_ROLES, Wake::With(aggregates)).with_indexes(&[AGGREGATED])
+        ]),
         reconcile,
     }
 }
@@ -25,11 +38,7 @@ fn selectors(tree: &Value) -> Vec<LabelSelector> {
 
 /// Any role may be a part of any other, and there are few that have parts.
 fn aggregates(view: &View, _: &Delta<'_>) -> Vec<Key> {
-    let all = view.all(CLUSTER_ROLES).filter(|role| {
-        // Most do not even have the word in them.
-        let word = b"aggregationRule";
-        role.bytes.windows(word.len()).any(|bytes| bytes == word)
-    });
+    let all = view.by_index(CLUSTER_ROLES, &AGGREGATED, "");
     all.map(|role| Key::new(CLUSTER_ROLES, role.key.clone())).collect()
 }
 
