@@ -1,7 +1,7 @@
 //! The node role: get an identity, then run the agent.
 
 use std::fs;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +26,9 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tracing::{info, warn};
 
+use crate::address::{self, Follow, default_source, source_for};
 use crate::cgroups::NodeCgroups;
+use crate::check::host;
 use crate::cluster::Facts;
 use crate::connection::KnownServers;
 use crate::flags::{AgentFlags, NodeFlags};
@@ -34,51 +36,20 @@ use crate::paths::NodePaths;
 use crate::process::{Drain, Fatal, or_end_of_stdin, say};
 use crate::registration::{Label, taints};
 use crate::runtime::{ContainerRuntime, Endpoints, Nodes};
-use crate::server::{VERSION, own_address};
+use crate::server::VERSION;
+use crate::shutdown::{self, StopPods};
 use crate::token::JoinToken;
 use crate::{POD_SHIM, dns, lifecycle, localhost, notify, upgrade};
 
 /// What network policies have not heard yet of Pods' sandboxes.
 const MAX_SANDBOX_EVENTS: usize = 64;
-/// What the kernel must offer: a path that exists when it does, and what to do when it does not.
-const FEATURES: &[(&str, &str)] = &[
-    ("/proc/self/ns/net", "network namespaces: use a kernel with CONFIG_NET_NS"),
-    ("/proc/self/ns/pid", "process namespaces: use a kernel with CONFIG_PID_NS"),
-];
-
-/// Refuses to begin where a node cannot work.
-pub(crate) fn preflight() -> Result<(), Fatal> {
-    if !rustix::process::geteuid().is_root() {
-        return Err(Fatal(
-            "a node needs root for namespaces, mounts and control groups: run it with sudo \
-             (`knarr server` runs a control plane without)"
-                .to_owned(),
-        ));
-    }
-    for (path, what) in FEATURES {
-        if !Path::new(path).exists() {
-            return Err(Fatal(format!("this kernel lacks {what}")));
-        }
-    }
-    let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    if !mounts.contains(" - cgroup") {
-        let text = "no control groups are mounted: mount cgroup2 at /sys/fs/cgroup";
-        return Err(Fatal(text.to_owned()));
-    }
-    let known = fs::read_to_string("/proc/filesystems").unwrap_or_default();
-    let loadable = Path::new("/lib/modules").exists();
-    if !known.contains("overlay") && !loadable {
-        return Err(Fatal(
-            "this kernel lacks overlayfs: use one with CONFIG_OVERLAY_FS".to_owned(),
-        ));
-    }
-    Ok(())
-}
 
 /// Joins a cluster and runs the agent.
 pub(crate) async fn run(flags: AgentFlags, drain: Drain) -> Result<(), Fatal> {
-    preflight()?;
+    host::require_root()?;
+    host::preflight(&flags.node, &flags.cluster_cidr).await?;
     let drain = if flags.end_with_stdin { or_end_of_stdin(drain) } else { drain };
+    let (drain, stop_pods) = shutdown::after_pods(drain);
     let token = JoinToken::parse(&flags.token)?;
     let servers = known_servers(&flags.server, &flags.node).urls();
     let ca = knarr_client::fetch_ca(&servers, &token.ca_hash).await?;
@@ -91,8 +62,10 @@ pub(crate) async fn run(flags: AgentFlags, drain: Drain) -> Result<(), Fatal> {
         ca,
         token,
         check_interval: flags.certificate_check_interval,
+        stop_pods,
     };
     let node = joining.prepare().await?;
+    tokio::spawn(Follow::Replaced(joining.detected_addresses(&node)).run());
     let joined = format!("Joined {} as {}", flags.server, node.config.name);
     say(&joined);
     notify::ready(&joined);
@@ -119,9 +92,15 @@ pub(crate) struct Joining {
     pub(crate) token: JoinToken,
     /// How often to look whether certificates near their end.
     pub(crate) check_interval: Duration,
+    pub(crate) stop_pods: StopPods,
 }
 
 impl Joining {
+    /// The node's addresses, unless they were configured.
+    pub(crate) fn detected_addresses(&self, node: &ReadyNode) -> Vec<IpAddr> {
+        if self.flags.node_ip.is_empty() { node.addresses() } else { Vec::new() }
+    }
+
     /// Runs a node, and begins anew when its certificates near their end: it joins again, and takes
     /// its containers over.
     pub(crate) async fn keep(self, mut node: ReadyNode, mut drain: Drain) -> Result<(), Fatal> {
@@ -166,15 +145,23 @@ pub(crate) struct ReadyNode {
     runtime: ContainerRuntime,
     client: Client,
     cluster_cidrs: Vec<Cidr>,
+    service_cidrs: Vec<Cidr>,
     dns: DnsConfig,
     published: Vec<(TcpListener, u16)>,
     encryption: Encryption,
 }
 
 impl ReadyNode {
+    fn addresses(&self) -> Vec<IpAddr> {
+        [self.config.address].into_iter().chain(self.config.second_address).collect()
+    }
+
     /// Runs the agent, the Service proxy, routes, network policies, DNS, and who announces load
     /// balancer addresses, all as the node.
     pub(crate) async fn run(self, drain: Drain) -> Result<(), Fatal> {
+        let (instance, services) = (self.config.instance.clone(), self.service_cidrs.clone());
+        let mut tasks = JoinSet::new();
+        tasks.spawn(address::route_services(instance, services, self.addresses()));
         let pod_routers = PodRouters::default();
         let routes = RoutesConfig {
             pod_routers: pod_routers.subscribe(),
@@ -237,24 +224,39 @@ pub(crate) fn host_name() -> String {
     name.trim().to_ascii_lowercase()
 }
 
-fn node_name(flags: &NodeFlags) -> String {
-    flags.node_name.clone().unwrap_or_else(host_name)
+/// The configured name, that of the last start, or the host name. Volumes and Pods are bound to a
+/// Node, so a new host name must not make a second one.
+fn node_name(flags: &NodeFlags, state: &Path) -> Result<String, Fatal> {
+    let stored = fs::read_to_string(identity_file(state, "for")).ok().filter(|it| !it.is_empty());
+    let name = flags.node_name.clone().or(stored).unwrap_or_else(host_name);
+    if flags.node_name.is_none() && name != host_name() {
+        info!(name, host = host_name(), "keeping the node's name; --node-name sets another");
+    }
+    knarr_api::names::dns1123_subdomain(&name).map_err(|why| {
+        Fatal(format!("{name:?} cannot be a node's name: {why}; use --node-name"))
+    })?;
+    Ok(name)
 }
 
 /// The node's own address and that of the other family. A family that Pods have no addresses of is
 /// left out, unless it was given: no Pod could reach it, and no Service answers there.
-fn addresses(given: &[IpAddr], pods: &[Cidr]) -> Result<(IpAddr, Option<IpAddr>), Fatal> {
+fn addresses(
+    given: &[IpAddr],
+    pods: &[Cidr],
+    server: &str,
+) -> Result<(IpAddr, Option<IpAddr>), Fatal> {
     match given {
         [] => {
-            let own = |range: &Cidr| match range.family() {
-                Family::V4 => own_address(Ipv4Addr::UNSPECIFIED.into()),
-                Family::V6 => own_address(Ipv6Addr::UNSPECIFIED.into()),
+            let own = |range: &Cidr| {
+                default_source(range.family()).filter(|own| Family::of(*own) == range.family())
             };
-            let mut found = pods.iter().map(|range| (range.family(), own(range)));
-            let found = found.by_ref().filter(|(family, own)| Family::of(*own) == *family);
-            let mut found = found.map(|(_, own)| own);
-            let first = found.next().unwrap_or_else(|| own_address(Ipv4Addr::UNSPECIFIED.into()));
-            Ok((first, found.next()))
+            let mut found = pods.iter().filter_map(own);
+            let server =
+                server.split(',').next().unwrap_or_default().trim_start_matches("https://");
+            let towards_server = || source_for(server.parse::<SocketAddr>().ok()?.ip());
+            let first = found.next().or_else(|| default_source(Family::V4)).or_else(towards_server);
+            let none = "no default route to take the node's address from: set --node-ip";
+            Ok((first.ok_or(Fatal(none.to_owned()))?, found.next()))
         }
         [one] => Ok((*one, None)),
         [one, other] if one.is_ipv4() != other.is_ipv4() => Ok((*one, Some(*other))),
@@ -267,10 +269,7 @@ impl Joining {
     pub(crate) async fn prepare(&self) -> Result<ReadyNode, Fatal> {
         let Self { flags, cluster_cidrs, ca, .. } = self;
         let paths = NodePaths::new(&flags.root_dir);
-        let name = node_name(flags);
-        knarr_api::names::dns1123_subdomain(&name).map_err(|why| {
-            Fatal(format!("{name:?} cannot be a node's name: {why}; use --node-name"))
-        })?;
+        let name = node_name(flags, &paths.state)?;
         crate::ranges::node_ips(&flags.node_ip)?;
         let published = localhost::listen(&flags.publish).await?;
         make_dirs(&paths)?;
@@ -283,7 +282,9 @@ impl Joining {
         if !cluster_cidrs.is_empty() {
             facts.cluster_cidrs = cluster_cidrs.to_vec();
         }
-        let (address, second_address) = addresses(&flags.node_ip, &facts.cluster_cidrs)?;
+        let (address, second_address) =
+            addresses(&flags.node_ip, &facts.cluster_cidrs, &self.server)?;
+        host::warn_of_overlaps(&paths, &facts).await;
         facts.domain = flags.dns.cluster_domain.clone().unwrap_or(facts.domain);
         let dns = dns::config(&flags.dns, dns_servers, &facts, (&paths.instance, &name));
         flags.resources.warn_of_unused();
@@ -292,6 +293,7 @@ impl Joining {
         let labels = flags.node_labels.iter().map(|Label(key, value)| (key.clone(), value.clone()));
         let config = NodeConfig {
             sandbox_events: None,
+            stop_pods: Some(self.stop_pods.subscribe()),
             name,
             labels: labels.collect(),
             taints: taints(&flags.register_with_taints)?,
@@ -329,6 +331,7 @@ impl Joining {
             runtime,
             client,
             cluster_cidrs: facts.cluster_cidrs,
+            service_cidrs: facts.service_cidrs,
             dns,
             published,
             encryption: if flags.wireguard { Encryption::WireGuard } else { Encryption::None },

@@ -12,10 +12,11 @@ use std::time::Instant;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
+use crate::check::host;
 use crate::flags::UpFlags;
 use crate::paths::NodePaths;
 use crate::process::Fatal;
-use crate::{agent, kubeconfig, lifecycle, log_file};
+use crate::{kubeconfig, lifecycle, log_file};
 
 /// Tells the process that it is the one in the background.
 pub(crate) const BACKGROUND: &str = "--background";
@@ -57,7 +58,7 @@ enum News {
 
 /// Starts the process and waits for it.
 pub(crate) fn run(flags: &UpFlags) -> Result<(), Fatal> {
-    agent::preflight()?;
+    host::require_root()?;
     lifecycle::refuse_second(&flags.server.data_dir)?;
     let log = log_path(flags);
     let cannot = |error: io::Error| Fatal(format!("cannot write {}: {error}", log.display()));

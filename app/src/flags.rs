@@ -88,6 +88,8 @@ pub(crate) enum Command {
     Etcd(EtcdFlags),
     /// Say what runs here.
     Status(StatusFlags),
+    /// Give a user administrator access to the cluster on this machine. Needs root.
+    Kubeconfig(crate::kubeconfig::KubeconfigFlags),
     /// Say how the members of a group stand, and what the loss of each site would cost now.
     Sites(SitesFlags),
     /// Say why an object is not as it should be, or a request was denied, and what would help.
@@ -357,7 +359,7 @@ pub(crate) struct NodeFlags {
     /// Where the archives of images are that all nodes of this machine are to have.
     #[arg(long, hide = true)]
     pub(crate) image_archives: Option<PathBuf>,
-    /// The node's name [default: the host name].
+    /// The node's name [default: that of the last start, or the host name].
     #[arg(long, value_name = "NAME")]
     pub(crate) node_name: Option<String>,
     /// Labels that the node is registered with, KEY=VALUE.
@@ -677,6 +679,9 @@ pub(crate) struct CertificateCheckFlags {
 /// What can be tried.
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum CheckCommand {
+    /// Whether this machine can run a node: cgroups, overlayfs, kernel features, ports, firewall,
+    /// clock and address ranges. Needs root.
+    Host(crate::check::host::HostFlags),
     /// The nine principles of the network model, with Pods on every node. They are in a namespace
     /// of their own, which is removed afterwards.
     Network(NetworkFlags),

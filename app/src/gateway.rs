@@ -7,9 +7,9 @@ use clap::Args;
 use knarr_api::ip::Cidr;
 use knarr_gateway::Config;
 
+use crate::address::own_address;
 use crate::connection::connect;
 use crate::process::{Drain, Fatal};
-use crate::server::own_address;
 
 /// Whom RBAC knows it as.
 pub(crate) const USER: &str = "system:serviceaccount:kube-system:gateway";

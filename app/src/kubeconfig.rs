@@ -7,14 +7,57 @@ use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 
+use clap::Args;
 use nix::unistd::{Gid, Uid, setfsgid, setfsuid};
 use serde_json::{Value, json};
 
+use crate::flags::PlaceFlags;
 use crate::lifecycle;
 use crate::process::Fatal;
 
 /// What two entries of the same list may not share.
 const NAMED: [&str; 3] = ["clusters", "contexts", "users"];
+
+/// `knarr kubeconfig`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct KubeconfigFlags {
+    #[command(flatten)]
+    place: PlaceFlags,
+    /// The user whose ~/.kube/config gets the entries [default: the user who ran sudo, or root].
+    #[arg(long, value_name = "NAME", conflicts_with = "file")]
+    user: Option<String>,
+    /// Merge the entries into this file instead; `-` prints them.
+    file: Option<PathBuf>,
+}
+
+/// Merges the administrator's entries into a kubeconfig, where they are kept up to date.
+pub(crate) fn run(flags: &KubeconfigFlags) -> Result<(), Fatal> {
+    let admin = crate::paths::kubeconfig(&flags.place.data_dir);
+    let text = fs::read_to_string(&admin).map_err(|error| {
+        let remedy = match error.kind() {
+            io::ErrorKind::NotFound => "start the cluster first",
+            _ => "run this with sudo",
+        };
+        Fatal(format!("failed to read {}: {error}; {remedy}", admin.display()))
+    })?;
+    let person = match (&flags.file, &flags.user) {
+        (Some(file), _) if file == Path::new("-") => {
+            println!("{}", text.trim_end());
+            return Ok(());
+        }
+        (Some(file), _) => Some(Person::with(file)),
+        (None, Some(name)) => Person::in_passwd(&passwd(), 0, name),
+        (None, None) => Person::of_this_process(),
+    };
+    let unknown = "the user is not in /etc/passwd; use `sudo knarr kubeconfig - > FILE`";
+    let file = hand_out(&person.ok_or(Fatal(unknown.to_owned()))?, &flags.place.data_dir)?;
+    println!("kubeconfig: {}", file.display());
+    Ok(())
+}
+
+fn passwd() -> String {
+    fs::read_to_string("/etc/passwd").unwrap_or_default()
+}
 
 /// The lock that kubectl takes, too: a file beside the kubeconfig, which goes with this value. Ours
 /// names the process, so that one which was killed locks nobody out.
@@ -56,16 +99,22 @@ impl Person {
     /// Whoever typed `sudo`, or root at a terminal of its own; a service has nobody.
     pub(crate) fn of_this_process() -> Option<Self> {
         let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
-        Self::of(variable, &fs::read_to_string("/etc/passwd").unwrap_or_default())
+        Self::of(variable, &passwd())
+    }
+
+    /// The user who has `value` in a column of passwd(5).
+    fn in_passwd(passwd: &str, column: usize, value: &str) -> Option<Self> {
+        let mut users = passwd.lines().map(|line| line.split(':').collect::<Vec<_>>());
+        let user = users.find(|user| user.get(column) == Some(&value))?;
+        let ids = (user.get(2)?.parse().ok()?, user.get(3)?.parse().ok()?);
+        let file = Path::new(user.get(5)?).join(".kube/config");
+        Some(Self { file, user: Some(ids).filter(|(uid, _)| *uid != 0) })
     }
 
     fn of(variable: impl Fn(&str) -> Option<String>, passwd: &str) -> Option<Self> {
         let id = |name| variable(name).and_then(|id| id.parse().ok()).filter(|id: &u32| *id != 0);
         if let Some(uid) = id("SUDO_UID") {
-            let mut users = passwd.lines().map(|line| line.split(':').collect::<Vec<_>>());
-            let user = users.find(|user| user.get(2) == Some(&&*uid.to_string()))?;
-            let file = Path::new(user.get(5)?).join(".kube/config");
-            return Some(Self { file, user: Some((uid, user.get(3)?.parse().ok()?)) });
+            return Self::in_passwd(passwd, 2, &uid.to_string());
         }
         let first = variable("KUBECONFIG").and_then(|list| Some(list.split(':').next()?.into()));
         let home = || Some(Path::new(&variable("HOME")?).join(".kube/config"));
@@ -125,6 +174,20 @@ pub(crate) fn hand_out_again(data_dir: &Path) {
             tracing::warn!("{why}");
         }
     }
+}
+
+/// Runs `write`, and updates the entries everywhere if it has changed the administrator's.
+pub(crate) fn hand_out_changes(
+    data_dir: &Path,
+    write: impl FnOnce() -> Result<(), Fatal>,
+) -> Result<(), Fatal> {
+    let read = || fs::read(crate::paths::kubeconfig(data_dir)).ok();
+    let before = read();
+    write()?;
+    if read() != before {
+        hand_out_again(data_dir);
+    }
+    Ok(())
 }
 
 /// The file in which it is noted who has the entries.

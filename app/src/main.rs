@@ -1,13 +1,13 @@
 //! The one binary: a table of roles, each with upstream's name and flags where upstream has it.
 #![allow(clippy::print_stdout, reason = "a command line talks to the person who runs it")]
 
-use std::io::Write;
 use std::process::ExitCode;
 
 use clap::Parser;
 
 mod about;
 mod access;
+mod address;
 mod admission;
 mod agent;
 mod audit;
@@ -30,6 +30,8 @@ mod health;
 mod history;
 mod images;
 mod in_place;
+mod init;
+mod journal;
 mod keep;
 mod kubeconfig;
 mod kubelet_config;
@@ -55,6 +57,7 @@ mod server_token;
 mod servers;
 mod service_addresses;
 mod settings;
+mod shutdown;
 mod sites;
 mod snapshots;
 mod socket;
@@ -81,6 +84,10 @@ fn main() -> ExitCode {
     if args.get(1).is_some_and(|arg| arg == POD_SHIM) {
         return knarr_sandbox::shim_main(&args[2..]);
     }
+    if cfg!(target_feature = "crt-static") {
+        knarr_net::use_builtin_nss();
+    }
+    init::unblock_signals();
     let args = cni_plugins::as_daemon(&args).unwrap_or(args);
     // Nor does a plugin need any.
     if let Some(plugin) = args.first().and_then(|name| knarr_cni_plugins::find(name.as_ref())) {
@@ -92,10 +99,10 @@ fn main() -> ExitCode {
     // not. A kernel without this has no huge pages either.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
     match etcd::CommandLine::read(args, variables()).and_then(start) {
-        Ok(()) => ExitCode::SUCCESS,
+        Ok(code) => code,
         Err(why) => {
             notify::failed(&why.to_string());
-            let _ = writeln!(std::io::stderr(), "knarr: {why}");
+            process::report(&why);
             ExitCode::FAILURE
         }
     }
@@ -119,7 +126,7 @@ fn variables() -> impl Iterator<Item = (String, String)> {
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
 }
 
-fn start(line: etcd::CommandLine) -> Result<(), Fatal> {
+fn start(line: etcd::CommandLine) -> Result<ExitCode, Fatal> {
     let completed = settings::Completed::of(line.args, variables())?;
     let cli = Cli::try_parse_from(&completed.args).unwrap_or_else(|error| {
         if let Some(origin) = completed.origin(&error) {
@@ -127,11 +134,14 @@ fn start(line: etcd::CommandLine) -> Result<(), Fatal> {
         }
         error.exit()
     });
+    if std::process::id() == 1 && matches!(cli.command, Command::Up(_) | Command::Agent(_)) {
+        return Ok(init::run()?);
+    }
     if let Command::Up(flags) = &cli.command
         && flags.server_number.is_none()
     {
         if flags.detach.detach && !flags.detach.background {
-            return detach::run(flags);
+            return detach::run(flags).map(|()| ExitCode::SUCCESS);
         }
         detach::begin(flags)?;
     }
@@ -140,7 +150,11 @@ fn start(line: etcd::CommandLine) -> Result<(), Fatal> {
         _ => process::log_to_stderr(cli.verbosity, cli.log_format),
     }
     line.notes.iter().for_each(|note| tracing::warn!("{note}"));
-    match cli.command {
+    dispatch(cli.command).map(|()| ExitCode::SUCCESS)
+}
+
+fn dispatch(command: Command) -> Result<(), Fatal> {
+    match command {
         Command::Up(flags) => run(|drain| up::run(flags, drain)),
         Command::Server(flags) => run(|drain| server::run(flags, drain)),
         Command::Agent(flags) => run(|drain| agent::run(flags, drain)),
@@ -152,6 +166,7 @@ fn start(line: etcd::CommandLine) -> Result<(), Fatal> {
         Command::Gateway(flags) => run(|drain| gateway::run(flags, drain)),
         Command::Etcd(flags) => run(|drain| etcd::run(flags, drain)),
         Command::Status(flags) => status::run(&flags),
+        Command::Kubeconfig(flags) => kubeconfig::run(&flags),
         Command::Sites(flags) => run(|_| sites::run(flags)),
         Command::Why(flags) => run(|_| why::run(flags)),
         Command::Trace(flags) => run(|_| why::trace(flags)),
@@ -159,6 +174,9 @@ fn start(line: etcd::CommandLine) -> Result<(), Fatal> {
         Command::Reset(flags) => run(|_| lifecycle::reset(flags)),
         Command::Check(CheckFlags { command: CheckCommand::Network(flags) }) => {
             run(|drain| check::run(flags, drain))
+        }
+        Command::Check(CheckFlags { command: CheckCommand::Host(flags) }) => {
+            run(|_| check::host::run(flags))
         }
         Command::Check(CheckFlags { command: CheckCommand::Upgrade(flags) }) => {
             upgrade::check(&flags.data_dir, &[])

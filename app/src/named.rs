@@ -65,6 +65,8 @@ pub(crate) fn settings(
         place.map(|(flag, path)| (flag.to_owned(), path.display().to_string())).collect();
     if command == "up" && rustix::process::geteuid().is_root() {
         settings.extend(choose(name, fixed)?);
+    } else if command == "host" {
+        settings.extend(chosen(name));
     }
     let origin = format!("--name {name}");
     let setting = |value| Setting { values: vec![value], origin: origin.clone() };

@@ -203,23 +203,23 @@ pub(crate) async fn start_further(
     Ok(further)
 }
 
-/// Runs further nodes until this process is to end, then waits for their end.
-pub(crate) async fn keep(nodes: Vec<Further>, mut drain: Drain) {
-    let mut waits = tokio::task::JoinSet::new();
+/// Runs further nodes until this process is to end, then waits for their end. At a shutdown they
+/// end first, while the API server still serves their Pods.
+pub(crate) async fn keep(nodes: Vec<Further>, mut drain: Drain, mut stop_pods: Drain) {
+    let (mut waits, mut ropes) = (tokio::task::JoinSet::new(), Vec::new());
     for Further { name, mut child } in nodes {
-        let rope = child.stdin.take();
-        let mut drain = drain.clone();
-        waits.spawn(async move {
-            drain.wait_for(|drain| *drain).await.ok();
-            drop(rope);
-        });
+        ropes.push(child.stdin.take());
         waits.spawn_blocking(move || match child.wait() {
             Ok(status) if status.success() => {}
             Ok(status) => warn!(node = name, %status, "a further node has ended"),
             Err(error) => warn!(node = name, %error, "a further node is lost"),
         });
     }
-    drain.wait_for(|drain| *drain).await.ok();
+    tokio::select! {
+        _ = drain.wait_for(|drain| *drain) => {}
+        Ok(_) = stop_pods.wait_for(|stop| *stop) => {}
+    }
+    drop(ropes);
     while waits.join_next().await.is_some() {}
 }
 

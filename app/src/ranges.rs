@@ -46,6 +46,13 @@ impl Ranges {
     }
 }
 
+impl ServerFlags {
+    /// The ranges of Pods and of Services, unchecked.
+    pub(crate) fn ranges(&self) -> Vec<Cidr> {
+        [&self.cluster_cidr[..], &self.service_cluster_ip_range].concat()
+    }
+}
+
 /// At most one range per family, each of them of use.
 fn usable(flag: &str, ranges: &[Cidr]) -> Result<Vec<Cidr>, Fatal> {
     if let Some(why) = ranges.iter().find_map(Cidr::unusable) {

@@ -1,6 +1,6 @@
 //! The control plane: store, API server, controllers, scheduler.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tracing::{info, warn};
 
+use crate::address::{Follow, own_address};
 use crate::certificates::{Certificates, Urls};
 use crate::cluster::Facts;
 use crate::flags::ServerFlags;
@@ -49,6 +50,10 @@ pub(crate) struct ControlPlane {
     pub(crate) kubeconfig: PathBuf,
     /// This server's own address.
     pub(crate) url: String,
+    /// The same for clients on this machine: loopback where possible, which never changes.
+    pub(crate) local_url: String,
+    /// The advertised address, if it was detected and may change: a member of a group keeps its.
+    pub(crate) detected_address: Option<IpAddr>,
     /// Where people find the control plane: kubeconfigs name it.
     pub(crate) endpoint: String,
     pub(crate) token: JoinToken,
@@ -118,13 +123,15 @@ impl ControlPlane {
             let ca = authority.certificate();
             server_token::offer(&server, &flags.data_dir, ca, joined.known_urls()).await?;
         }
-        certificates.write_kubeconfigs()?;
+        let kubeconfig = paths::kubeconfig(&flags.data_dir);
+        kubeconfig::hand_out_changes(&flags.data_dir, || certificates.write_kubeconfigs())?;
         tokio::spawn(certificates.keep(server.clone(), renewed, flags.certificate_check_interval));
         tokio::spawn(flags.access.clone().follow(ISSUER, Arc::downgrade(&server)));
         upgrade::note(&flags.data_dir, &ranges.services, &configuration_files(flags))?;
-        let kubeconfig = paths::kubeconfig(&flags.data_dir);
         info!(url, "API server ready");
         Ok(Self {
+            local_url: local_url(flags, port).unwrap_or_else(|| url.clone()),
+            detected_address: detects_address(flags, &server).then_some(advertise),
             server,
             authority,
             kubeconfig,
@@ -204,6 +211,16 @@ impl ControlPlane {
         self.server.store().close().await;
         self.others.shutdown().await;
     }
+}
+
+fn local_url(flags: &ServerFlags, port: u16) -> Option<String> {
+    (flags.bind_address == Ipv4Addr::UNSPECIFIED).then(|| format!("https://127.0.0.1:{port}"))
+}
+
+fn detects_address(flags: &ServerFlags, server: &Server) -> bool {
+    flags.advertise_address.is_none()
+        && flags.bind_address.is_unspecified()
+        && server.store().group().is_none()
 }
 
 fn facts(ranges: &Ranges, beside: &Beside) -> Facts {
@@ -292,6 +309,10 @@ pub(crate) async fn run(flags: ServerFlags, drain: Drain) -> Result<(), Fatal> {
     }
     plane.start_rings(&flags, &drain);
     plane.start_gateway(&flags.gateway, &[], &drain);
+    tokio::spawn(match plane.detected_address {
+        Some(address) if address.is_loopback() => Follow::Online(flags.ranges()).run(),
+        address => Follow::Replaced(address.into_iter().collect()).run(),
+    });
     ready(&plane);
     plane.finish().await;
     Ok(())
@@ -389,22 +410,4 @@ fn port_taken(address: SocketAddr, error: &std::io::Error) -> Fatal {
         ),
         _ => format!("cannot listen on {address}: {error}"),
     })
-}
-
-/// The address that leads to this machine: the bound one, or that of the default route.
-pub(crate) fn own_address(bound: IpAddr) -> IpAddr {
-    if !bound.is_unspecified() {
-        return bound;
-    }
-    let any = IpAddr::from([0, 0, 0, 0]);
-    route_source(bound).or_else(|_| route_source(any)).unwrap_or(IpAddr::from([127, 0, 0, 1]))
-}
-
-/// The address with which this machine speaks to others of a family.
-fn route_source(any: IpAddr) -> std::io::Result<IpAddr> {
-    // Connecting a datagram socket sends nothing; it only asks the kernel for a route.
-    let somewhere = if any.is_ipv4() { "192.0.2.1:9" } else { "[2001:db8::1]:9" };
-    let socket = std::net::UdpSocket::bind((any, 0))?;
-    socket.connect(somewhere)?;
-    Ok(socket.local_addr()?.ip())
 }

@@ -94,7 +94,11 @@ pub(crate) fn run(flags: &StatusFlags) -> Result<(), Fatal> {
     let tree = json!({"running": is_running, "processes": processes, "nodes": ready,
         "kubeconfig": file, "clusters": others});
     flags.output.print(&tree, &lines.join("\n"))?;
-    if is_running { Ok(()) } else { Err(Fatal("knarr is not running here".to_owned())) }
+    let why = match parts.iter().any(|(state, ..)| *state == State::Hidden) {
+        true => "cannot tell whether knarr is running: run this with sudo",
+        false => "knarr is not running here",
+    };
+    if is_running { Ok(()) } else { Err(Fatal(why.to_owned())) }
 }
 
 /// The cluster's nodes and whether they are ready, as far as this user may ask.

@@ -3,32 +3,34 @@
 
 use std::time::Instant;
 
+use tracing::warn;
+
+use crate::address::{Follow, default_source};
 use crate::agent::Joining;
+use crate::check::host;
 use crate::flags::UpFlags;
 use crate::nodes::NodeNetwork;
 use crate::paths::NodePaths;
 use crate::process::{Drain, Fatal, say};
 use crate::server::{Beside, ControlPlane};
 use crate::servers::Servers;
-use crate::{agent, detach, lifecycle, log_file, nodes, notify, servers};
+use crate::{detach, journal, lifecycle, log_file, nodes, notify, paths, servers, shutdown};
 
 /// Runs control plane and nodes until told to stop.
 pub(crate) async fn run(mut flags: UpFlags, drain: Drain) -> Result<(), Fatal> {
     if let Some(number) = flags.server_number {
         return servers::run(flags, number, drain).await;
     }
-    agent::preflight()?;
+    host::require_root()?;
     lifecycle::refuse_second(&flags.server.data_dir)?;
     servers::check(&flags)?;
+    host::preflight(&flags.node, &flags.server.cluster_cidr).await?;
+    let (drain, stop_pods) = shutdown::after_pods(drain);
     let credential_providers = flags.node.credential_providers.read()?;
     detach::logs_to(&flags).map(|path| tokio::spawn(log_file::keep(path)));
     let began = Instant::now();
     say(format_args!("Starting the control plane in {} …", flags.server.data_dir.display()));
-    let mut beside = Beside { domain: flags.node.dns.cluster_domain.clone(), ..Beside::default() };
-    let network = match flags.nodes.max(flags.servers) {
-        1 => None,
-        _ => Some(join_network(&mut flags, &mut beside).await?),
-    };
+    let (network, beside, offline) = choose_addresses(&mut flags).await?;
     let mut servers = match &network {
         Some(network) => Servers::open(&mut flags, network).await?,
         None => Servers::default(),
@@ -42,12 +44,17 @@ pub(crate) async fn run(mut flags: UpFlags, drain: Drain) -> Result<(), Fatal> {
         flags: flags.node.clone(),
         credential_providers,
         cluster_cidrs: Vec::new(),
-        server: plane.url.clone(),
+        server: plane.local_url.clone(),
         ca: plane.authority.certificate().to_owned(),
         token: plane.token.clone(),
         check_interval: flags.server.certificate_check_interval,
+        stop_pods: stop_pods.clone(),
     };
     let node = joining.prepare().await?;
+    if plane.server.store().group().is_none() {
+        let detected = plane.detected_address.into_iter().chain(joining.detected_addresses(&node));
+        tokio::spawn(offline.unwrap_or_else(|| Follow::Gone(detected.collect())).run());
+    }
     let mut names = vec![node.config.name.clone()];
     let mut running = tokio::spawn(joining.keep(node, drain.clone()));
     let mut further = Vec::new();
@@ -55,7 +62,7 @@ pub(crate) async fn run(mut flags: UpFlags, drain: Drain) -> Result<(), Fatal> {
         servers.start_new(&flags, network).await?;
         further = nodes::start_further(&flags, network, &plane, &mut names).await?;
     }
-    let further = tokio::spawn(nodes::keep(further, drain.clone()));
+    let further = tokio::spawn(nodes::keep(further, drain.clone(), stop_pods.subscribe()));
     let ready = async {
         nodes::all_ready(&plane.server, &names).await?;
         servers.all_ready().await
@@ -81,6 +88,45 @@ pub(crate) async fn run(mut flags: UpFlags, drain: Drain) -> Result<(), Fatal> {
     servers.end()?;
     say("Stopped. Containers keep running; `knarr up` takes them over again.");
     Ok(())
+}
+
+/// Gives server and node their addresses where the default route does not. Returns the network of
+/// further nodes and servers, and what to wait for while the machine is offline.
+async fn choose_addresses(
+    flags: &mut UpFlags,
+) -> Result<(Option<NodeNetwork>, Beside, Option<Follow>), Fatal> {
+    let mut beside = Beside { domain: flags.node.dns.cluster_domain.clone(), ..Beside::default() };
+    if flags.nodes.max(flags.servers) > 1 {
+        return Ok((Some(join_network(flags, &mut beside).await?), beside, None));
+    }
+    let online = Follow::Online(flags.server.ranges());
+    // A new cluster is refused if its ranges contain the machine's address. One that has moved into
+    // such a network goes on as if offline.
+    let is_new = !paths::store(&flags.server.data_dir).exists();
+    let has_route =
+        flags.server.cluster_cidr.iter().any(|it| default_source(it.family()).is_some());
+    if online.reason().is_some() || is_new && has_route {
+        return Ok((None, beside, None));
+    }
+    let (server, node_ip) = (&mut flags.server, &mut flags.node.node_ip);
+    let given =
+        node_ip.iter().copied().chain(server.advertise_address).chain([server.bind_address]);
+    if let Some(given) = { given }.find(|ip| !ip.is_unspecified() && !ip.is_loopback()) {
+        if server.bind_address.is_unspecified() {
+            server.advertise_address.get_or_insert(given);
+        }
+        if node_ip.is_empty() {
+            node_ip.push(given);
+        }
+        return Ok((None, beside, None));
+    }
+    join_network(flags, &mut beside).await?;
+    warn!(
+        address = %beside.addresses[0],
+        "no usable default route; using an address that only this machine reaches. To serve a \
+         local network, set --node-ip"
+    );
+    Ok((None, beside, Some(online)))
 }
 
 /// Makes the network between nodes and servers, where the first ones are found, too.
@@ -112,6 +158,9 @@ fn greet(flags: &UpFlags, plane: &ControlPlane, all: &[(&str, &[String])], began
     let ready = format!("Ready: {}, {} ({seconds:.2} s)", list(all), plane.endpoint);
     say(&ready);
     notify::ready(&ready);
+    if journal::is_stderr() {
+        return say("To use kubectl, run: sudo knarr kubeconfig");
+    }
     say(format_args!(
         "kubeconfig: {kubeconfig}
 images and Pods: {}
@@ -119,7 +168,7 @@ images and Pods: {}
 Next, in another terminal:
   export KUBECONFIG={kubeconfig}
   knarr images import --root-dir {root} ARCHIVE.tar
-  kubectl apply -f examples/nginx.yaml
+  kubectl create deployment web --image nginx
   kubectl get pods -w",
         paths.state.display()
     ));

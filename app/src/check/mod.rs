@@ -4,6 +4,7 @@
 //! they heard; [`judge`] says what that means. All is in a namespace of its own, which is removed
 //! however the check ends.
 
+pub(crate) mod host;
 mod judge;
 mod objects;
 pub(crate) mod probe;

@@ -66,7 +66,7 @@ pub fn decide(
     if view.deleting() {
         let since = *leaving.get_or_insert(now);
         builder.terminate(&view, since);
-    } else if view.over() {
+    } else if view.over() || view.is_stopped_for_reboot() {
         builder.wind_up(&view);
     } else {
         builder.run(&view);
@@ -149,6 +149,18 @@ impl<'a> PodView<'a> {
         self.deadline().is_some_and(|deadline| deadline <= self.now)
     }
 
+    /// Whether its containers stop until the next boot, without failing the Pod.
+    fn is_stopped_for_reboot(&self) -> bool {
+        let has_begun = !self.observed.containers.is_empty();
+        self.observed.eviction.as_ref().is_some_and(|own| own.cause == Cause::Reboot)
+            && (self.restart_policy() == "Always" || !has_begun)
+    }
+
+    /// The eviction that fails it.
+    pub(crate) fn eviction(&self) -> Option<&'a Eviction> {
+        self.observed.eviction.as_ref().filter(|_| !self.is_stopped_for_reboot())
+    }
+
     /// What fails the Pod though its containers run.
     pub(crate) fn failure(&self) -> Option<PodFailure<'a>> {
         let rejected = self.observed.rejection.as_ref();
@@ -157,8 +169,7 @@ impl<'a> PodView<'a> {
             is_warning: true,
             message,
         });
-        let evicted = self.observed.eviction.as_ref();
-        let evicted = evicted.map(|Eviction { message, cause, .. }| PodFailure {
+        let evicted = self.eviction().map(|Eviction { message, cause, .. }| PodFailure {
             reason: cause.reason(),
             is_warning: true,
             message,

@@ -42,6 +42,12 @@ pub fn termination(period: GracePeriod) -> Eviction {
     Eviction { message, grace_seconds: period.seconds, cause }
 }
 
+/// Stops a Pod until the next boot. One that is to run to completion and has begun fails, as with
+/// [`termination`]: an exit code 0 after SIGTERM must not count as success.
+pub fn stop_for_reboot(period: GracePeriod) -> Eviction {
+    Eviction { cause: Cause::Reboot, ..termination(period) }
+}
+
 /// Why no Pod begins meanwhile.
 pub fn rejection() -> Rejection {
     let message = "Pod was rejected as the node is shutting down.".to_owned();

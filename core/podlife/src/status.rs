@@ -351,7 +351,7 @@ fn conditions(view: &PodView<'_>, phase: &str, apps: &[Value], inits: &[Value]) 
         put("AllContainersRestarting", restarting, why);
     }
     let target = "DisruptionTarget";
-    let disruption = disruption(view.observed);
+    let disruption = disruption(view);
     if let Some(why) = disruption {
         put(target, true, Some(("TerminationByKubelet", why.to_owned())));
     }
@@ -364,11 +364,11 @@ fn conditions(view: &PodView<'_>, phase: &str, apps: &[Value], inits: &[Value]) 
 }
 
 /// Why the Pod ends though nothing is wrong with it.
-fn disruption(observed: &Observed) -> Option<&str> {
+fn disruption<'a>(view: &PodView<'a>) -> Option<&'a str> {
     let by_node = |eviction: &&Eviction| eviction.cause != Cause::StorageLimit;
-    match observed.eviction.as_ref().filter(by_node) {
+    match view.eviction().filter(by_node) {
         Some(eviction) => Some(&eviction.message),
-        None if observed.preempted => {
+        None if view.observed.preempted => {
             Some("Pod was preempted by Kubelet to accommodate a critical pod.")
         }
         None => None,

@@ -52,6 +52,7 @@ fn since(at: &Value) -> i64 {
 fn cause(word: &str) -> Cause {
     match word {
         "limit" => Cause::StorageLimit,
+        "reboot" => Cause::Reboot,
         _ => Cause::NodePressure,
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use knarr_api::Reason;
@@ -16,7 +16,7 @@ use knarr_pki::Signed;
 use knarr_podlife::PodEndpoints;
 use knarr_podlife::config::Paths;
 use knarr_podlife::cpu_manager::CpuManagerConfig;
-use knarr_podlife::eviction::{Config as EvictionConfig, NodeConditionType};
+use knarr_podlife::eviction::{Config as EvictionConfig, Eviction, NodeConditionType};
 use knarr_podlife::image_gc::{History as ImageHistory, Policy};
 use knarr_podlife::log_rotation;
 use knarr_podlife::memory_manager::MemoryManagerConfig;
@@ -110,6 +110,8 @@ pub struct NodeConfig {
     pub pod_pids_limit: Option<u32>,
     /// How long Pods have to end when the machine is shut down, in order of their priorities.
     pub shutdown_grace_periods: Vec<GracePeriod>,
+    /// Becomes true when the machine shuts down. The node stops its Pods and then drops it.
+    pub stop_pods: Option<watch::Receiver<bool>>,
     /// When containers' logs are rotated.
     pub log_rotation: log_rotation::Policy,
     /// Where the cluster's names are answered.
@@ -240,6 +242,8 @@ pub(crate) struct Node {
     pub(crate) pressure: watch::Sender<BTreeSet<NodeConditionType>>,
     /// Whether its machine is being shut down.
     pub(crate) shuts_down: watch::Sender<bool>,
+    /// Set once the node stops its Pods for a reboot: Pods that arrive later do not start.
+    pub(crate) reboot: OnceLock<Eviction>,
     /// Pods from files, and what shows them in the API.
     pub(crate) static_pods: watch::Sender<StaticPods>,
     pub(crate) mirrors: Mutex<BTreeMap<String, MirrorPod>>,
@@ -337,7 +341,7 @@ pub(crate) async fn blocking<R: Send + 'static>(call: impl FnOnce() -> R + Send 
 /// # Errors
 /// [`AgentError`] when it cannot begin.
 pub async fn run(
-    config: NodeConfig,
+    mut config: NodeConfig,
     cri: Cri,
     cgroups: Arc<dyn CgroupManager>,
     client: Client,
@@ -345,7 +349,7 @@ pub async fn run(
 ) -> Result<(), AgentError> {
     let listener = TcpListener::bind((config.address, config.port)).await;
     let listener = listener.map_err(|error| AgentError::Listen(config.port, error))?;
-    let Cri { runtime, images } = cri;
+    let (Cri { runtime, images }, stop_pods) = (cri, config.stop_pods.take());
     let pull_records = pull_records(&config, &*images).await?;
     let capacity = machine::capacity(&config).map_err(AgentError::State)?;
     let allocatable = config.reservations.allocatable(&capacity, &config.eviction.thresholds);
@@ -362,6 +366,7 @@ pub async fn run(
         admission: Mutex::default(),
         pressure: watch::Sender::default(),
         shuts_down: watch::Sender::default(),
+        reboot: OnceLock::new(),
         static_pods: watch::Sender::default(),
         mirrors: Mutex::default(),
         mirrors_changed: Notify::new(),
@@ -399,7 +404,7 @@ pub async fn run(
     tasks.spawn(follow_events(node.clone(), look));
     let (send, requests) = mpsc::channel(1);
     tasks.spawn(serve::serve(Server::new(node.clone(), send.clone()), listener, drain.clone()));
-    serve_pods(&mut tasks, &node, &send);
+    serve_pods(&mut tasks, &node, &send, stop_pods);
     tokio::select! {
         () = PodWorkers::new(node).run(items, looks, requests) => {}
         _ = drain.wait_for(|drain| *drain) => {}
@@ -408,7 +413,13 @@ pub async fn run(
 }
 
 /// The tasks that ask which Pods are here.
-fn serve_pods(tasks: &mut JoinSet<()>, node: &Arc<Node>, pods: &mpsc::Sender<PodsRequest>) {
+fn serve_pods(
+    tasks: &mut JoinSet<()>,
+    node: &Arc<Node>,
+    pods: &mpsc::Sender<PodsRequest>,
+    stop: Option<watch::Receiver<bool>>,
+) {
+    stop.map(|stop| tasks.spawn(node_shutdown::stop_on_request(node.clone(), pods.clone(), stop)));
     tasks.spawn(eviction::run(node.clone(), pods.clone()));
     tasks.spawn(pod_resources::serve(node.clone(), pods.clone()));
     tasks.spawn(node_shutdown::run(node.clone(), pods.clone()));
@@ -420,6 +431,7 @@ fn serve_containers(tasks: &mut JoinSet<()>, node: &Arc<Node>, look: &mpsc::Send
     let folder = node.config.static_pod_path.clone();
     folder.map(|folder| tasks.spawn(static_pods::run(node.clone(), folder)));
     tasks.spawn(report::heartbeat(node.clone()));
+    tasks.spawn(crate::resume::follow(look.clone()));
     tasks.spawn(service_links::follow(node.clone()));
     tasks.spawn(image_archives::run(node.clone()));
     tasks.spawn(image_gc::collect(node.clone()));

@@ -41,6 +41,7 @@ mod pulls;
 mod query;
 mod refresh;
 mod report;
+mod resume;
 mod runtime_class;
 mod serve;
 mod service_links;

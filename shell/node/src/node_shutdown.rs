@@ -1,5 +1,6 @@
-//! Has logind wait with shutting the machine down until the node's Pods have ended, in the order
-//! that [`knarr_podlife::node_shutdown`] says.
+//! Stops the node's Pods before the machine shuts down, in the order that
+//! [`knarr_podlife::node_shutdown`] says: under an inhibitor lock of logind with
+//! `--shutdown-grace-period`, otherwise when the service manager stops the process.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -8,12 +9,16 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use knarr_csi_model::pod_volumes_dir;
-use knarr_podlife::node_shutdown::{GracePeriod, period_of, termination};
-use tokio::sync::mpsc;
+use knarr_oci::cri::PodSandboxState;
+use knarr_podlife::node_shutdown::{
+    GracePeriod, grace_periods, period_of, stop_for_reboot, termination,
+};
+use tokio::sync::{mpsc, watch};
 use tracing::{info, warn};
 use zbus::OwnedFd;
 
 use crate::agent::Node;
+use crate::pod_status::PodStatus;
 use crate::pod_workers::{LocalPod, PodsRequest, has_ended, local_pods};
 use crate::report;
 
@@ -21,6 +26,10 @@ use crate::report;
 const RECONNECT: Duration = Duration::from_secs(10);
 /// How often it is looked whether a Pod has ended.
 const PERIOD: Duration = Duration::from_millis(100);
+/// The longest grace period at a reboot, in seconds: of most Pods, and then of critical ones.
+const REBOOT_GRACE: (u64, u64) = (30, 10);
+/// Time to remove a Pod's network and unmount its volumes after its containers were killed.
+const TEARDOWN: Duration = Duration::from_secs(10);
 
 /// <https://www.freedesktop.org/software/systemd/man/org.freedesktop.login1.html>
 #[zbus::proxy(
@@ -107,6 +116,46 @@ async fn end_group(node: &Node, period: GracePeriod, pods: &[&LocalPod]) {
 async fn ended(node: &Node, local: &LocalPod) {
     let dir = Path::new(&node.paths(&local.pod()).pod).join(pod_volumes_dir());
     while !has_ended(&local.pod()) || dir.exists() {
+        tokio::time::sleep(PERIOD).await;
+    }
+}
+
+/// Stops all Pods when `request` becomes true, and then drops it.
+pub(crate) async fn stop_on_request(
+    node: Arc<Node>,
+    pods: mpsc::Sender<PodsRequest>,
+    mut request: watch::Receiver<bool>,
+) {
+    if request.wait_for(|stop| *stop).await.is_err() {
+        return;
+    }
+    let (regular, critical) = REBOOT_GRACE;
+    let periods = grace_periods(regular + critical, critical);
+    node.reboot.get_or_init(|| stop_for_reboot(periods[0]));
+    let pods = local_pods(&pods).await.unwrap_or_default();
+    info!(count = pods.len(), "the machine is shutting down; stopping Pods");
+    for (number, period) in periods.iter().enumerate() {
+        let group = pods.iter().filter(|own| period_of(&own.pod(), &periods) == number);
+        let group: Vec<&LocalPod> = group.collect();
+        let running = group.iter().filter(|own| !own.is_evicted());
+        running.for_each(|own| own.evict(stop_for_reboot(*period)));
+        let all = join_all(group.iter().map(|own| stopped(&node, own)));
+        let limit = Duration::from_secs(period.seconds) + TEARDOWN;
+        if tokio::time::timeout(limit, all).await.is_err() {
+            warn!(priority = period.priority, ?limit, "timed out stopping Pods");
+        }
+    }
+}
+
+/// Waits until a Pod has no ready sandbox and no volume of a CSI driver.
+async fn stopped(node: &Node, local: &LocalPod) {
+    let pod = local.pod();
+    let volumes = Path::new(&node.paths(&pod).pod).join(pod_volumes_dir());
+    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    let is_stopped = |status: PodStatus| {
+        status.sandboxes.iter().all(|sandbox| sandbox.state != PodSandboxState::Ready)
+    };
+    while volumes.exists() || !PodStatus::of(&*node.runtime, uid).await.is_ok_and(is_stopped) {
         tokio::time::sleep(PERIOD).await;
     }
 }

@@ -491,7 +491,9 @@ impl PodWorkers {
             return known.update(pod);
         }
         let news = Arc::new(Notify::new());
-        let admitted = watch::Sender::new(AdmittedPod { rejection, ..AdmittedPod::default() });
+        let eviction = self.node.reboot.get().cloned();
+        let admitted =
+            watch::Sender::new(AdmittedPod { rejection, eviction, ..AdmittedPod::default() });
         let worker = Worker::new(self.node.clone(), admitted.subscribe(), news.clone());
         let (latest, allocation, is_resized) = (Arc::default(), self.allocation(&pod), false);
         let mut running = Running { latest, allocation, is_resized, admitted, news };

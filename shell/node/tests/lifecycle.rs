@@ -75,6 +75,7 @@ impl World {
         let authority = Authority::load_or_create(&dir.path().join("pki")).unwrap();
         let client = api_server(&authority).await;
         let config = NodeConfig {
+            stop_pods: None,
             sandbox_events,
             name: "node".to_owned(),
             labels: Vec::new(),

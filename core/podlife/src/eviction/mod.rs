@@ -50,6 +50,8 @@ pub enum Cause {
     NodePressure,
     /// Its node is shut down.
     NodeShutdown,
+    /// The same without `--shutdown-grace-period`: a Pod that can start again is only stopped.
+    Reboot,
 }
 
 impl Cause {
@@ -57,7 +59,7 @@ impl Cause {
     pub(crate) fn reason(self) -> &'static str {
         match self {
             Cause::StorageLimit | Cause::NodePressure => REASON,
-            Cause::NodeShutdown => node_shutdown::REASON,
+            Cause::NodeShutdown | Cause::Reboot => node_shutdown::REASON,
         }
     }
 }

@@ -1,0 +1,55 @@
+//! Stops Pods before the process ends, if it ends because the machine shuts down.
+//!
+//! Containers outlive a stop or restart of knarr. At a shutdown nothing else would stop them before
+//! the network is gone, and systemd would wait 90 seconds for those that ignore SIGTERM.
+
+use std::path::Path;
+use std::process::Command;
+
+use tokio::sync::watch;
+use tracing::warn;
+
+use crate::init;
+use crate::process::{self, Drain};
+
+/// Becomes true when Pods are to stop. Each node subscribes, and drops its receiver when done.
+pub(crate) type StopPods = watch::Sender<bool>;
+
+/// A drain that follows `drain`: at once, or at a shutdown when all Pods have stopped.
+pub(crate) fn after_pods(mut drain: Drain) -> (Drain, StopPods) {
+    let ((send, delayed), stop_pods) = (watch::channel(false), StopPods::new(false));
+    let stop = stop_pods.clone();
+    tokio::spawn(async move {
+        drain.wait_for(|drain| *drain).await.ok();
+        let is_shutdown = async { tokio::task::spawn_blocking(is_shutdown).await };
+        if !process::is_restarting() && is_shutdown.await.unwrap_or(false) {
+            stop.send_replace(true);
+            if tokio::time::timeout(LIMIT, stop.closed()).await.is_err() {
+                warn!("timed out waiting for Pods to stop");
+            }
+        }
+        send.send_replace(true);
+    });
+    (delayed, stop_pods)
+}
+
+/// Longer than a node takes to stop its Pods, and shorter than systemd's `TimeoutStopSec`.
+const LIMIT: std::time::Duration = std::time::Duration::from_secs(70);
+
+/// Whether the machine, or the container that knarr is the init of, is going down.
+fn is_shutdown() -> bool {
+    if init::is_child() {
+        return true;
+    }
+    if !Path::new("/run/systemd/system").exists() {
+        return false;
+    }
+    // systemctl does not need D-Bus, which may have stopped already.
+    match Command::new("systemctl").arg("is-system-running").output() {
+        Ok(output) => output.stdout.trim_ascii() == b"stopping",
+        Err(error) => {
+            warn!(%error, "failed to run systemctl; Pods keep running");
+            false
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! `knarr check host`, and the same checks at a start.
+
+use std::net::TcpListener;
+use std::process::Command;
+
+use knarr_e2e::{Machine, Outcome, UP, alone};
+use serde_json::Value;
+
+fn sh(machine: &Machine, script: &str) {
+    Outcome::of(Command::new("sh").args(["-ec", script]).current_dir(machine.path(""))).success();
+}
+
+/// Whether the check succeeds, and its findings other than "ok".
+fn check(machine: &Machine) -> (bool, Vec<String>) {
+    let outcome = machine.knarr("check host @data @root -o json");
+    let tree: Value = serde_json::from_str(&outcome.out).unwrap();
+    let findings = tree["findings"].as_array().unwrap().iter();
+    let line = |it: &Value| {
+        ["severity", "check", "message"].map(|key| it[key].as_str().unwrap()).join(" ")
+    };
+    (outcome.status.success(), findings.map(line).filter(|line| !line.starts_with("ok")).collect())
+}
+
+#[track_caller]
+fn assert_finds(findings: &[String], start: &str, remedy: &str) {
+    let is_it = |line: &String| line.starts_with(start) && line.contains(remedy);
+    assert!(findings.iter().any(is_it), "{findings:#?}");
+}
+
+#[test]
+fn a_good_machine_passes_and_keeps_no_trace() {
+    alone(|machine| {
+        assert_eq!(check(machine), (true, Vec::new()));
+        machine.assert_as_before();
+        let _up = machine.up();
+        assert_eq!(check(machine), (true, Vec::new()), "its own ports and routes are no findings");
+    });
+}
+
+#[test]
+fn taken_ports_and_overlapping_routes_are_named_with_their_remedy() {
+    alone(|machine| {
+        sh(machine, "ip route add 10.43.128.0/17 via 198.51.100.1");
+        let (passes, findings) = check(machine);
+        assert!(passes);
+        let overlap = "warning ranges 10.43.0.0/16 overlaps the route to 10.43.128.0/17 on uplink";
+        assert_finds(&findings, overlap, "--service-cluster-ip-range");
+        let output = machine.up().output();
+        assert!(output.contains("overlaps the route to 10.43.128.0/17"), "{output}");
+
+        let _taken = TcpListener::bind("127.0.0.1:6443").unwrap();
+        let (passes, findings) = check(machine);
+        assert!(!passes);
+        assert_finds(&findings, "error ports cannot listen on port 6443", "--secure-port");
+    });
+}
+
+#[test]
+fn a_node_with_its_state_on_overlayfs_does_not_start() {
+    alone(|machine| {
+        sh(
+            machine,
+            "mkdir lower upper work root
+             mount -t overlay overlay -o lowerdir=lower,upperdir=upper,workdir=work root",
+        );
+        assert_finds(&check(machine).1, "error overlayfs", "use a volume");
+        let refusal = machine.knarr(UP).failure();
+        assert!(refusal.contains("use a volume"), "{refusal}");
+        assert!(!machine.path("data").exists());
+    });
+}
+
+#[test]
+fn a_node_that_cannot_create_cgroups_does_not_start() {
+    alone(|machine| {
+        let mounts = "awk '$3 ~ /^cgroup/ { print $2 }' /proc/mounts";
+        sh(machine, &format!("for at in $({mounts}); do mount -o remount,bind,ro $at; done"));
+        assert_finds(&check(machine).1, "error cgroups", "privileged");
+        let refusal = machine.knarr(UP).failure();
+        assert!(refusal.contains("cgroups: "), "{refusal}");
+    });
+}
