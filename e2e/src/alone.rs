@@ -6,6 +6,7 @@ use std::any::type_name;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use crate::Machine;
 use crate::machine::noted_clusters;
@@ -21,6 +22,14 @@ const BEGUN: &str = "begun";
 /// # Panics
 /// The test failed, or there is no root.
 pub fn alone<F: FnOnce(&Machine)>(test: F) {
+    alone_within(Duration::from_secs(280), test);
+}
+
+/// The same with another time limit, which must be below that of `.config/nextest.toml`.
+///
+/// # Panics
+/// As [`alone`].
+pub fn alone_within<F: FnOnce(&Machine)>(limit: Duration, test: F) {
     let name = test_name(type_name::<F>());
     if let Some(dir) = std::env::var_os(INSIDE) {
         prepare();
@@ -39,7 +48,7 @@ pub fn alone<F: FnOnce(&Machine)>(test: F) {
         .args([
             "--foreground",
             "--kill-after=5",
-            "200",
+            &limit.as_secs().to_string(),
             "unshare",
             "--mount",
             "--net",

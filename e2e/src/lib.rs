@@ -18,7 +18,7 @@ mod python;
 mod relay;
 mod snapshot;
 
-pub use alone::alone;
+pub use alone::{alone, alone_within};
 pub use containerd::Containerd;
 pub use etcd::{Etcd, Members};
 pub use kubectl::Follow;
@@ -32,3 +32,16 @@ pub use snapshot::Snapshot;
 
 /// How long anything may take before a test gives up; generous, as the machine may be busy.
 pub const PATIENCE: std::time::Duration = std::time::Duration::from_secs(60);
+
+/// Waits until `is_true` holds.
+///
+/// # Panics
+/// It does not within `limit`.
+#[track_caller]
+pub fn eventually(limit: std::time::Duration, what: &str, mut is_true: impl FnMut() -> bool) {
+    let began = std::time::Instant::now();
+    while !is_true() {
+        assert!(began.elapsed() < limit, "timed out waiting until {what}");
+        std::thread::sleep(limit / 300);
+    }
+}

@@ -140,6 +140,26 @@ impl Machine {
         archive(word)
     }
 
+    /// The package whose name ends so, made by `scripts/package` of the static binary.
+    ///
+    /// # Panics
+    /// That binary is missing.
+    pub fn package(&self, ending: &str) -> PathBuf {
+        let (binary, dir) = (built("knarr-static"), built("package"));
+        assert!(binary.exists(), "{}: run `scripts/build --debug` first", binary.display());
+        let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts");
+        let packaging = fs::read_dir(scripts.join("packaging")).unwrap();
+        let sources = packaging.map(|entry| entry.unwrap().path());
+        let sources: Vec<_> = sources.chain([scripts.join("package"), binary.clone()]).collect();
+        make(&dir.join("stamp"), &sources, || {
+            let mut script = Command::new(scripts.join("package"));
+            Outcome::of(script.args(["--fast", "--binary"]).arg(&binary).arg(&dir)).success();
+            fs::write(dir.join("stamp"), "made").unwrap();
+        });
+        let mut files = fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path());
+        files.find(|path| path.to_string_lossy().ends_with(ending)).unwrap()
+    }
+
     /// Puts the images that the tests use into the node's store.
     pub fn import(&self, word: &str) {
         let archive = archive(word);
@@ -291,12 +311,20 @@ fn kubectl() -> PathBuf {
 fn archive(word: &str) -> PathBuf {
     let xtask = built("xtask");
     let archive = built(&format!("{word}.oci.tar"));
-    let age = |path: &Path| fs::metadata(path).and_then(|meta| meta.modified()).ok();
-    let lock = fs::File::create(archive.with_extension("lock")).unwrap();
-    lock.lock().unwrap();
-    if age(&archive) <= age(&xtask) {
+    make(&archive, std::slice::from_ref(&xtask), || {
         let mut command = Command::new(&xtask);
         Outcome::of(command.arg("image").arg("--out").arg(&archive).arg(word)).success();
-    }
+    });
     archive
+}
+
+/// Runs `recipe` unless `target` is newer than all `sources`. Tests in other processes wait.
+fn make(target: &Path, sources: &[PathBuf], recipe: impl FnOnce()) {
+    fs::create_dir_all(target.parent().unwrap()).unwrap();
+    let lock = fs::File::create(target.with_extension("lock")).unwrap();
+    lock.lock().unwrap();
+    let age = |path: &Path| fs::metadata(path).and_then(|meta| meta.modified()).ok();
+    if sources.iter().any(|source| age(target) <= age(source)) {
+        recipe();
+    }
 }

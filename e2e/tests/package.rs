@@ -7,29 +7,7 @@ use std::process::Command;
 
 use knarr_e2e::{Machine, Outcome, alone};
 
-fn repository() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
-}
-
-/// Makes the packages of the binary that is tested.
-fn package(machine: &Machine) -> PathBuf {
-    let out = machine.path("package");
-    // Releases have no debug information either.
-    let binary = machine.path("stripped");
-    let mut strip = Command::new("strip");
-    Outcome::of(strip.arg("-o").arg(&binary).arg(machine.binary())).success();
-    let mut script = Command::new(repository().join("scripts/package"));
-    Outcome::of(script.arg("--binary").arg(binary).arg(&out)).success();
-    out
-}
-
-fn only(dir: &Path, end: &str) -> PathBuf {
-    let mut files = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
-    files.find(|path| path.to_string_lossy().ends_with(end)).unwrap()
-}
-
-/// A root with busybox, and the libraries of binaries that are not linked statically as releases
-/// are.
+/// A root with busybox, and the libraries of `programs`.
 fn empty_root(machine: &Machine, programs: &[&Path]) -> PathBuf {
     let root = machine.path("empty");
     for dir in ["bin", "usr/sbin", "proc", "sys", "dev", "tmp", "etc", "root", "var", "run", "old"]
@@ -70,10 +48,9 @@ fn inside(root: &Path, script: &str) -> Outcome {
 #[test]
 fn a_machine_without_a_compiler_gets_a_cluster_from_the_package() {
     alone(|machine| {
-        let out = package(machine);
         let kubectl = machine.kubectl_command("").get_program().to_owned();
-        let root = empty_root(machine, &[machine.binary(), Path::new(&kubectl)]);
-        fs::copy(only(&out, ".tar.gz"), root.join("tmp/knarr.tar.gz")).unwrap();
+        let root = empty_root(machine, &[Path::new(&kubectl)]);
+        fs::copy(machine.package(".tar.gz"), root.join("tmp/knarr.tar.gz")).unwrap();
         fs::copy(&kubectl, root.join("bin/kubectl")).unwrap();
         fs::copy(machine.archive("busybox"), root.join("tmp/busybox.tar")).unwrap();
         let told = inside(
@@ -87,6 +64,7 @@ fn a_machine_without_a_compiler_gets_a_cluster_from_the_package() {
              test -s /usr/local/share/bash-completion/completions/knarr
              test -s /usr/local/share/man/man1/knarr-up.1
              test -s /etc/systemd/system/knarr.service
+             knarr up --detach --wait 60s --name second --bind-address 127.0.0.1
              knarr-uninstall --purge
              # kubectl keeps what it learnt of the group network.knarr.io.
              rm -r /root/.kube/cache
@@ -102,7 +80,7 @@ fn a_machine_without_a_compiler_gets_a_cluster_from_the_package() {
 #[test]
 fn the_debian_package_installs_and_goes_again() {
     alone(|machine| {
-        let deb = only(&package(machine), ".deb");
+        let deb = machine.package(".deb");
         let root = machine.path("debian");
         fs::create_dir_all(root.join("var/lib/dpkg/info")).unwrap();
         fs::create_dir_all(root.join("var/lib/dpkg/updates")).unwrap();
@@ -116,10 +94,29 @@ fn the_debian_package_installs_and_goes_again() {
         dpkg(&["--install", deb.to_str().unwrap()]);
         let version = Outcome::of(Command::new(root.join("usr/bin/knarr")).arg("version"));
         assert!(version.success().contains("Kubernetes v1.36"));
-        assert!(root.join("lib/systemd/system/knarr.service").exists());
-        let unit = fs::read_to_string(root.join("lib/systemd/system/knarr.service")).unwrap();
-        assert!(unit.contains("ExecStart=/usr/bin/knarr up"), "{unit}");
+        for (name, role) in [("knarr", "up"), ("knarr-server", "server"), ("knarr-agent", "agent")]
+        {
+            let unit = fs::read_to_string(root.join(format!("lib/systemd/system/{name}.service")));
+            assert!(
+                unit.unwrap().contains(&format!("ExecStart=/usr/bin/knarr {role}\n")),
+                "{name}"
+            );
+        }
         assert!(dpkg(&["--status", "knarr"]).contains("ok installed"));
+    });
+}
+
+#[test]
+fn the_container_image_runs_the_binary() {
+    alone(|machine| {
+        let _up = machine.up();
+        let image = machine.package(".oci.tar");
+        machine.knarr(&format!("images import {} @root", image.display())).success();
+        let name = concat!("knarr:", env!("CARGO_PKG_VERSION"));
+        let run = "--image-pull-policy Never --restart Never -- version";
+        machine.kubectl(&format!("run knarr --image {name} {run}"));
+        machine.wait("pod/knarr", "jsonpath={.status.phase}=Succeeded");
+        assert!(machine.kubectl("logs knarr").contains("Kubernetes v1.36"));
     });
 }
 

@@ -69,7 +69,9 @@ impl Systemd {
 /// Enables the unit as it is installed, with what `systemctl edit knarr` would add to it.
 fn enable(machine: &Machine, units: &Path) {
     let bin = machine.binary().parent().unwrap().display().to_string();
-    let unit = include_str!("../../scripts/packaging/knarr.service").replace("@BIN@", &bin);
+    let unit = include_str!("../../scripts/packaging/knarr.service")
+        .replace("@BIN@", &bin)
+        .replace("@ROLE@", "up");
     let at = machine.path("").display().to_string();
     let more = format!(
         "[Service]\nStandardOutput=append:{at}log\nStandardError=inherit\nWatchdogSec=10\n\

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Installs knarr from the folder that this script is in: binary, systemd unit, completions, manual
+# Installs knarr from the folder that this script is in: binary, systemd units, completions, manual
 # pages. Needs root, and no more than a shell.
 #
 #   ./install.sh              install, or upgrade what is installed; a running service is restarted
@@ -14,6 +14,7 @@ prefix=${PREFIX:-/usr/local}
 to=${DESTDIR:-}$prefix
 units=${DESTDIR:-}/etc/systemd/system
 here=$(cd "$(dirname "$0")" && pwd)
+services="knarr.service knarr-server.service knarr-agent.service"
 
 fail() {
     echo "knarr: $*" >&2
@@ -30,6 +31,19 @@ put() { # MODE FILE PLACE
     mv "$3.new" "$3"
 }
 
+unit() { # NAME ROLE DESCRIPTION
+    sed "s|@BIN@|$prefix/bin|; s|@ROLE@|$2|; s|@WHAT@|$3|" "$here/knarr.service" >"$units/$1.service"
+}
+
+# Runs a command of the installed knarr for each named cluster, and for the one without a name.
+each_cluster() {
+    for chosen in /var/lib/knarr-*/chosen.yaml; do
+        name=${chosen%/*}
+        if [ -e "$chosen" ]; then "$to/bin/knarr" "$@" --name "${name#/var/lib/knarr-}"; fi
+    done
+    "$to/bin/knarr" "$@"
+}
+
 install() {
     "$here/knarr" version >/dev/null || fail "$here/knarr does not run on this machine"
     # Before anything is touched: an upgrade may leave out no minor version.
@@ -43,13 +57,15 @@ install() {
         put 644 "$page" "$to/share/man/man1/${page##*/}"
     done
     mkdir -p "$units"
-    sed "s|@BIN@|$prefix/bin|" "$here/knarr.service" >"$units/knarr.service"
+    unit knarr up "control plane and node"
+    unit knarr-server server "control plane"
+    unit knarr-agent agent node
     if systemd; then
         systemctl daemon-reload
         if [ "${1:-}" = --start ]; then
             systemctl enable --now knarr.service
         fi
-        systemctl try-restart knarr.service
+        systemctl try-restart $services
     elif [ "${1:-}" = --start ]; then
         fail "installed, and not started: no systemd runs here; start it with: knarr up --detach"
     fi
@@ -58,17 +74,18 @@ install() {
 }
 
 uninstall() {
-    if systemd && [ -e "$units/knarr.service" ]; then
-        systemctl disable --now knarr.service
-    fi
+    for service in $services; do
+        if systemd && [ -e "$units/$service" ]; then systemctl disable --now "$service"; fi
+        rm -f "$units/$service"
+    done
     if [ -z "${DESTDIR:-}" ] && [ -x "$to/bin/knarr" ]; then
         if [ "${1:-}" = --purge ]; then
-            "$to/bin/knarr" reset --yes
+            each_cluster reset --yes
         else
-            "$to/bin/knarr" down --drain
+            each_cluster down --drain
         fi
     fi
-    rm -f "$units/knarr.service" "$to/bin/knarr" "$to/bin/knarr-uninstall" \
+    rm -f "$to/bin/knarr" "$to/bin/knarr-uninstall" \
         "$to/share/bash-completion/completions/knarr" "$to/share/zsh/site-functions/_knarr" \
         "$to/share/fish/vendor_completions.d/knarr.fish" \
         "$to/share/man/man1/knarr.1" "$to/share/man/man1"/knarr-*.1

@@ -14,7 +14,8 @@ pub fn run(args: &[String]) -> Result<(), String> {
     let name = text.lines().find_map(|line| line.strip_prefix("name = "));
     let name = name.ok_or("the manifest names no package")?.trim_matches('"');
     if name == "knarr-e2e" {
-        cargo(&["build", "--workspace", "--bins"], &[])?;
+        execute("scripts/build", &["--debug"], &[])?;
+        execute("cargo", &["build", "--workspace", "--bins"], &[])?;
     }
     // Selecting the binary's package too keeps the features of a workspace build.
     let mut nextest = vec!["nextest", "run", "--package", name, "--package", "knarr"];
@@ -26,11 +27,11 @@ pub fn run(args: &[String]) -> Result<(), String> {
     if directory.join("tests/main.rs").exists() {
         nextest.extend(["--test", "it"]);
     }
-    cargo(&nextest, rest)
+    execute("cargo", &nextest, rest)
 }
 
-fn cargo(args: &[&str], more: &[String]) -> Result<(), String> {
-    let status = Command::new("cargo").args(args).args(more).status();
-    let status = status.map_err(|error| format!("failed to run cargo: {error}"))?;
-    if status.success() { Ok(()) } else { Err(format!("cargo {} failed", args[0])) }
+fn execute(program: &str, args: &[&str], more: &[String]) -> Result<(), String> {
+    let status = Command::new(program).args(args).args(more).status();
+    let status = status.map_err(|error| format!("failed to run {program}: {error}"))?;
+    if status.success() { Ok(()) } else { Err(format!("{program} {} failed", args[0])) }
 }

@@ -14,12 +14,19 @@
 //! ```
 #![allow(clippy::unwrap_used)] // a test fails by panicking
 
+mod stock;
+
 use std::collections::BTreeSet;
 use std::fmt::Write;
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+
+pub use stock::Stock;
+
+/// One core without AVX: emulating that, or locks between cores, costs more than it gains.
+const CPU: &str = "Nehalem";
 
 /// Without these the kernel does not find its disk.
 const TO_THE_DISK: [&str; 2] = ["virtio_pci", "virtio_blk"];
@@ -139,11 +146,11 @@ impl Guest {
         let root = self.dir.path().join("root");
         run(format.args(["-q", "-t", "ext4", "-d"]).arg(root).arg(&disk).arg("2G"));
         let out = Command::new("qemu-system-x86_64")
-            .args(["-accel", "tcg,thread=multi", "-cpu", "max", "-smp", "2", "-m"])
+            .args(["-accel", "tcg", "-cpu", CPU, "-m"])
             .arg(self.memory.to_string())
             .args(["-nographic", "-no-reboot", "-nic", "none"])
             .arg("-append")
-            .arg(format!("console=ttyS0 quiet panic=-1{}", self.parameters))
+            .arg(format!("console=ttyS0 quiet mitigations=off panic=-1{}", self.parameters))
             .arg("-drive")
             .arg(format!("file={},format=raw,if=virtio,cache=unsafe", disk.display()))
             .arg("-kernel")
@@ -224,9 +231,14 @@ fn run(command: &mut Command) {
 }
 
 fn kernel_dir() -> PathBuf {
+    cache().join("guest")
+}
+
+/// Where `scripts/setup` puts its downloads.
+fn cache() -> PathBuf {
     let set = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let home = || set("HOME").unwrap_or("/root".into()).join(".cache");
-    set("XDG_CACHE_HOME").unwrap_or_else(home).join("knarr/guest")
+    set("XDG_CACHE_HOME").unwrap_or_else(home).join("knarr")
 }
 
 /// The names of the tests in one module of a test executable.

@@ -1,0 +1,155 @@
+//! The Debian package on a stock Debian machine, with Docker beside it.
+
+mod long;
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use knarr_e2e::{Machine, Outcome, Running, alone_within, eventually};
+use knarr_guest::Stock;
+
+/// Emulation is ten times slower, and other tests run beside it.
+const PATIENCE: Duration = Duration::from_secs(420);
+const LIMIT: Duration = Duration::from_secs(2100);
+const GUEST: &str = "10.0.2.15";
+
+/// Makes the guest's network and a certificate for `registry.example`.
+const NETWORK: &str = "
+ip tuntap add $0 mode tap; ip address add 10.0.2.2/24 dev $0; ip link set $0 up
+key='-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes'
+openssl req -x509 $key -subj /CN=ca -keyout ca.key -out ca.crt
+openssl req -x509 $key -subj /CN=registry -keyout tls.key -out tls.crt -CA ca.crt -CAkey ca.key \
+    -addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:registry.example";
+
+const REGISTRY: &str = "version: 0.1
+storage: {filesystem: {rootdirectory: registry}}
+http: {addr: '10.0.2.2:5000', tls: {certificate: tls.crt, key: tls.key}}";
+
+/// The guest, and the router and registry of its network.
+struct Host<'a> {
+    machine: &'a Machine,
+    guest: Stock,
+    began: Instant,
+    _services: [Running; 2],
+}
+
+impl<'a> Host<'a> {
+    /// Boots it, with `more` files in `/mnt/in`.
+    fn boot(machine: &'a Machine, more: &[&Path]) -> Self {
+        let began = Instant::now();
+        let command = |program: &str| {
+            let mut command = Command::new(program);
+            command.current_dir(machine.path(""));
+            command
+        };
+        Outcome::of(command("sh").args(["-ec", NETWORK, Stock::TAP])).success();
+        let router = format!(
+            "--no-daemon --conf-file=/dev/null --no-resolv --no-hosts --leasefile-ro --local=/#/ \
+             --host-record=registry.example,10.0.2.2 --dhcp-range=10.0.2.0,static \
+             --dhcp-host={},{GUEST}",
+            Stock::MAC
+        );
+        let router = Running::start("dnsmasq", command("dnsmasq").args(router.split_whitespace()));
+        fs::write(machine.path("registry.yml"), REGISTRY).unwrap();
+        let mut serve = command("docker-registry");
+        let registry = Running::start("registry", serve.args(["serve", "registry.yml"]));
+        registry.line("listening", |line| line.contains("listening on"));
+        for word in ["nginx", "busybox"] {
+            let mut skopeo = command("skopeo");
+            skopeo.args(["--insecure-policy", "copy", "--dest-tls-verify=false"]);
+            skopeo.arg(format!("oci-archive:{}", machine.archive(word).display()));
+            Outcome::of(skopeo.arg(format!("docker://10.0.2.2:5000/{word}:1"))).success();
+        }
+        let manifests =
+            Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/manifests/stock-host.yaml");
+        let (deb, ca) = (machine.package(".deb"), machine.path("ca.crt"));
+        let files = [&[&*deb, &ca, &manifests, machine.kubectl_binary()], more].concat();
+        let mut guest = Stock::boot(&machine.path("guest"), &files);
+        guest.run("cat /mnt/in/ca.crt >>/etc/ssl/certs/ca-certificates.crt");
+        Self { machine, guest, began, _services: [router, registry] }
+    }
+
+    #[track_caller]
+    fn run(&mut self, script: &str) -> String {
+        eprintln!("{:>4} s  {script}", self.began.elapsed().as_secs());
+        self.guest.run(script)
+    }
+
+    /// Installs knarr, starts it, and applies the workload as a user without root.
+    fn install(&mut self) {
+        self.run("dpkg -i /mnt/in/*.deb");
+        self.run("systemctl enable --now knarr");
+        self.run("runuser -l user -c 'sudo knarr kubeconfig'");
+        self.run("runuser -l user -c '/mnt/in/kubectl apply -f /mnt/in/stock-host.yaml'");
+        // From here on kubectl runs outside, where it is faster.
+        fs::write(self.machine.kubeconfig(), self.run("knarr kubeconfig -")).unwrap();
+    }
+
+    fn exec(&self, pod: &str, script: &str) -> Outcome {
+        let exec = format!("exec {pod} --request-timeout=60s -- sh -c");
+        Outcome::of(self.machine.kubectl_command(&exec).arg(script))
+    }
+
+    /// Waits until the Service and the Ingress answer, and checks the NetworkPolicy.
+    #[track_caller]
+    fn assert_serves(&self, when: &str) {
+        eprintln!("{:>4} s  checking {when}", self.began.elapsed().as_secs());
+        let fetch = "timeout 8 wget -q -O - http://web";
+        eventually(PATIENCE, &format!("the Service answers {when}"), || {
+            self.exec("client", fetch).out.contains("web-")
+        });
+        eventually(PATIENCE, &format!("the Ingress answers {when}"), || {
+            let mut curl = Command::new("curl");
+            curl.args(["--noproxy", "*", "--max-time", "20", "-H", "Host: web.example", GUEST]);
+            Outcome::of(&mut curl).out.contains("web-")
+        });
+        eventually(PATIENCE, &format!("the stranger has a network {when}"), || {
+            self.exec("stranger", "nslookup web.default.svc.cluster.local").status.success()
+        });
+        let answer = self.exec("stranger", &format!("{fetch} 2>/dev/null || echo denied"));
+        assert_eq!(answer.success(), "denied\n", "{when}");
+    }
+
+    fn restart_counts(&self) -> String {
+        self.machine.value("pods", "..restartCount")
+    }
+}
+
+impl Drop for Host<'_> {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            let get = "get nodes,pods,events -A -o wide --request-timeout=20s";
+            eprintln!("{}", self.machine.try_kubectl(get));
+            eprintln!("{}", self.guest.try_run("journalctl -b -n 150 -u 'knarr*'").1);
+        }
+    }
+}
+
+#[test]
+fn a_workload_runs_and_survives_a_reboot_and_a_power_cut() {
+    alone_within(LIMIT, |machine| {
+        let mut host = Host::boot(machine, &[]);
+        // What this test is about: NSS modules of another glibc, and Docker's firewall.
+        assert!(host.run("grep ^hosts: /etc/nsswitch.conf").contains("resolve"));
+        assert!(host.run("systemctl start docker; iptables -S").contains("-P FORWARD DROP"));
+        host.install();
+        host.assert_serves("after the installation");
+        host.exec("client", "echo kept >/data/file; sync /data/file /data").success();
+        assert_eq!(host.run("systemctl show knarr --value -p NRestarts"), "0\n");
+        let journal = host.run("journalctl -u knarr -p info..info -o cat");
+        assert!(journal.lines().any(|line| line.starts_with("node registered")), "{journal}");
+
+        let console = host.guest.reboot();
+        assert!(!console.contains("Waiting for process"), "{console}");
+        host.assert_serves("after a reboot");
+        assert_eq!(host.exec("client", "cat /data/stop").success(), "preStop\nTERM\n");
+
+        machine.kubectl("create configmap acknowledged");
+        host.guest.power_cycle();
+        host.assert_serves("after a power cut");
+        machine.kubectl("get configmap acknowledged");
+        assert_eq!(host.exec("client", "cat /data/file").success(), "kept\n");
+    });
+}
