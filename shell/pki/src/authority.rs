@@ -11,19 +11,24 @@ use rcgen::{
 };
 use x509_parser::extensions::GeneralName;
 
+use crate::authority_files::{self, read, set_aside};
+use crate::validity::is_fresh;
 use crate::{write_private, write_public};
 
 /// A CA lives for ten years; leaves for one, and are renewed well before.
 const CA_LIFE: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
-const LEAF_LIFE: Duration = Duration::from_secs(365 * 24 * 3600);
+pub(crate) const LEAF_LIFE: Duration = Duration::from_secs(365 * 24 * 3600);
 /// Clocks of machines that join may be behind.
 const CLOCK_SKEW: Duration = Duration::from_secs(300);
+/// A CA's life is counted from 2026-01-01 at the earliest: a machine without a battery-backed clock
+/// may believe that it is 1970.
+const EARLIEST_CA_START: Duration = Duration::from_secs(1_767_225_600);
 
 /// What the CA is called, and what it is called where it signs for nodes' servers.
-const NAME: &str = "kubernetes";
+pub(crate) const NAME: &str = "kubernetes";
 const NODES: &str = "kubernetes-kubelet-serving";
 /// And where it vouches for headers that say who asks.
-const FRONT_PROXY: &str = "front-proxy-ca";
+pub(crate) const FRONT_PROXY: &str = "front-proxy-ca";
 
 /// What went wrong with keys and certificates.
 #[derive(Debug)]
@@ -100,32 +105,17 @@ impl Authority {
     /// Reads the CA of a directory, or makes one there (`ca.crt`, `ca.key`, `sa.key`).
     ///
     /// # Errors
-    /// When files cannot be read or written, or hold something else.
+    /// When files cannot be read or written, hold something else, or the CA is not valid now. The
+    /// error names the file and the remedy.
     pub fn load_or_create(dir: &Path) -> Result<Self, PkiError> {
-        let path = dir.join("ca.key");
-        if !path.exists() {
-            let key = KeyPair::generate()?;
-            let certificate = ca_params(NAME).self_signed(&key)?.pem();
-            write_public(&dir.join("ca.crt"), certificate.as_bytes())?;
-            // The key last: where it stands, the certificate stands.
-            write_private(&path, key.serialize_pem().as_bytes())?;
-        }
-        let certificate = read(&dir.join("ca.crt"))?;
-        let key = || Ok::<_, PkiError>(KeyPair::from_pem(&read(&path)?)?);
+        let (certificate, key) = authority_files::ca(dir)?;
+        let key = || KeyPair::from_pem(&key);
         let issuer = Issuer::from_ca_cert_pem(&certificate, key()?)?;
         let nodes = ca_params(NODES).self_signed(&key()?)?.pem();
         let nodes = (nodes.clone(), Issuer::from_ca_cert_pem(&nodes, key()?)?);
-        let path = dir.join("front-proxy-ca.crt");
-        if !path.exists() {
-            write_public(&path, ca_params(FRONT_PROXY).self_signed(&key()?)?.pem().as_bytes())?;
-        }
-        let front_proxy = read(&path)?;
+        let front_proxy = authority_files::front_proxy_ca(dir, &key()?)?;
         let front_proxy = (front_proxy.clone(), Issuer::from_ca_cert_pem(&front_proxy, key()?)?);
-        let path = dir.join("sa.key");
-        if !path.exists() {
-            write_private(&path, KeyPair::generate()?.serialize_pem().as_bytes())?;
-        }
-        let token_key = KeyPair::from_pem(&read(&path)?)?;
+        let token_key = authority_files::token_key(dir)?;
         Ok(Self { certificate, issuer, nodes, front_proxy, token_key })
     }
 
@@ -184,8 +174,8 @@ impl Authority {
         Ok(Signed { certificate, key: key.serialize_pem() })
     }
 
-    /// The certificate of `dir/NAME.crt` with its key, made anew when it is missing, near its end,
-    /// or for somebody else.
+    /// The certificate of `dir/NAME.crt` with its key, made anew when it is missing, damaged, not
+    /// valid yet, near its end, or for somebody else.
     ///
     /// # Errors
     /// As [`Authority::issue`], and those of the file system.
@@ -203,6 +193,8 @@ impl Authority {
             return Ok(Signed { certificate, key });
         }
         let signed = self.issue(identity, usage)?;
+        set_aside(&crt, |text| crate::Validity::of(text).is_some())?;
+        set_aside(&key, |text| KeyPair::from_pem(text).is_ok())?;
         write_public(&crt, signed.certificate.as_bytes())?;
         write_private(&key, signed.key.as_bytes())?;
         Ok(signed)
@@ -246,11 +238,9 @@ pub fn new_request(identity: &Identity) -> Result<(String, String), PkiError> {
     Ok((key.serialize_pem(), request))
 }
 
-fn read(path: &Path) -> Result<String, PkiError> {
-    std::fs::read_to_string(path).map_err(|error| PkiError::Io(path.to_owned(), error))
-}
-
-fn ca_params(name: &str) -> CertificateParams {
+/// A CA is valid from 1970 on. Join tokens pin its certificate, so it could not be replaced if the
+/// clock that made it turned out to be ahead.
+pub(crate) fn ca_params(name: &str) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
@@ -260,7 +250,9 @@ fn ca_params(name: &str) -> CertificateParams {
         KeyUsagePurpose::KeyCertSign,
         KeyUsagePurpose::CrlSign,
     ];
-    set_life(&mut params, CA_LIFE);
+    let start = SystemTime::now().max(SystemTime::UNIX_EPOCH + EARLIEST_CA_START);
+    params.not_before = SystemTime::UNIX_EPOCH.into();
+    params.not_after = (start + CA_LIFE).into();
     params
 }
 
@@ -302,21 +294,8 @@ fn set_life(params: &mut CertificateParams, life: Duration) {
     params.not_after = (now + life).into();
 }
 
-/// When a certificate (PEM) ends, in seconds since 1970; `None` when it is none.
-pub fn ends_at(certificate: &str) -> Option<i64> {
-    let (_, pem) = x509_parser::pem::parse_x509_pem(certificate.as_bytes()).ok()?;
-    Some(pem.parse_x509().ok()?.validity().not_after.timestamp())
-}
-
-/// Whether a certificate (PEM) has a third of its life left.
-pub fn is_fresh(certificate: &str) -> bool {
-    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    let left = ends_at(certificate).map(|end| end - now.as_secs().cast_signed());
-    left.is_some_and(|left| left > LEAF_LIFE.as_secs() as i64 / 3)
-}
-
-/// Whether a certificate is for `identity`, has a third of its life left, and is that of a key: a
-/// crash may have come between the two files.
+/// Whether a certificate is for `identity`, is fresh, and is that of a key: a crash may have come
+/// between the two files.
 fn still_good(certificate: &str, key: &str, identity: &Identity) -> bool {
     let Ok((_, pem)) = x509_parser::pem::parse_x509_pem(certificate.as_bytes()) else {
         return false;

@@ -1,19 +1,23 @@
 //! Certificate authority, leaf certificates, keys and kubeconfigs on disk.
 //!
-//! Keys are written with mode 0600 in a directory with mode 0700, through a temporary file and a
-//! rename, so that a crash leaves a whole file or none.
+//! Keys are written with mode 0600 in a directory with mode 0700, through a temporary file, `fsync`
+//! and a rename, so that a crash or a power cut leaves a whole file or none.
 
 mod authority;
-mod bundle;
+mod authority_files;
+mod certificate;
+mod chain;
 mod kubeconfig;
 mod pinned;
 mod tls;
-mod unverified;
+mod validity;
+mod verifier;
 
-pub use authority::{Authority, Identity, PkiError, Signed, Usage, ends_at, is_fresh, new_request};
+pub use authority::{Authority, Identity, PkiError, Signed, Usage, new_request};
 pub use kubeconfig::Kubeconfig;
 pub use pinned::{ca_hash, pinned_config};
 pub use tls::{Clients, Trust, client_config, peer_identity, server_config};
+pub use validity::{Validity, ends_at, is_fresh};
 
 use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
@@ -58,8 +62,10 @@ fn write_with_mode(path: &Path, text: &[u8], mode: u32) -> Result<(), PkiError> 
 }
 
 fn replace(path: &Path, temporary: &Path, text: &[u8], mode: u32) -> std::io::Result<()> {
-    if let Some(dir) = path.parent().filter(|dir| !dir.exists()) {
+    let dir = parent(path);
+    if !dir.exists() {
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+        sync_dir(parent(dir))?;
     }
     let mut file = std::fs::OpenOptions::new()
         .write(true)
@@ -69,5 +75,22 @@ fn replace(path: &Path, temporary: &Path, text: &[u8], mode: u32) -> std::io::Re
         .open(temporary)?;
     file.write_all(text)?;
     file.sync_all()?;
-    std::fs::rename(temporary, path)
+    std::fs::rename(temporary, path)?;
+    sync_dir(dir)
+}
+
+fn parent(path: &Path) -> &Path {
+    path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+/// Makes a directory's entries durable, where its file system can: kubeconfigs are also written to
+/// shared home directories.
+fn sync_dir(dir: &Path) -> std::io::Result<()> {
+    use std::io::ErrorKind::{InvalidInput, PermissionDenied, Unsupported};
+    match std::fs::File::open(dir).and_then(|dir| dir.sync_all()) {
+        Err(error) if matches!(error.kind(), InvalidInput | PermissionDenied | Unsupported) => {
+            Ok(())
+        }
+        result => result,
+    }
 }

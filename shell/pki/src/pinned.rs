@@ -3,14 +3,14 @@
 
 use std::sync::{Arc, OnceLock};
 
-use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 use sha2::{Digest, Sha256};
 
 use crate::authority::PkiError;
+use crate::verifier::{ALGORITHMS, Roots, verify_tls12_signature, verify_tls13_signature};
 
 /// The hash by which a CA is known in join tokens: SHA-256 of its DER form, in hex.
 ///
@@ -33,30 +33,22 @@ struct Pinned {
     ca: Arc<OnceLock<String>>,
 }
 
-impl Pinned {
-    fn verifier(&self, ca: &CertificateDer<'_>) -> Result<Arc<WebPkiServerVerifier>, Error> {
-        let mut roots = RootCertStore::empty();
-        roots.add(ca.clone().into_owned())?;
-        WebPkiServerVerifier::builder_with_provider(roots.into(), Arc::new(default_provider()))
-            .build()
-            .map_err(|error| Error::General(error.to_string()))
-    }
-}
-
 impl ServerCertVerifier for Pinned {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
         chain: &[CertificateDer<'_>],
         name: &ServerName<'_>,
-        ocsp: &[u8],
+        _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let ca = chain.last().filter(|ca| hash(ca) == self.wanted);
         let ca = ca.ok_or_else(|| {
             Error::General("the server's CA is not the one that the join token names".to_owned())
         })?;
-        let verified = self.verifier(ca)?.verify_server_cert(leaf, &[], name, ocsp, now)?;
+        let mut roots = Roots::empty();
+        roots.add(ca.clone())?;
+        let verified = roots.verify_server(leaf, &[], name, now)?;
         self.ca.get_or_init(|| pem(ca));
         Ok(verified)
     }
@@ -67,8 +59,7 @@ impl ServerCertVerifier for Pinned {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &default_provider().signature_verification_algorithms;
-        rustls::crypto::verify_tls12_signature(message, certificate, signed, algorithms)
+        verify_tls12_signature(message, certificate, signed)
     }
 
     fn verify_tls13_signature(
@@ -77,12 +68,11 @@ impl ServerCertVerifier for Pinned {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &default_provider().signature_verification_algorithms;
-        rustls::crypto::verify_tls13_signature(message, certificate, signed, algorithms)
+        verify_tls13_signature(message, certificate, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        default_provider().signature_verification_algorithms.supported_schemes()
+        ALGORITHMS.supported_schemes()
     }
 }
 

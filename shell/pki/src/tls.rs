@@ -1,20 +1,18 @@
 //! TLS settings made of our certificates.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
-use rustls::client::WebPkiServerVerifier;
-use rustls::client::danger::ServerCertVerifier;
-use rustls::crypto::CryptoProvider;
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::server::WebPkiClientVerifier;
+use rustls::server::NoClientAuth;
 use rustls::server::danger::ClientCertVerifier;
-use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{ClientConfig, ServerConfig};
 
 use crate::authority::{PkiError, Signed, named_for_nodes};
-use crate::bundle::Bundle;
-use crate::unverified::Anyone;
+use crate::certificate::Certificate;
+use crate::verifier::{ClientAuth, ClientVerifier, Roots, ServerVerifier};
 
 pub(crate) fn material(error: impl std::fmt::Display) -> PkiError {
     PkiError::Material(error.to_string())
@@ -24,24 +22,18 @@ pub(crate) fn certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, Pk
     CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<_, _>>().map_err(material)
 }
 
-pub(crate) fn roots(ca: &str) -> Result<RootCertStore, PkiError> {
-    let mut roots = RootCertStore::empty();
-    certificates(ca)?.into_iter().try_for_each(|one| roots.add(one)).map_err(material)?;
-    Ok(roots)
-}
-
-/// Who vouches for nodes' servers: the CA's key by another name.
-fn node_roots(ca: &str) -> Result<RootCertStore, PkiError> {
-    let (named, mut roots) = (roots(&named_for_nodes()?)?, roots(ca)?);
-    roots.roots.iter_mut().for_each(|root| root.subject = named.roots[0].subject.clone());
-    Ok(roots)
-}
-
-type Chain = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
-
-fn chain(signed: &Signed) -> Result<Chain, PkiError> {
-    let key = PrivateKeyDer::from_pem_slice(signed.key.as_bytes()).map_err(material)?;
-    Ok((certificates(&signed.certificate)?, key))
+/// Pairs a certificate chain with its key. rustls's own constructors refuse X.509 v1.
+fn certified_key(signed: &Signed) -> Result<Arc<SingleCertAndKey>, PkiError> {
+    let chain = certificates(&signed.certificate)?;
+    let leaf = chain.first().ok_or_else(|| material("no certificate found in the PEM data"))?;
+    let leaf = Certificate::parse(leaf).map_err(|_| material("the certificate is malformed"))?;
+    let key = PrivateKeyDer::from_pem_slice(signed.key.as_bytes())
+        .map_err(|_| material("no unencrypted private key found in the PEM data"))?;
+    let key = default_provider().key_provider.load_private_key(key).map_err(material)?;
+    if key.public_key().is_some_and(|public| *public != *leaf.public_key_info) {
+        return Err(material("the private key does not match the certificate"));
+    }
+    Ok(Arc::new(CertifiedKey::new(chain, key).into()))
 }
 
 /// Whose connections a server takes; authorities are PEM.
@@ -56,20 +48,13 @@ pub enum Clients<'a> {
 }
 
 impl Clients<'_> {
-    fn verifier(
-        self,
-        provider: Arc<CryptoProvider>,
-    ) -> Result<Arc<dyn ClientCertVerifier>, PkiError> {
-        let builder = |ca| {
-            let roots = Arc::new(roots(ca)?);
-            Ok::<_, PkiError>(WebPkiClientVerifier::builder_with_provider(roots, provider))
+    fn verifier(self) -> Result<Arc<dyn ClientCertVerifier>, PkiError> {
+        let (ca, auth) = match self {
+            Self::Anyone => return Ok(Arc::new(NoClientAuth)),
+            Self::MayShow(ca) => (ca, ClientAuth::Optional),
+            Self::MustShow(ca) => (ca, ClientAuth::Required),
         };
-        match self {
-            Self::Anyone => return Ok(WebPkiClientVerifier::no_client_auth()),
-            Self::MayShow(ca) => builder(ca)?.allow_unauthenticated().build(),
-            Self::MustShow(ca) => builder(ca)?.build(),
-        }
-        .map_err(material)
+        Ok(Arc::new(ClientVerifier::new(Roots::from_pem(ca)?, auth)?))
     }
 }
 
@@ -78,15 +63,11 @@ impl Clients<'_> {
 /// # Errors
 /// When key material cannot be used.
 pub fn server_config(signed: &Signed, clients: Clients<'_>) -> Result<Arc<ServerConfig>, PkiError> {
-    let provider = Arc::new(default_provider());
-    let verifier = clients.verifier(provider.clone())?;
-    let (certificates, key) = chain(signed)?;
-    let mut config = ServerConfig::builder_with_provider(provider)
+    let mut config = ServerConfig::builder_with_provider(default_provider().into())
         .with_safe_default_protocol_versions()
         .map_err(material)?
-        .with_client_cert_verifier(verifier)
-        .with_single_cert(certificates, key)
-        .map_err(material)?;
+        .with_client_cert_verifier(clients.verifier()?)
+        .with_cert_resolver(certified_key(signed)?);
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(Arc::new(config))
 }
@@ -94,36 +75,34 @@ pub fn server_config(signed: &Signed, clients: Clients<'_>) -> Result<Arc<Server
 /// Which servers a client trusts; certificates are PEM.
 #[derive(Clone, Copy, Debug)]
 pub enum Trust<'a> {
-    /// Those of an authority.
+    /// Those that these certificates have signed, and these themselves.
     Authority(&'a str),
     /// The servers of nodes, by the certificate of the CA.
     Nodes(&'a str),
-    /// Those in a `caBundle`, and those that these have signed.
+    /// The same as [`Trust::Authority`], for a `caBundle`.
     Bundle(&'a str),
     /// Those that the system trusts.
     System,
+    /// Those of [`Trust::System`] and of [`Trust::Authority`].
+    SystemAnd(&'a str),
     /// All: encrypted, not authenticated.
     Anyone,
 }
 
 impl Trust<'_> {
-    fn verifier(
-        self,
-        provider: &Arc<CryptoProvider>,
-    ) -> Result<Arc<dyn ServerCertVerifier>, PkiError> {
-        let roots = match self {
-            Self::Anyone => return Ok(Arc::new(Anyone(provider.clone()))),
-            Self::Bundle(bundle) => return Ok(Arc::new(Bundle::new(bundle, provider.clone())?)),
-            Self::Authority(ca) => roots(ca)?,
-            Self::Nodes(ca) => node_roots(ca)?,
-            Self::System => {
-                let mut roots = RootCertStore::empty();
-                roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-                roots
+    fn verifier(self) -> Result<ServerVerifier, PkiError> {
+        let with_system = |own| ServerVerifier::WithSystem(own, OnceLock::new());
+        Ok(match self {
+            Self::Anyone => ServerVerifier::Any,
+            Self::Authority(ca) | Self::Bundle(ca) => ServerVerifier::Roots(Roots::from_pem(ca)?),
+            // The CA's key signs for nodes' servers under another name.
+            Self::Nodes(ca) => {
+                let named = Roots::from_pem(&named_for_nodes()?)?;
+                ServerVerifier::Roots(Roots::from_pem(ca)?.renamed(&named))
             }
-        };
-        let builder = WebPkiServerVerifier::builder_with_provider(roots.into(), provider.clone());
-        Ok(builder.build().map_err(material)?)
+            Self::System => with_system(Roots::empty()),
+            Self::SystemAnd(ca) => with_system(Roots::from_pem(ca)?),
+        })
     }
 }
 
@@ -135,18 +114,13 @@ pub fn client_config(
     trust: Trust<'_>,
     client: Option<&Signed>,
 ) -> Result<Arc<ClientConfig>, PkiError> {
-    let provider = Arc::new(default_provider());
-    let verifier = trust.verifier(&provider)?;
-    let builder = ClientConfig::builder_with_provider(provider)
+    let builder = ClientConfig::builder_with_provider(default_provider().into())
         .with_safe_default_protocol_versions()
         .map_err(material)?
         .dangerous()
-        .with_custom_certificate_verifier(verifier);
+        .with_custom_certificate_verifier(Arc::new(trust.verifier()?));
     let config = match client {
-        Some(signed) => {
-            let (certificates, key) = chain(signed)?;
-            builder.with_client_auth_cert(certificates, key).map_err(material)?
-        }
+        Some(signed) => builder.with_client_cert_resolver(certified_key(signed)?),
         None => builder.with_no_client_auth(),
     };
     Ok(Arc::new(config))

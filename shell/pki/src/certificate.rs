@@ -1,0 +1,196 @@
+//! A parsed X.509 certificate of any version, and the checks on a single certificate.
+
+use rustls::pki_types::{SignatureVerificationAlgorithm, UnixTime};
+use rustls::{CertificateError, OtherError};
+use x509_parser::asn1_rs::{Any, FromDer};
+use x509_parser::certificate::X509Certificate;
+use x509_parser::extensions::{ParsedExtension, X509Extension};
+use x509_parser::x509::X509Version;
+
+/// Signature algorithms, each for one kind of key.
+pub(crate) type Algorithms<'a> = &'a [&'static dyn SignatureVerificationAlgorithm];
+
+/// The side of a TLS connection that a certificate authenticates.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    Server,
+    Client,
+}
+
+/// The fields that path validation needs. Byte strings are DER.
+#[derive(Clone, Debug)]
+pub(crate) struct Certificate {
+    pub(crate) der: Vec<u8>,
+    pub(crate) subject: Vec<u8>,
+    pub(crate) issuer: Vec<u8>,
+    /// The whole SubjectPublicKeyInfo.
+    pub(crate) public_key_info: Vec<u8>,
+    pub(crate) is_v3: bool,
+    pub(crate) extensions: Extensions,
+    key_algorithm: Vec<u8>,
+    key: Vec<u8>,
+    signed_part: Vec<u8>,
+    signature_algorithm: Vec<u8>,
+    signature: Vec<u8>,
+    not_before: i64,
+    not_after: i64,
+}
+
+/// The extensions that restrict a certificate. The default restricts nothing.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Extensions {
+    /// `None` without basicConstraints.
+    pub(crate) is_ca: Option<bool>,
+    pub(crate) max_path_length: Option<u32>,
+    pub(crate) has_alt_names: bool,
+    pub(crate) has_name_constraints: bool,
+    lacks_cert_sign: bool,
+    excluded_purposes: Vec<Purpose>,
+    has_unknown_critical: bool,
+}
+
+impl Certificate {
+    /// Parses DER.
+    pub(crate) fn parse(der: &[u8]) -> Result<Self, CertificateError> {
+        Self::try_parse(der).ok_or(CertificateError::BadEncoding)
+    }
+
+    fn try_parse(der: &[u8]) -> Option<Self> {
+        let (rest, parsed) = X509Certificate::from_der(der).ok()?;
+        let is_v3 = parsed.version() == X509Version::V3;
+        let is_well_formed = rest.is_empty()
+            && parsed.version().0 <= X509Version::V3.0
+            && (is_v3 || parsed.extensions().is_empty())
+            && parsed.signature == parsed.signature_algorithm
+            // Fails on a repeated extension.
+            && parsed.extensions_map().is_ok();
+        if !is_well_formed {
+            return None;
+        }
+        let key = parsed.public_key();
+        Some(Self {
+            der: der.to_vec(),
+            subject: parsed.subject().as_raw().to_vec(),
+            issuer: parsed.issuer().as_raw().to_vec(),
+            public_key_info: key.raw.to_vec(),
+            is_v3,
+            extensions: Extensions::parse(parsed.extensions())?,
+            key_algorithm: element(key.raw, 0)?.to_vec(),
+            key: key.subject_public_key.data.to_vec(),
+            signed_part: parsed.tbs_certificate.as_ref().to_vec(),
+            signature_algorithm: element(der, 1)?.to_vec(),
+            signature: parsed.signature_value.data.to_vec(),
+            not_before: parsed.validity().not_before.timestamp(),
+            not_after: parsed.validity().not_after.timestamp(),
+        })
+    }
+
+    /// Checks what holds for every certificate of a path, the root included.
+    pub(crate) fn check(&self, purpose: Purpose, now: UnixTime) -> Result<(), CertificateError> {
+        let seconds = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
+        if seconds < self.not_before {
+            let not_before = unix_time(self.not_before);
+            Err(CertificateError::NotValidYetContext { time: now, not_before })
+        } else if seconds > self.not_after {
+            let not_after = unix_time(self.not_after);
+            Err(CertificateError::ExpiredContext { time: now, not_after })
+        } else if self.extensions.has_unknown_critical {
+            Err(CertificateError::UnhandledCriticalExtension)
+        } else if self.extensions.excluded_purposes.contains(&purpose) {
+            Err(CertificateError::InvalidPurpose)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Whether its key may sign certificates. Before version 3 nothing can say that it may not.
+    pub(crate) fn may_sign_certificates(&self) -> bool {
+        self.extensions.is_ca.unwrap_or(!self.is_v3) && !self.extensions.lacks_cert_sign
+    }
+
+    /// Checks that the key of `issuer` signed it.
+    pub(crate) fn check_signed_by(
+        &self,
+        issuer: &Self,
+        algorithms: Algorithms<'_>,
+    ) -> Result<(), CertificateError> {
+        let named = algorithms.iter().copied();
+        let named: Vec<_> =
+            named.filter(|one| *one.signature_alg_id() == *self.signature_algorithm).collect();
+        if named.is_empty() {
+            return Err(refusal("the certificate's signature algorithm is not supported"));
+        }
+        issuer.check_signature(&self.signed_part, &self.signature, &named)
+    }
+
+    /// Checks that its key signed a message, with the first algorithm that is for such a key.
+    pub(crate) fn check_signature(
+        &self,
+        message: &[u8],
+        signature: &[u8],
+        algorithms: Algorithms<'_>,
+    ) -> Result<(), CertificateError> {
+        let fitting = algorithms.iter().find(|one| *one.public_key_alg_id() == *self.key_algorithm);
+        let verified = fitting.map(|one| one.verify_signature(&self.key, message, signature));
+        verified.and_then(Result::ok).ok_or(CertificateError::BadSignature)
+    }
+}
+
+impl Extensions {
+    /// `None` if an extension that restricts the certificate is malformed.
+    fn parse(all: &[X509Extension<'_>]) -> Option<Self> {
+        use x509_parser::oid_registry as oid;
+        let restricting = [
+            oid::OID_X509_EXT_BASIC_CONSTRAINTS,
+            oid::OID_X509_EXT_KEY_USAGE,
+            oid::OID_X509_EXT_EXTENDED_KEY_USAGE,
+            oid::OID_X509_EXT_NAME_CONSTRAINTS,
+            oid::OID_X509_EXT_SUBJECT_ALT_NAME,
+        ];
+        let mut found = Self::default();
+        for extension in all {
+            match extension.parsed_extension() {
+                ParsedExtension::BasicConstraints(basic) => {
+                    found.is_ca = Some(basic.ca);
+                    found.max_path_length = basic.path_len_constraint;
+                }
+                ParsedExtension::KeyUsage(usage) => found.lacks_cert_sign = !usage.key_cert_sign(),
+                ParsedExtension::ExtendedKeyUsage(usage) => {
+                    let allowed = [
+                        (Purpose::Server, usage.any || usage.server_auth),
+                        (Purpose::Client, usage.any || usage.client_auth),
+                    ];
+                    let excluded = allowed.into_iter().filter(|(_, is_allowed)| !is_allowed);
+                    found.excluded_purposes = excluded.map(|(purpose, _)| purpose).collect();
+                }
+                ParsedExtension::NameConstraints(_) => found.has_name_constraints = true,
+                ParsedExtension::SubjectAlternativeName(_) => found.has_alt_names = true,
+                ParsedExtension::CertificatePolicies(_)
+                | ParsedExtension::CRLDistributionPoints(_) => {}
+                _ if restricting.contains(&extension.oid) => return None,
+                _ => found.has_unknown_critical |= extension.critical,
+            }
+        }
+        Some(found)
+    }
+}
+
+/// The contents of the element at `index` of a DER SEQUENCE.
+fn element(sequence: &[u8], index: usize) -> Option<&[u8]> {
+    let mut rest = Any::from_der(sequence).ok()?.1.data;
+    for _ in 0..index {
+        rest = Any::from_der(rest).ok()?.0;
+    }
+    Some(Any::from_der(rest).ok()?.1.data)
+}
+
+fn unix_time(seconds: i64) -> UnixTime {
+    let seconds = u64::try_from(seconds).unwrap_or_default();
+    UnixTime::since_unix_epoch(std::time::Duration::from_secs(seconds))
+}
+
+/// A reason for refusal that rustls has no variant for.
+pub(crate) fn refusal(reason: &'static str) -> CertificateError {
+    let error: Box<dyn std::error::Error + Send + Sync> = reason.into();
+    CertificateError::Other(OtherError(error.into()))
+}

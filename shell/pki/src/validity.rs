@@ -1,0 +1,43 @@
+//! A certificate's validity period, and when it is due for renewal.
+
+use std::time::SystemTime;
+
+use crate::authority::LEAF_LIFE;
+
+/// The validity period of a certificate, in seconds since 1970.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Validity {
+    /// The first second.
+    pub not_before: i64,
+    /// The last second.
+    pub not_after: i64,
+}
+
+impl Validity {
+    /// That of the first certificate of a PEM text; `None` if there is none.
+    pub fn of(certificate: &str) -> Option<Self> {
+        let (_, pem) = x509_parser::pem::parse_x509_pem(certificate.as_bytes()).ok()?;
+        let parsed = pem.parse_x509().ok()?;
+        let (start, end) = (parsed.validity().not_before, parsed.validity().not_after);
+        Some(Self { not_before: start.timestamp(), not_after: end.timestamp() })
+    }
+}
+
+/// Seconds since 1970.
+pub(crate) fn now() -> i64 {
+    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    since.as_secs().cast_signed()
+}
+
+/// When a certificate (PEM) ends, in seconds since 1970; `None` when it is none.
+pub fn ends_at(certificate: &str) -> Option<i64> {
+    Validity::of(certificate).map(|validity| validity.not_after)
+}
+
+/// Whether a certificate (PEM) is valid now and has a third of a leaf's life left. One that was
+/// issued while the clock was ahead is not fresh.
+pub fn is_fresh(certificate: &str) -> bool {
+    let (now, reserve) = (now(), LEAF_LIFE.as_secs().cast_signed() / 3);
+    Validity::of(certificate)
+        .is_some_and(|own| own.not_before <= now && own.not_after - now > reserve)
+}

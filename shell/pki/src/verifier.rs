@@ -1,0 +1,245 @@
+//! The rustls verifiers for servers and clients: a path by [`crate::chain`], the host name, and the
+//! handshake signature.
+
+use std::sync::{Arc, LazyLock, OnceLock};
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::crypto::WebPkiSupportedAlgorithms;
+use rustls::crypto::aws_lc_rs::default_provider;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::{DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme};
+
+use crate::authority::PkiError;
+use crate::certificate::{Certificate, Purpose, refusal};
+use crate::chain::{Path, Policy};
+use crate::tls::{certificates, material};
+
+pub(crate) static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> =
+    LazyLock::new(|| default_provider().signature_verification_algorithms);
+
+/// Trusted certificates, in the forms of both validators.
+#[derive(Clone, Debug)]
+pub(crate) struct Roots {
+    parsed: Vec<Certificate>,
+    webpki: RootCertStore,
+}
+
+impl Roots {
+    pub(crate) fn empty() -> Self {
+        Self { parsed: Vec::new(), webpki: RootCertStore::empty() }
+    }
+
+    /// The certificates of a PEM text, at least one.
+    pub(crate) fn from_pem(pem: &str) -> Result<Self, PkiError> {
+        let mut roots = Self::empty();
+        certificates(pem)?.into_iter().try_for_each(|one| roots.add(one)).map_err(material)?;
+        match roots.parsed.is_empty() {
+            true => Err(material("no CA certificate found in the PEM data")),
+            false => Ok(roots),
+        }
+    }
+
+    pub(crate) fn add(&mut self, der: CertificateDer<'_>) -> Result<(), Error> {
+        let parsed = Certificate::parse(&der)?;
+        self.webpki.add(der)?;
+        self.parsed.push(parsed);
+        Ok(())
+    }
+
+    /// The same keys under the subject of the first of `other`.
+    pub(crate) fn renamed(mut self, other: &Self) -> Self {
+        let (parsed, anchor) = (&other.parsed[0], &other.webpki.roots[0]);
+        self.parsed.iter_mut().for_each(|root| root.subject.clone_from(&parsed.subject));
+        self.webpki.roots.iter_mut().for_each(|root| root.subject = anchor.subject.clone());
+        self
+    }
+
+    fn with_system(mut self) -> Self {
+        for certificate in rustls_native_certs::load_native_certs().certs {
+            // A system store may hold certificates that no validator can use.
+            let _ = self.add(certificate);
+        }
+        self
+    }
+
+    fn path(
+        &self,
+        (leaf, intermediates): (&CertificateDer<'_>, &[CertificateDer<'_>]),
+        purpose: Purpose,
+        now: UnixTime,
+    ) -> Result<Path, Error> {
+        let policy = Policy { roots: &self.parsed, purpose, now, algorithms: ALGORITHMS.all };
+        Ok(policy.validate(leaf, intermediates)?)
+    }
+
+    /// Checks a server's chain and name.
+    pub(crate) fn verify_server(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let path = self.path((leaf, intermediates), Purpose::Server, now)?;
+        if !path.leaf.extensions.has_alt_names {
+            let reason = "the server's certificate has no subjectAltName (the common name is not \
+                          used): issue it again with one";
+            return Err(refusal(reason).into());
+        }
+        let leaf = ParsedCertificate::try_from(leaf)?;
+        if path.needs_webpki() {
+            let (roots, all) = (&self.webpki, ALGORITHMS.all);
+            verify_server_cert_signed_by_trust_anchor(&leaf, roots, intermediates, now, all)?;
+        }
+        verify_server_name(&leaf, name)?;
+        Ok(ServerCertVerified::assertion())
+    }
+}
+
+/// Which server certificates a client accepts. All of them must have signed the handshake.
+#[derive(Debug)]
+pub(crate) enum ServerVerifier {
+    /// Any: encrypted, not authenticated.
+    Any,
+    Roots(Roots),
+    /// These roots and the system's, which are read at the first handshake.
+    WithSystem(Roots, OnceLock<Roots>),
+}
+
+impl ServerCertVerifier for ServerVerifier {
+    fn verify_server_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let roots = match self {
+            Self::Any => return Ok(ServerCertVerified::assertion()),
+            Self::Roots(roots) => roots,
+            Self::WithSystem(own, all) => all.get_or_init(|| own.clone().with_system()),
+        };
+        roots.verify_server(leaf, intermediates, name, now)
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls12_signature(message, certificate, signed)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls13_signature(message, certificate, signed)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        ALGORITHMS.supported_schemes()
+    }
+}
+
+/// Whether a client has to present a certificate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ClientAuth {
+    Optional,
+    Required,
+}
+
+/// Accepts the client certificates of some roots.
+#[derive(Debug)]
+pub(crate) struct ClientVerifier {
+    roots: Roots,
+    webpki: Arc<dyn ClientCertVerifier>,
+    auth: ClientAuth,
+}
+
+impl ClientVerifier {
+    pub(crate) fn new(roots: Roots, auth: ClientAuth) -> Result<Self, PkiError> {
+        let (store, provider) = (roots.webpki.clone().into(), default_provider().into());
+        let webpki = WebPkiClientVerifier::builder_with_provider(store, provider).build();
+        Ok(Self { roots, webpki: webpki.map_err(material)?, auth })
+    }
+}
+
+impl ClientCertVerifier for ClientVerifier {
+    fn client_auth_mandatory(&self) -> bool {
+        self.auth == ClientAuth::Required
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        self.webpki.root_hint_subjects()
+    }
+
+    fn verify_client_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        match self.roots.path((leaf, intermediates), Purpose::Client, now)?.needs_webpki() {
+            true => self.webpki.verify_client_cert(leaf, intermediates, now),
+            false => Ok(ClientCertVerified::assertion()),
+        }
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls12_signature(message, certificate, signed)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls13_signature(message, certificate, signed)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        ALGORITHMS.supported_schemes()
+    }
+}
+
+/// As rustls's function of this name, but for certificates of any version.
+pub(crate) fn verify_tls12_signature(
+    message: &[u8],
+    certificate: &CertificateDer<'_>,
+    signed: &DigitallySignedStruct,
+) -> Result<HandshakeSignatureValid, Error> {
+    if ParsedCertificate::try_from(certificate).is_ok() {
+        return rustls::crypto::verify_tls12_signature(message, certificate, signed, &ALGORITHMS);
+    }
+    let of_scheme = ALGORITHMS.mapping.iter().find(|(scheme, _)| *scheme == signed.scheme);
+    let algorithms = of_scheme.map_or(&[][..], |(_, algorithms)| algorithms);
+    Certificate::parse(certificate)?.check_signature(message, signed.signature(), algorithms)?;
+    Ok(HandshakeSignatureValid::assertion())
+}
+
+/// As rustls's function of this name, but for certificates of any version.
+pub(crate) fn verify_tls13_signature(
+    message: &[u8],
+    certificate: &CertificateDer<'_>,
+    signed: &DigitallySignedStruct,
+) -> Result<HandshakeSignatureValid, Error> {
+    if ParsedCertificate::try_from(certificate).is_ok() {
+        return rustls::crypto::verify_tls13_signature(message, certificate, signed, &ALGORITHMS);
+    }
+    let key = Certificate::parse(certificate)?.public_key_info.into();
+    rustls::crypto::verify_tls13_signature_with_raw_key(message, &key, signed, &ALGORITHMS)
+}
