@@ -15,6 +15,7 @@ mod failure;
 mod fresh;
 mod mirror;
 mod peers;
+mod tls;
 pub mod wire;
 
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -36,7 +37,7 @@ use crate::external::wire::{Scope, revision, signed};
 use crate::store::write_lock;
 use crate::watch::Hub;
 
-pub use peers::Tls;
+pub use tls::Tls;
 
 /// Where etcd is, and what is ours in it.
 #[derive(Clone)]

@@ -7,17 +7,17 @@
 //! for an answer finds out earlier, by asking the next.
 
 use std::future::Future;
-use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
-use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
+use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 use crate::error::StoreError;
 use crate::external::failure::{Failure, chain, refusal};
+use crate::external::tls::{SECURE, Tls};
 
 /// How long a member may take to answer what can be asked of another: whoever waits for one that
 /// hangs has been answered by the next within a second.
@@ -32,18 +32,6 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(10);
 /// The pause when all were asked in vain.
 const PAUSE: Duration = Duration::from_millis(100);
 const PING_EVERY: Duration = Duration::from_secs(6);
-/// What the address of a member with TLS begins with.
-const SECURE: &str = "https://";
-
-/// With what etcd and we prove who we are: files (PEM), which are read again when a member no
-/// longer answers. Without an authority the system's are trusted.
-#[derive(Clone, Debug, Default)]
-pub struct Tls {
-    /// The authority that signed etcd's certificates.
-    pub authority: Option<PathBuf>,
-    /// Our certificate and its key.
-    pub client: Option<(PathBuf, PathBuf)>,
-}
 
 /// The members.
 #[derive(Debug)]
@@ -164,46 +152,12 @@ impl Peers {
     }
 }
 
-impl Tls {
-    /// The way to a member, by its address as upstream's `--etcd-servers` has it.
-    ///
-    /// # Errors
-    /// What is wrong with the address, or with which file.
-    pub fn endpoint(&self, name: &str) -> Result<Endpoint, String> {
-        let refused =
-            |error: tonic::transport::Error| format!("etcd server {name}: {}", chain(&error));
-        let secure = name.starts_with(SECURE);
-        if !secure && !name.starts_with("http://") {
-            return Err(format!("etcd server {name}: must begin with https:// or http://"));
-        }
-        let endpoint = Endpoint::from_shared(name.to_owned()).map_err(refused)?.tcp_nodelay(true);
-        if !secure {
-            return Ok(endpoint);
-        }
-        let mut config = match &self.authority {
-            Some(file) => ClientTlsConfig::new().ca_certificate(Certificate::from_pem(read(file)?)),
-            None => ClientTlsConfig::new().with_native_roots(),
-        };
-        if let Some((certificate, key)) = &self.client {
-            config = config.identity(Identity::from_pem(read(certificate)?, read(key)?));
-        }
-        endpoint.tls_config(config).map_err(refused)
-    }
-}
-
-fn read(file: &Path) -> Result<Vec<u8>, String> {
-    std::fs::read(file).map_err(|error| format!("cannot read {}: {error}", file.display()))
-}
-
 fn lock(channel: &Mutex<Channel>) -> MutexGuard<'_, Channel> {
     channel.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn channel(name: &str, tls: &Tls) -> Result<Channel, String> {
-    let endpoint = tls
-        .endpoint(name)?
-        .connect_timeout(CONNECTION)
-        .http2_keep_alive_interval(PING_EVERY)
-        .keep_alive_timeout(CONNECTION);
-    Ok(endpoint.connect_lazy())
+    tls.channel(name, CONNECTION, |endpoint| {
+        endpoint.http2_keep_alive_interval(PING_EVERY).keep_alive_timeout(CONNECTION)
+    })
 }

@@ -33,7 +33,7 @@ fn certify(dir: &Path) {
 }
 
 impl Secured {
-    fn start() -> Self {
+    fn start(certify: fn(&Path)) -> Self {
         let dir = tempfile::tempdir_in("/var/tmp").unwrap();
         certify(dir.path());
         let endpoint = etcd::free().replace("http://", "https://");
@@ -83,7 +83,7 @@ fn run(dir: &Path, endpoint: &str) -> Child {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn new_certificates_are_taken_up() {
-    let mut etcd = Secured::start();
+    let mut etcd = Secured::start(certify);
     let store = etcd.connect().await.unwrap();
     let first = store.txn(put("a", "1")).await.unwrap().revision;
     let mut watch = store.watch(KeyRange::single("a"), first);
@@ -100,4 +100,23 @@ async fn new_certificates_are_taken_up() {
     fs::remove_file(etcd.file("client.crt")).unwrap();
     let error = etcd.connect().await.unwrap_err().to_string();
     assert!(error.contains("client.crt"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn certificates_that_openssl_makes_by_default_work() {
+    let etcd = Secured::start(|dir| {
+        let key = include_str!("../../../pki/tests/openssl/leaf.key");
+        let self_signed = include_str!("../../../pki/tests/openssl/self-signed.crt");
+        let roots = [self_signed, include_str!("../../../pki/tests/openssl/ca.crt")].concat();
+        for (name, text) in [
+            ("server.crt", self_signed),
+            ("server.key", key),
+            ("client.crt", include_str!("../../../pki/tests/openssl/v1.crt")),
+            ("client.key", key),
+            ("ca.crt", &roots),
+        ] {
+            fs::write(dir.join(name), text).unwrap();
+        }
+    });
+    etcd.connect().await.unwrap().txn(put("a", "1")).await.unwrap();
 }

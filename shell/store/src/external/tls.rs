@@ -1,0 +1,109 @@
+//! Channels to an external etcd, with or without TLS.
+//!
+//! TLS is done by the connector and not by tonic, so that certificates are handled as everywhere
+//! else (`knarr_pki`): tonic cannot present an X.509 v1 certificate.
+
+use std::path::{Path, PathBuf};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
+use hyper_util::client::legacy::connect::HttpConnector;
+use knarr_pki::{Signed, Trust};
+use tonic::codegen::Service;
+use tonic::transport::{Channel, Endpoint, Uri};
+
+use crate::external::failure::chain;
+
+/// What the address of a member with TLS begins with.
+pub(crate) const SECURE: &str = "https://";
+
+/// With what etcd and we prove who we are: files (PEM), which are read again when a member no
+/// longer answers. Without an authority the system's are trusted.
+#[derive(Clone, Debug, Default)]
+pub struct Tls {
+    /// The authority that signed etcd's certificates.
+    pub authority: Option<PathBuf>,
+    /// Our certificate and its key.
+    pub client: Option<(PathBuf, PathBuf)>,
+}
+
+impl Tls {
+    /// A channel to a member, by its address as upstream's `--etcd-servers` has it. It connects at
+    /// the first call; `configure` sets its HTTP/2 options.
+    ///
+    /// # Errors
+    /// What is wrong with the address, or with which file.
+    pub fn channel(
+        &self,
+        name: &str,
+        connect_timeout: Duration,
+        configure: impl FnOnce(Endpoint) -> Endpoint,
+    ) -> Result<Channel, String> {
+        let invalid = |why: String| format!("etcd server {name}: {why}");
+        let endpoint = |url: String| {
+            Endpoint::from_shared(url).map(configure).map_err(|error| invalid(chain(&error)))
+        };
+        let Some(address) = name.strip_prefix(SECURE) else {
+            if !name.starts_with("http://") {
+                return Err(invalid("must begin with https:// or http://".to_owned()));
+            }
+            let endpoint = endpoint(name.to_owned())?.tcp_nodelay(true);
+            return Ok(endpoint.connect_timeout(connect_timeout).connect_lazy());
+        };
+        let target: Uri = name.parse().map_err(|error| invalid(format!("{error}")))?;
+        let https = self.connector(connect_timeout).map_err(invalid)?;
+        // For an https:// endpoint tonic would add TLS of its own.
+        let endpoint = endpoint(format!("http://{address}"))?.origin(target.clone());
+        Ok(endpoint.connect_with_connector_lazy(FixedTarget { https, target }))
+    }
+
+    fn connector(&self, timeout: Duration) -> Result<HttpsConnector<HttpConnector>, String> {
+        let authority = self.authority.as_deref().map(read).transpose()?;
+        let client = match &self.client {
+            Some((crt, key)) => Some(Signed { certificate: read(crt)?, key: read(key)? }),
+            None => None,
+        };
+        let trust = authority.as_deref().map_or(Trust::System, Trust::Authority);
+        let config = knarr_pki::client_config(trust, client.as_ref())
+            .map_err(|error| format!("cannot use {}: {error}", self.file_names()))?;
+        let mut tcp = HttpConnector::new();
+        tcp.enforce_http(false);
+        tcp.set_nodelay(true);
+        tcp.set_connect_timeout(Some(timeout));
+        let builder = HttpsConnectorBuilder::new().with_tls_config((*config).clone());
+        Ok(builder.https_only().enable_http2().wrap_connector(tcp))
+    }
+
+    fn file_names(&self) -> String {
+        let client = self.client.iter().flat_map(|(certificate, key)| [certificate, key]);
+        let names = self.authority.iter().chain(client).map(|file| file.display().to_string());
+        names.collect::<Vec<_>>().join(", ")
+    }
+}
+
+fn read(file: &Path) -> Result<String, String> {
+    let bytes = std::fs::read(file);
+    let bytes = bytes.map_err(|error| format!("cannot read {}: {error}", file.display()))?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// Connects to `target`, whatever URI it is called with.
+struct FixedTarget<C> {
+    https: C,
+    target: Uri,
+}
+
+impl<C: Service<Uri>> Service<Uri> for FixedTarget<C> {
+    type Response = C::Response;
+    type Error = C::Error;
+    type Future = C::Future;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), C::Error>> {
+        self.https.poll_ready(context)
+    }
+
+    fn call(&mut self, _: Uri) -> C::Future {
+        self.https.call(self.target.clone())
+    }
+}
