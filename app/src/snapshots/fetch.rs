@@ -38,8 +38,8 @@ async fn first_that_answers(flags: &ImportFlags, into: &mut Vec<u8>) -> Result<(
 }
 
 async fn fetch(flags: &ImportFlags, endpoint: &str, into: &mut Vec<u8>) -> Result<(), Fatal> {
-    let mut client = MaintenanceClient::new(connect(flags, endpoint).await?);
-    let refused = |status: tonic::Status| Fatal(status.message().to_owned());
+    let mut client = MaintenanceClient::new(connect(flags, endpoint)?);
+    let refused = |status: tonic::Status| Fatal(reason(&status));
     let stream = client.snapshot(SnapshotRequest::default()).await.map_err(refused)?;
     let mut stream = stream.into_inner();
     let mut progress = Progress::new();
@@ -52,17 +52,16 @@ async fn fetch(flags: &ImportFlags, endpoint: &str, into: &mut Vec<u8>) -> Resul
     Ok(())
 }
 
-async fn connect(flags: &ImportFlags, endpoint: &str) -> Result<Channel, Fatal> {
+fn connect(flags: &ImportFlags, endpoint: &str) -> Result<Channel, Fatal> {
     let client = flags.cert.clone().zip(flags.key.clone());
     let tls = Tls { authority: flags.cacert.clone(), client };
     let target =
         if endpoint.contains("://") { endpoint.to_owned() } else { format!("http://{endpoint}") };
-    let endpoint = tls.endpoint(&target).map_err(Fatal)?.connect_timeout(CONNECT);
-    endpoint.connect().await.map_err(|error| Fatal(reason(&error)))
+    tls.channel(&target, CONNECT, |endpoint| endpoint).map_err(Fatal)
 }
 
-/// An error with what it comes from, without which it says little.
-fn reason(error: &dyn std::error::Error) -> String {
-    let causes = std::iter::successors(Some(error), |error| error.source());
-    causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+/// A status with what it comes from, without which a failure to connect says little.
+fn reason(status: &tonic::Status) -> String {
+    let causes = std::iter::successors(std::error::Error::source(status), |error| error.source());
+    causes.fold(status.message().to_owned(), |text, cause| format!("{text}: {cause}"))
 }
