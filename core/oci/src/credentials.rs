@@ -14,6 +14,8 @@ use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use serde::Deserialize;
 
+use crate::go_json;
+
 /// The one registry that a name without a host means, as docker's files spell it.
 const DEFAULT_REGISTRY: &str = "index.docker.io";
 
@@ -38,6 +40,13 @@ impl AuthConfig {
     pub fn parse(text: &str) -> Option<AuthConfig> {
         let (username, password) = text.split_once(':')?;
         Some(AuthConfig { username: username.to_string(), password: password.to_string() })
+    }
+
+    /// Whether there is neither a name nor a password, as in the entries that `docker login` writes
+    /// when a credential helper keeps the secret. Such a pull is anonymous.
+    #[must_use]
+    pub fn is_anonymous(&self) -> bool {
+        self.username.is_empty() && self.password.is_empty()
     }
 
     /// What follows `Basic ` in an Authorization header.
@@ -89,8 +98,8 @@ impl Keyring {
     /// It is no such file; the text says how.
     pub fn add(&mut self, file: &[u8], form: ConfigForm) -> Result<(), String> {
         let entries = match form {
-            ConfigForm::Json => serde_json::from_slice::<File>(file).map(|file| file.auths),
-            ConfigForm::Legacy => serde_json::from_slice(file),
+            ConfigForm::Json => go_json::from_slice::<File>(file).map(|file| file.auths),
+            ConfigForm::Legacy => go_json::from_slice(file),
         };
         for (location, entry) in entries.map_err(|error| error.to_string())? {
             self.insert(&location, entry.credentials()?);

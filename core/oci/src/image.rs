@@ -2,6 +2,7 @@
 //!
 //! Only the fields that running a container needs are read; the bytes themselves are kept by the
 //! store, so nothing is lost. Spec: OCI image-spec 1.1; docker's schema 2 has the same shapes.
+//! Documents are decoded with [`crate::go_json`].
 
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
@@ -47,7 +48,7 @@ pub fn document_kind(document: &[u8], sent_as: &str) -> Result<DocumentKind, Str
         schema_version: u32,
         media_type: String,
     }
-    let said: Kind = serde_json::from_slice(document).map_err(|error| error.to_string())?;
+    let said: Kind = crate::go_json::from_slice(document).map_err(|error| error.to_string())?;
     let media_type = if said.media_type.is_empty() { sent_as } else { &said.media_type };
     match media_type {
         _ if said.schema_version == 1 => Ok(DocumentKind::Schema1),
@@ -67,6 +68,9 @@ pub struct Descriptor {
     pub digest: String,
     /// Length in bytes.
     pub size: u64,
+    /// Where a foreign layer can be fetched if the registry does not have it.
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
+    pub urls: Vec<String>,
     /// Platform, in indexes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub platform: Option<Platform>,
@@ -191,6 +195,8 @@ pub enum ImageError {
     NoPlatform {
         /// `os/architecture` wanted.
         wanted: String,
+        /// The first of those that the index has.
+        offered: Vec<String>,
     },
     /// The configuration is for another platform.
     WrongPlatform {
@@ -213,7 +219,9 @@ pub enum ImageError {
 impl core::fmt::Display for ImageError {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         match self {
-            ImageError::NoPlatform { wanted } => write!(f, "no image for {wanted}"),
+            ImageError::NoPlatform { wanted, offered } => {
+                write!(f, "no image for {wanted}; the index has [{}]", offered.join(", "))
+            }
             ImageError::WrongPlatform { wanted, found } => {
                 write!(f, "the image is for {found}, this machine is {wanted}")
             }
@@ -230,7 +238,8 @@ impl core::error::Error for ImageError {}
 
 impl core::fmt::Display for Platform {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
-        write!(f, "{}/{}", self.os, self.architecture)
+        let slash = if self.variant.is_empty() { "" } else { "/" };
+        write!(f, "{}/{}{slash}{}", self.os, self.architecture, self.variant)
     }
 }
 
@@ -246,23 +255,60 @@ impl Platform {
         Platform { architecture: architecture.into(), os: "linux".into(), variant: String::new() }
     }
 
-    fn runs(&self, other: &Platform) -> bool {
-        self.os == other.os && self.architecture == other.architecture
+    /// Architecture and variant in one spelling; the baseline of amd64 and arm64 has no variant.
+    fn normalized(&self) -> (String, String) {
+        let architecture = self.architecture.to_ascii_lowercase();
+        let variant = self.variant.to_ascii_lowercase();
+        let (architecture, variant) = match (&*architecture, variant.trim_start_matches('v')) {
+            ("i386" | "386", _) => ("386", ""),
+            ("x86_64" | "x86-64" | "amd64", "1") => ("amd64", ""),
+            ("x86_64" | "x86-64", variant) => ("amd64", variant),
+            ("aarch64" | "arm64", "8" | "8.0") => ("arm64", ""),
+            ("aarch64", variant) => ("arm64", variant),
+            ("armhf", _) | ("arm", "") => ("arm", "7"),
+            ("armel", _) => ("arm", "6"),
+            other => other,
+        };
+        (architecture.into(), variant.into())
+    }
+
+    /// How well this machine runs images for `other`, 0 being best, in containerd's order. Variants
+    /// above the baseline (`amd64/v3`) need instructions that the CPU may lack, and never match.
+    fn rank(&self, other: &Platform) -> Option<usize> {
+        const ARM: [(&str, &str); 4] = [("arm", "8"), ("arm", "7"), ("arm", "6"), ("arm", "5")];
+        let (own, theirs) = (self.normalized(), other.normalized());
+        let older: &[(&str, &str)] = match (&*own.0, &*own.1) {
+            ("amd64", _) => &[("386", "")],
+            ("arm64", _) => &ARM,
+            ("arm", "7") => &ARM[2..],
+            _ => &[],
+        };
+        let mut runnable = core::iter::once((&*own.0, &*own.1)).chain(older.iter().copied());
+        runnable.position(|one| one == (&*theirs.0, &*theirs.1)).filter(|_| self.has_os(&other.os))
+    }
+
+    fn has_os(&self, os: &str) -> bool {
+        os.is_empty() || self.os.eq_ignore_ascii_case(os)
     }
 }
 
+/// Most platforms that an error lists.
+const MAX_OFFERED: usize = 16;
+
 impl Index {
-    /// The manifest for a platform: the first that names it, else the first that names none.
+    /// The manifest for a platform: the best that it runs, else the first that names none.
     ///
     /// # Errors
     /// Every manifest names another platform.
     pub fn choose(&self, platform: &Platform) -> Result<&Descriptor, ImageError> {
-        let named = |d: &&Descriptor| d.platform.as_ref().is_some_and(|p| platform.runs(p));
-        let unnamed = |d: &&Descriptor| d.platform.is_none();
-        let found = self.manifests.iter().find(named);
-        found
-            .or_else(|| self.manifests.iter().find(unnamed))
-            .ok_or_else(|| ImageError::NoPlatform { wanted: platform.to_string() })
+        let rank =
+            |d: &Descriptor| d.platform.as_ref().map_or(Some(usize::MAX), |p| platform.rank(p));
+        let ranked = self.manifests.iter().filter_map(|d| Some((rank(d)?, d)));
+        ranked.min_by_key(|(rank, _)| *rank).map(|(_, d)| d).ok_or_else(|| {
+            let offered = self.manifests.iter().filter_map(|d| d.platform.as_ref());
+            let offered = offered.take(MAX_OFFERED).map(Platform::to_string).collect();
+            ImageError::NoPlatform { wanted: platform.to_string(), offered }
+        })
     }
 }
 
@@ -289,21 +335,34 @@ impl Descriptor {
 }
 
 impl ImageConfig {
-    /// Checks that the configuration is for a platform and fits `layers` layers.
+    /// Checks that the configuration names the platform's operating system and an architecture that
+    /// it runs natively, or none.
     ///
     /// # Errors
-    /// It is not, or does not.
-    pub fn check(&self, platform: &Platform, layers: usize) -> Result<(), ImageError> {
-        let found = Platform {
-            architecture: self.architecture.clone(),
-            os: self.os.clone(),
-            ..Platform::default()
-        };
-        let diff_ids = &self.rootfs.diff_ids;
-        if !self.architecture.is_empty() && !platform.runs(&found) {
-            let (wanted, found) = (platform.to_string(), found.to_string());
-            return Err(ImageError::WrongPlatform { wanted, found });
+    /// It names others.
+    pub fn check_platform(&self, platform: &Platform) -> Result<(), ImageError> {
+        let (architecture, os) = (self.architecture.clone(), self.os.clone());
+        let found = Platform { architecture, os, ..Platform::default() };
+        if self.is_for_os(platform)
+            && (self.architecture.is_empty() || platform.rank(&found).is_some())
+        {
+            return Ok(());
         }
+        Err(ImageError::WrongPlatform { wanted: platform.to_string(), found: found.to_string() })
+    }
+
+    /// Whether the configuration names the platform's operating system, or none.
+    #[must_use]
+    pub fn is_for_os(&self, platform: &Platform) -> bool {
+        platform.has_os(&self.os)
+    }
+
+    /// Checks that the configuration fits `layers` layers.
+    ///
+    /// # Errors
+    /// It does not.
+    pub fn check_layers(&self, layers: usize) -> Result<(), ImageError> {
+        let diff_ids = &self.rootfs.diff_ids;
         if diff_ids.len() != layers {
             return Err(ImageError::LayerCount { layers, diff_ids: diff_ids.len() });
         }

@@ -2,6 +2,8 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod cdi;
+mod images;
+mod no_proxy;
 mod registries;
 mod seccomp;
 mod values;

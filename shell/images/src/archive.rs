@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 use std::io::{self, Read};
 use std::path::{Component, Path};
 
+use knarr_oci::go_json;
 use knarr_oci::image::{Descriptor, DockerArchiveImage, ImageConfig, Index, Manifest, Platform};
 use serde::de::DeserializeOwned;
 
@@ -104,7 +105,7 @@ pub(crate) fn images(blobs: &Blobs, platform: &Platform) -> Result<Vec<Found>, E
 }
 
 fn parse<T: DeserializeOwned>(blob: &Blob) -> Result<T, Error> {
-    serde_json::from_slice(&blob.read().map_err(broken)?).map_err(broken)
+    go_json::from_slice(&blob.read().map_err(broken)?).map_err(broken)
 }
 
 fn oci_image(
@@ -153,8 +154,9 @@ fn found(
     platform: &Platform,
 ) -> Result<Found, Error> {
     let config_bytes = config.read().map_err(broken)?;
-    let read: ImageConfig = serde_json::from_slice(&config_bytes).map_err(broken)?;
-    read.check(platform, layers.len())?;
+    let read: ImageConfig = go_json::from_slice(&config_bytes).map_err(broken)?;
+    read.check_platform(platform)?;
+    read.check_layers(layers.len())?;
     let id = config.digest.clone();
     Ok(Found { names, manifest_digest, config_bytes, config: read, id, layers })
 }

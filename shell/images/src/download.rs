@@ -18,11 +18,14 @@ use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::Peers;
 use crate::blobs::digest_text;
+use crate::failures::Failures;
 use crate::registry::{ATTEMPTS, RegistryError, Repository, pause};
 use crate::transport::causes;
 
 /// Chunks that wait for the disk.
 const MAX_CHUNKS: usize = 32;
+/// Most URLs of a foreign layer that are tried.
+const MAX_FOREIGN_URLS: usize = 4;
 
 /// How long a connection may be silent, and how much it has to bring in a second on average.
 struct Patience {
@@ -158,7 +161,8 @@ pub(crate) async fn begin(
     Ok((partial.length > 0).then_some(peer))
 }
 
-/// Fetches a blob from the first repository that has it; the file with its bytes, checked.
+/// Fetches a blob from the first repository that has it, else from the URLs of its descriptor; the
+/// file with its bytes, checked.
 ///
 /// # Errors
 /// No repository gives it, or it has another digest or length; only what is right so far is kept.
@@ -170,9 +174,12 @@ pub(crate) async fn download(
 ) -> Result<PathBuf, RegistryError> {
     let mut opened = spawn_blocking(move || Partial::open(&path, &private));
     let (mut partial, path) = joined(&mut opened).await?;
-    let mut last = RegistryError::NotFound(blob.digest.clone());
-    for repository in repositories {
-        let mut failures = 0;
+    let is_http = |url: &&String| url.starts_with("https://") || url.starts_with("http://");
+    let urls = blob.urls.iter().filter(is_http).take(MAX_FOREIGN_URLS);
+    let foreign = urls.map(|url| Repository::foreign(url)).collect::<Result<Vec<_>, _>>()?;
+    let mut failed = Failures::default();
+    for repository in repositories.iter().chain(&foreign) {
+        let (mut failures, mut last) = (0, RegistryError::NotFound(blob.digest.clone()));
         while partial.length < blob.size && failures < ATTEMPTS {
             let before = partial.length;
             let (next, outcome) = advance(repository, blob, partial, progress).await?;
@@ -188,10 +195,12 @@ pub(crate) async fn download(
             tokio::time::sleep(pause(failures - 1)).await;
         }
         if partial.length >= blob.size {
+            failed.log();
             return finished(partial, blob, path);
         }
+        failed.add(repository, last);
     }
-    Err(last)
+    Err(failed.into_error(&format!("blobs/{}", blob.digest)))
 }
 
 fn finished(partial: Partial, blob: &Descriptor, path: PathBuf) -> Result<PathBuf, RegistryError> {

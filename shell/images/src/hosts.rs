@@ -3,15 +3,22 @@
 //! The format is containerd's, because it is what operators of clusters have on their disks
 //! already and what registries' manuals show; k3s's `registries.yaml` is translated into it by
 //! k3s itself. A folder is named after the registry (`host`, `host:port` or `host_port_`), or
-//! `_default` for all that have none. Without a file, a registry on the loopback is spoken to by
-//! plain HTTP, as docker does, and every other one by HTTPS with the system's roots.
+//! `_default` for all that have none. A folder without `hosts.toml` is read as Docker reads it:
+//! `*.crt` are CAs, `NAME.cert` and `NAME.key` a client certificate.
+//!
+//! Without a configuration, a registry is spoken to by HTTPS with the system's roots. One on the
+//! loopback may have any certificate, or speak plain HTTP.
 
+use std::ffi::OsStr;
 use std::fs;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use http::Uri;
 use serde::Deserialize;
 
 use crate::registry::RegistryError;
+use crate::tls::read_limited;
 
 /// Longest file that is read.
 const MAX_FILE: u64 = 1 << 20;
@@ -21,8 +28,15 @@ const MAX_FILE: u64 = 1 << 20;
 pub(crate) struct Host {
     /// `https://host[:port]/v2`, without a slash at the end.
     pub(crate) base: String,
-    /// Whether it is the registry itself; only that is shown credentials.
+    /// Whether it is the registry itself, and not a mirror.
     pub(crate) own: bool,
+    /// Whether a mirror gets the credentials for the registry. containerd has no such setting: it
+    /// sends them to every mirror.
+    pub(crate) forward_credentials: bool,
+    /// Whether HTTPS is tried before the plain HTTP of `base`.
+    pub(crate) tls_first: bool,
+    /// Whether a server on the loopback may have any certificate.
+    pub(crate) trusts_loopback: bool,
     /// Whether tags may be resolved there.
     pub(crate) resolve: bool,
     /// PEM files of authorities trusted beside the system's.
@@ -43,6 +57,7 @@ struct Settings {
     client: Option<toml::Value>,
     skip_verify: bool,
     override_path: bool,
+    forward_credentials: bool,
     header: toml::Table,
 }
 
@@ -65,7 +80,7 @@ enum OneOrMany {
 /// How a registry without a file is spoken to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Scheme {
-    /// HTTPS, but plain HTTP on the loopback.
+    /// HTTPS; on the loopback, plain HTTP if the registry does not speak TLS.
     #[default]
     Usual,
     /// Plain HTTP.
@@ -81,8 +96,14 @@ pub(crate) fn hosts(
     registry: &str,
     scheme: Scheme,
 ) -> Result<Vec<Host>, RegistryError> {
-    let Some((folder, text)) = dir.and_then(|dir| find(dir, registry)) else {
-        return Ok(vec![Host { base: usual(registry, scheme), ..own() }]);
+    let found = dir.map(|dir| find(dir, registry)).transpose()?.flatten();
+    let (folder, text) = match found {
+        Some(Found::File(folder, text)) => (folder, text),
+        Some(Found::Certificates(host)) => return Ok(vec![usual_host(host, registry, scheme)]),
+        None => {
+            let host = Host { resolve: true, ..Host::default() };
+            return Ok(vec![usual_host(host, registry, scheme)]);
+        }
     };
     let bad = |why: &dyn std::fmt::Display| {
         RegistryError::Config(format!("{}/hosts.toml: {why}", folder.display()))
@@ -95,21 +116,39 @@ pub(crate) fn hosts(
             settings.capabilities.as_ref().is_none_or(|all| all.iter().any(|c| c == "pull"));
         if pulls {
             let base = base(&url, scheme, settings.override_path);
-            let own = base == usual(registry, scheme);
+            let own = authority(&base) == authority(&usual(registry, scheme));
             hosts.push(Host { own, ..host(base, settings, &folder) });
         }
     }
-    let server = file
-        .server
-        .map_or(usual(registry, scheme), |url| base(&url, scheme, file.own.override_path));
-    if !hosts.iter().any(|host| host.base == server) {
-        hosts.push(Host { own: true, ..host(server, file.own, &folder) });
+    let server = match &file.server {
+        Some(url) => {
+            let base = base(url, scheme, file.own.override_path);
+            Host { own: true, ..host(base, file.own, &folder) }
+        }
+        None => usual_host(host(String::new(), file.own, &folder), registry, scheme),
+    };
+    match hosts.iter_mut().find(|host| host.base == server.base) {
+        Some(listed) => listed.own = true,
+        None => hosts.push(server),
     }
     Ok(hosts)
 }
 
-fn own() -> Host {
-    Host { own: true, resolve: true, ..Host::default() }
+/// The registry at the address that its name implies, with the settings of `host`.
+fn usual_host(host: Host, registry: &str, scheme: Scheme) -> Host {
+    let base = usual(registry, scheme);
+    let tls_first = scheme == Scheme::Usual && may_be_tls(&base);
+    let trusts_loopback = tls_first && host.ca.is_empty();
+    Host { base, own: true, tls_first, trusts_loopback, ..host }
+}
+
+/// Whether a plain HTTP URL leaves it open that its port speaks TLS.
+fn may_be_tls(base: &str) -> bool {
+    base.starts_with("http:") && authority(base).is_some_and(|own| !own.ends_with(":80"))
+}
+
+fn authority(url: &str) -> Option<String> {
+    Some(url.parse::<Uri>().ok()?.authority()?.as_str().to_ascii_lowercase())
 }
 
 fn host(base: String, settings: Settings, folder: &Path) -> Host {
@@ -123,9 +162,13 @@ fn host(base: String, settings: Settings, folder: &Path) -> Host {
         value => value.as_str().map(str::to_owned),
     };
     let headers = settings.header.iter();
+    let has_tls_settings = !ca.is_empty() || settings.client.is_some() || settings.skip_verify;
     Host {
+        tls_first: has_tls_settings && may_be_tls(&base),
         base,
         own: false,
+        forward_credentials: settings.forward_credentials,
+        trusts_loopback: false,
         resolve: settings.capabilities.is_none_or(|all| all.iter().any(|c| c == "resolve")),
         ca: ca.into_iter().map(|path| folder.join(path)).collect(),
         client: settings.client.and_then(|client| pair(&client, folder)),
@@ -148,14 +191,52 @@ fn pair(client: &toml::Value, folder: &Path) -> Option<(PathBuf, PathBuf)> {
     }
 }
 
-fn find(dir: &Path, registry: &str) -> Option<(PathBuf, String)> {
+/// The configuration in a registry's folder.
+enum Found {
+    /// The folder, and its `hosts.toml`.
+    File(PathBuf, String),
+    Certificates(Host),
+}
+
+fn find(dir: &Path, registry: &str) -> Result<Option<Found>, RegistryError> {
     let with_port = registry.rsplit_once(':').map(|(host, port)| format!("{host}_{port}_"));
     let names = [Some(registry.to_owned()), with_port, Some("_default".to_owned())];
-    names.into_iter().flatten().find_map(|name| {
-        let folder = dir.join(name);
+    for folder in names.into_iter().flatten().map(|name| dir.join(name)) {
         let file = folder.join("hosts.toml");
-        let short = fs::metadata(&file).is_ok_and(|meta| meta.len() <= MAX_FILE);
-        short.then(|| fs::read_to_string(file).ok().map(|text| (folder, text))).flatten()
+        match read_limited(&file, MAX_FILE) {
+            Ok(bytes) if bytes.is_empty() && certificate_files(&folder).is_some() => {}
+            Ok(bytes) => {
+                return Ok(Some(Found::File(folder, String::from_utf8_lossy(&bytes).into())));
+            }
+            Err(error)
+                if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {}
+            Err(error) => {
+                return Err(RegistryError::Config(format!("{}: {error}", file.display())));
+            }
+        }
+        if let Some(host) = certificate_files(&folder) {
+            return Ok(Some(Found::Certificates(host)));
+        }
+    }
+    Ok(None)
+}
+
+/// The certificates of a folder in Docker's layout, if it has any.
+fn certificate_files(folder: &Path) -> Option<Host> {
+    let mut files: Vec<PathBuf> = fs::read_dir(folder).ok()?.flatten().map(|e| e.path()).collect();
+    files.sort();
+    let with =
+        |ending| files.iter().filter(move |file| file.extension() == Some(OsStr::new(ending)));
+    let ca: Vec<PathBuf> = with("crt").cloned().collect();
+    let client = with("cert").next().map(|cert| {
+        let key = Some(cert.with_extension("key")).filter(|key| key.exists());
+        (cert.clone(), key.unwrap_or_else(|| cert.clone()))
+    });
+    (!ca.is_empty() || client.is_some()).then(|| Host {
+        resolve: true,
+        ca,
+        client,
+        ..Host::default()
     })
 }
 
@@ -179,12 +260,8 @@ fn scheme_of(host: &str, scheme: Scheme) -> &'static str {
 }
 
 fn is_loopback(host: &str) -> bool {
-    let host = host.split('/').next().unwrap_or_default();
-    if let Some(address) = host.strip_prefix('[') {
-        return address.split(']').next() == Some("::1");
-    }
-    let host = host.split(':').next().unwrap_or_default();
-    host == "localhost" || host.parse::<std::net::Ipv4Addr>().is_ok_and(|ip| ip.is_loopback())
+    let uri = format!("http://{host}").parse::<Uri>();
+    uri.is_ok_and(|uri| uri.host().is_some_and(knarr_oci::no_proxy::is_loopback))
 }
 
 #[cfg(test)]

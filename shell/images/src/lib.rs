@@ -8,6 +8,8 @@
 //! <root>/images/<id>/record.json   layers, manifest digest, size
 //! <root>/images/<id>/config.json   the configuration, byte for byte
 //! <root>/names.json                full reference -> id
+//! <root>/names.backup.json         a second copy of it
+//! <root>/damaged/                  what could not be parsed; only an operator deletes it
 //! <root>/partial/<digest>          a blob that a pull is fetching, or was when it broke off
 //! <root>/pulls/<n>/                layers on their way in, of one process; locked while it lives
 //! ```
@@ -21,17 +23,20 @@ mod archive;
 mod blobs;
 mod download;
 mod export;
+mod failures;
 mod hosts;
 mod implied;
 mod import;
 mod keyed;
 mod lookup;
 mod own;
+mod pax;
 mod proxied;
 mod pull;
 mod registry;
 mod store;
 mod tarball;
+mod tls;
 mod transport;
 mod unpack;
 

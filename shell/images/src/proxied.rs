@@ -1,22 +1,24 @@
 //! Connections by way of a proxy, where `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY` want one: a
-//! tunnel for HTTPS; a plain request is given to the proxy itself.
+//! tunnel for HTTPS; a plain request is given to the proxy itself. The variables mean what they
+//! mean to Go, so `ALL_PROXY` has no effect.
 
 use std::error::Error;
 use std::future::Future;
 use std::io;
-use std::net::IpAddr;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::task::{Context, Poll};
 
-use http::Uri;
+use http::{HeaderValue, Uri};
 use hyper::rt::{Read, ReadBufCursor, Write};
 use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
 use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 use hyper_util::rt::TokioIo;
+use knarr_oci::no_proxy::NoProxy;
 use tokio::net::TcpStream;
 use tower_service::Service;
+use tracing::warn;
 
 type BoxError = Box<dyn Error + Send + Sync>;
 
@@ -25,23 +27,39 @@ type BoxError = Box<dyn Error + Send + Sync>;
 pub struct Connector {
     tcp: HttpConnector,
     proxies: Arc<Matcher>,
+    no_proxy: Arc<NoProxy>,
 }
 
 impl Connector {
     /// Proxies are those of this process's environment.
     pub fn new(tcp: HttpConnector) -> Self {
-        Self::with(tcp, Matcher::from_env())
+        Self::with(tcp, |name| std::env::var(name).ok())
     }
 
-    fn with(tcp: HttpConnector, proxies: Matcher) -> Self {
-        Self { tcp, proxies: Arc::new(proxies) }
+    fn with(tcp: HttpConnector, environment: impl Fn(&str) -> Option<String>) -> Self {
+        let variable = |name: &str| {
+            let mut values = [name, &name.to_lowercase()].map(&environment).into_iter().flatten();
+            values.find(|value| !value.is_empty()).unwrap_or_default()
+        };
+        let (http, https) = (variable("HTTP_PROXY"), variable("HTTPS_PROXY"));
+        if https.is_empty() && !variable("ALL_PROXY").is_empty() {
+            static WARNED: Once = Once::new();
+            WARNED.call_once(|| warn!("ALL_PROXY is ignored; set HTTPS_PROXY to use a proxy"));
+        }
+        let proxies = Arc::new(Matcher::builder().http(http).https(https).build());
+        Self { tcp, proxies, no_proxy: Arc::new(NoProxy::parse(&variable("NO_PROXY"))) }
     }
-}
 
-/// Whoever it is, it is this machine: never by way of a proxy, as Go has it.
-fn is_loopback(to: &Uri) -> bool {
-    let host = to.host().unwrap_or_default().trim_matches(['[', ']']);
-    host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+    fn proxy(&self, to: &Uri) -> Option<Intercept> {
+        let port = to.port_u16().unwrap_or(if to.scheme_str() == Some("https") { 443 } else { 80 });
+        let is_direct = self.no_proxy.matches(to.host().unwrap_or_default(), port);
+        self.proxies.intercept(to).filter(|_| !is_direct)
+    }
+
+    /// The `Proxy-Authorization` header of a request that the proxy itself carries out.
+    pub(crate) fn proxy_authorization(&self, to: &Uri) -> Option<HeaderValue> {
+        self.proxy(to).filter(|_| to.scheme_str() == Some("http"))?.basic_auth().cloned()
+    }
 }
 
 impl Service<Uri> for Connector {
@@ -55,7 +73,7 @@ impl Service<Uri> for Connector {
 
     fn call(&mut self, to: Uri) -> Self::Future {
         let mut tcp = self.tcp.clone();
-        let proxy = self.proxies.intercept(&to).filter(|_| !is_loopback(&to));
+        let proxy = self.proxy(&to);
         Box::pin(async move {
             let Some(proxy) = proxy else {
                 return Ok(Stream { tcp: tcp.call(to).await?, asks_proxy: false });
@@ -144,15 +162,43 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
 
+    fn connector(variables: &[(&str, &str)]) -> Connector {
+        let mut tcp = HttpConnector::new();
+        tcp.enforce_http(false);
+        let find = |name: &str| variables.iter().find(|(own, _)| *own == name);
+        Connector::with(tcp, |name| find(name).map(|(_, value)| (*value).to_owned()))
+    }
+
+    #[test]
+    fn the_environment_is_read_as_go_reads_it() {
+        let uri = |url: &str| url.parse::<Uri>().expect("a URL");
+        let no_proxy = ("no_proxy", "*.corp.example,host:5003,secure:443");
+        let proxied = connector(&[("HTTPS_PROXY", "proxy:3128"), no_proxy]);
+        for direct in ["https://a.corp.example", "https://host:5003", "https://secure", "http://a"]
+        {
+            assert!(proxied.proxy(&uri(direct)).is_none(), "{direct}");
+        }
+        assert!(proxied.proxy(&uri("https://host:5004")).is_some());
+        let socks = connector(&[("ALL_PROXY", "socks5://proxy:1080")]);
+        assert!(socks.proxy(&uri("https://host")).is_none());
+    }
+
+    #[test]
+    fn a_proxy_s_password_is_never_put_into_a_tunnel() {
+        let proxy = "http://user:secret@proxy:3128";
+        let proxied = connector(&[("HTTP_PROXY", proxy), ("HTTPS_PROXY", proxy)]);
+        let header = |url: &str| proxied.proxy_authorization(&url.parse().expect("a URL"));
+        assert_eq!(header("http://host").expect("a header"), "Basic dXNlcjpzZWNyZXQ=");
+        assert_eq!((header("https://host"), header("http://localhost")), (None, None));
+    }
+
     /// The first line that a proxy hears when this is asked for; `None` when it hears nothing.
     async fn heard(url: &str) -> Option<String> {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let proxy = format!("http://{}", listener.local_addr().expect("its address"));
-        let proxies = Matcher::builder().all(proxy).no("inside.example.org").build();
-        let mut tcp = HttpConnector::new();
-        tcp.enforce_http(false);
+        let connector = connector(&[("HTTP_PROXY", &proxy), ("https_proxy", &proxy)]);
         let client: Client<_, Empty<Bytes>> =
-            Client::builder(TokioExecutor::new()).build(Connector::with(tcp, proxies));
+            Client::builder(TokioExecutor::new()).build(connector);
         let asked = client.get(url.parse().expect("a URL"));
         let answered = async {
             let (mut stream, _) = listener.accept().await.expect("a connection");
@@ -177,6 +223,5 @@ mod tests {
         // Nobody listens there: it was asked directly.
         assert_eq!(heard("http://127.0.0.1:1/v2/").await, None);
         assert_eq!(heard("http://localhost:1/v2/").await, None);
-        assert_eq!(heard("http://inside.example.org/v2/").await, None);
     }
 }

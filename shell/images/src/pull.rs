@@ -17,15 +17,18 @@ use http_body_util::combinators::UnsyncBoxBody;
 use knarr_mount::remove_dir_all;
 use knarr_oci::credentials::AuthConfig;
 use knarr_oci::cri::Image;
+use knarr_oci::go_json;
 use knarr_oci::image::{
     Descriptor, DocumentKind, ImageConfig, Index, Manifest, Platform, document_kind,
 };
 use knarr_oci::reference::{Reference, is_digest};
 use tokio::sync::Semaphore;
 use tokio::task::{JoinSet, spawn_blocking};
+use tracing::warn;
 
 use crate::blobs::{MAX_DOCUMENT, decompressed};
 use crate::download::{begin, download};
+use crate::failures::Failures;
 use crate::hosts::{Scheme, hosts};
 use crate::keyed::Keyed;
 use crate::registry::{Document, RegistryError, Repository};
@@ -311,37 +314,49 @@ async fn resolve(
     repositories: &[Repository],
     reference: &Reference,
 ) -> Result<Option<String>, RegistryError> {
-    let mut last = RegistryError::NotFound(reference.to_string());
+    let mut failures = Failures::default();
     for repository in repositories.iter().filter(|repository| repository.resolves()) {
         match repository.resolve(asked(reference)).await {
             Ok(digest) => {
+                failures.log();
                 return Ok(reference.digest.clone().or(digest));
             }
             // Some places do not know HEAD.
-            Err(RegistryError::Status(400..500, _)) => return Ok(reference.digest.clone()),
-            Err(RegistryError::NotFound(_)) => {}
-            Err(error) => last = error,
+            Err(error @ RegistryError::Status(400..500, _)) if !error.is_passing() => {
+                return Ok(reference.digest.clone());
+            }
+            Err(error) => failures.add(repository, error),
         }
     }
-    Err(last)
+    Err(failures.into_error(&reference.to_string()))
 }
 
 async fn manifest(repositories: &[Repository], reference: &str) -> Result<Document, RegistryError> {
-    let mut last = RegistryError::NotFound(reference.to_owned());
+    let mut failures = Failures::default();
     for repository in repositories {
         match repository.manifest(reference).await {
             Ok(document) => return Ok(document),
-            Err(error) => last = error,
+            Err(error) => failures.add(repository, error),
         }
     }
-    Err(last)
+    Err(failures.into_error(&format!("manifests/{reference}")))
+}
+
+/// What vouches for a manifest's architecture.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Selection {
+    /// The reference or an index's `platform` chose it. The configuration may then name another:
+    /// cross builds are often mislabelled, and binfmt_misc runs foreign programs.
+    Explicit,
+    /// An index lists it without a platform, so only its configuration can tell.
+    ByConfig,
 }
 
 impl Pull {
     /// Reads manifest and configuration, and judges both before anything big is fetched.
     async fn plan(&self, digest: &str) -> Result<Plan, RegistryError> {
         let store = &self.inner.store;
-        let manifest = self.image_manifest(digest, store.platform()).await?;
+        let (manifest, selection) = self.image_manifest(digest, store.platform()).await?;
         let size = manifest.layers.iter().fold(0_u64, |sum, layer| sum.saturating_add(layer.size));
         if let Some(bad) = manifest.parts().find(|part| !is_digest(&part.digest)) {
             return Err(broken(format!("{:?} is no sha256 digest", bad.digest)));
@@ -353,8 +368,14 @@ impl Pull {
             )));
         }
         let config_bytes = self.config(&manifest.config).await?;
-        let config: ImageConfig = serde_json::from_slice(&config_bytes).map_err(broken)?;
-        config.check(store.platform(), manifest.layers.len()).map_err(broken)?;
+        let config: ImageConfig = go_json::from_slice(&config_bytes).map_err(broken)?;
+        if let Err(error) = config.check_platform(store.platform()) {
+            if selection == Selection::ByConfig || !config.is_for_os(store.platform()) {
+                return Err(broken(error));
+            }
+            warn!(image = self.image, %error, "pulling an image for another architecture");
+        }
+        config.check_layers(manifest.layers.len()).map_err(broken)?;
         let (id, layers) = (manifest.config.digest, manifest.layers);
         Ok(Plan { config_bytes, id, layers, diff_ids: config.rootfs.diff_ids })
     }
@@ -363,17 +384,22 @@ impl Pull {
         &self,
         digest: &str,
         platform: &Platform,
-    ) -> Result<Manifest, RegistryError> {
-        let mut digest = digest.to_owned();
+    ) -> Result<(Manifest, Selection), RegistryError> {
+        let (mut digest, mut selection) = (digest.to_owned(), Selection::Explicit);
         for _ in 0..MAX_NESTING {
             let document = manifest(&self.repositories, &digest).await?;
             match document_kind(&document.bytes, &document.media_type) {
                 Ok(DocumentKind::Manifest) => {
-                    return serde_json::from_slice(&document.bytes).map_err(broken);
+                    return Ok((go_json::from_slice(&document.bytes).map_err(broken)?, selection));
                 }
                 Ok(DocumentKind::Index) => {
-                    let index: Index = serde_json::from_slice(&document.bytes).map_err(broken)?;
-                    digest = index.choose(platform).map_err(broken)?.digest.clone();
+                    let index: Index = go_json::from_slice(&document.bytes).map_err(broken)?;
+                    let chosen = index.choose(platform).map_err(broken)?;
+                    digest.clone_from(&chosen.digest);
+                    selection = chosen
+                        .platform
+                        .as_ref()
+                        .map_or(Selection::ByConfig, |_| Selection::Explicit);
                 }
                 Ok(DocumentKind::Schema1) => {
                     let text = "the image has docker's manifest schema 1, which is no longer \
@@ -387,14 +413,14 @@ impl Pull {
     }
 
     async fn config(&self, config: &Descriptor) -> Result<Vec<u8>, RegistryError> {
-        let mut last = RegistryError::NotFound(config.digest.clone());
+        let mut failures = Failures::default();
         for repository in &self.repositories {
             match repository.document(&config.digest, MAX_DOCUMENT as usize).await {
                 Ok(bytes) => return Ok(bytes.to_vec()),
-                Err(error) => last = error,
+                Err(error) => failures.add(repository, error),
             }
         }
-        Err(last)
+        Err(failures.into_error(&format!("blobs/{}", config.digest)))
     }
 
     /// Brings all layers; the first that fails ends the others.

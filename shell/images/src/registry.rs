@@ -2,8 +2,11 @@
 //!
 //! A request is repeated only where that helps and a registry expects it: after a broken
 //! connection, 429 (as late as `Retry-After` says) and 5xx, a bounded number of times.
+//!
+//! Credentials go to the host itself and to the token service that it names. A host that it
+//! redirects to is answered with an anonymous token at most.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,7 +17,9 @@ use http::{Method, StatusCode};
 use hyper::body::Incoming;
 use knarr_oci::challenge::{Challenge, TokenAnswer};
 use knarr_oci::credentials::AuthConfig;
+use knarr_oci::go_json;
 use knarr_oci::image::MANIFEST_TYPES;
+use tokio::sync::OnceCell;
 
 use crate::hosts::Host;
 use crate::transport::{Answer, Transport, body, origin, shown};
@@ -46,6 +51,8 @@ pub enum RegistryError {
     Broken(String),
     /// The configuration for it is wrong.
     Config(String),
+    /// The last host's error, and those of the hosts that were tried before it.
+    Several(Box<RegistryError>, Vec<(String, RegistryError)>),
 }
 
 impl std::fmt::Display for RegistryError {
@@ -63,6 +70,10 @@ impl std::fmt::Display for RegistryError {
             RegistryError::Unreachable(why)
             | RegistryError::Broken(why)
             | RegistryError::Config(why) => f.write_str(why),
+            RegistryError::Several(last, earlier) => {
+                write!(f, "{last}")?;
+                earlier.iter().try_for_each(|(host, error)| write!(f, "; {host}: {error}"))
+            }
         }
     }
 }
@@ -74,7 +85,7 @@ impl RegistryError {
     pub(crate) fn is_passing(&self) -> bool {
         match self {
             RegistryError::Unreachable(_) => true,
-            RegistryError::Status(code, _) => *code == 429 || *code >= 500,
+            RegistryError::Status(code, _) => matches!(code, 408 | 429 | 500..),
             _ => false,
         }
     }
@@ -93,7 +104,47 @@ pub(crate) struct Repository {
     /// `?ns=` for mirrors, so that one may serve several registries.
     query: String,
     credentials: Option<AuthConfig>,
+    /// There are credentials, and this mirror does not get them.
+    withholds_credentials: bool,
+    /// `host.base` with the scheme that the server turned out to speak.
+    base: OnceCell<String>,
+    /// The one URL that is fetched, for a foreign layer.
+    foreign_url: Option<String>,
     authorization: Mutex<Option<HeaderValue>>,
+    /// The anonymous token of the host that this one last redirected to.
+    redirect_token: Mutex<Option<(Origin, HeaderValue)>>,
+}
+
+type Origin = Option<(String, String)>;
+
+/// Who asks for authorization.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Challenger {
+    Host,
+    RedirectTarget,
+}
+
+/// A failed attempt, with the pause that the server asked for.
+struct Failure {
+    error: RegistryError,
+    retry_after: Option<Duration>,
+}
+
+impl From<RegistryError> for Failure {
+    fn from(error: RegistryError) -> Self {
+        Failure { error, retry_after: None }
+    }
+}
+
+impl Failure {
+    async fn of(method: &Method, path: &str, answer: Answer) -> Self {
+        let retry_after = retry_after(&answer);
+        Failure { error: complaint(method, path, answer).await, retry_after }
+    }
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A manifest or index, with its type and the digest of its bytes.
@@ -104,7 +155,7 @@ pub(crate) struct Document {
 }
 
 impl Repository {
-    /// A repository; credentials are shown to the registry itself, never to a mirror.
+    /// A repository; a mirror gets the credentials only if its configuration says so.
     ///
     /// # Errors
     /// The host's settings are of no use.
@@ -114,14 +165,53 @@ impl Repository {
         name: &str,
         credentials: Option<&AuthConfig>,
     ) -> Result<Repository, RegistryError> {
+        let credentials = credentials.filter(|own| !own.is_anonymous());
+        let is_trusted = host.own || host.forward_credentials;
         Ok(Repository {
             transport: Transport::new(&host)?,
             name: name.to_owned(),
             query: if host.own { String::new() } else { format!("?ns={registry}") },
-            credentials: credentials.filter(|_| host.own).cloned(),
+            credentials: credentials.filter(|_| is_trusted).cloned(),
+            withholds_credentials: credentials.is_some() && !is_trusted,
+            base: OnceCell::new(),
+            foreign_url: None,
             authorization: Mutex::new(None),
+            redirect_token: Mutex::new(None),
             host,
         })
+    }
+
+    /// The source of one foreign layer. It gets no credentials and none of a registry's settings.
+    pub(crate) fn foreign(url: &str) -> Result<Repository, RegistryError> {
+        let host = Host { base: shown(url).to_owned(), ..Host::default() };
+        Ok(Repository { foreign_url: Some(url.to_owned()), ..Self::new(host, "", "", None)? })
+    }
+
+    /// Names this host in an error, with the remedy if credentials were withheld from it.
+    pub(crate) fn describe(&self, error: &RegistryError) -> String {
+        let base = self.base.get().unwrap_or(&self.host.base);
+        match error {
+            RegistryError::Denied(_) if self.withholds_credentials => format!(
+                "mirror {base} (it gets no credentials unless hosts.toml has forward_credentials = \
+                 true for it)"
+            ),
+            _ if self.host.own || self.foreign_url.is_some() => base.clone(),
+            _ => format!("mirror {base}"),
+        }
+    }
+
+    async fn url(&self, path: &str) -> String {
+        if let Some(url) = &self.foreign_url {
+            return url.clone();
+        }
+        let base = self.base.get_or_init(|| async {
+            let secure = self.host.base.replacen("http:", "https:", 1);
+            match self.host.tls_first && self.transport.speaks_tls(&secure).await {
+                true => secure,
+                false => self.host.base.clone(),
+            }
+        });
+        format!("{}/{}/{path}{}", base.await, self.name, self.query)
     }
 
     pub(crate) fn resolves(&self) -> bool {
@@ -212,22 +302,20 @@ impl Repository {
         path: &str,
         headers: &HeaderMap,
     ) -> Result<Answer, RegistryError> {
-        let url = format!("{}/{}/{path}{}", self.host.base, self.name, self.query);
+        let url = self.url(path).await;
         let mut attempt = 0;
         loop {
-            let (error, asked) = match self.authorized(method, &url, headers).await {
+            let Failure { error, retry_after } = match self.authorized(method, &url, headers).await
+            {
                 Ok(answer) if answer.response.status().is_success() => return Ok(answer),
-                Ok(answer) => {
-                    let asked = retry_after(&answer);
-                    (complaint(method, path, answer).await, asked)
-                }
-                Err(error) => (error, None),
+                Ok(answer) => Failure::of(method, path, answer).await,
+                Err(failure) => failure,
             };
             attempt += 1;
             if !error.is_passing() || attempt == ATTEMPTS {
                 return Err(error);
             }
-            tokio::time::sleep(asked.unwrap_or(pause(attempt - 1))).await;
+            tokio::time::sleep(retry_after.unwrap_or(pause(attempt - 1))).await;
         }
     }
 
@@ -237,78 +325,130 @@ impl Repository {
         method: &Method,
         url: &str,
         headers: &HeaderMap,
-    ) -> Result<Answer, RegistryError> {
-        let mut headers = headers.clone();
-        let known = self.authorization.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        if let Some(known) = known {
-            headers.insert(AUTHORIZATION, known);
+    ) -> Result<Answer, Failure> {
+        let known = locked(&self.authorization).clone();
+        let mut answer = self.transport.send(method, url, &authorizing(headers, known)).await?;
+        let is_own = |answer: &Answer| origin(&answer.url) == origin(url);
+        if is_challenge(&answer)
+            && is_own(&answer)
+            && let Some(proof) = self.proof(&answer, Challenger::Host).await?
+        {
+            *locked(&self.authorization) = Some(proof.clone());
+            answer = self.transport.send(method, url, &authorizing(headers, Some(proof))).await?;
         }
-        let answer = self.transport.send(method, url, &headers).await?;
-        // A host that the registry leads to might ask for the credentials for itself.
-        let is_own = origin(&answer.url) == origin(url);
-        if answer.response.status() != StatusCode::UNAUTHORIZED || !is_own {
+        match is_challenge(&answer) && !is_own(&answer) {
+            true => self.authorized_anonymously(method, answer, headers).await,
+            false => Ok(answer),
+        }
+    }
+
+    /// Answers the challenge of a host that a redirect led to.
+    async fn authorized_anonymously(
+        &self,
+        method: &Method,
+        mut answer: Answer,
+        headers: &HeaderMap,
+    ) -> Result<Answer, Failure> {
+        let (url, target) = (answer.url.clone(), origin(&answer.url));
+        let known = locked(&self.redirect_token).clone().filter(|(of, _)| *of == target);
+        if let Some((_, token)) = known {
+            let headers = authorizing(headers, Some(token));
+            answer = self.transport.send_elsewhere(method, &url, &headers).await?;
+        }
+        if !is_challenge(&answer) || origin(&answer.url) != target {
             return Ok(answer);
         }
-        let Some(proof) = self.proof(&answer).await? else { return Ok(answer) };
-        headers.insert(AUTHORIZATION, proof.clone());
-        *self.authorization.lock().unwrap_or_else(PoisonError::into_inner) = Some(proof);
-        self.transport.send(method, url, &headers).await
+        let Some(token) = self.proof(&answer, Challenger::RedirectTarget).await? else {
+            return Ok(answer);
+        };
+        *locked(&self.redirect_token) = Some((target, token.clone()));
+        Ok(self.transport.send_elsewhere(method, &url, &authorizing(headers, Some(token))).await?)
     }
 
     /// What answers a 401.
-    async fn proof(&self, answer: &Answer) -> Result<Option<HeaderValue>, RegistryError> {
+    async fn proof(
+        &self,
+        answer: &Answer,
+        challenger: Challenger,
+    ) -> Result<Option<HeaderValue>, Failure> {
+        let credentials = self.credentials.as_ref().filter(|_| challenger == Challenger::Host);
+        let basic = credentials.map(|own| header(format!("Basic {}", own.basic()))).transpose()?;
         let headers = answer.response.headers().get_all(WWW_AUTHENTICATE);
         let texts = headers.iter().filter_map(|value| value.to_str().ok());
         let challenges: Vec<Challenge> = texts.flat_map(Challenge::parse).collect();
         for challenge in challenges {
-            let text = match (challenge, &self.credentials) {
-                (Challenge::Basic, Some(own)) => format!("Basic {}", own.basic()),
-                (Challenge::Basic, None) => continue,
-                (Challenge::Bearer { realm, service, scope }, _) => {
-                    format!("Bearer {}", self.token(&realm, &service, &scope).await?)
+            match challenge {
+                Challenge::Basic if basic.is_some() => return Ok(basic),
+                Challenge::Basic => {}
+                Challenge::Bearer { realm, service, scope } => {
+                    if answer.url.starts_with("https:") && !realm.starts_with("https:") {
+                        let text =
+                            format!("the token service is not behind TLS: {}", shown(&realm));
+                        return Err(RegistryError::Broken(text).into());
+                    }
+                    let url = self.token_url(&realm, &service, &scope);
+                    return self.token(&url, basic, challenger).await.map(Some);
                 }
-            };
-            let bad = |_| RegistryError::Broken("a token is no header".to_owned());
-            return HeaderValue::try_from(text).map(Some).map_err(bad);
+            }
         }
         Ok(None)
     }
 
-    async fn token(
-        &self,
-        realm: &str,
-        service: &str,
-        scope: &str,
-    ) -> Result<String, RegistryError> {
-        if self.host.base.starts_with("https:") && !realm.starts_with("https:") {
-            let text = format!("the token service is not behind TLS: {}", shown(realm));
-            return Err(RegistryError::Broken(text));
-        }
+    fn token_url(&self, realm: &str, service: &str, scope: &str) -> String {
         let usual = format!("repository:{}:pull", self.name);
         let scope = if scope.is_empty() { &usual } else { scope };
         let sign = if realm.contains('?') { '&' } else { '?' };
-        let (service, scope) = (escaped(service), escaped(scope));
-        let url = format!("{realm}{sign}service={service}&scope={scope}");
-        let mut headers = HeaderMap::new();
-        if let Some(own) = &self.credentials {
-            let bad = |_| RegistryError::Config("credentials are no header".to_owned());
-            let basic = HeaderValue::try_from(format!("Basic {}", own.basic())).map_err(bad)?;
-            headers.insert(AUTHORIZATION, basic);
-        }
-        let answer = self.transport.send(&Method::GET, &url, &headers).await?;
+        format!("{realm}{sign}service={}&scope={}", escaped(service), escaped(scope))
+    }
+
+    /// Fetches a bearer token.
+    async fn token(
+        &self,
+        url: &str,
+        basic: Option<HeaderValue>,
+        challenger: Challenger,
+    ) -> Result<HeaderValue, Failure> {
+        let (method, headers) = (&Method::GET, &authorizing(&HeaderMap::new(), basic));
+        let answer = match challenger {
+            Challenger::Host => self.transport.send(method, url, headers).await?,
+            Challenger::RedirectTarget => {
+                self.transport.send_elsewhere(method, url, headers).await?
+            }
+        };
         if !answer.response.status().is_success() {
-            return Err(match complaint(&Method::GET, "token", answer).await {
+            let Failure { error, retry_after } = Failure::of(method, "token", answer).await;
+            let error = match error {
+                passing if passing.is_passing() => passing,
                 RegistryError::NotFound(why) | RegistryError::Status(400..500, why) => {
                     RegistryError::Denied(format!("failed to fetch a token: {why}"))
                 }
                 other => other,
-            });
+            };
+            return Err(Failure { error, retry_after });
         }
         let bytes = body(answer.response, MAX_TOKEN, "the token").await?;
-        let told: TokenAnswer = serde_json::from_slice(&bytes)
+        let told: TokenAnswer = go_json::from_slice(&bytes)
             .map_err(|error| RegistryError::Broken(format!("the token service: {error}")))?;
-        told.token().ok_or_else(|| RegistryError::Broken("there is no token".to_owned()))
+        let token =
+            told.token().ok_or_else(|| RegistryError::Broken("there is no token".into()))?;
+        Ok(header(format!("Bearer {token}"))?)
     }
+}
+
+fn is_challenge(answer: &Answer) -> bool {
+    answer.response.status() == StatusCode::UNAUTHORIZED
+}
+
+fn header(text: String) -> Result<HeaderValue, RegistryError> {
+    HeaderValue::try_from(text).map_err(|_| RegistryError::Broken("a token is no header".into()))
+}
+
+fn authorizing(headers: &HeaderMap, proof: Option<HeaderValue>) -> HeaderMap {
+    let mut headers = headers.clone();
+    if let Some(proof) = proof {
+        headers.insert(AUTHORIZATION, proof);
+    }
+    headers
 }
 
 fn accept() -> HeaderMap {

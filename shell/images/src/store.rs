@@ -1,5 +1,7 @@
 //! The store: images by name, layers by chain id.
 
+mod repair;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -8,6 +10,7 @@ use std::time::Duration;
 
 use knarr_mount::remove_dir_all;
 use knarr_oci::cri::Image;
+use knarr_oci::go_json;
 use knarr_oci::image::{ImageConfig, Platform};
 use knarr_oci::reference::{Reference, is_digest};
 use knarr_oci::spec::Rootfs;
@@ -20,6 +23,8 @@ use crate::{Error, Limits, implied, io_error, unpack};
 
 /// What the names of layers end with that are kept as they came.
 const BLOB: &str = ".blob";
+/// The names are kept twice, because nothing else could tell them again. The first copy counts.
+const NAME_FILES: [&str; 2] = ["names.json", "names.backup.json"];
 
 /// A local image store below one folder. Calls block; several processes may share it.
 pub struct Store {
@@ -89,16 +94,18 @@ impl Drop for Work {
 }
 
 impl Store {
-    /// Opens the store for this machine's platform, making it when missing.
+    /// Opens the store for this machine's platform, making it when missing and repairing it when
+    /// damaged.
     ///
     /// # Errors
-    /// The folders cannot be made.
+    /// The folders cannot be made, or the files cannot be read.
     pub fn open(root: PathBuf) -> Result<Store, Error> {
         let platform = Platform::linux(std::env::consts::ARCH);
         let store = Store { root, platform, limits: Limits::default() };
         for name in ["tmp", "layers", "images", "partial", "pulls"] {
             fs::create_dir_all(store.root.join(name)).map_err(io_error("make the image store"))?;
         }
+        store.repair()?;
         Ok(store)
     }
 
@@ -153,8 +160,10 @@ impl Store {
             // Another process was first: what is left here is no use.
             let _ = remove_dir_all(from.join(chain));
         }
+        self.sync_folder("layers")?;
         let id = hex(arrival.id);
         move_in(&made, &self.root.join("images").join(id))?;
+        self.sync_folder("images")?;
         let mut names = self.names()?;
         names.extend(arrival.names.iter().map(|name| (name.clone(), id.to_owned())));
         self.write_names(&work, &names)?;
@@ -303,6 +312,7 @@ impl Store {
             self.write_names(&work, &names)?;
             if !names.values().any(|owner| *owner == id) {
                 self.discard(&self.root.join("images").join(&id), &work)?;
+                self.sync_folder("images")?;
             }
         }
         self.collect(in_use, &work)
@@ -381,7 +391,7 @@ impl Store {
                 file.write_all(bytes)?;
                 file.sync_all()?;
             }
-            Ok(())
+            sync_dir(dir)
         };
         write().map_err(io_error("write to the image store"))?;
         Ok(dir.to_path_buf())
@@ -391,6 +401,12 @@ impl Store {
     fn sync(&self) -> Result<(), Error> {
         let sync = || -> io::Result<()> { Ok(rustix::fs::syncfs(File::open(&self.root)?)?) };
         sync().map_err(io_error("write to the image store"))
+    }
+
+    /// Makes the renames into and out of one of the store's folders durable.
+    fn sync_folder(&self, name: &str) -> Result<(), Error> {
+        let dir = self.root.join(name);
+        sync_dir(&dir).map_err(io_error(format!("sync {}", dir.display())))
     }
 
     fn layer(&self, chain: &str) -> PathBuf {
@@ -422,24 +438,28 @@ impl Store {
     }
 
     fn names(&self) -> Result<Names, Error> {
-        match fs::read(self.root.join("names.json")) {
-            Ok(bytes) => serde_json::from_slice(&bytes)
-                .map_err(|error| Error::Io("names.json".into(), error.into())),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Names::new()),
-            Err(error) => Err(Error::Io("names.json".into(), error)),
+        if let Some(names) = self.intact_names()? {
+            return Ok(names);
+        }
+        // Only a repair may replace a file that cannot be parsed: it keeps that file.
+        match self.name_file(NAME_FILES[0])? {
+            repair::Found::Damaged => Err(damaged(&self.root.join(NAME_FILES[0]))),
+            _ => Ok(Names::new()),
         }
     }
 
     fn write_names(&self, work: &Work, names: &Names) -> Result<(), Error> {
-        let write = || -> io::Result<()> {
-            let next = work.0.join("names.json");
-            let mut file = File::create(&next)?;
-            file.write_all(&serde_json::to_vec(names)?)?;
-            file.sync_all()?;
-            fs::rename(&next, self.root.join("names.json"))?;
-            File::open(&self.root)?.sync_all()
-        };
-        write().map_err(io_error("names.json"))
+        for name in NAME_FILES {
+            let (next, path) = (work.0.join(name), self.root.join(name));
+            let write = || -> io::Result<()> {
+                let mut file = File::create(&next)?;
+                file.write_all(&serde_json::to_vec(names)?)?;
+                file.sync_all()?;
+                fs::rename(&next, &path)
+            };
+            write().map_err(io_error(format!("write {}", path.display())))?;
+        }
+        self.sync_folder("")
     }
 
     fn ids(&self) -> Result<Vec<String>, Error> {
@@ -456,8 +476,8 @@ impl Store {
 
     fn document<T: serde::de::DeserializeOwned>(&self, id: &str, name: &str) -> Result<T, Error> {
         let path = self.root.join("images").join(id).join(name);
-        let read = || -> io::Result<T> { Ok(serde_json::from_slice(&fs::read(&path)?)?) };
-        read().map_err(io_error(path.to_string_lossy()))
+        let bytes = fs::read(&path).map_err(io_error(path.to_string_lossy()))?;
+        go_json::from_slice(&bytes).map_err(|_| damaged(&path))
     }
 
     /// The id behind a reference.
@@ -502,6 +522,16 @@ impl Store {
             username,
         })
     }
+}
+
+/// The error for a file that was damaged after the store was opened.
+fn damaged(path: &Path) -> Error {
+    let text = "the file is damaged; `knarr images ls` or a restart repairs the image store";
+    Error::Io(path.display().to_string(), io::Error::new(io::ErrorKind::InvalidData, text))
+}
+
+fn sync_dir(dir: &Path) -> io::Result<()> {
+    File::open(dir)?.sync_all()
 }
 
 /// Keeps a layer as it came beside what was unpacked of it.

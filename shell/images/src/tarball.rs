@@ -1,14 +1,19 @@
 //! Tar streams as entries with bounded headers.
 //!
-//! The library reads blocks; the extension headers (GNU long names, PAX records) are put together
-//! here, because each of them may claim to be as long as it likes.
+//! The library decodes single headers. Framing and extension headers (GNU long names, PAX records)
+//! are done here, as Go's `archive/tar` does them: an extension may claim any length, and a PAX
+//! record may override an entry's size, which decides where the next header is.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStringExt;
 
-use tar::{Archive, EntryType, PaxExtensions};
+use tar::{EntryType, Header};
+
+use crate::pax;
+
+const BLOCK: usize = 512;
 
 /// Longest extension header: paths, links and attributes of one entry.
 const MAX_EXTENSION: u64 = 1 << 20;
@@ -68,72 +73,108 @@ pub(crate) fn keep_name(left: &mut u64, length: usize) -> io::Result<()> {
 /// # Errors
 /// The stream is no tar, has more than `limit` entries, or `each` fails.
 pub(crate) fn read_entries(
-    stream: impl Read,
+    mut stream: impl Read,
     limit: u64,
     mut each: impl FnMut(Entry, &mut dyn Read) -> io::Result<()>,
 ) -> io::Result<()> {
-    let mut archive = Archive::new(stream);
     let (mut extensions, mut count) = (Extensions::default(), 0);
-    for entry in archive.entries()?.raw(true) {
-        let mut entry = entry?;
+    while let Some(header) = read_header(&mut stream)? {
         count += 1;
         if count > limit {
             return Err(bad(format!("more than {limit} entries")));
         }
-        if extensions.take(&mut entry)? {
+        if is_extension(header.entry_type()) {
+            extensions.read(&header, &mut stream)?;
             continue;
         }
-        let made = std::mem::take(&mut extensions).entry(entry.header())?;
-        each(made, &mut entry)?;
+        let entry = std::mem::take(&mut extensions).entry(&header)?;
+        with_contents(&mut stream, entry.size, |contents| each(entry, contents))?;
     }
     Ok(())
 }
 
+/// The next header; `None` at the end of the archive.
+fn read_header(stream: &mut impl Read) -> io::Result<Option<Header>> {
+    const CHECKSUM: std::ops::Range<usize> = 148..156;
+    let mut block = Vec::with_capacity(BLOCK);
+    match stream.take(BLOCK as u64).read_to_end(&mut block)? {
+        0 => return Ok(None),
+        BLOCK if block.iter().all(|byte| *byte == 0) => return Ok(None),
+        BLOCK => {}
+        _ => return Err(bad("a header is cut off")),
+    }
+    let header = Header::from_byte_slice(&block).clone();
+    block[CHECKSUM].fill(b' ');
+    match header.cksum()? == block.iter().copied().map(u32::from).sum::<u32>() {
+        true => Ok(Some(header)),
+        false => Err(bad("a header has a wrong checksum")),
+    }
+}
+
+/// Lets `read` have the next `size` bytes, then moves on to the next header.
+fn with_contents(
+    stream: &mut impl Read,
+    size: u64,
+    read: impl FnOnce(&mut dyn Read) -> io::Result<()>,
+) -> io::Result<()> {
+    let mut contents = stream.take(size);
+    read(&mut contents)?;
+    io::copy(&mut contents, &mut io::sink())?;
+    if contents.limit() > 0 {
+        return Err(bad("an entry is cut off"));
+    }
+    // Some tools leave out the padding of the last entry.
+    let padding = size.wrapping_neg() % BLOCK as u64;
+    io::copy(&mut stream.take(padding), &mut io::sink()).map(drop)
+}
+
+fn is_extension(kind: EntryType) -> bool {
+    kind.is_gnu_longname()
+        || kind.is_gnu_longlink()
+        || kind.is_pax_local_extensions()
+        || kind.is_pax_global_extensions()
+}
+
 impl Extensions {
-    /// Reads an entry that is an extension header; whether it was one.
-    fn take(&mut self, entry: &mut tar::Entry<'_, impl Read>) -> io::Result<bool> {
-        let kind = entry.header().entry_type();
-        let is_extension = kind.is_gnu_longname()
-            || kind.is_gnu_longlink()
-            || kind.is_pax_local_extensions()
-            || kind.is_pax_global_extensions();
-        if !is_extension {
-            return Ok(false);
-        }
-        if entry.header().entry_size()? > MAX_EXTENSION {
+    /// Reads the contents of an extension header.
+    fn read(&mut self, header: &Header, stream: &mut impl Read) -> io::Result<()> {
+        let (kind, size) = (header.entry_type(), header.entry_size()?);
+        if size > MAX_EXTENSION {
             return Err(bad("an extension header is too long"));
         }
         let mut bytes = Vec::new();
-        entry.read_to_end(&mut bytes)?;
+        with_contents(stream, size, |contents| contents.read_to_end(&mut bytes).map(drop))?;
         let text = |bytes: &[u8]| bytes.split(|byte| *byte == 0).next().map(<[u8]>::to_vec);
         if kind.is_gnu_longname() {
             self.path = text(&bytes);
         } else if kind.is_gnu_longlink() {
             self.link = text(&bytes);
         } else if kind.is_pax_local_extensions() {
-            for record in PaxExtensions::new(&bytes) {
-                let record = record?;
-                let key = record.key().map_err(|_| bad("a PAX key is no text"))?;
-                self.pax.insert(key.to_string(), record.value_bytes().to_vec());
-            }
+            let records = pax::records(&bytes).ok_or_else(|| bad("a PAX header is malformed"))?;
+            // An empty value leaves the header's field in force; an attribute may be empty.
+            let set =
+                records.into_iter().filter(|(key, value)| !value.is_empty() || key.contains('.'));
+            self.pax = set.map(|(key, value)| (key.to_owned(), value.to_vec())).collect();
         }
-        Ok(true)
+        Ok(())
     }
 
-    fn entry(mut self, header: &tar::Header) -> io::Result<Entry> {
-        let size = header.entry_size()?;
+    fn entry(mut self, header: &Header) -> io::Result<Entry> {
         if self.pax.keys().any(|key| key.starts_with("GNU.sparse"))
             || header.entry_type().is_gnu_sparse()
         {
             return Err(bad("sparse files are not supported"));
         }
-        if self.number("size")?.is_some_and(|said| u64::try_from(said) != Ok(size)) {
-            return Err(bad("two sizes for one entry"));
-        }
         let path = self.pax.remove("path").or(self.path.take());
         let link = self.pax.remove("linkpath").or(self.link.take());
         let link = link.or_else(|| header.link_name_bytes().map(|name| name.to_vec()));
         let kind = kind_of(header.entry_type(), OsString::from_vec(link.unwrap_or_default()))?;
+        let size = match self.number("size")? {
+            // Only files have contents, whatever size another entry states.
+            _ if kind != Kind::File => 0,
+            Some(size) => u64::try_from(size).map_err(|_| bad("a size is negative"))?,
+            None => header.entry_size()?,
+        };
         let id = |said: Option<i64>, held: u64| {
             let id = said.map_or(u32::try_from(held).ok(), |said| u32::try_from(said).ok());
             id.ok_or_else(|| bad("a user or group id is out of range"))

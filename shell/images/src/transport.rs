@@ -3,13 +3,12 @@
 //! A redirect to another host never takes credentials along: registries send blobs to object
 //! stores whose owners are others. One from HTTPS to plain HTTP is refused.
 
-use std::fs;
-use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue, LOCATION, USER_AGENT};
+use http::header::{
+    AUTHORIZATION, HeaderMap, HeaderName, HeaderValue, LOCATION, PROXY_AUTHORIZATION, USER_AGENT,
+};
 use http::{Method, Request, Response, Uri};
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper::body::Incoming;
@@ -17,25 +16,46 @@ use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, aws_lc_rs};
-use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
-use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use knarr_oci::no_proxy::is_loopback;
+use tower_service::Service;
 
 use crate::hosts::Host;
 use crate::proxied::Connector;
 use crate::registry::RegistryError;
+use crate::tls::{Verification, client_config, is_tls_failure};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a server may think before it answers.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a port may take for a TLS handshake before it counts as plain HTTP, as in containerd.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_REDIRECTS: u32 = 10;
 
 /// A client for one host, with its trust and its headers.
 pub(crate) struct Transport {
-    client: Client<HttpsConnector<Connector>, Empty<Bytes>>,
+    remote: Route,
+    /// Takes the place of `remote` for the loopback, where any certificate will do.
+    loopback: Option<Route>,
+    proxies: Connector,
     headers: HeaderMap,
+}
+
+/// A connection pool with one TLS configuration.
+struct Route {
+    connector: HttpsConnector<Connector>,
+    client: Client<HttpsConnector<Connector>, Empty<Bytes>>,
+}
+
+impl Route {
+    fn new(host: &Host, verification: Verification, tcp: Connector) -> Result<Self, RegistryError> {
+        let builder =
+            HttpsConnectorBuilder::new().with_tls_config(client_config(host, verification)?);
+        let connector = builder.https_or_http().enable_http1().wrap_connector(tcp);
+        Ok(Self {
+            client: Client::builder(TokioExecutor::new()).build(connector.clone()),
+            connector,
+        })
+    }
 }
 
 /// An answer, and where it came from after redirects.
@@ -54,25 +74,34 @@ impl Transport {
         tcp.set_nodelay(true);
         tcp.enforce_http(false);
         tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        let connector = HttpsConnectorBuilder::new()
-            .with_tls_config(tls(host)?)
-            .https_or_http()
-            .enable_http1()
-            .wrap_connector(Connector::new(tcp));
+        let proxies = Connector::new(tcp);
+        let route = |verification| Route::new(host, verification, proxies.clone());
+        let remote = route(if host.skip_verify { Verification::Off } else { Verification::On })?;
+        let loopback = host.trusts_loopback.then(|| route(Verification::Off)).transpose()?;
         let mut headers = HeaderMap::new();
-        headers.insert(
-            USER_AGENT,
-            HeaderValue::from_static(concat!("knarr/", env!("CARGO_PKG_VERSION"))),
-        );
         for (name, value) in &host.headers {
             let bad = || RegistryError::Config(format!("{name} is no header"));
             let name = HeaderName::try_from(name).map_err(|_| bad())?;
             headers.insert(name, HeaderValue::try_from(value).map_err(|_| bad())?);
         }
-        Ok(Transport { client: Client::builder(TokioExecutor::new()).build(connector), headers })
+        Ok(Transport { remote, loopback, proxies, headers })
     }
 
-    /// Sends a request and follows redirects.
+    fn route(&self, uri: &Uri) -> &Route {
+        let loopback = self.loopback.as_ref().filter(|_| uri.host().is_some_and(is_loopback));
+        loopback.unwrap_or(&self.remote)
+    }
+
+    /// Whether the server of an `https` URL speaks TLS, with whatever certificate.
+    pub(crate) async fn speaks_tls(&self, url: &str) -> bool {
+        let Ok(uri) = url.parse::<Uri>() else { return false };
+        let handshake = self.route(&uri).connector.clone().call(uri);
+        let outcome = tokio::time::timeout(PROBE_TIMEOUT, handshake).await;
+        outcome.is_ok_and(|outcome| outcome.err().is_none_or(|error| is_tls_failure(&*error)))
+    }
+
+    /// Sends a request with the host's configured headers, and follows redirects. `headers` take
+    /// precedence: a token replaces the configured `Authorization` that it was obtained with.
     ///
     /// # Errors
     /// [`RegistryError::Unreachable`] when there is no answer.
@@ -82,10 +111,19 @@ impl Transport {
         url: &str,
         headers: &HeaderMap,
     ) -> Result<Answer, RegistryError> {
+        let mut all = self.headers.clone();
+        all.extend(headers.clone());
+        self.send_elsewhere(method, url, &all).await
+    }
+
+    /// As [`Transport::send`], without the configured headers: they may hold secrets.
+    pub(crate) async fn send_elsewhere(
+        &self,
+        method: &Method,
+        url: &str,
+        headers: &HeaderMap,
+    ) -> Result<Answer, RegistryError> {
         let (mut url, mut headers) = (url.to_owned(), headers.clone());
-        for (name, value) in &self.headers {
-            headers.insert(name, value.clone());
-        }
         for _ in 0..MAX_REDIRECTS {
             let response = self.once(method, &url, &headers).await?;
             let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok());
@@ -118,7 +156,12 @@ impl Transport {
         let mut request = Request::builder().method(method).uri(url).body(Empty::new());
         let request = request.as_mut().map_err(|error| RegistryError::Broken(error.to_string()))?;
         *request.headers_mut() = headers.clone();
-        let answer = self.client.request(std::mem::take(request));
+        let agent = HeaderValue::from_static(concat!("knarr/", env!("CARGO_PKG_VERSION")));
+        request.headers_mut().entry(USER_AGENT).or_insert(agent);
+        if let Some(proof) = self.proxies.proxy_authorization(request.uri()) {
+            request.headers_mut().insert(PROXY_AUTHORIZATION, proof);
+        }
+        let answer = self.route(request.uri()).client.request(std::mem::take(request));
         match tokio::time::timeout(ANSWER_TIMEOUT, answer).await {
             Ok(answer) => answer.map_err(|error| failed(causes(&error))),
             Err(_) => Err(failed("no answer in time".to_owned())),
@@ -187,87 +230,4 @@ fn join(url: &str, location: &str) -> Result<String, RegistryError> {
         format!("{folder}/{location}")
     };
     origin(&next).ok_or_else(bad).map(|_| next)
-}
-
-fn tls(host: &Host) -> Result<ClientConfig, RegistryError> {
-    let provider = Arc::new(aws_lc_rs::default_provider());
-    let bad = |error: &dyn std::fmt::Display| RegistryError::Config(format!("TLS: {error}"));
-    let builder = ClientConfig::builder_with_provider(provider.clone())
-        .with_safe_default_protocol_versions()
-        .map_err(|error| bad(&error))?;
-    let builder = match host.skip_verify {
-        true => {
-            builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyCertificate(provider)))
-        }
-        false => builder.with_root_certificates(roots(host)?),
-    };
-    let Some((cert, key)) = &host.client else { return Ok(builder.with_no_client_auth()) };
-    let key = PrivateKeyDer::from_pem_file(key);
-    let key = key.map_err(|error| bad(&error))?;
-    builder.with_client_auth_cert(certificates(cert)?, key).map_err(|error| bad(&error))
-}
-
-/// The system's authorities and the host's own. A plain host needs none, and reads none.
-fn roots(host: &Host) -> Result<RootCertStore, RegistryError> {
-    let mut roots = RootCertStore::empty();
-    if host.base.starts_with("https:") {
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    }
-    for file in &host.ca {
-        for certificate in certificates(file)? {
-            let bad = |error| RegistryError::Config(format!("{}: {error}", file.display()));
-            roots.add(certificate).map_err(bad)?;
-        }
-    }
-    Ok(roots)
-}
-
-fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, RegistryError> {
-    let bad = |why: &dyn std::fmt::Display| {
-        RegistryError::Config(format!("cannot use {}: {why}", file.display()))
-    };
-    let pem = fs::read(file).map_err(|error| bad(&error))?;
-    let read = CertificateDer::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>();
-    read.map_err(|error| bad(&error))
-}
-
-/// What `skip_verify` asks for: only signatures are checked.
-#[derive(Debug)]
-struct AnyCertificate(Arc<CryptoProvider>);
-
-impl ServerCertVerifier for AnyCertificate {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = &self.0.signature_verification_algorithms;
-        rustls::crypto::verify_tls12_signature(message, cert, dss, algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let algorithms = &self.0.signature_verification_algorithms;
-        rustls::crypto::verify_tls13_signature(message, cert, dss, algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
-    }
 }

@@ -1,10 +1,12 @@
 //! A registry of lies: a server that answers as its script says and remembers what it was asked.
 
 use std::collections::BTreeMap;
-use std::io::{BufRead, BufReader, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{SocketAddr, TcpListener};
 use std::sync::{Arc, Mutex};
 
+use rustls::{ServerConfig, ServerConnection, StreamOwned};
+use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 /// `sha256:…` of bytes.
@@ -66,14 +68,25 @@ pub struct Fake {
 impl Fake {
     /// Serves on a free port of the loopback.
     pub fn serve(script: impl Fn(&Request) -> Reply + Send + Sync + 'static) -> Fake {
+        Fake::serve_with(None, script)
+    }
+
+    /// The same, with TLS if it has a configuration.
+    pub fn serve_with(
+        tls: Option<Arc<ServerConfig>>,
+        script: impl Fn(&Request) -> Reply + Send + Sync + 'static,
+    ) -> Fake {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let log = Arc::new(Mutex::new(Vec::new()));
         let (script, kept) = (Arc::new(script), log.clone());
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                let (script, log) = (script.clone(), kept.clone());
-                std::thread::spawn(move || answer(stream, &*script, &log));
+                let (script, log, tls) = (script.clone(), kept.clone(), tls.clone());
+                std::thread::spawn(move || match tls.map(ServerConnection::new) {
+                    Some(tls) => answer(StreamOwned::new(tls.unwrap(), stream), &*script, &log),
+                    None => answer(stream, &*script, &log),
+                });
             }
         });
         Fake { address, log }
@@ -92,11 +105,11 @@ impl Fake {
 }
 
 fn answer(
-    mut stream: TcpStream,
+    mut stream: impl Read + Write,
     script: &dyn Fn(&Request) -> Reply,
     log: &Mutex<Vec<(Request, usize)>>,
 ) {
-    let mut lines = BufReader::new(stream.try_clone().unwrap()).lines().map_while(Result::ok);
+    let mut lines = BufReader::new(&mut stream).lines().map_while(Result::ok);
     let Some(first) = lines.next() else { return };
     let mut words = first.split(' ');
     let mut word = || words.next().unwrap_or_default().to_owned();
@@ -119,6 +132,7 @@ fn answer(
     log.lock().unwrap().push((request.clone(), sent.len()));
     let _ = stream.write_all(format!("{head}\r\n").as_bytes());
     let _ = stream.write_all(sent);
+    let _ = stream.flush();
 }
 
 /// An image of layers, each one file, as a registry has it.
@@ -132,7 +146,7 @@ pub struct Image {
 
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 
-fn tar_of(name: &str, bytes: &[u8]) -> Vec<u8> {
+pub fn tar_of(name: &str, bytes: &[u8]) -> Vec<u8> {
     let mut out = tar::Builder::new(Vec::new());
     let mut header = tar::Header::new_gnu();
     header.set_size(bytes.len() as u64);
@@ -152,17 +166,28 @@ impl Image {
     /// One layer for each (name, contents).
     pub fn new(files: &[(&str, &[u8])]) -> Image {
         let layers: Vec<Vec<u8>> = files.iter().map(|(name, bytes)| tar_of(name, bytes)).collect();
+        Image::of(&layers, |config| config["config"]["Cmd"] = json!([files[0].0]), |_| ())
+    }
+
+    /// Of uncompressed layers, with changes to its configuration and its manifest.
+    pub fn of(
+        layers: &[Vec<u8>],
+        edit_config: impl Fn(&mut Value),
+        edit_manifest: impl Fn(&mut Value),
+    ) -> Image {
         let ids: Vec<String> = layers.iter().map(|layer| digest(layer)).collect();
-        let config = serde_json::json!({"architecture": architecture(), "os": "linux",
-            "config": {"Cmd": [files[0].0]}, "rootfs": {"type": "layers", "diff_ids": ids}});
+        let mut config = json!({"architecture": architecture(), "os": "linux",
+            "config": {}, "rootfs": {"type": "layers", "diff_ids": ids}});
+        edit_config(&mut config);
         let config = config.to_string().into_bytes();
         let describe = |bytes: &Vec<u8>| {
             let digest = digest(bytes);
-            serde_json::json!({"mediaType": "x", "digest": digest, "size": bytes.len()})
+            json!({"mediaType": "x", "digest": digest, "size": bytes.len()})
         };
         let rows: Vec<_> = layers.iter().map(describe).collect();
-        let manifest = serde_json::json!({"schemaVersion": 2, "mediaType": MANIFEST,
+        let mut manifest = json!({"schemaVersion": 2, "mediaType": MANIFEST,
             "config": describe(&config), "layers": rows});
+        edit_manifest(&mut manifest);
         let manifest = manifest.to_string().into_bytes();
         let all = layers.iter().chain([&config, &manifest]);
         let parts = all.map(|bytes| (digest(bytes), bytes.clone())).collect();

@@ -1,0 +1,98 @@
+//! `NO_PROXY` as Go reads it (`golang.org/x/net/http/httpproxy`), and so containerd and the kubelet.
+
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::net::IpAddr;
+
+/// The hosts that are reached without a proxy. The loopback always is.
+#[derive(Clone, Debug, Default)]
+pub struct NoProxy(Vec<Rule>);
+
+#[derive(Clone, Debug)]
+struct Rule {
+    hosts: Hosts,
+    port: Option<u16>,
+}
+
+#[derive(Clone, Debug)]
+enum Hosts {
+    All,
+    Network(IpAddr, u32),
+    /// A name and the names below it.
+    Domain(String),
+    /// Only the names below it.
+    Subdomains(String),
+}
+
+impl NoProxy {
+    /// Parses a comma-separated list. An entry that is malformed matches nothing.
+    #[must_use]
+    pub fn parse(list: &str) -> Self {
+        let entries = list.split(',').map(|entry| entry.trim().to_ascii_lowercase());
+        Self(entries.filter_map(|entry| Rule::parse(&entry)).collect())
+    }
+
+    /// Whether a connection to `host` (a name or an address, as in a URL) bypasses the proxy.
+    #[must_use]
+    pub fn matches(&self, host: &str, port: u16) -> bool {
+        let host = host.trim_matches(['[', ']']).to_ascii_lowercase();
+        let applies = |rule: &Rule| rule.port.is_none_or(|own| own == port) && rule.covers(&host);
+        is_loopback(&host) || self.0.iter().any(applies)
+    }
+}
+
+/// Whether the host of a URL is this machine by `localhost` or a loopback address.
+#[must_use]
+pub fn is_loopback(host: &str) -> bool {
+    let address = host.trim_matches(['[', ']']).parse();
+    host == "localhost" || address.is_ok_and(|ip: IpAddr| ip.to_canonical().is_loopback())
+}
+
+impl Rule {
+    fn parse(entry: &str) -> Option<Self> {
+        if entry == "*" {
+            return Some(Self { hosts: Hosts::All, port: None });
+        }
+        if let Some((address, prefix)) = entry.split_once('/') {
+            let (address, prefix) = (address.parse().ok()?, prefix.parse().ok()?);
+            let hosts = Hosts::Network(address, prefix);
+            return (prefix <= bits(address).1).then_some(Self { hosts, port: None });
+        }
+        let (host, port) = match entry.rsplit_once(':') {
+            Some((host, port)) if host.ends_with(']') || !host.contains(':') => {
+                (host.trim_matches(['[', ']']), Some(port.parse().ok()?))
+            }
+            _ => (entry, None),
+        };
+        let hosts = match (host.parse(), host.strip_prefix("*.").or(host.strip_prefix('.'))) {
+            _ if host.is_empty() => return None,
+            (Ok(address), _) => Hosts::Network(address, bits(address).1),
+            (_, Some(parent)) => Hosts::Subdomains(parent.into()),
+            (_, None) => Hosts::Domain(host.into()),
+        };
+        Some(Self { hosts, port })
+    }
+
+    fn covers(&self, host: &str) -> bool {
+        let is_below = |parent| host.strip_suffix(parent).is_some_and(|rest| rest.ends_with('.'));
+        match (&self.hosts, host.parse::<IpAddr>()) {
+            (Hosts::All, _) => true,
+            (Hosts::Network(network, prefix), Ok(address)) => {
+                let ((network, width), (address, own_width)) = (bits(*network), bits(address));
+                let differing = (network ^ address).checked_shr(width - prefix).unwrap_or(0);
+                width == own_width && differing == 0
+            }
+            (Hosts::Domain(name), Err(_)) => host == name || is_below(name.as_str()),
+            (Hosts::Subdomains(name), Err(_)) => is_below(name.as_str()),
+            _ => false,
+        }
+    }
+}
+
+/// An address as a number, and its width.
+fn bits(address: IpAddr) -> (u128, u32) {
+    match address {
+        IpAddr::V4(v4) => (v4.to_bits().into(), 32),
+        IpAddr::V6(v6) => (v6.to_bits(), 128),
+    }
+}

@@ -1,0 +1,193 @@
+//! Registries as they are deployed: with private certificates, behind mirrors and redirects.
+
+use std::fs;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use knarr_images::{PullOptions, RegistryError};
+use knarr_oci::credentials::AuthConfig;
+use knarr_pki::{Clients, Signed, server_config};
+
+use crate::pull::{World, as_user, world};
+use crate::support::{Fake, Image, Reply, Request};
+
+const CA: &str = include_str!("../../pki/tests/openssl/ca.crt");
+const KEY: &str = include_str!("../../pki/tests/openssl/leaf.key");
+const SELF_SIGNED: &str = include_str!("../../pki/tests/openssl/self-signed.crt");
+const V1: &str = include_str!("../../pki/tests/openssl/v1.crt");
+/// `user:secret`.
+const BASIC: &str = "Basic dXNlcjpzZWNyZXQ=";
+
+fn open_registry() -> impl Fn(&Request) -> Reply {
+    let image = Image::new(&[("one", b"1")]);
+    move |request| image.reply(request)
+}
+
+/// A registry with its own token service, which wants this `Authorization` header.
+fn token_registry(wanted: &'static str) -> impl Fn(&Request) -> Reply {
+    let registry = open_registry();
+    move |request| match (request.path.starts_with("/token"), request.header("authorization")) {
+        (true, given) if given == wanted => Reply::ok(r#"{"token": "t0ken"}"#),
+        (true, _) => Reply::of(401),
+        (false, "Bearer t0ken") => registry(request),
+        (false, _) => {
+            let realm = format!(r#"Bearer realm="http://{}/token""#, request.header("host"));
+            Reply::of(401).with("WWW-Authenticate", realm)
+        }
+    }
+}
+
+fn tls_registry(certificate: &str, clients: Clients<'_>) -> Fake {
+    let own = Signed { certificate: certificate.into(), key: KEY.into() };
+    let mut config = (*server_config(&own, clients).unwrap()).clone();
+    config.alpn_protocols.clear();
+    Fake::serve_with(Some(config.into()), open_registry())
+}
+
+impl World {
+    /// Writes files into a registry's folder of `certs.d`.
+    fn configure(&self, registry: &str, files: &[(&str, &str)]) -> PathBuf {
+        let folder = self.dir.path().join("certs.d").join(registry);
+        fs::create_dir_all(&folder).unwrap();
+        files.iter().for_each(|(name, text)| fs::write(folder.join(name), text).unwrap());
+        folder
+    }
+
+    fn hosts_toml(&self, text: &str) {
+        self.configure("registry.example", &[("hosts.toml", text)]);
+    }
+
+    async fn pull_as_user(&self, name: &str) -> Result<(), String> {
+        self.puller.pull(name, &as_user()).await.map(drop).map_err(|error| error.to_string())
+    }
+}
+
+const IMAGE: &str = "registry.example/a:1";
+
+#[tokio::test]
+async fn a_self_signed_certificate_is_trusted_when_named_as_ca() {
+    let (world, fake) = (world(), tls_registry(SELF_SIGNED, Clients::Anyone));
+    world.hosts_toml(&format!("server = 'https://{}'\nca = 'ca.pem'", fake.address));
+    world.configure("registry.example", &[("ca.pem", CA)]);
+    assert!(world.pull_as_user(IMAGE).await.unwrap_err().contains("UnknownIssuer"));
+    world.configure("registry.example", &[("ca.pem", SELF_SIGNED)]);
+    world.pull_as_user(IMAGE).await.unwrap();
+}
+
+#[tokio::test]
+async fn v1_certificates_work_as_client_and_with_skip_verify() {
+    let (world, fake) = (world(), tls_registry(V1, Clients::MustShow(CA)));
+    let settings = "skip_verify = true\nclient = [['v1.pem', 'key.pem']]";
+    world.hosts_toml(&format!("server = 'https://{}'\n{settings}", fake.address));
+    world.configure("registry.example", &[("v1.pem", V1), ("key.pem", KEY)]);
+    world.pull_as_user(IMAGE).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_registry_on_the_loopback_is_tried_with_tls_first() {
+    let (world, fake) = (world(), tls_registry(SELF_SIGNED, Clients::Anyone));
+    world.pull_as_user(&fake.name("a:1")).await.unwrap();
+    world.pull_as_user(&format!("localhost:{}/a:1", fake.address.port())).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_folder_without_hosts_toml_is_read_as_docker_reads_it() {
+    let (world, fake) = (world(), tls_registry(SELF_SIGNED, Clients::MustShow(CA)));
+    let registry = fake.address.to_string();
+    world.configure(&registry, &[("ca.crt", CA), ("client.cert", V1), ("client.key", KEY)]);
+    // Neither verification nor TLS is given up.
+    let error = world.pull_as_user(&fake.name("a:1")).await.unwrap_err();
+    assert!(error.contains("https://") && error.contains("UnknownIssuer"), "{error}");
+    world.configure(&registry, &[("other.crt", SELF_SIGNED)]);
+    world.pull_as_user(&fake.name("a:1")).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_hosts_toml_that_cannot_be_read_is_an_error() {
+    let (world, fake) = (world(), Fake::serve(open_registry()));
+    fs::create_dir(world.configure(&fake.address.to_string(), &[]).join("hosts.toml")).unwrap();
+    assert!(world.pull_as_user(&fake.name("a:1")).await.unwrap_err().contains("hosts.toml"));
+}
+
+#[tokio::test]
+async fn a_mirror_gets_the_pod_s_credentials_only_where_configured() {
+    let (world, mirror) = (world(), Fake::serve(token_registry(BASIC)));
+    let origin = Fake::serve(|_| Reply::of(404));
+    let text =
+        format!("server = 'http://{}'\n[host.'http://{}']\n", origin.address, mirror.address);
+    world.hosts_toml(&text);
+    let error = world.pull_as_user(IMAGE).await.unwrap_err();
+    assert!(error.contains(&format!("mirror http://{}/v2", mirror.address)), "{error}");
+    assert!(error.contains("forward_credentials = true") && error.contains("401"), "{error}");
+    assert!(mirror.asked("").iter().all(|(request, _)| request.header("authorization").is_empty()));
+    world.hosts_toml(&format!("{text}forward_credentials = true"));
+    world.pull_as_user(IMAGE).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_mirror_s_own_credentials_are_exchanged_for_a_token() {
+    let (world, mirror) = (world(), Fake::serve(token_registry("Basic bWlycm9y")));
+    let origin = Fake::serve(|_| Reply::of(404));
+    world.hosts_toml(&format!(
+        "server = 'http://{}'\n[host.'http://{}'.header]\nauthorization = 'Basic bWlycm9y'",
+        origin.address, mirror.address
+    ));
+    world.pull_as_user(IMAGE).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_host_entry_for_the_registry_itself_is_no_mirror() {
+    let (world, registry) = (world(), open_registry());
+    let own = Signed { certificate: SELF_SIGNED.into(), key: KEY.into() };
+    let tls = server_config(&own, Clients::Anyone).unwrap();
+    let fake = Fake::serve_with(Some(tls), move |request| match request.header("authorization") {
+        BASIC => registry(request),
+        _ => Reply::of(401).with("WWW-Authenticate", "Basic"),
+    });
+    let text = format!("[host.'https://{}']\nskip_verify = true", fake.address);
+    world.configure(&fake.address.to_string(), &[("hosts.toml", &text)]);
+    world.pull_as_user(&fake.name("a:1")).await.unwrap();
+    assert!(fake.asked("?ns=").is_empty());
+}
+
+#[tokio::test]
+async fn a_redirect_to_another_registry_is_followed_with_an_anonymous_token() {
+    let (world, target) = (world(), Fake::serve(token_registry("")));
+    let address = target.address;
+    let alias = Fake::serve(move |request| {
+        Reply::of(307).with("Location", format!("http://{address}{}", request.path))
+    });
+    world.hosts_toml(&format!("server = 'http://{}'\n[header]\nx-key = 's3cret'", alias.address));
+    world.pull_as_user(IMAGE).await.unwrap();
+    assert_eq!(target.asked("/token").len(), 1);
+    for (request, _) in target.asked("") {
+        assert!(request.header("x-key").is_empty() && request.header("authorization") != BASIC);
+    }
+    assert!(alias.asked("").iter().all(|(request, _)| request.header("authorization").is_empty()));
+}
+
+#[tokio::test]
+async fn too_many_requests_at_the_token_service_are_repeated_and_named() {
+    let limited = |times: usize| {
+        let (registry, count) = (token_registry(""), AtomicUsize::new(0));
+        Fake::serve(move |request| {
+            match request.path.starts_with("/token") && count.fetch_add(1, Ordering::SeqCst) < times
+            {
+                true => Reply::of(429).with("Retry-After", "0"),
+                false => registry(request),
+            }
+        })
+    };
+    let (world, always) = (world(), limited(usize::MAX));
+    let why = world.refused(&always.name("a:1")).await;
+    assert!(matches!(why, RegistryError::Status(429, _)), "{why:?}");
+    assert_eq!(always.asked("/token").len(), 5);
+    world.puller.pull(&limited(2).name("a:1"), &PullOptions::default()).await.unwrap();
+}
+
+#[tokio::test]
+async fn credentials_without_name_and_password_are_not_sent() {
+    let (world, fake) = (world(), Fake::serve(token_registry("")));
+    let options = PullOptions { credentials: AuthConfig::parse(":"), ..PullOptions::default() };
+    world.puller.pull(&fake.name("a:1"), &options).await.unwrap();
+}

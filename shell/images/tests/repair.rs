@@ -1,0 +1,67 @@
+//! A store whose state files were emptied or garbled, as by a power cut.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use knarr_images::Store;
+
+use crate::pull::{World, world};
+use crate::support::Image;
+
+fn root(world: &World) -> PathBuf {
+    world.dir.path().join("store")
+}
+
+/// The contents of all files below a folder.
+fn contents(dir: &Path) -> Vec<Vec<u8>> {
+    let paths = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    let read = |path: PathBuf| match path.is_dir() {
+        true => contents(&path),
+        false => vec![fs::read(path).unwrap()],
+    };
+    paths.flat_map(read).collect()
+}
+
+#[tokio::test]
+async fn damaged_names_come_back_from_their_copy() {
+    for garbage in [&b""[..], b"\0\0\0\0", b"{\"a"] {
+        let world = world();
+        let pulled = world.pull(Image::new(&[("one", b"1")])).await.unwrap();
+        fs::write(root(&world).join("names.json"), garbage).unwrap();
+        assert_eq!(Store::open(root(&world)).unwrap().list().unwrap(), [pulled]);
+        assert_eq!(contents(&root(&world).join("damaged")), [garbage]);
+        assert_ne!(fs::read(root(&world).join("names.json")).unwrap(), garbage);
+    }
+}
+
+#[tokio::test]
+async fn without_any_names_the_images_stay_and_a_pull_names_them_again() {
+    let (world, image) = (world(), Image::new(&[("one", b"1")]));
+    let id = world.pull(image.clone()).await.unwrap().id;
+    // Earlier releases kept no copy.
+    let _ = fs::remove_file(root(&world).join("names.backup.json"));
+    fs::write(root(&world).join("names.json"), "").unwrap();
+    let error = world.store.list().unwrap_err().to_string();
+    assert!(error.contains("store/names.json") && error.contains("restart"), "{error}");
+    let listed = Store::open(root(&world)).unwrap().list().unwrap();
+    assert!(listed[0].id == id && listed[0].repo_tags.is_empty());
+    assert_eq!(world.pull(image).await.unwrap().repo_tags.len(), 1);
+}
+
+#[tokio::test]
+async fn a_damaged_image_or_layer_is_set_aside_and_can_be_pulled_again() {
+    for file in ["record.json", "config.json", "size"] {
+        let (world, image) = (world(), Image::new(&[("one", b"1")]));
+        let other = world.pull(Image::new(&[("two", b"2")])).await.unwrap();
+        let id = world.pull(image.clone()).await.unwrap().id;
+        let dir = match file {
+            "size" => root(&world).join("layers").join(&image.layers[0]["sha256:".len()..]),
+            _ => root(&world).join("images").join(&id["sha256:".len()..]),
+        };
+        fs::write(dir.join(file), "garbage").unwrap();
+        assert_eq!(Store::open(root(&world)).unwrap().list().unwrap(), [other], "{file}");
+        assert_eq!(world.pull(image).await.unwrap().id, id);
+        world.store.remove(&id, &Default::default()).unwrap();
+        assert!(contents(&root(&world).join("damaged")).contains(&b"garbage".to_vec()), "{file}");
+    }
+}
