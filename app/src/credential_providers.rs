@@ -31,7 +31,7 @@ impl CredentialProviderFlags {
         let (config, bin_dir) =
             (&self.image_credential_provider_config, &self.image_credential_provider_bin_dir);
         let (Some(config), Some(bin_dir)) = (config, bin_dir) else {
-            return Ok(CredentialProviderConfig::default());
+            return Ok(CredentialProviderConfig { home: Some(home()), ..Default::default() });
         };
         let bad = |why: String| Fatal(format!("--image-credential-provider-config: {why}"));
         let trees = files(config).and_then(|files| files.iter().map(|file| tree(file)).collect());
@@ -46,7 +46,7 @@ impl CredentialProviderFlags {
                 return Err(Fatal(format!("--image-credential-provider-bin-dir: {why}")));
             }
         }
-        Ok(CredentialProviderConfig { bin_dir: bin_dir.clone(), providers })
+        Ok(CredentialProviderConfig { bin_dir: bin_dir.clone(), providers, home: Some(home()) })
     }
 
     /// Tells another node's command line the same.
@@ -60,6 +60,12 @@ impl CredentialProviderFlags {
             }
         }
     }
+}
+
+/// The directory with `.docker/config.json`. A systemd service has no `HOME`; upstream's kubelet
+/// then finds `/.docker`.
+pub(crate) fn home() -> PathBuf {
+    std::env::var_os("HOME").filter(|home| !home.is_empty()).map_or("/".into(), PathBuf::from)
 }
 
 /// The files of a configuration, by name.

@@ -10,7 +10,9 @@ use std::sync::Arc;
 use knarr_images::{PullOptions, Puller, Scheme, Store};
 use knarr_oci::credentials::AuthConfig;
 use knarr_oci::cri::Image;
+use knarr_oci::reference::Reference;
 
+use crate::credential_providers;
 use crate::flags::{ImagesCommand, ImagesFlags, PullFlags};
 use crate::paths::NodePaths;
 use crate::process::{self, Fatal};
@@ -93,7 +95,7 @@ fn pull(store: Store, paths: &NodePaths, flags: &PullFlags) -> Result<(), Fatal>
     let credentials = flags.creds.as_deref().map(|text| AuthConfig::parse(text).ok_or_else(wrong));
     let options = |display: &Display| -> Result<PullOptions, Fatal> {
         Ok(PullOptions {
-            credentials: credentials.transpose()?,
+            credentials: credentials.transpose()?.or_else(|| node_credentials(paths, &flags.image)),
             scheme: if flags.plain_http { Scheme::Plain } else { Scheme::Usual },
             watcher: Some(display.watcher()),
             peers: None,
@@ -114,6 +116,12 @@ fn pull(store: Store, paths: &NodePaths, flags: &PullFlags) -> Result<(), Fatal>
         println!("{digest} {}", megabytes(image.size));
         Ok(())
     })
+}
+
+/// The most specific of the node's own credentials for an image.
+fn node_credentials(paths: &NodePaths, image: &str) -> Option<AuthConfig> {
+    let (home, repository) = (credential_providers::home(), Reference::parse(image).ok()?.name());
+    knarr_node::node_credentials(&paths.pods, Some(&home), &repository).into_iter().next()
 }
 
 fn export(store: &Store, image: &str, file: &Path) -> Result<(), Fatal> {

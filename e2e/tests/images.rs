@@ -162,6 +162,31 @@ fn a_private_image_needs_a_pull_secret() {
 }
 
 #[test]
+fn the_node_s_docker_configuration_has_credentials_for_all_pods() {
+    alone(|machine| {
+        // With TLS on the loopback, by an authority that nobody knows.
+        let _registry = serve(machine, "127.0.0.1:5000", Readers::User, &certificates(machine));
+        let image = "localhost:5000/private/busybox:1";
+        push(machine, "busybox", image);
+        let write = |dir: &str| {
+            let text = r#"{"auths": {"localhost:5000": {"auth": "dXNlcjpzZWNyZXQ="}}}"#;
+            fs::create_dir_all(machine.path(dir)).unwrap();
+            fs::write(machine.path(dir).join("config.json"), text).unwrap();
+        };
+        let pull = || machine.knarr(&format!("images pull {image} @root"));
+        assert!(pull().failure().contains("pull access denied"));
+        write("home/.docker");
+        pull().success();
+        machine.knarr(&format!("images rm {image} @root")).success();
+        fs::remove_dir_all(machine.path("home/.docker")).unwrap();
+        let _up = machine.up();
+        write("root/var/lib/kubelet");
+        machine.apply(&web(image, ""));
+        machine.wait("deployment/web", "condition=Available");
+    });
+}
+
+#[test]
 fn a_wrong_tag_is_told_as_upstream_does_and_another_image_is_tried_at_once() {
     alone(|machine| {
         let _registry = registry(machine, 5000, Readers::All);

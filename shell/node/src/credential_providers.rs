@@ -41,6 +41,8 @@ pub struct CredentialProviderConfig {
     pub bin_dir: PathBuf,
     /// What they are asked for, in this order.
     pub providers: Vec<CredentialProvider>,
+    /// The home directory whose Docker configuration holds credentials for the whole node.
+    pub home: Option<PathBuf>,
 }
 
 /// What a program has written, to all who wait for it.

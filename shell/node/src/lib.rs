@@ -17,6 +17,7 @@ mod csi;
 mod device_allocation;
 mod devices;
 mod disk_usage;
+mod docker_config;
 mod dra;
 mod dra_health;
 mod eviction;
@@ -54,6 +55,7 @@ mod worker;
 
 pub use agent::{AgentError, Cri, ImageConfig, NodeConfig, run};
 pub use credential_providers::CredentialProviderConfig;
+pub use docker_config::node_credentials;
 pub use image_peers::ImagePeers;
 pub use join::{JoinError, join};
 pub use knarr_podlife::cpu_manager::CpuManagerConfig;

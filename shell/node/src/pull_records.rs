@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use knarr_oci::credentials::AuthConfig;
@@ -76,9 +76,11 @@ impl PullRecords {
     /// (id, name): of those that a pull may have brought when the agent died, nobody is sure.
     pub(crate) fn open(file: PathBuf, here: &[(String, String)]) -> io::Result<PullRecords> {
         let mut records: Records = match fs::read(&file) {
-            Ok(bytes) => serde_json::from_slice(&bytes)?,
+            Ok(bytes) => {
+                serde_json::from_slice(&bytes).map_err(|e| unreadable(&file, &e.into()))?
+            }
             Err(error) if error.kind() == io::ErrorKind::NotFound => Records::default(),
-            Err(error) => return Err(error),
+            Err(error) => return Err(unreadable(&file, &error)),
         };
         for repository in std::mem::take(&mut records.intents).into_keys() {
             let named = |name: &str| {
@@ -168,17 +170,38 @@ impl PullRecords {
 
     fn write(&self, records: &Records) -> io::Result<()> {
         let next = self.file.with_extension("next");
-        fs::create_dir_all(self.file.parent().unwrap_or(&self.file))?;
+        let dir = self.file.parent().unwrap_or(&self.file);
+        fs::create_dir_all(dir)?;
         fs::write(&next, serde_json::to_vec(records)?)?;
         fs::File::open(&next)?.sync_all()?;
-        fs::rename(next, &self.file)
+        fs::rename(next, &self.file)?;
+        // An intent that a power cut undoes would open a private image to all Pods.
+        fs::File::open(dir)?.sync_all()
     }
+}
+
+/// Without the records, private images would be open to all Pods. That is the operator's decision.
+fn unreadable(file: &Path, error: &io::Error) -> io::Error {
+    let text = format!(
+        "cannot read {}: {error}; if you delete it, all Pods may use the images that are on this \
+         node, so first remove private ones (`knarr images rm`)",
+        file.display()
+    );
+    io::Error::new(error.kind(), text)
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)] // a test fails by panicking
 mod tests {
     use super::*;
+
+    #[test]
+    fn damaged_records_are_an_error_with_path_and_remedy() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let error = PullRecords::open(file.path().into(), &[]).err().unwrap().to_string();
+        assert!(error.contains(file.path().to_str().unwrap()), "{error}");
+        assert!(error.contains("if you delete it"), "{error}");
+    }
 
     #[test]
     fn only_who_could_have_pulled_may_use_it() {

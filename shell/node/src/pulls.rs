@@ -22,6 +22,7 @@ use tokio::task::JoinSet;
 use tracing::{info, warn};
 
 use crate::agent::Node;
+use crate::docker_config::node_credentials;
 use crate::pull_records::Holder;
 use crate::{now, report, worker};
 
@@ -168,7 +169,7 @@ async fn pull_with(
     pulling.await
 }
 
-/// The credentials for an image: those of the Pod's pull secrets, then those that plugins know.
+/// The credentials for an image: those of the Pod's pull secrets, of the node, and of plugins.
 async fn credentials(node: &Arc<Node>, pod: &Pod, repository: &str) -> Vec<PullCredentials> {
     let (keyring, missing) = keyring(node, pod).await;
     if !missing.is_empty() {
@@ -181,7 +182,13 @@ async fn credentials(node: &Arc<Node>, pod: &Pod, repository: &str) -> Vec<PullC
     }
     let own = keyring.lookup(repository).into_iter();
     let own = own.map(|auth| PullCredentials { holder: Some(Holder::of(&auth)), auth });
-    own.chain(node.credential_providers.lookup(node, pod, repository).await).collect()
+    let (config, home) = (&node.config, node.config.images.credential_providers.home.as_deref());
+    let of_node = node_credentials(&config.pods_dir, home, repository).into_iter();
+    // Every Pod of the node could have pulled with these.
+    let of_node = of_node.map(|auth| PullCredentials { auth, holder: None });
+    own.chain(of_node)
+        .chain(node.credential_providers.lookup(node, pod, repository).await)
+        .collect()
 }
 
 /// Whether a Pod could have pulled an image that is here.
