@@ -1,15 +1,16 @@
 //! A control plane's certificates: made at the start, renewed while it runs when two thirds of
 //! their life are over, and told of by `knarr certificate check`.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use knarr_apiserver::Server;
-use knarr_pki::{Authority, Clients, Identity, Kubeconfig, Signed, Usage};
+use knarr_pki::{Authority, Clients, Identity, Kubeconfig, Signed, Usage, Validity};
 use rustls::ServerConfig;
 use serde_json::json;
 use tokio::sync::watch;
@@ -29,12 +30,29 @@ const SOON: i64 = 30;
 /// How often the wall clock and files of credentials are looked at.
 pub(crate) const POLL: Duration = Duration::from_secs(5);
 
+/// A smaller step back is covered by backdating certificates.
+const CLOCK_STEP: SignedDuration = SignedDuration::from_secs(60);
+
 /// Sleeps until a time of the wall clock, and for [`POLL`] at least. Credentials end by that clock,
-/// which goes on while a machine is suspended; timers do not.
+/// which goes on while a machine is suspended; timers do not. Returns early when the clock is set
+/// back, after which credentials may not be valid yet.
 pub(crate) async fn sleep_until(time: Timestamp) {
-    tokio::time::sleep(POLL).await;
-    while process::now() < time {
+    let mut latest = process::now();
+    loop {
         tokio::time::sleep(POLL).await;
+        let now = process::now();
+        if now >= time || latest.duration_since(now) > CLOCK_STEP {
+            return;
+        }
+        latest = latest.max(now);
+    }
+}
+
+/// Sleeps for the interval between two checks of certificates, or until the wall clock steps.
+pub(crate) async fn until_next_check(interval: Duration) {
+    match process::now().checked_add(interval) {
+        Ok(time) if interval > POLL => sleep_until(time).await,
+        _ => tokio::time::sleep(interval).await,
     }
 }
 
@@ -137,7 +155,7 @@ impl Certificates {
         every: Duration,
     ) {
         loop {
-            tokio::time::sleep(every).await;
+            until_next_check(every).await;
             if let Err(why) = self.renew(&server, &tls) {
                 warn!("certificates were not renewed: {why}");
             }
@@ -184,8 +202,8 @@ fn serving_identity(
     Identity { name: "kube-apiserver".to_owned(), dns, addresses, ..Identity::default() }
 }
 
-/// Says when each certificate of this machine ends, and fails when one is near its end: what runs
-/// renews them before.
+/// Says when each certificate of this machine ends. Fails when one is near its end, not valid yet,
+/// or damaged: what runs renews them before.
 pub(crate) fn check(flags: &CertificateCheckFlags) -> Result<(), Fatal> {
     let place = &flags.place;
     let node = NodePaths::new(&place.root_dir);
@@ -203,23 +221,44 @@ pub(crate) fn check(flags: &CertificateCheckFlags) -> Result<(), Fatal> {
         return Err(Fatal(format!("there are no certificates that this user may read in {dir}")));
     }
     let now = process::now().as_second();
-    let (mut rows, mut lines, mut late) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut rows, mut lines, mut problems) = (Vec::new(), Vec::new(), BTreeMap::new());
     for file in files {
-        let end = knarr_pki::ends_at(&fs::read_to_string(&file)?).unwrap_or_default();
-        let (days, name) = ((end - now).div_euclid(DAY), file.display().to_string());
-        let at = Timestamp::from_second(end).unwrap_or_default().to_string();
-        lines.push(format!("{at}  {days:>5} days  {name}"));
-        rows.push(json!({"file": name, "notAfter": at, "daysLeft": days}));
-        if days < SOON {
-            late.push(name);
+        let name = file.display().to_string();
+        let bytes =
+            fs::read(&file).map_err(|error| Fatal(format!("cannot read {name}: {error}")))?;
+        let validity = Validity::of(&String::from_utf8_lossy(&bytes));
+        let (start, end) = validity.map_or((0, 0), |own| (own.not_before, own.not_after));
+        let date = |second| Timestamp::from_second(second).unwrap_or_default().to_string();
+        let (days, from, to) = ((end - now).div_euclid(DAY), date(start), date(end));
+        let note = if start > now { format!("  (not valid before {from})") } else { String::new() };
+        lines.push(format!("{to}  {days:>5} days  {name}{note}"));
+        rows.push(json!({"file": name, "notBefore": from, "notAfter": to, "daysLeft": days}));
+        if let Some(problem) = problem(&file, validity, now) {
+            problems.entry(problem).or_insert_with(Vec::new).push(name);
         }
     }
     flags.output.print(&json!({"certificates": rows}), &lines.join("\n"))?;
-    match late.is_empty() {
+    let describe = |((what, remedy), names): ((String, &str), Vec<String>)| {
+        format!("{what} {}: {remedy}", names.join(", "))
+    };
+    match problems.is_empty() {
         true => Ok(()),
-        false => Err(Fatal(format!(
-            "less than {SOON} days are left of {}: a start of knarr renews them",
-            late.join(", ")
-        ))),
+        false => Err(Fatal(problems.into_iter().map(describe).collect::<Vec<_>>().join("; "))),
+    }
+}
+
+/// What is wrong with a certificate, as words before its path, and the remedy.
+fn problem(file: &Path, validity: Option<Validity>, now: i64) -> Option<(String, &'static str)> {
+    let what = match validity {
+        None => "no certificate can be read in".to_owned(),
+        Some(own) if own.not_before > now => "the clock is before the start of".to_owned(),
+        Some(own) if own.not_after - now < SOON * DAY => {
+            format!("less than {SOON} days are left of")
+        }
+        Some(_) => return None,
+    };
+    match file.ends_with("ca.crt") {
+        true => Some((what, "a CA is not renewed automatically; check the clock and the file")),
+        false => Some((what, "a start of knarr renews them")),
     }
 }
