@@ -129,8 +129,11 @@ impl Joining {
     /// Waits until a certificate of the node has less than a third of its life left, and there are
     /// new ones. Until then the node goes on with those that it has.
     async fn renewed(&self, state: &Path, name: &str) {
+        // Waits first: a node whose clock is behind the server's gets certificates that are not
+        // valid yet, and would otherwise join again without a pause.
+        crate::certificates::until_next_check(self.check_interval).await;
         while identity_of(state).is_some() {
-            tokio::time::sleep(self.check_interval).await;
+            crate::certificates::until_next_check(self.check_interval).await;
         }
         while let Err(error) = self.identity(state, name).await {
             warn!(%error, "the node's certificates are not renewed yet");

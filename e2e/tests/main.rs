@@ -7,6 +7,7 @@ mod announce;
 mod any_image;
 mod apply;
 mod attacker;
+mod certificates;
 mod changes;
 mod check_host;
 mod cluster;
