@@ -137,7 +137,8 @@ impl Joining {
         }
         while let Err(error) = self.identity(state, name).await {
             warn!(%error, "the node's certificates are not renewed yet");
-            tokio::time::sleep(self.check_interval).await;
+            // After a clock step, the server may be about to renew its own.
+            tokio::time::sleep(self.check_interval.min(Duration::from_secs(10))).await;
         }
     }
 }
