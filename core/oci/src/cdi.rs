@@ -14,7 +14,9 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use crate::cri::MountPropagation;
-use crate::spec::{ContainerSpec, DeviceKind, DeviceNode, Hook, MountFlag, MountKind, MountSpec};
+use crate::spec::{
+    CdiAttributes, ContainerSpec, DeviceKind, DeviceNode, Hook, MountFlag, MountKind, MountSpec,
+};
 
 /// A file of a vendor: devices of one kind.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -53,6 +55,8 @@ struct Node {
     path: String,
     host_path: String,
     permissions: String,
+    #[serde(flatten)]
+    attributes: CdiAttributes,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -169,6 +173,7 @@ impl ContainerEdits {
                 major: 0,
                 minor: 0,
                 mode: 0o660,
+                cdi: Some(node.attributes),
             });
         }
         spec.mounts.extend(self.mounts.iter().filter_map(|one| mount(one).ok()));

@@ -465,6 +465,7 @@ fn devices(config: &ContainerConfig) -> Vec<DeviceNode> {
         major,
         minor,
         mode: 0o666,
+        cdi: None,
     });
     let asked = config.devices.iter().map(|device| DeviceNode {
         path: device.container_path.clone(),
@@ -474,6 +475,7 @@ fn devices(config: &ContainerConfig) -> Vec<DeviceNode> {
         major: 0,
         minor: 0,
         mode: 0o660,
+        cdi: None,
     });
     standard.chain(asked).collect()
 }

@@ -263,8 +263,33 @@ pub struct DeviceNode {
     pub major: u32,
     /// Minor number.
     pub minor: u32,
-    /// Permissions, e.g. 0o666.
+    /// Permissions, e.g. 0o666. A device of the host keeps its own, and its owner and group.
     pub mode: u32,
+    /// Set for a device that a CDI specification names.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cdi: Option<CdiAttributes>,
+}
+
+/// What a CDI specification overrides of the host's device node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct CdiAttributes {
+    /// The owner in the container.
+    pub uid: Option<u32>,
+    /// The group in the container.
+    pub gid: Option<u32>,
+    /// Permissions.
+    pub file_mode: Option<u32>,
+}
+
+impl CdiAttributes {
+    /// Owner and group in the container, given those on the host and the container's user. As with
+    /// containerd, a user other than root owns a device for which no owner is specified.
+    #[must_use]
+    pub fn owner(self, (host_uid, host_gid): (u32, u32), user: u32) -> (u32, u32) {
+        let default = if user == 0 { host_uid } else { user };
+        (self.uid.unwrap_or(default), self.gid.unwrap_or(host_gid))
+    }
 }
 
 /// A rule of the device cgroup; the last one that matches decides.

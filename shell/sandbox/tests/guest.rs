@@ -17,7 +17,8 @@ fn guest() -> Guest {
 fn containers_run_where_control_groups_are_version_2_alone() {
     let mut guest = guest();
     guest.program("/usr/bin/unshare");
-    let said = guest.run_tests(&["containers", "deaths", "hostile", "probes --include-ignored"]);
+    let modules = ["containers", "deaths", "hostile", "rootfs", "probes --include-ignored"];
+    let said = guest.run_tests(&modules);
     assert!(said.contains("control groups: cpuset cpu io memory"), "{said}");
 }
 

@@ -8,5 +8,6 @@ mod guest;
 mod hostile;
 mod injected_deaths;
 mod probes;
+mod rootfs;
 mod selinux;
 mod support;

@@ -15,7 +15,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use knarr_mount::beneath;
 use knarr_oci::seccomp::Arch;
-use knarr_oci::spec::{ContainerSpec, IdRange, Process, Stdio};
+use knarr_oci::spec::{ContainerSpec, IdRange, MountKind, Process, Stdio};
 use knarr_oci::user::{self, Identity};
 use rustix::fs::{CWD, FileType, OFlags, ResolveFlags, Uid};
 use rustix::io::Errno;
@@ -52,6 +52,15 @@ pub(super) enum InitType<'a> {
     Standard { dir: &'a ContainerDir, spec: &'a ContainerSpec, hierarchies: &'a Hierarchies },
     /// It joins one that runs, by a handle of its first process.
     Setns { container: BorrowedFd<'a> },
+}
+
+impl InitType<'_> {
+    /// Whether the child mounts a `/dev` of the container's own, and no volume takes its place.
+    fn makes_dev(&self) -> bool {
+        let Self::Standard { spec, .. } = self else { return false };
+        let dev = spec.mounts.iter().rfind(|mount| mount.target.trim_end_matches('/') == "/dev");
+        dev.is_some_and(|mount| matches!(mount.kind, MountKind::Fs { .. }))
+    }
 }
 
 /// A namespace of processes in which others live already.
@@ -127,9 +136,9 @@ fn prepare(socket: &OwnedFd, task: &Task<'_>, streams: Streams) -> Result<Progra
         let applied = next.and_then(|next| next.set(label));
         applied.doing(|| format!("apply SELinux context {label:?}"))?;
     }
-    let identity = identity(process)?;
+    let identity = identity(process, open_own)?;
     let owner = task.users.map_or(0, |users| users.range.first).saturating_add(identity.uid);
-    take_streams(socket, process.stdio, streams, owner)?;
+    take_streams(socket, task, streams, owner)?;
     join(task)?;
     drop_privileges(process, &identity)?;
     if task.processes.is_some() {
@@ -228,15 +237,19 @@ fn set_oom_score(score: i64) -> Result<(), Failure> {
 /// may open them again (`/dev/stdout`); a device of the node is nobody's to give.
 fn take_streams(
     socket: &OwnedFd,
-    stdio: Stdio,
+    task: &Task<'_>,
     streams: Streams,
     owner: u32,
 ) -> Result<(), Failure> {
+    let stdio = task.process.stdio;
     let streams = match streams {
         Some(streams) => streams,
         None if stdio == Stdio::Terminal => open_terminal(socket)?,
         None => return Err("no standard streams".into()),
     };
+    if stdio == Stdio::Terminal && task.init_type.makes_dev() {
+        rootfs::mount_console(&streams[0]).doing(|| "mount /dev/console".into())?;
+    }
     for (stream, number) in streams.iter().zip(0..) {
         let found = rustix::fs::fstat(stream).doing(|| format!("standard stream {number}"))?;
         let is_pipe = FileType::from_raw_mode(found.st_mode) == FileType::Fifo;
@@ -289,9 +302,9 @@ fn open_own(path: &str, flags: OFlags) -> Result<OwnedFd, Errno> {
 }
 
 /// Reads a file of the container: a regular one, and not more than a bound.
-fn read_accounts(path: &str) -> String {
+fn read_accounts(path: &str, open: impl Fn(&str, OFlags) -> Result<OwnedFd, Errno>) -> String {
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
-    let Ok(file) = open_own(path, flags).map(fs::File::from) else { return String::new() };
+    let Ok(file) = open(path, flags).map(fs::File::from) else { return String::new() };
     let mut bytes = Vec::new();
     if file.metadata().is_ok_and(|meta| meta.is_file()) {
         let _ = file.take(MAX_ACCOUNTS).read_to_end(&mut bytes);
@@ -299,8 +312,12 @@ fn read_accounts(path: &str) -> String {
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-fn identity(process: &Process) -> Result<Identity, Failure> {
-    let (passwd, group) = (read_accounts("/etc/passwd"), read_accounts("/etc/group"));
+/// The user of a process; `open` opens a path of the container.
+pub(super) fn identity(
+    process: &Process,
+    open: impl Fn(&str, OFlags) -> Result<OwnedFd, Errno>,
+) -> Result<Identity, Failure> {
+    let [passwd, group] = ["/etc/passwd", "/etc/group"].map(|path| read_accounts(path, &open));
     user::resolve(&process.user, &passwd, &group)
 }
 

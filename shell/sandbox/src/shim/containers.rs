@@ -573,7 +573,7 @@ pub(super) fn kill_session(pid: i32) {
 /// The rule that lets a container use a device of the node.
 fn grant(node: &knarr_oci::spec::DeviceNode) -> Result<knarr_oci::spec::DeviceRule, Failure> {
     use knarr_oci::spec::{DeviceKind, DeviceRule};
-    let (kind, number, _) = rootfs::device_of(node)?;
+    let rootfs::HostDevice { kind, number, .. } = rootfs::HostDevice::of(node)?;
     let is_block = kind == rustix::fs::FileType::BlockDevice;
     Ok(DeviceRule {
         allow: true,

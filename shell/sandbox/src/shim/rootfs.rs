@@ -10,22 +10,24 @@
 //! node's own things, opened and looked at before: a volume may hold anything, and change at any
 //! moment.
 
+mod devices;
+mod mount_points;
+
 use std::fs;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 
 use knarr_mount::beneath;
 use knarr_oci::cri::MountPropagation;
-use knarr_oci::spec::{
-    ContainerSpec, DeviceKind, DeviceNode, MountFlag, MountKind, MountSpec, Rootfs,
-};
+use knarr_oci::spec::{ContainerSpec, MountFlag, MountKind, MountSpec, Rootfs};
 use rustix::fs::{
     AtFlags, CWD, FileType, Gid, Mode, OFlags, ResolveFlags, StatxFlags, Uid, XattrFlags,
 };
 use rustix::io::Errno;
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, OpenTreeFlags};
 
-use super::child::{Processes, Users};
+pub(super) use self::devices::{HostDevice, mount_console};
+use super::child::{self, Processes, Users};
 use super::hooks;
 use crate::cgroup::Hierarchies;
 use crate::overlay::Overlay;
@@ -69,7 +71,7 @@ pub(super) fn enter(
         sources[at] = proc;
     }
     let groups = hierarchies.views(&spec.cgroup);
-    let host_devices = if spec.all_host_devices { host_devices() } else { Vec::new() };
+    let host_devices = if spec.all_host_devices { devices::host_devices() } else { Vec::new() };
     let null = null_device()?;
     make_private()?;
     let point = dir.0.join("rootfs");
@@ -88,7 +90,10 @@ pub(super) fn enter(
     for (mount, source) in spec.mounts.iter().zip(sources) {
         root.mount(mount, source, &groups).doing(|| format!("mount {}", mount.target))?;
     }
-    root.devices(spec.devices.iter().chain(&host_devices))?;
+    for node in spec.devices.iter().chain(&host_devices) {
+        let user = || child::identity(&spec.process, |path, flags| root.open(path, flags));
+        root.device(node, user, users.map(|users| users.range))?;
+    }
     root.links();
     // Where it cannot be made, entering it tells why.
     let _ = root.make_dir(&spec.process.cwd);
@@ -320,47 +325,6 @@ fn new_fs(
     m::fsmount(fs, FsMountFlags::FSMOUNT_CLOEXEC, attributes)
 }
 
-fn host_devices() -> Vec<DeviceNode> {
-    let mut found = Vec::new();
-    collect_devices(Path::new("/dev"), &mut found);
-    found
-}
-
-/// The device nodes of a folder and those below it, but not those of file systems of their own.
-fn collect_devices(dir: &Path, found: &mut Vec<DeviceNode>) {
-    use std::os::unix::fs::FileTypeExt;
-    const OWN: [&str; 5] = ["/dev/pts", "/dev/shm", "/dev/mqueue", "/dev/fd", "/dev/console"];
-    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-        let path = entry.path().to_string_lossy().into_owned();
-        let Ok(kind) = entry.file_type() else { continue };
-        if kind.is_dir() && !OWN.contains(&path.as_str()) {
-            collect_devices(&entry.path(), found);
-        } else if kind.is_char_device() || kind.is_block_device() {
-            found.push(DeviceNode {
-                host_path: path.clone(),
-                path,
-                access: "rwm".into(),
-                kind: DeviceKind::Char,
-                major: 0,
-                minor: 0,
-                mode: 0o660,
-            });
-        }
-    }
-}
-
-/// The kind, number and mode of a node.
-pub(super) fn device_of(node: &DeviceNode) -> Result<(FileType, u64, Mode), Failure> {
-    use rustix::fs::{makedev, stat};
-    if node.host_path.is_empty() {
-        let mode = Mode::from_raw_mode(node.mode);
-        return Ok((FileType::CharacterDevice, makedev(node.major, node.minor), mode));
-    }
-    let found = stat(node.host_path.as_str()).doing(|| node.host_path.clone())?;
-    let (kind, mode) = (FileType::from_raw_mode(found.st_mode), Mode::from_raw_mode(found.st_mode));
-    Ok((kind, found.st_rdev, mode))
-}
-
 /// The container's root folder while it is built.
 struct Root<'a> {
     dir: OwnedFd,
@@ -422,39 +386,6 @@ impl Root<'_> {
                 let flags = AtFlags::SYMLINK_NOFOLLOW;
                 rustix::fs::chownat(parent, name, Some(uid), Some(gid), flags)
             }
-        }
-    }
-
-    /// Opens a folder, making it and its parents where missing.
-    fn make_dir(&self, path: &str) -> Result<OwnedFd, Errno> {
-        match self.open(path, OFlags::PATH) {
-            Err(Errno::NOENT) => {
-                let (parent, name) = split(path);
-                let parent = self.make_dir(parent)?;
-                match rustix::fs::mkdirat(&parent, name, Mode::from_raw_mode(0o755)) {
-                    Ok(()) => self.own(&parent, name)?,
-                    Err(Errno::EXIST) => {}
-                    Err(error) => return Err(error),
-                }
-                self.open(path, OFlags::PATH)
-            }
-            other => other,
-        }
-    }
-
-    /// Opens a file, making it (empty) and its parents where missing.
-    fn make_file(&self, path: &str) -> Result<OwnedFd, Errno> {
-        match self.open(path, OFlags::PATH) {
-            Err(Errno::NOENT) => {
-                let (parent, name) = split(path);
-                let parent = self.make_dir(parent)?;
-                let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::NOFOLLOW;
-                let mode = Mode::from_raw_mode(0o644);
-                rustix::fs::openat(&parent, name, flags | OFlags::CLOEXEC, mode)?;
-                self.own(&parent, name)?;
-                self.open(path, OFlags::PATH)
-            }
-            other => other,
         }
     }
 
@@ -583,21 +514,6 @@ impl Root<'_> {
         }
         sys::mount_setattr(fs.as_fd(), u64::from(attributes.bits()), 0, Recursion::Top)
             .doing(|| "attributes".into())
-    }
-
-    fn devices<'a>(&self, nodes: impl Iterator<Item = &'a DeviceNode>) -> Result<(), Failure> {
-        for node in nodes {
-            let (kind, number, mode) = device_of(node)?;
-            let (parent, name) = split(&node.path);
-            let parent = self.make_dir(parent).doing(|| node.path.clone())?;
-            match rustix::fs::mknodat(&parent, name, kind, mode, number) {
-                // The user may have mounted something over /dev.
-                Ok(()) => self.own(&parent, name).doing(|| node.path.clone())?,
-                Err(Errno::EXIST) => {}
-                Err(error) => return Err(format!("make {}: {error}", node.path)),
-            }
-        }
-        Ok(())
     }
 
     /// The customary links; where a user's own /dev has something else, that stays.

@@ -44,13 +44,25 @@ pub(crate) struct World {
     pub(crate) events: Option<Events>,
     pub(crate) name: String,
     pub(crate) selinux: bool,
+    /// The state directory, relative to `dir`.
+    state: PathBuf,
 }
 
 impl World {
     pub(crate) fn new() -> World {
+        World::with_state("state".into())
+    }
+
+    /// One whose state directory has a path of more than 600 bytes.
+    pub(crate) fn with_long_path() -> World {
+        World::with_state(format!("{0}/{0}/{0}/state", "long".repeat(50)).into())
+    }
+
+    fn with_state(state: PathBuf) -> World {
         assert!(rustix::process::geteuid().is_root(), "this test needs root");
         let dir = tempfile::Builder::new().prefix("knarr-sandbox-").tempdir().unwrap();
-        let world = World::at(Folder::Own(dir));
+        let mut world = World::at(Folder::Own(dir));
+        world.state = state;
         build_rootfs(&world.layer());
         world.opened()
     }
@@ -58,7 +70,7 @@ impl World {
     /// The one of a folder.
     pub(crate) fn at(dir: Folder) -> World {
         let name = dir.path().file_name().unwrap().to_str().unwrap().to_string();
-        World { dir, runtime: None, events: None, name, selinux: false }
+        World { dir, runtime: None, events: None, name, selinux: false, state: "state".into() }
     }
 
     fn opened(mut self) -> World {
@@ -89,7 +101,7 @@ impl World {
     }
 
     pub(crate) fn state_dir(&self) -> PathBuf {
-        self.dir.path().join("state")
+        self.dir.path().join(&self.state)
     }
 
     pub(crate) fn layer(&self) -> PathBuf {

@@ -137,6 +137,12 @@ static int command(int argc, char **argv) {
         result("chmod", is_there < 0 ? is_there : chmod(a, found.st_mode & 07777));
         return 2;
     }
+    if (!strcmp(name, "stat")) {
+        struct stat s;
+        if (stat(a, &s) < 0) result(a, -1);
+        else printf("%d:%d %o %d,%d\n", s.st_uid, s.st_gid, s.st_mode & 07777, major(s.st_rdev), minor(s.st_rdev));
+        return 2;
+    }
     if (!strcmp(name, "access")) { printf("%s ", a); result("access", access(a, F_OK)); return 2; }
     if (!strcmp(name, "tty")) { printf("tty=%d\n", isatty(0) && isatty(1) && isatty(2)); return 1; }
     if (!strcmp(name, "kill")) { result("kill", kill(atoi(a), SIGKILL)); return 2; }

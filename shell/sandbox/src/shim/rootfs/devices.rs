@@ -1,0 +1,118 @@
+//! Device nodes of a container: the node's numbers, mode, owner and group; and `/dev/console`.
+
+use std::fs;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::FileTypeExt;
+use std::path::Path;
+
+use knarr_mount::beneath;
+use knarr_oci::spec::{DeviceKind, DeviceNode, IdRange};
+use knarr_oci::user::Identity;
+use rustix::fs::{AtFlags, CWD, FileType, Gid, Mode, OFlags, ResolveFlags, Uid};
+use rustix::io::Errno;
+
+use super::{Doing, Failure, Root, attach, clone_tree, split};
+
+/// What a privileged container has of its own and does not get from the node.
+const NOT_SHARED: [&str; 5] = ["/dev/pts", "/dev/shm", "/dev/mqueue", "/dev/fd", "/dev/console"];
+
+/// A device as the node has it.
+pub(in crate::shim) struct HostDevice {
+    pub(in crate::shim) kind: FileType,
+    pub(in crate::shim) number: u64,
+    mode: Mode,
+    uid: u32,
+    gid: u32,
+}
+
+impl HostDevice {
+    pub(in crate::shim) fn of(node: &DeviceNode) -> Result<Self, Failure> {
+        if node.host_path.is_empty() {
+            let number = rustix::fs::makedev(node.major, node.minor);
+            let mode = Mode::from_raw_mode(node.mode);
+            return Ok(Self { kind: FileType::CharacterDevice, number, mode, uid: 0, gid: 0 });
+        }
+        let stat = rustix::fs::stat(node.host_path.as_str()).doing(|| node.host_path.clone())?;
+        Ok(Self {
+            kind: FileType::from_raw_mode(stat.st_mode),
+            number: stat.st_rdev,
+            mode: Mode::from_raw_mode(stat.st_mode),
+            uid: stat.st_uid,
+            gid: stat.st_gid,
+        })
+    }
+}
+
+/// All devices of the node, for a privileged container.
+pub(super) fn host_devices() -> Vec<DeviceNode> {
+    let mut found = Vec::new();
+    collect(Path::new("/dev"), &mut found);
+    found
+}
+
+fn collect(dir: &Path, found: &mut Vec<DeviceNode>) {
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+        let path = entry.path().to_string_lossy().into_owned();
+        let Ok(kind) = entry.file_type() else { continue };
+        if NOT_SHARED.contains(&path.as_str()) {
+            continue;
+        }
+        if kind.is_dir() {
+            collect(&entry.path(), found);
+        } else if kind.is_char_device() || kind.is_block_device() {
+            found.push(DeviceNode {
+                host_path: path.clone(),
+                path,
+                access: "rwm".into(),
+                kind: DeviceKind::Char,
+                major: 0,
+                minor: 0,
+                mode: 0o660,
+                cdi: None,
+            });
+        }
+    }
+}
+
+impl Root<'_> {
+    /// Creates a device node. `user` resolves the container's user; `ids` is its user namespace.
+    pub(super) fn device(
+        &self,
+        node: &DeviceNode,
+        user: impl FnOnce() -> Result<Identity, Failure>,
+        ids: Option<IdRange>,
+    ) -> Result<(), Failure> {
+        let host = HostDevice::of(node)?;
+        let (uid, gid) = match node.cdi {
+            Some(cdi) => cdi.owner((host.uid, host.gid), user()?.uid),
+            None => (host.uid, host.gid),
+        };
+        let mode = node.cdi.and_then(|cdi| cdi.file_mode);
+        let mode = mode.map_or(host.mode, |mode| Mode::from_raw_mode(mode & 0o777));
+        // An id that the namespace does not map becomes the container's root.
+        let outside = |id| ids.map_or(id, |ids| ids.first + if id < ids.length { id } else { 0 });
+        let (uid, gid) = (Uid::from_raw(outside(uid)), Gid::from_raw(outside(gid)));
+        let (parent, name) = split(&node.path);
+        let parent = self.make_dir(parent).doing(|| node.path.clone())?;
+        let made = match rustix::fs::mknodat(&parent, name, host.kind, mode, host.number) {
+            // The user may have mounted something over /dev.
+            Err(Errno::EXIST) => return Ok(()),
+            made => made,
+        };
+        let flags = AtFlags::SYMLINK_NOFOLLOW;
+        made.and_then(|()| rustix::fs::chownat(&parent, name, Some(uid), Some(gid), flags))
+            .doing(|| format!("make {}", node.path))
+    }
+}
+
+/// Mounts the container's terminal at `/dev/console`, once the container's root is entered. A
+/// `/dev` or `/dev/console` that the user has mounted stays as it is.
+pub(in crate::shim) fn mount_console(terminal: &OwnedFd) -> Result<(), Errno> {
+    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let dev = beneath::resolve(CWD, "/dev", flags, ResolveFlags::NO_MAGICLINKS)?;
+    let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
+    match rustix::fs::openat(&dev, "console", flags, Mode::from_raw_mode(0o600)) {
+        Err(Errno::EXIST) => Ok(()),
+        target => attach(&clone_tree(terminal.as_fd(), "")?, &target?),
+    }
+}
