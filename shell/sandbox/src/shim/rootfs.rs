@@ -90,9 +90,11 @@ pub(super) fn enter(
     for (mount, source) in spec.mounts.iter().zip(sources) {
         root.mount(mount, source, &groups).doing(|| format!("mount {}", mount.target))?;
     }
-    for node in spec.devices.iter().chain(&host_devices) {
+    let named = spec.devices.iter().map(HostDevice::of).collect::<Result<Vec<_>, _>>()?;
+    let all = host_devices.iter().map(|(node, host)| (node, host));
+    for device in spec.devices.iter().zip(&named).chain(all) {
         let user = || child::identity(&spec.process, |path, flags| root.open(path, flags));
-        root.device(node, user, users.map(|users| users.range))?;
+        root.device(device, user, users.map(|users| users.range))?;
     }
     root.links();
     // Where it cannot be made, entering it tells why.

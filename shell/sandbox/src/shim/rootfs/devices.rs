@@ -43,11 +43,14 @@ impl HostDevice {
     }
 }
 
-/// All devices of the node, for a privileged container.
-pub(super) fn host_devices() -> Vec<DeviceNode> {
+/// All devices of the node, for a privileged container; not those that are removed meanwhile.
+pub(super) fn host_devices() -> Vec<(DeviceNode, HostDevice)> {
     let mut found = Vec::new();
     collect(Path::new("/dev"), &mut found);
     found
+        .into_iter()
+        .filter_map(|node| HostDevice::of(&node).ok().map(|host| (node, host)))
+        .collect()
 }
 
 fn collect(dir: &Path, found: &mut Vec<DeviceNode>) {
@@ -78,11 +81,10 @@ impl Root<'_> {
     /// Creates a device node. `user` resolves the container's user; `ids` is its user namespace.
     pub(super) fn device(
         &self,
-        node: &DeviceNode,
+        (node, host): (&DeviceNode, &HostDevice),
         user: impl FnOnce() -> Result<Identity, Failure>,
         ids: Option<IdRange>,
     ) -> Result<(), Failure> {
-        let host = HostDevice::of(node)?;
         let (uid, gid) = match node.cdi {
             Some(cdi) => cdi.owner((host.uid, host.gid), user()?.uid),
             None => (host.uid, host.gid),
