@@ -15,7 +15,7 @@ use knarr_oci::credentials::AuthConfig;
 use knarr_oci::cri::{ContainerFilter, PodSandboxFilter};
 use tokio::net::UnixListener;
 use tokio::sync::watch;
-use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream};
+use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
@@ -47,7 +47,7 @@ pub async fn serve(
     let served = Server::builder()
         .add_service(RuntimeServiceServer::new(RuntimeFace(runtime)))
         .add_service(ImageServiceServer::new(ImageFace(images)))
-        .serve_with_incoming(UnixListenerStream::new(listener));
+        .serve_with_incoming(knarr_grpc::incoming(listener));
     // Those that are connected are not waited for: some listen for ever.
     tokio::select! {
         served = served => served.map_err(io::Error::other),

@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use tokio::net::UnixListener;
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::UnixListenerStream;
 use tonic::transport::{Channel, Server};
 use tonic::{Request, Response, Status};
 use tracing::{info, warn};
@@ -63,7 +62,7 @@ pub async fn serve_registration(
     let listener = UnixListener::bind(folder.join("kubelet.sock"))?;
     let registry = Registry { folder, plugins, news };
     let served = Server::builder().add_service(RegistrationServer::new(registry));
-    let served = served.serve_with_incoming(UnixListenerStream::new(listener)).await;
+    let served = served.serve_with_incoming(knarr_grpc::incoming(listener)).await;
     served.map_err(io::Error::other)
 }
 

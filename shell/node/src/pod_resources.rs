@@ -25,7 +25,6 @@ use knarr_podlife::memory_manager::Block;
 use knarr_typed::{Container, Pod};
 use tokio::net::UnixListener;
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::UnixListenerStream;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 use tracing::warn;
@@ -49,7 +48,7 @@ async fn listen(folder: &Path, lister: Lister) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o750).create(folder)?;
     let socket = folder.join("kubelet.sock");
     fs::remove_file(&socket).or_else(crate::files::absent)?;
-    let listener = UnixListenerStream::new(UnixListener::bind(socket)?);
+    let listener = knarr_grpc::incoming(UnixListener::bind(socket)?);
     let served = Server::builder().add_service(PodResourcesListerServer::new(lister));
     served.serve_with_incoming(listener).await.map_err(io::Error::other)
 }

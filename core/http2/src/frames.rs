@@ -1,0 +1,154 @@
+//! Finds header blocks among the frames of a connection (RFC 9113, sections 4 and 6).
+
+use alloc::vec::Vec;
+
+use crate::hpack;
+
+/// What a client sends first.
+pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+/// Most bytes of one header block's frames. After a larger block nothing is rewritten.
+pub const MAX_BUFFERED: usize = 64 << 10;
+
+/// Length (3), type, flags, stream (4).
+const FRAME_HEADER: usize = 9;
+/// The payload size that every server accepts.
+const MAX_PAYLOAD: usize = 16 << 10;
+const HEADERS: u8 = 0x1;
+const CONTINUATION: u8 = 0x9;
+const END_HEADERS: u8 = 0x4;
+const PADDED: u8 = 0x8;
+const PRIORITY: u8 = 0x20;
+const PRIORITY_LENGTH: usize = 5;
+
+#[derive(Clone, Copy, Debug)]
+enum State {
+    /// So many bytes of the preface have passed.
+    Preface(usize),
+    /// The header of a frame is buffered from this offset on.
+    FrameHeader(usize),
+    /// The frame at `start` belongs to a header block, and is buffered until `end`.
+    Fragment { start: usize, end: usize },
+    /// So many bytes of another frame's payload are still to pass.
+    Payload(usize),
+    /// All further input passes unchanged.
+    Transparent,
+}
+
+/// Rewrites what the client of one connection sends.
+#[derive(Debug)]
+pub struct AuthorityRewriter {
+    state: State,
+    /// The frames of an incomplete header block, or an incomplete frame header.
+    buffer: Vec<u8>,
+}
+
+impl Default for AuthorityRewriter {
+    fn default() -> Self {
+        Self { state: State::Preface(0), buffer: Vec::new() }
+    }
+}
+
+impl AuthorityRewriter {
+    /// Takes the next bytes from the client and appends to `output` what the server may read.
+    pub fn push(&mut self, mut input: &[u8], output: &mut Vec<u8>) {
+        while !input.is_empty() {
+            let wanted = match self.state {
+                State::Preface(seen) => PREFACE.len() - seen,
+                State::FrameHeader(start) => start + FRAME_HEADER - self.buffer.len(),
+                State::Fragment { end, .. } => end - self.buffer.len(),
+                State::Payload(left) => left,
+                State::Transparent => input.len(),
+            };
+            let (piece, rest) = input.split_at(wanted.min(input.len()));
+            input = rest;
+            match self.state {
+                State::FrameHeader(_) | State::Fragment { .. } => self.buffer.extend(piece),
+                _ => output.extend(piece),
+            }
+            let is_complete = piece.len() == wanted;
+            self.state = match self.state {
+                State::Preface(seen) if !PREFACE[seen..].starts_with(piece) => State::Transparent,
+                State::Preface(_) | State::Payload(_) if is_complete => State::FrameHeader(0),
+                State::Preface(seen) => State::Preface(seen + piece.len()),
+                State::Payload(left) => State::Payload(left - piece.len()),
+                State::FrameHeader(start) if is_complete => self.begin_frame(start, output),
+                State::Fragment { start, .. } if is_complete => self.end_fragment(start, output),
+                unchanged => unchanged,
+            };
+        }
+    }
+
+    fn begin_frame(&mut self, start: usize, output: &mut Vec<u8>) -> State {
+        let header = &self.buffer[start..];
+        let (length, kind) = (payload_length(header), header[3]);
+        let end = self.buffer.len() + length;
+        let is_fragment = match start {
+            0 => kind == HEADERS,
+            _ => kind == CONTINUATION && header[5..] == self.buffer[5..FRAME_HEADER],
+        };
+        if is_fragment && end <= MAX_BUFFERED {
+            return match length {
+                0 => self.end_fragment(start, output),
+                _ => State::Fragment { start, end },
+            };
+        }
+        output.append(&mut self.buffer);
+        match length {
+            _ if is_fragment || start > 0 => State::Transparent,
+            0 => State::FrameHeader(0),
+            _ => State::Payload(length),
+        }
+    }
+
+    fn end_fragment(&mut self, start: usize, output: &mut Vec<u8>) -> State {
+        if self.buffer[start + 4] & END_HEADERS == 0 {
+            return State::FrameHeader(self.buffer.len());
+        }
+        if rewrite(&self.buffer, output).is_none() {
+            output.extend(&self.buffer);
+        }
+        self.buffer.clear();
+        State::FrameHeader(0)
+    }
+}
+
+fn payload_length(header: &[u8]) -> usize {
+    usize::from(header[0]) << 16 | usize::from(header[1]) << 8 | usize::from(header[2])
+}
+
+/// The payload of the first of some complete frames, and the frames after it.
+fn split_frame(frames: &[u8]) -> (&[u8], &[u8]) {
+    frames[FRAME_HEADER..].split_at(payload_length(frames))
+}
+
+/// Writes the frames of one header block with another authority and without padding. Writes nothing
+/// if the block has no literal authority or is malformed.
+fn rewrite(frames: &[u8], output: &mut Vec<u8>) -> Option<()> {
+    let (flags, stream) = (frames[4], &frames[5..FRAME_HEADER]);
+    let (mut first, mut rest) = split_frame(frames);
+    if flags & PADDED != 0 {
+        let (padding, padded) = first.split_first()?;
+        first = &padded[..padded.len().checked_sub(usize::from(*padding))?];
+    }
+    let priority = if flags & PRIORITY == 0 { 0 } else { PRIORITY_LENGTH };
+    let (priority, first) = first.split_at_checked(priority)?;
+    let mut block = first.to_vec();
+    while !rest.is_empty() {
+        let (fragment, later) = split_frame(rest);
+        block.extend(fragment);
+        rest = later;
+    }
+    let payload = [priority, &hpack::replace_authority(&block)?].concat();
+    let last = payload.len().div_ceil(MAX_PAYLOAD) - 1;
+    for (number, piece) in payload.chunks(MAX_PAYLOAD).enumerate() {
+        let (kind, flags) = match number {
+            0 => (HEADERS, flags & !(PADDED | END_HEADERS)),
+            _ => (CONTINUATION, 0),
+        };
+        let [.., high, middle, low] = piece.len().to_be_bytes();
+        let end = if number == last { END_HEADERS } else { 0 };
+        output.extend([high, middle, low, kind, flags | end]);
+        output.extend(stream.iter().chain(piece));
+    }
+    Some(())
+}

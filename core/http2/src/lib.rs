@@ -1,0 +1,17 @@
+//! Replaces the `:authority` of HTTP/2 requests, for servers that never read it.
+//!
+//! grpc-go sends what it dialled as `:authority`: a socket path, a URL, a list of endpoints. The
+//! `h2` crate resets such a stream as malformed. [`AuthorityRewriter`] takes the bytes that a
+//! client sends and replaces each authority by as many `x`. The length is kept so that the HPACK
+//! dynamic tables of both sides evict at the same moments; no table is needed here.
+//!
+//! Nothing is validated: input that is not understood, or exceeds a limit, passes unchanged to the
+//! server, which judges it. Refused alternatives: a fork of `h2`; decoding and encoding all fields.
+#![no_std]
+
+extern crate alloc;
+
+mod frames;
+mod hpack;
+
+pub use frames::{AuthorityRewriter, MAX_BUFFERED, PREFACE};
