@@ -6,7 +6,7 @@
 //! * `gateway` – the same services as JSON over HTTP; `pages` – version and health;
 //!   `metrics`, with what `process` finds.
 //! * `serve` – connections; `http2` – the calls of one; `alive` – whether somebody is there;
-//!   `authority` – whom Go's clients think they speak to; `unary` – those that make the load, by a
+//!   `unary` – those that make the load, by a
 //!   shorter way; `tls` – certificates that follow their files; `tokens` – who logged in.
 //!
 //! Invariants: no request reaches the store unjudged, and what was judged by users and roles as
@@ -14,7 +14,6 @@
 
 mod alive;
 mod auth;
-mod authority;
 mod cluster;
 mod downgrade;
 mod election;

@@ -35,7 +35,6 @@ use v3electionpb::election_server::ElectionServer;
 use v3lockpb::lock_server::LockServer;
 
 use crate::alive;
-use crate::authority::Mended;
 use crate::election::Elections;
 use crate::gateway;
 use crate::http2;
@@ -172,7 +171,8 @@ async fn connection<S>(
     let begun = Cursor::new(begun);
     let drained = drained(&mut drain);
     let result = if is_http2 {
-        http2::serve(&services, begun.chain(Mended::new(read)), write, peer, drained).await
+        let read = knarr_grpc::AnyAuthority::new(begun.chain(read));
+        http2::serve(&services, read, write, peer, drained).await
     } else {
         let stream = TokioIo::new(tokio::io::join(begun.chain(read), write));
         http1(services, stream, peer, drained).await.map_err(Broken::from)
