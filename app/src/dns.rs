@@ -91,7 +91,7 @@ pub(crate) fn config(
         link: Some(format!("kn{instance}dns")),
         domain: facts.domain.clone(),
         ranges: facts.cluster_cidrs.iter().chain(&facts.service_cidrs).copied().collect(),
-        resolv_conf: flags.resolv_conf.clone(),
+        resolv_conf: knarr_dns::reachable_resolv_conf(&flags.resolv_conf),
         stub_domains: flags.stub_domains.clone(),
         node: node.to_owned(),
     }

@@ -9,6 +9,7 @@ extern crate alloc;
 
 mod clients;
 mod lookup;
+mod namespaces;
 mod search;
 mod wire;
 mod zone;

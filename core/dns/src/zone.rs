@@ -13,6 +13,7 @@ use knarr_netplan::{Endpoint, Key, Service, ServiceType, Services};
 use knarr_reconcile::Change;
 
 use crate::lookup::{Found, Record};
+use crate::namespaces::Namespaces;
 use crate::wire::{Code, Query, Reply};
 
 /// How long an answer is good for, in seconds.
@@ -32,9 +33,14 @@ pub struct Zone {
     listed: BTreeMap<Key, Vec<IpAddr>>,
     /// Namespaces that have Services, and how many.
     namespaces: BTreeMap<String, usize>,
+    all_namespaces: Namespaces,
 }
 
 impl Zone {
+    /// Watched beside Services and EndpointSlices. Until it is listed, Pod records are answered for
+    /// any namespace.
+    pub const NAMESPACES: Resource = Resource::new("v1", "namespaces");
+
     /// An empty zone for a domain (`cluster.local`); addresses in `ranges` are this cluster's.
     pub fn new(domain: &str, ranges: Vec<Cidr>) -> Self {
         Self {
@@ -44,6 +50,7 @@ impl Zone {
             reverse: BTreeSet::new(),
             listed: BTreeMap::new(),
             namespaces: BTreeMap::new(),
+            all_namespaces: Namespaces::default(),
         }
     }
 
@@ -67,6 +74,9 @@ impl Zone {
     /// # Errors
     /// When an object is not what its resource says.
     pub fn apply(&mut self, resource: Resource, change: &Change) -> Result<(), serde_json::Error> {
+        if resource == Self::NAMESPACES {
+            return self.all_namespaces.apply(change);
+        }
         for key in self.services.apply(resource, change)? {
             self.relist(key);
         }
@@ -155,10 +165,16 @@ impl Zone {
         match labels[..] {
             ["dns-version"] => Found::of([Record::Text(SCHEMA.into())].into()),
             ["svc" | "pod"] => Found::place(),
-            [namespace, "svc" | "pod"] => match self.namespaces.contains_key(namespace) {
-                true => Found::place(),
-                false => Found::Nothing,
-            },
+            [namespace, "svc" | "pod"] => {
+                let has_services = self.namespaces.contains_key(namespace);
+                match has_services || self.all_namespaces.exists(namespace) == Some(true) {
+                    true => Found::place(),
+                    false => Found::Nothing,
+                }
+            }
+            [_, namespace, "pod"] if self.all_namespaces.exists(namespace) == Some(false) => {
+                Found::Nothing
+            }
             [dashed, _, "pod"] => match undashed(dashed) {
                 Some(address) => Found::of([Record::Address(address)].into()),
                 None => Found::Nothing,
@@ -192,8 +208,10 @@ impl Zone {
         let Some(service) = self.services.get(key) else { return Found::Nothing };
         if service.kind == ServiceType::ExternalName {
             let alias = service.external_name.trim_end_matches('.').to_ascii_lowercase();
+            // As CoreDNS: an address is no target of a CNAME, and gets no address record either.
+            let is_address = service.external_name.parse::<IpAddr>().is_ok();
             return match below {
-                [] => Found::of([Record::Alias(alias)].into()),
+                [] if !is_address => Found::of([Record::Alias(alias)].into()),
                 _ => Found::Nothing,
             };
         }

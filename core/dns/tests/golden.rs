@@ -19,7 +19,11 @@ fn zone() -> Zone {
 }
 
 fn resource(kind: &str) -> knarr_api::Resource {
-    if kind == "Service" { Services::SERVICES } else { Services::SLICES }
+    match kind {
+        "Service" => Services::SERVICES,
+        "Namespace" => Zone::NAMESPACES,
+        _ => Services::SLICES,
+    }
 }
 
 fn kind_of(word: &str) -> u16 {
@@ -86,6 +90,9 @@ fn play(script: &str) -> String {
             let (namespace, name) = name.split_once('/').unwrap();
             let object = format!(r#"{{"metadata":{{"name":"{name}","namespace":"{namespace}"}}}}"#);
             zone.apply(resource(kind), &Change::Deleted(object.into(), 2)).unwrap();
+        } else if let Some(kind) = line.strip_prefix("listed ") {
+            take(&mut zone, &mut yaml);
+            zone.apply(resource(kind), &Change::Synced(1)).unwrap();
         } else if let Some(question) = line.strip_prefix("? ") {
             take(&mut zone, &mut yaml);
             let (name, kind) = question.split_once(' ').unwrap();

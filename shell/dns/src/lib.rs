@@ -1,17 +1,20 @@
 //! The DNS of a node: the cluster's names from memory, the rest from the node's own resolvers.
 //!
 //! It answers at the cluster's DNS address on every node, which is an address of the node itself:
-//! no packet to it is translated, and no question leaves the node for a name of the cluster.
+//! no packet to it goes through NAT, and no question leaves the node for a name of the cluster.
 
 mod batch;
 mod forward;
+mod port_rewrite;
+mod resolved;
 mod resolvers;
 mod server;
 mod tcp;
 mod tls;
 
 use std::fmt;
-use std::net::IpAddr;
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -20,20 +23,26 @@ use knarr_api::ip::Cidr;
 use knarr_client::Client;
 use knarr_dns_zone::{Clients, Zone};
 use knarr_driver::{Scope, reflect};
-use knarr_net::{NetError, Network};
+use knarr_net::{NetError, NetfilterError, Network};
 use knarr_netplan::Services;
 use knarr_pki::{PkiError, Trust};
 use knarr_reconcile::Change;
+use rustix::io::Errno;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tracing::{info, warn};
 
+use crate::port_rewrite::PortRewrite;
+
 pub use forward::Forwarder;
+pub use resolved::reachable_resolv_conf;
 pub use resolvers::{Resolvers, Server, StubDomain};
-pub use server::{Answerer, Counters, Threads};
+pub use server::{Answerer, Counters, Ports, Threads};
 
 /// Watch items waiting for the zone.
 const MAX_ITEMS: usize = 1024;
+/// The port that resolvers of the host compete for.
+const STANDARD_PORT: u16 = 53;
 const PODS: Resource = Resource::new("v1", "pods");
 
 /// What a node's DNS is told.
@@ -80,8 +89,8 @@ impl fmt::Display for DnsError {
             Self::Threads(error) => write!(f, "no threads for DNS: {error}"),
             Self::Listen(address, port, error) => write!(
                 f,
-                "cannot answer DNS at {address} port {port}: {error} (is another cluster with the \
-                 same --service-cluster-ip-range on this machine?)"
+                "cannot answer DNS at {address} port {port}: {error} (another program has the port, \
+                 or another cluster on this machine has the same --service-cluster-ip-range)"
             ),
         }
     }
@@ -109,7 +118,7 @@ pub async fn run(
     let known = Arc::new(RwLock::new(Known { zone, clients: Clients::default() }));
     let (send, items) = mpsc::channel(MAX_ITEMS);
     let mut tasks = JoinSet::new();
-    for resource in [Services::SERVICES, Services::SLICES] {
+    for resource in [Services::SERVICES, Services::SLICES, Zone::NAMESPACES] {
         let scope = Scope::all(resource);
         tasks.spawn(reflect(client.clone(), scope, Arc::default(), send.clone()));
     }
@@ -131,14 +140,35 @@ pub async fn run(
     let forwarder = Forwarder::new(Resolvers::new(&config), Trust::System);
     let answerer = Arc::new(Answerer::new(known, forwarder.map_err(DnsError::Tls)?));
     let threads = Threads::start().map_err(DnsError::Threads)?;
+    let mut rewrites = Vec::new();
     for address in &config.addresses {
-        threads
-            .serve(&answerer, (*address, config.port).into())
-            .map_err(|error| DnsError::Listen(*address, config.port, error))?;
+        let public = SocketAddr::new(*address, config.port);
+        let listening = match config.link.is_some() && config.port == STANDARD_PORT {
+            true => listen_beside_resolvers(&threads, &answerer, public),
+            false => threads.serve(&answerer, public).map(|_| None),
+        };
+        rewrites.push(listening.map_err(|error| DnsError::Listen(*address, config.port, error))?);
     }
     info!(addresses = ?config.addresses, "DNS answers");
     drain.wait_for(|drain| *drain).await.ok();
     Ok(())
+}
+
+/// Answers at an address without binding its port, or else, if the kernel cannot do that, with it.
+fn listen_beside_resolvers(
+    threads: &Threads,
+    answerer: &Arc<Answerer>,
+    public: SocketAddr,
+) -> io::Result<Option<PortRewrite>> {
+    let ports = threads.serve(answerer, SocketAddr::new(public.ip(), 0))?;
+    match PortRewrite::install(public, ports) {
+        Ok(rewrite) => Ok(Some(rewrite)),
+        Err(NetfilterError::Refused(_, Errno::PERM)) => Err(ErrorKind::AddrInUse.into()),
+        Err(error) => {
+            warn!(%error, "failed to add nftables rules for DNS; binding {public} instead");
+            threads.serve(answerer, public).map(|_| None)
+        }
+    }
 }
 
 /// Brings what is known up to date.

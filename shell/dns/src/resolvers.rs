@@ -99,9 +99,9 @@ impl fmt::Display for StubDomain {
 }
 
 #[derive(Debug, Default)]
-struct Host {
+pub(crate) struct Host {
     read_at: Option<SystemTime>,
-    servers: Vec<Server>,
+    pub(crate) servers: Vec<Server>,
     search: Vec<String>,
 }
 
@@ -163,7 +163,7 @@ impl Resolvers {
 }
 
 /// Reads a `resolv.conf`; whoever names us as the node's resolver is not asked again.
-fn parse(text: &str, own: &[IpAddr]) -> Host {
+pub(crate) fn parse(text: &str, own: &[IpAddr]) -> Host {
     let mut host = Host::default();
     for line in text.lines() {
         let mut words = line.split_whitespace();

@@ -222,19 +222,32 @@ impl Threads {
         Ok(Self(Some(builder.worker_threads(count).thread_name("dns").enable_all().build()?)))
     }
 
-    /// Listens at an address, by UDP (one socket a thread) and TCP.
+    /// Listens at an address, by UDP (one socket a thread) and TCP. For port 0 the kernel picks.
     ///
     /// # Errors
     /// When the address cannot be had.
-    pub fn serve(&self, answerer: &Arc<Answerer>, address: SocketAddr) -> io::Result<()> {
+    pub fn serve(&self, answerer: &Arc<Answerer>, mut address: SocketAddr) -> io::Result<Ports> {
         let runtime = self.0.as_ref().expect("it is there until the drop");
         let _inside = runtime.enter();
-        tokio::spawn(tcp::serve(answerer.clone(), listening(address)?));
+        let listener = listening(address)?;
+        let tcp = listener.local_addr()?.port();
+        tokio::spawn(tcp::serve(answerer.clone(), listener));
         for _ in 0..runtime.metrics().num_workers() {
-            tokio::spawn(receive(answerer.clone(), receiving(address)?));
+            let socket = receiving(address)?;
+            address = socket.local_addr()?;
+            tokio::spawn(receive(answerer.clone(), socket));
         }
-        Ok(())
+        Ok(Ports { udp: address.port(), tcp })
     }
+}
+
+/// The ports that a server listens at.
+#[derive(Clone, Copy, Debug)]
+pub struct Ports {
+    /// For UDP.
+    pub udp: u16,
+    /// For TCP.
+    pub tcp: u16,
 }
 
 impl Drop for Threads {

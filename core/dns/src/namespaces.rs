@@ -1,0 +1,41 @@
+//! The namespaces that exist: Pod records are answered only for those, as by CoreDNS.
+
+use alloc::collections::BTreeSet;
+use alloc::string::String;
+
+use knarr_reconcile::Change;
+use serde::Deserialize;
+
+#[derive(Deserialize)]
+struct Namespace {
+    metadata: Metadata,
+}
+
+#[derive(Deserialize)]
+struct Metadata {
+    name: String,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Namespaces {
+    names: BTreeSet<String>,
+    is_synced: bool,
+}
+
+impl Namespaces {
+    pub(crate) fn apply(&mut self, change: &Change) -> Result<(), serde_json::Error> {
+        let name = |bytes| serde_json::from_slice(bytes).map(|it: Namespace| it.metadata.name);
+        match change {
+            Change::Put(bytes, _) => drop(self.names.insert(name(bytes)?)),
+            Change::Deleted(bytes, _) => drop(self.names.remove(&name(bytes)?)),
+            Change::Restarted(_) => *self = Self::default(),
+            Change::Synced(_) => self.is_synced = true,
+        }
+        Ok(())
+    }
+
+    /// `None` while the namespaces are not listed, or may not be.
+    pub(crate) fn exists(&self, name: &str) -> Option<bool> {
+        self.is_synced.then(|| self.names.contains(name))
+    }
+}
