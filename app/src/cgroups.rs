@@ -22,6 +22,10 @@ impl CgroupManager for NodeCgroups {
         self.0.stats(group)
     }
 
+    fn has_v2_file(&self, group: &str, file: &str) -> bool {
+        self.0.has_v2_file(group, file)
+    }
+
     fn processes(&self, group: &str) -> Vec<i32> {
         self.0.processes(group)
     }

@@ -13,10 +13,35 @@ use alloc::vec::Vec;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use crate::cri::MountPropagation;
+use crate::cri::{ContainerConfig, MountPropagation};
 use crate::spec::{
     CdiAttributes, ContainerSpec, DeviceKind, DeviceNode, Hook, MountFlag, MountKind, MountSpec,
 };
+
+/// Annotations of a container with this prefix list devices, separated by commas. Only device
+/// plugins set them: the annotations of a Pod do not reach its containers.
+pub const ANNOTATION_PREFIX: &str = "cdi.k8s.io/";
+/// Most devices of one container.
+const MAX_DEVICES: usize = 1024;
+
+/// The devices of a container, each once: those of the CRI field, then those of annotations.
+///
+/// # Errors
+/// There are more than 1024.
+pub fn requested(config: &ContainerConfig) -> Result<Vec<String>, String> {
+    let lists = config.annotations.iter().filter(|(key, _)| key.starts_with(ANNOTATION_PREFIX));
+    let annotated = lists.flat_map(|(_, list)| list.split(','));
+    let mut devices: Vec<String> = Vec::new();
+    for name in config.cdi_devices.iter().map(String::as_str).chain(annotated) {
+        if !devices.iter().any(|known| known == name) {
+            devices.push(name.to_owned());
+        }
+        if devices.len() > MAX_DEVICES {
+            return Err(format!("more than {MAX_DEVICES} CDI devices"));
+        }
+    }
+    Ok(devices)
+}
 
 /// A file of a vendor: devices of one kind.
 #[derive(Clone, Debug, Default, Deserialize)]

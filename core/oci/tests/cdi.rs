@@ -93,3 +93,13 @@ fn what_cannot_be_done_is_refused() {
     );
     assert!(with(&[one], &[&[plain.clone(), plain]]).unwrap_err().contains("more than once"));
 }
+
+#[test]
+fn annotations_name_devices_too() {
+    let mut config = ContainerConfig { cdi_devices: vec!["a/b=1".into()], ..Default::default() };
+    let annotations = [("cdi.k8s.io/plugin_7", "a/b=2,a/b=1"), ("nvidia.cdi.k8s.io/x", "a/b=3")];
+    config.annotations = annotations.map(|(key, value)| (key.into(), value.into())).into();
+    assert_eq!(knarr_oci::cdi::requested(&config).unwrap(), ["a/b=1", "a/b=2"]);
+    config.cdi_devices = (0..1025).map(|number| format!("a/b={number}")).collect();
+    assert!(knarr_oci::cdi::requested(&config).is_err());
+}

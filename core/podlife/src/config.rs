@@ -219,7 +219,13 @@ pub struct RunContainerOptions {
     pub target_id: String,
     /// What the node has for system calls.
     pub seccomp: Seccomp,
+    /// Those of [`UNIFIED`] that the node's cgroups have.
+    pub unified: BTreeMap<String, String>,
 }
+
+/// Files of cgroup v2 that the kubelet sets for every container: an OOM kill ends all its
+/// processes, and it does not swap (`NoSwap`). A runtime refuses a file that the kernel lacks.
+pub const UNIFIED: [(&str, &str); 2] = [("memory.oom.group", "1"), ("memory.swap.max", "0")];
 
 /// How a node filters system calls.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -293,6 +299,7 @@ pub fn container(
             resources: cri::LinuxContainerResources {
                 cpuset_mems: cpu_list(&options.memory_nodes),
                 hugepage_limits: huge_pages::limits(pod, container, &options.huge_pages),
+                unified: options.unified.clone(),
                 ..options.cpus.applied(linux_resources(pod, container, options.node_memory))
             },
             security_context,

@@ -34,6 +34,7 @@ pub mod mounts;
 pub mod naming;
 pub mod node_resources;
 pub mod node_shutdown;
+pub mod nvidia;
 mod oom;
 pub mod probes;
 pub mod pulls;

@@ -5,6 +5,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt::Write;
+use core::net::IpAddr;
 
 use knarr_typed::Pod;
 
@@ -14,6 +15,8 @@ use crate::config::{host_network, hostname};
 const MAX_SERVERS: usize = 3;
 const MAX_SEARCH: usize = 32;
 const MAX_SEARCH_BYTES: usize = 2048;
+/// The address of systemd-resolved's stub resolver.
+const RESOLVED_STUB: &str = "127.0.0.53";
 
 /// Where the cluster's names are answered.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -22,6 +25,15 @@ pub struct ClusterDns {
     pub servers: Vec<String>,
     /// The cluster's domain, `cluster.local`.
     pub domain: String,
+}
+
+/// The contents of the node's resolver files; empty for a missing one.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct NodeResolvers<'a> {
+    /// The node's `resolv.conf`.
+    pub resolv_conf: &'a str,
+    /// `/run/systemd/resolve/resolv.conf`: the servers that systemd-resolved asks.
+    pub resolved_uplink: &'a str,
 }
 
 /// The lines of a `resolv.conf`.
@@ -40,7 +52,11 @@ impl Resolver {
             let mut words = line.split_whitespace().map(str::to_owned);
             match words.next().as_deref() {
                 Some("nameserver") => out.servers.extend(words.next()),
-                Some("search") => out.search = words.collect(),
+                Some("search") => {
+                    // As the kubelet: no final dots, so the root domain is dropped.
+                    let domains = words.map(|word| word.trim_end_matches('.').to_owned());
+                    out.search = domains.filter(|domain| !domain.is_empty()).collect();
+                }
                 Some("options") => out.options = words.map(|word| option(&word)).collect(),
                 _ => {}
             }
@@ -79,10 +95,10 @@ fn option(word: &str) -> (String, Option<String>) {
     }
 }
 
-/// The `resolv.conf` of a Pod's containers; `host` is the node's own.
-pub fn resolv_conf(pod: &Pod, cluster: &ClusterDns, host: &str) -> String {
+/// The `resolv.conf` of a Pod's containers.
+pub fn resolv_conf(pod: &Pod, cluster: &ClusterDns, node: NodeResolvers<'_>) -> String {
     let spec = pod.spec.clone().unwrap_or_default();
-    let host = Resolver::parse(host);
+    let host = Resolver::parse(node.resolv_conf);
     let wanted = spec.dns_policy.as_deref().unwrap_or("ClusterFirst");
     let in_cluster = match wanted {
         "ClusterFirstWithHostNet" => true,
@@ -92,7 +108,8 @@ pub fn resolv_conf(pod: &Pod, cluster: &ClusterDns, host: &str) -> String {
     let mut resolver = match wanted {
         "None" => Resolver::default(),
         _ if in_cluster && !cluster.servers.is_empty() => inside(pod, cluster, &host),
-        _ => host,
+        _ if host_network(pod) => host,
+        _ => reachable_from_pod(host, node.resolved_uplink, cluster),
     };
     let config = spec.dns_config.unwrap_or_default();
     add_new(&mut resolver.servers, config.nameservers.into_iter().flatten());
@@ -105,6 +122,28 @@ pub fn resolv_conf(pod: &Pod, cluster: &ClusterDns, host: &str) -> String {
         }
     }
     resolver.text()
+}
+
+/// The node's resolvers for a Pod with its own network namespace. In place of systemd-resolved's
+/// stub come the servers that it asks. If no server is left, the cluster's DNS forwards for the Pod.
+fn reachable_from_pod(mut host: Resolver, resolved_uplink: &str, cluster: &ClusterDns) -> Resolver {
+    if host.servers.iter().all(|server| is_reachable_from_pod(server)) {
+        return host;
+    }
+    if host.servers.iter().all(|server| server == RESOLVED_STUB) && !resolved_uplink.is_empty() {
+        host = Resolver::parse(resolved_uplink);
+    }
+    host.servers.retain(|server| is_reachable_from_pod(server));
+    if host.servers.is_empty() {
+        host.servers.clone_from(&cluster.servers);
+    }
+    host
+}
+
+/// Not so for the node's loopback, and for an address that names one of its links (`fe80::1%2`).
+fn is_reachable_from_pod(server: &str) -> bool {
+    let is_local = |address: IpAddr| address.is_loopback() || address.is_unspecified();
+    !server.contains('%') && !server.parse().is_ok_and(is_local)
 }
 
 fn inside(pod: &Pod, cluster: &ClusterDns, host: &Resolver) -> Resolver {
@@ -204,7 +243,31 @@ mod tests {
     }
 
     fn conf(spec: Value) -> String {
-        resolv_conf(&pod(spec), &cluster(), HOST)
+        resolv_conf(
+            &pod(spec),
+            &cluster(),
+            NodeResolvers { resolv_conf: HOST, resolved_uplink: "" },
+        )
+    }
+
+    #[test]
+    fn pods_get_no_resolver_on_the_nodes_loopback() {
+        let stub = "nameserver 127.0.0.53\noptions edns0 trust-ad\nsearch .\n";
+        let uplink = "nameserver 192.0.2.1\nnameserver fe80::1%2\nsearch lan. .\n";
+        let conf = |spec: &Value, host, resolved_uplink| {
+            let node = NodeResolvers { resolv_conf: host, resolved_uplink };
+            resolv_conf(&pod(spec.clone()), &cluster(), node)
+        };
+        let default = json!({"containers": [], "dnsPolicy": "Default"});
+        assert_eq!(conf(&default, stub, uplink), "search lan\nnameserver 192.0.2.1\n");
+        assert_eq!(conf(&default, stub, "# No DNS servers known.\n"), "nameserver 10.43.0.10\n");
+        assert_eq!(conf(&default, "nameserver 127.0.0.11\n", uplink), "nameserver 10.43.0.10\n");
+        let mixed = "nameserver ::1\nnameserver 192.0.2.9\n";
+        assert_eq!(conf(&default, mixed, uplink), "nameserver 192.0.2.9\n");
+        let on_host = json!({"containers": [], "hostNetwork": true});
+        assert_eq!(conf(&on_host, stub, uplink), "nameserver 127.0.0.53\noptions edns0 trust-ad\n");
+        let first = conf(&json!({"containers": []}), stub, uplink);
+        assert!(first.starts_with("search a.svc.cluster.local svc.cluster.local cluster.local\n"));
     }
 
     #[test]

@@ -34,6 +34,9 @@ pub trait CgroupManager: Send + Sync {
     /// All that is known of what a group uses; nothing of one that is not there.
     fn stats(&self, group: &str) -> CgroupStats;
 
+    /// Whether a group has an interface file of cgroup v2, such as `memory.swap.max`.
+    fn has_v2_file(&self, group: &str, file: &str) -> bool;
+
     /// Processes of a group and those below it.
     fn processes(&self, group: &str) -> Vec<i32>;
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use knarr_cri::CgroupManager;
 use knarr_oci::cri::LinuxContainerResources;
+use knarr_podlife::config::UNIFIED;
 use knarr_podlife::eviction::Observation;
 use knarr_podlife::node_resources::{Enforcement, groups};
 use knarr_typed::Pod;
@@ -79,6 +80,13 @@ fn wanted<'a>(
     pods: impl Iterator<Item = &'a Pod>,
 ) -> [(String, LinuxContainerResources); 4] {
     groups(&node.cgroup_root(), &node.config.reservations, &node.capacity, pods)
+}
+
+/// The cgroup v2 settings for a container of a Pod whose sandbox exists.
+pub(crate) fn unified_settings(node: &Node) -> BTreeMap<String, String> {
+    let root = node.cgroup_root();
+    let supported = UNIFIED.iter().filter(|(file, _)| node.cgroups.has_v2_file(&root, file));
+    supported.map(|(file, value)| ((*file).to_owned(), (*value).to_owned())).collect()
 }
 
 /// What Pods may take of the memory. `None` while there are none.

@@ -31,6 +31,7 @@ mod local_volumes;
 mod log_rotation;
 mod logs;
 mod machine;
+mod name_files;
 mod networks;
 mod node_shutdown;
 mod pod_resources;

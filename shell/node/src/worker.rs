@@ -624,7 +624,7 @@ impl Worker {
         let status = runtime.pod_sandbox_status(&id).await.map_err(|error| failed(&error))?;
         let addresses = pod_status::addresses(&status);
         self.isolate(pod, &addresses).await.map_err(|error| failed(&error))?;
-        let names = self.names(pod, &addresses);
+        let names = crate::name_files::of(&self.node.config, pod, &addresses);
         let written = files::write_names(&self.node.paths(pod), &names);
         written.map_err(|error| failed(&error))
     }
@@ -654,18 +654,6 @@ impl Worker {
             wanted.hostname = naming::kernel_hostname(pod, &self.node.config.cluster_dns)?;
         }
         Ok(wanted)
-    }
-
-    /// How the Pod's containers call themselves and others.
-    fn names(&self, pod: &Pod, addresses: &[String]) -> files::Names {
-        let own = &self.node.config;
-        let host = |path: &Path| std::fs::read_to_string(path).unwrap_or_default();
-        let (hosts, resolv_conf) = (host(Path::new("/etc/hosts")), host(&own.resolv_conf));
-        files::Names {
-            hostname: config::hostname(pod),
-            hosts: naming::hosts(pod, addresses, &own.cluster_dns, &hosts),
-            resolv_conf: naming::resolv_conf(pod, &own.cluster_dns, &resolv_conf),
-        }
     }
 
     /// All that a container needs to begin.
@@ -703,6 +691,10 @@ impl Worker {
             target_id: target_id.map_err(|why| step("CreateContainerConfigError")(&why))?,
             ..RunContainerOptions::default()
         };
+        let runtime = &self.node.runtime_version.runtime_name;
+        if let Some(warning) = knarr_podlife::nvidia::warning(runtime, name, &options.devices) {
+            report::pod_event(&self.node, pod, &warning);
+        }
         let mut config = self.container_config(pod, &container, *attempt, &downward, options)?;
         let parts = files::prepare_sub_paths(&container, &config.mounts);
         parts.map_err(|error| step("CreateContainerConfigError")(&error))?;
@@ -768,6 +760,7 @@ impl Worker {
             node_memory: self.node.capacity["memory"].value(),
             huge_pages: huge_pages::resources(self.node.capacity.keys()),
             cdi_devices: self.volumes.cdi_devices(container),
+            unified: crate::cgroups::unified_settings(&self.node),
             seccomp: Seccomp {
                 profiles: own.pods_dir.join("seccomp").display().to_string(),
                 default: own.seccomp_default.clone(),

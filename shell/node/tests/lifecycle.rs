@@ -199,6 +199,20 @@ async fn api_server(authority: &Authority) -> Client {
 }
 
 #[tokio::test]
+async fn containers_get_group_oom_kills_and_no_swap_where_the_kernel_has_them() {
+    let world = World::new().await;
+    let (oom, swap) = (("memory.oom.group", "1"), ("memory.swap.max", "0"));
+    for (name, expected) in [("v1", &[][..]), ("no-swap", &[oom]), ("v2", &[oom, swap])] {
+        world.runtime.state().v2_files = expected.iter().map(|(file, _)| *file).collect();
+        world.create_with(name, "Never", json!({"name": name})).await;
+        world.wait_for_phase(name, "Running").await;
+        let unified = world.runtime.state().last_resources.unified.clone();
+        let unified: Vec<_> = unified.iter().map(|(file, value)| (&**file, &**value)).collect();
+        assert_eq!(unified, expected);
+    }
+}
+
+#[tokio::test]
 async fn a_pod_runs_and_goes() {
     let world = World::new().await;
     world.create("p", "Never").await;

@@ -7,21 +7,27 @@ use std::path::{Path, PathBuf};
 
 use knarr_cri::{Code, CriError};
 use knarr_oci::cdi::{self, ContainerEdits, Spec};
+use knarr_oci::cri::ContainerConfig;
 use tracing::warn;
 
 const MAX_FILES: usize = 256;
 const MAX_FILE: u64 = 1 << 20;
 
 /// What devices change of a container.
-pub(crate) fn edits(folders: &[PathBuf], devices: &[String]) -> Result<ContainerEdits, CriError> {
+pub(crate) fn edits(
+    folders: &[PathBuf],
+    config: &ContainerConfig,
+) -> Result<ContainerEdits, CriError> {
+    let failed = |why| {
+        let message = format!("failed to inject CDI devices: {why}");
+        CriError { code: Code::Unknown, message }
+    };
+    let devices = cdi::requested(config).map_err(failed)?;
     if devices.is_empty() {
         return Ok(ContainerEdits::default());
     }
     let specs: Vec<Vec<Spec>> = folders.iter().map(|folder| specs(folder)).collect();
-    cdi::edits(devices, &specs).map_err(|why| {
-        let message = format!("failed to inject CDI devices: {why}");
-        CriError { code: Code::Unknown, message }
-    })
+    cdi::edits(&devices, &specs).map_err(failed)
 }
 
 fn specs(folder: &Path) -> Vec<Spec> {

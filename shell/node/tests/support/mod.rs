@@ -33,6 +33,10 @@ pub(crate) struct State {
     pub(crate) stats: Vec<PodSandboxStats>,
     /// Control groups above those of Pods, with their limits.
     pub(crate) groups: BTreeMap<String, LinuxContainerResources>,
+    /// The files of cgroup v2 that the kernel is said to have.
+    pub(crate) v2_files: Vec<&'static str>,
+    /// The resources of the container that was created last.
+    pub(crate) last_resources: LinuxContainerResources,
     images: BTreeMap<String, Image>,
     listeners: Vec<mpsc::Sender<ContainerEventResponse>>,
     refuses_lists: bool,
@@ -227,6 +231,7 @@ impl RuntimeService for FakeRuntime {
         }
         let id = format!("{}-{}", config.metadata.name, config.metadata.attempt);
         self.begin(format!("create {id} of {}", config.image.image)).await;
+        self.state().last_resources = config.linux.resources.clone();
         let container = Container {
             id: id.clone(),
             pod_sandbox_id: sandbox.to_owned(),
@@ -352,6 +357,10 @@ impl CgroupManager for FakeRuntime {
 
     fn stats(&self, _: &str) -> CgroupStats {
         CgroupStats::default()
+    }
+
+    fn has_v2_file(&self, _: &str, file: &str) -> bool {
+        self.state().v2_files.contains(&file)
     }
 
     fn processes(&self, _: &str) -> Vec<i32> {
