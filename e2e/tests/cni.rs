@@ -296,3 +296,58 @@ fn installed_plugins_collect_garbage_and_say_their_status() {
         assert!(!lost.exists());
     });
 }
+
+/// A provider like flannel: its plugin finds `bridge` in `CNI_PATH` and hands it the node's range.
+fn install_provider(machine: &Machine) {
+    let delegate = json!({"cniVersion": "1.0.0", "name": "test", "type": "bridge",
+        "bridge": "cnitest", "ipam": {"type": "host-local", "subnet": "10.42.0.0/24",
+            "dataDir": machine.path("addresses")}});
+    let script = format!(
+        "IFS=:\nfor dir in $CNI_PATH; do\n\
+         [ -f $dir/bridge ] && {{ echo '{delegate}' | $dir/bridge; exit; }}\ndone\nexit 1"
+    );
+    plugin(machine, "provider", &script);
+    configure(machine, "10-x.conf", r#"{"cniVersion":"1.0.0","name":"x","type":"provider"}"#);
+}
+
+fn address_of_new_pod(machine: &Machine, name: &str) -> String {
+    machine.apply(&busybox(name, "sleep 3600"));
+    machine.wait(&format!("pod/{name}"), "condition=Ready");
+    machine.value(&format!("pod/{name}"), ".status.podIP")
+}
+
+#[test]
+fn a_provider_owns_the_network_from_the_first_pod() {
+    alone(|machine| {
+        let up = machine.start(&format!("{UP} --cni-bin-dir @bin --wait-for-cni"));
+        up.line("that it waits", |line| line.contains("until it has a CNI provider"));
+        let why = machine.value("node/node-1", ".status.conditions[?(@.type=='Ready')].message");
+        assert!(why.contains("NetworkPluginNotReady"), "{why}");
+        machine.import("busybox");
+        let bound = |name| busybox(name, "sleep 3600") + "  nodeName: node-1\n";
+        machine.apply(&(bound("early") + "---\n" + &bound("host") + "  hostNetwork: true\n"));
+        machine.wait("pod/host", "condition=Ready");
+        let events = machine.follow("events --for pod/early --watch");
+        events.line("why it waits", |line| line.contains("cni plugin not initialized"));
+
+        install_provider(machine);
+        machine.wait("node/node-1", "condition=Ready");
+        machine.wait("pod/early", "condition=Ready");
+        let address = machine.value("pod/early", ".status.podIP");
+        assert!(machine.path("addresses/test").join(address).exists());
+    });
+}
+
+#[test]
+fn the_built_in_network_and_a_provider_never_share_an_address() {
+    alone(|machine| {
+        let up = machine.start(&format!("{UP} --cni-bin-dir @bin"));
+        up.line("Ready", |line| line.starts_with("Ready"));
+        machine.import("busybox");
+        assert_eq!(address_of_new_pod(machine, "built-in"), "10.42.0.2");
+        install_provider(machine);
+        assert_eq!(address_of_new_pod(machine, "provided"), "10.42.0.3");
+        fs::remove_dir_all(machine.path("root/etc")).unwrap();
+        assert_eq!(address_of_new_pod(machine, "built-in-again"), "10.42.0.4");
+    });
+}

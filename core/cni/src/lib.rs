@@ -14,9 +14,11 @@ mod call;
 mod list;
 mod networks;
 mod pod;
+mod selection;
 
 pub use answer::{addresses, failure, result};
 pub use call::{Attachment, Bandwidth, PortMapping, Verb, Wanted};
-pub use list::{List, Plugin, Refused, first};
+pub use list::{List, Plugin, Refused};
 pub use networks::{NETWORK_STATUS, NETWORKS, attachments, status};
 pub use pod::port_mappings;
+pub use selection::{candidates, container_engine};

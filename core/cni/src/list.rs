@@ -157,11 +157,3 @@ fn is_name(name: &str) -> bool {
 pub(crate) fn text<'a>(config: &'a Map<String, Value>, key: &str) -> Option<&'a str> {
     config.get(key).and_then(Value::as_str)
 }
-
-/// Which of a folder's files counts: the first configuration by name.
-pub fn first(files: Vec<String>) -> Option<String> {
-    let ending = |file: &str| file.rsplit_once('.').map(|(_, ending)| ending.to_owned());
-    let counts =
-        |file: &String| matches!(ending(file).as_deref(), Some("conf" | "conflist" | "json"));
-    files.into_iter().filter(counts).min()
-}

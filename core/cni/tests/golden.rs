@@ -10,7 +10,8 @@
 use std::{env, fs};
 
 use knarr_cni_protocol::{
-    Attachment, List, Refused, Verb, Wanted, addresses, attachments, failure, first, result, status,
+    Attachment, List, Refused, Verb, Wanted, addresses, attachments, candidates, failure, result,
+    status,
 };
 use knarr_oci::cri::{NetworkAttachment, PodSandboxConfig};
 use serde_json::Value;
@@ -68,7 +69,7 @@ impl World {
             }
             "first" => {
                 let names = body.split_whitespace().map(str::to_owned).collect();
-                vec![format!("{:?}", first(names))]
+                vec![format!("{:?}", candidates(names).first())]
             }
             other => panic!("unknown verb {other:?}"),
         }

@@ -4,8 +4,10 @@
 //! written down before its first plugin runs, so that it can be undone whoever dies meanwhile, and
 //! with the configuration it was made by, so that it is undone by the same.
 
+mod built_in;
 mod program;
 mod records;
+mod selection;
 
 use std::fmt;
 use std::fs;
@@ -16,14 +18,17 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use knarr_cni_protocol::{Attachment, Plugin, Verb, addresses, first, result};
+use knarr_cni_protocol::{Attachment, Plugin, Verb, addresses, result};
 pub use knarr_cni_protocol::{List, Wanted, port_mappings, status};
 use serde_json::Value;
 
 use records::Records;
+use selection::Selection;
 
 /// How long upstream waits for a call of the runtime.
 pub const PATIENCE: Duration = Duration::from_secs(120);
+/// How [`CniError::NotInitialized`] begins; containerd's words, which users search for.
+pub const NOT_INITIALIZED: &str = "cni plugin not initialized";
 /// For STATUS and GC, which the node's heartbeat and its start wait for.
 const BRIEF_PATIENCE: Duration = Duration::from_secs(10);
 /// The binary that runs.
@@ -31,17 +36,17 @@ const OWN: &str = "/proc/self/exe";
 /// Lost connections with one further network, more than a node has Pods. Each attempt to start a
 /// Pod may leave one where a definition is wrong, and all are tried again and again.
 const MAX_STUCK: usize = 128;
-/// The longest configuration that is read, in bytes.
-const MAX_CONFIG: u64 = 1 << 20;
 
 /// Where things lie.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Configurations; the first counts.
+    /// Configurations; the first counts that is not podman's or nerdctl's.
     pub conf_dir: PathBuf,
+    /// Whether Pods wait for a configuration, rather than use the built-in network without one.
+    pub wait_for_config: bool,
     /// Plugins, looked for in this order; what is undone also uses those it was made by.
     pub bin_dirs: Vec<PathBuf>,
-    /// What was connected.
+    /// What was connected. Links to the built-in plugins are beside it, with the extension `bin`.
     pub state_dir: PathBuf,
     /// How long a plugin may take.
     pub patience: Duration,
@@ -52,6 +57,8 @@ pub struct Config {
 pub enum CniError {
     /// A configuration is of no use.
     Config(PathBuf, Box<dyn std::error::Error + Send + Sync>),
+    /// A configuration is awaited in this directory.
+    NotInitialized(PathBuf),
     /// A plugin failed: how it is called, at what, and what it says.
     Plugin(String, Verb, String),
     /// The network gave the Pod no address.
@@ -69,6 +76,9 @@ impl fmt::Display for CniError {
         match self {
             Self::Config(path, why) => {
                 write!(f, "failed to load CNI config list file {}: {why}", path.display())
+            }
+            Self::NotInitialized(dir) => {
+                write!(f, "{NOT_INITIALIZED}: no configuration in {}", dir.display())
             }
             Self::Plugin(which, verb, why) => {
                 write!(f, "plugin {which} failed ({}): {why}", verb.word())
@@ -89,6 +99,9 @@ impl fmt::Display for CniError {
 pub struct Cni {
     config: Config,
     records: Mutex<Records>,
+    selection: Mutex<Selection>,
+    /// Links to the built-in plugins.
+    built_in: PathBuf,
 }
 
 impl Cni {
@@ -98,29 +111,29 @@ impl Cni {
     /// [`CniError::Record`].
     pub fn open(config: Config) -> Result<Self, CniError> {
         let records = Mutex::new(Records::open(&config.state_dir)?);
-        Ok(Self { config, records })
+        let built_in = config.state_dir.with_extension("bin");
+        built_in::link_plugins(&built_in)
+            .map_err(|error| CniError::Record(built_in.clone(), error))?;
+        Ok(Self { config, records, selection: Mutex::default(), built_in })
     }
 
     /// The configured network, as it is now; none when there is no configuration.
     ///
     /// # Errors
-    /// [`CniError::Config`]: the first file is of no use.
+    /// [`CniError::Config`]: the first file is of no use. [`CniError::NotInitialized`].
     pub fn network(&self) -> Result<Option<List>, CniError> {
-        let dir = &self.config.conf_dir;
-        let entries = match fs::read_dir(dir) {
-            Ok(entries) => entries,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(CniError::Config(dir.clone(), error.into())),
-        };
-        let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
-        let Some(file) = first(names.collect()) else { return Ok(None) };
-        let path = dir.join(&file);
-        let content = match read(&path) {
-            Ok(content) => content,
-            Err(error) => return Err(CniError::Config(path, error.into())),
-        };
-        let list = List::decode(&file, &content);
-        list.map(Some).map_err(|refused| CniError::Config(path, refused.into()))
+        match self.configured()? {
+            None if self.config.wait_for_config => {
+                Err(CniError::NotInitialized(self.config.conf_dir.clone()))
+            }
+            network => Ok(network),
+        }
+    }
+
+    fn configured(&self) -> Result<Option<List>, CniError> {
+        let (network, selection) = selection::select(&self.config.conf_dir)?;
+        selection.replace(&mut self.selection.lock().unwrap_or_else(PoisonError::into_inner));
+        Ok(network)
     }
 
     /// Asks the configured network whether it can connect Pods (STATUS).
@@ -141,7 +154,7 @@ impl Cni {
     /// # Errors
     /// As [`Self::network`]; the first plugin that failed, after all were called.
     pub async fn collect_garbage(&mut self) -> Result<(), CniError> {
-        let Some(list) = self.network()? else { return Ok(()) };
+        let Some(list) = self.configured()? else { return Ok(()) };
         let (calls, mut outcome) = (list.gc_calls(self.records().all()), Ok(()));
         for (plugin, input) in calls {
             outcome = outcome.and(self.call_network(plugin, Verb::Gc, &input).await);
@@ -159,7 +172,8 @@ impl Cni {
         let (dirs, input): (Vec<_>, _) = (self.bin_dirs().collect(), input.to_string());
         let program = find(&plugin.kind, &dirs).map_err(failed)?;
         let program = (&*program, &*plugin.kind);
-        let said = program::run(program, verb.environment(&dirs), input.as_bytes(), BRIEF_PATIENCE);
+        let environment = verb.environment(&self.search_path(&dirs));
+        let said = program::run(program, environment, input.as_bytes(), BRIEF_PATIENCE);
         said.await.map(drop).map_err(failed)
     }
 
@@ -255,10 +269,15 @@ impl Cni {
         let failed = |why| CniError::Plugin(plugin.description(), verb, why);
         let program = find(&plugin.kind, &doing.bin_dirs).map_err(failed)?;
         let program = (&*program, &*plugin.kind);
-        let environment = doing.wanted.environment(verb, &doing.bin_dirs);
+        let environment = doing.wanted.environment(verb, &self.search_path(&doing.bin_dirs));
         let input = doing.input(plugin, verb);
         let said = program::run(program, environment, &input, self.config.patience).await;
         said.map_err(failed)
+    }
+
+    /// Where plugins look for those that they delegate to (`CNI_PATH`).
+    fn search_path(&self, dirs: &[String]) -> Vec<String> {
+        dirs.iter().cloned().chain([self.built_in.display().to_string()]).collect()
     }
 
     fn bin_dirs(&self) -> impl Iterator<Item = String> {
@@ -323,11 +342,4 @@ fn is_lost(known: &Attachment) -> bool {
 /// Which namespace a path names; 0 for none.
 fn inode(netns: &str) -> u64 {
     fs::metadata(netns).map_or(0, |meta| meta.ino())
-}
-
-fn read(path: &Path) -> io::Result<Vec<u8>> {
-    use io::Read;
-    let mut content = Vec::new();
-    fs::File::open(path)?.take(MAX_CONFIG).read_to_end(&mut content)?;
-    Ok(content)
 }

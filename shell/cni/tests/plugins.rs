@@ -31,6 +31,7 @@ impl Place {
         let dirs = dirs.iter().map(|dir| self.path().join(dir));
         Cni::open(Config {
             conf_dir: self.path().join("net.d"),
+            wait_for_config: false,
             bin_dirs: dirs.collect(),
             state_dir: self.path().join("state"),
             patience: Duration::from_secs(seconds),
@@ -232,7 +233,7 @@ async fn a_plugin_has_an_environment_of_its_own() {
     let path = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
     let want = format!(
         "CNI_ARGS={args}\nCNI_COMMAND=ADD\nCNI_CONTAINERID=box\nCNI_IFNAME=eth0\n\
-         CNI_NETNS=/proc/self/ns/net\nCNI_PATH=DIR/missing:DIR/bin\nPATH={path}\n"
+         CNI_NETNS=/proc/self/ns/net\nCNI_PATH=DIR/missing:DIR/bin:DIR/state.bin\nPATH={path}\n"
     );
     assert_eq!(told, want);
     place.calls();
@@ -316,4 +317,19 @@ async fn status_ends_at_a_failure_and_gc_names_what_stays_to_all() {
     let shared = json!({"cniVersion": "1.1.0", "name": "net", "plugins": [{"type": "first"}]});
     place.configure("10-net.conflist", &shared);
     cni.collect_garbage().await.expect("nobody is called");
+}
+
+#[test]
+fn networks_of_podman_and_nerdctl_are_not_for_pods() {
+    let place = Place::new();
+    let network = |name: &str, bridge: &str| json!({"cniVersion": "0.4.0", "name": name, "plugins": [{"type": "bridge", "bridge": bridge}]});
+    place.configure("87-podman-bridge.conflist", &network("podman", "cni-podman0"));
+    place.configure("compose.conflist", &network("compose", "cni-podman1"));
+    let mut nerdctl = network("bridge", "nerdctl0");
+    nerdctl["nerdctlID"] = "17f29b07".into();
+    place.configure("nerdctl-bridge.conflist", &nerdctl);
+    let cni = place.cni(60);
+    assert_eq!(cni.network().unwrap(), None);
+    place.configure("pods.conflist", &network("pods", "cni0"));
+    assert_eq!(cni.network().unwrap().unwrap().name, "pods");
 }

@@ -13,6 +13,7 @@ mod images;
 mod network;
 mod service;
 mod streaming;
+mod unique_addresses;
 
 use std::fmt;
 use std::path::PathBuf;

@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 
 use crate::exec_sync::exec_sync;
 use crate::streaming::Request;
-use crate::{Inner, Runtime, cdi, events, unknown};
+use crate::{Inner, Runtime, cdi, events, unique_addresses, unknown};
 
 /// What RuntimeClasses may name as their handler: that of Pods without one, and what others call
 /// theirs that do just that.
@@ -102,7 +102,7 @@ impl RuntimeService for Runtime {
         let made =
             self.blocking(move |inner| inner.sandboxes.run_pod_sandbox(&wanted, netns)).await;
         let id = made.map_err(refused)?;
-        if own && let Err(error) = self.inner.network.connect(&self.inner, &id, config).await {
+        if own && let Err(error) = unique_addresses::connect(&self.inner, &id, config).await {
             // What stays connected is undone when the sandbox is found to be gone.
             self.stop_pod_sandbox(&id).await.ok();
             let gone = id.clone();
@@ -336,7 +336,7 @@ fn create(inner: &Inner, sandbox: &str, mut config: ContainerConfig) -> Result<S
         Ok((image.image.clone(), volume.rootfs))
     });
     let image_volumes = image_volumes.collect::<Result<_, _>>()?;
-    let edits = cdi::edits(&inner.cdi_dirs, &config.cdi_devices)?;
+    let edits = cdi::edits(&inner.cdi_dirs, &config)?;
     config.image.image_ref = image_ref(&config.image.user_specified_image, &image);
     config.image.image = image.id;
     let request = CreateContainer {

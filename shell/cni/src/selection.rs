@@ -1,0 +1,69 @@
+//! Reads the Pod network from the configuration directory, and logs when the choice changes.
+
+use std::fs;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use knarr_cni_protocol::{List, candidates, container_engine};
+use tracing::{info, warn};
+
+use crate::CniError;
+
+/// The longest configuration that is read, in bytes.
+const MAX_CONFIG: u64 = 1 << 20;
+/// Networks of container engines that are skipped; more are an error.
+const MAX_SKIPPED: usize = 1024;
+
+/// The files that were looked at.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Selection {
+    chosen: Option<PathBuf>,
+    /// Each with the container engine that it belongs to.
+    skipped: Vec<(PathBuf, &'static str)>,
+}
+
+impl Selection {
+    /// Takes the place of the previous selection, and logs what is new.
+    pub(crate) fn replace(self, previous: &mut Self) {
+        for (file, engine) in self.skipped.iter().filter(|it| !previous.skipped.contains(it)) {
+            warn!(file = %file.display(), "not using a CNI network of {engine} for Pods");
+        }
+        match &self.chosen {
+            chosen if *chosen == previous.chosen => {}
+            Some(file) => info!(file = %file.display(), "new Pods use this CNI configuration"),
+            None => info!("the CNI configuration for Pods was removed"),
+        }
+        *previous = self;
+    }
+}
+
+/// The first network of a directory that is not a container engine's.
+pub(crate) fn select(dir: &Path) -> Result<(Option<List>, Selection), CniError> {
+    let mut selection = Selection::default();
+    let entries = match fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok((None, selection)),
+        entries => entries.map_err(|error| CniError::Config(dir.to_owned(), error.into()))?,
+    };
+    let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
+    for name in candidates(names.collect()) {
+        let path = dir.join(&name);
+        let content = read(&path).map_err(|error| CniError::Config(path.clone(), error.into()))?;
+        let Some(engine) = container_engine(&content) else {
+            let list = List::decode(&name, &content);
+            let list = list.map_err(|refused| CniError::Config(path.clone(), refused.into()))?;
+            return Ok((Some(list), Selection { chosen: Some(path), ..selection }));
+        };
+        if selection.skipped.len() == MAX_SKIPPED {
+            let why = format!("more than {MAX_SKIPPED} networks of container engines come first");
+            return Err(CniError::Config(path, why.into()));
+        }
+        selection.skipped.push((path, engine));
+    }
+    Ok((None, selection))
+}
+
+fn read(path: &Path) -> io::Result<Vec<u8>> {
+    let mut content = Vec::new();
+    fs::File::open(path)?.take(MAX_CONFIG).read_to_end(&mut content)?;
+    Ok(content)
+}
