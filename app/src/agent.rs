@@ -322,7 +322,7 @@ impl Joining {
             shutdown_grace_periods: flags.resources.shutdown_grace_periods()?,
             log_rotation: log_rotation(flags),
             cluster_dns: ClusterDns { servers, domain: facts.domain },
-            resolv_conf: flags.dns.resolv_conf.clone(),
+            resolv_conf: dns.resolv_conf.clone(),
             address,
             second_address,
             port: flags.node_port,
@@ -412,6 +412,7 @@ fn container_runtime(
 
 fn runtime_config(flags: &NodeFlags, paths: &NodePaths) -> knarr_runtime::Config {
     let mut cni = lifecycle::cni_config(paths);
+    cni.wait_for_config = flags.wait_for_cni;
     cni.bin_dirs.clone_from(&flags.cni_bin_dir);
     cni.conf_dir = flags.cni_conf_dir.clone().unwrap_or(cni.conf_dir);
     knarr_runtime::Config {

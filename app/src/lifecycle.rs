@@ -99,6 +99,13 @@ pub(crate) async fn node_ready(server: &Arc<Server>, name: &str) -> Result<(), F
             if is_ready(&node) {
                 return Ok(());
             }
+            // A CNI provider is installed through the API, so `up` must not wait for it.
+            if not_ready(&node).contains(knarr_cni::NOT_INITIALIZED) {
+                crate::process::say(format_args!(
+                    "Node {name} is NotReady until it has a CNI provider."
+                ));
+                return Ok(());
+            }
             notify::status(&format!("node {name} is not ready: {}", not_ready(&node)));
         }
     }
@@ -189,6 +196,7 @@ pub(crate) async fn down(flags: DownFlags) -> Result<(), Fatal> {
 pub(crate) fn cni_config(node: &NodePaths) -> knarr_cni::Config {
     knarr_cni::Config {
         conf_dir: node.cni.clone(),
+        wait_for_config: false,
         bin_dirs: Vec::new(),
         state_dir: node.state.join("cni"),
         patience: knarr_cni::PATIENCE,

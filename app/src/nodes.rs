@@ -178,6 +178,7 @@ impl Invitation<'_> {
             ("--seccomp-default", node.seccomp_default),
             ("--selinux", node.selinux),
             ("--share-images", node.share_images),
+            ("--wait-for-cni", node.wait_for_cni),
             ("--wireguard", node.wireguard),
         ] {
             command.args(is_on.then_some(flag));

@@ -17,6 +17,7 @@ mod csi;
 mod custom_kinds;
 mod deploy;
 mod device_plugins;
+mod dns;
 mod docs;
 mod dra;
 mod endpoints;

@@ -100,8 +100,11 @@ impl DevicePlugin for Plugin {
         let container_responses = requests.into_iter().map(|own| {
             let ids = own.devices_ids.join(",");
             println!("Allocate {ids}");
+            let cdi = ("cdi.k8s.io/test".to_owned(), "test.io/thing=cdi".to_owned());
+            let variable = if ids == "nvidia" { "NVIDIA_VISIBLE_DEVICES" } else { "THINGS" };
             ContainerAllocateResponse {
-                envs: [("THINGS".to_owned(), ids)].into(),
+                annotations: (ids == "cdi").then_some(cdi).into_iter().collect(),
+                envs: [(variable.to_owned(), ids)].into(),
                 mounts: vec![Mount {
                     container_path: "/thing".to_owned(),
                     host_path: "/etc/hostname".to_owned(),

@@ -40,7 +40,7 @@ impl Client<'_> {
         let dns = zone.services().get(&Key::new("kube-system", "kube-dns"));
         let servers = dns.into_iter().flat_map(|dns| &dns.cluster_ips).map(ToString::to_string);
         let dns = ClusterDns { servers: servers.collect(), domain: zone.domain().to_string() };
-        let config = resolv_conf(&typed(&self.pod)?, &dns, "");
+        let config = resolv_conf(&typed(&self.pod)?, &dns, Default::default());
         let asks = |server: &String| config.lines().any(|it| it == format!("nameserver {server}"));
         let asks_cluster = dns.servers.iter().any(asks);
         if asks_cluster && let Some(refused) = self.may_not_ask()? {
