@@ -11,7 +11,7 @@ use alloc::vec;
 use alloc::vec::Vec;
 use core::net::IpAddr;
 
-use knarr_api::ip::{Cidr, Family};
+use knarr_api::ip::Family;
 use serde::Deserialize;
 
 use crate::chains::{any_address, digit, loopback};
@@ -197,7 +197,7 @@ fn frame(links: &str) -> Vec<Chain> {
         let rules = Family::ALL.into_iter().map(jump).collect();
         Chain { name: own.to_string(), base: Some((Purpose::Nat, hook, priority)), rules }
     }));
-    chains.push(no_foreign_sources(links));
+    chains.push(no_loopback_addresses(links));
     chains
 }
 
@@ -232,26 +232,20 @@ fn masquerade(family: Family) -> Vec<Rule> {
     ]
 }
 
-/// Before any address is translated, no packet from a Pod has a loopback address rightly, and none
-/// is from an address that is not behind its link: network policies go by those. (For IPv4 the link
-/// sees to that, `rp_filter`.)
-fn no_foreign_sources(links: &str) -> Chain {
+/// Before any address is translated, no packet from a Pod has a loopback address rightly.
+fn no_loopback_addresses(links: &str) -> Chain {
     let rule = |family, matches: Vec<Statement>| {
         let from_pod = [Statement::Family(family), Statement::FromLinks(links.to_string())];
         let drop = Statement::Go(Verdict::Drop);
         from_pod.into_iter().chain(matches).chain([drop]).collect::<Rule>()
     };
     let of_loopback = |side| Statement::Range(side, Sense::Is, loopback(Family::V4));
-    // Who looks whether an address is free has none yet.
-    let none = Cidr::new(any_address(Family::V6), 128).expect("128 bits are an address");
-    let has_address = Statement::Range(Side::Source, Sense::IsNot, none);
     Chain {
         name: "filter-prerouting".to_string(),
         base: Some((Purpose::Filter, Hook::Prerouting, -110)),
         rules: vec![
             rule(Family::V4, vec![of_loopback(Side::Source)]),
             rule(Family::V4, vec![of_loopback(Side::Destination)]),
-            rule(Family::V6, vec![has_address, Statement::NoWayBack]),
         ],
     }
 }

@@ -168,11 +168,19 @@ pub enum TableKind {
     Tunnels,
     /// That of network policies.
     Policies,
+    /// That which checks the source addresses of Pods' packets.
+    Sources,
 }
 
 impl TableKind {
     /// All of them.
-    pub const ALL: [Self; 4] = [Self::Services, Self::HostPorts, Self::Tunnels, Self::Policies];
+    pub const ALL: [Self; 5] =
+        [Self::Services, Self::HostPorts, Self::Tunnels, Self::Policies, Self::Sources];
+
+    /// Whether network policies depend on the table.
+    pub fn enforces_policies(self) -> bool {
+        matches!(self, Self::Policies | Self::Sources)
+    }
 
     /// The sets and maps of the table.
     pub fn sets(self) -> impl Iterator<Item = Set> {
@@ -182,6 +190,7 @@ impl TableKind {
             Self::HostPorts => matches!(role, Role::HostPorts | Role::Hairpin),
             Self::Tunnels => matches!(role, Role::TunnelPort | Role::FarNodes),
             Self::Policies => *role >= Role::IsolatedIngress,
+            Self::Sources => false,
         };
         let roles = ROLES.iter().map(|(role, _)| *role).filter(has);
         roles.flat_map(|role| Family::ALL.map(|family| Set { role, family }))

@@ -3,6 +3,7 @@
 
 mod cluster_policies;
 mod golden;
+mod host;
 mod host_ports;
 mod model;
 mod policies;
