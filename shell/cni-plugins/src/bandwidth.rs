@@ -111,7 +111,9 @@ fn add(call: &Call) -> Result<Success, Failure> {
     }
     if let Some(limit) = &limits.egress {
         let name = ifb_name(&call.network, &call.container);
+        let mac = crate::container::new_mac()?;
         let size = |out: &mut Messages| {
+            out.put(link::MAC, &mac);
             out.put(link::MTU, &outer.mtu.to_ne_bytes());
             // Packets wait in the bucket, not before it.
             out.put(link::QUEUE, &[0; 4]);

@@ -122,7 +122,9 @@ fn ensure_vlan_link(
 /// The bridge, made if there is none.
 fn ensure_bridge(host: &mut Space, config: &BridgeConfig) -> Result<Link, Failure> {
     let (name, mtu) = (&*config.bridge, config.link.mtu);
-    let size = |out: &mut Messages| {
+    let mac = crate::container::new_mac()?;
+    let own = |out: &mut Messages| {
+        out.put(link::MAC, &mac);
         if mtu != 0 {
             out.put(link::MTU, &mtu.to_ne_bytes());
         }
@@ -132,7 +134,7 @@ fn ensure_bridge(host: &mut Space, config: &BridgeConfig) -> Result<Link, Failur
             out.put(VLAN_FILTERING, &[1]);
         }
     };
-    match host.make((name, "bridge"), 0, size, filters) {
+    match host.make((name, "bridge"), 0, own, filters) {
         Ok(()) | Err(Errno::EXIST) => {}
         made => made.map_err(during(format!("failed to create bridge {name:?}")))?,
     }

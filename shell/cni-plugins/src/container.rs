@@ -37,7 +37,8 @@ pub(crate) fn make_veth(
     mtu: u32,
     mac: &str,
 ) -> Result<(Link, Link), Failure> {
-    let mac = if mac.is_empty() { None } else { Some(read_mac(mac)?) };
+    let mac = if mac.is_empty() { new_mac()? } else { read_mac(mac)? };
+    let host_mac = new_mac()?;
     loop {
         let peer = random_name()?;
         let size = |out: &mut knarr_net::nfnetlink::Messages| {
@@ -48,13 +49,14 @@ pub(crate) fn make_veth(
         let fd = host.fd();
         let own = |out: &mut knarr_net::nfnetlink::Messages| {
             size(out);
-            mac.iter().for_each(|mac| out.put(link::MAC, mac));
+            out.put(link::MAC, &mac);
         };
         let other = |out: &mut knarr_net::nfnetlink::Messages| {
             out.nest(1, |out| {
                 out.raw(&[0; 16]);
                 out.text(link::NAME, &peer);
                 out.put(link::NETNS, &fd.to_ne_bytes());
+                out.put(link::MAC, &host_mac);
                 size(out);
             });
         };
@@ -68,6 +70,11 @@ pub(crate) fn make_veth(
         host.set(&format!("ipv6/conf/{peer}/accept_ra"), "0").ok();
         return Ok((outer, container.link(name)?));
     }
+}
+
+/// A MAC for the request that creates a link on the host: udev replaces one that the kernel chose.
+pub(crate) fn new_mac() -> Result<Vec<u8>, Failure> {
+    knarr_net::random_mac().map(Vec::from).map_err(|error| error.to_string().into())
 }
 
 /// A name that no link has, most likely.

@@ -2,10 +2,12 @@
 
 use std::net::IpAddr;
 
+use futures_util::TryStreamExt;
+use knarr_netplan::links::LinkSpec;
 use netlink_packet_route::address::AddressAttribute;
-use rtnetlink::LinkBridge;
 
-use crate::veth::{NetError, Network, add_address, during, find, lost, up};
+use crate::links::host_prefix;
+use crate::veth::{NetError, Network, during, find};
 
 impl Network {
     /// Makes a link (a bridge without ports) that holds exactly these addresses, so that packets
@@ -14,22 +16,16 @@ impl Network {
     /// # Errors
     /// [`NetError`].
     pub async fn anchor(&self, link: &str, addresses: &[IpAddr]) -> Result<(), NetError> {
-        if find(&self.host, link).await?.is_none() {
-            let made = self.host.link().add(LinkBridge::new(link).build()).execute().await;
-            made.map_err(during(format!("make link {link}")))?;
+        self.forget(link).await;
+        if let Some(existing) = find(&self.host, link).await? {
+            self.drop_addresses(existing.index, addresses).await?;
         }
-        let (index, _) = find(&self.host, link).await?.ok_or_else(|| lost(link))?;
-        self.drop_addresses(index, addresses).await?;
-        for address in addresses {
-            let bits = if address.is_ipv4() { 32 } else { 128 };
-            add_address(&self.host, index, *address, bits).await?;
-        }
-        up(&self.host, link).await
+        let addresses = addresses.iter().map(|ip| (*ip, host_prefix(*ip))).collect();
+        self.keep_bridge(link, LinkSpec { addresses, ..LinkSpec::default() }).await
     }
 
     /// Takes away the addresses of an earlier life.
     async fn drop_addresses(&self, index: u32, kept: &[IpAddr]) -> Result<(), NetError> {
-        use futures_util::TryStreamExt;
         let mut found = self.host.address().get().set_link_index_filter(index).execute();
         while let Some(message) = found.try_next().await.map_err(during("list addresses"))? {
             let is_kept = message.attributes.iter().any(

@@ -4,12 +4,22 @@
 //! route to each over the host end, and the Pod's default gateway is a link-local address that no
 //! machine has (its neighbour entry is permanent and names the host end's MAC). Nothing is bridged,
 //! no machine-wide setting is touched, and every link carries the instance's name.
+//!
+//! What is written is also kept: other programs flush tables and reconfigure links. Links are
+//! reconciled by [`Network::reconcile_links`]; the owner of a table waits on its [`TableWatch`],
+//! and the owner of routes on a [`RouteWatch`]. Repairs are reported through [`HostNetwork`].
 
 mod anchor;
 mod bridge;
 mod conntrack;
+mod filter_legacy;
+mod filter_nft;
+mod firewall;
+mod host;
 mod ipam;
 mod lent;
+mod links;
+mod monitor;
 mod namespace;
 pub mod nfnetlink;
 mod nft;
@@ -18,20 +28,26 @@ mod packet;
 mod probe;
 mod routes;
 mod service_route;
+mod ruleset;
 mod signature;
+mod table_watch;
 mod tunnel;
 mod veth;
 mod wireguard;
 
 pub use bridge::Seat;
 pub use conntrack::Conntrack;
+pub use firewall::HostFirewall;
+pub use host::{HostNetwork, Notice};
 pub use ipam::{Pool, PoolError, Subnet};
+pub use links::random_mac;
 pub use namespace::{Namespace, inside};
 pub use nfnetlink::NetfilterError;
 pub use nft::Table;
 pub use nss::use_builtin_nss;
 pub use packet::{DhcpSocket, EthernetLink, NearSocket, Resolution, ResolutionSocket};
 pub use probe::Scratch;
-pub use routes::RoutesChanged;
+pub use routes::{RouteWatch, RoutesChanged};
 pub use signature::sign_segments;
+pub use table_watch::TableWatch;
 pub use veth::{Attachment, NetError, Network};

@@ -9,8 +9,8 @@ use std::os::fd::OwnedFd;
 
 use rustix::io::Errno;
 use rustix::net::{
-    AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType, netlink, recv, send,
-    socket_with, sockopt,
+    AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType, bind, getsockname,
+    netlink, recv, send, socket_with, sockopt,
 };
 
 /// Length of a message's header, and of netfilter's own behind it.
@@ -50,6 +50,13 @@ pub enum NetfilterError {
     Refused(u32, Errno),
     /// The kernel's answer got lost; what holds now is unknown.
     Unanswered,
+}
+
+impl NetfilterError {
+    /// The cause alone, which stays the same from one attempt to the next.
+    pub(crate) fn errno_text(&self) -> String {
+        std::error::Error::source(self).map_or_else(|| self.to_string(), ToString::to_string)
+    }
 }
 
 impl std::error::Error for NetfilterError {
@@ -191,16 +198,36 @@ pub fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     })
 }
 
-/// The messages of a datagram: (type, sequence, what follows the header).
-fn messages(mut bytes: &[u8]) -> impl Iterator<Item = (u16, u32, &[u8])> {
+/// One message of a datagram.
+pub(crate) struct Message<'a> {
+    pub(crate) kind: u16,
+    sequence: u32,
+    /// In a notification, the port of the socket whose request caused it.
+    pub(crate) port: u32,
+    /// What follows the header.
+    pub(crate) body: &'a [u8],
+}
+
+/// The messages of a datagram.
+pub(crate) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Message<'_>> {
     std::iter::from_fn(move || {
         let (head, _) = bytes.split_first_chunk::<HEADER>()?;
         let length = u32::from_ne_bytes([head[0], head[1], head[2], head[3]]) as usize;
         let body = bytes.get(HEADER..length)?;
         bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
         let sequence = u32::from_ne_bytes([head[8], head[9], head[10], head[11]]);
-        Some((u16::from_ne_bytes([head[4], head[5]]), sequence, body))
+        let port = u32::from_ne_bytes([head[12], head[13], head[14], head[15]]);
+        Some(Message { kind: u16::from_ne_bytes([head[4], head[5]]), sequence, port, body })
     })
+}
+
+/// A non-blocking netlink socket with room for large answers.
+pub(crate) fn open_socket(protocol: Option<Protocol>) -> Result<OwnedFd, NetfilterError> {
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let kind = (AddressFamily::NETLINK, SocketType::RAW);
+    let fd = socket_with(kind.0, kind.1, flags, protocol).map_err(NetfilterError::Socket)?;
+    sockopt::set_socket_recv_buffer_size_force(&fd, ANSWERS).map_err(NetfilterError::Socket)?;
+    Ok(fd)
 }
 
 /// A socket to netfilter, in the network namespace of the thread that opened it.
@@ -239,11 +266,17 @@ impl Socket {
     }
 
     fn to(protocol: Option<Protocol>, header: usize) -> Result<Self, NetfilterError> {
-        let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-        let kind = (AddressFamily::NETLINK, SocketType::RAW);
-        let fd = socket_with(kind.0, kind.1, flags, protocol).map_err(NetfilterError::Socket)?;
-        sockopt::set_socket_recv_buffer_size_force(&fd, ANSWERS).map_err(NetfilterError::Socket)?;
-        Ok(Self { fd, room: 0, header })
+        Ok(Self { fd: open_socket(protocol)?, room: 0, header })
+    }
+
+    /// The socket's netlink port; it gets one if it has sent nothing yet.
+    pub(crate) fn port(&self) -> Result<u32, NetfilterError> {
+        let port = || Ok(netlink::SocketAddrNetlink::try_from(getsockname(&self.fd)?)?.pid());
+        let bound = port().and_then(|known| match known {
+            0 => bind(&self.fd, &netlink::SocketAddrNetlink::new(0, 0)).and_then(|()| port()),
+            _ => Ok(known),
+        });
+        bound.map_err(NetfilterError::Socket)
     }
 
     /// Sends messages at once and reads what comes back; whatever is no answer goes to `each`.
@@ -290,7 +323,7 @@ impl Socket {
                 Err(errno) => return Err(NetfilterError::Socket(errno)),
             };
             let mut done = false;
-            for (kind, sequence, body) in messages(&buffer[..length]) {
+            for Message { kind, sequence, body, .. } in messages(&buffer[..length]) {
                 match kind {
                     NLMSG_ERROR | NLMSG_DONE => {
                         let code = body.first_chunk().map_or(0, |code| i32::from_ne_bytes(*code));
@@ -323,7 +356,8 @@ mod tests {
             inner.put(2, &[7]);
         });
         written.end();
-        let (kind, sequence, body) = messages(written.bytes()).next().expect("one message");
+        let Message { kind, sequence, body, .. } =
+            messages(written.bytes()).next().expect("one message");
         assert_eq!((kind, sequence), (0x0a03, 0));
         let outer: Vec<_> = attributes(&body[FAMILY_HEADER..]).collect();
         assert_eq!(outer[0], (3, &b"chain\0"[..]));

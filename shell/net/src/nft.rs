@@ -7,10 +7,11 @@ use knarr_netplan::sets::{Set, Shape, TableKind};
 use knarr_netplan::{Cidr, Delta, Family};
 
 use crate::nfnetlink::{F_APPEND, F_CREATE, Messages, NetfilterError, Socket};
+use crate::table_watch::{TableWatch, Transaction};
 
-const SUBSYSTEM: u16 = 10;
+pub(crate) const SUBSYSTEM: u16 = 10;
 /// `NFPROTO_INET`: both families in one table.
-const INET: u8 = 1;
+pub(crate) const INET: u8 = 1;
 /// Elements of one message stay below what an attribute's length can say.
 const MAX_LIST: usize = 60 << 10;
 /// Clients that are remembered at the same time, in each family.
@@ -46,6 +47,7 @@ pub struct Table {
     name: String,
     kind: TableKind,
     socket: Socket,
+    watch: Option<TableWatch>,
 }
 
 impl Table {
@@ -60,8 +62,20 @@ impl Table {
             TableKind::HostPorts => "-host-ports",
             TableKind::Tunnels => "-tunnels",
             TableKind::Policies => "-policies",
+            TableKind::Sources => "-sources",
         };
-        Ok(Self { name: format!("knarr-{instance}{rest}"), kind, socket: Socket::open()? })
+        let name = format!("knarr-{instance}{rest}");
+        Ok(Self { name, kind, socket: Socket::open()?, watch: None })
+    }
+
+    /// Watches for changes by other programs, from the next replacement or removal on. Call it
+    /// within a Tokio runtime, in the table's namespace.
+    ///
+    /// # Errors
+    /// [`NetfilterError::Socket`].
+    pub fn watch(&mut self) -> Result<TableWatch, NetfilterError> {
+        let watch = TableWatch::open(&self.name, self.kind, self.socket.port()?)?;
+        Ok(self.watch.insert(watch).clone())
     }
 
     /// Replaces the whole table, whatever it was. Packets meet the old or the new one.
@@ -70,7 +84,7 @@ impl Table {
     /// [`NetfilterError`]; what was there stays, unless the answer got lost.
     pub fn replace(&mut self, everything: &Delta) -> Result<(), NetfilterError> {
         let kind = self.kind;
-        self.transact(|batch| {
+        self.transact(Transaction::Replace(everything), |batch| {
             batch.table(NEW_TABLE, F_CREATE);
             batch.table(DELETE_TABLE, 0);
             batch.table(NEW_TABLE, F_CREATE);
@@ -87,7 +101,7 @@ impl Table {
         if delta.is_empty() {
             return Ok(());
         }
-        self.transact(|batch| batch.delta(delta))
+        self.transact(Transaction::Change(delta), |batch| batch.delta(delta))
     }
 
     /// Removes the table, if it is there.
@@ -95,19 +109,27 @@ impl Table {
     /// # Errors
     /// [`NetfilterError`].
     pub fn remove(&mut self) -> Result<(), NetfilterError> {
-        self.transact(|batch| {
+        self.transact(Transaction::Remove, |batch| {
             batch.table(NEW_TABLE, F_CREATE);
             batch.table(DELETE_TABLE, 0);
         })
     }
 
-    fn transact(&mut self, fill: impl FnOnce(&mut Batch<'_>)) -> Result<(), NetfilterError> {
+    fn transact(
+        &mut self,
+        write: Transaction<'_>,
+        fill: impl FnOnce(&mut Batch<'_>),
+    ) -> Result<(), NetfilterError> {
         let mut batch = Batch { table: &self.name, out: Messages::default(), sets: 0 };
         batch.out.begin_batch(SUBSYSTEM);
         fill(&mut batch);
         batch.out.end_batch(SUBSYSTEM);
         let out = batch.out;
-        self.socket.exchange(&out, |_| {})
+        let mut commit = || self.socket.exchange(&out, |_| {});
+        match &self.watch {
+            Some(watch) => watch.record(write, commit),
+            None => commit(),
+        }
     }
 }
 
@@ -279,7 +301,7 @@ fn put_verdict(out: &mut Messages, verdict: &Verdict) {
 }
 
 /// One expression of a rule.
-fn expression(out: &mut Messages, name: &str, attributes: impl FnOnce(&mut Messages)) {
+pub(crate) fn expression(out: &mut Messages, name: &str, attributes: impl FnOnce(&mut Messages)) {
     out.nest(1, |out| {
         out.text(1, name);
         out.nest(2, attributes);

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use knarr_api::ip::Cidr;
+use knarr_netplan::links::Sysctl;
 use netlink_packet_route::address::AddressAttribute;
 use netlink_packet_route::link::{LinkAttribute, LinkLayerType};
 use nix::libc;
@@ -100,11 +101,7 @@ impl Network {
     /// # Errors
     /// [`NetError`].
     pub fn forward_from(&self, link: &str) -> Result<(), NetError> {
-        let set =
-            |path: String| std::fs::write(&path, "1").map_err(during(format!("write {path}")));
-        set(format!("/proc/sys/net/ipv4/conf/{link}/forwarding"))?;
-        let insist = format!("/proc/sys/net/ipv6/conf/{link}/force_forwarding");
-        if std::path::Path::new(&insist).exists() { set(insist) } else { Ok(()) }
+        self.keep_sysctls(link, &[Sysctl::ForwardV4, Sysctl::ForwardV6])
     }
 }
 

@@ -10,12 +10,16 @@ use knarr_netplan::{PodRoute, RoutePlan, Way};
 use netlink_packet_route::address::AddressAttribute;
 use netlink_packet_route::route::{
     RouteAddress, RouteAttribute, RouteIp6Tunnel, RouteIp6TunnelFlags, RouteIpTunnel,
-    RouteLwEnCapType, RouteLwTunnelEncap, RouteMessage, RouteProtocol, RouteScope, RouteType,
+    RouteLwEnCapType, RouteLwTunnelEncap, RouteMessage, RouteMetric, RouteProtocol, RouteScope,
+    RouteType,
 };
 use nix::net::if_::if_indextoname;
 use rtnetlink::RouteMessageBuilder;
 
-use crate::veth::{NetError, Network, during};
+use crate::links::{host_prefix, read_link};
+use crate::monitor::{KernelChange, Monitor};
+use crate::veth::{NetError, Network, during, find};
+use crate::{tunnel, wireguard};
 
 /// The protocol number of our routes (`ip route show proto 107`): `k`.
 const PROTOCOL: RouteProtocol = RouteProtocol::Other(b'k');
@@ -29,6 +33,41 @@ pub struct RoutesChanged {
     pub added: usize,
     /// Routes that are no more.
     pub removed: usize,
+}
+
+/// Tells the owner of the routes to other nodes when to compare them with the kernel's.
+#[derive(Debug)]
+pub struct RouteWatch(Monitor);
+
+impl RouteWatch {
+    /// Subscribes in the calling thread's network namespace.
+    ///
+    /// # Errors
+    /// [`NetError`].
+    pub fn open() -> Result<Self, NetError> {
+        Monitor::routes().map(Self).map_err(during("subscribe to route changes"))
+    }
+
+    /// Waits until routes, or the links and addresses that they depend on, may have changed. Safe
+    /// to cancel.
+    pub async fn changed(&mut self) {
+        let matters = |change| match change {
+            // The kernel removes the IPv4 routes of a link or an address without a notification.
+            KernelChange::Link | KernelChange::AddressRemoved => true,
+            // A virtual IP is a deprecated address, and is renewed all the time.
+            KernelChange::AddressAdded { deprecated } => !deprecated,
+            KernelChange::Route { protocol, prefix } => {
+                protocol == u8::from(PROTOCOL) || prefix == 0
+            }
+            _ => false,
+        };
+        self.0.next(matters).await;
+    }
+
+    /// Routes had to be restored: the next comparison waits longer if that keeps happening.
+    pub fn count_repair(&mut self) {
+        self.0.count_repair();
+    }
 }
 
 /// The instance's letters as a number.
@@ -88,6 +127,58 @@ impl Network {
         Ok(done)
     }
 
+    /// The routes in which the kernel differs from a plan: missing ones, and ones too many.
+    ///
+    /// # Errors
+    /// [`NetError`].
+    pub async fn drifted_pod_routes(
+        &self,
+        instance: &str,
+        plan: &RoutePlan,
+    ) -> Result<Vec<PodRoute>, NetError> {
+        let (tunnel, wireguard) = (tunnel::link_name(instance), wireguard::link_name(instance));
+        let links = Links {
+            tunnel: find(&self.host, &tunnel).await?.map(|link| link.index),
+            wireguard: find(&self.host, &wireguard).await?.map(|link| link.index),
+        };
+        let present = self.pod_routes(metric(instance), links).await?;
+        let present: BTreeSet<PodRoute> = present.into_iter().map(|(route, _)| route).collect();
+        Ok(plan.routes.symmetric_difference(&present).copied().collect())
+    }
+
+    /// The MTUs of the way out of this machine, for the families of these addresses. The kernel is
+    /// asked for the route to an arbitrary address, so that a VPN's routing rules count.
+    pub(crate) async fn uplink_mtus(&self, addresses: &[IpAddr]) -> Vec<u32> {
+        let mut mtus = Vec::new();
+        for address in addresses {
+            let bits = host_prefix(*address);
+            let request = match address {
+                IpAddr::V4(_) => RouteMessageBuilder::<Ipv4Addr>::new()
+                    .destination_prefix(Ipv4Addr::new(192, 0, 2, 255), bits)
+                    .build(),
+                IpAddr::V6(_) => RouteMessageBuilder::<Ipv6Addr>::new()
+                    .destination_prefix(Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1), bits)
+                    .build(),
+            };
+            // An error means that the family has no way out.
+            let Ok(Some(route)) = self.host.route().get(request).execute().try_next().await else {
+                continue;
+            };
+            let links: Vec<u32> = links_of(&route).collect();
+            for link in links {
+                mtus.extend(self.mtu_at(link).await);
+            }
+            mtus.extend(route_mtu(&route));
+        }
+        mtus
+    }
+
+    /// The MTU of the link with this index, unless it is gone.
+    pub(crate) async fn mtu_at(&self, index: u32) -> Option<u32> {
+        let link = self.host.link().get().match_index(index).execute().try_next().await.ok()??;
+        Some(read_link(&link).2.mtu)
+    }
+
     /// Has nothing leave in the clear for Pods of the cluster's ranges, until it is known who has
     /// them: packets that are encrypted already go on.
     ///
@@ -143,7 +234,7 @@ impl Network {
             .collect())
     }
 
-    async fn routes_where(
+    pub(crate) async fn routes_where(
         &self,
         wanted: impl Fn(&RouteMessage) -> bool,
     ) -> Result<Vec<RouteMessage>, NetError> {
@@ -178,6 +269,18 @@ impl Network {
             self.forward_from(&name.to_string_lossy())
         })
     }
+}
+
+/// The MTU that a route has of its own.
+fn route_mtu(route: &RouteMessage) -> Option<u32> {
+    let metrics = route.attributes.iter().filter_map(|attribute| match attribute {
+        RouteAttribute::Metrics(metrics) => Some(metrics),
+        _ => None,
+    });
+    metrics.flatten().find_map(|metric| match metric {
+        RouteMetric::Mtu(mtu) => Some(*mtu),
+        _ => None,
+    })
 }
 
 /// The links by which a route leaves.

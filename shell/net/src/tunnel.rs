@@ -4,33 +4,51 @@
 
 use std::net::IpAddr;
 
-use futures_util::TryStreamExt;
 use knarr_api::ip::Cidr;
+use knarr_netplan::links::{DEFAULT_MTU, LinkSpec};
 use knarr_netplan::sets::TableKind;
 use knarr_netplan::{RoutePlan, TUNNEL_PORT, tunnel_rules};
-use netlink_packet_route::link::LinkAttribute;
-use rtnetlink::{LinkUnspec, LinkVxlan};
+use rtnetlink::LinkVxlan;
 
+use crate::host::lock;
+use crate::links::{KeptLink, host_prefix, router_sysctls};
 use crate::nfnetlink::NetfilterError;
 use crate::nft::Table;
-use crate::veth::{NetError, Network, add_address, during, find, forward, lost};
+use crate::table_watch::TableWatch;
+use crate::veth::{NetError, Network, during, find, lost};
 use crate::wireguard;
 
 /// What it takes to wrap a packet: IPv6, UDP and VXLAN headers.
 const OVERHEAD: u32 = 40 + 8 + 8;
-/// Of links that do not say.
-const ETHERNET: u32 = 1500;
 
-/// Changes the table of packet rules that guard the link.
-fn rules(
-    instance: &str,
-    change: impl FnOnce(&mut Table) -> Result<(), NetfilterError>,
-) -> Result<(), NetError> {
-    let table = Table::open(instance, TableKind::Tunnels);
-    table.and_then(|mut table| change(&mut table)).map_err(during("guard the tunnel"))
+pub(crate) fn link_name(instance: &str) -> String {
+    format!("kn{instance}vx")
 }
 
 impl Network {
+    /// Watches the table that [`Self::set_pod_routes`] writes for tunnels.
+    ///
+    /// # Errors
+    /// [`NetError`].
+    pub fn watch_tunnel_rules(&self, instance: &str) -> Result<TableWatch, NetError> {
+        let table = Table::open(instance, TableKind::Tunnels);
+        let watch = table.and_then(|table| lock(&self.tunnel_table).insert(table).watch());
+        watch.map_err(during("watch the tunnel's rules"))
+    }
+
+    /// Changes the table of packet rules that guard the link.
+    fn tunnel_rules(
+        &self,
+        instance: &str,
+        change: impl FnOnce(&mut Table) -> Result<(), NetfilterError>,
+    ) -> Result<(), NetError> {
+        let changed = match &mut *lock(&self.tunnel_table) {
+            Some(watched) => change(watched),
+            None => Table::open(instance, TableKind::Tunnels).and_then(|mut new| change(&mut new)),
+        };
+        changed.map_err(during("guard the tunnel"))
+    }
+
     /// Makes the link if the plan has somebody behind it, and else removes it. Its index. What the
     /// node itself sends there is from the first address of its Pods' ranges, which no Pod has.
     ///
@@ -41,60 +59,55 @@ impl Network {
         instance: &str,
         plan: &RoutePlan,
     ) -> Result<Option<u32>, NetError> {
-        let (name, links) = (format!("kn{instance}vx"), self.host.link());
+        let (name, links) = (link_name(instance), self.host.link());
         // Nobody may use it before the rules that guard it are in force, nor after.
         let guard = tunnel_rules(plan, &format!("kn{instance}"), &wireguard::link_name(instance));
         if let Some(guard) = &guard {
-            rules(instance, |table| table.replace(guard))?;
+            self.tunnel_rules(instance, |table| table.replace(guard))?;
         }
         if !plan.has_tunnels() {
             self.detach(&name).await?;
             if guard.is_none() {
-                rules(instance, Table::remove)?;
+                self.tunnel_rules(instance, Table::remove)?;
             }
             return Ok(None);
         }
         if find(&self.host, &name).await?.is_none() {
+            // It has no MAC, so udev has none to replace.
             let link = LinkVxlan::new(&name, 0).collect_metadata(true).learning(false).gpe();
             let made = links.add(link.port(TUNNEL_PORT).build()).execute().await;
             made.map_err(during(format!("make the tunnel {name}")))?;
         }
-        let (index, _) = find(&self.host, &name).await?.ok_or_else(|| lost(&name))?;
-        self.bring_up((index, &name), OVERHEAD, plan).await?;
-        Ok(Some(index))
+        self.bring_up(&name, OVERHEAD, plan).await.map(Some)
     }
 
-    /// Has a link take packets that it wraps with so many bytes.
+    /// Has a link take packets that it wraps with so many bytes; its index.
     pub(crate) async fn bring_up(
         &self,
-        (index, name): (u32, &str),
+        name: &str,
         overhead: u32,
         plan: &RoutePlan,
-    ) -> Result<(), NetError> {
-        let mtu = self.mtu_of(&plan.own).await? - overhead;
-        let up = LinkUnspec::new_with_index(index).mtu(mtu).up().build();
-        let done = self.host.link().set(up).execute().await;
-        done.map_err(during(format!("bring {name} up")))?;
-        forward(name, plan.own_pods.iter().any(|pods| pods.network().is_ipv6()))?;
-        for pods in &plan.own_pods {
-            let bits = if pods.network().is_ipv4() { 32 } else { 128 };
-            add_address(&self.host, index, pods.network(), bits).await?;
-        }
-        Ok(())
+    ) -> Result<u32, NetError> {
+        let own = || plan.own_pods.iter().map(Cidr::network);
+        let spec = LinkSpec {
+            up: true,
+            mtu: Some(self.mtu_of(&plan.own).await?.saturating_sub(overhead)),
+            addresses: own().map(|address| (address, host_prefix(address))).collect(),
+            sysctls: router_sysctls(own()),
+            ..LinkSpec::default()
+        };
+        self.keep(name, KeptLink { spec, ..KeptLink::default() }).await?;
+        Ok(find(&self.host, name).await?.ok_or_else(|| lost(name))?.index)
     }
 
     /// The largest packet that leaves by the link with one of these addresses.
-    async fn mtu_of(&self, own: &[IpAddr]) -> Result<u32, NetError> {
+    ///
+    /// # Errors
+    /// [`NetError`].
+    pub async fn mtu_of(&self, own: &[IpAddr]) -> Result<u32, NetError> {
         let ranges = self.links_of_ranges().await?;
         let is_own = |(_, range): &&(u32, Cidr)| own.iter().any(|own| range.contains(*own));
-        let Some((index, _)) = ranges.iter().find(is_own) else { return Ok(ETHERNET) };
-        let mut found = self.host.link().get().match_index(*index).execute();
-        let link = found.try_next().await.map_err(during("look at a link"))?;
-        let mut attributes = link.into_iter().flat_map(|link| link.attributes);
-        let mtu = attributes.find_map(|attribute| match attribute {
-            LinkAttribute::Mtu(mtu) => Some(mtu),
-            _ => None,
-        });
-        Ok(mtu.unwrap_or(ETHERNET))
+        let Some((index, _)) = ranges.iter().find(is_own) else { return Ok(DEFAULT_MTU) };
+        Ok(self.mtu_at(*index).await.unwrap_or(DEFAULT_MTU))
     }
 }

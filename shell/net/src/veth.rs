@@ -4,21 +4,28 @@ use std::fmt;
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsRawFd;
-use std::path::Path;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
 
 use futures_util::TryStreamExt;
+use knarr_netplan::links::{DEFAULT_MTU, LinkSpec, LinkState, Mac, Sysctl, link_mtu};
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::address::AddressHeaderFlags;
-use netlink_packet_route::link::LinkAttribute;
+use netlink_packet_route::link::{InfoData, InfoVeth, LinkAttribute};
 use netlink_packet_route::neighbour::NeighbourState;
 use rtnetlink::{AddressAddRequest, Handle, LinkUnspec, LinkVeth, RouteMessageBuilder};
 
+use crate::host::HostNetwork;
+use crate::links::{KeptLink, Origin, host_prefix, random_mac, read_link, router_sysctls};
 use crate::namespace::enter;
+use crate::nft::Table;
 
 /// The gateways that Pods believe in; no machine has them.
 const GATEWAY_V4: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
 const GATEWAY_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
-const INSIDE: &str = "eth0";
+/// The name of a link in a Pod, or in a further node.
+pub(crate) const INSIDE: &str = "eth0";
 
 /// What went wrong, and while doing what.
 #[derive(Debug)]
@@ -56,10 +63,53 @@ pub struct Attachment {
     pub addresses: Vec<IpAddr>,
 }
 
+/// The Pod's side of a veth pair.
+#[derive(Clone, Debug)]
+pub(crate) struct PodEnd {
+    netns: PathBuf,
+    /// The path may name a process, and its id may be reused.
+    inode: u64,
+    mac: Mac,
+    addresses: Vec<IpAddr>,
+}
+
+impl PodEnd {
+    fn new(netns: &Path, mac: Mac, addresses: &[IpAddr]) -> Result<Self, NetError> {
+        let inode = netns.metadata().map_err(during(format!("open {}", netns.display())))?.ino();
+        Ok(Self { netns: netns.to_owned(), inode, mac, addresses: addresses.to_vec() })
+    }
+
+    /// Whether the Pod's namespace is still there.
+    pub(crate) fn exists(&self) -> bool {
+        self.netns.metadata().is_ok_and(|file| file.ino() == self.inode)
+    }
+
+    /// The host's side.
+    fn host_end(self, mac: Mac, mtu: u32) -> KeptLink {
+        let spec = LinkSpec {
+            up: true,
+            mac: Some(mac),
+            mtu: Some(mtu),
+            peers: self.addresses.iter().map(|address| (*address, self.mac)).collect(),
+            sysctls: router_sysctls(self.addresses.iter().copied()),
+            ..LinkSpec::default()
+        };
+        KeptLink { spec, origin: Origin::Pod(self) }
+    }
+}
+
+pub(crate) fn open_namespace(netns: &Path) -> Result<File, NetError> {
+    File::open(netns).map_err(during(format!("open {}", netns.display())))
+}
+
 /// The links of this node.
 #[derive(Clone)]
 pub struct Network {
     pub(crate) host: Handle,
+    pub(crate) shared: Arc<HostNetwork>,
+    /// The table that guards tunnels, once it is watched.
+    pub(crate) tunnel_table: Arc<Mutex<Option<Table>>>,
+    pod_mtu: Option<u32>,
 }
 
 impl Network {
@@ -70,7 +120,14 @@ impl Network {
     pub fn open() -> Result<Self, NetError> {
         let (connection, host, _) = rtnetlink::new_connection().map_err(during("open netlink"))?;
         tokio::spawn(connection);
-        Ok(Self { host })
+        let shared = HostNetwork::current();
+        Ok(Self { host, shared, tunnel_table: Arc::default(), pod_mtu: None })
+    }
+
+    /// Sets the MTU of new Pods; with `None` each gets the uplink's MTU of that moment.
+    #[must_use]
+    pub fn with_pod_mtu(self, pod_mtu: Option<u32>) -> Self {
+        Self { pod_mtu, ..self }
     }
 
     /// Connects a Pod's network namespace, named by a path. Safe to repeat.
@@ -87,38 +144,73 @@ impl Network {
 
     async fn connect(&self, netns: &Path, want: &Attachment) -> Result<(), NetError> {
         self.detach(&want.link).await?;
-        let inside = File::open(netns).map_err(during(format!("open {}", netns.display())))?;
-        let peer = format!("p{}", &want.link[..want.link.len().min(14)]);
-        let links = self.host.link();
-        links
-            .add(LinkVeth::new(&want.link, &peer).build())
-            .execute()
-            .await
-            .map_err(during(format!("make link {}", want.link)))?;
-        let (outer, mac) = find(&self.host, &want.link).await?.ok_or_else(|| lost(&want.link))?;
-        let (inner, inner_mac) = find(&self.host, &peer).await?.ok_or_else(|| lost(&peer))?;
-        let moved = LinkUnspec::new_with_index(inner).setns_by_fd(inside.as_raw_fd()).build();
-        links.set(moved).execute().await.map_err(during("move a link into a Pod"))?;
-        links
-            .set(LinkUnspec::new_with_index(outer).up().build())
-            .execute()
-            .await
-            .map_err(during("bring a link up"))?;
-        refuse_strangers(&want.link)?;
-        forward(&want.link, want.addresses.iter().any(IpAddr::is_ipv6))?;
-        within(inside, {
-            let addresses = want.addresses.clone();
-            move |handle| Box::pin(set_up_inside(handle, peer, addresses, mac))
-        })
-        .await?;
-        for address in &want.addresses {
-            neighbour(&self.host, outer, *address, &inner_mac).await?;
-            self.route(outer, *address).await?;
-        }
-        Ok(())
+        let mtu = match self.pod_mtu {
+            Some(mtu) => link_mtu([mtu], &want.addresses),
+            None => link_mtu(self.uplink_mtus(&want.addresses).await, &want.addresses),
+        };
+        let pod = PodEnd::new(netns, random_mac()?, &want.addresses)?;
+        let link = pod.clone().host_end(random_mac()?, mtu);
+        self.create_pod_link(&want.link, &link.spec, &pod).await?;
+        self.keep(&want.link, link).await
     }
 
-    async fn route(&self, link: u32, address: IpAddr) -> Result<(), NetError> {
+    /// Takes over the link of a running Pod from an earlier process, or makes it if it is gone.
+    ///
+    /// Both ends' neighbour entries are rewritten: earlier releases let udev replace the MACs.
+    ///
+    /// # Errors
+    /// [`NetError`].
+    pub async fn adopt(&self, netns: &Path, want: &Attachment) -> Result<(), NetError> {
+        let Some(LinkState { mac: Some(mac), mtu, .. }) = find(&self.host, &want.link).await?
+        else {
+            return self.attach(netns, want).await;
+        };
+        let addresses = want.addresses.clone();
+        let pod_mac = within(open_namespace(netns)?, move |handle| {
+            Box::pin(async move {
+                let link = find(&handle, INSIDE).await?.ok_or_else(|| lost(INSIDE))?;
+                for address in addresses {
+                    neighbour(&handle, link.index, gateway(address), &mac).await?;
+                }
+                link.mac.ok_or_else(|| lost(INSIDE))
+            })
+        });
+        let pod = PodEnd::new(netns, pod_mac.await?, &want.addresses)?;
+        self.keep(&want.link, pod.host_end(mac, mtu)).await
+    }
+
+    /// Creates the veth pair and configures the Pod's side.
+    pub(crate) async fn create_pod_link(
+        &self,
+        name: &str,
+        spec: &LinkSpec,
+        pod: &PodEnd,
+    ) -> Result<(), NetError> {
+        let inside = open_namespace(&pod.netns)?;
+        let mac = spec.mac.expect("a Pod's link has a MAC");
+        let mtu = spec.mtu.unwrap_or(DEFAULT_MTU);
+        self.create_veth((name, mac), (&inside, pod.mac), mtu).await?;
+        strict_reverse_path(name)?;
+        let addresses = pod.addresses.clone();
+        within(inside, move |handle| Box::pin(set_up_inside(handle, addresses, mac))).await
+    }
+
+    /// Creates a veth pair whose other end is [`INSIDE`] of another namespace from the start, where
+    /// the host's udev and network manager never see it. This end is up.
+    pub(crate) async fn create_veth(
+        &self,
+        (name, mac): (&str, Mac),
+        (netns, peer_mac): (&File, Mac),
+        mtu: u32,
+    ) -> Result<(), NetError> {
+        let peer = LinkUnspec::new_with_name(INSIDE).address(peer_mac.to_vec()).mtu(mtu);
+        let peer = InfoVeth::Peer(peer.setns_by_fd(netns.as_raw_fd()).build());
+        let veth = LinkVeth::new(name, INSIDE).set_info_data(InfoData::Veth(peer));
+        let veth = veth.address(mac.to_vec()).mtu(mtu).up().build();
+        self.host.link().add(veth).execute().await.map_err(during(format!("make link {name}")))
+    }
+
+    pub(crate) async fn route(&self, link: u32, address: IpAddr) -> Result<(), NetError> {
         let route = match address {
             IpAddr::V4(v4) => RouteMessageBuilder::<Ipv4Addr>::new()
                 .destination_prefix(v4, 32)
@@ -140,8 +232,7 @@ impl Network {
     /// # Errors
     /// [`NetError`].
     pub fn route_loopback(&self, link: &str) -> Result<(), NetError> {
-        let path = format!("/proc/sys/net/ipv4/conf/{link}/route_localnet");
-        std::fs::write(&path, "1").map_err(during(format!("write {path}")))
+        self.keep_sysctls(link, &[Sysctl::RouteLocalnet])
     }
 
     /// Removes a Pod's link, and its routes with it. Safe to repeat.
@@ -149,7 +240,8 @@ impl Network {
     /// # Errors
     /// [`NetError`].
     pub async fn detach(&self, link: &str) -> Result<(), NetError> {
-        let Some((index, _)) = find(&self.host, link).await? else { return Ok(()) };
+        self.forget(link).await;
+        let Some(LinkState { index, .. }) = find(&self.host, link).await? else { return Ok(()) };
         let gone = self.host.link().del(index).execute().await;
         gone.map_err(during(format!("remove link {link}")))
     }
@@ -159,8 +251,8 @@ impl Network {
     /// # Errors
     /// [`NetError`].
     pub async fn loopback(&self, netns: &Path) -> Result<(), NetError> {
-        let inside = File::open(netns).map_err(during(format!("open {}", netns.display())))?;
-        within(inside, |handle| Box::pin(async move { up(&handle, "lo").await })).await
+        within(open_namespace(netns)?, |handle| Box::pin(async move { up(&handle, "lo").await }))
+            .await
     }
 
     /// Names of the links that begin with `prefix`.
@@ -184,39 +276,18 @@ pub(crate) fn lost(link: &str) -> NetError {
     during::<Source>(format!("find link {link}"))("it is gone".into())
 }
 
-/// Takes from a link only what is from an address that is behind it: network policies go by those.
-/// (IPv6 has no such setting: packet rules see to it, `netplan::host_ports`.)
-fn refuse_strangers(link: &str) -> Result<(), NetError> {
+/// A second line of defence for the time when the table of [`knarr_netplan::source_rules`] is gone.
+/// It is not reconciled: systemd overwrites it on every new link.
+fn strict_reverse_path(link: &str) -> Result<(), NetError> {
     let path = format!("/proc/sys/net/ipv4/conf/{link}/rp_filter");
     std::fs::write(&path, "1").map_err(during(format!("write {path}")))
 }
 
-/// Lets packets in from one link be forwarded; other links keep their setting.
-pub(crate) fn forward(link: &str, v6: bool) -> Result<(), NetError> {
-    for family in if v6 { &["ipv4", "ipv6"][..] } else { &["ipv4"] } {
-        let path = format!("/proc/sys/net/{family}/conf/{link}/forwarding");
-        std::fs::write(&path, "1").map_err(during(format!("write {path}")))?;
-    }
-    // IPv6 looks at the machine's setting only, except where a link may insist (Linux 6.17).
-    let insist = format!("/proc/sys/net/ipv6/conf/{link}/force_forwarding");
-    if v6 && Path::new(&insist).exists() {
-        std::fs::write(&insist, "1").map_err(during(format!("write {insist}")))?;
-    }
-    Ok(())
-}
-
-/// Index and MAC of a link.
-pub(crate) async fn find(handle: &Handle, name: &str) -> Result<Option<(u32, Vec<u8>)>, NetError> {
+/// A link's index, MAC, MTU and whether it is up.
+pub(crate) async fn find(handle: &Handle, name: &str) -> Result<Option<LinkState>, NetError> {
     let mut found = handle.link().get().match_name(name.to_owned()).execute();
     match found.try_next().await {
-        Ok(None) => Ok(None),
-        Ok(Some(link)) => {
-            let mac = link.attributes.into_iter().find_map(|attribute| match attribute {
-                LinkAttribute::Address(mac) => Some(mac),
-                _ => None,
-            });
-            Ok(Some((link.header.index, mac.unwrap_or_default())))
-        }
+        Ok(link) => Ok(link.map(|link| read_link(&link).2)),
         Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == -libc_enodev() => {
             Ok(None)
         }
@@ -229,14 +300,14 @@ fn libc_enodev() -> i32 {
     rustix::io::Errno::NODEV.raw_os_error()
 }
 
-pub(crate) type Job = std::pin::Pin<Box<dyn Future<Output = Result<(), NetError>>>>;
+pub(crate) type Job<T> = std::pin::Pin<Box<dyn Future<Output = Result<T, NetError>>>>;
 
 /// Runs a job with netlink inside a network namespace: on a thread of its own, since a thread that
 /// has entered a namespace is of no use to anybody else.
-pub(crate) async fn within(
+pub(crate) async fn within<T: Send + 'static>(
     netns: File,
-    job: impl FnOnce(Handle) -> Job + Send + 'static,
-) -> Result<(), NetError> {
+    job: impl FnOnce(Handle) -> Job<T> + Send + 'static,
+) -> Result<T, NetError> {
     let (send, done) = tokio::sync::oneshot::channel();
     std::thread::spawn(move || {
         let run = || {
@@ -259,28 +330,29 @@ pub(crate) async fn within(
 }
 
 pub(crate) async fn up(handle: &Handle, name: &str) -> Result<(), NetError> {
-    let (index, _) = find(handle, name).await?.ok_or_else(|| lost(name))?;
+    let index = find(handle, name).await?.ok_or_else(|| lost(name))?.index;
     let up = LinkUnspec::new_with_index(index).up().build();
     handle.link().set(up).execute().await.map_err(during(format!("bring {name} up")))
 }
 
 async fn set_up_inside(
     handle: Handle,
-    peer: String,
     addresses: Vec<IpAddr>,
-    gateway_mac: Vec<u8>,
+    gateway_mac: Mac,
 ) -> Result<(), NetError> {
     up(&handle, "lo").await?;
-    let (index, _) = find(&handle, &peer).await?.ok_or_else(|| lost(&peer))?;
-    let named = LinkUnspec::new_with_index(index).name(INSIDE).build();
-    handle.link().set(named).execute().await.map_err(during("name a link"))?;
     up(&handle, INSIDE).await?;
+    let index = find(&handle, INSIDE).await?.ok_or_else(|| lost(INSIDE))?.index;
     for address in addresses {
-        let bits = if address.is_ipv4() { 32 } else { 128 };
-        add_address(&handle, index, address, bits).await?;
-        default_route(&handle, index, address, gateway_mac.clone()).await?;
+        add_address(&handle, index, address, host_prefix(address)).await?;
+        default_route(&handle, index, address, gateway_mac).await?;
     }
     Ok(())
+}
+
+/// The gateway of a Pod with this address.
+fn gateway(address: IpAddr) -> IpAddr {
+    if address.is_ipv4() { GATEWAY_V4.into() } else { GATEWAY_V6.into() }
 }
 
 /// Gives a link an address, at once of use.
@@ -305,14 +377,14 @@ pub(crate) fn adding(handle: &Handle, link: u32, address: IpAddr, prefix: u8) ->
 }
 
 /// Names the MAC behind an address for good, so that nobody ever has to ask for it.
-async fn neighbour(
+pub(crate) async fn neighbour(
     handle: &Handle,
     link: u32,
     address: IpAddr,
     mac: &[u8],
 ) -> Result<(), NetError> {
     let entry = handle.neighbours().add(link, address).link_layer_address(mac);
-    let added = entry.state(NeighbourState::Permanent).execute().await;
+    let added = entry.state(NeighbourState::Permanent).replace().execute().await;
     added.map_err(during(format!("add the neighbour entry of {address}")))
 }
 
@@ -320,9 +392,9 @@ async fn default_route(
     handle: &Handle,
     link: u32,
     address: IpAddr,
-    mac: Vec<u8>,
+    mac: Mac,
 ) -> Result<(), NetError> {
-    let gateway: IpAddr = if address.is_ipv4() { GATEWAY_V4.into() } else { GATEWAY_V6.into() };
+    let gateway = gateway(address);
     neighbour(handle, link, gateway, &mac).await?;
     let route = match gateway {
         IpAddr::V4(gateway) => RouteMessageBuilder::<Ipv4Addr>::new()

@@ -9,7 +9,7 @@ use rtnetlink::LinkWireguard;
 use rustix::io::Errno;
 
 use crate::nfnetlink::{F_ACK, F_DUMP, Messages, NetfilterError, Socket, attributes};
-use crate::veth::{NetError, Network, during, find, lost};
+use crate::veth::{NetError, Network, during, find};
 
 /// What it takes to encrypt a packet: IPv6, UDP and WireGuard's own headers.
 const OVERHEAD: u32 = 40 + 8 + 32;
@@ -206,10 +206,8 @@ impl Network {
         let Some(peers) = &plan.peers else {
             return self.detach(&name).await.map(|()| None);
         };
-        let (index, _) = find(&self.host, &name).await?.ok_or_else(|| lost(&name))?;
         let set = Device::open(&name).and_then(|mut device| device.set_peers(peers));
         set.map_err(during(format!("tell {name} of other nodes")))?;
-        self.bring_up((index, &name), OVERHEAD, plan).await?;
-        Ok(Some(index))
+        self.bring_up(&name, OVERHEAD, plan).await.map(Some)
     }
 }

@@ -7,5 +7,6 @@ mod namespaces;
 mod near;
 mod nft;
 mod routes;
+mod table_watch;
 mod veth;
 mod wireguard;

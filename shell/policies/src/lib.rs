@@ -3,8 +3,10 @@
 //! `core/netplan` plans the table ([`Policies`]). Pods are known by the API, but the node tells of
 //! their sandboxes ([`SandboxEvent`]): a new Pod starts its containers when the rules for its
 //! addresses are in force, and these stay until its sandbox has stopped. Without policies there is
-//! no table. When the node's agent ends, the rules stay. Policies that are too large for a node are
-//! told of in the log and by Events.
+//! no table. A table that another program changes is loaded again.
+//!
+//! When the node's agent ends, the rules stay. Policies that are too large for a node are told of
+//! in the log and by Events.
 
 mod pods;
 
@@ -76,6 +78,7 @@ pub async fn run(
     mut drain: watch::Receiver<bool>,
 ) -> Result<(), NetfilterError> {
     let mut enforcer = Enforcer::open(&config.instance)?;
+    let table = enforcer.table.watch()?;
     let mut complaints = Complaints::new(client.clone(), &config.node_name);
     let (send, mut items) = mpsc::channel(MAX_ITEMS);
     let mut reflectors = JoinSet::new();
@@ -106,6 +109,7 @@ pub async fn run(
                 }
             }
             Some(event) = sandboxes.recv() => enforcer.handle(event),
+            () = table.drifted() => enforcer.loaded = Loaded::Unknown,
             () = retry => {}
             _ = drain.wait_for(|drain| *drain) => return Ok(()),
         }

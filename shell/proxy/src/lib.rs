@@ -83,6 +83,7 @@ pub async fn run(
     mut drain: watch::Receiver<bool>,
 ) -> Result<(), ProxyError> {
     let mut proxy = Proxy::open(&config).map_err(ProxyError::Netfilter)?;
+    let table = proxy.watch().map_err(ProxyError::Netfilter)?;
     let mut pages = JoinSet::new();
     let told = proxy.told();
     for (address, path) in [(config.healthz, pages::HEALTHZ), (config.metrics, pages::METRICS)] {
@@ -113,6 +114,7 @@ pub async fn run(
                 }
                 proxy.commit().await;
             }
+            () = table.drifted() => proxy.reload().await,
             () = retry => proxy.commit().await,
             () = drained(&mut drain) => return Ok(()),
         }

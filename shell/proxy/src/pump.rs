@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use knarr_api::Resource;
-use knarr_net::{Conntrack, NetfilterError, Table};
+use knarr_net::{Conntrack, NetfilterError, Table, TableWatch};
 use knarr_netplan::sets::TableKind;
 use knarr_netplan::{Config, Key, LocalEndpoints, NodeTable, Protocol, Rules, Services, stale};
 use knarr_reconcile::Change;
@@ -75,6 +75,19 @@ impl Proxy {
             health_ports: BTreeMap::new(),
             told: Arc::default(),
         })
+    }
+
+    /// Watches the table for changes by other programs.
+    pub(crate) fn watch(&mut self) -> Result<TableWatch, NetfilterError> {
+        self.table.watch()
+    }
+
+    /// Loads the whole table again. UDP flows that began without it were not translated and would
+    /// stay so, which is why every Service counts as changed.
+    pub(crate) async fn reload(&mut self) {
+        self.loaded = false;
+        self.changed.extend(self.services.iter().map(|(key, _)| key.clone()));
+        self.commit().await;
     }
 
     /// What it tells about itself.

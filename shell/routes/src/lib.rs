@@ -1,6 +1,7 @@
 //! The way to other nodes' Pods: Nodes in, routes out, as `core/netplan` plans them.
 //!
-//! When this ends the routes stay: packets go on without it.
+//! Routes that the kernel or another program removes are restored. When this ends the routes stay:
+//! packets go on without it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -11,8 +12,8 @@ use knarr_api::ObjectKey;
 use knarr_api::ip::Cidr;
 use knarr_client::{Client, ClientError, PatchType};
 use knarr_driver::{Scope, reflect};
-use knarr_net::{NetError, Network};
-use knarr_netplan::{LINKS, NodeTable, POD_ROUTERS, PublicKey, WIREGUARD_KEY};
+use knarr_net::{HostNetwork, NetError, Network, RouteWatch};
+use knarr_netplan::{LINKS, NodeTable, POD_ROUTERS, PodRoute, PublicKey, RoutePlan, WIREGUARD_KEY};
 use serde_json::{Value, json};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -62,6 +63,12 @@ struct Routes {
     key: Option<PublicKey>,
     /// Whether the kernel has the routes as they are.
     done: bool,
+    /// The plan that was carried out last, and the uplink's MTU at that time.
+    applied: Option<(RoutePlan, u32)>,
+    /// Routes that were found changed and are not restored yet.
+    drifted: Vec<PodRoute>,
+    /// The last failure, which is not logged again at each retry.
+    failure: String,
     started: Instant,
 }
 
@@ -113,6 +120,7 @@ pub async fn run(
     let mut reflectors = JoinSet::new();
     reflectors.spawn(reflect(client.clone(), Scope::all(NodeTable::NODES), Arc::default(), send));
     let network = Network::open()?;
+    let (mut kernel, table) = (RouteWatch::open()?, network.watch_tunnel_rules(&config.instance)?);
     let key = match config.encryption {
         Encryption::None => None,
         Encryption::WireGuard => Some(network.wireguard(&config.instance).await?),
@@ -125,6 +133,9 @@ pub async fn run(
         client,
         told: String::new(),
         done: false,
+        applied: None,
+        drifted: Vec::new(),
+        failure: String::new(),
         started: Instant::now(),
     };
     loop {
@@ -143,6 +154,20 @@ pub async fn run(
                 routes.done = false;
                 routes.commit().await;
             }
+            () = kernel.changed(), if routes.done => {
+                if let Err(error) = routes.compare().await {
+                    warn!(%error, "failed to compare the routes to other nodes with the kernel's");
+                    routes.done = false;
+                }
+                if !routes.drifted.is_empty() {
+                    kernel.count_repair();
+                }
+                routes.commit().await;
+            }
+            () = table.drifted() => {
+                routes.done = false;
+                routes.commit().await;
+            }
             () = tokio::time::sleep(RETRY), if waits => routes.commit().await,
             () = drained(&mut drain) => return Ok(()),
         }
@@ -152,13 +177,61 @@ pub async fn run(
 impl Routes {
     /// Carries out what has come in, once everything there is has been told.
     async fn commit(&mut self) {
-        if self.done || !self.nodes.is_synced() || !self.says_key().await {
+        if self.done || !self.nodes.is_synced() {
             return;
         }
-        match self.sync().await {
-            Ok(links) => self.done = self.says_routers(&links).await,
-            Err(error) => warn!(%error, "routes to other nodes could not be changed"),
+        match self.try_commit().await {
+            Ok(()) => self.failure.clear(),
+            Err(error) if error.to_string() == self.failure => {}
+            Err(error) => {
+                warn!(%error, "failed to change the routes to other nodes; will retry");
+                self.failure = error.to_string();
+            }
         }
+    }
+
+    async fn try_commit(&mut self) -> Result<(), NetError> {
+        self.restore_key().await?;
+        if self.says_key().await {
+            let links = self.sync().await?;
+            self.done = self.says_routers(&links).await;
+        }
+        Ok(())
+    }
+
+    /// Recreates a WireGuard link that was deleted. Its key went with it.
+    async fn restore_key(&mut self) -> Result<(), NetError> {
+        let Some(known) = self.key else { return Ok(()) };
+        let key = self.network.wireguard(&self.config.instance).await?;
+        if key != known {
+            HostNetwork::current().restored("the WireGuard link, with a new key");
+            (self.key, self.done) = (Some(key), false);
+        }
+        Ok(())
+    }
+
+    /// The ranges that links lead to, the plan for them, and the uplink's MTU.
+    async fn plan(&self) -> Result<(Vec<Cidr>, (RoutePlan, u32)), NetError> {
+        let links = self.network.neighbourhoods().await?;
+        let mut plan = self.nodes.routes(&self.config.node_name, &links);
+        plan.encrypt(&self.config.cluster_cidrs);
+        let mtu = self.network.mtu_of(&plan.own).await?;
+        Ok((links, (plan, mtu)))
+    }
+
+    /// Finds out whether a commit is needed after the kernel's state has changed. It writes no
+    /// route itself, so the notifications of a commit end here.
+    async fn compare(&mut self) -> Result<(), NetError> {
+        self.restore_key().await?;
+        let (links, wanted) = self.plan().await?;
+        if self.applied.as_ref() != Some(&wanted) {
+            self.done = false;
+            return Ok(());
+        }
+        self.drifted = self.network.drifted_pod_routes(&self.config.instance, &wanted.0).await?;
+        self.done &= self.drifted.is_empty();
+        self.follow_uplinks(&wanted.0.own, &links).await;
+        Ok(())
     }
 
     /// Whether the Node says the key that this node has, or that it has none: by that all others
@@ -196,20 +269,28 @@ impl Routes {
 
     /// Changes the routes; the ranges that links lead to.
     async fn sync(&mut self) -> Result<Vec<Cidr>, NetError> {
-        let links = self.network.neighbourhoods().await?;
-        let mut plan = self.nodes.routes(&self.config.node_name, &links);
-        plan.encrypt(&self.config.cluster_cidrs);
+        let (links, (plan, mtu)) = self.plan().await?;
         let done = self.network.set_pod_routes(&self.config.instance, &plan).await?;
         if done.added + done.removed > 0 {
             info!(added = done.added, removed = done.removed, "routes to other nodes' Pods");
         }
-        if let Err(error) = self.network.forward_from_uplinks(&plan.own).await {
+        if let [first, rest @ ..] = &std::mem::take(&mut self.drifted)[..] {
+            let more =
+                if rest.is_empty() { String::new() } else { format!(" and {} more", rest.len()) };
+            HostNetwork::current().restored(&format!("routes to other nodes: {first}{more}"));
+        }
+        self.follow_uplinks(&plan.own, &links).await;
+        self.applied = Some((plan, mtu));
+        Ok(links)
+    }
+
+    async fn follow_uplinks(&mut self, own: &[IpAddr], links: &[Cidr]) {
+        if let Err(error) = self.network.forward_from_uplinks(own).await {
             warn!(%error, "packets from other machines may not reach Pods");
         }
-        if !plan.own.is_empty() {
-            self.tell(&links).await;
+        if !own.is_empty() {
+            self.tell(links).await;
         }
-        Ok(links)
     }
 
     /// Has the Node say where its links lead, for those who ask which way packets take. A link to

@@ -1,33 +1,40 @@
 //! Ports of the node that lead to sandboxes of the built-in network (`hostPort`).
 //!
 //! What leads where is in the sandboxes' configurations, so that a runtime which begins anew finds
-//! it. The packet rules are there only as long as a sandbox has such a port, or any has an IPv6
-//! address: they also see to it that a sandbox sends nothing from others' addresses.
+//! it. The packet rules are there only as long as a sandbox has such a port.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use knarr_net::{Conntrack, NetfilterError, Pool, Table};
+use knarr_net::{Conntrack, NetfilterError, Pool, Table, TableWatch};
 use knarr_netplan::sets::TableKind;
 use knarr_netplan::{Delta, HostPort, HostPorts, Protocol, host_ports, outdated};
 use knarr_oci::cri::PodSandboxConfig;
 use knarr_sandbox::Runtime;
-use tracing::warn;
 
 /// The rules of one node.
 pub(crate) struct PortRules {
     /// What the names of Pods' links begin with.
     links: String,
     state: Mutex<State>,
+    pub(crate) watch: TableWatch,
 }
 
 struct State {
     ports: HostPorts,
-    /// Whether a sandbox has had an IPv6 address.
-    has_v6: bool,
+    /// The ports and addresses of the sandboxes that have host ports.
+    sandboxes: BTreeMap<String, (Vec<HostPort>, Vec<IpAddr>)>,
     table: Table,
-    /// Whether the kernel has the rules as they are.
-    loaded: bool,
+    loaded: Loaded,
+}
+
+/// What the kernel has.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Loaded {
+    Unknown,
+    Nothing,
+    Table,
 }
 
 fn ports_of(config: &PodSandboxConfig) -> Vec<HostPort> {
@@ -37,84 +44,103 @@ fn ports_of(config: &PodSandboxConfig) -> Vec<HostPort> {
 
 impl PortRules {
     pub(crate) fn open(instance: &str) -> Result<Self, NetfilterError> {
-        let table = Table::open(instance, TableKind::HostPorts)?;
-        let state = State { ports: HostPorts::default(), has_v6: false, table, loaded: false };
-        Ok(Self { links: format!("kn{instance}"), state: Mutex::new(state) })
+        let mut table = Table::open(instance, TableKind::HostPorts)?;
+        let watch = table.watch()?;
+        let (ports, sandboxes) = Default::default();
+        let state = Mutex::new(State { ports, sandboxes, table, loaded: Loaded::Unknown });
+        Ok(Self { links: format!("kn{instance}"), state, watch })
     }
 
-    /// Takes up the ports of the sandboxes that are there.
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes up the ports of the sandboxes that are there. [`Self::ensure`] loads them.
     pub(crate) fn restore(&self, sandboxes: &Runtime, pool: &Pool) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state();
         for id in sandboxes.list_pod_sandbox().into_iter().map(|sandbox| sandbox.id) {
             if let Ok((config, _)) = sandboxes.config_and_netns(&id) {
-                let addresses = pool.of(&id);
-                state.has_v6 |= addresses.iter().any(IpAddr::is_ipv6);
-                state.ports.add(&id, &ports_of(&config), &addresses);
+                state.add(&id, ports_of(&config), &pool.of(&id));
             }
         }
-        if let Err(error) = state.load(&self.links) {
-            warn!(%error, "ports of the node do not lead to Pods");
+    }
+
+    /// Another program has changed the table.
+    pub(crate) fn invalidate(&self) {
+        self.state().loaded = Loaded::Unknown;
+    }
+
+    /// Loads the table unless the kernel has it.
+    pub(crate) fn ensure(&self) -> Result<(), NetfilterError> {
+        let mut state = self.state();
+        if state.loaded != Loaded::Unknown {
+            return Ok(());
         }
+        state.load(&self.links)?;
+        state.sandboxes.values().try_for_each(|(ports, addresses)| forget_flows(ports, addresses))
     }
 
-    /// Takes nothing from a sandbox that is not from one of these addresses, which it is to have.
-    pub(crate) fn guard(&self, addresses: &[IpAddr]) -> Result<(), NetfilterError> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        state.has_v6 |= addresses.iter().any(IpAddr::is_ipv6);
-        if state.loaded || !state.has_v6 { Ok(()) } else { state.load(&self.links) }
+    /// Whether some of a sandbox's ports are reached from the node's loopback address.
+    pub(crate) fn is_at_loopback(&self, sandbox: &str) -> bool {
+        let state = self.state();
+        let mut ports = state.sandboxes.get(sandbox).into_iter().flat_map(|(ports, _)| ports);
+        ports.any(HostPort::is_at_loopback)
     }
 
-    /// Leads ports to a sandbox; whether some are reached from the node's loopback address.
+    /// Leads ports to a sandbox.
     pub(crate) fn add(
         &self,
         sandbox: &str,
         config: &PodSandboxConfig,
         addresses: &[IpAddr],
-    ) -> Result<bool, NetfilterError> {
+    ) -> Result<(), NetfilterError> {
         let ports = ports_of(config);
         if ports.is_empty() {
-            return Ok(false);
+            return Ok(());
         }
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        let delta = state.ports.add(sandbox, &ports, addresses);
+        let mut state = self.state();
+        let delta = state.add(sandbox, ports.clone(), addresses);
         state.commit(&delta, &self.links)?;
-        forget_flows(&ports, addresses)?;
-        Ok(ports.iter().any(HostPort::is_at_loopback))
+        forget_flows(&ports, addresses)
     }
 
     /// Leads nothing to a sandbox any more. Safe to repeat.
     pub(crate) fn remove(&self, sandbox: &str) -> Result<(), NetfilterError> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state();
+        state.sandboxes.remove(sandbox);
         let delta = state.ports.remove(sandbox);
         state.commit(&delta, &self.links)
     }
 }
 
 impl State {
+    fn add(&mut self, sandbox: &str, ports: Vec<HostPort>, addresses: &[IpAddr]) -> Delta {
+        if ports.is_empty() || addresses.is_empty() {
+            return Delta::default();
+        }
+        let delta = self.ports.add(sandbox, &ports, addresses);
+        self.sandboxes.insert(sandbox.to_owned(), (ports, addresses.to_vec()));
+        delta
+    }
+
     fn commit(&mut self, delta: &Delta, links: &str) -> Result<(), NetfilterError> {
         if delta.is_empty() {
             return Ok(());
         }
-        if self.loaded && !self.is_empty() {
-            let changed = self.table.change(delta);
-            self.loaded = changed.is_ok();
-            return changed;
+        let is_change = self.loaded == Loaded::Table && !self.ports.is_empty();
+        if is_change && self.table.change(delta).is_ok() {
+            return Ok(());
         }
         self.load(links)
     }
 
-    /// Whether the kernel needs no table.
-    fn is_empty(&self) -> bool {
-        self.ports.is_empty() && !self.has_v6
-    }
-
     fn load(&mut self, links: &str) -> Result<(), NetfilterError> {
-        self.loaded = false;
-        if self.is_empty() {
-            return self.table.remove();
-        }
-        self.table.replace(&self.ports.everything(links))?;
-        self.loaded = true;
+        self.loaded = Loaded::Unknown;
+        self.loaded = if self.ports.is_empty() {
+            self.table.remove().map(|()| Loaded::Nothing)?
+        } else {
+            self.table.replace(&self.ports.everything(links)).map(|()| Loaded::Table)?
+        };
         Ok(())
     }
 }

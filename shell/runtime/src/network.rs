@@ -9,8 +9,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use knarr_cni::{Cni, List, Wanted};
-use knarr_net::{Attachment, Network, Pool, PoolError, Subnet};
-use knarr_oci::cri::{NETWORK_READY, PodSandboxConfig, PodSandboxNetworkStatus, RuntimeCondition};
+use knarr_net::{Attachment, NetfilterError, Network, Pool, PoolError, Subnet, Table, TableWatch};
+use knarr_netplan::sets::TableKind;
+use knarr_netplan::source_rules;
+use knarr_oci::cri::{
+    NETWORK_READY, PodSandboxConfig, PodSandboxNetworkStatus, PodSandboxState, RuntimeCondition,
+};
 use serde_json::{Value, json};
 use tracing::{info, warn};
 
@@ -22,6 +26,8 @@ const BUILT_IN: &str = "knarr";
 const LINK: &str = "eth0";
 /// How long the connection of a sandbox that is no more may stay.
 const SWEEP_EVERY: Duration = Duration::from_secs(10);
+/// After a table could not be loaded.
+const RETRY: Duration = Duration::from_secs(1);
 
 type Why = Box<dyn std::error::Error + Send + Sync>;
 
@@ -32,8 +38,39 @@ pub(crate) struct PodNetwork {
     link_prefix: String,
     cni: Cni,
     host_ports: PortRules,
+    sources: SourceRules,
     addresses_dir: PathBuf,
     pool: Mutex<Pool>,
+}
+
+/// The table that lets a Pod of the built-in network send from its own addresses only.
+struct SourceRules {
+    links: String,
+    /// The table, and whether the kernel has it.
+    table: Mutex<(Table, bool)>,
+    watch: TableWatch,
+}
+
+impl SourceRules {
+    fn open(instance: &str) -> Result<Self, NetfilterError> {
+        let mut table = Table::open(instance, TableKind::Sources)?;
+        let watch = table.watch()?;
+        Ok(Self { links: format!("kn{instance}"), table: Mutex::new((table, false)), watch })
+    }
+
+    fn invalidate(&self) {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner).1 = false;
+    }
+
+    /// Loads the table unless the kernel has it.
+    fn ensure(&self) -> Result<(), NetfilterError> {
+        let (table, loaded) = &mut *self.table.lock().unwrap_or_else(PoisonError::into_inner);
+        if !*loaded {
+            table.replace(&source_rules(&self.links))?;
+            *loaded = true;
+        }
+        Ok(())
+    }
 }
 
 impl PodNetwork {
@@ -51,14 +88,53 @@ impl PodNetwork {
         if let Err(error) = cni.collect_garbage().await {
             warn!(%error, "what CNI plugins have of lost sandboxes stays");
         }
-        Ok(Self {
-            links: Network::open()?,
+        let this = Self {
+            links: Network::open()?.with_pod_mtu(config.pod_mtu),
             link_prefix: format!("kn{}", config.instance),
             cni,
             host_ports,
+            sources: SourceRules::open(&config.instance)?,
             addresses_dir,
             pool: Mutex::new(pool),
-        })
+        };
+        this.ensure_tables();
+        let all = sandboxes.list_pod_sandbox();
+        for sandbox in all.iter().filter(|sandbox| sandbox.state == PodSandboxState::Ready) {
+            if let Err(error) = this.adopt(sandboxes, &sandbox.id).await {
+                warn!(sandbox = sandbox.id, %error, "failed to take over a Pod's link");
+            }
+        }
+        Ok(this)
+    }
+
+    /// Takes over the built-in link of a running sandbox, if it has one.
+    async fn adopt(&self, sandboxes: &knarr_sandbox::Runtime, sandbox: &str) -> Result<(), Why> {
+        let addresses = self.pool().of(sandbox);
+        let netns = sandboxes.config_and_netns(sandbox)?.1.filter(|_| !addresses.is_empty());
+        let Some(netns) = netns else { return Ok(()) };
+        let want = Attachment { link: self.link(sandbox), addresses };
+        self.links.adopt(Path::new(&netns), &want).await?;
+        self.route_loopback(sandbox)
+    }
+
+    fn route_loopback(&self, sandbox: &str) -> Result<(), Why> {
+        if self.host_ports.is_at_loopback(sandbox) {
+            self.links.route_loopback(&self.link(sandbox))?;
+        }
+        Ok(())
+    }
+
+    /// Loads the tables that the kernel lacks; whether it has them all now.
+    fn ensure_tables(&self) -> bool {
+        // Sources first: earlier releases checked IPv6 sources in the other table.
+        let results =
+            [("sources", self.sources.ensure()), ("host ports", self.host_ports.ensure())];
+        for (table, result) in &results {
+            if let Err(error) = result {
+                warn!(table, %error, "failed to load an nftables table; will retry");
+            }
+        }
+        results.iter().all(|(_, result)| result.is_ok())
     }
 
     fn pool(&self) -> MutexGuard<'_, Pool> {
@@ -127,16 +203,14 @@ impl PodNetwork {
         if addresses.is_empty() {
             return Err("the node has no Pod address range (podCIDR) yet".into());
         }
-        self.host_ports.guard(&addresses)?;
+        // No Pod gets a link over which it could pass for another.
+        self.sources.ensure().map_err(|error| format!("load the source address rules: {error}"))?;
         let want = Attachment { link: self.link(sandbox), addresses };
         self.links.attach(netns, &want).await?;
         let (sandbox, config) = (sandbox.to_owned(), config.clone());
         blocking(inner, move |inner| {
-            let PodNetwork { links, host_ports, .. } = &inner.network;
-            if host_ports.add(&sandbox, &config, &want.addresses)? {
-                links.route_loopback(&want.link)?;
-            }
-            Ok(())
+            inner.network.host_ports.add(&sandbox, &config, &want.addresses)?;
+            inner.network.route_loopback(&sandbox)
         })
         .await
     }
@@ -196,11 +270,27 @@ pub(crate) async fn end_unconnected(inner: &Arc<Inner>) {
     }
 }
 
-/// Undoes, now and then, the connections of sandboxes that are no more; nobody waits for it.
+/// Undoes, now and then, the connections of sandboxes that are no more, and restores the tables
+/// when another program changes them; nobody waits for it.
 pub(crate) async fn tidy(inner: Arc<Inner>) {
+    let sweeping = async {
+        loop {
+            sweep(&inner).await;
+            tokio::time::sleep(SWEEP_EVERY).await;
+        }
+    };
+    tokio::join!(sweeping, restore_tables(&inner.network));
+}
+
+async fn restore_tables(network: &PodNetwork) {
     loop {
-        sweep(&inner).await;
-        tokio::time::sleep(SWEEP_EVERY).await;
+        // A sandbox's own change of a table may fail at any time.
+        let pause = if network.ensure_tables() { SWEEP_EVERY } else { RETRY };
+        tokio::select! {
+            () = network.sources.watch.drifted() => network.sources.invalidate(),
+            () = network.host_ports.watch.drifted() => network.host_ports.invalidate(),
+            () = tokio::time::sleep(pause) => {}
+        }
     }
 }
 

@@ -1,0 +1,123 @@
+//! Accept rules in the table `filter` of `iptables-legacy`.
+//!
+//! That kernel interface replaces whole tables under a lock file, so the host's own program makes
+//! the changes: a host that has such a table has the program. It sends no notifications, so the
+//! table is polled, without starting a process.
+
+use std::io;
+use std::os::fd::AsRawFd;
+use std::process::{Command, Stdio};
+
+use knarr_netplan::Family;
+use knarr_netplan::host_firewall::{
+    Accept, FilterChain, FilterEdit, Presence, parse_iptables_chain,
+};
+use nix::libc;
+use socket2::{Domain, Socket, Type};
+
+/// `IPT_SO_GET_INFO` and `IPT_SO_GET_ENTRIES`; IPv6 has the same numbers.
+const GET_INFO: libc::c_int = 64;
+const GET_ENTRIES: libc::c_int = 65;
+/// `struct ipt_getinfo`: the name, then `valid_hooks`, `hook_entry[5]`, `underflow[5]`,
+/// `num_entries` and `size`.
+const INFO_LENGTH: usize = 84;
+const UNDERFLOW_AT: usize = 56;
+const SIZE_AT: usize = 80;
+/// `struct ipt_get_entries` up to its entries: the name, and their size.
+const ENTRIES_AT: usize = 40;
+const NAME_LENGTH: usize = 32;
+
+/// The name of a family's program.
+pub(crate) fn program(family: Family) -> &'static str {
+    if family == Family::V4 { "iptables" } else { "ip6tables" }
+}
+
+/// Whether the namespace has the table. Any other question about it would create it.
+pub(crate) fn exists(family: Family) -> bool {
+    let file = if family == Family::V4 { "ip_tables_names" } else { "ip6_tables_names" };
+    let names = std::fs::read_to_string(format!("/proc/thread-self/net/{file}"));
+    names.is_ok_and(|names| names.lines().any(|name| name == "filter"))
+}
+
+#[allow(unsafe_code)] // no library has these options
+fn get(socket: &Socket, family: Family, option: libc::c_int, buffer: &mut [u8]) -> io::Result<()> {
+    let level = if family == Family::V4 { libc::IPPROTO_IP } else { libc::IPPROTO_IPV6 };
+    buffer[..6].copy_from_slice(b"filter");
+    let mut length = libc::socklen_t::try_from(buffer.len()).map_err(io::Error::other)?;
+    let (fd, data) = (socket.as_raw_fd(), buffer.as_mut_ptr().cast());
+    // SAFETY: the kernel writes at most `length` bytes, which is the buffer's size.
+    let result = unsafe { libc::getsockopt(fd, level, option, data, &raw mut length) };
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+/// Bytes that change when a rule is added or removed, or a policy is set; empty without a table.
+pub(crate) fn fingerprint(family: Family) -> io::Result<Vec<u8>> {
+    if !exists(family) {
+        return Ok(Vec::new());
+    }
+    // The verdict of a policy follows `struct ipt_entry` or `ip6t_entry`, and a target's header.
+    let (domain, verdict_at) =
+        if family == Family::V4 { (Domain::IPV4, 112 + 32) } else { (Domain::IPV6, 168 + 32) };
+    let socket = Socket::new(domain, Type::from(libc::SOCK_RAW), Some(libc::IPPROTO_RAW.into()))?;
+    let mut info = vec![0; INFO_LENGTH];
+    get(&socket, family, GET_INFO, &mut info)?;
+    let word = |at: usize| u32::from_ne_bytes(std::array::from_fn(|n| info[at + n])) as usize;
+    let mut entries = vec![0; ENTRIES_AT + word(SIZE_AT)];
+    entries[NAME_LENGTH..NAME_LENGTH + 4].copy_from_slice(&info[SIZE_AT..]);
+    get(&socket, family, GET_ENTRIES, &mut entries)?;
+    let policies = [1, 2].map(|hook| ENTRIES_AT + word(UNDERFLOW_AT + 4 * hook) + verdict_at);
+    info.extend(policies.iter().filter_map(|at| entries.get(*at..at + 4)).flatten());
+    Ok(info)
+}
+
+/// Runs `iptables-legacy`, or `iptables` where there is only that variant.
+fn run(family: Family, args: &[&str]) -> io::Result<String> {
+    let search = std::env::var("PATH").unwrap_or_default() + ":/usr/sbin:/sbin";
+    let output = |name: &str, args: &[&str]| {
+        Command::new(name).env("PATH", &search).args(args).stdin(Stdio::null()).output()
+    };
+    let (plain, args) = (program(family), [&["-w", "5"], args].concat());
+    let is_legacy = || {
+        let version = output(plain, &["-V"]);
+        version.is_ok_and(|found| !String::from_utf8_lossy(&found.stdout).contains("nf_tables"))
+    };
+    let done = match output(&format!("{plain}-legacy"), &args) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound && is_legacy() => {
+            output(plain, &args)
+        }
+        done => done,
+    }?;
+    if !done.status.success() {
+        return Err(io::Error::other(String::from_utf8_lossy(&done.stderr).trim().to_owned()));
+    }
+    Ok(String::from_utf8_lossy(&done.stdout).into_owned())
+}
+
+/// Edits one chain; whether it had to. Blocks.
+pub(crate) fn edit(
+    (family, chain): (Family, FilterChain),
+    links: &str,
+    presence: Presence,
+) -> io::Result<bool> {
+    if !exists(family) {
+        return Ok(false);
+    }
+    let (name, pattern) = (chain.name(), format!("{links}+"));
+    let (drops, rules) = parse_iptables_chain(&run(family, &["-S", name])?, links);
+    let edits = chain.edits(&rules, drops, presence);
+    let change = |command: &[&str], accept| {
+        let side = if accept == Accept::FromPods { "-i" } else { "-o" };
+        run(family, &[command, &[side, &pattern, "-j", "ACCEPT"]].concat())
+    };
+    for edit in &edits {
+        match *edit {
+            // By its text: a position may be another program's rule by now.
+            FilterEdit::Delete(at) => match rules[at].own() {
+                Some(accept) => change(&["-D", name], accept)?,
+                None => continue,
+            },
+            FilterEdit::Insert(at, accept) => change(&["-I", name, &(at + 1).to_string()], accept)?,
+        };
+    }
+    Ok(!edits.is_empty())
+}

@@ -1,0 +1,151 @@
+//! Lets Pods' packets through the host's `iptables` firewall (Docker, ufw), in both variants.
+//! [`knarr_netplan::host_firewall`] decides which rules go where.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use knarr_netplan::Family;
+use knarr_netplan::host_firewall::{FilterChain, Presence};
+use knarr_netplan::nft::Hook;
+use tracing::info;
+
+use crate::host::HostNetwork;
+use crate::monitor::{KernelChange, Monitor, Subscription};
+use crate::nfnetlink::{Message, Socket};
+use crate::nft::{INET, SUBSYSTEM};
+use crate::veth::{NetError, during};
+use crate::{filter_legacy, filter_nft, ruleset};
+
+/// How often the tables of `iptables-legacy` are checked for changes.
+const LEGACY_POLL: Duration = Duration::from_secs(1);
+const NEW_CHAIN: u16 = SUBSYSTEM << 8 | 3;
+
+/// The host's firewall, as far as it concerns one instance's links.
+#[derive(Clone, Debug)]
+pub struct HostFirewall {
+    /// What the names of the links begin with.
+    links: String,
+}
+
+/// What one pass over the firewall did, and what stands in Pods' way.
+#[derive(Default)]
+struct Pass {
+    edited: Vec<String>,
+    failures: BTreeSet<String>,
+}
+
+fn firewall_change(message: &Message<'_>) -> Option<KernelChange> {
+    let table = ruleset::text(message.body.get(4..)?, 1);
+    let is_foreign_chain = message.kind == NEW_CHAIN && !table.starts_with("knarr-");
+    (table == filter_nft::TABLE || is_foreign_chain).then_some(KernelChange::Firewall)
+}
+
+fn legacy_fingerprints() -> [Option<Vec<u8>>; 2] {
+    Family::ALL.map(|family| filter_legacy::fingerprint(family).ok())
+}
+
+impl HostFirewall {
+    /// That of the calling thread's network namespace; nothing is changed yet.
+    pub fn new(instance: &str) -> Self {
+        Self { links: format!("kn{instance}") }
+    }
+
+    /// Removes the instance's rules. Blocks.
+    ///
+    /// # Errors
+    /// Some of them may be left.
+    pub fn remove_rules(&self) -> Result<(), NetError> {
+        let failures = Vec::from_iter(self.edit(Presence::Absent).failures);
+        if failures.is_empty() {
+            return Ok(());
+        }
+        Err(during("remove rules from the host firewall")(failures.join("; ")))
+    }
+
+    fn edit(&self, presence: Presence) -> Pass {
+        let mut pass = Pass::default();
+        let mut socket = Socket::open().map_err(|error| error.to_string());
+        for place in Family::ALL.into_iter().flat_map(|f| FilterChain::ALL.map(|c| (f, c))) {
+            let nft = socket.as_mut().map_err(|error| error.clone()).and_then(|socket| {
+                filter_nft::edit(socket, place, &self.links, presence).map_err(|e| e.to_string())
+            });
+            let legacy = filter_legacy::edit(place, &self.links, presence);
+            for (variant, edited) in [("nft", nft), ("legacy", legacy.map_err(|e| e.to_string()))] {
+                let (program, chain) = (filter_legacy::program(place.0), place.1.name());
+                let chain = format!("chain {chain} of {program}-{variant}");
+                match edited {
+                    Ok(edited) => pass.edited.extend(edited.then_some(chain)),
+                    Err(error) => drop(pass.failures.insert(format!("{chain}: {error}"))),
+                }
+            }
+        }
+        pass
+    }
+
+    /// Native nftables chains that drop by default. An administrator wrote those by hand, and only
+    /// they know where a rule belongs.
+    fn foreign_drop_chains() -> Vec<String> {
+        let hooks = [Hook::Input, Hook::Forward].map(|hook| Some(hook.row().0));
+        let Ok(mut socket) = Socket::open() else { return Vec::new() };
+        let mut found = Vec::new();
+        for (word, family) in [("inet", INET), ("ip", 2), ("ip6", 10)] {
+            let chains = ruleset::chains(&mut socket, family).unwrap_or_default();
+            for chain in chains.iter().filter(|chain| chain.drops && hooks.contains(&chain.hook)) {
+                let is_iptables = family != INET
+                    && chain.table == filter_nft::TABLE
+                    && FilterChain::ALL.iter().any(|own| own.name() == chain.name);
+                if !is_iptables && !chain.table.starts_with("firewalld") {
+                    found.push(format!("{word} {} {}", chain.table, chain.name));
+                }
+            }
+        }
+        found
+    }
+
+    /// Adds the rules where they are missing; whether some were, and warnings for the Node.
+    fn admit(&self) -> (bool, BTreeSet<String>) {
+        let (pass, links) = (self.edit(Presence::Present), &self.links);
+        for chain in &pass.edited {
+            info!("added rules that accept packets of Pod interfaces ({links}+) to {chain}");
+        }
+        let failures = pass.failures.iter().map(|failure| {
+            format!("failed to let Pod interfaces ({links}+) through the host firewall: {failure}")
+        });
+        let drops = Self::foreign_drop_chains().into_iter().map(|chain| {
+            format!(
+                "nftables chain {chain} has policy drop; Pods have no network unless it accepts \
+                 packets from and to interfaces \"{links}*\""
+            )
+        });
+        (!pass.edited.is_empty(), failures.chain(drops).collect())
+    }
+
+    /// Keeps the rules in place, for ever.
+    ///
+    /// # Errors
+    /// At the start only: notifications cannot be subscribed to.
+    pub async fn reconcile(self) -> Result<Infallible, NetError> {
+        let subscription = Subscription::nftables().map_err(during("watch the host firewall"))?;
+        let mut monitor = Monitor::new(subscription, firewall_change);
+        let (host, mut reported) = (HostNetwork::current(), BTreeSet::new());
+        loop {
+            let legacy = legacy_fingerprints();
+            let this = self.clone();
+            let pass = tokio::task::spawn_blocking(move || this.admit()).await;
+            let (edited, warnings) = pass.map_err(during("edit the host firewall"))?;
+            if edited {
+                monitor.count_repair();
+            }
+            for warning in warnings.difference(&reported) {
+                host.warn("HostFirewallBlocksPods", warning.clone());
+            }
+            reported = warnings;
+            // After an edit `legacy` is stale, so one more pass follows.
+            while tokio::time::timeout(LEGACY_POLL, monitor.next(|_| true)).await.is_err()
+                && !edited
+                && legacy_fingerprints() == legacy
+            {}
+        }
+    }
+}

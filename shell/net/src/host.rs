@@ -1,0 +1,101 @@
+//! What the parts of a node share about the network namespace that they all configure.
+//!
+//! A namespace is state of the process, not of one component, so this is found through the calling
+//! thread's namespace. Whoever makes a link or writes a watched table takes part without being
+//! handed anything, and cannot forget to.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::{broadcast, watch};
+use tracing::warn;
+
+use crate::links::KeptLink;
+
+/// How often state is compared although no notification asked for it.
+const DEFAULT_RESYNC_PERIOD: Duration = Duration::from_secs(30);
+/// Notices waiting to become Events.
+const MAX_NOTICES: usize = 256;
+
+/// Something about the node's network that an administrator should know.
+#[derive(Clone, Debug)]
+pub struct Notice {
+    /// The reason of its Event.
+    pub reason: &'static str,
+    /// What happened.
+    pub message: String,
+}
+
+/// One network namespace.
+#[derive(Debug)]
+pub struct HostNetwork {
+    notices: broadcast::Sender<Notice>,
+    /// Why tables that network policies need cannot be written, by table.
+    policy_failures: watch::Sender<BTreeMap<String, String>>,
+    resync_period: Mutex<Duration>,
+    /// The links that are reconciled, by name.
+    pub(crate) links: Mutex<BTreeMap<String, KeptLink>>,
+    /// Held while links are repaired, so that none is recreated just after its owner removed it.
+    pub(crate) repairing: tokio::sync::Mutex<()>,
+}
+
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl HostNetwork {
+    /// That of the calling thread.
+    pub fn current() -> Arc<Self> {
+        static ALL: Mutex<BTreeMap<u64, Arc<HostNetwork>>> = Mutex::new(BTreeMap::new());
+        let namespace = std::fs::metadata("/proc/thread-self/ns/net").map_or(0, |file| file.ino());
+        let new = || Self {
+            notices: broadcast::Sender::new(MAX_NOTICES),
+            policy_failures: watch::Sender::default(),
+            resync_period: Mutex::new(DEFAULT_RESYNC_PERIOD),
+            links: Mutex::default(),
+            repairing: tokio::sync::Mutex::default(),
+        };
+        lock(&ALL).entry(namespace).or_insert_with(|| Arc::new(new())).clone()
+    }
+
+    /// Sets the period of the comparison that backs up notifications.
+    pub fn set_resync_period(&self, period: Duration) {
+        *lock(&self.resync_period) = period;
+    }
+
+    /// The period of the comparison that backs up notifications.
+    pub fn resync_period(&self) -> Duration {
+        *lock(&self.resync_period)
+    }
+
+    /// Notices from now on.
+    pub fn notices(&self) -> broadcast::Receiver<Notice> {
+        self.notices.subscribe()
+    }
+
+    /// Logs a warning and has it recorded as an Event on the Node.
+    pub fn warn(&self, reason: &'static str, message: String) {
+        warn!("{message}");
+        // Without a receiver the log line is all there is.
+        self.notices.send(Notice { reason, message }).ok();
+    }
+
+    /// Reports that `what`, which something else had removed or changed, is back.
+    pub fn restored(&self, what: &str) {
+        self.warn("HostNetworkRestored", format!("restored {what}"));
+    }
+
+    /// Why network policies cannot be enforced, by table; empty while they can.
+    pub fn policy_failures(&self) -> watch::Receiver<BTreeMap<String, String>> {
+        self.policy_failures.subscribe()
+    }
+
+    pub(crate) fn set_policy_failure(&self, table: &str, failure: Option<String>) {
+        self.policy_failures.send_if_modified(|failures| match failure {
+            Some(failure) => failures.insert(table.to_owned(), failure.clone()) != Some(failure),
+            None => failures.remove(table).is_some(),
+        });
+    }
+}

@@ -1,0 +1,119 @@
+//! Reads the nftables ruleset back from the kernel.
+
+use knarr_netplan::drift::TableSummary;
+use knarr_netplan::sets::{Shape, TableKind};
+use rustix::io::Errno;
+
+use crate::nfnetlink::{F_ACK, F_DUMP, Messages, NetfilterError, Socket, attributes};
+use crate::nft::{INET, SUBSYSTEM};
+
+const GET_TABLE: u16 = 1;
+const GET_CHAIN: u16 = 4;
+const GET_RULE: u16 = 7;
+const GET_ELEMENTS: u16 = 13;
+const GET_GENERATION: u16 = 16;
+/// `NF_DROP`.
+pub(crate) const DROP: u32 = 0;
+
+pub(crate) fn attribute(bytes: &[u8], kind: u16) -> Option<&[u8]> {
+    attributes(bytes).find(|(found, _)| *found == kind).map(|(_, value)| value)
+}
+
+/// A string attribute; empty if it is missing.
+pub(crate) fn text(bytes: &[u8], kind: u16) -> &str {
+    let value = attribute(bytes, kind).unwrap_or_default();
+    std::str::from_utf8(value).unwrap_or_default().trim_end_matches('\0')
+}
+
+pub(crate) fn number(bytes: &[u8], kind: u16) -> Option<u32> {
+    attribute(bytes, kind)?.first_chunk().map(|number| u32::from_be_bytes(*number))
+}
+
+/// A chain of any table.
+#[derive(Debug)]
+pub(crate) struct ChainHeader {
+    pub(crate) table: String,
+    pub(crate) name: String,
+    /// The hook of a base chain.
+    pub(crate) hook: Option<u32>,
+    /// Whether its policy is `drop`.
+    pub(crate) drops: bool,
+}
+
+/// Asks for objects by names, which are attributes 1, 2, … of the request. What does not exist is
+/// an empty answer.
+fn get(
+    socket: &mut Socket,
+    (kind, flags, family): (u16, u16, u8),
+    names: &[&str],
+    each: impl FnMut(&[u8]),
+) -> Result<(), NetfilterError> {
+    let mut request = Messages::default();
+    request.begin(SUBSYSTEM << 8 | kind, flags, family, 0);
+    (1..).zip(names).for_each(|(kind, name)| request.text(kind, name));
+    request.end();
+    match socket.exchange(&request, each) {
+        Err(NetfilterError::Refused(_, Errno::NOENT)) => Ok(()),
+        answered => answered,
+    }
+}
+
+/// The counter that every transaction in the namespace increments.
+pub(crate) fn generation(socket: &mut Socket) -> Result<u32, NetfilterError> {
+    let mut found = None;
+    get(socket, (GET_GENERATION, F_ACK, 0), &[], |bytes| found = number(bytes, 1))?;
+    found.ok_or(NetfilterError::Unanswered)
+}
+
+/// The chains of a family's tables.
+pub(crate) fn chains(socket: &mut Socket, family: u8) -> Result<Vec<ChainHeader>, NetfilterError> {
+    let mut found = Vec::new();
+    get(socket, (GET_CHAIN, F_DUMP, family), &[], |bytes| {
+        found.push(ChainHeader {
+            table: text(bytes, 1).to_owned(),
+            name: text(bytes, 3).to_owned(),
+            hook: attribute(bytes, 4).and_then(|hook| number(hook, 1)),
+            drops: number(bytes, 5) == Some(DROP),
+        });
+    })?;
+    Ok(found)
+}
+
+/// The rules of a table (`[table]`) or of one chain (`[table, chain]`), in order.
+pub(crate) fn rules(
+    socket: &mut Socket,
+    family: u8,
+    names: &[&str],
+    each: impl FnMut(&[u8]),
+) -> Result<(), NetfilterError> {
+    get(socket, (GET_RULE, F_DUMP, family), names, each)
+}
+
+/// The summary of one of knarr's tables; `None` if it does not exist.
+pub(crate) fn summary(
+    socket: &mut Socket,
+    table: &str,
+    kind: TableKind,
+) -> Result<Option<TableSummary>, NetfilterError> {
+    let mut flags = None;
+    get(socket, (GET_TABLE, F_ACK, INET), &[table], |bytes| flags = number(bytes, 2))?;
+    let Some(flags) = flags else { return Ok(None) };
+    let mut summary = TableSummary::default();
+    if flags != 0 {
+        // Dormant, or owned by another process: nothing in it counts.
+        return Ok(Some(summary));
+    }
+    for chain in chains(socket, INET)?.iter().filter(|chain| chain.table == table) {
+        // A policy other than `accept` is a rule that knarr did not write.
+        summary.add_rules(&chain.name, chain.drops.into());
+    }
+    rules(socket, INET, &[table], |rule| summary.add_rules(text(rule, 2), 1))?;
+    for set in kind.sets().filter(|set| set.row().shape != Shape::Dynamic) {
+        get(socket, (GET_ELEMENTS, F_DUMP, INET), &[table, &set.to_string()], |list| {
+            let elements = attributes(attribute(list, 3).unwrap_or_default());
+            let keys = elements.filter_map(|(_, element)| attribute(attribute(element, 1)?, 1));
+            keys.for_each(|key| summary.add_key(set, key));
+        })?;
+    }
+    Ok(Some(summary))
+}

@@ -1,0 +1,210 @@
+//! Tells the owner of an nftables table when another program has changed it, and reports the
+//! repair. [`knarr_netplan::drift`] explains why this costs nothing while nobody does.
+
+use std::sync::{Arc, Mutex};
+
+use knarr_netplan::Delta;
+use knarr_netplan::drift::{TableSummary, VerifiedGeneration};
+use knarr_netplan::sets::TableKind;
+use tokio::time::Instant;
+use tracing::warn;
+
+use crate::host::{HostNetwork, lock};
+use crate::monitor::{Backoff, Delivery, Subscription};
+use crate::nfnetlink::{NetfilterError, Socket};
+use crate::nft::{INET, SUBSYSTEM};
+use crate::ruleset::{self, number, text};
+
+/// `NFT_MSG_NEWGEN`: the last notification of a transaction.
+const NEW_GENERATION: u16 = SUBSYSTEM << 8 | 15;
+
+/// A transaction of the table's owner.
+#[derive(Clone, Copy)]
+pub(crate) enum Transaction<'a> {
+    Replace(&'a Delta),
+    Change(&'a Delta),
+    Remove,
+}
+
+/// The watch on one [`Table`](crate::Table); clones share it.
+#[derive(Clone, Debug)]
+pub struct TableWatch(Arc<Watch>);
+
+#[derive(Debug)]
+struct Watch {
+    name: String,
+    kind: TableKind,
+    /// The netlink port of the owner's socket, which its notifications carry.
+    own_port: u32,
+    subscription: Subscription,
+    host: Arc<HostNetwork>,
+    /// Held during the owner's transactions, so that no comparison sees one unaccounted for.
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+enum Expected {
+    /// The owner has yet to write the whole table, and knows it.
+    Unknown,
+    Absent,
+    Present(TableSummary),
+}
+
+#[derive(Debug)]
+struct State {
+    socket: Socket,
+    expected: Expected,
+    verified: VerifiedGeneration,
+    /// Set from a foreign change until its repair: the program's name, if it is known.
+    changed_by: Option<String>,
+    resync_at: Instant,
+    backoff: Backoff,
+}
+
+impl TableWatch {
+    pub(crate) fn open(name: &str, kind: TableKind, own_port: u32) -> Result<Self, NetfilterError> {
+        let host = HostNetwork::current();
+        let state = Mutex::new(State {
+            socket: Socket::open()?,
+            expected: Expected::Unknown,
+            verified: VerifiedGeneration::default(),
+            changed_by: None,
+            resync_at: Instant::now() + host.resync_period(),
+            backoff: Backoff::new(),
+        });
+        let (name, subscription) = (name.to_owned(), Subscription::nftables()?);
+        Ok(Self(Arc::new(Watch { name, kind, own_port, subscription, host, state })))
+    }
+
+    /// Waits until the table is no longer as its owner wrote it. The owner then has to replace or
+    /// remove it, and to retry until that succeeds. Safe to cancel.
+    pub async fn drifted(&self) {
+        while let Some(deadline) = self.0.poll() {
+            self.0.subscription.wait(deadline).await;
+        }
+    }
+
+    /// Runs and accounts for one of the owner's transactions.
+    pub(crate) fn record(
+        &self,
+        write: Transaction<'_>,
+        commit: impl FnOnce() -> Result<(), NetfilterError>,
+    ) -> Result<(), NetfilterError> {
+        let watch = &*self.0;
+        let state = &mut *lock(&watch.state);
+        watch.receive(state);
+        let result = watch.commit(state, write, commit);
+        if result.is_err() {
+            // The cause may be a foreign change whose notification has just arrived.
+            watch.receive(state);
+            state.expected = Expected::Unknown;
+        }
+        if watch.kind.enforces_policies() {
+            let failure = result.as_ref().err().map(|error| error.errno_text());
+            watch.host.set_policy_failure(&watch.name, failure);
+        }
+        result
+    }
+}
+
+impl Watch {
+    fn commit(
+        &self,
+        state: &mut State,
+        write: Transaction<'_>,
+        commit: impl FnOnce() -> Result<(), NetfilterError>,
+    ) -> Result<(), NetfilterError> {
+        let before = ruleset::generation(&mut state.socket)?;
+        commit()?;
+        match write {
+            Transaction::Change(_) => {}
+            Transaction::Replace(_) => state.expected = Expected::Present(TableSummary::default()),
+            Transaction::Remove => state.expected = Expected::Absent,
+        }
+        if let Transaction::Replace(delta) | Transaction::Change(delta) = write
+            && let Expected::Present(summary) = &mut state.expected
+        {
+            summary.apply(delta);
+        }
+        if !matches!(write, Transaction::Change(_)) {
+            state.verified = VerifiedGeneration::at(before);
+            if let Some(program) = state.changed_by.take() {
+                let program = if program.is_empty() { "another program" } else { &program };
+                let name = &self.name;
+                self.host.restored(&format!("nftables table inet {name}, changed by {program}"));
+            }
+        }
+        // A large transaction overflows our own subscription.
+        state.verified.advance(ruleset::generation(&mut state.socket)?);
+        Ok(())
+    }
+
+    /// When to look again; `None` if the owner has to repair the table now.
+    fn poll(&self) -> Option<Instant> {
+        let state = &mut *lock(&self.state);
+        self.receive(state);
+        if state.resync_at <= Instant::now() {
+            state.resync_at = Instant::now() + self.host.resync_period();
+            if let Err(error) = self.compare(state) {
+                warn!(table = self.name, %error, "failed to read an nftables table back");
+            }
+        }
+        if state.changed_by.is_none() || matches!(state.expected, Expected::Unknown) {
+            return Some(state.resync_at);
+        }
+        if state.backoff.not_before() > Instant::now() {
+            return Some(state.backoff.not_before());
+        }
+        state.backoff.count_repair();
+        state.expected = Expected::Unknown;
+        None
+    }
+
+    fn receive(&self, state: &mut State) {
+        let is_known = !matches!(state.expected, Expected::Unknown);
+        let delivery = self.subscription.drain(|message, delivery| {
+            let Some((header, body)) = message.body.split_first_chunk::<4>() else { return };
+            let is_foreign = message.port != self.own_port;
+            if message.kind == NEW_GENERATION {
+                if let (Some(generation), Delivery::Complete) = (number(body, 1), delivery) {
+                    state.verified.advance(generation);
+                }
+                if is_foreign && state.changed_by.as_deref() == Some("") {
+                    state.changed_by = Some(text(body, 3).to_owned());
+                }
+            } else if is_known && is_foreign && header[0] == INET && text(body, 1) == self.name {
+                // Every kind of object has its table's name as attribute 1.
+                state.changed_by.get_or_insert_default();
+            }
+        });
+        let generation = |socket| ruleset::generation(socket).ok();
+        if delivery == Delivery::Lost
+            && !generation(&mut state.socket).is_some_and(|now| state.verified.covers(now))
+        {
+            state.verified = VerifiedGeneration::default();
+            state.resync_at = Instant::now();
+        }
+    }
+
+    /// Reads the table back, unless every transaction since the last time is accounted for.
+    fn compare(&self, state: &mut State) -> Result<(), NetfilterError> {
+        let expected = match &state.expected {
+            Expected::Unknown => return Ok(()),
+            Expected::Absent => None,
+            Expected::Present(summary) => Some(summary),
+        };
+        let generation = ruleset::generation(&mut state.socket)?;
+        if state.verified.covers(generation) {
+            return Ok(());
+        }
+        // Twice: a dump can repeat or miss elements while the kernel resizes a set.
+        for _ in 0..2 {
+            if ruleset::summary(&mut state.socket, &self.name, self.kind)?.as_ref() == expected {
+                state.verified = VerifiedGeneration::at(generation);
+                return Ok(());
+            }
+        }
+        state.changed_by.get_or_insert_with(|| "another program".to_owned());
+        Ok(())
+    }
+}
