@@ -254,6 +254,9 @@ pub(crate) async fn reset(flags: ResetFlags) -> Result<(), Fatal> {
     for kind in TableKind::ALL {
         knarr_net::Table::open(&node.instance, kind)?.remove()?;
     }
+    if let Err(error) = knarr_host_network::remove(&node.instance).await {
+        warn!(%error, "failed to undo all changes to the host's firewall and network manager");
+    }
     for dir in [&place.data_dir, &node.state, &node.pods] {
         knarr_mount::unmount_below(dir)?;
     }

@@ -31,5 +31,9 @@ pub(crate) async fn run(flags: ProxyFlags, drain: Drain) -> Result<(), Fatal> {
         healthz: listen("healthz-bind-address", &flags.healthz_bind_address, 10256)?,
         metrics: listen("metrics-bind-address", &flags.metrics_bind_address, 10249)?,
     };
-    Ok(knarr_proxy::run(config, client, drain).await?)
+    let events = knarr_host_network::record_events(client.clone(), config.node_name.clone());
+    tokio::select! {
+        ended = knarr_proxy::run(config, client, drain) => Ok(ended?),
+        never = events => match never {},
+    }
 }

@@ -1,0 +1,102 @@
+//! Tells NetworkManager and systemd-networkd not to manage knarr's links.
+//!
+//! A configuration that matches every Ethernet link, as many images have, would otherwise run DHCP
+//! on Pods' links and flush their routes. The files are below `/run`, so they end with the links.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::PathBuf;
+
+use tracing::info;
+use zbus::Connection;
+
+/// A network manager that reads drop-in files.
+pub(crate) struct Manager {
+    name: &'static str,
+    pub(crate) service: &'static str,
+    /// The object and the interface that have the method `Reload`.
+    reload: (&'static str, &'static str),
+    /// The argument of that method, if it has one.
+    reload_flags: Option<u32>,
+    /// The file and its text, with `INSTANCE` in the place of the instance.
+    file: &'static str,
+    text: &'static str,
+}
+
+pub(crate) const MANAGERS: [Manager; 2] = [
+    Manager {
+        name: "NetworkManager",
+        service: "org.freedesktop.NetworkManager",
+        reload: ("/org/freedesktop/NetworkManager", "org.freedesktop.NetworkManager"),
+        // Only the configuration files, not DNS.
+        reload_flags: Some(1),
+        file: "/run/NetworkManager/conf.d/knarr-INSTANCE.conf",
+        // A section of its own: `unmanaged-devices` would replace the administrator's list.
+        text: "[device-knarr-INSTANCE]\nmatch-device=interface-name:knINSTANCE*\nmanaged=0\n",
+    },
+    Manager {
+        name: "systemd-networkd",
+        service: "org.freedesktop.network1",
+        reload: ("/org/freedesktop/network1", "org.freedesktop.network1.Manager"),
+        reload_flags: None,
+        // The first file by name that matches a link is the one that counts.
+        file: "/run/systemd/network/00-knarr-INSTANCE.network",
+        text: "[Match]\nName=knINSTANCE*\n\n[Link]\nUnmanaged=yes\n",
+    },
+];
+
+impl Manager {
+    fn path(&self, instance: &str) -> PathBuf {
+        self.file.replace("INSTANCE", instance).into()
+    }
+
+    /// Writes the file and has it read, unless it is there.
+    pub(crate) async fn exclude(
+        &self,
+        bus: &Connection,
+        owner: &str,
+        instance: &str,
+    ) -> Result<(), String> {
+        let (name, path) = (self.name, self.path(instance));
+        let text = format!("# Written by knarr.\n{}", self.text.replace("INSTANCE", instance));
+        if fs::read_to_string(&path).is_ok_and(|found| found == text) {
+            return Ok(());
+        }
+        write_readable(&path, &text)
+            .map_err(|error| format!("failed to write {}: {error}", path.display()))?;
+        let (object, interface) = (self.reload.0, Some(self.reload.1));
+        let reloaded = match self.reload_flags {
+            Some(flags) => bus.call_method(Some(owner), object, interface, "Reload", &flags).await,
+            None => bus.call_method(Some(owner), object, interface, "Reload", &()).await,
+        };
+        if let Err(error) = reloaded {
+            // Without the file the next attempt reloads again.
+            self.remove_file(instance)?;
+            return Err(format!("failed to make {name} read {}: {error}", path.display()));
+        }
+        info!(file = %path.display(), "told {name} not to manage Pod interfaces (kn{instance}*)");
+        Ok(())
+    }
+
+    /// Removes the file. No reload is needed, as the links go too.
+    pub(crate) fn remove_file(&self, instance: &str) -> Result<(), String> {
+        let path = self.path(instance);
+        match fs::remove_file(&path) {
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                Err(format!("failed to remove {}: {error}", path.display()))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// systemd-networkd does not run as root, whatever our umask is.
+fn write_readable(path: &std::path::Path, text: &str) -> std::io::Result<()> {
+    let mode = <fs::Permissions as std::os::unix::fs::PermissionsExt>::from_mode;
+    if let Some(dir) = path.parent().filter(|dir| !dir.exists()) {
+        fs::create_dir_all(dir)?;
+        fs::set_permissions(dir, mode(0o755))?;
+    }
+    fs::write(path, text)?;
+    fs::set_permissions(path, mode(0o644))
+}

@@ -1,0 +1,87 @@
+//! Reports on the Node: an Event for each repair, and a condition while network policies cannot be
+//! enforced.
+
+use std::convert::Infallible;
+use std::time::{Duration, UNIX_EPOCH};
+
+use jiff::Timestamp;
+use knarr_api::ObjectKey;
+use knarr_client::{Client, ClientError, PatchType};
+use knarr_driver::Recorder;
+use knarr_net::{HostNetwork, Notice};
+use knarr_netplan::NodeTable;
+use knarr_reconcile::{Event, EventKind, EventSource};
+use serde_json::json;
+use tokio::sync::broadcast;
+use tracing::{debug, warn};
+
+/// The condition's type. A Node has it only after it was first true.
+const CONDITION: &str = "NetworkPolicyUnavailable";
+/// After the Node could not be read or written.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// Records this network namespace's notices as Events, from this call on.
+pub fn record_events(client: Client, node: String) -> impl Future<Output = Infallible> {
+    let notices = HostNetwork::current().notices();
+    async move { record(&client, &node, notices).await }
+}
+
+async fn record(
+    client: &Client,
+    node: &str,
+    mut notices: broadcast::Receiver<Notice>,
+) -> Infallible {
+    let (recorder, _task) = Recorder::start();
+    let source = EventSource { component: "host-network", host: node.to_owned() };
+    loop {
+        match notices.recv().await {
+            Ok(Notice { reason, message }) => {
+                // As the kubelet names its Node, so that `kubectl describe node` finds the Event.
+                let regarding =
+                    json!({"apiVersion": "v1", "kind": "Node", "name": node, "uid": node});
+                let event =
+                    Event { kind: EventKind::Warning, reason: reason.into(), message, regarding };
+                recorder.record(client, source.clone(), event);
+            }
+            Err(error) => warn!(%error, "failed to record some host network Events"),
+        }
+    }
+}
+
+/// Keeps the Node's condition up to date.
+pub(crate) async fn keep_condition(client: &Client, node: &str) -> Infallible {
+    let mut failures = HostNetwork::current().policy_failures();
+    loop {
+        let describe = |(table, why)| format!("failed to write nftables table inet {table}: {why}");
+        let messages: Vec<String> = failures.borrow_and_update().iter().map(describe).collect();
+        if let Err(error) = set_condition(client, node, &messages.join("; ")).await {
+            // Usual at the first start, before the Node is registered.
+            debug!(%error, "failed to update the condition {CONDITION}; will retry");
+            tokio::time::sleep(RETRY).await;
+        } else if failures.changed().await.is_err() {
+            return std::future::pending().await;
+        }
+    }
+}
+
+/// Sets the condition; it is false if `failure` is empty.
+async fn set_condition(client: &Client, node: &str, failure: &str) -> Result<(), ClientError> {
+    let key = ObjectKey::new("", node);
+    let live = client.get(NodeTable::NODES, &key).await?;
+    let mut conditions = live["status"]["conditions"].as_array().into_iter().flatten();
+    let old = conditions.find(|condition| condition["type"] == CONDITION);
+    let (status, reason, message) = match failure {
+        "" => ("False", "RulesLoaded", "network policies are enforced"),
+        _ => ("True", "RulesNotLoaded", failure),
+    };
+    if old.map_or(failure.is_empty(), |old| old["message"] == message) {
+        return Ok(());
+    }
+    let seconds = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().cast_signed();
+    let at = json!(Timestamp::from_second(seconds).unwrap_or(Timestamp::MAX).to_string());
+    let since = old.filter(|old| old["status"] == status).map(|old| &old["lastTransitionTime"]);
+    let condition = json!({"type": CONDITION, "status": status, "reason": reason,
+        "message": message, "lastHeartbeatTime": at, "lastTransitionTime": since.unwrap_or(&at)});
+    let patch = json!({"status": {"conditions": [condition]}});
+    client.patch(NodeTable::NODES, &key, "status", PatchType::Strategic, &patch).await.map(drop)
+}
