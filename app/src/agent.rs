@@ -153,6 +153,7 @@ pub(crate) struct ReadyNode {
     dns: DnsConfig,
     published: Vec<(TcpListener, u16)>,
     encryption: Encryption,
+    host_network: knarr_host_network::HostNetworkConfig,
 }
 
 impl ReadyNode {
@@ -217,7 +218,9 @@ impl ReadyNode {
             policies.await.map_err(refused)
         };
         let node = async { node.await.map_err(Fatal::from) };
-        tokio::try_join!(node, proxy, dns, routes, policies, announce, local)?;
+        let host = knarr_host_network::run(self.host_network, self.client.clone(), drain.clone());
+        let host = async { host.await.map_err(Fatal::from) };
+        tokio::try_join!(host, node, proxy, dns, routes, policies, announce, local)?;
         Ok(())
     }
 }
@@ -331,6 +334,7 @@ impl Joining {
             version: VERSION.to_owned(),
         };
         Ok(ReadyNode {
+            host_network: flags.host_network.apply(&config.name, &config.instance),
             config,
             runtime,
             client,
@@ -425,6 +429,7 @@ fn runtime_config(flags: &NodeFlags, paths: &NodePaths) -> knarr_runtime::Config
         certs_dir: paths.certs.clone(),
         cdi_dirs: paths.cdi.clone(),
         cni,
+        pod_mtu: flags.host_network.pod_mtu,
     }
 }
 

@@ -404,6 +404,8 @@ pub(crate) struct NodeFlags {
     /// and those without do not reach each other's Pods.
     #[arg(long)]
     pub(crate) wireguard: bool,
+    #[command(flatten)]
+    pub(crate) host_network: crate::host_network::HostNetworkFlags,
     /// Gives containers SELinux contexts, by the policy of container-selinux.
     #[arg(long)]
     pub(crate) selinux: bool,

@@ -28,6 +28,7 @@ mod gateway;
 mod group;
 mod health;
 mod history;
+mod host_network;
 mod images;
 mod in_place;
 mod init;

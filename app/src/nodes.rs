@@ -163,6 +163,7 @@ impl Invitation<'_> {
         }
         // With "=": it may be negative.
         command.arg(format!("--container-log-max-size={}", node.container_log_max_size));
+        node.host_network.add_to(&mut command);
         node.resources.add_to(&mut command);
         node.credential_providers.add_to(&mut command);
         for name in &node.allowed_unsafe_sysctls {

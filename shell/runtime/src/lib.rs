@@ -52,6 +52,8 @@ pub struct Config {
     pub cdi_dirs: Vec<PathBuf>,
     /// Networks other than the built-in one.
     pub cni: knarr_cni::Config,
+    /// The MTU of Pods on the built-in network; `None` for that of the uplink.
+    pub pod_mtu: Option<u32>,
 }
 
 /// Why a runtime cannot work here.
