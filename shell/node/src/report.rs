@@ -194,8 +194,12 @@ async fn update_node_status(node: &Arc<Node>) -> Result<Value, ClientError> {
         }
     }
     let annotations = local_volumes::annotations(&node.config);
+    // Conditions merge by type, so that those of other components stay; addresses are replaced.
+    if let Some(addresses) = status["addresses"].as_array_mut() {
+        addresses.push(json!({"$patch": "replace"}));
+    }
     let patch = json!({"metadata": {"annotations": annotations}, "status": status});
-    node.client.patch(NODES, &own_key(node), "status", PatchType::Merge, &patch).await
+    node.client.patch(NODES, &own_key(node), "status", PatchType::Strategic, &patch).await
 }
 
 /// Has a change of what the node is short of recorded.
