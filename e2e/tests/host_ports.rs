@@ -6,9 +6,9 @@ use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::process::Command;
 use std::time::Duration;
 
-use knarr_e2e::{Machine, PATIENCE, alone};
+use knarr_e2e::{Machine, PATIENCE, Running, alone};
 use rustix::net::{AddressFamily, SocketType, bind, connect, socket};
-use rustix::process::Signal;
+use rustix::process::{Signal, kill_process};
 
 const NODE: &str = "198.51.100.10";
 const LOOPBACK: &str = "127.0.0.1";
@@ -78,7 +78,7 @@ fn inside(machine: &Machine, pod: &str, program: &[&str]) {
 }
 
 /// A Pod whose link lets loopback addresses pass writes to what listens for the node only.
-fn loopback_stays_the_nodes(machine: &Machine) {
+fn loopback_stays_the_nodes(machine: &Machine, up: &Running) {
     let own = UdpSocket::bind((LOOPBACK, 0)).unwrap();
     own.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
     inside(machine, "one", &["ip", "address", "del", "127.0.0.1/8", "dev", "lo"]);
@@ -90,6 +90,10 @@ fn loopback_stays_the_nodes(machine: &Machine) {
     assert!(own.recv(&mut [0; 9]).is_err(), "a Pod reaches the node's loopback address");
 
     // Without the rules of the node and of its proxy it does: the above shows something.
+    // knarr is stopped meanwhile, or it would restore them.
+    let id = machine.value("pod/one", ".status.containerStatuses[0].containerID");
+    let pid = machine.container_process(&id).as_raw_nonzero().to_string();
+    kill_process(up.pid(), Signal::STOP).unwrap();
     let mut flushed = 0;
     for table in rules().lines().filter(|table| !table.ends_with("policies")) {
         let flush = format!("flush chain {} filter-prerouting", table.trim_start_matches("table "));
@@ -97,8 +101,9 @@ fn loopback_stays_the_nodes(machine: &Machine) {
         flushed += usize::from(done.status.success());
     }
     assert_eq!(flushed, 2);
-    inside(machine, "one", &["bash", "-c", &write]);
+    Command::new("nsenter").args(["-n", "-t", &pid, "bash", "-c", &write]).status().unwrap();
     assert_eq!(own.recv(&mut [0; 9]).unwrap(), 6);
+    kill_process(up.pid(), Signal::CONT).unwrap();
 }
 
 #[test]
@@ -139,7 +144,7 @@ fn a_port_leads_to_a_pod_for_each_address_and_protocol() {
         machine.kubectl("delete pod two --wait");
         assert_eq!(answer(None, NODE), None);
         assert_eq!(answer(None, LOOPBACK).as_deref(), Some("one"));
-        loopback_stays_the_nodes(machine);
+        loopback_stays_the_nodes(machine, &up);
         machine.kubectl("delete pod one three --wait");
         assert!(!rules().contains("host-ports"), "{}", rules());
         drop(up);

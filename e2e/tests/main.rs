@@ -30,6 +30,7 @@ mod gateway;
 mod groups;
 mod guestbook;
 mod home;
+mod host_network;
 mod host_ports;
 mod hostile_client;
 mod hostile_node;

@@ -127,7 +127,9 @@ fn the_network_keeps_its_nine_principles_and_a_lost_route_is_found() {
         assert_eq!(machine.kubectl("get namespaces -o name").matches("knarr-check").count(), 0);
 
         let route = ip("route show proto 107");
-        ip(&format!("route del {}", route.split(" proto").next().unwrap().trim()));
+        // A deleted route would be restored.
+        let blackhole = format!("blackhole {}", route.split(' ').next().unwrap());
+        ip(&format!("route add {blackhole}"));
         let mut failing = machine.command(check);
         let outcome = knarr_e2e::Outcome::of(&mut failing);
         assert!(!outcome.status.success(), "{outcome}");
@@ -136,6 +138,7 @@ fn the_network_keeps_its_nine_principles_and_a_lost_route_is_found() {
             "{outcome}"
         );
         assert!(outcome.out.contains("ok     every Pod has an IP of its own"), "{outcome}");
+        ip(&format!("route del {blackhole}"));
         assert_eq!(machine.kubectl("get namespaces -o name").matches("knarr-check").count(), 0);
         drop(up);
         machine.knarr("reset --yes @data @root").success();
