@@ -66,7 +66,7 @@ pub(crate) fn refuse_second(dir: &Path) -> Result<(), Fatal> {
         None => Ok(()),
         Some(pid) => Err(Fatal(format!(
             "this cluster runs already (process {}, state in {}): stop it with `knarr down`, or \
-             start another beside it with --name NAME",
+             start another beside it with --name NAME; `sudo knarr kubeconfig` gives access to it",
             pid.as_raw_nonzero(),
             dir.display()
         ))),

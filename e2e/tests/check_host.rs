@@ -38,7 +38,7 @@ fn a_good_machine_passes_and_keeps_no_trace() {
 }
 
 #[test]
-fn taken_ports_and_overlapping_routes_are_named_with_their_remedy() {
+fn ports_routes_and_firewalls_in_the_way_are_named_with_their_remedy() {
     alone(|machine| {
         sh(machine, "ip route add 10.43.128.0/17 via 198.51.100.1");
         let (passes, findings) = check(machine);
@@ -47,6 +47,13 @@ fn taken_ports_and_overlapping_routes_are_named_with_their_remedy() {
         assert_finds(&findings, overlap, "--service-cluster-ip-range");
         let output = machine.up().output();
         assert!(output.contains("overlaps the route to 10.43.128.0/17"), "{output}");
+
+        sh(
+            machine,
+            "nft 'add table inet own; add chain inet own forward \
+            { type filter hook forward priority 0; policy drop; }'",
+        );
+        assert_finds(&check(machine).1, "warning firewall nftables chain inet own", "accepts");
 
         let _taken = TcpListener::bind("127.0.0.1:6443").unwrap();
         let (passes, findings) = check(machine);

@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use knarr_api::ip::Cidr;
-use knarr_net::{Network, Scratch};
+use knarr_net::{HostFirewall, Network, Scratch};
 use serde::Serialize;
 use serde_json::json;
 use tracing::warn;
@@ -111,6 +111,7 @@ pub(crate) async fn run(flags: HostFlags) -> Result<(), Fatal> {
     findings.push(
         overlaps(&paths, &[flags.cluster_cidr, flags.service_cluster_ip_range].concat()).await,
     );
+    findings.push(firewall(&paths));
     let lines: Vec<String> = findings.iter().map(Finding::line).collect();
     flags.output.print(&json!({"findings": findings}), &lines.join("\n"))?;
     match findings.iter().any(|finding| finding.severity == Severity::Error) {
@@ -126,7 +127,8 @@ pub(crate) fn require_root() -> Result<(), Fatal> {
     if rustix::process::geteuid().is_root() { Ok(()) } else { Err(Fatal(why.to_owned())) }
 }
 
-/// Logs the warnings and fails with the errors. Ports are left to the listeners themselves.
+/// Logs the warnings and fails with the errors. The listeners report ports themselves, and
+/// the running node the firewall.
 pub(crate) async fn preflight(flags: &NodeFlags, pods: &[Cidr]) -> Result<(), Fatal> {
     let is_embedded = flags.container_runtime_endpoint.is_none();
     let findings = node(&NodePaths::new(&flags.root_dir), is_embedded, pods).await;
@@ -212,6 +214,12 @@ fn clock(now: SystemTime, state_written: Option<SystemTime>) -> Finding {
     };
     let remedy = "certificates may be refused: set it, for example with `timedatectl set-ntp true`";
     Finding::of("clock", result, remedy).warning()
+}
+
+fn firewall(paths: &NodePaths) -> Finding {
+    let message = HostFirewall::new(&paths.instance).obstacles().join(". ");
+    let severity = if message.is_empty() { Severity::Ok } else { Severity::Warning };
+    Finding { check: "firewall", severity, message }
 }
 
 fn port(port: u16, flag: &str) -> Finding {

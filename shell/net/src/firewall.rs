@@ -112,13 +112,19 @@ impl HostFirewall {
         let failures = pass.failures.iter().map(|failure| {
             format!("failed to let Pod interfaces ({links}+) through the host firewall: {failure}")
         });
-        let drops = Self::foreign_drop_chains().into_iter().map(|chain| {
+        (!pass.edited.is_empty(), failures.chain(self.obstacles()).collect())
+    }
+
+    /// The parts of the firewall that knarr cannot open for Pods, each with its remedy.
+    pub fn obstacles(&self) -> Vec<String> {
+        let describe = |chain| {
             format!(
                 "nftables chain {chain} has policy drop; Pods have no network unless it accepts \
-                 packets from and to interfaces \"{links}*\""
+                 packets from and to interfaces \"{}*\"",
+                self.links
             )
-        });
-        (!pass.edited.is_empty(), failures.chain(drops).collect())
+        };
+        Self::foreign_drop_chains().into_iter().map(describe).collect()
     }
 
     /// Keeps the rules in place, for ever.

@@ -23,7 +23,7 @@ impl Network {
         source: Option<IpAddr>,
     ) -> Result<(), NetError> {
         self.anchor(link, &[]).await?;
-        let (index, _) = find(&self.host, link).await?.ok_or_else(|| lost(link))?;
+        let index = find(&self.host, link).await?.ok_or_else(|| lost(link))?.index;
         let what = format!("add a route for {range}");
         let route = RouteMessageBuilder::<IpAddr>::new().output_interface(index);
         let mut route = route.destination_prefix(range.network(), range.prefix());
