@@ -62,7 +62,7 @@ fn a_user_s_certificate_signed_with_openssl_is_accepted() {
     alone(|machine| {
         let _up = machine.up();
         // OpenSSL 3.0 makes X.509 v1 of this.
-        let script = "openssl req -newkey rsa:2048 -nodes -keyout alice.key -subj /O=dev/CN=alice | \
+        let script = "openssl req -newkey rsa:2048 -nodes -keyout alice.key -subj /CN=alice | \
             openssl x509 -req -CA data/pki/ca.crt -CAkey data/pki/ca.key -days 1 -out alice.crt";
         Outcome::of(Command::new("sh").args(["-c", script]).current_dir(machine.path("")))
             .success();

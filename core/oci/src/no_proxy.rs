@@ -1,4 +1,4 @@
-//! `NO_PROXY` as Go reads it (`golang.org/x/net/http/httpproxy`), and so containerd and the kubelet.
+//! `NO_PROXY` as Go reads it (`golang.org/x/net/http/httpproxy`), and so containerd.
 
 use alloc::string::String;
 use alloc::vec::Vec;

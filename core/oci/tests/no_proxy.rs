@@ -31,9 +31,11 @@ proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..Default::default() })]
 
     #[test]
-    fn a_network_holds_the_addresses_with_its_prefix(bits: u32, prefix in 0..=32_u32, bit in 0..32_u32) {
-        let (network, flipped) = (Ipv4Addr::from(bits), Ipv4Addr::from(bits ^ (1_u32 << (31 - bit))));
-        let matches = NoProxy::parse(&format!("{network}/{prefix}")).matches(&flipped.to_string(), 1);
+    fn a_network_matches_by_prefix(bits: u32, prefix in 0..=32_u32, bit in 0..32_u32) {
+        let network = Ipv4Addr::from(bits);
+        let flipped = Ipv4Addr::from(bits ^ (1_u32 << (31 - bit)));
+        let list = NoProxy::parse(&format!("{network}/{prefix}"));
+        let matches = list.matches(&flipped.to_string(), 1);
         prop_assert_eq!(matches, bit >= prefix || flipped.is_loopback());
     }
 

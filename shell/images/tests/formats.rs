@@ -14,9 +14,12 @@ fn plain(name: &str, edit_config: impl Fn(&mut Value)) -> Image {
 
 /// An index of images, each with a `platform` or `null`.
 fn index(entries: &[(&Image, Value)]) -> Image {
-    let row = |(image, platform): &(&Image, Value)| json!({"digest": digest(&image.manifest), "size": image.manifest.len(), "platform": platform});
-    let manifest = json!({"schemaVersion": 2, "mediaType": "application/vnd.oci.image.index.v1+json",
-        "manifests": entries.iter().map(row).collect::<Vec<_>>()});
+    let row = |(image, platform): &(&Image, Value)| {
+        let digest = digest(&image.manifest);
+        json!({"digest": digest, "size": image.manifest.len(), "platform": platform})
+    };
+    let manifest = json!({"mediaType": "application/vnd.oci.image.index.v1+json",
+        "schemaVersion": 2, "manifests": entries.iter().map(row).collect::<Vec<_>>()});
     let manifest = manifest.to_string().into_bytes();
     let parts = entries.iter().flat_map(|(image, _)| image.parts.clone());
     let parts = parts.chain([(digest(&manifest), manifest.clone())]).collect();

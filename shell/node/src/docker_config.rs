@@ -1,5 +1,5 @@
-//! Registry credentials for the whole node, from Docker's configuration files, as upstream's kubelet
-//! has them. They are read for each pull.
+//! Registry credentials for the whole node, from Docker's configuration files, as upstream's
+//! kubelet has them. They are read for each pull.
 
 use std::fs::File;
 use std::io::{ErrorKind, Read};

@@ -108,6 +108,6 @@ pub(crate) fn set_aside(path: &Path, is_intact: impl Fn(&str) -> bool) -> Result
     let mut aside = path.as_os_str().to_owned();
     aside.push(format!(".damaged-{}", now()));
     let aside = PathBuf::from(aside);
-    warn!(path = %path.display(), kept = %aside.display(), "replacing a damaged certificate or key");
+    warn!(path = %path.display(), kept = %aside.display(), "replacing a damaged file");
     fs::rename(path, aside).map_err(|error| PkiError::Io(path.to_owned(), error))
 }

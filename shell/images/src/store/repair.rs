@@ -1,7 +1,8 @@
 //! Recovery from damaged state files, such as a disk that ignores `fsync` leaves after a power cut.
 //!
-//! What cannot be parsed is moved to `damaged/` and never deleted. Names come back from their second
-//! copy; an image or a layer is pulled or imported again. An I/O error is not damage: it is returned.
+//! What cannot be parsed is moved to `damaged/` and never deleted. Names come back from their
+//! second copy; an image or a layer is pulled or imported again. An I/O error is not damage: it is
+//! returned.
 
 use std::fs;
 use std::io::{self, ErrorKind};
