@@ -297,12 +297,11 @@ impl Joining {
         flags.resources.warn_of_unused();
         let peers = image_peers(flags, &name, &kubeconfig, &client)?;
         let runtime = container_runtime(flags, &paths, peers);
-        let labels = flags.node_labels.iter().map(|Label(key, value)| (key.clone(), value.clone()));
         let config = NodeConfig {
             sandbox_events: None,
             stop_pods: Some(self.stop_pods.subscribe()),
             name,
-            labels: labels.collect(),
+            labels: flags.node_labels.iter().cloned().map(|Label(k, v)| (k, v)).collect(),
             taints: taints(&flags.register_with_taints)?,
             sysctls: sysctls(flags)?,
             has_apparmor: knarr_sandbox::has_apparmor(),

@@ -1,7 +1,7 @@
 //! The table that drops packets from a Pod whose source address is not the Pod's own.
 //!
-//! Network policies identify Pods by address. `rp_filter` cannot guarantee that: the kernel uses
-//! the higher of the link's and the machine's setting, and systemd sets both to "loose".
+//! Network policies identify Pods by address. `rp_filter` cannot guarantee that: it is for IPv4
+//! only, and systemd overwrites it on every new link with whatever the machine is configured to.
 
 use alloc::format;
 use alloc::string::ToString;

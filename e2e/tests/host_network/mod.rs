@@ -193,9 +193,16 @@ fn a_node_reports_while_it_cannot_enforce_policies() {
         machine.wait("node/node-1", "condition=NetworkPolicyUnavailable");
 
         // The node's own status updates, such as that of a restart, keep the condition.
+        let since = ".status.conditions[?(@.type=='NetworkPolicyUnavailable')].lastTransitionTime";
+        let before = machine.value("node/node-1", since);
         assert!(up.end(Signal::TERM).success());
-        let _up = start(machine, "", None);
+        let up = start(machine, "", None);
+        until("the node has registered and tried again", || {
+            let output = up.output();
+            output.contains("node registered") && output.contains("policies could not be changed")
+        });
         machine.wait("node/node-1", "condition=NetworkPolicyUnavailable");
+        assert_eq!(machine.value("node/node-1", since), before);
         drop(owner.stdin.take());
         owner.wait().unwrap();
         machine.wait("node/node-1", "condition=NetworkPolicyUnavailable=False");
@@ -204,12 +211,12 @@ fn a_node_reports_while_it_cannot_enforce_policies() {
 }
 
 #[test]
-fn a_pod_has_only_its_own_source_address_with_a_loose_rp_filter() {
+fn a_pod_has_only_its_own_source_address_without_rp_filter() {
     alone(|machine| {
-        // As systemd's 50-default.conf has it.
-        sh("echo 2 > /proc/sys/net/ipv4/conf/all/rp_filter");
         let _up = start(machine, "", None);
         let pod = Pod::start(machine, "pod");
+        // As systemd-sysctl does where a file has `net.ipv4.conf.*.rp_filter = 0`.
+        sh("for file in /proc/sys/net/ipv4/conf/*/rp_filter; do echo 0 > $file; done");
         let listener = UdpSocket::bind("198.51.100.10:9000").unwrap();
         listener.set_read_timeout(Some(PATIENCE)).unwrap();
         let send = |from: &str| {
@@ -294,6 +301,35 @@ fn routes_to_other_nodes_return_with_the_uplink() {
     });
 }
 
+#[test]
+fn a_tunnel_and_its_rules_are_restored() {
+    alone(|machine| {
+        let up = start(machine, "--nodes 2 --node-cidr 10.9.0.0/24", None);
+        // The first node keeps a route to the second, but is no longer on its subnet.
+        let bridge = links("kn").into_iter().find(|link| link.ends_with("br")).unwrap();
+        sh(&format!(
+            "ip address add 10.9.0.1/32 dev {bridge}; ip address del 10.9.0.1/24 dev {bridge}
+             ip route add 10.9.0.2/32 dev {bridge}"
+        ));
+        let tunnel = format!("{}vx", &bridge[..6]);
+        let is_whole = || {
+            sh("ip route show proto 107").contains(&tunnel)
+                && sh("nft list tables").contains("-tunnels")
+        };
+        until("the first node has a tunnel", is_whole);
+        for (change, repair) in [
+            ("nft flush ruleset".to_owned(), "-tunnels, changed by nft"),
+            (format!("ip link del {tunnel}"), "restored routes to other nodes"),
+        ] {
+            sh(&change);
+            up.line(repair, |line| line.contains(repair));
+            until("the tunnel is back", is_whole);
+        }
+        sh(&format!("ip link set {bridge} mtu 1400"));
+        until("its MTU follows", || sh(&format!("ip link show {tunnel}")).contains(" mtu 1344 "));
+    });
+}
+
 /// What Docker does to the chain when it starts; `variant` is `nft` or `legacy`.
 fn start_docker(variant: &str) {
     for program in ["iptables", "ip6tables"] {
@@ -354,9 +390,8 @@ fn pods_work_beside_ufw() {
         assert!(sh("iptables -S").contains("-P FORWARD DROP"));
 
         // A hand-written nftables firewall is not edited, but named.
-        sh(
-            "nft 'table inet own { chain in { type filter hook forward priority 0; policy drop; }; }'",
-        );
+        sh("nft add table inet own
+            nft 'add chain inet own in { type filter hook forward priority 0; policy drop; }'");
         until_event(machine, "node-1", "HostFirewallBlocksPods", "inet own in");
         drop(up);
         reset(machine, None);

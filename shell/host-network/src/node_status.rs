@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use knarr_api::ObjectKey;
 use knarr_client::{Client, ClientError, PatchType};
 use knarr_driver::Recorder;
-use knarr_net::{HostNetwork, Notice};
+use knarr_net::{HostNetwork, Notice, PolicyTables};
 use knarr_netplan::NodeTable;
 use knarr_reconcile::{Event, EventKind, EventSource};
 use serde_json::json;
@@ -50,15 +50,19 @@ async fn record(
 
 /// Keeps the Node's condition up to date.
 pub(crate) async fn keep_condition(client: &Client, node: &str) -> Infallible {
-    let mut failures = HostNetwork::current().policy_failures();
+    let mut tables = HostNetwork::current().policy_tables();
     loop {
+        let PolicyTables { failures, written } = tables.borrow_and_update().clone();
         let describe = |(table, why)| format!("failed to write nftables table inet {table}: {why}");
-        let messages: Vec<String> = failures.borrow_and_update().iter().map(describe).collect();
-        if let Err(error) = set_condition(client, node, &messages.join("; ")).await {
+        let messages: Vec<String> = failures.iter().map(describe).collect();
+        // What an earlier process reported holds until this one knows better.
+        if (written || !failures.is_empty())
+            && let Err(error) = set_condition(client, node, &messages.join("; ")).await
+        {
             // Usual at the first start, before the Node is registered.
             debug!(%error, "failed to update the condition {CONDITION}; will retry");
             tokio::time::sleep(RETRY).await;
-        } else if failures.changed().await.is_err() {
+        } else if tables.changed().await.is_err() {
             return std::future::pending().await;
         }
     }

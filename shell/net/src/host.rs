@@ -9,6 +9,7 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use knarr_netplan::sets::TableKind;
 use tokio::sync::{broadcast, watch};
 use tracing::warn;
 
@@ -28,12 +29,20 @@ pub struct Notice {
     pub message: String,
 }
 
+/// The state of the tables that network policies need.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PolicyTables {
+    /// Why tables cannot be written, by table.
+    pub failures: BTreeMap<String, String>,
+    /// Whether this process has written the policies yet. Until then no failure means nothing.
+    pub written: bool,
+}
+
 /// One network namespace.
 #[derive(Debug)]
 pub struct HostNetwork {
     notices: broadcast::Sender<Notice>,
-    /// Why tables that network policies need cannot be written, by table.
-    policy_failures: watch::Sender<BTreeMap<String, String>>,
+    policy_tables: watch::Sender<PolicyTables>,
     resync_period: Mutex<Duration>,
     /// The links that are reconciled, by name.
     pub(crate) links: Mutex<BTreeMap<String, KeptLink>>,
@@ -52,7 +61,7 @@ impl HostNetwork {
         let namespace = std::fs::metadata("/proc/thread-self/ns/net").map_or(0, |file| file.ino());
         let new = || Self {
             notices: broadcast::Sender::new(MAX_NOTICES),
-            policy_failures: watch::Sender::default(),
+            policy_tables: watch::Sender::default(),
             resync_period: Mutex::new(DEFAULT_RESYNC_PERIOD),
             links: Mutex::default(),
             repairing: tokio::sync::Mutex::default(),
@@ -87,15 +96,19 @@ impl HostNetwork {
         self.warn("HostNetworkRestored", format!("restored {what}"));
     }
 
-    /// Why network policies cannot be enforced, by table; empty while they can.
-    pub fn policy_failures(&self) -> watch::Receiver<BTreeMap<String, String>> {
-        self.policy_failures.subscribe()
+    /// Whether network policies can be enforced.
+    pub fn policy_tables(&self) -> watch::Receiver<PolicyTables> {
+        self.policy_tables.subscribe()
     }
 
-    pub(crate) fn set_policy_failure(&self, table: &str, failure: Option<String>) {
-        self.policy_failures.send_if_modified(|failures| match failure {
-            Some(failure) => failures.insert(table.to_owned(), failure.clone()) != Some(failure),
-            None => failures.remove(table).is_some(),
+    /// Notes the outcome of a transaction on a table that network policies need.
+    pub(crate) fn note_policy_write(&self, table: &str, kind: TableKind, failure: Option<String>) {
+        self.policy_tables.send_if_modified(|tables| {
+            let before = tables.clone();
+            tables.written |= kind == TableKind::Policies;
+            tables.failures.remove(table);
+            tables.failures.extend(failure.map(|failure| (table.to_owned(), failure)));
+            *tables != before
         });
     }
 }

@@ -38,7 +38,7 @@ mod wireguard;
 pub use bridge::Seat;
 pub use conntrack::Conntrack;
 pub use firewall::HostFirewall;
-pub use host::{HostNetwork, Notice};
+pub use host::{HostNetwork, Notice, PolicyTables};
 pub use ipam::{Pool, PoolError, Subnet};
 pub use links::random_mac;
 pub use namespace::{Namespace, inside};

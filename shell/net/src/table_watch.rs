@@ -101,7 +101,7 @@ impl TableWatch {
         }
         if watch.kind.enforces_policies() {
             let failure = result.as_ref().err().map(|error| error.errno_text());
-            watch.host.set_policy_failure(&watch.name, failure);
+            watch.host.note_policy_write(&watch.name, watch.kind, failure);
         }
         result
     }

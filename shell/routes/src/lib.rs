@@ -269,7 +269,13 @@ impl Routes {
 
     /// Changes the routes; the ranges that links lead to.
     async fn sync(&mut self) -> Result<Vec<Cidr>, NetError> {
-        let (links, (plan, mtu)) = self.plan().await?;
+        let (links, wanted) = self.plan().await?;
+        self.applied.take_if(|applied| *applied != wanted);
+        let (plan, mtu) = wanted;
+        // A commit for another reason may be the first to see that routes were changed.
+        if self.applied.is_some() && self.drifted.is_empty() {
+            self.drifted = self.network.drifted_pod_routes(&self.config.instance, &plan).await?;
+        }
         let done = self.network.set_pod_routes(&self.config.instance, &plan).await?;
         if done.added + done.removed > 0 {
             info!(added = done.added, removed = done.removed, "routes to other nodes' Pods");
