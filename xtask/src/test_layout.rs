@@ -25,9 +25,11 @@ fn check_crate(dir: &Path) -> Vec<String> {
     let mut broken = Vec::new();
     for path in children(&dir.join("tests")) {
         let name = path.file_stem().unwrap_or_default().to_string_lossy();
-        let is_module = path.extension().is_some_and(|ending| ending == "rs")
-            || path.join("mod.rs").exists()
-            || path.join("main.rs").exists();
+        let has_tests =
+            |file: &Path| ["#[test]", "::test"].iter().any(|mark| read(file).contains(mark));
+        let is_module = rust_files(&path)
+            .iter()
+            .any(|file| file.extension().is_some_and(|ending| ending == "rs") && has_tests(file));
         if is_module && name != "main" && !main.contains(&format!("mod {name};")) {
             broken.push(format!("{}: add `mod {name};` to tests/main.rs", path.display()));
         }
@@ -48,10 +50,8 @@ fn check_crate(dir: &Path) -> Vec<String> {
 fn check_features(root: &Path) -> Result<Vec<String>, String> {
     let binary = packages(root, &["--package=knarr", "--edges=no-dev"])?;
     let all = packages(root, &["--workspace"])?;
-    let name = |line: &str| line.split_once('|').map(|(name, _)| name.to_owned());
-    let names: BTreeSet<_> = binary.iter().map(|line| name(line)).collect();
-    let differing = all.difference(&binary).filter(|line| names.contains(&name(line)));
-    Ok(differing.map(|line| format!("shell/features: the tests build {line}")).collect())
+    let remedy = |line| format!("shell/features: the tests build {line} with more features");
+    Ok(binary.difference(&all).map(remedy).collect())
 }
 
 /// `package|features` of each package in a dependency tree.
