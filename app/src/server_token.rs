@@ -79,8 +79,8 @@ impl ServerToken {
 
     /// The token of a data directory, made at the first start.
     fn load_or_create(path: &Path, ca: &str) -> Result<Self, Fatal> {
-        if let Ok(text) = fs::read_to_string(path) {
-            return Self::parse(&text);
+        if let Some(token) = crate::token::load(path, Self::parse)? {
+            return Ok(token);
         }
         let mut key = [0; 32];
         getrandom::fill(&mut key).map_err(|error| Fatal(format!("no randomness: {error}")))?;

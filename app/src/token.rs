@@ -42,8 +42,8 @@ impl JoinToken {
 
     /// The token of a data directory, made at the first start.
     pub(crate) fn load_or_create(path: &Path, ca: &str) -> Result<Self, Fatal> {
-        if let Ok(text) = std::fs::read_to_string(path) {
-            return Self::parse(&text);
+        if let Some(token) = load(path, Self::parse)? {
+            return Ok(token);
         }
         let token = Self::new(ca)?;
         knarr_pki::write_private(path, format!("{token}\n").as_bytes())?;
@@ -69,4 +69,36 @@ fn random_word(length: usize) -> Result<String, Fatal> {
     let mut bytes = vec![0; length];
     getrandom::fill(&mut bytes).map_err(|error| Fatal(format!("no randomness: {error}")))?;
     Ok(bytes.iter().map(|byte| LETTERS[usize::from(byte % 32)] as char).collect())
+}
+
+/// The token in a file; `None` only if there is no such file.
+pub(crate) fn load<T>(
+    path: &Path,
+    parse: impl FnOnce(&str) -> Result<T, Fatal>,
+) -> Result<Option<T>, Fatal> {
+    let cause = match std::fs::read_to_string(path).map(|text| parse(&text)) {
+        Ok(Ok(token)) => return Ok(Some(token)),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+        Ok(Err(_)) => "it holds no token".to_owned(),
+        Err(error) => error.to_string(),
+    };
+    let path = path.display();
+    Err(Fatal(format!("failed to read {path}: {cause}; restore it, or delete it to get a new one")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_damaged_token_file_is_named_and_kept() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let path = dir.path().join("token");
+        for content in [&b""[..], b"\xff"] {
+            std::fs::write(&path, content).expect("written");
+            let Err(Fatal(why)) = JoinToken::load_or_create(&path, "") else { panic!("accepted") };
+            assert!(why.contains(&*path.to_string_lossy()) && why.contains("delete it"), "{why}");
+            assert_eq!(std::fs::read(&path).expect("read"), content);
+        }
+    }
 }

@@ -37,7 +37,9 @@ impl Records {
             // Others are what was being written when somebody died.
             if path.extension().is_some_and(|ending| ending == "json") {
                 let content = fs::read(&path).map_err(at(&path))?;
-                let read = serde_json::from_slice(&content).map_err(io::Error::other);
+                let read = serde_json::from_slice(&content).map_err(|error| {
+                    io::Error::other(format!("{error}; if its Pod is gone, delete this record"))
+                });
                 let read: Attachment = read.map_err(at(&path))?;
                 known.insert(key(&read.wanted), read);
             }
@@ -54,7 +56,9 @@ impl Records {
         let path = self.path(&key);
         let next = path.with_extension("next");
         let bytes = serde_json::to_vec(doing).expect("keys are strings");
-        let written = fs::write(&next, bytes).and_then(|()| fs::rename(&next, &path));
+        // Without the sync a power cut could leave an empty record, which stops the next start.
+        let synced = fs::write(&next, bytes).and_then(|()| fs::File::open(&next)?.sync_data());
+        let written = synced.and_then(|()| fs::rename(&next, &path));
         written.map_err(|error| CniError::Record(path, error))?;
         self.known.insert(key, doing.clone());
         Ok(())

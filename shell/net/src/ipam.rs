@@ -92,8 +92,11 @@ impl Pool {
         for entry in fs::read_dir(dir).map_err(io)? {
             let entry = entry.map_err(io)?;
             if let Ok(address) = entry.file_name().to_string_lossy().parse() {
-                let owner = fs::read_to_string(entry.path()).unwrap_or_default();
-                used.insert(address, owner);
+                match fs::read_to_string(entry.path()) {
+                    // A crash or a power cut came before the owner was written: no Pod has it.
+                    Ok(owner) if owner.is_empty() => fs::remove_file(entry.path()).map_err(io)?,
+                    owner => drop(used.insert(address, owner.unwrap_or_default())),
+                }
             }
         }
         let subnets = subnets.iter().map(|subnet| (*subnet, 1)).collect();
@@ -215,5 +218,14 @@ mod tests {
         for bad in ["10.0.0.0", "10.0.0.0/33", "x/8", "::/129", "10.0.0.0/"] {
             assert!(bad.parse::<Subnet>().is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn an_address_whose_file_a_power_cut_emptied_is_free() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let subnets = ["10.0.0.0/30".parse().expect("a subnet")];
+        fs::write(dir.path().join("10.0.0.2"), "").expect("written");
+        let mut pool = Pool::open(dir.path(), &subnets).expect("opened");
+        assert_eq!(pool.allocate("a").expect("free"), [IpAddr::from([10, 0, 0, 2])]);
     }
 }

@@ -58,9 +58,7 @@ impl<M> Checkpointed<M> {
 }
 
 fn write(file: &Path, checkpoint: &impl Serialize) -> io::Result<()> {
-    let next = file.with_extension("next");
-    fs::write(&next, serde_json::to_vec(checkpoint)?)?;
-    fs::rename(next, file)
+    knarr_pki::write_public(file, &serde_json::to_vec(checkpoint)?).map_err(io::Error::other)
 }
 
 /// Has a manager take over what an agent before this one, or a kubelet, has written down.

@@ -102,13 +102,7 @@ impl Devices {
         let _writing = self.writing.lock().await;
         let bytes = serde_json::to_vec(&self.manager().checkpoint())?;
         let file = self.file.clone();
-        blocking(move || {
-            let next = file.with_extension("next");
-            fs::create_dir_all(file.parent().unwrap_or(&file))?;
-            fs::write(&next, bytes)?;
-            fs::rename(next, file)
-        })
-        .await
+        blocking(move || knarr_pki::write_public(&file, &bytes).map_err(io::Error::other)).await
     }
 
     /// Has plugins make the devices ready that a Pod has.
