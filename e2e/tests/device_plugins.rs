@@ -1,20 +1,17 @@
 //! Devices of a plugin: ours for tests, `e2e/src/bin/device-plugin.rs`.
 
 use std::fs;
-use std::io::{Read, Write};
-use std::os::unix::net::UnixStream;
-use std::path::Path;
 use std::process::Command;
 
 use knarr_csi::pod_resources_wire::ListPodResourcesRequest;
 use knarr_csi::pod_resources_wire::pod_resources_lister_client::PodResourcesListerClient;
-use knarr_e2e::{Machine, PATIENCE, Running, UP, alone};
+use knarr_e2e::{Machine, Running, UP, alone};
 use rustix::process::Signal;
 use tonic::transport::Endpoint;
 
 const PLUGINS: &str = "root/var/lib/kubelet/device-plugins";
 
-fn plugin(machine: &Machine, resource: &str, ids: &[&str]) -> Running {
+pub(crate) fn plugin(machine: &Machine, resource: &str, ids: &[&str]) -> Running {
     let mut command = Command::new(machine.program("device-plugin"));
     command.arg(machine.path(PLUGINS)).arg(resource).args(ids);
     Running::start("device-plugin", &mut command)
@@ -34,7 +31,7 @@ fn assert_refused(machine: &Machine, name: &str, count: u32, reason: &str, messa
     assert_eq!((&*told("reason"), &*told("message")), (reason, message));
 }
 
-fn pod(name: &str, count: u32) -> String {
+pub(crate) fn pod(name: &str, count: u32) -> String {
     format!(
         "---
 apiVersion: v1
@@ -53,7 +50,7 @@ spec:
 }
 
 /// Waits until the node says that it has so many devices, and so many that work.
-fn offered(machine: &Machine, capacity: u32, allocatable: u32) {
+pub(crate) fn offered(machine: &Machine, capacity: u32, allocatable: u32) {
     for (field, count) in [("capacity", capacity), ("allocatable", allocatable)] {
         let path = format!("jsonpath={{.status.{field}.test\\.io/thing}}={count}");
         machine.wait("node/node-1", &path);
@@ -146,57 +143,5 @@ fn containers_get_devices_of_a_plugin() {
         let log = machine.kubectl("logs c");
         assert!(own.split(',').any(|id| log.starts_with(id)), "{log} of {own}");
         things.end(Signal::KILL);
-    });
-}
-
-/// Whether a call is answered that has the socket's path as `:authority`, as grpc-go sends it.
-fn answers_grpc_go(socket: &Path) -> bool {
-    const HEADERS: u8 = 1;
-    let authority = socket.to_str().unwrap().replace('/', "%2F");
-    let authority = &authority.as_bytes()[..authority.len().min(126)];
-    let block = [&[0x83, 0x86, 0x84, 0x41, authority.len() as u8], authority].concat();
-    let frames = [0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0, block.len() as u8, HEADERS, 5, 0, 0, 0, 1];
-    let mut stream = UnixStream::connect(socket).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
-    stream
-        .write_all(&[&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &frames, &block].concat())
-        .unwrap();
-    loop {
-        let mut header = [0; 9];
-        stream.read_exact(&mut header).unwrap();
-        if header[8] == 1 {
-            return header[3] == HEADERS;
-        }
-        stream.read_exact(&mut vec![0; u16::from_be_bytes([header[1], header[2]]).into()]).unwrap();
-    }
-}
-
-#[test]
-fn go_clients_are_answered_and_cdi_annotations_count() {
-    alone(|machine| {
-        let _up = up(machine);
-        machine.import("busybox");
-        let spec = r#"{"cdiVersion": "0.6.0", "kind": "test.io/thing",
-            "devices": [{"name": "cdi", "containerEdits": {"env": ["BY_CDI=yes"]}}]}"#;
-        fs::create_dir_all(machine.path("root/etc/cdi")).unwrap();
-        fs::write(machine.path("root/etc/cdi/thing.json"), spec).unwrap();
-        let _things = plugin(machine, "thing", &["cdi", "nvidia"]);
-        offered(machine, 2, 2);
-        machine.apply(&(pod("a", 1) + &pod("b", 1)));
-        let environments = ["a", "b"].map(|name| {
-            machine.wait(&format!("pod/{name}"), "condition=Ready");
-            machine.kubectl(&format!("exec {name} -- env"))
-        });
-        for environment in environments {
-            assert_eq!(environment.contains("BY_CDI=yes"), environment.contains("THINGS=cdi"));
-        }
-        let events = machine.follow("events --watch");
-        events.line("the warning", |line| line.contains("UnsupportedDeviceListStrategy"));
-
-        let kubelet =
-            ["device-plugins", "pod-resources"].map(|dir| format!("kubelet/{dir}/kubelet.sock"));
-        for socket in [&kubelet[0], &kubelet[1], "knarr/cri.sock"] {
-            assert!(answers_grpc_go(&machine.path("root/var/lib").join(socket)), "{socket}");
-        }
     });
 }
