@@ -64,6 +64,7 @@ mod storage;
 mod streams;
 mod two_cities;
 mod upkeep;
+mod vendor_plugins;
 mod volumes;
 mod webhooks;
 mod websockets;
