@@ -125,7 +125,7 @@ pub fn resolv_conf(pod: &Pod, cluster: &ClusterDns, node: NodeResolvers<'_>) -> 
 }
 
 /// The node's resolvers for a Pod with its own network namespace. In place of systemd-resolved's
-/// stub come the servers that it asks. If no server is left, the cluster's DNS forwards for the Pod.
+/// stub come the servers that it asks. If no server is left, the cluster's DNS forwards instead.
 fn reachable_from_pod(mut host: Resolver, resolved_uplink: &str, cluster: &ClusterDns) -> Resolver {
     if host.servers.iter().all(|server| is_reachable_from_pod(server)) {
         return host;

@@ -322,7 +322,10 @@ async fn status_ends_at_a_failure_and_gc_names_what_stays_to_all() {
 #[test]
 fn networks_of_podman_and_nerdctl_are_not_for_pods() {
     let place = Place::new();
-    let network = |name: &str, bridge: &str| json!({"cniVersion": "0.4.0", "name": name, "plugins": [{"type": "bridge", "bridge": bridge}]});
+    let network = |name: &str, bridge: &str| {
+        let plugins = json!([{"type": "bridge", "bridge": bridge}]);
+        json!({"cniVersion": "0.4.0", "name": name, "plugins": plugins})
+    };
     place.configure("87-podman-bridge.conflist", &network("podman", "cni-podman0"));
     place.configure("compose.conflist", &network("compose", "cni-podman1"));
     let mut nerdctl = network("bridge", "nerdctl0");

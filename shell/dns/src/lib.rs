@@ -89,8 +89,8 @@ impl fmt::Display for DnsError {
             Self::Threads(error) => write!(f, "no threads for DNS: {error}"),
             Self::Listen(address, port, error) => write!(
                 f,
-                "cannot answer DNS at {address} port {port}: {error} (another program has the port, \
-                 or another cluster on this machine has the same --service-cluster-ip-range)"
+                "cannot answer DNS at {address} port {port}: {error} (another program has the \
+                 port, or another cluster here has the same --service-cluster-ip-range)"
             ),
         }
     }

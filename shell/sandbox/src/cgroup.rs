@@ -361,7 +361,7 @@ fn make_dirs(
         };
         if let Err(error) = prepare(&parent, &child) {
             if is_new {
-                // The next attempt would take it for prepared. The first error is the one to report.
+                // The next attempt would take it for prepared. The first error is reported.
                 let _ = fs::remove_dir(&child);
             }
             return Err(error);
