@@ -392,8 +392,8 @@ pub(crate) struct NodeFlags {
     /// [default: ROOT/etc/cni/net.d].
     #[arg(long, value_name = "DIR")]
     pub(crate) cni_conf_dir: Option<PathBuf>,
-    /// Never use the built-in Pod network: the node is NotReady until a CNI provider has written its
-    /// configuration.
+    /// Never use the built-in Pod network: the node is NotReady until a CNI provider has written
+    /// its configuration.
     #[arg(long, conflicts_with = "container_runtime_endpoint")]
     pub(crate) wait_for_cni: bool,
     /// Where CNI plugins lie; looked for in this order.
