@@ -116,7 +116,9 @@ pub(crate) fn hosts(
             settings.capabilities.as_ref().is_none_or(|all| all.iter().any(|c| c == "pull"));
         if pulls {
             let base = base(&url, scheme, settings.override_path);
-            let own = authority(&base) == authority(&usual(registry, scheme));
+            let usual = usual(registry, scheme);
+            let is_downgrade = usual.starts_with("https:") && !base.starts_with("https:");
+            let own = authority(&base) == authority(&usual) && !is_downgrade;
             hosts.push(Host { own, ..host(base, settings, &folder) });
         }
     }
@@ -127,9 +129,8 @@ pub(crate) fn hosts(
         }
         None => usual_host(host(String::new(), file.own, &folder), registry, scheme),
     };
-    match hosts.iter_mut().find(|host| host.base == server.base) {
-        Some(listed) => listed.own = true,
-        None => hosts.push(server),
+    if !hosts.iter().any(|host| host.base == server.base) {
+        hosts.push(server);
     }
     Ok(hosts)
 }
@@ -315,6 +316,12 @@ mod tests {
         write("reg_5000_", r#"server = "http://10.0.0.1""#);
         write("_default", r#"[host."https://all.example"]"#);
         write("broken", "server = ");
+        write("only.example", "server = 'https://mirror.example'\n[host.'https://mirror.example']");
+        write("plain.example", "[host.'http://plain.example']");
+        // Neither gets credentials.
+        assert_eq!(bases(Some(dir.path()), "only.example"), ["https://mirror.example/v2"]);
+        let plain = ["http://plain.example/v2", "https://plain.example/v2!"];
+        assert_eq!(bases(Some(dir.path()), "plain.example"), plain);
         let found = hosts(Some(dir.path()), "docker.io", Scheme::Usual).unwrap();
         assert_eq!(found[0].ca, [dir.path().join("docker.io/ca.crt")]);
         assert_eq!(found[0].headers, [("x-team".to_owned(), "a".to_owned())]);

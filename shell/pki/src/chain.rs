@@ -26,11 +26,10 @@ pub(crate) struct Path {
 
 impl Path {
     /// Whether WebPKI must accept the chain too: for every leaf that it can judge, and for every
-    /// leaf whose names an issuer constrains.
+    /// leaf below a CA with name constraints.
     pub(crate) fn needs_webpki(&self) -> bool {
         let is_ordinary = self.leaf.is_v3 && self.leaf.extensions.is_ca != Some(true);
-        let is_constrained = self.has_name_constraints && self.leaf.extensions.has_alt_names;
-        !self.is_trusted_itself && (is_ordinary || is_constrained)
+        !self.is_trusted_itself && (is_ordinary || self.has_name_constraints)
     }
 }
 

@@ -190,6 +190,9 @@ fn path_length_and_name_constraints_hold() {
     for outside in [root.issue(leaf()), root.issue(ca("leaf"))] {
         as_server(Trust::Authority(&root.pem()), &outside.signed(&[]), "localhost").unwrap_err();
     }
+    // Only WebPKI evaluates constraints, so a leaf that it cannot judge is refused.
+    let nameless = root.issue(with(ca("leaf"), |params| params.subject_alt_names.clear()));
+    as_client(&root.pem(), &nameless.signed(&[])).unwrap_err();
 }
 
 #[test]
