@@ -78,8 +78,12 @@ fn test_name(closure: &str) -> &str {
     function.split_once("::").map_or(function, |(_, path)| path)
 }
 
-/// Loopback, and a link with an address and the default route, as a machine has.
+/// Loopback, and a link with an address and the default route, as a machine has. An empty `/run`
+/// hides the sockets of other tests and of the host's services.
 fn prepare() {
+    let script = "conf=$(realpath /etc/resolv.conf); mount -t tmpfs run /run
+        [ -e $conf ] || install -D -m 644 /dev/null $conf";
+    assert!(Command::new("sh").args(["-ec", script]).status().unwrap().success());
     for line in [
         "link set lo up",
         "link add uplink type bridge",
