@@ -66,9 +66,8 @@ pub(crate) enum Follow {
     Gone(Vec<IpAddr>),
     /// One of these is gone, and there is a default route.
     Replaced(Vec<IpAddr>),
-    /// There is a default route whose source address is outside these ranges, the first of which
-    /// gives the family.
-    Online(Vec<Cidr>),
+    /// One of the families has a default route whose source address is outside the ranges.
+    Online(Vec<Family>, Vec<Cidr>),
 }
 
 impl Follow {
@@ -82,10 +81,10 @@ impl Follow {
                 let new = default_source(Family::of(old))?;
                 Some(format!("the address changed from {old} to {new}"))
             }
-            Self::Online(ranges) => {
-                let new = default_source(ranges.first()?.family())?;
-                let is_usable = !ranges.iter().any(|range| range.contains(new));
-                is_usable.then(|| format!("there is a default route from {new}"))
+            Self::Online(families, ranges) => {
+                let mut sources = families.iter().filter_map(|family| default_source(*family));
+                let new = sources.find(|new| !ranges.iter().any(|range| range.contains(*new)))?;
+                Some(format!("there is a default route from {new}"))
             }
         }
     }

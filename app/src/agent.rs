@@ -1,7 +1,7 @@
 //! The node role: get an identity, then run the agent.
 
 use std::fs;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,7 +49,7 @@ pub(crate) async fn run(flags: AgentFlags, drain: Drain) -> Result<(), Fatal> {
     host::require_root()?;
     host::preflight(&flags.node, &flags.cluster_cidr).await?;
     let drain = if flags.end_with_stdin { or_end_of_stdin(drain) } else { drain };
-    let (drain, stop_pods) = shutdown::after_pods(drain);
+    let (drain, stop_pods) = shutdown::after_pods(drain, &flags.node);
     let token = JoinToken::parse(&flags.token)?;
     let servers = known_servers(&flags.server, &flags.node).urls();
     let ca = knarr_client::fetch_ca(&servers, &token.ca_hash).await?;
@@ -258,9 +258,16 @@ fn addresses(
                 default_source(range.family()).filter(|own| Family::of(*own) == range.family())
             };
             let mut found = pods.iter().filter_map(own);
-            let server =
-                server.split(',').next().unwrap_or_default().trim_start_matches("https://");
-            let towards_server = || source_for(server.parse::<SocketAddr>().ok()?.ip());
+            let host = server
+                .split(',')
+                .next()
+                .unwrap_or_default()
+                .trim_start_matches("https://")
+                .trim_end_matches('/');
+            let towards_server = || {
+                let found = host.to_socket_addrs().or_else(|_| (host, 443).to_socket_addrs());
+                found.ok()?.find_map(|server| source_for(server.ip()))
+            };
             let first = found.next().or_else(|| default_source(Family::V4)).or_else(towards_server);
             let none = "no default route to take the node's address from: set --node-ip";
             Ok((first.ok_or(Fatal(none.to_owned()))?, found.next()))

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
-use knarr_api::ip::Cidr;
+use knarr_api::ip::{Cidr, Family};
 use knarr_apiserver::{Server, ServerConfig};
 use knarr_client::Client;
 use knarr_driver::Lease;
@@ -310,7 +310,9 @@ pub(crate) async fn run(flags: ServerFlags, drain: Drain) -> Result<(), Fatal> {
     plane.start_rings(&flags, &drain);
     plane.start_gateway(&flags.gateway, &[], &drain);
     tokio::spawn(match plane.detected_address {
-        Some(address) if address.is_loopback() => Follow::Online(flags.ranges()).run(),
+        Some(address) if address.is_loopback() => {
+            Follow::Online(vec![Family::of(flags.bind_address)], flags.ranges()).run()
+        }
         address => Follow::Replaced(address.into_iter().collect()).run(),
     });
     ready(&plane);

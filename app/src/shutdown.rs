@@ -5,10 +5,12 @@
 
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use tokio::sync::watch;
 use tracing::warn;
 
+use crate::flags::NodeFlags;
 use crate::init;
 use crate::process::{self, Drain};
 
@@ -16,13 +18,15 @@ use crate::process::{self, Drain};
 pub(crate) type StopPods = watch::Sender<bool>;
 
 /// A drain that follows `drain`: at once, or at a shutdown when all Pods have stopped.
-pub(crate) fn after_pods(mut drain: Drain) -> (Drain, StopPods) {
+pub(crate) fn after_pods(mut drain: Drain, node: &NodeFlags) -> (Drain, StopPods) {
     let ((send, delayed), stop_pods) = (watch::channel(false), StopPods::new(false));
     let stop = stop_pods.clone();
+    // The containers of an external runtime outlive knarr's own.
+    let ends_with_init = init::is_child() && node.container_runtime_endpoint.is_none();
     tokio::spawn(async move {
         drain.wait_for(|drain| *drain).await.ok();
-        let is_shutdown = async { tokio::task::spawn_blocking(is_shutdown).await };
-        if !process::is_restarting() && is_shutdown.await.unwrap_or(false) {
+        let is_shutdown = async { tokio::task::spawn_blocking(is_shutdown).await.unwrap_or(false) };
+        if !process::is_restarting() && (ends_with_init || is_shutdown.await) {
             stop.send_replace(true);
             if tokio::time::timeout(LIMIT, stop.closed()).await.is_err() {
                 warn!("timed out waiting for Pods to stop");
@@ -34,13 +38,10 @@ pub(crate) fn after_pods(mut drain: Drain) -> (Drain, StopPods) {
 }
 
 /// Longer than a node takes to stop its Pods, and shorter than systemd's `TimeoutStopSec`.
-const LIMIT: std::time::Duration = std::time::Duration::from_secs(70);
+const LIMIT: Duration = Duration::from_secs(70);
 
-/// Whether the machine, or the container that knarr is the init of, is going down.
+/// Whether systemd is shutting the machine down.
 fn is_shutdown() -> bool {
-    if init::is_child() {
-        return true;
-    }
     if !Path::new("/run/systemd/system").exists() {
         return false;
     }

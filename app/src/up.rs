@@ -25,7 +25,7 @@ pub(crate) async fn run(mut flags: UpFlags, drain: Drain) -> Result<(), Fatal> {
     lifecycle::refuse_second(&flags.server.data_dir)?;
     servers::check(&flags)?;
     host::preflight(&flags.node, &flags.server.cluster_cidr).await?;
-    let (drain, stop_pods) = shutdown::after_pods(drain);
+    let (drain, stop_pods) = shutdown::after_pods(drain, &flags.node);
     let credential_providers = flags.node.credential_providers.read()?;
     detach::logs_to(&flags).map(|path| tokio::spawn(log_file::keep(path)));
     let began = Instant::now();
@@ -99,12 +99,12 @@ async fn choose_addresses(
     if flags.nodes.max(flags.servers) > 1 {
         return Ok((Some(join_network(flags, &mut beside).await?), beside, None));
     }
-    let online = Follow::Online(flags.server.ranges());
+    let families: Vec<_> = flags.server.cluster_cidr.iter().map(|range| range.family()).collect();
+    let has_route = families.iter().any(|family| default_source(*family).is_some());
+    let online = Follow::Online(families, flags.server.ranges());
     // A new cluster is refused if its ranges contain the machine's address. One that has moved into
     // such a network goes on as if offline.
     let is_new = !paths::store(&flags.server.data_dir).exists();
-    let has_route =
-        flags.server.cluster_cidr.iter().any(|it| default_source(it.family()).is_some());
     if online.reason().is_some() || is_new && has_route {
         return Ok((None, beside, None));
     }

@@ -5,7 +5,6 @@
 use std::fmt::Display;
 use std::io;
 use std::net::{Ipv4Addr, TcpListener};
-use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
@@ -153,10 +152,9 @@ fn log(finding: &Finding) {
 }
 
 async fn node(paths: &NodePaths, is_embedded: bool, pods: &[Cidr]) -> Vec<Finding> {
-    let cgroups = knarr_sandbox::probe_cgroups(&format!("knarr-{}-check", paths.instance));
-    let remedy = "mount cgroup2 at /sys/fs/cgroup with the cpu, memory and pids controllers; in a \
-                  container, run it privileged";
-    let mut findings = vec![Finding::of("cgroups", cgroups, remedy)];
+    // Before the overlay is tried there.
+    let written = paths.state.metadata().and_then(|state| state.modified()).ok();
+    let mut findings = vec![cgroups(paths)];
     if is_embedded {
         findings
             .extend([kernel(&rustix::system::uname().release().to_string_lossy()), overlay(paths)]);
@@ -174,9 +172,19 @@ async fn node(paths: &NodePaths, is_embedded: bool, pods: &[Cidr]) -> Vec<Findin
         ]),
         Err(error) => findings.push(Finding::of("namespaces", Err(error), remedy)),
     }
-    let written = paths.state.metadata().and_then(|state| state.modified()).ok();
     findings.push(clock(SystemTime::now(), written));
     findings
+}
+
+fn cgroups(paths: &NodePaths) -> Finding {
+    let tried = knarr_sandbox::probe_cgroups(&format!("knarr-{}-check", paths.instance));
+    if let Some(missing) = tried.as_ref().ok().filter(|missing| !missing.is_empty()) {
+        let why = format!("missing cgroup controllers: {}", missing.join(", "));
+        let remedy = "their limits do not work: enable them on the kernel's command line";
+        return Finding::of("cgroups", Err(why), remedy).warning();
+    }
+    let remedy = "mount cgroup2 with the cpu controller; in a container, run it privileged";
+    Finding::of("cgroups", tried.map(drop), remedy)
 }
 
 /// A warning: distributions backport system calls to older kernels.
@@ -191,7 +199,7 @@ fn kernel(release: &str) -> Finding {
 }
 
 fn overlay(paths: &NodePaths) -> Finding {
-    let dir = paths.state.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("/"));
+    let dir = &paths.state;
     let result = knarr_sandbox::probe_overlay(dir);
     // A node with a full disk reports DiskPressure and frees space.
     let is_full = result.as_ref().is_err_and(|error| {

@@ -137,7 +137,7 @@ pub(crate) async fn stop_on_request(
     for (number, period) in periods.iter().enumerate() {
         let group = pods.iter().filter(|own| period_of(&own.pod(), &periods) == number);
         let group: Vec<&LocalPod> = group.collect();
-        let running = group.iter().filter(|own| !own.is_evicted());
+        let running = group.iter().filter(|own| !own.is_evicted() && !has_ended(&own.pod()));
         running.for_each(|own| own.evict(stop_for_reboot(*period)));
         let all = join_all(group.iter().map(|own| stopped(&node, own)));
         let limit = Duration::from_secs(period.seconds) + TEARDOWN;

@@ -13,16 +13,17 @@ use crate::overlay::{Overlay, writable_dirs};
 use crate::{Hierarchies, named, sys};
 
 /// Creates a cgroup with the limits and device rules that containers get, and removes it.
+/// Returns the missing controllers that containers without limits can do without.
 ///
 /// `name` is a top-level cgroup, such as a node's; what it already contains is not touched. In a
 /// cgroup namespace this first moves the processes of the namespace's root to `/init`.
 ///
 /// # Errors
-/// Controllers are missing (the text names them), or the kernel refuses a step.
-pub fn probe_cgroups(name: &str) -> io::Result<()> {
+/// The `cpu` controller of cgroup v2 is missing, or the kernel refuses a step.
+pub fn probe_cgroups(name: &str) -> io::Result<Vec<&'static str>> {
     let hierarchies = Hierarchies::detect()?;
     let missing = hierarchies.missing_controllers()?;
-    if !missing.is_empty() {
+    if hierarchies.is_unified() && missing.contains(&"cpu") {
         let text = format!("missing cgroup controllers: {}", missing.join(", "));
         return Err(io::Error::new(ErrorKind::Unsupported, text));
     }
@@ -30,8 +31,8 @@ pub fn probe_cgroups(name: &str) -> io::Result<()> {
         cpu_shares: 1024,
         cpu_period: 100_000,
         cpu_quota: -1,
-        memory_limit_in_bytes: 64 << 20,
-        pids_limit: 16,
+        memory_limit_in_bytes: if missing.contains(&"memory") { 0 } else { 64 << 20 },
+        pids_limit: if missing.contains(&"pids") { 0 } else { 16 },
         ..LinuxContainerResources::default()
     };
     let (kind, access) = (DeviceKind::All, "rwm".to_owned());
@@ -42,7 +43,7 @@ pub fn probe_cgroups(name: &str) -> io::Result<()> {
     if !existed {
         hierarchies.remove_if_empty(name);
     }
-    created.and(removed)
+    created.and(removed).map(|()| missing)
 }
 
 /// Mounts an overlay whose writable layer is in `dir`, writes to it, and removes all of it. If
