@@ -135,7 +135,13 @@ impl Hierarchies {
             )?;
         }
         if let Some(point) = &self.unified {
-            make_dirs(point, path, |parent, _| subtree_control::enable(point, parent))?;
+            make_dirs(point, path, |parent, _| match subtree_control::enable(point, parent) {
+                // Beside cgroup v1 only `hugetlb` is here; a limit that needs it fails by itself.
+                Err(error) if error.kind() == ErrorKind::ResourceBusy && !self.is_unified() => {
+                    Ok(())
+                }
+                result => result,
+            })?;
         }
         self.update(path, resources)?;
         match &self.unified {
