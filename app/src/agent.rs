@@ -50,6 +50,20 @@ pub(crate) async fn run(flags: AgentFlags, drain: Drain) -> Result<(), Fatal> {
     host::preflight(&flags.node, &flags.cluster_cidr).await?;
     let drain = if flags.end_with_stdin { or_end_of_stdin(drain) } else { drain };
     let (drain, stop_pods) = shutdown::after_pods(drain, &flags.node);
+    let (server, mut stopped) = (flags.server.clone(), drain.clone());
+    let (joining, node) = tokio::select! {
+        joined = join(flags, stop_pods) => joined?,
+        _ = stopped.wait_for(|drain| *drain) => return Ok(()),
+    };
+    tokio::spawn(Follow::Replaced(joining.detected_addresses(&node)).run());
+    let joined = format!("Joined {server} as {}", node.config.name);
+    say(&joined);
+    notify::ready(&joined);
+    tokio::spawn(notify::watchdog_of_process());
+    joining.keep(node, drain).await
+}
+
+async fn join(flags: AgentFlags, stop_pods: StopPods) -> Result<(Joining, ReadyNode), Fatal> {
     let token = JoinToken::parse(&flags.token)?;
     let servers = known_servers(&flags.server, &flags.node).urls();
     let ca = knarr_client::fetch_ca(&servers, &token.ca_hash).await?;
@@ -65,12 +79,7 @@ pub(crate) async fn run(flags: AgentFlags, drain: Drain) -> Result<(), Fatal> {
         stop_pods,
     };
     let node = joining.prepare().await?;
-    tokio::spawn(Follow::Replaced(joining.detected_addresses(&node)).run());
-    let joined = format!("Joined {} as {}", flags.server, node.config.name);
-    say(&joined);
-    notify::ready(&joined);
-    tokio::spawn(notify::watchdog_of_process());
-    joining.keep(node, drain).await
+    Ok((joining, node))
 }
 
 /// The API servers that a node was told of, and those that it has learned of.
@@ -286,8 +295,7 @@ impl Joining {
         let name = node_name(flags, &paths.state)?;
         crate::ranges::node_ips(&flags.node_ip)?;
         let published = localhost::listen(&flags.publish).await?;
-        make_dirs(&paths)?;
-        lifecycle::write_pid(&paths.state)?;
+        claim_dirs(&paths)?;
         let (kubeconfig, serving) = self.identity(&paths.state, &name).await?;
         let client = Client::connect(&kubeconfig)?.named("kubelet");
         let dns_servers = dns::addresses(&flags.dns, &client).await?;
@@ -386,12 +394,14 @@ fn log_rotation(flags: &NodeFlags) -> LogRotationPolicy {
     }
 }
 
-fn make_dirs(paths: &NodePaths) -> Result<(), Fatal> {
+/// Makes the node's directories, and records this process as their user.
+fn claim_dirs(paths: &NodePaths) -> Result<(), Fatal> {
     let mut dirs = [&paths.state, &paths.image_archives, &paths.pods, &paths.logs].into_iter();
     dirs.try_for_each(|dir| {
         fs::create_dir_all(dir)
             .map_err(|error| Fatal(format!("cannot make {}: {error}", dir.display())))
-    })
+    })?;
+    Ok(lifecycle::write_pid(&paths.state)?)
 }
 
 fn image_peers(

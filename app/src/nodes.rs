@@ -105,12 +105,14 @@ impl NodeNetwork {
         invitation: &Invitation<'_>,
     ) -> Result<Further, Fatal> {
         let root = self.paths.nodes.join(&name);
-        fs::create_dir_all(&root)?;
         let own = NodePaths::new(&root);
+        fs::create_dir_all(&own.state)?;
         lifecycle::end_running(&own.state)?;
         let space = self.space(number, &root).await?;
         let addresses = self.addresses(number);
         let child = space.spawn(invitation.command(number, &name, &root, &addresses)?)?;
+        // From now on `knarr down` finds it, however early.
+        lifecycle::write_pid_of(&own.state, child.id())?;
         info!(node = name, ?addresses, process = child.id(), "further node started");
         Ok(Further { name, child })
     }

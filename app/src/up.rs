@@ -21,10 +21,7 @@ pub(crate) async fn run(mut flags: UpFlags, drain: Drain) -> Result<(), Fatal> {
     if let Some(number) = flags.server_number {
         return servers::run(flags, number, drain).await;
     }
-    host::require_root()?;
-    lifecycle::refuse_second(&flags.server.data_dir)?;
-    servers::check(&flags)?;
-    host::preflight(&flags.node, &flags.server.cluster_cidr).await?;
+    check(&flags).await?;
     let (drain, stop_pods) = shutdown::after_pods(drain, &flags.node);
     let credential_providers = flags.node.credential_providers.read()?;
     detach::logs_to(&flags).map(|path| tokio::spawn(log_file::keep(path)));
@@ -88,6 +85,14 @@ pub(crate) async fn run(mut flags: UpFlags, drain: Drain) -> Result<(), Fatal> {
     servers.end()?;
     say("Stopped. Containers keep running; `knarr up` takes them over again.");
     Ok(())
+}
+
+/// Refuses to start where the cluster cannot run, before anything is made.
+async fn check(flags: &UpFlags) -> Result<(), Fatal> {
+    host::require_root()?;
+    lifecycle::refuse_second(&flags.server.data_dir)?;
+    servers::check(flags)?;
+    host::preflight(&flags.node, &flags.server.cluster_cidr).await
 }
 
 /// Gives server and node their addresses where the default route does not. Returns the network of

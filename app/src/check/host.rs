@@ -133,10 +133,10 @@ pub(crate) async fn preflight(flags: &NodeFlags, pods: &[Cidr]) -> Result<(), Fa
     let findings = node(&NodePaths::new(&flags.root_dir), is_embedded, pods).await;
     findings.iter().for_each(log);
     let errors = findings.iter().filter(|finding| finding.severity == Severity::Error);
-    let errors: String = errors.map(|it| format!("\n  {}: {}", it.check, it.message)).collect();
+    let errors: Vec<_> = errors.map(|it| format!("{}: {}", it.check, it.message)).collect();
     match errors.is_empty() {
         true => Ok(()),
-        false => Err(Fatal(format!("this machine cannot run a node:{errors}"))),
+        false => Err(Fatal(format!("this machine cannot run a node: {}", errors.join(". ")))),
     }
 }
 
@@ -183,7 +183,7 @@ fn cgroups(paths: &NodePaths) -> Finding {
         let remedy = "their limits do not work: enable them on the kernel's command line";
         return Finding::of("cgroups", Err(why), remedy).warning();
     }
-    let remedy = "mount cgroup2 with the cpu controller; in a container, run it privileged";
+    let remedy = "mount control groups with the cpu controller, or run the container privileged";
     Finding::of("cgroups", tried.map(drop), remedy)
 }
 

@@ -398,9 +398,7 @@ pub async fn run(
     tasks.spawn(report::record(node.client.clone(), events_queue));
     let (look, looks) = mpsc::channel(MAX_ITEMS);
     serve_containers(&mut tasks, &node, &look);
-    let (send, items) = mpsc::channel(MAX_ITEMS);
-    let scope = Scope::with_field(PODS, "spec.nodeName", &node.config.name);
-    tasks.spawn(reflect(node.client.clone(), scope, Arc::default(), send));
+    let items = watch_pods(&mut tasks, &node);
     tasks.spawn(follow_events(node.clone(), look));
     let (send, requests) = mpsc::channel(1);
     tasks.spawn(serve::serve(Server::new(node.clone(), send.clone()), listener, drain.clone()));
@@ -410,6 +408,17 @@ pub async fn run(
         _ = drain.wait_for(|drain| *drain) => {}
     }
     Ok(())
+}
+
+/// Watches the Pods that are bound to the node.
+fn watch_pods(
+    tasks: &mut JoinSet<()>,
+    node: &Node,
+) -> mpsc::Receiver<(knarr_api::Resource, knarr_reconcile::Change)> {
+    let (send, items) = mpsc::channel(MAX_ITEMS);
+    let scope = Scope::with_field(PODS, "spec.nodeName", &node.config.name);
+    tasks.spawn(reflect(node.client.clone(), scope, Arc::default(), send));
+    items
 }
 
 /// The tasks that ask which Pods are here.
