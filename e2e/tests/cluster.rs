@@ -44,7 +44,7 @@ fn up_says_what_to_type_next() {
         up.line("Ready", |line| line.starts_with("Ready"));
         let kubeconfig = machine.kubeconfig().display().to_string();
         up.line("the kubeconfig", |line| line.contains(&kubeconfig));
-        up.line("what is next", |line| line.contains("kubectl apply"));
+        up.line("what is next", |line| line.contains("kubectl create deployment"));
         machine.wait("node/node-1", "condition=Ready");
     });
 }

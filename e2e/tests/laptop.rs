@@ -109,7 +109,7 @@ fn tokens_are_renewed_after_a_suspend() {
         let container = start_pod(machine);
         // Read on the node: an exec would wake the Pod's worker.
         let pods = machine.path("root/var/lib/kubelet/pods");
-        let token = || sh(&format!("cat {}/*/volumes/*/*/token", pods.display()));
+        let token = || sh(&format!("cat $(find {} -name token -type l)", pods.display()));
         let before = token();
 
         // As after a night with the lid closed: the monotonic clock has not moved.

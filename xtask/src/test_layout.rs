@@ -50,8 +50,11 @@ fn check_crate(dir: &Path) -> Vec<String> {
 fn check_features(root: &Path) -> Result<Vec<String>, String> {
     let binary = packages(root, &["--package=knarr", "--edges=no-dev"])?;
     let all = packages(root, &["--workspace"])?;
-    let remedy = |line| format!("shell/features: the tests build {line} with more features");
-    Ok(binary.difference(&all).map(remedy).collect())
+    // A package can occur twice, for build scripts and for the target, so both sides must differ.
+    let name = |line: &String| line.split('|').next().map(str::to_owned);
+    let lost: BTreeSet<_> = binary.difference(&all).map(name).collect();
+    let differing = all.difference(&binary).filter(|line| lost.contains(&name(line)));
+    Ok(differing.map(|line| format!("shell/features: the tests build {line}")).collect())
 }
 
 /// `package|features` of each package in a dependency tree.

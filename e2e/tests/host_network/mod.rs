@@ -170,7 +170,9 @@ fn tables_are_restored_after_a_firewall_reload() {
             client.until_connected(&web);
             assert!(client.reaches("198.51.100.10", 81) && !client.reaches(&closed.ip, 80));
             let repairs = || up.output().matches("restored nftables table").count();
-            until("each repair is logged once", || repairs() == round * before.lines().count());
+            // A flush skips the table of DNS, which its process owns.
+            let flushed = before.lines().filter(|table| !table.contains("knarr-dns-")).count();
+            until("each repair is logged once", || repairs() == round * flushed);
         }
         until_event(machine, "node-1", "HostNetworkRestored", "-policies, changed by nft");
     });

@@ -36,7 +36,8 @@ fn other_services_and_the_package_come_and_go() {
         host.run("systemctl stop knarr; pgrep nginx");
         host.run("dpkg --purge knarr");
         let left = "pgrep -a 'nginx|knarr'; pgrep -af '[p]od-shim'; ip -o link | grep ': kn'
-            { nft list ruleset; iptables -S; } 2>&1 | grep knarr; ls -d /var/lib/knarr* 2>/dev/null";
+            { nft list ruleset; iptables -S; } 2>&1 | grep knarr
+            ls -d /var/lib/knarr* 2>/dev/null";
         assert_eq!(host.guest.try_run(&format!("set +e; {left}")).1, "");
     });
 }
