@@ -60,7 +60,7 @@ fn check_features(root: &Path) -> Result<Vec<String>, String> {
 /// `package|features` of each package in a dependency tree.
 fn packages(root: &Path, selection: &[&str]) -> Result<BTreeSet<String>, String> {
     let mut tree = Command::new("cargo");
-    tree.current_dir(root).args(["tree", "--offline", "--prefix=none", "--format={p}|{f}"]);
+    tree.current_dir(root).args(["tree", "--locked", "--prefix=none", "--format={p}|{f}"]);
     let output = tree.args(selection).output().map_err(|error| format!("cargo tree: {error}"))?;
     if !output.status.success() {
         return Err(format!("cargo tree: {}", String::from_utf8_lossy(&output.stderr)));
