@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use knarr_announce::{AnnounceConfig, PodRouters};
 use knarr_api::ip::{Cidr, Family};
-use knarr_client::Client;
+use knarr_client::{Client, ClientError};
 use knarr_dns::DnsConfig;
 use knarr_images::Peers;
 use knarr_node::{
-    CredentialProviderConfig, ImageConfig, ImageGcPolicy, ImagePeers, LogRotationPolicy,
+    CredentialProviderConfig, ImageConfig, ImageGcPolicy, ImagePeers, JoinError, LogRotationPolicy,
     NodeConfig, SysctlAllowlist,
 };
 use knarr_oci::cri::SecurityProfile;
@@ -30,7 +30,7 @@ use crate::address::{self, Follow, default_source, source_for};
 use crate::cgroups::NodeCgroups;
 use crate::check::host;
 use crate::cluster::Facts;
-use crate::connection::KnownServers;
+use crate::connection::{KnownServers, until_answered};
 use crate::flags::{AgentFlags, NodeFlags};
 use crate::paths::NodePaths;
 use crate::process::{Drain, Fatal, or_end_of_stdin, say};
@@ -368,7 +368,9 @@ impl Joining {
         if let Some(identity) = kept(state, &servers, &self.ca, name) {
             return Ok(identity);
         }
-        let joined = knarr_node::join(&servers, &self.ca, &self.token.bootstrap, name).await?;
+        let join = || knarr_node::join(&servers, &self.ca, &self.token.bootstrap, name);
+        let is_unanswered = |it: &JoinError| matches!(it, JoinError::Api(ClientError::Unknown(_)));
+        let joined = until_answered(join, is_unanswered).await?;
         keep(state, name, &joined)?;
         info!(node = name, "joined");
         Ok(joined)

@@ -81,7 +81,7 @@ impl Facts {
 
     /// Asks the cluster. One that says nothing (upstream's) is known by the flags alone.
     pub(crate) async fn learn(client: &Client) -> Result<Self, Fatal> {
-        match client.get(CONFIG_MAPS, &ObjectKey::new(NAMESPACE, NAME)).await {
+        match crate::connection::get(client, CONFIG_MAPS, &ObjectKey::new(NAMESPACE, NAME)).await {
             Ok(map) => Ok(Self::read(&map)),
             Err(error) if error.is(Reason::NotFound) || error.is(Reason::Forbidden) => {
                 warn!("the cluster has no ConfigMap {NAMESPACE}/{NAME}: use --cluster-cidr");

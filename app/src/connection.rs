@@ -2,13 +2,14 @@
 //! credentials.
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use knarr_api::Resource;
-use knarr_client::Client;
+use knarr_api::{ObjectKey, Resource};
+use knarr_client::{Client, ClientError};
 use knarr_driver::{Scope, reflect};
 use knarr_pki::Kubeconfig;
 use knarr_reconcile::Change;
@@ -32,6 +33,33 @@ pub(crate) fn connect(kubeconfig: &Path) -> Result<Client, Fatal> {
     tokio::spawn(KnownServers::new(&config.server, None).follow(client.clone()));
     tokio::spawn(reload(client.clone(), kubeconfig.to_owned(), config));
     Ok(client)
+}
+
+/// How often a starting node repeats a request that got no answer.
+const ATTEMPTS: usize = 6;
+
+/// Repeats a request while `is_unanswered` holds for its error. On a slow machine an API server
+/// that has just started can miss the client's connect timeout.
+pub(crate) async fn until_answered<T, E: Display, F: Future<Output = Result<T, E>>>(
+    request: impl Fn() -> F,
+    is_unanswered: impl Fn(&E) -> bool,
+) -> Result<T, E> {
+    for _ in 1..ATTEMPTS {
+        match request().await {
+            Err(error) if is_unanswered(&error) => warn!(%error, "asking the API server again"),
+            answer => return answer,
+        }
+    }
+    request().await
+}
+
+/// Reads an object by [`until_answered`].
+pub(crate) async fn get(
+    client: &Client,
+    resource: Resource,
+    key: &ObjectKey,
+) -> Result<Value, ClientError> {
+    until_answered(|| client.get(resource, key), |it| matches!(it, ClientError::Unknown(_))).await
 }
 
 /// Takes up the credentials of a kubeconfig whenever they change.

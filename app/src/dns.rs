@@ -64,7 +64,8 @@ pub(crate) async fn addresses(flags: &DnsFlags, client: &Client) -> Result<Vec<I
     if !flags.cluster_dns.is_empty() {
         return Ok(flags.cluster_dns.clone());
     }
-    match client.get(SERVICES, &ObjectKey::new("kube-system", "kube-dns")).await {
+    match crate::connection::get(client, SERVICES, &ObjectKey::new("kube-system", "kube-dns")).await
+    {
         Ok(service) => {
             let list = service.pointer("/spec/clusterIPs").and_then(|list| list.as_array());
             let texts = list.into_iter().flatten().filter_map(|text| text.as_str());
