@@ -4,18 +4,16 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use knarr_gateway_model::ClientTls;
+use knarr_pki::{Roots, certified_key, verify_tls12_signature, verify_tls13_signature};
 use rustls::client::danger::HandshakeSignatureValid;
-use rustls::crypto::aws_lc_rs::{default_provider, sign};
-use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::CryptoProvider;
+use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
-use rustls::{
-    DigitallySignedStruct, DistinguishedName, Error, InconsistentKeys, RootCertStore, ServerConfig,
-    SignatureScheme,
-};
+use rustls::{DigitallySignedStruct, DistinguishedName, Error, ServerConfig, SignatureScheme};
 
 /// A certificate with its key.
 #[derive(Clone, Debug)]
@@ -35,35 +33,19 @@ pub fn read(certificate: &[u8], key: &[u8]) -> Result<KeyPair, String> {
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(certificate).collect();
     let chain = chain.map_err(|error| format!("tls.crt: {error}"))?;
     let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| format!("tls.key: {error}"))?;
-    key_pair(chain, &key).map_err(|error| error.to_string())
+    key_pair(chain, key)
 }
 
 fn key_pair(
     chain: Vec<CertificateDer<'static>>,
-    key: &PrivateKeyDer<'_>,
-) -> Result<KeyPair, Error> {
-    if chain.is_empty() {
-        return Err(Error::NoCertificatesPresented);
-    }
-    let pair = CertifiedKey::new(chain, sign::any_supported_type(key)?);
-    match pair.keys_match() {
-        Ok(()) | Err(Error::InconsistentKeys(InconsistentKeys::Unknown)) => {}
-        Err(error) => return Err(error),
-    }
-    Ok(KeyPair(Arc::new(pair)))
-}
-
-/// The certificates of a PEM text; those that are damaged are left out.
-pub(crate) fn authorities(text: &str) -> RootCertStore {
-    let mut authorities = RootCertStore::empty();
-    let all = CertificateDer::pem_slice_iter(text.as_bytes());
-    authorities.add_parsable_certificates(all.filter_map(Result::ok));
-    authorities
+    key: PrivateKeyDer<'static>,
+) -> Result<KeyPair, String> {
+    Ok(KeyPair(Arc::new(certified_key(chain, key).map_err(|error| error.to_string())?)))
 }
 
 /// Whether a PEM text has a certificate that can be read.
 pub fn has_certificate(text: &str) -> bool {
-    !authorities(text).is_empty()
+    !Roots::from_readable(text).is_empty()
 }
 
 /// The certificate that was chosen for a connection.
@@ -104,8 +86,7 @@ impl ClientCertVerifier for Anybody {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.0.signature_verification_algorithms;
-        verify_tls12_signature(message, certificate, signed, algorithms)
+        verify_tls12_signature(message, certificate, signed)
     }
 
     fn verify_tls13_signature(
@@ -114,8 +95,7 @@ impl ClientCertVerifier for Anybody {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let algorithms = &self.0.signature_verification_algorithms;
-        verify_tls13_signature(message, certificate, signed, algorithms)
+        verify_tls13_signature(message, certificate, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -125,13 +105,11 @@ impl ClientCertVerifier for Anybody {
 
 /// Who lets clients in, as a Gateway wants it.
 fn verifier(clients: &ClientTls) -> Result<Arc<dyn ClientCertVerifier>, String> {
-    let provider = Arc::new(default_provider());
     if !clients.is_required {
-        return Ok(Arc::new(Anybody(provider)));
+        return Ok(Arc::new(Anybody(Arc::new(default_provider()))));
     }
-    let roots = authorities(&clients.authorities);
-    let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider).build();
-    verifier.map_err(|error| error.to_string())
+    let roots = Roots::from_readable(&clients.authorities);
+    roots.require_of_clients().map_err(|error| error.to_string())
 }
 
 /// The TLS settings of a port.
@@ -148,8 +126,7 @@ impl Tls {
         let made = rcgen::generate_simple_self_signed(["gateway.invalid".to_owned()]);
         let made = made.map_err(|error| error.to_string())?;
         let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der()).into();
-        let own = key_pair(vec![made.cert.der().clone()], &key);
-        let own = own.map_err(|error| error.to_string())?;
+        let own = key_pair(vec![made.cert.der().clone()], key)?;
         let settings = settings(&own, WebPkiClientVerifier::no_client_auth())?;
         Ok(Arc::new(Self { settings, validating: Mutex::default(), own }))
     }

@@ -5,22 +5,19 @@ use std::hash::{Hash, Hasher};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use knarr_gateway_model::{AltName, BackendTls};
+use knarr_pki::Roots;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::client::verify_server_name;
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
-use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
-};
+use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
-
-use crate::keys::authorities;
 
 /// What an endpoint is trusted by; the same while it is the same value of the router's.
 #[derive(Clone, Debug)]
@@ -80,16 +77,16 @@ impl Trusts {
 /// Takes certificates of the policy's authorities that have one of its names.
 #[derive(Debug)]
 struct Verifier {
-    roots: RootCertStore,
+    roots: Roots,
     names: Vec<AltName>,
     provider: Arc<CryptoProvider>,
 }
 
 impl Verifier {
     fn new(wanted: &BackendTls, provider: Arc<CryptoProvider>) -> Self {
-        let mut roots = authorities(&wanted.authorities);
+        let mut roots = Roots::from_readable(&wanted.authorities);
         if wanted.authorities.is_empty() {
-            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+            roots = roots.with_system();
         }
         Self { roots, names: wanted.names.clone(), provider }
     }
@@ -129,10 +126,7 @@ impl ServerCertVerifier for Verifier {
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let parsed = ParsedCertificate::try_from(certificate)?;
-        let algorithms = self.provider.signature_verification_algorithms.all;
-        let (roots, chain) = (&self.roots, intermediates);
-        verify_server_cert_signed_by_trust_anchor(&parsed, roots, chain, now, algorithms)?;
+        let parsed = self.roots.verify_server_chain(certificate, intermediates, now)?;
         self.has_name(certificate, &parsed, asked)?;
         Ok(ServerCertVerified::assertion())
     }

@@ -16,8 +16,9 @@ mod verifier;
 pub use authority::{Authority, Identity, PkiError, Signed, Usage, new_request};
 pub use kubeconfig::Kubeconfig;
 pub use pinned::{ca_hash, pinned_config};
-pub use tls::{Clients, Trust, client_config, peer_identity, server_config};
+pub use tls::{Clients, Trust, certified_key, client_config, peer_identity, server_config};
 pub use validity::{Validity, ends_at, is_fresh};
+pub use verifier::{Roots, verify_tls12_signature, verify_tls13_signature};
 
 use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
@@ -48,6 +49,25 @@ pub fn write_private(path: &Path, text: &[u8]) -> Result<(), PkiError> {
 /// Those of the file system, with the path.
 pub fn write_public(path: &Path, text: &[u8]) -> Result<(), PkiError> {
     write_with_mode(path, text, 0o644)
+}
+
+/// Removes a file, and the temporary files of writers that were killed. No writer may be running.
+///
+/// # Errors
+/// Those of the file system, with the path. A missing file is none.
+pub fn remove_file(path: &Path) -> Result<(), PkiError> {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    for entry in std::fs::read_dir(parent(path)).into_iter().flatten().flatten() {
+        let found = entry.file_name();
+        let found = found.to_string_lossy();
+        let Some(rest) = found.strip_prefix(&*name) else { continue };
+        let pid = rest.strip_prefix('.').and_then(|rest| rest.strip_suffix(".tmp"));
+        if rest.is_empty() || pid.is_some_and(|pid| pid.parse::<u32>().is_ok()) {
+            std::fs::remove_file(entry.path())
+                .map_err(|error| PkiError::Io(entry.path(), error))?;
+        }
+    }
+    Ok(())
 }
 
 fn write_with_mode(path: &Path, text: &[u8], mode: u32) -> Result<(), PkiError> {

@@ -23,17 +23,27 @@ pub(crate) fn certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, Pk
 }
 
 /// Pairs a certificate chain with its key. rustls's own constructors refuse X.509 v1.
-fn certified_key(signed: &Signed) -> Result<Arc<SingleCertAndKey>, PkiError> {
-    let chain = certificates(&signed.certificate)?;
+///
+/// # Errors
+/// Either is malformed, or they do not match.
+pub fn certified_key(
+    chain: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
+) -> Result<CertifiedKey, PkiError> {
     let leaf = chain.first().ok_or_else(|| material("no certificate found in the PEM data"))?;
     let leaf = Certificate::parse(leaf).map_err(|_| material("the certificate is malformed"))?;
-    let key = PrivateKeyDer::from_pem_slice(signed.key.as_bytes())
-        .map_err(|_| material("no unencrypted private key found in the PEM data"))?;
     let key = default_provider().key_provider.load_private_key(key).map_err(material)?;
     if key.public_key().is_some_and(|public| *public != *leaf.public_key_info) {
         return Err(material("the private key does not match the certificate"));
     }
-    Ok(Arc::new(CertifiedKey::new(chain, key).into()))
+    Ok(CertifiedKey::new(chain, key))
+}
+
+fn resolver(signed: &Signed) -> Result<Arc<SingleCertAndKey>, PkiError> {
+    let chain = certificates(&signed.certificate)?;
+    let key = PrivateKeyDer::from_pem_slice(signed.key.as_bytes())
+        .map_err(|_| material("no unencrypted private key found in the PEM data"))?;
+    Ok(Arc::new(certified_key(chain, key)?.into()))
 }
 
 /// Whose connections a server takes; authorities are PEM.
@@ -67,7 +77,7 @@ pub fn server_config(signed: &Signed, clients: Clients<'_>) -> Result<Arc<Server
         .with_safe_default_protocol_versions()
         .map_err(material)?
         .with_client_cert_verifier(clients.verifier()?)
-        .with_cert_resolver(certified_key(signed)?);
+        .with_cert_resolver(resolver(signed)?);
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(Arc::new(config))
 }
@@ -120,7 +130,7 @@ pub fn client_config(
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(trust.verifier()?));
     let config = match client {
-        Some(signed) => builder.with_client_cert_resolver(certified_key(signed)?),
+        Some(signed) => builder.with_client_cert_resolver(resolver(signed)?),
         None => builder.with_no_client_auth(),
     };
     Ok(Arc::new(config))

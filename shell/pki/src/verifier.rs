@@ -7,6 +7,7 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::crypto::aws_lc_rs::default_provider;
+use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
@@ -22,7 +23,7 @@ pub(crate) static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> =
 
 /// Trusted certificates, in the forms of both validators.
 #[derive(Clone, Debug)]
-pub(crate) struct Roots {
+pub struct Roots {
     parsed: Vec<Certificate>,
     webpki: RootCertStore,
 }
@@ -42,6 +43,30 @@ impl Roots {
         }
     }
 
+    /// The certificates of a PEM text that can be read, possibly none.
+    pub fn from_readable(pem: &str) -> Self {
+        let all = CertificateDer::pem_slice_iter(pem.as_bytes());
+        Self::empty().with_readable(all.filter_map(Result::ok))
+    }
+
+    fn with_readable<'a>(mut self, all: impl IntoIterator<Item = CertificateDer<'a>>) -> Self {
+        all.into_iter().for_each(|one| drop(self.add(one)));
+        self
+    }
+
+    /// Whether nothing is trusted.
+    pub fn is_empty(&self) -> bool {
+        self.parsed.is_empty()
+    }
+
+    /// A verifier that requires a client certificate of these roots.
+    ///
+    /// # Errors
+    /// There are no roots.
+    pub fn require_of_clients(self) -> Result<Arc<dyn ClientCertVerifier>, PkiError> {
+        Ok(Arc::new(ClientVerifier::new(self, ClientAuth::Required)?))
+    }
+
     pub(crate) fn add(&mut self, der: CertificateDer<'_>) -> Result<(), Error> {
         let parsed = Certificate::parse(&der)?;
         self.webpki.add(der)?;
@@ -57,12 +82,10 @@ impl Roots {
         self
     }
 
-    fn with_system(mut self) -> Self {
-        for certificate in rustls_native_certs::load_native_certs().certs {
-            // A system store may hold certificates that no validator can use.
-            let _ = self.add(certificate);
-        }
-        self
+    /// Adds the system's roots.
+    #[must_use]
+    pub fn with_system(self) -> Self {
+        self.with_readable(rustls_native_certs::load_native_certs().certs)
     }
 
     fn path(
@@ -83,6 +106,20 @@ impl Roots {
         name: &ServerName<'_>,
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
+        verify_server_name(&self.verify_server_chain(leaf, intermediates, now)?, name)?;
+        Ok(ServerCertVerified::assertion())
+    }
+
+    /// Checks a server's chain. The caller must check the name of the certificate it gets.
+    ///
+    /// # Errors
+    /// The chain is not trusted.
+    pub fn verify_server_chain<'a>(
+        &self,
+        leaf: &'a CertificateDer<'a>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ParsedCertificate<'a>, Error> {
         let path = self.path((leaf, intermediates), Purpose::Server, now)?;
         if !path.leaf.extensions.has_alt_names {
             let reason = "the server's certificate has no subjectAltName (the common name is not \
@@ -94,8 +131,7 @@ impl Roots {
             let (roots, all) = (&self.webpki, ALGORITHMS.all);
             verify_server_cert_signed_by_trust_anchor(&leaf, roots, intermediates, now, all)?;
         }
-        verify_server_name(&leaf, name)?;
-        Ok(ServerCertVerified::assertion())
+        Ok(leaf)
     }
 }
 
@@ -217,7 +253,10 @@ impl ClientCertVerifier for ClientVerifier {
 }
 
 /// As rustls's function of this name, but for certificates of any version.
-pub(crate) fn verify_tls12_signature(
+///
+/// # Errors
+/// The signature is wrong.
+pub fn verify_tls12_signature(
     message: &[u8],
     certificate: &CertificateDer<'_>,
     signed: &DigitallySignedStruct,
@@ -232,7 +271,10 @@ pub(crate) fn verify_tls12_signature(
 }
 
 /// As rustls's function of this name, but for certificates of any version.
-pub(crate) fn verify_tls13_signature(
+///
+/// # Errors
+/// The signature is wrong.
+pub fn verify_tls13_signature(
     message: &[u8],
     certificate: &CertificateDer<'_>,
     signed: &DigitallySignedStruct,

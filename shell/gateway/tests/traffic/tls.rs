@@ -2,6 +2,7 @@
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::process::Command;
 use std::sync::Arc;
 
 use base64::Engine as _;
@@ -14,7 +15,7 @@ use rustls::{
 };
 use serde_json::{Value, json};
 
-use super::{Client, DAMAGED, TO_ECHO, route};
+use super::{Client, DAMAGED, TO_ECHO, demand, route, serve_tls};
 use crate::world::{Gateway, PATIENCE, echo, endpoint, free_port, read_answer, read_head};
 
 /// A server's certificate for the name `h` and the URI `spiffe://h`, from an authority of its own.
@@ -34,6 +35,15 @@ impl Identity {
         own.subject_alt_names.push(SanType::URI("spiffe://h".try_into().unwrap()));
         let certificate = own.signed_by(&key, &Issuer::new(params, issuer)).unwrap();
         Self { authority, certificate, key }
+    }
+
+    /// Its own authority, as `openssl req -x509` makes it.
+    fn self_signed() -> Self {
+        let key = KeyPair::generate().unwrap();
+        let mut params = CertificateParams::new(["h".to_owned()]).unwrap();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let certificate = params.self_signed(&key).unwrap();
+        Self { authority: certificate.clone(), certificate, key }
     }
 
     fn secret(&self) -> Value {
@@ -101,17 +111,21 @@ fn https(own: &Identity) -> (Gateway, u16) {
 #[test]
 fn endpoints_need_the_authority_and_a_name_of_their_policy() {
     let (gateway, right, wrong) = (Gateway::new(), Identity::new(), Identity::new());
-    gateway.service("echo", &[right.endpoint()]);
+    let own = Identity::self_signed();
     gateway.put(Kind::HttpRoute, "r", &route(TO_ECHO));
-    for (trusted, names, code) in [
-        (&right, "hostname: h", 200),
-        (&wrong, "hostname: h", 502),
-        (&right, "hostname: other", 502),
-        (&right, "hostname: other, subjectAltNames: [{hostname: h}]", 200),
-        (&right, "hostname: h, subjectAltNames: [{hostname: other}]", 502),
-        (&right, "hostname: other, subjectAltNames: [{uri: 'spiffe://h'}]", 200),
-        (&right, "hostname: h, subjectAltNames: [{uri: 'spiffe://other'}]", 502),
+    for (shown, trusted, names, code) in [
+        (&own, &own, "hostname: h", 200),
+        (&own, &own, "hostname: other", 502),
+        (&own, &right, "hostname: h", 502),
+        (&right, &right, "hostname: h", 200),
+        (&right, &wrong, "hostname: h", 502),
+        (&right, &right, "hostname: other", 502),
+        (&right, &right, "hostname: other, subjectAltNames: [{hostname: h}]", 200),
+        (&right, &right, "hostname: h, subjectAltNames: [{hostname: other}]", 502),
+        (&right, &right, "hostname: other, subjectAltNames: [{uri: 'spiffe://h'}]", 200),
+        (&right, &right, "hostname: h, subjectAltNames: [{uri: 'spiffe://other'}]", 502),
     ] {
+        gateway.service("echo", &[shown.endpoint()]);
         gateway.tell(Kind::ConfigMap, "ca", json!({"data": {"ca.crt": trusted.authority.pem()}}));
         let policy = format!(
             "{{targetRefs: [{{group: '', kind: Service, name: echo}}], validation: {{{names}, \
@@ -164,5 +178,30 @@ fn a_hostile_certificate_changes_nothing_for_others() {
             gateway.tell_in("0", Kind::HttpRoute, "r", rules);
             ask(&mut own.client(port)).unwrap();
         }
+    }
+}
+
+#[test]
+fn listeners_and_clients_may_have_x509_v1_certificates() {
+    let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/../pki/tests/openssl");
+    let read = |name: &str| std::fs::read_to_string(format!("{dir}/{name}")).unwrap();
+    let (gateway, port) = (Gateway::new(), free_port());
+    serve_tls(&gateway);
+    let [certificate, key] = ["v1.crt", "leaf.key"].map(|name| STANDARD.encode(read(name)));
+    gateway.tell(Kind::Secret, "own", json!({"data": {"tls.crt": certificate, "tls.key": key}}));
+    gateway.tell(Kind::ConfigMap, "friends", json!({"data": {"ca.crt": read("ca.crt")}}));
+    for (mode, client, status) in [
+        ("AllowValidOnly", "v1.crt", "200"),
+        ("AllowValidOnly", "self-signed.crt", "000"),
+        ("AllowInsecureFallback", "v1.crt", "200"),
+    ] {
+        demand(&gateway, port, Some(mode));
+        // curl takes the name from the common name, since there is no subjectAltName.
+        let args = format!(
+            "-s -o /dev/null -w %{{http_code}} --noproxy * --cacert ca.crt --cert {client} \
+             --key leaf.key --resolve alice:{port}:127.0.0.1 https://alice:{port}/"
+        );
+        let curl = Command::new("curl").current_dir(dir).args(args.split(' ')).output().unwrap();
+        assert_eq!(String::from_utf8_lossy(&curl.stdout), status, "{mode} {client}");
     }
 }
