@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use knarr_api::{ObjectKey, Resource};
 use knarr_apiserver::Server;
-use knarr_client::{PatchType, StreamItem};
+use knarr_client::PatchType;
 use knarr_net::Network;
 use knarr_netplan::RoutePlan;
 use knarr_netplan::sets::TableKind;
@@ -16,13 +16,13 @@ use knarr_pki::PkiError;
 use knarr_registry::User;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
-use serde_json::{Value, json};
+use serde_json::json;
 use tracing::warn;
 
 use crate::flags::{DownFlags, PlaceFlags, ResetFlags};
 use crate::paths::NodePaths;
 use crate::process::Fatal;
-use crate::{kubeconfig, log_file, notify, paths, runtime};
+use crate::{kubeconfig, log_file, paths, runtime};
 
 /// Nodes.
 pub(crate) const NODES: Resource = Resource::new("v1", "nodes");
@@ -86,41 +86,6 @@ pub(crate) fn nodes(flags: &PlaceFlags) -> Vec<(String, NodePaths)> {
     [("node".to_owned(), first)].into_iter().chain(further).collect()
 }
 
-/// Waits until a node says that it is ready and takes Pods.
-pub(crate) async fn node_ready(server: &Arc<Server>, name: &str) -> Result<(), Fatal> {
-    let user = User::new("system:apiserver", &["system:masters"]);
-    let client = server.clone().client(user);
-    let query = format!("fieldSelector=metadata.name%3D{name}");
-    loop {
-        let mut watch = client.watch(NODES, "", &query).await?;
-        while let Ok(item) = watch.next().await {
-            let StreamItem::Event { object, .. } = item else { continue };
-            let node: Value = serde_json::from_slice(&object).unwrap_or_default();
-            if is_ready(&node) {
-                return Ok(());
-            }
-            // A CNI provider is installed through the API, so `up` must not wait for it.
-            if not_ready(&node).contains(knarr_cni::NOT_INITIALIZED) {
-                crate::process::say(format_args!(
-                    "Node {name} is NotReady until it has a CNI provider."
-                ));
-                return Ok(());
-            }
-            notify::status(&format!("node {name} is not ready: {}", not_ready(&node)));
-        }
-    }
-}
-
-/// Whether a node says that it is ready, and takes Pods.
-pub(crate) fn is_ready(node: &Value) -> bool {
-    let conditions = node.pointer("/status/conditions").and_then(Value::as_array);
-    let ready =
-        conditions.into_iter().flatten().any(|c| c["type"] == "Ready" && c["status"] == "True");
-    let taints = node.pointer("/spec/taints").and_then(Value::as_array);
-    let closed = taints.into_iter().flatten().any(|t| t["key"] == "node.kubernetes.io/not-ready");
-    ready && !closed && node.pointer("/spec/podCIDR").is_some()
-}
-
 /// Marks the node that has the control plane, as kubeadm does. A node may not do it by itself.
 pub(crate) async fn mark_control_plane(server: &Arc<Server>, name: &str) -> Result<(), Fatal> {
     let user = User::new("system:apiserver", &["system:masters"]);
@@ -129,17 +94,6 @@ pub(crate) async fn mark_control_plane(server: &Arc<Server>, name: &str) -> Resu
     let key = ObjectKey::new("", name);
     client.patch(NODES, &key, "", PatchType::Merge, &patch).await?;
     Ok(())
-}
-
-/// Why a node is not ready, as far as it says so.
-fn not_ready(node: &Value) -> &str {
-    let conditions = node.pointer("/status/conditions").and_then(Value::as_array);
-    let ready = conditions.into_iter().flatten().find(|c| c["type"] == "Ready");
-    let message = ready.filter(|c| c["status"] != "True").and_then(|c| c["message"].as_str());
-    message.unwrap_or(match node.pointer("/spec/podCIDR") {
-        Some(_) => "it has not said anything yet",
-        None => "it has no addresses for Pods yet",
-    })
 }
 
 /// Stops the processes of an instance; whether there were some.
@@ -266,7 +220,7 @@ pub(crate) async fn reset(flags: ResetFlags) -> Result<(), Fatal> {
         remove_dir(dir)?;
     }
     for file in ["device-plugins/kubelet.sock", "cpu_manager_state", "memory_manager_state"] {
-        fs::remove_file(node.pods.join(file)).ok();
+        knarr_pki::remove_file(&node.pods.join(file))?;
     }
     for file in log_file::files(&node.log).filter(|file| file.exists()) {
         fs::remove_file(&file)?;
@@ -305,7 +259,7 @@ fn remove_empty_parents(dir: &Path, root: &Path) {
         return;
     }
     let mut dir = dir;
-    while dir != root && fs::remove_dir(dir).is_ok() {
+    while dir != root && dir.starts_with(&root) && (fs::remove_dir(dir).is_ok() || !dir.exists()) {
         let Some(parent) = dir.parent() else { return };
         dir = parent;
     }

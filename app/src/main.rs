@@ -48,6 +48,7 @@ mod process;
 mod proxy;
 mod pull_progress;
 mod ranges;
+mod readiness;
 mod registration;
 mod restore;
 mod rings;

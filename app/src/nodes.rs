@@ -5,10 +5,8 @@ use std::fs;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::Arc;
 
 use knarr_api::ip::{Cidr, Family};
-use knarr_apiserver::Server;
 use knarr_net::{Namespace, Network, Seat};
 use knarr_podlife::cpu_manager::CpuManagerPolicy;
 use knarr_podlife::memory_manager::MemoryManagerPolicy;
@@ -225,14 +223,6 @@ pub(crate) async fn keep(nodes: Vec<Further>, mut drain: Drain, mut stop_pods: D
     }
     drop(ropes);
     while waits.join_next().await.is_some() {}
-}
-
-/// Waits until all are ready.
-pub(crate) async fn all_ready(server: &Arc<Server>, names: &[String]) -> Result<(), Fatal> {
-    for name in names {
-        lifecycle::node_ready(server, name).await?;
-    }
-    Ok(())
 }
 
 async fn choose(

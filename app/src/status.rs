@@ -10,8 +10,9 @@ use knarr_pki::Kubeconfig;
 use serde_json::{Value, json};
 
 use crate::flags::{PlaceFlags, StatusFlags};
-use crate::lifecycle::{NODES, is_ready, nodes, running};
+use crate::lifecycle::{NODES, nodes, running};
 use crate::process::{self, Fatal};
+use crate::readiness::is_ready;
 use crate::{kubeconfig, named, paths};
 
 /// A control plane that works answers sooner.

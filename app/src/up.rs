@@ -12,6 +12,7 @@ use crate::flags::UpFlags;
 use crate::nodes::NodeNetwork;
 use crate::paths::NodePaths;
 use crate::process::{Drain, Fatal, say};
+use crate::readiness::Readiness;
 use crate::server::{Beside, ControlPlane};
 use crate::servers::Servers;
 use crate::{detach, journal, lifecycle, log_file, nodes, notify, paths, servers, shutdown};
@@ -53,6 +54,7 @@ pub(crate) async fn run(mut flags: UpFlags, drain: Drain) -> Result<(), Fatal> {
         tokio::spawn(offline.unwrap_or_else(|| Follow::Gone(detected.collect())).run());
     }
     let mut names = vec![node.config.name.clone()];
+    let readiness = Readiness::new(&plane.server).await?;
     let mut running = tokio::spawn(joining.keep(node, drain.clone()));
     let mut further = Vec::new();
     if let Some(network) = &network {
@@ -60,15 +62,13 @@ pub(crate) async fn run(mut flags: UpFlags, drain: Drain) -> Result<(), Fatal> {
         further = nodes::start_further(&flags, network, &plane, &mut names).await?;
     }
     let further = tokio::spawn(nodes::keep(further, drain.clone(), stop_pods.subscribe()));
-    let ready = async {
-        nodes::all_ready(&plane.server, &names).await?;
-        servers.all_ready().await
-    };
+    let ready =
+        async { Ok::<_, Fatal>((readiness.wait(&names).await?, servers.all_ready().await?)) };
     let early = tokio::select! {
         result = ready => {
-            let servers = result?;
+            let (ready, servers) = result?;
             lifecycle::mark_control_plane(&plane.server, &names[0]).await?;
-            greet(&flags, &plane, &[("node", &names), ("server", &servers)], began);
+            greet(&flags, &plane, &[("node", &ready), ("server", &servers)], began);
             tokio::spawn(notify::watchdog(plane.server.clone()));
             None
         }
@@ -145,14 +145,14 @@ async fn join_network(flags: &mut UpFlags, beside: &mut Beside) -> Result<NodeNe
     Ok(network)
 }
 
-/// What there is, such as "node a, servers b, c"; nothing of what there is none of.
+/// Such as "node a, servers b, c, "; empty lists are left out.
 fn list(all: &[(&str, &[String])]) -> String {
     let all = all.iter().filter(|(_, names)| !names.is_empty());
     let words = all.map(|(what, names)| {
         let plural = if names.len() == 1 { "" } else { "s" };
-        format!("{what}{plural} {}", names.join(", "))
+        format!("{what}{plural} {}, ", names.join(", "))
     });
-    words.collect::<Vec<_>>().join(", ")
+    words.collect()
 }
 
 fn greet(flags: &UpFlags, plane: &ControlPlane, all: &[(&str, &[String])], began: Instant) {
@@ -160,7 +160,7 @@ fn greet(flags: &UpFlags, plane: &ControlPlane, all: &[(&str, &[String])], began
     let kubeconfig = plane.kubeconfig.display();
     let root = flags.node.root_dir.display();
     let paths = NodePaths::new(&flags.node.root_dir);
-    let ready = format!("Ready: {}, {} ({seconds:.2} s)", list(all), plane.endpoint);
+    let ready = format!("Ready: {}{} ({seconds:.2} s)", list(all), plane.endpoint);
     say(&ready);
     notify::ready(&ready);
     if journal::is_stderr() {

@@ -175,9 +175,9 @@ impl Machine {
         let mut left = self.before.changes(&Snapshot::take());
         left.extend(snapshot::cgroups(&self.clusters()).map(|path| format!("cgroup {path}")));
         left.extend(["data", "root"].into_iter().filter_map(|name| {
-            let path = self.path(name);
-            let kept = fs::read_dir(&path).is_ok_and(|mut entries| entries.next().is_some());
-            kept.then(|| format!("folder {}", path.display()))
+            let kept =
+                Outcome::of(Command::new("find").arg(self.path(name)).args(["-mindepth", "1"]));
+            (!kept.out.is_empty()).then_some(kept.out)
         }));
         assert!(left.is_empty(), "left behind:\n{}", left.join("\n"));
     }

@@ -339,6 +339,17 @@ fn a_provider_owns_the_network_from_the_first_pod() {
 }
 
 #[test]
+fn up_does_not_report_a_node_as_ready_by_its_status_of_the_last_run() {
+    alone(|machine| {
+        assert!(machine.up().end(rustix::process::Signal::TERM).success());
+        let up = machine.start(&format!("{UP} --cni-bin-dir @bin --wait-for-cni"));
+        let ready = up.line("Ready", |line| line.starts_with("Ready"));
+        assert!(ready.starts_with("Ready: https://"), "{ready}");
+        assert!(up.output().contains("node-1 is NotReady until it has a CNI provider"));
+    });
+}
+
+#[test]
 fn the_built_in_network_and_a_provider_never_share_an_address() {
     alone(|machine| {
         let up = machine.start(&format!("{UP} --cni-bin-dir @bin"));

@@ -110,6 +110,8 @@ fn two_nodes_come_up_and_go_without_a_trace() {
         let lost = agent(machine);
         drop(up);
         until_gone(lost);
+        // What a kill leaves in the middle of a write.
+        std::fs::write(machine.path("root/var/lib/kubelet/cpu_manager_state.77.tmp"), "").unwrap();
         machine.knarr("reset --yes @data @root").success();
         machine.assert_as_before();
     });

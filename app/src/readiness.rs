@@ -1,0 +1,103 @@
+//! Waits until the nodes that `up` has started are Ready.
+
+use std::sync::Arc;
+
+use knarr_api::Resource;
+use knarr_apiserver::Server;
+use knarr_client::{Client, StreamItem};
+use knarr_registry::User;
+use serde_json::Value;
+
+use crate::lifecycle::NODES;
+use crate::notify;
+use crate::process::{Fatal, say};
+
+const LEASES: Resource = Resource::new("coordination.k8s.io/v1", "leases");
+const NODE_LEASES: &str = "kube-node-lease";
+
+/// Tells the status of nodes that start now from the status that an earlier run left.
+pub(crate) struct Readiness {
+    client: Client,
+    /// The store's revision before the nodes started.
+    revision: u64,
+}
+
+impl Readiness {
+    /// Call this before starting the nodes.
+    pub(crate) async fn new(server: &Arc<Server>) -> Result<Self, Fatal> {
+        let client = server.clone().client(User::new("system:apiserver", &["system:masters"]));
+        let list = client.list(LEASES, NODE_LEASES, "limit=1").await?;
+        let revision = list["metadata"]["resourceVersion"].as_str().and_then(|it| it.parse().ok());
+        Ok(Self { client, revision: revision.unwrap_or_default() })
+    }
+
+    /// Returns the nodes that are Ready: all but those that wait for a CNI provider.
+    pub(crate) async fn wait(&self, names: &[String]) -> Result<Vec<String>, Fatal> {
+        let mut ready = Vec::new();
+        for name in names {
+            // A node renews its Lease after it has written its status.
+            let is_renewed = |_: &Value, revision| (revision > self.revision).then_some(());
+            self.until(LEASES, NODE_LEASES, name, is_renewed).await?;
+            if self.until(NODES, "", name, |node, _| verdict(name, node)).await? {
+                ready.push(name.clone());
+            }
+        }
+        Ok(ready)
+    }
+
+    /// Watches an object until `decide` returns something for it and its revision.
+    async fn until<T>(
+        &self,
+        resource: Resource,
+        namespace: &str,
+        name: &str,
+        decide: impl Fn(&Value, u64) -> Option<T>,
+    ) -> Result<T, Fatal> {
+        let query = format!("fieldSelector=metadata.name%3D{name}");
+        loop {
+            let mut watch = self.client.watch(resource, namespace, &query).await?;
+            while let Ok(item) = watch.next().await {
+                let StreamItem::Event { object, revision, .. } = item else { continue };
+                let object = serde_json::from_slice(&object).unwrap_or_default();
+                if let Some(decision) = decide(&object, revision) {
+                    return Ok(decision);
+                }
+            }
+        }
+    }
+}
+
+/// Whether a node is Ready, or nothing while it is worth waiting for.
+fn verdict(name: &str, node: &Value) -> Option<bool> {
+    if is_ready(node) {
+        return Some(true);
+    }
+    // A CNI provider is installed through the API, so `up` must not wait for it.
+    if not_ready(node).contains(knarr_cni::NOT_INITIALIZED) {
+        say(format_args!("Node {name} is NotReady until it has a CNI provider."));
+        return Some(false);
+    }
+    notify::status(&format!("node {name} is not ready: {}", not_ready(node)));
+    None
+}
+
+fn ready_condition(node: &Value) -> Option<&Value> {
+    node["status"]["conditions"].as_array()?.iter().find(|it| it["type"] == "Ready")
+}
+
+/// Whether a node is Ready and takes Pods.
+pub(crate) fn is_ready(node: &Value) -> bool {
+    let ready = ready_condition(node).is_some_and(|it| it["status"] == "True");
+    let taints = node.pointer("/spec/taints").and_then(Value::as_array);
+    let closed = taints.into_iter().flatten().any(|t| t["key"] == "node.kubernetes.io/not-ready");
+    ready && !closed && node.pointer("/spec/podCIDR").is_some()
+}
+
+/// Why a node is not Ready.
+fn not_ready(node: &Value) -> &str {
+    let failed = ready_condition(node).filter(|it| it["status"] != "True");
+    failed.and_then(|it| it["message"].as_str()).unwrap_or(match node.pointer("/spec/podCIDR") {
+        Some(_) => "it has not said anything yet",
+        None => "it has no addresses for Pods yet",
+    })
+}
