@@ -57,6 +57,11 @@ impl Sysctl {
     pub const ROUTER: [Self; 4] =
         [Self::ForwardV4, Self::ForwardV6, Self::IgnoreRouterAdvertisements, Self::IgnoreRedirects];
 
+    /// Whether the kernel sends a netlink notification when it changes.
+    pub fn is_announced(self) -> bool {
+        matches!(self, Self::ForwardV4 | Self::ForwardV6)
+    }
+
     /// Protocol, name and value.
     pub fn row(self) -> (&'static str, &'static str, &'static str) {
         match self {

@@ -1,6 +1,7 @@
 //! The Pod network on a machine where other software changes links, routes and packet rules.
 //!
-//! The periodic comparison is set to an hour, so every repair here follows a notification.
+//! The periodic comparison is set to an hour, so every repair here follows a notification or the
+//! poll of sysctls.
 
 mod software;
 
@@ -251,6 +252,7 @@ fn links_and_their_routes_neighbours_addresses_and_sysctls_are_restored() {
             (format!("ip link del {link}"), format!("{link} (deleted)")),
             (format!("ip address flush dev {dns}"), format!("{dns} (address {DNS}/32)")),
             (format!("ip link del {dns}"), format!("{dns} (deleted)")),
+            (format!("echo 1 > /proc/sys/net/ipv6/conf/{link}/accept_ra"), "accept_ra=0".into()),
             ("cd /proc/sys/net/ipv4; echo 1 > ip_forward; echo 0 > ip_forward".into(), {
                 "uplink (ipv4 forwarding=1)".into()
             }),

@@ -20,6 +20,8 @@ use crate::veth::{NetError, Network, PodEnd, add_address, during, find, lost, ne
 
 /// `RTPROT_KERNEL`: the routes that come with addresses.
 const KERNEL_PROTOCOL: u8 = 2;
+/// Leaves time to restore a sysctl within two seconds.
+const SYSCTL_POLL: std::time::Duration = std::time::Duration::from_millis(1500);
 /// The metric of an IPv6 route that was added without one.
 const IPV6_METRIC: u32 = 1024;
 
@@ -320,6 +322,21 @@ impl Network {
         links.get(&*name.to_string_lossy()).is_some_and(|link| !link.spec.peers.is_empty())
     }
 
+    /// Waits until a sysctl without notifications has changed.
+    async fn sysctl_drift(&self) {
+        loop {
+            tokio::time::sleep(SYSCTL_POLL).await;
+            let mut polled = Vec::new();
+            for (name, link) in lock(&self.shared.links).iter() {
+                let silent = link.spec.sysctls.iter().filter(|sysctl| !sysctl.is_announced());
+                polled.extend(silent.map(|sysctl| (name.clone(), *sysctl)));
+            }
+            if polled.iter().any(|(link, sysctl)| !sysctl_holds(link, *sysctl)) {
+                return;
+            }
+        }
+    }
+
     /// Reconciles the links that this process configured in the namespace, for ever.
     ///
     /// # Errors
@@ -353,7 +370,10 @@ impl Network {
                 KernelChange::Neighbour { link } => self.has_peers(link),
                 KernelChange::AddressAdded { .. } | KernelChange::Firewall => false,
             };
-            monitor.next(matters).await;
+            tokio::select! {
+                () = monitor.next(matters) => {}
+                () = self.sysctl_drift() => {}
+            }
         }
     }
 }
