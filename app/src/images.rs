@@ -87,7 +87,9 @@ fn unknown(image: &str) -> Fatal {
 
 /// Layers of living containers stay: their sandboxes say which those are.
 fn in_use(paths: &NodePaths) -> Result<BTreeSet<String>, Fatal> {
-    Ok(knarr_sandbox::layers_in_use(&paths.state.join("runtime"))?)
+    knarr_sandbox::layers_in_use(&paths.state.join("runtime")).map_err(|error| {
+        Fatal(format!("failed to find the images in use: {error}; start the node, and try again"))
+    })
 }
 
 fn pull(store: Store, paths: &NodePaths, flags: &PullFlags) -> Result<(), Fatal> {

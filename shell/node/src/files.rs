@@ -258,7 +258,18 @@ pub(crate) fn write_allocation(paths: &Paths, allocation: &Allocation) -> io::Re
 
 /// What a Pod was promised by an agent before.
 pub(crate) fn read_allocation(paths: &Paths) -> Option<Allocation> {
-    serde_json::from_slice(&fs::read(allocation_file(paths)).ok()?).ok()
+    read_rebuildable(&allocation_file(paths))
+}
+
+/// Reads a JSON state file that is rebuilt when it is missing or damaged.
+pub(crate) fn read_rebuildable<T: serde::de::DeserializeOwned>(file: &Path) -> Option<T> {
+    let parsed = fs::read(file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
+    match parsed.map_err(absent) {
+        Ok(state) => return Some(state),
+        Err(Err(error)) => warn!(file = %file.display(), %error, "rebuilding a damaged state file"),
+        Err(Ok(())) => {}
+    }
+    None
 }
 
 pub(crate) fn absent(error: io::Error) -> io::Result<()> {

@@ -36,8 +36,7 @@ pub(crate) struct Archives {
 impl Archives {
     /// Takes up what is known. If that is lost, all are read again.
     pub(crate) fn open(file: PathBuf) -> Self {
-        let known = fs::read(&file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
-        let known = Mutex::new(known.unwrap_or_default());
+        let known = Mutex::new(crate::files::read_rebuildable(&file).unwrap_or_default());
         Self { known, file, are_read: watch::Sender::new(false) }
     }
 

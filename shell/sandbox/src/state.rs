@@ -120,7 +120,8 @@ pub(crate) fn folder_names(dir: &Path) -> Vec<String> {
 
 /// Reads a JSON file.
 pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
-    Ok(serde_json::from_slice(&fs::read(path)?)?)
+    let parsed = fs::read(path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
+    parsed.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
 }
 
 /// Reads a JSON file, if it has been written.
@@ -174,4 +175,20 @@ pub(crate) fn write(path: &Path, value: &impl Serialize) -> io::Result<()> {
 pub(crate) fn now() -> i64 {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     i64::try_from(since.map_or(0, |since| since.as_nanos())).unwrap_or(i64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_error_of_an_empty_record_names_its_path() {
+        let state = tempfile::tempdir().unwrap();
+        let folder = SandboxDir::new(state.path(), "pod").container("main");
+        fs::create_dir_all(&folder.0).unwrap();
+        fs::write(folder.record(), "").unwrap();
+        let error = layers_in_use(state.path()).unwrap_err();
+        assert!(is_nonsense(&error), "{error:?}");
+        assert!(error.to_string().contains("pod/containers/main/container.json"), "{error}");
+    }
 }
