@@ -167,6 +167,19 @@ mod tests {
         json!({"endpoints": endpoints, "ports": [{"port": 443}]})
     }
 
+    #[tokio::test]
+    async fn only_a_request_without_an_answer_is_repeated() {
+        for (errors, expected) in [
+            (vec!["timeout", "timeout"], Ok(())),
+            (vec!["timeout", "refused"], Err("refused")),
+            (vec!["timeout"; ATTEMPTS], Err("timeout")),
+        ] {
+            let errors = std::cell::RefCell::new(errors.into_iter());
+            let request = || std::future::ready(errors.borrow_mut().next().map_or(Ok(()), Err));
+            assert_eq!(until_answered(request, |it| *it == "timeout").await, expected);
+        }
+    }
+
     #[test]
     fn servers_that_left_stay_known_behind_those_that_are_there() {
         let mut known = KnownServers::new("https://api", None);
