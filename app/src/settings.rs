@@ -70,6 +70,11 @@ impl Completed {
             added.extend(named::settings(&name, command.get_name(), &fixed)?);
         }
         added.extend(env);
+        // A server shares its configuration with the agent on its machine.
+        let joins = own.values.contains_key("join") || added.contains_key("join");
+        if flag(command, "join").is_some() && !joins && added.contains_key("server") {
+            added.remove("token");
+        }
         added.retain(|name, _| !own.values.contains_key(name) && flag(command, name).is_some());
         let mut line = args[..at].to_vec();
         for (name, setting) in &added {
@@ -231,5 +236,28 @@ fn words(value: &Value) -> Option<Vec<String>> {
                 .map(|lists| lists.concat())
         }
         Value::Object(_) => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_leaves_the_token_of_an_agent_alone() {
+        for (line, set, has_token) in [
+            ("server", "SERVER TOKEN", false),
+            ("up", "SERVER TOKEN", false),
+            ("agent", "SERVER TOKEN", true),
+            ("server", "SERVER TOKEN JOIN", true),
+            ("server --join=x", "SERVER TOKEN", true),
+            // The parser refuses this one: `join` was forgotten.
+            ("server", "TOKEN", true),
+        ] {
+            let args = format!("knarr {line} --config=/dev/null");
+            let env = set.split(' ').map(|name| (format!("KNARR_{name}"), "x".to_owned()));
+            let completed = Completed::of(args.split(' ').map(Into::into).collect(), env).unwrap();
+            assert_eq!(completed.added.contains_key("token"), has_token, "{line} with {set}");
+        }
     }
 }
