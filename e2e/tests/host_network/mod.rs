@@ -253,6 +253,10 @@ fn links_and_their_routes_neighbours_addresses_and_sysctls_are_restored() {
             (format!("ip address flush dev {dns}"), format!("{dns} (address {DNS}/32)")),
             (format!("ip link del {dns}"), format!("{dns} (deleted)")),
             (format!("echo 1 > /proc/sys/net/ipv6/conf/{link}/accept_ra"), "accept_ra=0".into()),
+            // The repair before this one has caused no notification either.
+            (format!("echo 1 > /proc/sys/net/ipv6/conf/{link}/accept_redirects"), {
+                "accept_redirects=0".into()
+            }),
             ("cd /proc/sys/net/ipv4; echo 1 > ip_forward; echo 0 > ip_forward".into(), {
                 "uplink (ipv4 forwarding=1)".into()
             }),
