@@ -2,9 +2,9 @@
 
 use std::fs;
 
-use knarr_e2e::{alone_within, eventually};
+use knarr_e2e::alone_within;
 
-use super::{Host, LIMIT, PATIENCE};
+use super::{Host, LIMIT};
 
 /// After each of these the workload answers, and no container has restarted.
 const DISTURBANCES: [&str; 9] = [
@@ -56,9 +56,12 @@ fn a_server_and_an_agent_run_as_services() {
         fs::write(machine.kubeconfig(), host.run("knarr kubeconfig -")).unwrap();
         machine.apply(include_str!("../manifests/stock-host.yaml"));
         host.assert_serves("with two services");
+        host.run("echo KNARR_NODE_LABELS=unit=agent >/etc/default/knarr-agent");
         let console = host.guest.reboot();
         assert!(!console.contains("Waiting for process"), "{console}");
         host.assert_serves("after a reboot");
+        assert_eq!(host.exec("client", "cat /data/stop").success(), "preStop\nTERM\n");
+        host.run("grep -z unit=agent /proc/$(systemctl show knarr-agent -P MainPID)/environ");
     });
 }
 
@@ -74,8 +77,7 @@ fn the_container_image_runs_pods_in_docker() {
             " up --tls-san 10.0.2.15"
         );
         host.run(run);
-        let ready = "docker logs knarr 2>&1 | grep ^Ready";
-        eventually(PATIENCE, "the node is ready", || host.guest.try_run(ready).0);
+        host.run("grep -m 1 ^Ready <(docker logs --follow knarr 2>&1)");
         fs::write(machine.kubeconfig(), host.run("docker exec knarr knarr kubeconfig -")).unwrap();
         machine.kubectl("config set-cluster knarr --server https://10.0.2.15:6443");
         machine.apply(include_str!("../manifests/stock-host.yaml"));
