@@ -45,9 +45,11 @@ each_cluster() {
 }
 
 install() {
-    "$here/knarr" version >/dev/null || fail "$here/knarr does not run on this machine"
-    # Before anything is touched: an upgrade may leave out no minor version.
-    if [ -z "${DESTDIR:-}" ]; then "$here/knarr" check upgrade; fi
+    if [ -z "${DESTDIR:-}" ]; then
+        "$here/knarr" version >/dev/null || fail "$here/knarr does not run on this machine"
+        # Before anything is touched: an upgrade may leave out no minor version.
+        "$here/knarr" check upgrade
+    fi
     put 755 "$here/knarr" "$to/bin/knarr"
     put 755 "$here/install.sh" "$to/bin/knarr-uninstall"
     put 644 "$here/completions/knarr.bash" "$to/share/bash-completion/completions/knarr"
@@ -60,6 +62,8 @@ install() {
     unit knarr up "control plane and node"
     unit knarr-server server "control plane"
     unit knarr-agent agent node
+    # At a shutdown, Pods stop while a server on the same machine still runs.
+    sed -i 's/^After=.*/& knarr-server.service/' "$units/knarr-agent.service"
     if systemd; then
         systemctl daemon-reload
         if [ "${1:-}" = --start ]; then
