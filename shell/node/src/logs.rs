@@ -69,6 +69,8 @@ pub(crate) struct Log {
     /// The line before goes on in the next record: it was too long for one.
     open: bool,
     left: usize,
+    /// How many more records are wanted: a log grows after its tail was found.
+    records_left: usize,
 }
 
 impl Log {
@@ -83,7 +85,9 @@ impl Log {
             file.seek(SeekFrom::Start(at))?;
         }
         let left = options.limit.unwrap_or(usize::MAX);
-        Ok(Self { path: path.to_owned(), file, options, rest: Vec::new(), open: false, left })
+        let records_left = options.tail.filter(|_| !options.follow).unwrap_or(usize::MAX);
+        let (path, rest) = (path.to_owned(), Vec::new());
+        Ok(Self { path, file, options, rest, open: false, left, records_left })
     }
 
     /// The next piece for the reader; `None` when there is no more now.
@@ -92,7 +96,7 @@ impl Log {
     /// Those of the file system.
     pub(crate) fn read(&mut self) -> io::Result<Option<Bytes>> {
         let mut out = Vec::new();
-        while out.is_empty() && self.left > 0 {
+        while out.is_empty() && !self.is_done() {
             let before = self.rest.len();
             self.rest.resize(before + BLOCK, 0);
             let count = self.file.read(&mut self.rest[before..])?;
@@ -124,7 +128,7 @@ impl Log {
 
     /// Whether nothing more is wanted, however much will come.
     fn is_done(&self) -> bool {
-        self.left == 0
+        self.left == 0 || self.records_left == 0
     }
 
     /// Turns whole lines of the file into what is shown.
@@ -138,6 +142,8 @@ impl Log {
     }
 
     fn line(&mut self, line: &[u8], out: &mut Vec<u8>) {
+        let Some(left) = self.records_left.checked_sub(1) else { return };
+        self.records_left = left;
         let mut parts = line.splitn(4, |byte| *byte == b' ');
         let (Some(time), Some(stream), Some(tag)) = (parts.next(), parts.next(), parts.next())
         else {
@@ -284,6 +290,22 @@ mod tests {
         assert_eq!(shown("sinceTime=2026-01-01T00%3A00%3A04Z"), "four x\n");
         assert_eq!(shown("stream=Stderr"), "two\n");
         assert_eq!(shown("stream=Stdout"), "one\n\nfour x\n");
+    }
+
+    #[test]
+    fn a_tail_keeps_its_length_while_the_log_grows() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let add = |text| writeln!(&file, "2026-01-01T00:00:01Z stdout F {text}").expect("written");
+        for (tail, follow, expected) in
+            [(1, false, "old\n"), (0, false, ""), (1, true, "old\nnew\n")]
+        {
+            add("old");
+            let options = LogOptions { tail: Some(tail), follow, ..LogOptions::default() };
+            let mut log = Log::open(file.path(), options).expect("opened");
+            add("new");
+            assert_eq!(log.read().expect("read").unwrap_or_default(), expected);
+            assert_eq!(log.read().expect("read"), None);
+        }
     }
 
     #[test]
