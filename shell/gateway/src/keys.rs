@@ -109,7 +109,7 @@ fn verifier(clients: &ClientTls) -> Result<Arc<dyn ClientCertVerifier>, String> 
         return Ok(Arc::new(Anybody(Arc::new(default_provider()))));
     }
     let roots = Roots::from_readable(&clients.authorities);
-    roots.require_of_clients().map_err(|error| error.to_string())
+    roots.client_verifier().map_err(|error| error.to_string())
 }
 
 /// The TLS settings of a port.

@@ -44,6 +44,8 @@ pub(crate) struct Extensions {
     pub(crate) max_path_length: Option<u32>,
     pub(crate) has_alt_names: bool,
     pub(crate) has_name_constraints: bool,
+    /// A critical constraint on policies, which are not validated.
+    pub(crate) has_policy_constraints: bool,
     lacks_cert_sign: bool,
     excluded_purposes: Vec<Purpose>,
     has_unknown_critical: bool,
@@ -94,7 +96,7 @@ impl Certificate {
         } else if seconds > self.not_after {
             let not_after = unix_time(self.not_after);
             Err(CertificateError::ExpiredContext { time: now, not_after })
-        } else if self.extensions.has_unknown_critical {
+        } else if self.extensions.has_unknown_critical || self.extensions.has_policy_constraints {
             Err(CertificateError::UnhandledCriticalExtension)
         } else if self.extensions.excluded_purposes.contains(&purpose) {
             Err(CertificateError::InvalidPurpose)
@@ -165,6 +167,9 @@ impl Extensions {
                 }
                 ParsedExtension::NameConstraints(_) => found.has_name_constraints = true,
                 ParsedExtension::SubjectAlternativeName(_) => found.has_alt_names = true,
+                ParsedExtension::PolicyConstraints(_) | ParsedExtension::InhibitAnyPolicy(_) => {
+                    found.has_policy_constraints |= extension.critical;
+                }
                 ParsedExtension::CertificatePolicies(_)
                 | ParsedExtension::CRLDistributionPoints(_) => {}
                 _ if restricting.contains(&extension.oid) => return None,

@@ -54,7 +54,7 @@ pub fn write_public(path: &Path, text: &[u8]) -> Result<(), PkiError> {
 /// Removes a file, and the temporary files of writers that were killed. No writer may be running.
 ///
 /// # Errors
-/// Those of the file system, with the path. A missing file is none.
+/// Those of the file system, with the path. A missing file is not an error.
 pub fn remove_file(path: &Path) -> Result<(), PkiError> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     for entry in std::fs::read_dir(parent(path)).into_iter().flatten().flatten() {

@@ -63,12 +63,14 @@ impl Roots {
     ///
     /// # Errors
     /// There are no roots.
-    pub fn require_of_clients(self) -> Result<Arc<dyn ClientCertVerifier>, PkiError> {
+    pub fn client_verifier(self) -> Result<Arc<dyn ClientCertVerifier>, PkiError> {
         Ok(Arc::new(ClientVerifier::new(self, ClientAuth::Required)?))
     }
 
     pub(crate) fn add(&mut self, der: CertificateDer<'_>) -> Result<(), Error> {
-        let parsed = Certificate::parse(&der)?;
+        let mut parsed = Certificate::parse(&der)?;
+        // Policy validation starts below the trust anchor (RFC 5280, section 6.1).
+        parsed.extensions.has_policy_constraints = false;
         self.webpki.add(der)?;
         self.parsed.push(parsed);
         Ok(())

@@ -136,6 +136,21 @@ fn leaves_of_every_shape_chain_through_intermediates_to_roots_of_any_version() {
 }
 
 #[test]
+fn a_critical_policy_constraint_is_ignored_on_a_root_only() {
+    let inhibit_any_policy: Edit = |params| {
+        let mut extension = CustomExtension::from_oid_content(&[2, 5, 29, 54], vec![2, 1, 0]);
+        extension.set_criticality(true);
+        params.custom_extensions.push(extension);
+    };
+    let root = Issued::self_signed(with(ca("root"), inhibit_any_policy));
+    as_client(&root.pem(), &root.issue(leaf()).signed(&[])).unwrap();
+    // Stricter than Go, which validates policies.
+    let intermediate = root.issue(with(ca("intermediate"), inhibit_any_policy));
+    let below = intermediate.issue(leaf()).signed(&[&intermediate]);
+    assert_refused(as_client(&root.pem(), &below), "CriticalExtension");
+}
+
+#[test]
 fn a_v1_leaf_needs_a_valid_period_and_the_signature_of_the_root() {
     let (root, twin) = (Issued::self_signed(ca("root")), Issued::self_signed(ca("root")));
     for (fault, reason) in &FAULTS[..2] {
