@@ -95,6 +95,14 @@ impl Running {
         self.seen.lock().unwrap().clone()
     }
 
+    /// Waits until the output has this text `count` times, also in lines that [`Self::line`] has
+    /// passed. Use it for lines whose order is not certain.
+    #[track_caller]
+    pub fn until_output(&self, text: &str, count: usize) {
+        let what = format!("{} says {text:?} {count} times", self.name);
+        crate::eventually(PATIENCE, &what, || self.output().matches(text).count() >= count);
+    }
+
     /// Reads on to the first line for which `wanted` holds.
     ///
     /// # Panics

@@ -41,7 +41,10 @@ impl Snapshot {
         for (sort, before) in &self.0 {
             let after = &later.0[sort];
             lines.extend(after.difference(before).map(|new| format!("{sort} + {new}")));
-            lines.extend(before.difference(after).map(|gone| format!("{sort} - {gone}")));
+            // A mount of another test vanishes in every namespace when its mount point is removed.
+            let is_foreign = |gone: &str| *sort == "mount" && !Path::new(gone).exists();
+            let gone = before.difference(after).filter(|gone| !is_foreign(gone));
+            lines.extend(gone.map(|gone| format!("{sort} - {gone}")));
         }
         lines
     }

@@ -255,7 +255,7 @@ fn an_agent_killed_between_staging_and_publishing_does_no_harm() {
         up.end(Signal::KILL);
         fs::remove_file(late).unwrap();
         let up = machine.up();
-        up.line("that its folders are removed", |line| line.contains("gone are removed"));
+        up.until_output("gone are removed", 1);
         assert_gone(machine);
     });
 }

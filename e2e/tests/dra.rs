@@ -198,7 +198,7 @@ fn an_agent_killed_while_a_device_is_prepared_lets_go_of_it() {
         fs::remove_file(late).unwrap();
         let up = machine.up();
         driver.line("that it is let go", |line| line.starts_with("NodeUnprepareResources a-gpu-"));
-        up.line("that its folders are removed", |line| line.contains("gone are removed"));
+        up.until_output("gone are removed", 1);
         assert_let_go(machine);
     });
 }

@@ -341,8 +341,8 @@ fn certificates_near_their_end_are_renewed_while_everything_runs() {
         }
         let check = machine.knarr("certificate check @data @root");
         assert!(check.status.success() || check.err.contains("less than 30 days"), "{check}");
-        up.line("the control plane's", |line| line.contains("certificates were renewed"));
-        up.line("the node's", |line| line.contains("node registered"));
+        up.until_output("certificates were renewed", 1);
+        up.until_output("node registered", 2);
         assert_ne!(serial(), before);
         machine.knarr("certificate check @data @root").success();
         assert_eq!(machine.kubectl("exec pod -- echo here"), "here\n");

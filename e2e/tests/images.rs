@@ -488,7 +488,7 @@ fn archives_in_a_folder_are_imported_before_pods_need_them_and_later() {
         up.end(Signal::TERM);
         let up = machine.start(UP);
         up.line("Ready", |line| line.starts_with("Ready"));
-        up.line("the damaged archive", |line| line.contains("of no use"));
+        up.until_output("of no use", 1);
         let read = up.output().matches("an image archive is read").count();
         assert_eq!(read, 1, "{}", up.output());
     });

@@ -355,7 +355,7 @@ fn beside_docker(machine: &Machine, variant: &str) {
     let up = start(machine, "", None);
     let [a, b] = ["a", "b"].map(|name| Pod::start(machine, name));
     a.until_connected(&b);
-    up.line("what it added", |_| up.output().contains(&format!("FORWARD of ip6tables-{variant}")));
+    up.until_output(&format!("FORWARD of ip6tables-{variant}"), 1);
     let added = rules();
     let added: Vec<&str> = added.lines().filter(|line| !dockers.contains(line)).collect();
     assert_eq!(added.len(), 4, "{added:?}");
