@@ -10,6 +10,7 @@ use knarr_api::ip::{Cidr, Family};
 use knarr_net::{Namespace, Network, Seat};
 use knarr_podlife::cpu_manager::CpuManagerPolicy;
 use knarr_podlife::memory_manager::MemoryManagerPolicy;
+use tokio::sync::watch;
 use tracing::{info, warn};
 
 use crate::flags::UpFlags;
@@ -206,14 +207,24 @@ pub(crate) async fn start_further(
 }
 
 /// Runs further nodes until this process is to end, then waits for their end. At a shutdown they
-/// end first, while the API server still serves their Pods.
-pub(crate) async fn keep(nodes: Vec<Further>, mut drain: Drain, mut stop_pods: Drain) {
+/// end first, while the API server still serves their Pods. Nodes that end with an error are added
+/// to `failed`.
+pub(crate) async fn keep(
+    nodes: Vec<Further>,
+    failed: watch::Sender<Vec<String>>,
+    mut drain: Drain,
+    mut stop_pods: Drain,
+) {
     let (mut waits, mut ropes) = (tokio::task::JoinSet::new(), Vec::new());
     for Further { name, mut child } in nodes {
         ropes.push(child.stdin.take());
+        let failed = failed.clone();
         waits.spawn_blocking(move || match child.wait() {
             Ok(status) if status.success() => {}
-            Ok(status) => warn!(node = name, %status, "a further node has ended"),
+            Ok(status) => {
+                warn!(node = name, %status, "a further node has ended");
+                failed.send_modify(|all| all.push(name));
+            }
             Err(error) => warn!(node = name, %error, "a further node is lost"),
         });
     }

@@ -2,12 +2,14 @@
 
 use std::sync::Arc;
 
-use knarr_api::Resource;
+use knarr_api::{Reason, Resource};
 use knarr_apiserver::Server;
-use knarr_client::{Client, StreamItem};
+use knarr_client::{Client, ClientError, StreamItem};
 use knarr_registry::User;
 use serde_json::Value;
+use tokio::sync::watch;
 
+use crate::connection::until_answered;
 use crate::lifecycle::NODES;
 use crate::notify;
 use crate::process::{Fatal, say};
@@ -15,7 +17,7 @@ use crate::process::{Fatal, say};
 const LEASES: Resource = Resource::new("coordination.k8s.io/v1", "leases");
 const NODE_LEASES: &str = "kube-node-lease";
 
-/// Tells the status of nodes that start now from the status that an earlier run left.
+/// Distinguishes this run's node status from a stale one.
 pub(crate) struct Readiness {
     client: Client,
     /// The store's revision before the nodes started.
@@ -26,23 +28,35 @@ impl Readiness {
     /// Call this before starting the nodes.
     pub(crate) async fn new(server: &Arc<Server>) -> Result<Self, Fatal> {
         let client = server.clone().client(User::new("system:apiserver", &["system:masters"]));
-        let list = client.list(LEASES, NODE_LEASES, "limit=1").await?;
+        let list =
+            until_answered(|| client.list(LEASES, NODE_LEASES, "limit=1"), is_transient).await?;
         let revision = list["metadata"]["resourceVersion"].as_str().and_then(|it| it.parse().ok());
         Ok(Self { client, revision: revision.unwrap_or_default() })
     }
 
-    /// Returns the nodes that are Ready: all but those that wait for a CNI provider.
-    pub(crate) async fn wait(&self, names: &[String]) -> Result<Vec<String>, Fatal> {
+    /// Returns the nodes that are Ready: all but those that have `failed` or need a CNI provider.
+    pub(crate) async fn wait(
+        &self,
+        names: &[String],
+        mut failed: watch::Receiver<Vec<String>>,
+    ) -> Result<Vec<String>, Fatal> {
         let mut ready = Vec::new();
         for name in names {
-            // A node renews its Lease after it has written its status.
-            let is_renewed = |_: &Value, revision| (revision > self.revision).then_some(());
-            self.until(LEASES, NODE_LEASES, name, is_renewed).await?;
-            if self.until(NODES, "", name, |node, _| verdict(name, node)).await? {
-                ready.push(name.clone());
+            let has_failed = async { failed.wait_for(|all| all.contains(name)).await.map(drop) };
+            tokio::select! {
+                is_ready = self.node(name) => ready.extend(is_ready?.then(|| name.clone())),
+                Ok(()) = has_failed => {}
             }
         }
         Ok(ready)
+    }
+
+    async fn node(&self, name: &str) -> Result<bool, Fatal> {
+        notify::status(&format!("node {name} is not ready: it has not registered yet"));
+        // A node renews its Lease after it has written its status.
+        let is_renewed = |_: &Value, revision| (revision > self.revision).then_some(());
+        self.until(LEASES, NODE_LEASES, name, is_renewed).await?;
+        self.until(NODES, "", name, |node, _| verdict(name, node)).await
     }
 
     /// Watches an object until `decide` returns something for it and its revision.
@@ -55,7 +69,8 @@ impl Readiness {
     ) -> Result<T, Fatal> {
         let query = format!("fieldSelector=metadata.name%3D{name}");
         loop {
-            let mut watch = self.client.watch(resource, namespace, &query).await?;
+            let open = || self.client.watch(resource, namespace, &query);
+            let mut watch = until_answered(open, is_transient).await?;
             while let Ok(item) = watch.next().await {
                 let StreamItem::Event { object, revision, .. } = item else { continue };
                 let object = serde_json::from_slice(&object).unwrap_or_default();
@@ -67,7 +82,7 @@ impl Readiness {
     }
 }
 
-/// Whether a node is Ready, or nothing while it is worth waiting for.
+/// `Some(true)` if Ready, `Some(false)` if it needs a CNI provider, `None` to keep waiting.
 fn verdict(name: &str, node: &Value) -> Option<bool> {
     if is_ready(node) {
         return Some(true);
@@ -79,6 +94,11 @@ fn verdict(name: &str, node: &Value) -> Option<bool> {
     }
     notify::status(&format!("node {name} is not ready: {}", not_ready(node)));
     None
+}
+
+/// The store may be electing a leader.
+fn is_transient(error: &ClientError) -> bool {
+    matches!(error, ClientError::Unknown(_)) || error.is(Reason::ServiceUnavailable)
 }
 
 fn ready_condition(node: &Value) -> Option<&Value> {

@@ -61,9 +61,11 @@ pub(crate) async fn run(mut flags: UpFlags, drain: Drain) -> Result<(), Fatal> {
         servers.start_new(&flags, network).await?;
         further = nodes::start_further(&flags, network, &plane, &mut names).await?;
     }
-    let further = tokio::spawn(nodes::keep(further, drain.clone(), stop_pods.subscribe()));
-    let ready =
-        async { Ok::<_, Fatal>((readiness.wait(&names).await?, servers.all_ready().await?)) };
+    let (fail, failed) = tokio::sync::watch::channel(Vec::new());
+    let further = tokio::spawn(nodes::keep(further, fail, drain.clone(), stop_pods.subscribe()));
+    let ready = async {
+        Ok::<_, Fatal>((readiness.wait(&names, failed).await?, servers.all_ready().await?))
+    };
     let early = tokio::select! {
         result = ready => {
             let (ready, servers) = result?;

@@ -118,6 +118,19 @@ fn two_nodes_come_up_and_go_without_a_trace() {
 }
 
 #[test]
+fn a_cluster_restarts_without_a_further_node_that_fails() {
+    alone(|machine| {
+        assert!(two_nodes(machine, "").end(Signal::TERM).success());
+        let root = machine.path("root/var/lib/knarr/nodes").join(SECOND);
+        std::fs::write(root.join("var/lib/kubelet/cpu_manager_state"), "damaged").unwrap();
+        let up = machine.start(&format!("{UP} --nodes 2"));
+        let ready = up.line("Ready", |line| line.starts_with("Ready"));
+        assert!(ready.starts_with("Ready: node node-1, https://"), "{ready}");
+        up.until_output("a further node has ended", 1);
+    });
+}
+
+#[test]
 fn the_network_keeps_its_nine_principles_and_a_lost_route_is_found() {
     alone(|machine| {
         let up = two_nodes(machine, "");
