@@ -403,7 +403,7 @@ fn claim_dirs(paths: &NodePaths) -> Result<(), Fatal> {
         fs::create_dir_all(dir)
             .map_err(|error| Fatal(format!("cannot make {}: {error}", dir.display())))
     })?;
-    Ok(lifecycle::write_pid(&paths.state)?)
+    Ok(lifecycle::write_pid(&paths.pid_dir())?)
 }
 
 fn image_peers(

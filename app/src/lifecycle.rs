@@ -98,7 +98,7 @@ pub(crate) async fn mark_control_plane(server: &Arc<Server>, name: &str) -> Resu
 
 /// Stops the processes of an instance; whether there were some.
 fn stop(flags: &PlaceFlags) -> Result<bool, Fatal> {
-    let states = nodes(flags).into_iter().map(|(_, paths)| paths.state);
+    let states = nodes(flags).into_iter().map(|(_, paths)| paths.pid_dir());
     let servers = paths::servers(&flags.data_dir);
     let dirs = [flags.data_dir.clone()].into_iter().chain(states).chain(servers);
     // Further nodes and servers end with the first.
@@ -201,6 +201,7 @@ pub(crate) async fn reset(flags: ResetFlags) -> Result<(), Fatal> {
     for (_, node) in nodes(place) {
         stop_containers(&node).await?;
         groups.remove(&format!("/knarr-{}", node.instance))?;
+        groups.remove(&format!("/knarr-{}-check", node.instance))?;
     }
     let network = Network::open()?;
     network.set_pod_routes(&node.instance, &RoutePlan::default()).await?;

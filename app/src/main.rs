@@ -151,7 +151,7 @@ fn start(line: etcd::CommandLine) -> Result<ExitCode, Fatal> {
         Command::Etcd(flags) => flags.log.start(cli.verbosity, cli.log_format)?,
         _ => process::log_to_stderr(cli.verbosity, cli.log_format),
     }
-    line.notes.iter().for_each(|note| tracing::warn!("{note}"));
+    line.notes.iter().chain(&completed.notes).for_each(|note| tracing::warn!("{note}"));
     dispatch(cli.command).map(|()| ExitCode::SUCCESS)
 }
 

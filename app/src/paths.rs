@@ -102,6 +102,12 @@ impl NodePaths {
         }
     }
 
+    /// The directory of the node's pid file. A server whose data directory is the node's state
+    /// directory, as it is by default, has its own pid file there.
+    pub(crate) fn pid_dir(&self) -> PathBuf {
+        if pki(&self.state).exists() { self.state.join("node") } else { self.state.clone() }
+    }
+
     /// The further nodes of this machine, by name.
     pub(crate) fn further(&self) -> BTreeMap<String, Self> {
         let entries = std::fs::read_dir(&self.nodes).into_iter().flatten().flatten();

@@ -39,6 +39,8 @@ pub(crate) struct Completed {
     pub(crate) args: Vec<String>,
     /// Where the flags that were put in come from.
     pub(crate) added: Settings,
+    /// Warnings to log.
+    pub(crate) notes: Vec<String>,
 }
 
 impl Completed {
@@ -54,7 +56,7 @@ impl Completed {
         root.build();
         let (command, at) = command(&root, &args);
         if at == 0 || command.get_name() == APART {
-            return Ok(Self { args, added: Settings::new() });
+            return Ok(Self { args, ..Self::default() });
         }
         let own = OnTheLine::read(command, &args[at..]);
         let env = variables(env);
@@ -71,9 +73,12 @@ impl Completed {
         }
         added.extend(env);
         // A server shares its configuration with the agent on its machine.
+        let mut notes = Vec::new();
         let joins = own.values.contains_key("join") || added.contains_key("join");
-        if flag(command, "join").is_some() && !joins && added.contains_key("server") {
-            added.remove("token");
+        if command.get_name() == "server" && !joins && added.contains_key("server") {
+            notes.extend(added.remove("token").map(|Setting { origin, .. }| {
+                format!("the token in {origin} is left to the agent; set `join` to join a server")
+            }));
         }
         added.retain(|name, _| !own.values.contains_key(name) && flag(command, name).is_some());
         let mut line = args[..at].to_vec();
@@ -82,7 +87,7 @@ impl Completed {
             line.extend(setting.values.iter().filter_map(|value| word(flag, name, value)));
         }
         line.extend_from_slice(&args[at..]);
-        Ok(Self { args: line, added })
+        Ok(Self { args: line, added, notes })
     }
 
     /// Where a flag of which the parser complains was set, if not on the command line.
@@ -244,10 +249,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_leaves_the_token_of_an_agent_alone() {
+    fn a_server_ignores_an_agents_token() {
         for (line, set, has_token) in [
             ("server", "SERVER TOKEN", false),
-            ("up", "SERVER TOKEN", false),
+            ("up", "SERVER TOKEN", true),
             ("agent", "SERVER TOKEN", true),
             ("server", "SERVER TOKEN JOIN", true),
             ("server --join=x", "SERVER TOKEN", true),

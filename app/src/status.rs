@@ -66,7 +66,8 @@ impl State {
 pub(crate) fn run(flags: &StatusFlags) -> Result<(), Fatal> {
     let place = &flags.place;
     let plane = ("control plane".to_owned(), place.data_dir.clone());
-    let further = nodes(place).into_iter().map(|(what, paths)| (what, paths.state));
+    let further = nodes(place).into_iter();
+    let further = further.map(|(what, paths)| (State::of(&paths.pid_dir()), what, paths.state));
     let servers = paths::servers(&place.data_dir).into_iter().map(|dir| {
         let name = dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
         (name, dir)
@@ -74,8 +75,8 @@ pub(crate) fn run(flags: &StatusFlags) -> Result<(), Fatal> {
     let parts: Vec<_> = [plane]
         .into_iter()
         .chain(servers)
-        .chain(further)
         .map(|(what, dir)| (State::of(&dir), what, dir))
+        .chain(further)
         .collect();
     let mut lines: Vec<_> = parts.iter().map(|(state, what, dir)| state.text(what, dir)).collect();
     let is_running = parts.iter().any(|(state, ..)| matches!(state, State::Running(_)));

@@ -70,6 +70,30 @@ fn a_process_for_each_role() {
 }
 
 #[test]
+fn a_server_and_an_agent_share_the_default_directory() {
+    alone(|machine| {
+        let data = "--data-dir @root/var/lib/knarr";
+        let start_server = || {
+            let server = machine.start(&format!("server {}", SERVER.replace("@data", data)));
+            until_ready(machine, &server);
+            server
+        };
+        let mut server = start_server();
+        std::os::unix::fs::symlink(machine.path("root/var/lib/knarr"), machine.path("data"))
+            .unwrap();
+        let mut agent = agent(machine);
+        assert!(server.end(rustix::process::Signal::TERM).success());
+        let mut server = start_server();
+        let status = machine.knarr(&format!("status {data} @root")).success();
+        for process in [&server, &agent] {
+            assert!(status.contains(&format!("(process {})", process.pid())), "{status}");
+        }
+        machine.knarr(&format!("down {data} @root")).success();
+        assert!(server.wait().success() && agent.wait().success());
+    });
+}
+
+#[test]
 fn a_server_without_root_and_an_agent_elsewhere() {
     alone(|machine| {
         let data = machine.path("nobody");

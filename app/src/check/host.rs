@@ -103,7 +103,8 @@ pub(crate) async fn run(flags: HostFlags) -> Result<(), Fatal> {
     let paths = NodePaths::new(&flags.place.root_dir);
     let is_embedded = flags.container_runtime_endpoint.is_none();
     let mut findings = node(&paths, is_embedded, &flags.cluster_cidr).await;
-    if lifecycle::running(&paths.state).or(lifecycle::running(&flags.place.data_dir)).is_none() {
+    if lifecycle::running(&paths.pid_dir()).or(lifecycle::running(&flags.place.data_dir)).is_none()
+    {
         findings.push(port(flags.secure_port, "--secure-port"));
         findings.push(port(flags.node_port, "--node-port"));
     }

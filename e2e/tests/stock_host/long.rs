@@ -47,10 +47,9 @@ fn a_server_and_an_agent_run_as_services() {
     alone_within(LIMIT, |machine| {
         let mut host = Host::boot(machine, &[]);
         host.run("dpkg -i /mnt/in/*.deb; mkdir /etc/knarr");
-        host.run("echo 'data-dir: /var/lib/server' >/etc/knarr/config.yaml");
         host.run("systemctl enable --now knarr-server");
         host.run(
-            "printf 'server: https://127.0.0.1:6443\\ntoken: %s\\n' $(cat /var/lib/server/token) \
+            "printf 'server: https://127.0.0.1:6443\\ntoken: %s\\n' $(cat /var/lib/knarr/token) \
              >>/etc/knarr/config.yaml; systemctl enable --now knarr-agent",
         );
         fs::write(machine.kubeconfig(), host.run("knarr kubeconfig -")).unwrap();
