@@ -58,7 +58,7 @@ impl Sysctl {
         [Self::ForwardV4, Self::ForwardV6, Self::IgnoreRouterAdvertisements, Self::IgnoreRedirects];
 
     /// Whether the kernel sends a netlink notification when it changes.
-    pub fn is_announced(self) -> bool {
+    pub fn has_notification(self) -> bool {
         matches!(self, Self::ForwardV4 | Self::ForwardV6)
     }
 

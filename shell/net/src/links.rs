@@ -328,7 +328,7 @@ impl Network {
             tokio::time::sleep(SYSCTL_POLL).await;
             let mut polled = Vec::new();
             for (name, link) in lock(&self.shared.links).iter() {
-                let silent = link.spec.sysctls.iter().filter(|sysctl| !sysctl.is_announced());
+                let silent = link.spec.sysctls.iter().filter(|sysctl| !sysctl.has_notification());
                 polled.extend(silent.map(|sysctl| (name.clone(), *sysctl)));
             }
             if polled.iter().any(|(link, sysctl)| !sysctl_holds(link, *sysctl)) {

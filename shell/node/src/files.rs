@@ -266,7 +266,7 @@ pub(crate) fn read_rebuildable<T: serde::de::DeserializeOwned>(file: &Path) -> O
     let parsed = fs::read(file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
     match parsed.map_err(absent) {
         Ok(state) => return Some(state),
-        Err(Err(error)) => warn!(file = %file.display(), %error, "rebuilding a damaged state file"),
+        Err(Err(error)) => warn!(file = %file.display(), %error, "failed to read; rebuilding it"),
         Err(Ok(())) => {}
     }
     None
