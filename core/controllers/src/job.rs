@@ -16,7 +16,7 @@ use core::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use knarr_reconcile::{
-    Controller, Ctx, EventKind, Index, Key, Plan, Row, View, Wake, Watch, Write,
+    Controller, Ctx, Delta, EventKind, Index, Key, Plan, Row, View, Wake, Watch, Write,
 };
 use serde_json::{Value, json};
 
@@ -56,11 +56,22 @@ pub fn controller() -> Controller {
         user: "system:serviceaccount:kube-system:job-controller",
         watches: Vec::from([
             Watch::new(JOBS, Wake::Itself).with_indexes(&[Workload::BY_SELECTOR, BY_CONTROLLER]),
-            Watch::new(PODS, Wake::With(|view, delta| keys_of_pod(JOBS, "Job", view, delta)))
-                .with_indexes(&[BY_CONTROLLER, BY_JOB, ORPHANS]),
+            Watch::new(PODS, Wake::With(keys)).with_indexes(&[BY_CONTROLLER, BY_JOB, ORPHANS]),
         ]),
         reconcile,
     }
+}
+
+fn keys(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+    let mut keys = keys_of_pod(JOBS, "Job", view, delta);
+    let orphan = delta.new.filter(|pod| is_deleted_orphan(pod));
+    keys.extend(orphan.map(|pod| Key::new(PODS, pod.key.clone())));
+    keys
+}
+
+/// Whether a Pod's deletion waits for the finalizer, though no Job will adopt or count it.
+fn is_deleted_orphan(pod: &Row) -> bool {
+    pod.meta.deleting() && pod.meta.controller().is_none() && pod.meta.has_finalizer(FINALIZER)
 }
 
 /// Whether a Job has ended, for better or worse.
@@ -72,6 +83,12 @@ pub(crate) fn is_finished(tree: &Value) -> bool {
 }
 
 fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    if key.resource == PODS {
+        let orphan = view.get(PODS, &key.object).filter(|pod| is_deleted_orphan(pod));
+        return Plan::writes(
+            orphan.and_then(|pod| release(&JobPod::new(pod))).into_iter().collect(),
+        );
+    }
     let job = view.get(JOBS, &key.object);
     // Nobody will count the Pods of a Job that is gone, though there may be another of its name.
     let left = view.by_index(PODS, &BY_JOB, &key.object.to_string());
