@@ -68,7 +68,12 @@ impl Machine {
     pub fn wait(&self, object: &str, condition: &str) {
         let seconds = PATIENCE.as_secs();
         let args = format!("wait {object} --for={condition} --timeout={seconds}s");
-        let outcome = self.try_kubectl(&args);
+        let mut outcome = self.try_kubectl(&args);
+        // kubectl does not wait for an object that a component has yet to create.
+        if outcome.err.contains("(NotFound)") {
+            self.try_kubectl(&format!("wait {object} --for=create --timeout={seconds}s"));
+            outcome = self.try_kubectl(&args);
+        }
         self.note_cgroups();
         if !outcome.status.success() {
             let state = self.try_kubectl(&format!("get {object} -o yaml")).out;

@@ -76,14 +76,19 @@ fn listed(machine: &Machine) -> Vec<String> {
     told
 }
 
+/// Replaces the list of unhealthy devices atomically: while it is empty, all are offered.
+fn set_broken(machine: &Machine, ids: &str) {
+    fs::write(machine.path("broken"), ids).unwrap();
+    fs::rename(machine.path("broken"), machine.path(PLUGINS).join("thing.broken")).unwrap();
+}
+
 #[test]
 fn containers_get_devices_of_a_plugin() {
     alone(|machine| {
         let mut up = up(machine);
         machine.import("busybox");
-        let broken = machine.path(PLUGINS).join("thing.broken");
         fs::create_dir_all(machine.path(PLUGINS)).unwrap();
-        fs::write(&broken, "broken").unwrap();
+        set_broken(machine, "broken");
         let mut things = plugin(machine, "thing", &["one", "two", "three", "broken"]);
         offered(machine, 4, 3);
         machine.apply(&(pod("a", 2) + &pod("b", 1)));
@@ -114,9 +119,9 @@ fn containers_get_devices_of_a_plugin() {
         };
         let first = own.split(',').next().unwrap();
         health(first, "Healthy");
-        fs::write(&broken, format!("broken\n{first}")).unwrap();
+        set_broken(machine, &format!("broken\n{first}"));
         health(first, "Unhealthy");
-        fs::write(&broken, "broken").unwrap();
+        set_broken(machine, "broken");
         health(first, "Healthy");
 
         // Of these one cannot be made ready, and the other is near no memory of this machine.

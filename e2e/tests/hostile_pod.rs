@@ -167,10 +167,11 @@ fn a_node_filters_calls_and_allows_parameters_as_it_is_told() {
         let local = output(machine, "local");
         assert!(local.starts_with("Seccomp:\t2\nmkdir: "), "{local}");
         assert_eq!(output(machine, "sysctl"), "77\n");
-        let waiting = "jsonpath={.status.containerStatuses[0].state.waiting.reason}";
-        machine.wait("pod/absent", &format!("{waiting}=CreateContainerError"));
-        let why = machine.value("pod/absent", ".status.containerStatuses[0].state.waiting.message");
-        assert!(why.contains("cannot load seccomp profile"), "{why}");
+        // In one read: the state changes with each attempt.
+        knarr_e2e::eventually(knarr_e2e::PATIENCE, "the container cannot be created", || {
+            let why = machine.value("pod/absent", ".status.containerStatuses[0].state.waiting");
+            why.contains("CreateContainerError") && why.contains("cannot load seccomp profile")
+        });
         machine.kubectl("delete pods --all --now");
     });
 }

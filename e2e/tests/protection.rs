@@ -463,12 +463,20 @@ fn who_takes_too_much_is_asked_to_wait() {
         assert!(listed.contains(&format!("x-kubernetes-pf-flowschema-uid: {uid}")), "{listed}");
 
         // A request whose body does not come has the only seat.
+        let until_seat = |is_taken: bool| {
+            let gauge = "current_executing_requests{priority_level=\"narrow\"";
+            let is_held = |line: &str| line.contains(gauge) && line.ends_with(" 1");
+            until("the seat", || {
+                (machine.kubectl("get --raw /metrics").lines().any(is_held) == is_taken)
+                    .then_some(())
+            });
+        };
+        until_seat(false);
         let mut slow = curl(&["-X", "POST", "-T", "-", "-H", "Content-Type: application/json"]);
         let mut slow = slow.stdin(std::process::Stdio::piped()).spawn().unwrap();
-        let refused = until("a refusal", || {
-            let answer = Outcome::of(&mut curl(&[])).success();
-            answer.contains(" 429").then_some(answer)
-        });
+        until_seat(true);
+        let refused = Outcome::of(&mut curl(&[])).success();
+        assert!(refused.contains(" 429"), "{refused}");
         assert!(refused.contains("retry-after: 1") && refused.contains("Too many requests"));
         machine.kubectl("get configmaps");
         let metrics = machine.kubectl("get --raw /metrics");
@@ -477,6 +485,7 @@ fn who_takes_too_much_is_asked_to_wait() {
         assert!(metrics.contains(told), "{metrics}");
         drop(slow.stdin.take());
         slow.wait().unwrap();
+        until_seat(false);
         assert!(Outcome::of(&mut curl(&[])).success().contains(" 200"));
 
         // What every cluster has comes back; what leads nowhere says so.
