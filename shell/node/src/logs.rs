@@ -69,7 +69,7 @@ pub(crate) struct Log {
     /// The line before goes on in the next record: it was too long for one.
     open: bool,
     left: usize,
-    /// How many more records are wanted: a log grows after its tail was found.
+    /// Remaining `tailLines`. Unlimited without that option, or with `follow`.
     records_left: usize,
 }
 
