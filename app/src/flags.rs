@@ -20,8 +20,10 @@ use crate::credential_providers::CredentialProviderFlags;
 use crate::dns::{DnsFlags, DnsRoleFlags};
 use crate::etcd::{EtcdBesideFlags, EtcdFlags};
 use crate::gateway::{GatewayFlags, GatewayRoleFlags};
+use crate::images::ImagesFlags;
 use crate::keep::KeepFlags;
 use crate::kubelet_config::KubeletConfiguration;
+use crate::lifecycle::{DownFlags, ResetFlags};
 use crate::localhost::Published;
 use crate::node_resources::NodeResourceFlags;
 use crate::registration::{Label, Taint};
@@ -29,6 +31,7 @@ use crate::restore::RestoreFlags;
 use crate::service_addresses::ServiceAddressFlags;
 use crate::sites::SitesFlags;
 use crate::snapshots::StoreFlags;
+use crate::support::SupportFlags;
 use crate::why::{TraceFlags, WhyFlags};
 
 /// Kubernetes v1.36 in one binary.
@@ -620,41 +623,12 @@ pub(crate) struct StatusFlags {
     pub(crate) output: Format,
 }
 
-/// How to stop.
-#[derive(Clone, Debug, Args)]
-pub(crate) struct DownFlags {
-    #[command(flatten)]
-    pub(crate) place: PlaceFlags,
-    /// Stop the containers too.
-    #[arg(long)]
-    pub(crate) drain: bool,
-}
-
-/// How to remove everything.
-#[derive(Clone, Debug, Args)]
-pub(crate) struct ResetFlags {
-    #[command(flatten)]
-    pub(crate) place: PlaceFlags,
-    /// Do it without asking.
-    #[arg(long, short = 'y')]
-    pub(crate) yes: bool,
-}
-
 /// What is to be tried.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct CheckFlags {
     /// What to try.
     #[command(subcommand)]
     pub(crate) command: CheckCommand,
-}
-
-/// What to collect, and where to put it.
-#[derive(Clone, Debug, Args)]
-pub(crate) struct SupportFlags {
-    #[command(flatten)]
-    pub(crate) place: PlaceFlags,
-    /// The archive to write [default: knarr-support-TIME.tar.gz].
-    pub(crate) file: Option<PathBuf>,
 }
 
 /// Certificates of this machine.
@@ -696,64 +670,6 @@ pub(crate) enum CheckCommand {
     Probe(crate::check::probe::ProbeFlags),
     /// Whether this version may go on with the state of another.
     Upgrade(PlaceFlags),
-}
-
-/// Images of a node.
-#[derive(Clone, Debug, Args)]
-pub(crate) struct ImagesFlags {
-    /// What to do.
-    #[command(subcommand)]
-    pub(crate) command: ImagesCommand,
-    /// The cluster's name, if it was started with one.
-    #[arg(long, global = true, value_name = "NAME")]
-    pub(crate) name: Option<String>,
-    /// The node's root.
-    #[arg(long, default_value = "/", global = true, value_name = "DIR")]
-    pub(crate) root_dir: PathBuf,
-}
-
-/// What to pull, and how.
-#[derive(Clone, Debug, Args)]
-pub(crate) struct PullFlags {
-    /// Its name.
-    pub(crate) image: String,
-    /// Who asks for it.
-    #[arg(long, value_name = "USER:PASSWORD", env = "KNARR_PULL_CREDS", hide_env_values = true)]
-    pub(crate) creds: Option<String>,
-    /// Speak to the registry by plain HTTP.
-    #[arg(long)]
-    pub(crate) plain_http: bool,
-}
-
-/// What can be done with images.
-#[derive(Clone, Debug, Subcommand)]
-pub(crate) enum ImagesCommand {
-    /// Bring in an OCI or docker archive.
-    Import {
-        /// The archive, plain or compressed; `-` is the standard input.
-        file: PathBuf,
-        /// The name to give to an image that has none.
-        #[arg(long, value_name = "NAME")]
-        image_name: Option<String>,
-    },
-    /// Pull an image from its registry.
-    Pull(PullFlags),
-    /// Write an image to an OCI archive.
-    Export {
-        /// Its name or id.
-        image: String,
-        /// The archive to write.
-        file: PathBuf,
-    },
-    /// Remove all images that no container uses.
-    Prune,
-    /// List images.
-    Ls,
-    /// Remove an image.
-    Rm {
-        /// Its name or id.
-        image: String,
-    },
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::fs::{File, OpenOptions};
 use std::io::{self, IsTerminal as _, Seek as _, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use knarr_images::{PullOptions, Puller, Scheme, Store};
@@ -13,10 +13,67 @@ use knarr_oci::cri::Image;
 use knarr_oci::reference::Reference;
 
 use crate::credential_providers;
-use crate::flags::{ImagesCommand, ImagesFlags, PullFlags};
 use crate::paths::NodePaths;
 use crate::process::{self, Fatal};
 use crate::pull_progress::Display;
+
+/// Images of a node.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct ImagesFlags {
+    /// What to do.
+    #[command(subcommand)]
+    pub(crate) command: ImagesCommand,
+    /// The cluster's name, if it was started with one.
+    #[arg(long, global = true, value_name = "NAME")]
+    pub(crate) name: Option<String>,
+    /// The node's root.
+    #[arg(long, default_value = "/", global = true, value_name = "DIR")]
+    pub(crate) root_dir: PathBuf,
+}
+
+/// What to pull, and how.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct PullFlags {
+    /// Its name.
+    pub(crate) image: String,
+    /// Who asks for it.
+    #[arg(long, value_name = "USER:PASSWORD", env = "KNARR_PULL_CREDS", hide_env_values = true)]
+    pub(crate) creds: Option<String>,
+    /// Speak to the registry by plain HTTP.
+    #[arg(long)]
+    pub(crate) plain_http: bool,
+}
+
+/// What can be done with images.
+#[derive(Clone, Debug, clap::Subcommand)]
+pub(crate) enum ImagesCommand {
+    /// Bring in an OCI or docker archive.
+    Import {
+        /// The archive, plain or compressed; `-` is the standard input.
+        file: PathBuf,
+        /// The name to give to an image that has none.
+        #[arg(long, value_name = "NAME")]
+        image_name: Option<String>,
+    },
+    /// Pull an image from its registry.
+    Pull(PullFlags),
+    /// Write an image to an OCI archive.
+    Export {
+        /// Its name or id.
+        image: String,
+        /// The archive to write.
+        file: PathBuf,
+    },
+    /// Remove all images that no container uses.
+    Prune,
+    /// List images.
+    Ls,
+    /// Remove an image.
+    Rm {
+        /// Its name or id.
+        image: String,
+    },
+}
 
 /// Carries out an images command.
 pub(crate) fn run(flags: ImagesFlags) -> Result<(), Fatal> {

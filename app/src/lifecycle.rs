@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,10 +19,30 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use serde_json::json;
 use tracing::warn;
 
-use crate::flags::{DownFlags, PlaceFlags, ResetFlags};
+use crate::flags::PlaceFlags;
 use crate::paths::NodePaths;
 use crate::process::Fatal;
 use crate::{kubeconfig, log_file, paths, runtime};
+
+/// How to stop.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct DownFlags {
+    #[command(flatten)]
+    pub(crate) place: PlaceFlags,
+    /// Stop the containers too.
+    #[arg(long)]
+    pub(crate) drain: bool,
+}
+
+/// How to remove everything.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct ResetFlags {
+    #[command(flatten)]
+    pub(crate) place: PlaceFlags,
+    /// Do it without asking.
+    #[arg(long, short = 'y')]
+    pub(crate) yes: bool,
+}
 
 /// Nodes.
 pub(crate) const NODES: Resource = Resource::new("v1", "nodes");

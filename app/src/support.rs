@@ -18,10 +18,19 @@ use serde_json::{Value, json};
 use tar::{Builder, Header};
 
 use crate::about::{self, KUBERNETES};
-use crate::flags::SupportFlags;
+use crate::flags::PlaceFlags;
 use crate::paths::{self, NodePaths};
 use crate::process::{self, Fatal};
 use crate::{log_file, settings};
+
+/// What to collect, and where to put it.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct SupportFlags {
+    #[command(flatten)]
+    pub(crate) place: PlaceFlags,
+    /// The archive to write [default: knarr-support-TIME.tar.gz].
+    pub(crate) file: Option<PathBuf>,
+}
 
 /// Objects that tell what happened. None of these holds secrets but for what [`without_secrets`]
 /// takes out.

@@ -1,0 +1,1 @@
+//! Ingress annotations that restrict access.

@@ -1,0 +1,1 @@
+//! Forced recovery of a group, and corruption checks.

@@ -1,0 +1,1 @@
+//! Ports that the cluster itself needs.

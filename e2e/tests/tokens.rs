@@ -1,0 +1,1 @@
+//! Join tokens, node identity and certificate renewal.
