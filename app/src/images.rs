@@ -78,6 +78,7 @@ pub(crate) enum ImagesCommand {
 /// Carries out an images command.
 pub(crate) fn run(flags: ImagesFlags) -> Result<(), Fatal> {
     let paths = NodePaths::new(&flags.root_dir);
+    paths.create_state()?;
     let store = Store::open(paths.state.join("images"))?;
     match flags.command {
         ImagesCommand::Import { file, image_name } => {

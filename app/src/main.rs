@@ -18,6 +18,7 @@ mod cgroups;
 mod check;
 mod cluster;
 mod cni_plugins;
+mod confirm;
 mod connection;
 mod credential_providers;
 mod detach;

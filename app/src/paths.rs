@@ -1,7 +1,11 @@
 //! Where things lie: below a data directory (control plane) and below a root (node).
 
 use std::collections::BTreeMap;
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
+
+use crate::process::Fatal;
 
 /// The store's own directory.
 pub(crate) fn store(data: &Path) -> PathBuf {
@@ -100,6 +104,14 @@ impl NodePaths {
             nodes: root.join("var/lib/knarr/nodes"),
             instance: instance(&root),
         }
+    }
+
+    /// Creates the state directory, private to root: it holds container environments, writable
+    /// layers and volumes. An existing one is made private too.
+    pub(crate) fn create_state(&self) -> Result<(), Fatal> {
+        let private = || std::fs::set_permissions(&self.state, Permissions::from_mode(0o700));
+        let created = std::fs::create_dir_all(&self.state).and_then(|()| private());
+        created.map_err(|error| Fatal(format!("cannot make {}: {error}", self.state.display())))
     }
 
     /// The directory of the node's pid file. A server whose data directory is the node's state

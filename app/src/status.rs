@@ -31,7 +31,7 @@ enum State {
 
 impl State {
     fn of(dir: &Path) -> Self {
-        let pid = fs::read_to_string(dir.join("pid"));
+        let pid = fs::metadata(dir.join("pid"));
         let is_hidden = pid.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied);
         match running(dir) {
             Some(pid) => Self::Running(pid.as_raw_nonzero().get()),

@@ -1,0 +1,172 @@
+//! `knarr reset`: stops an instance and removes all that it made, and nothing else.
+
+use std::fs;
+use std::path::Path;
+
+use knarr_net::Network;
+use knarr_netplan::RoutePlan;
+use knarr_netplan::sets::TableKind;
+use knarr_store::{OpenError, RealDisk};
+use tracing::warn;
+
+use super::{lock, nodes, pid_dirs, stop, stop_containers};
+use crate::confirm::{ConfirmFlags, Unattended};
+use crate::flags::PlaceFlags;
+use crate::paths::NodePaths;
+use crate::process::Fatal;
+use crate::{kubeconfig, log_file, paths};
+
+/// Flags of `knarr reset`.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct ResetFlags {
+    #[command(flatten)]
+    place: PlaceFlags,
+    #[command(flatten)]
+    confirm: ConfirmFlags,
+}
+
+/// A directory that is not empty is a data directory only if it has one of these.
+const SERVER_ENTRIES: [&str; 6] = ["store", "pki", "pid", "LOCK", "chosen.yaml", "uninstall"];
+/// A node has run below a root only if its state directory has one of these.
+const NODE_ENTRIES: [&str; 3] = ["image-archives", "runtime", "node"];
+
+fn has_any(dir: &Path, names: &[&str]) -> bool {
+    names.iter().any(|name| dir.join(name).exists())
+}
+
+/// Stops everything and removes all that this instance made.
+pub(crate) async fn reset(flags: ResetFlags) -> Result<(), Fatal> {
+    let place = &flags.place;
+    let node = NodePaths::new(&place.root_dir);
+    check_data_dir(&place.data_dir, &node)?;
+    if !flags.confirm.confirm(&effect(place, &node), Unattended::Refuse)? {
+        return Ok(());
+    }
+    stop(place)?;
+    let _stores = lock_all(place)?;
+    kubeconfig::take_back(&place.data_dir);
+    // Otherwise the kubelet's directories belong to another distribution.
+    let has_node = has_any(&node.state, &NODE_ENTRIES);
+    remove_kernel_state(place, &node).await?;
+    if has_node {
+        remove_pod_dirs(&node, &place.root_dir)?;
+    }
+    for file in log_file::files(&node.log).filter(|file| file.exists()) {
+        fs::remove_file(&file)?;
+    }
+    // Last, so that an interrupted reset can be repeated.
+    for dir in [&place.data_dir, &node.state] {
+        knarr_mount::unmount_below(dir)?;
+        remove_dir(dir)?;
+    }
+    for dir in [&node.state, &node.logs].into_iter().filter_map(|dir| dir.parent()) {
+        remove_empty_parents(dir, &place.root_dir);
+    }
+    println!("Removed.");
+    Ok(())
+}
+
+/// Refuses a `--data-dir` that knarr did not make.
+fn check_data_dir(dir: &Path, node: &NodePaths) -> Result<(), Fatal> {
+    let is_empty = !fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some());
+    let is_node_state = std::path::absolute(dir).is_ok_and(|dir| dir == node.state);
+    if is_empty || is_node_state || has_any(dir, &SERVER_ENTRIES) {
+        return Ok(());
+    }
+    Err(Fatal(format!(
+        "{} is not a knarr data directory, so nothing was removed: check --data-dir",
+        dir.display()
+    )))
+}
+
+fn effect(place: &PlaceFlags, node: &NodePaths) -> String {
+    let count = |dir: &str| -> usize {
+        let entries = |node: &NodePaths| fs::read_dir(node.state.join(dir)).map(Iterator::count);
+        nodes(place).iter().filter_map(|(_, node)| entries(node).ok()).sum()
+    };
+    format!(
+        "This removes the cluster in {}, and {} Pod sandboxes, {} local volumes and all images in \
+         {}.\nOnly a backup can undo it: `knarr backup --volumes` before, `knarr restore` after.",
+        place.data_dir.display(),
+        count("runtime/sandboxes"),
+        count("volumes"),
+        node.state.display()
+    )
+}
+
+/// Fails if a process still uses the instance, and keeps a service manager from starting one.
+/// Every release locks its store, whatever its binary is called.
+fn lock_all(place: &PlaceFlags) -> Result<Vec<RealDisk>, Fatal> {
+    for dir in pid_dirs(place).iter().filter(|dir| dir.join("pid").exists()) {
+        lock(dir)?;
+    }
+    let servers = paths::servers(&place.data_dir).into_iter().chain([place.data_dir.clone()]);
+    let stores = servers.flat_map(|data| [paths::store(&data), data]);
+    let locked = stores.filter(|dir| dir.join("LOCK").exists()).map(RealDisk::open);
+    // Any other failure, such as a full disk, comes from a store that nobody holds.
+    let locked = locked.filter(|disk| matches!(disk, Ok(_) | Err(OpenError::Locked { .. })));
+    let stores: Result<_, _> = locked.collect();
+    stores.map_err(|error| Fatal(format!("nothing was removed: {error}")))
+}
+
+async fn remove_kernel_state(place: &PlaceFlags, node: &NodePaths) -> Result<(), Fatal> {
+    let groups = knarr_sandbox::Hierarchies::detect()?;
+    // What further nodes have in the kernel besides lives in their namespaces and ends with them.
+    for (_, node) in nodes(place) {
+        stop_containers(&node).await?;
+        groups.remove(&format!("/knarr-{}", node.instance))?;
+        groups.remove(&format!("/knarr-{}-check", node.instance))?;
+    }
+    let network = Network::open()?;
+    network.set_pod_routes(&node.instance, &RoutePlan::default()).await?;
+    remove_links(&node, &network).await?;
+    for kind in TableKind::ALL {
+        knarr_net::Table::open(&node.instance, kind)?.remove()?;
+    }
+    if let Err(error) = knarr_host_network::remove(&node.instance).await {
+        warn!(%error, "failed to undo all changes to the host's firewall and network manager");
+    }
+    Ok(())
+}
+
+fn remove_pod_dirs(node: &NodePaths, root: &Path) -> Result<(), Fatal> {
+    knarr_mount::unmount_below(&node.pods)?;
+    for dir in ["pods", "plugins/kubernetes.io/csi", "pod-resources"] {
+        remove_dir(&node.pods.join(dir))?;
+    }
+    remove_dir(&node.logs)?;
+    for file in ["device-plugins/kubelet.sock", "cpu_manager_state", "memory_manager_state"] {
+        knarr_pki::remove_file(&node.pods.join(file))?;
+    }
+    // Drivers that still run have sockets there.
+    for dir in ["plugins/kubernetes.io", "plugins_registry", "device-plugins", ""] {
+        remove_empty_parents(&node.pods.join(dir), root);
+    }
+    Ok(())
+}
+
+async fn remove_links(node: &NodePaths, network: &Network) -> Result<(), Fatal> {
+    for link in network.links(&format!("kn{}", node.instance)).await? {
+        network.detach(&link).await?;
+    }
+    Ok(())
+}
+
+fn remove_dir(dir: &Path) -> Result<(), Fatal> {
+    let failed = |error| Fatal(format!("cannot remove {}: {error}", dir.display()));
+    knarr_mount::remove_dir_all(dir).map_err(failed)
+}
+
+/// Removes folders that hold nothing, from `dir` up to (not including) `root`; never those of the
+/// machine itself.
+fn remove_empty_parents(dir: &Path, root: &Path) {
+    let Ok(root) = std::path::absolute(root) else { return };
+    if root == Path::new("/") {
+        return;
+    }
+    let mut dir = dir;
+    while dir != root && dir.starts_with(&root) && (fs::remove_dir(dir).is_ok() || !dir.exists()) {
+        let Some(parent) = dir.parent() else { return };
+        dir = parent;
+    }
+}
