@@ -17,6 +17,7 @@ pub mod go_json;
 pub mod image;
 pub mod log;
 pub mod no_proxy;
+pub mod record;
 pub mod reference;
 pub mod seccomp;
 pub mod seccomp_default;

@@ -2,6 +2,9 @@
 //!
 //! Everything here is a choice already made; the shim has nothing left to decide but what only
 //! the root file system can tell (the numbers behind a user's name, see [`crate::user`]).
+//!
+//! These types are a stored format ([`crate::record`]) that shims of earlier releases read. A new
+//! field needs a default, and a new enum variant a new version of the shim protocol.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -10,6 +13,7 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 use crate::cri::{MountPropagation, NamespaceMode};
+use crate::record::stored;
 use crate::seccomp::Profile;
 
 /// The layers of a root file system, as host paths.
@@ -41,12 +45,14 @@ pub struct ContainerSpec {
     /// Paths made read-only.
     pub readonly_paths: Vec<String>,
     /// Process namespace.
+    #[serde(with = "stored")]
     pub pid: NamespaceMode,
     /// Container whose process namespace is joined when `pid` is `Target`.
     pub pid_target: String,
     /// cgroup path, absolute within each hierarchy.
     pub cgroup: String,
     /// Limits.
+    #[serde(with = "stored")]
     pub resources: crate::cri::LinuxContainerResources,
     /// Absolute path of the log; empty for none.
     pub log_path: String,
@@ -164,6 +170,7 @@ pub struct UserSpec {
     /// Supplementary groups in any case.
     pub additional_gids: Vec<u32>,
     /// Whether /etc/group adds more.
+    #[serde(with = "stored")]
     pub groups: crate::cri::SupplementalGroupsPolicy,
 }
 
@@ -196,6 +203,7 @@ pub enum MountKind {
         #[serde(default)]
         sub_path: String,
         /// Propagation.
+        #[serde(with = "stored")]
         propagation: MountPropagation,
         /// Whether read-only holds for mounts below too.
         recursive_read_only: bool,
@@ -315,8 +323,10 @@ pub struct SandboxSpec {
     /// Host name for an own UTS namespace; `None` keeps the node's.
     pub hostname: Option<String>,
     /// IPC namespace: `Pod` or `Node`.
+    #[serde(with = "stored")]
     pub ipc: NamespaceMode,
     /// Process namespace of the Pod: `Pod` makes one with an init of the shim.
+    #[serde(with = "stored")]
     pub pid: NamespaceMode,
     /// Kernel parameters as paths below /proc/sys and contents.
     pub sysctls: BTreeMap<String, String>,
@@ -325,6 +335,7 @@ pub struct SandboxSpec {
     /// cgroup of the shim.
     pub cgroup: String,
     /// Limits of the Pod.
+    #[serde(default, with = "stored")]
     pub resources: Option<crate::cri::LinuxContainerResources>,
     /// Device access of the shim and of the first process that containers share.
     #[serde(default)]

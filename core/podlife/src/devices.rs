@@ -42,8 +42,10 @@ pub struct DeviceOptions {
     /// Environment variables.
     pub envs: BTreeMap<String, String>,
     /// Mounts.
+    #[serde(with = "knarr_oci::record::stored")]
     pub mounts: Vec<cri::Mount>,
     /// Device nodes.
+    #[serde(with = "knarr_oci::record::stored")]
     pub devices: Vec<cri::Device>,
     /// Annotations of the container.
     pub annotations: BTreeMap<String, String>,

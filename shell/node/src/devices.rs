@@ -73,20 +73,9 @@ impl Devices {
         let file = config.state_dir.join("node/devices.json");
         let nodes = machine::numa_nodes(Path::new("/sys/devices/system/node"))?;
         let nodes = nodes.iter().map(|node| node.id).collect();
-        let mut manager = match fs::read(&file) {
-            Ok(bytes) => {
-                let read = serde_json::from_slice(&bytes).unwrap_or_else(|error| {
-                    // As upstream's kubelet: a node without its devices is better than none.
-                    warn!(file = %file.display(), %error, "it is not known who has which device");
-                    DeviceCheckpoint::default()
-                });
-                DeviceManager::restore(read, nodes, now())
-            }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                DeviceManager::restore(DeviceCheckpoint::default(), nodes, now())
-            }
-            Err(error) => return Err(error),
-        };
+        // As upstream's kubelet: a node without its devices is better than none.
+        let checkpoint: DeviceCheckpoint = files::read_rebuildable(&file).unwrap_or_default();
+        let mut manager = DeviceManager::restore(checkpoint, nodes, now());
         let here = files::pod_uids(config);
         manager.retain(|uid| here.iter().any(|own| own == uid));
         let counts = watch::Sender::new(manager.counts(now()));

@@ -81,6 +81,11 @@ async fn disk(node: &Node) -> Result<Disk, String> {
 async fn images(node: &Node) -> Result<Vec<Present>, CriError> {
     let mut used = BTreeSet::new();
     for container in node.runtime.list_containers(&ContainerFilter::default()).await? {
+        if container.image_id.is_empty() {
+            // Containers of record version 1 and of older CRI runtimes have only the reference.
+            let image = node.images.image_status(&container.image_ref.as_str().into()).await?;
+            used.extend(image.map(|image| image.id));
+        }
         used.insert(container.image_id);
         match node.runtime.container_status(&container.id).await {
             Err(error) if error.code == Code::NotFound => {}

@@ -41,10 +41,10 @@ impl ImageService for Runtime {
     async fn remove_image(&self, image: &ImageSpec) -> Result<(), CriError> {
         let name = image.image.clone();
         let removed = self.blocking(move |inner| {
-            let in_use = inner.sandboxes.layers_in_use();
-            inner.images.remove(&name, &in_use)
+            let in_use = inner.sandboxes.layers_in_use().map_err(unknown)?;
+            inner.images.remove(&name, &in_use).map_err(unknown)
         });
-        removed.await.map_err(unknown)
+        removed.await
     }
 
     async fn image_fs_info(&self) -> Result<Vec<FilesystemUsage>, CriError> {

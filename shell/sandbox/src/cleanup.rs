@@ -8,7 +8,8 @@ use std::path::Path;
 use knarr_mount::unmount_below;
 
 use crate::cgroup::Hierarchies;
-use crate::state::{self, SandboxDir, SandboxGroups};
+use crate::protocol;
+use crate::state::{self, Groups, SandboxDir, SandboxGroups};
 
 /// Kills and removes all sandboxes of a state folder, and the folder.
 ///
@@ -36,11 +37,12 @@ pub(crate) fn remove_sandbox(hierarchies: &Hierarchies, dir: &SandboxDir) -> io:
 ///
 /// The Pod's group stays while another sandbox of the same Pod lives in it.
 pub(crate) fn take_down(hierarchies: &Hierarchies, dir: &SandboxDir) -> io::Result<()> {
-    let SandboxGroups { spec } = match state::read(&dir.record()) {
-        Ok(found) => found,
-        // Nothing but the folder has been made; or the node has lost its power, and all that ran.
+    let spec = match state::read(&dir.record()) {
+        Ok(SandboxGroups { spec }) => spec,
         Err(error) if error.kind() == ErrorKind::NotFound || state::is_nonsense(&error) => {
-            return Ok(());
+            // Without a shim nothing was started, or a power cut has ended it.
+            let Some(groups) = groups_of_shim(dir) else { return Ok(()) };
+            groups
         }
         Err(error) => return Err(error),
     };
@@ -54,4 +56,14 @@ pub(crate) fn take_down(hierarchies: &Hierarchies, dir: &SandboxDir) -> io::Resu
     }
     hierarchies.remove_if_empty(&spec.cgroup_parent);
     Ok(())
+}
+
+/// The cgroups of a sandbox according to its running shim.
+pub(crate) fn groups_of_shim(dir: &SandboxDir) -> Option<Groups> {
+    let shim = rustix::net::sockopt::socket_peercred(protocol::connect(&dir.0).ok()?).ok()?.pid;
+    let own = format!("/{}", dir.0.file_name()?.to_str()?);
+    let text = std::fs::read_to_string(format!("/proc/{}/cgroup", shim.as_raw_nonzero())).ok()?;
+    let mut paths = text.lines().filter_map(|line| line.splitn(3, ':').nth(2));
+    let parent = paths.find_map(|path| path.strip_suffix(&own))?;
+    Some(Groups { cgroup_parent: parent.into(), cgroup: format!("{parent}{own}") })
 }

@@ -148,7 +148,10 @@ pub(crate) fn receive<T: DeserializeOwned>(socket: impl AsFd) -> Received<T> {
 
 /// Receives a message that has come already; [`io::ErrorKind::WouldBlock`] when none has.
 pub(crate) fn receive_now<T: DeserializeOwned>(socket: impl AsFd) -> Received<T> {
-    parsed(receive_bytes(socket, RecvFlags::DONTWAIT)?)
+    // Linux looks at the queue before the shutdown flag, so it reports the end of the connection
+    // when the peer sends its last message and exits in between. A second look is conclusive.
+    let receive = || receive_bytes(&socket, RecvFlags::DONTWAIT);
+    parsed(receive()?.map_or_else(receive, |message| Ok(Some(message)))?)
 }
 
 fn parsed<T: DeserializeOwned>(received: Option<(Vec<u8>, Vec<OwnedFd>)>) -> Received<T> {
@@ -255,6 +258,20 @@ pub(crate) fn known_to(version: u32, mut spec: ContainerSpec) -> ContainerSpec {
         spec.mounts.retain(|mount| mount.kind != MountKind::Volume);
     }
     spec
+}
+
+/// The version of `container.json` that a shim of some version reads.
+pub(crate) fn record_version(version: u32) -> u32 {
+    if version < 4 { 1 } else { knarr_oci::record::VERSION }
+}
+
+/// Whether an error of a connection shows that the shim has ended.
+pub(crate) fn is_gone(error: &io::Error) -> bool {
+    use io::ErrorKind::{BrokenPipe, ConnectionRefused, ConnectionReset, NotFound, UnexpectedEof};
+    matches!(
+        error.kind(),
+        BrokenPipe | ConnectionRefused | ConnectionReset | NotFound | UnexpectedEof
+    )
 }
 
 /// Listens in a sandbox folder.

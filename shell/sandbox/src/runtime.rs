@@ -8,6 +8,7 @@ mod adopt;
 mod labels;
 mod pod_resources;
 mod status;
+mod unreadable;
 mod usage;
 
 use std::collections::BTreeMap;
@@ -108,6 +109,7 @@ struct State {
     /// Ids of user namespaces, by sandbox.
     users: BTreeMap<String, IdRange>,
     containers: BTreeMap<String, Container>,
+    unreadable: BTreeMap<String, unreadable::Unreadable>,
 }
 
 struct Sandbox {
@@ -235,8 +237,9 @@ impl Runtime {
             .map_err(|error| Error::Invalid(error.to_string()))
             .and_then(|mut spec| {
                 spec.mount_label = self.inner.shared_label(&id, config);
-                let config = config.clone();
-                self.start_sandbox(&id, SandboxRecord { config, spec, created_at: state::now() })
+                let (version, config) = (knarr_oci::record::VERSION, config.clone());
+                let record = SandboxRecord { version, config, spec, created_at: state::now() };
+                self.start_sandbox(&id, record)
             });
         if started.is_err() {
             // The first error counts; what cannot be removed now is found by `cleanup`.
@@ -301,6 +304,9 @@ impl Runtime {
     /// # Errors
     /// Processes do not end.
     pub fn stop_pod_sandbox(&self, id: &str) -> Result<(), Error> {
+        if self.inner.lock().unreadable.contains_key(id) {
+            return self.inner.take_down(id);
+        }
         if self.inner.lock().sandboxes.get(id).is_none_or(|s| s.state == PodSandboxState::NotReady)
         {
             return Ok(());
@@ -330,6 +336,7 @@ impl Runtime {
         let mut state = self.inner.lock();
         state.containers.retain(|_, container| container.sandbox != id);
         state.sandboxes.remove(id);
+        state.unreadable.remove(id);
         state.users.remove(id);
         Ok(())
     }
@@ -340,14 +347,16 @@ impl Runtime {
     /// There is none of this id.
     pub fn pod_sandbox_status(&self, id: &str) -> Result<cri::PodSandboxStatus, Error> {
         let state = self.inner.lock();
-        let sandbox = state.sandboxes.get(id).ok_or_else(|| not_found("sandbox", id))?;
-        Ok(sandbox.status(id))
+        let missing = || state.unreadable.get(id).map_or(not_found("sandbox", id), |s| s.error(id));
+        Ok(state.sandboxes.get(id).ok_or_else(missing)?.status(id))
     }
 
     /// All sandboxes, by id.
     #[must_use]
     pub fn list_pod_sandbox(&self) -> Vec<cri::PodSandbox> {
-        self.inner.lock().sandboxes.iter().map(|(id, sandbox)| sandbox.listed(id)).collect()
+        let state = self.inner.lock();
+        let unreadable = state.unreadable.iter().map(|(id, sandbox)| sandbox.listed(id));
+        state.sandboxes.iter().map(|(id, sandbox)| sandbox.listed(id)).chain(unreadable).collect()
     }
 
     /// What a sandbox was asked for with, and the path that names its network namespace; none for
@@ -360,6 +369,9 @@ impl Runtime {
         id: &str,
     ) -> Result<(cri::PodSandboxConfig, Option<String>), Error> {
         let state = self.inner.lock();
+        if let Some(unreadable) = state.unreadable.get(id) {
+            return Ok((unreadable.config.clone(), None));
+        }
         let sandbox = state.sandboxes.get(id).ok_or_else(|| not_found("sandbox", id))?;
         Ok((sandbox.record.config.clone(), sandbox.netns.clone()))
     }
@@ -406,10 +418,11 @@ impl Runtime {
             return Err(Error::Invalid(why.into()));
         }
         let spec = protocol::known_to(version, spec);
-        let record = ContainerRecord { config: config.clone(), spec, created_at: state::now() };
+        let (version, config) = (protocol::record_version(version), config.clone());
+        let record = ContainerRecord { version, config, spec, created_at: state::now() };
         let dir = dir.container(&id);
         fs::create_dir_all(&dir.0).map_err(io_error("make the container folder"))?;
-        state::write(&dir.record(), &record).map_err(io_error("write container.json"))?;
+        state::write(&dir.record(), &record.to_json()).map_err(io_error("write container.json"))?;
         let container = Container::new(&id, sandbox_id, record);
         self.inner.lock().containers.insert(id.clone(), container);
         Ok(id)
@@ -536,10 +549,15 @@ impl Runtime {
     }
 
     /// Layers that containers stand on, for the image store's `remove`.
-    #[must_use]
-    pub fn layers_in_use(&self) -> std::collections::BTreeSet<String> {
+    ///
+    /// # Errors
+    /// The records of a sandbox cannot be read, so any layer may be in use.
+    pub fn layers_in_use(&self) -> Result<std::collections::BTreeSet<String>, Error> {
         let state = self.inner.lock();
-        state.containers.values().flat_map(|c| state::layers_of(&c.record.spec)).collect()
+        if let Some((id, unreadable)) = state.unreadable.first_key_value() {
+            return Err(unreadable.error(id));
+        }
+        Ok(state.containers.values().flat_map(|c| state::layers_of(&c.record.spec)).collect())
     }
 
     /// Changes the limits of a container; unset ones stay.
@@ -563,7 +581,7 @@ impl Runtime {
         }
         spec.resources = generate::updated(&spec.resources, resources);
         container.status.resources = spec.resources.clone();
-        let written = state::write(&dir.record(), &container.record);
+        let written = state::write(&dir.record(), &container.record.to_json());
         written.map_err(io_error("write container.json"))?;
         let sandbox = container.sandbox.clone();
         drop(state);
@@ -629,17 +647,6 @@ fn failed_start(message: &str) -> Exit {
         code: 128,
         reason: "StartError".into(),
         message: message.into(),
-    }
-}
-
-/// What is said of a container whose end nobody saw.
-fn unseen_end(started_at: i64) -> Exit {
-    Exit {
-        started_at,
-        finished_at: state::now(),
-        code: 137,
-        reason: "ContainerStatusUnknown".into(),
-        message: "the pod shim died".into(),
     }
 }
 
@@ -767,15 +774,7 @@ impl Inner {
             tracing::error!(sandbox, %error, "cannot take down a sandbox whose shim died");
         }
         for id in self.containers_of(sandbox) {
-            let folder = self.sandbox_dir(sandbox).container(&id);
-            let started = state::read::<protocol::Running>(&folder.running());
-            let exit = match (state::read::<Exit>(&folder.exit()), &started) {
-                (Ok(exit), _) => exit,
-                (Err(_), Ok(running)) => unseen_end(running.started_at),
-                // Never started: it stays as it was made.
-                (Err(_), Err(_)) => continue,
-            };
-            self.note_exit(&id, &exit);
+            self.note_recorded_exit(&id, &self.sandbox_dir(sandbox).container(&id));
         }
         self.report(Event::SandboxNotReady(sandbox.to_string()));
     }

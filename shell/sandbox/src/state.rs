@@ -12,6 +12,7 @@
 //!         exit.json           written by the shim when it has ended
 //!         rootfs/ upper/ work/  mount point and writable layer
 //!         image-N/            mount point of an image that it mounts
+//! <state>/damaged/<sandbox id>/   stopped sandboxes whose records cannot be read
 //! ```
 
 use std::fs;
@@ -19,18 +20,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 pub(crate) use knarr_mount::remove_dir_all as remove_dir;
-use knarr_oci::cri::{ContainerConfig, PodSandboxConfig};
-use knarr_oci::spec::{ContainerSpec, MountKind, SandboxSpec};
+pub(crate) use knarr_oci::record::{ContainerRecord, SandboxRecord};
+use knarr_oci::spec::{ContainerSpec, MountKind};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-
-/// `sandbox.json`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct SandboxRecord {
-    pub(crate) config: PodSandboxConfig,
-    pub(crate) spec: SandboxSpec,
-    pub(crate) created_at: i64,
-}
 
 /// What every version can read of `sandbox.json`: enough to find the processes of a sandbox.
 #[derive(Debug, Deserialize)]
@@ -45,12 +38,10 @@ pub(crate) struct Groups {
     pub(crate) cgroup: String,
 }
 
-/// `container.json`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct ContainerRecord {
-    pub(crate) config: ContainerConfig,
+/// All that a shim reads of `container.json`, so that the rest can change while it runs.
+#[derive(Debug, Deserialize)]
+pub(crate) struct SpecOnly {
     pub(crate) spec: ContainerSpec,
-    pub(crate) created_at: i64,
 }
 
 /// The folder of one sandbox.
@@ -124,11 +115,15 @@ pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
     parsed.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
 }
 
-/// Reads a JSON file, if it has been written.
-pub(crate) fn read_written<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
+/// Reads a record of any version, if it has been written.
+pub(crate) fn read_record<T>(
+    path: &Path,
+    parse: fn(serde_json::Value) -> Result<T, String>,
+) -> io::Result<Option<T>> {
+    let invalid = |why| crate::named(path, io::Error::new(io::ErrorKind::InvalidData, why));
     match read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        other => other.map(Some),
+        tree => parse(tree?).map(Some).map_err(invalid),
     }
 }
 
@@ -146,8 +141,9 @@ pub fn layers_in_use(state_dir: &Path) -> io::Result<std::collections::BTreeSet<
     for id in folder_names(&state_dir.join("sandboxes")) {
         let sandbox = SandboxDir::new(state_dir, &id);
         for container in sandbox.container_ids() {
-            let record: ContainerRecord = read(&sandbox.container(&container).record())?;
-            layers.extend(layers_of(&record.spec));
+            let path = sandbox.container(&container).record();
+            let record = read_record(&path, ContainerRecord::from_json)?;
+            layers.extend(record.iter().flat_map(|record| layers_of(&record.spec)));
         }
     }
     Ok(layers)

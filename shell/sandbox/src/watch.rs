@@ -62,8 +62,15 @@ impl Drop for Watcher {
 
 impl Shared {
     fn adopt(&self, sandbox: &str) {
-        if self.subscribe(sandbox).is_err() {
-            self.inner.shim_died(sandbox);
+        match self.subscribe(sandbox) {
+            Ok(()) => {}
+            Err(error)
+                if protocol::is_gone(&error) || error.kind() == io::ErrorKind::WouldBlock =>
+            {
+                self.inner.shim_died(sandbox);
+            }
+            // A reply of a newer shim, or no file descriptors left here: the shim is not at fault.
+            Err(error) => self.inner.keep_unreadable(sandbox, &error),
         }
     }
 

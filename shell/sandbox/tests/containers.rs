@@ -514,7 +514,7 @@ fn another_image_is_a_volume_for_reading() {
         missing.mounts[1].sub_path = "nowhere".into();
         let id = world.create(&sandbox, &missing);
         assert!(matches!(world.runtime().start_container(&id), Err(Error::Start(_))));
-        let in_use = world.runtime().layers_in_use();
+        let in_use = world.runtime().layers_in_use().unwrap();
         assert!(in_use.contains(upper.to_str().unwrap()), "{in_use:?}");
     }
     world.finish();

@@ -119,26 +119,60 @@ fn a_shim_that_does_not_answer_is_killed() {
 
 /// An older agent may come back after a newer one.
 #[test]
-fn a_sandbox_of_an_unknown_version_does_not_run_on() {
-    for (name, known) in [("container.json", "\"Cgroup\""), ("sandbox.json", "\"network\":\"New\"")]
-    {
+fn a_sandbox_with_an_unreadable_record_is_kept_and_reported() {
+    type Damage = fn(&str) -> String;
+    let damages: [(&str, Damage); 4] = [
+        ("container.json", |text| text.replace("\"Cgroup\"", "\"Later\"")),
+        ("container.json", |text| text.replace("\"version\":2", "\"version\":99")),
+        ("sandbox.json", |text| text.replace("\"network\":\"New\"", "\"network\":\"Later\"")),
+        ("sandbox.json", |_| String::new()),
+    ];
+    for (name, damage) in damages {
         let mut world = World::new();
         let sandbox = world.sandbox();
         let id = world.start(&sandbox, &probe(&["deaf", "pause"]));
         let container = pidfd(world.runtime().pid(&id).unwrap());
         world.close();
         let dir = world.state_dir().join("sandboxes").join(&sandbox);
-        let path = if name == "sandbox.json" { dir } else { dir.join("containers").join(&id) };
-        let record = fs::read_to_string(path.join(name)).unwrap();
-        let newer =
-            record.replace(known, &known.replace("Cgroup", "Later").replace("New", "Later"));
-        assert_ne!(newer, record);
-        fs::write(path.join(name), newer).unwrap();
+        let dir = if name == "sandbox.json" { dir } else { dir.join("containers").join(&id) };
+        let intact = fs::read_to_string(dir.join(name)).unwrap();
+        assert_ne!(damage(&intact), intact);
+        fs::write(dir.join(name), damage(&intact)).unwrap();
         world.open();
-        assert!(has_ended(&container), "{name}: it runs on");
+        assert_eq!(world.runtime().list_pod_sandbox().len(), 1, "{name}");
+        let error = world.runtime().pod_sandbox_status(&sandbox).unwrap_err().to_string();
+        assert!(error.contains(name), "{error}");
+        assert!(world.runtime().layers_in_use().is_err(), "its layers may be deleted");
+
+        // The version that wrote it finds the container running.
+        world.close();
+        fs::write(dir.join(name), &intact).unwrap();
+        world.open();
+        assert_eq!(world.runtime().container_status(&id).unwrap().state, ContainerState::Running);
+
+        world.close();
+        fs::write(dir.join(name), damage(&intact)).unwrap();
+        world.open();
+        world.runtime().remove_pod_sandbox(&sandbox).unwrap();
+        assert!(has_ended(&container), "{name}: it survives an explicit removal");
         assert!(world.runtime().list_pod_sandbox().is_empty(), "{name}");
         world.finish();
     }
+}
+
+#[test]
+fn a_stopped_sandbox_with_an_unreadable_record_is_moved_aside() {
+    let mut world = World::new();
+    let sandbox = world.sandbox();
+    world.runtime().stop_pod_sandbox(&sandbox).unwrap();
+    world.close();
+    let record = |dir: &str| world.state_dir().join(dir).join(&sandbox).join("sandbox.json");
+    let (record, kept) = (record("sandboxes"), record("damaged"));
+    fs::write(record, "{").unwrap();
+    world.open();
+    assert!(world.runtime().list_pod_sandbox().is_empty());
+    assert_eq!(fs::read_to_string(kept).unwrap(), "{");
+    world.finish();
 }
 
 #[test]

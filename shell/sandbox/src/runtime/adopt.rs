@@ -6,31 +6,24 @@ use knarr_oci::cri::PodSandboxState;
 use knarr_oci::spec::NetworkNs;
 
 use super::{Container, Inner, Sandbox, io_error};
-use crate::protocol::{self, Exit};
-use crate::state::{self, ContainerRecord, SandboxDir, SandboxRecord};
+use crate::protocol::{Exit, Running};
+use crate::state::{self, ContainerDir, ContainerRecord, SandboxDir, SandboxRecord};
 use crate::{Error, cleanup};
 
 /// What the state folder has of a sandbox.
 type Records = (SandboxRecord, Vec<(String, ContainerRecord)>);
 
 impl Inner {
-    /// Reads a sandbox from the state folder. What was being made when an agent died is removed,
-    /// and so is a sandbox that a newer version has left and this one cannot read: its containers
-    /// would run on unseen, beside their successors.
+    /// Adopts a sandbox of the state folder. One that was being made when an agent died is removed.
     pub(super) fn load(&self, id: &str) -> Result<(), Error> {
         let dir = self.sandbox_dir(id);
         match read(&dir) {
-            Ok(Some(records)) => {
-                self.adopt(id, records);
-                return Ok(());
-            }
-            Ok(None) => {}
-            Err(error) if state::is_nonsense(&error) => {
-                tracing::warn!(sandbox = id, %error, "of another version: it is removed");
-            }
-            Err(error) => return Err(io_error("read a sandbox")(error)),
+            Ok(Some(records)) => self.adopt(id, records),
+            Ok(None) => cleanup::remove_sandbox(&self.hierarchies, &dir)
+                .map_err(io_error("remove a sandbox"))?,
+            Err(error) => self.keep_unreadable(id, &error),
         }
-        cleanup::remove_sandbox(&self.hierarchies, &dir).map_err(io_error("remove a sandbox"))
+        Ok(())
     }
 
     fn adopt(&self, id: &str, (record, containers): Records) {
@@ -55,7 +48,7 @@ impl Inner {
     }
 
     /// Compares what runs with what was known: what ended meanwhile has left its `exit.json`.
-    pub(super) fn reconcile(&self, sandbox: &str, version: u32, running: &[protocol::Running]) {
+    pub(super) fn reconcile(&self, sandbox: &str, version: u32, running: &[Running]) {
         if let Some(sandbox) = self.lock().sandboxes.get_mut(sandbox) {
             sandbox.version = version;
         }
@@ -65,22 +58,47 @@ impl Inner {
         let gone = |id: &String| !running.iter().any(|container| container.id == *id);
         for id in self.containers_of(sandbox).into_iter().filter(gone) {
             let folder = self.sandbox_dir(sandbox).container(&id);
-            if let Ok(exit) = state::read::<Exit>(&folder.exit()) {
-                self.note_exit(&id, &exit);
+            // Without that file it may be starting right now.
+            if folder.exit().exists() {
+                self.note_recorded_exit(&id, &folder);
             }
         }
+    }
+
+    /// Notes the end of a container that does not run. One that was ever started never counts as
+    /// new again, even if its files cannot be read: it would run twice.
+    pub(super) fn note_recorded_exit(&self, id: &str, folder: &ContainerDir) {
+        if !folder.exit().exists() && !folder.running().exists() {
+            return;
+        }
+        let exit = state::read(&folder.exit()).unwrap_or_else(|_| Exit {
+            started_at: state::read(&folder.running()).map_or(0, |run: Running| run.started_at),
+            finished_at: state::now(),
+            code: 137,
+            reason: "ContainerStatusUnknown".into(),
+            message: "the pod shim left no readable exit status".into(),
+        });
+        self.note_exit(id, &exit);
     }
 }
 
 /// The records of a sandbox and its containers; nothing when it was being made.
 fn read(dir: &SandboxDir) -> io::Result<Option<Records>> {
-    let Some(record) = state::read_written(&dir.record())? else { return Ok(None) };
+    let Some(record) = state::read_record(&dir.record(), SandboxRecord::from_json)? else {
+        // The record is written before the shim starts, so this one was lost.
+        let lost = io::Error::new(io::ErrorKind::InvalidData, "sandbox.json is missing");
+        return if dir.container_ids().is_empty() { Ok(None) } else { Err(lost) };
+    };
     let mut containers = Vec::new();
     for id in dir.container_ids() {
         let folder = dir.container(&id);
-        match state::read_written(&folder.record())? {
+        match state::read_record(&folder.record(), ContainerRecord::from_json)? {
             Some(record) => containers.push((id, record)),
-            // It was being made; nobody was told its id.
+            None if folder.running().exists() && !folder.exit().exists() => {
+                let lost = io::Error::new(io::ErrorKind::InvalidData, "it is missing");
+                return Err(crate::named(&folder.record(), lost));
+            }
+            // It was being made or removed.
             None => state::remove_dir(&folder.0)?,
         }
     }
@@ -97,11 +115,11 @@ mod tests {
     use rustix::event::{PollFd, PollFlags, poll};
 
     use super::*;
-    use crate::protocol::{Reply, VERSION};
+    use crate::protocol::{self, Reply, VERSION};
     use crate::runtime::{Config, CreateContainer, Runtime};
 
-    /// Whether a container of an image with a volume gets it from a shim of some version.
-    fn has_volume(version: u32) -> bool {
+    /// The `container.json` that a shim of some version gets for an image with a volume.
+    fn written_for(version: u32) -> serde_json::Value {
         let state_dir = tempfile::tempdir().unwrap();
         let dir = SandboxDir::new(state_dir.path(), "old");
         std::fs::create_dir_all(dir.0.join("containers")).unwrap();
@@ -109,7 +127,8 @@ mod tests {
         config.linux.cgroup_parent = "/old".into();
         let spec =
             knarr_oci::generate::sandbox_spec(&config, "old", NetworkNs::Node, None).unwrap();
-        state::write(&dir.record(), &SandboxRecord { config, spec, created_at: 0 }).unwrap();
+        state::write(&dir.record(), &SandboxRecord { version: 1, config, spec, created_at: 0 })
+            .unwrap();
         let listener = protocol::listen(&dir.0).unwrap();
         let shim = std::thread::spawn(move || {
             poll(&mut [PollFd::new(&listener, PollFlags::IN)], None).unwrap();
@@ -126,7 +145,8 @@ mod tests {
         let (runtime, _events) = Runtime::open(config).unwrap();
         let mut image = ImageConfig::default();
         image.config.volumes = BTreeMap::from([("/data".into(), Default::default())]);
-        let config = ContainerConfig { command: vec!["x".into()], ..Default::default() };
+        let (command, image_name) = (vec!["x".into()], "box:1".into());
+        let config = ContainerConfig { command, image: image_name, ..Default::default() };
         let (image, rootfs) = (&image, Rootfs::default());
         let request = CreateContainer {
             sandbox_id: "old",
@@ -137,14 +157,20 @@ mod tests {
             edits: Default::default(),
         };
         let id = runtime.create_container(request).unwrap();
-        let record: ContainerRecord = state::read(&dir.container(&id).record()).unwrap();
+        let record = state::read(&dir.container(&id).record()).unwrap();
         drop((runtime, shim.join().unwrap()));
-        record.spec.mounts.iter().any(|mount| mount.kind == MountKind::Volume)
+        record
     }
 
     #[test]
     fn a_shim_is_told_what_its_version_knows() {
+        let has_volume = |version| {
+            let record = ContainerRecord::from_json(written_for(version)).unwrap();
+            record.spec.mounts.iter().any(|mount| mount.kind == MountKind::Volume)
+        };
         assert!(!has_volume(3));
         assert!(has_volume(VERSION));
+        assert_eq!(written_for(2)["config"]["image"], "box:1");
+        assert_eq!(written_for(VERSION)["config"]["image"]["image"], "box:1");
     }
 }

@@ -15,7 +15,7 @@ use super::rootfs::{self, Doing, Failure};
 use super::{ClientId, Shim, Source, Starting};
 use crate::cgroup::Hierarchies;
 use crate::protocol::{self, Exit, Reply, Running};
-use crate::state::{self, ContainerDir, ContainerRecord};
+use crate::state::{self, ContainerDir, SpecOnly};
 use crate::sys::{self, Forked, Reaped};
 
 /// A container that runs or is starting.
@@ -132,9 +132,8 @@ impl Shim {
 
     fn fork_container(&mut self, client: ClientId, id: &str) -> Result<(), Failure> {
         let dir = self.dir.container(id);
-        let record: ContainerRecord =
+        let SpecOnly { spec } =
             state::read(&dir.record()).doing(|| "read container.json".into())?;
-        let spec = record.spec;
         for name in ["rootfs", "upper", "work"] {
             fs::create_dir_all(dir.0.join(name)).doing(|| format!("make {name}"))?;
         }
