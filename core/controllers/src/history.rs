@@ -69,9 +69,9 @@ impl<'v> History<'v> {
         owner: &Owner<'_>,
         tree: &Value,
     ) -> Result<&Revision<'v>, Box<Plan>> {
-        let template = &tree["spec"]["template"];
+        let template = without_alias(&tree["spec"]["template"]);
         let next = self.0.last().map_or(1, |revision| revision.number + 1);
-        let same = self.0.iter().rposition(|revision| is_same(&revision.template, template));
+        let same = self.0.iter().rposition(|old| is_same(&without_alias(&old.template), &template));
         match same {
             Some(at) if at + 1 == self.0.len() => Ok(&self.0[at]),
             Some(at) => {
@@ -124,6 +124,15 @@ impl<'v> History<'v> {
         let surplus = old.iter().take(surplus);
         surplus.map(|revision| Write::delete(CONTROLLER_REVISIONS, revision.row)).collect()
     }
+}
+
+/// A template without `serviceAccount`, the deprecated alias that revisions of release 0.1 lack.
+fn without_alias(template: &Value) -> Value {
+    let mut template = template.clone();
+    if let Some(spec) = template.get_mut("spec").and_then(Value::as_object_mut) {
+        spec.remove("serviceAccount");
+    }
+    template
 }
 
 /// Whether two templates mean the same: fields that are null, and the mark of a patch, are none.

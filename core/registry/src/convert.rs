@@ -4,6 +4,7 @@
 //! other built-in kind is stored as it is served; custom kinds have `custom`.
 
 mod autoscaler;
+mod outdated;
 
 use alloc::borrow::{Cow, ToOwned};
 use alloc::string::String;
@@ -108,10 +109,15 @@ pub(crate) fn served(schema: &Schema, kind: &Kind, kv: &KeyValue) -> Bytes {
 
 /// The same for built-in kinds, from the bytes alone.
 pub(crate) fn served_builtin(kind: &Kind, value: &Bytes) -> Bytes {
-    let Some(conversion) = Conversion::of(kind) else { return value.clone() };
-    let Ok(mut object) = tree(value) else { return value.clone() };
-    to_served(conversion, &mut object);
-    knarr_schema::encode(&kind.kind, &kind.api_version(), &object).into()
+    let changed = match Conversion::of(kind) {
+        None => outdated::defaulted(kind, value),
+        Some(conversion) => tree(value).ok().map(|mut object| {
+            to_served(conversion, &mut object);
+            object
+        }),
+    };
+    let encode = |object| knarr_schema::encode(&kind.kind, &kind.api_version(), &object).into();
+    changed.map_or_else(|| value.clone(), encode)
 }
 
 #[cfg(test)]

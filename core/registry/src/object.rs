@@ -77,7 +77,16 @@ impl Storage for Keyspace {
         after: Revision,
         upto: Revision,
     ) -> Result<Vec<Event>, Compacted> {
-        self.events(range, after, upto, usize::MAX).map(|batch| batch.events)
+        // A batch ends after a number of changes, whatever its budget.
+        let (mut events, mut cursor) = (Vec::new(), after);
+        loop {
+            let batch = self.events(range, cursor, upto, usize::MAX)?;
+            events.extend(batch.events);
+            if batch.next >= upto || batch.next == cursor {
+                return Ok(events);
+            }
+            cursor = batch.next;
+        }
     }
 
     fn oldest_readable(&self) -> Revision {

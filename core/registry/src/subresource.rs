@@ -149,6 +149,10 @@ impl Subresource {
                 if kind.has_status() {
                     copy(live, &mut sent, "status");
                 }
+                // All there is in it are finalizers, which only `/finalize` changes.
+                if (&*kind.group, &*kind.plural) == ("", "namespaces") {
+                    copy(live, &mut sent, "spec");
+                }
                 sent
             }
             Self::Whole => sent,

@@ -35,7 +35,7 @@ pub enum WatchStart {
 pub struct Seen {
     /// What happened.
     pub event: EventType,
-    /// The object's bytes, without resourceVersion; of a deleted one the last there were.
+    /// The object as it is served, without resourceVersion; of a deleted one the last state.
     pub value: Bytes,
     /// The revision at which it happened.
     pub revision: Revision,
@@ -95,12 +95,14 @@ impl WatchSpec {
     /// What of that it begins with; custom objects have to be as they are served
     /// ([`Call::served`](crate::Call::served)).
     pub fn select(&self, found: Vec<KeyValue>) -> Vec<Seen> {
-        let found = found.into_iter().filter(|kv| self.filter.matches(&self.served(&kv.value)));
-        found.map(|kv| Seen::new(EventType::Added, kv.value, kv.mod_revision)).collect()
+        let seen =
+            |kv: &KeyValue| Some(Seen::new(EventType::Added, self.selected(kv)?, kv.mod_revision));
+        found.iter().filter_map(seen).collect()
     }
 
-    fn served(&self, value: &Bytes) -> Bytes {
-        served_builtin(&self.kind, value)
+    /// An object as it is served, if the selector matches it.
+    fn selected(&self, kv: &KeyValue) -> Option<Bytes> {
+        Some(served_builtin(&self.kind, &kv.value)).filter(|value| self.filter.matches(value))
     }
 
     /// The objects of events that a watcher of a custom kind looks at; [`WatchSpec::put_back`]
@@ -128,11 +130,7 @@ impl WatchSpec {
     /// One change as its watcher sees it; nothing when it does not concern the selector. An object
     /// that stops matching is deleted, as far as this watcher goes.
     pub fn see(&self, event: &Event) -> Option<Seen> {
-        let selected = |kv: &Option<KeyValue>| {
-            kv.as_ref()
-                .filter(|kv| self.filter.matches(&self.served(&kv.value)))
-                .map(|kv| kv.value.clone())
-        };
+        let selected = |kv: &Option<KeyValue>| self.selected(kv.as_ref()?);
         let (kind, value) = match (selected(&event.old), selected(&event.new)) {
             (Some(_), Some(new)) => (EventType::Modified, new),
             (None, Some(new)) => (EventType::Added, new),
@@ -145,11 +143,11 @@ impl WatchSpec {
     /// What was seen, as it goes over the wire.
     pub fn encode(&self, seen: &Seen, now: Timestamp, out: &mut Vec<Bytes>) {
         let what = seen.event.name();
-        let value = self.served(&seen.value);
+        let value = &seen.value;
         out.push(format!("{{\"type\":\"{what}\",\"object\":").into());
         match self.rendering {
-            Rendering::Object => pieces(&value, seen.revision, out),
-            other => out.push(render(&self.kind, other, &value, seen.revision, now).into()),
+            Rendering::Object => pieces(value, seen.revision, out),
+            other => out.push(render(&self.kind, other, value, seen.revision, now).into()),
         }
         out.push(Bytes::from_static(b"}\n"));
     }

@@ -550,8 +550,19 @@ impl Write {
         Ok(sent)
     }
 
+    /// The stored object with today's defaults, as upstream decodes it. A custom one has them.
+    fn defaulted(&self, world: &World, stored: &KeyValue) -> Result<Value, Status> {
+        let mut tree = tree_at(&self.kind, stored)?;
+        if !self.kind.custom {
+            let id = self.object_type(world)?;
+            world.schema().default(id, &mut tree);
+            world.schema().normalize(id, &mut tree);
+        }
+        Ok(tree)
+    }
+
     async fn update(&mut self, exchange: &Exchange, live_kv: &KeyValue) -> Result<Decided, Status> {
-        let live = tree_at(&self.kind, live_kv)?;
+        let live = self.defaulted(&exchange.world(), live_kv)?;
         let mut sent = self.sent(exchange, &live).await?;
         let (kind, user, target) = (self.kind.clone(), self.user.clone(), self.target.clone());
         let options = self.options.clone();

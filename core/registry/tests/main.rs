@@ -3,5 +3,6 @@
 
 mod golden;
 mod operations;
+mod stored_by_releases;
 mod takeover;
 mod world;

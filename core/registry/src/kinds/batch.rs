@@ -38,7 +38,7 @@ const NO_MATCH: &str = "`selector` does not match template `labels`";
 const MAX_CRON_JOB_NAME: usize = 52;
 
 /// Makes the selector, so that no two Jobs select the same Pods, unless it is given by hand.
-pub(super) fn prepare(tree: &mut Value) {
+pub(crate) fn prepare(tree: &mut Value) {
     if tree["spec"]["manualSelector"] == true {
         return;
     }

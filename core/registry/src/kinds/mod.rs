@@ -65,6 +65,7 @@ mod workload;
 
 use part::Part;
 
+pub(crate) use batch::prepare as select_job_pods;
 pub(crate) use crd::{Declared, declared_by};
 pub(crate) use custom::value_at;
 pub(crate) use formats::is_extended;
@@ -289,7 +290,6 @@ static STRATEGIES: &[Strategy] = &[
     },
     Strategy {
         name: names::dns1123_label,
-        prepare: |_, _, tree| workload::type_claims(tree),
         validate: workload::stateful_set,
         ..workload("apps", "statefulsets")
     },

@@ -179,15 +179,6 @@ fn amount(part: &Part<'_>) -> i64 {
     part.int().or_else(|| percent(part.text())).unwrap_or(0)
 }
 
-/// Says what a StatefulSet's templates of claims are, for clients that go by that.
-pub(super) fn type_claims(tree: &mut Value) {
-    let claims = tree.pointer_mut("/spec/volumeClaimTemplates").and_then(Value::as_array_mut);
-    for claim in claims.into_iter().flatten() {
-        claim["apiVersion"] = "v1".into();
-        claim["kind"] = "PersistentVolumeClaim".into();
-    }
-}
-
 /// Numbers the templates of a DaemonSet.
 pub(super) fn count_templates(tree: &mut Value, live: Option<&Value>) {
     let number = |tree: &Value| {
