@@ -292,3 +292,27 @@ fn a_claim_of_a_folder_can_ask_for_more() {
         assert_eq!(machine.value(&format!("pv/{volume}"), ".spec.capacity.storage"), "5Gi");
     });
 }
+
+#[test]
+fn a_volume_whose_directory_is_gone_fails_to_mount() {
+    alone(|machine| {
+        machine.import("busybox");
+        let _up = machine.up();
+        machine.apply(SET);
+        let pod = machine.values("statefulsets", ".items[*].metadata.name").remove(0) + "-0";
+        machine.wait(&format!("pod/{pod}"), "condition=Ready");
+        let claim = format!("pvc/{}", machine.value(&format!("pod/{pod}"), CLAIM_NAME));
+        let volume = format!("pv/{}", machine.value(&claim, ".spec.volumeName"));
+        let marks = machine.follow(&format!("get {volume} -w -o custom-columns=:.metadata"));
+        marks.line("a used volume", |line| line.contains("pvc-") && !line.contains("unused"));
+        let path = machine.value(&volume, ".spec.local.path");
+        fs::rename(&path, machine.path("unplugged")).unwrap();
+        machine.kubectl(&format!("delete pod {pod} --now"));
+        let events = machine.follow("get events -w --field-selector reason=FailedMount");
+        events.line("the path", |line| line.contains(&path) && line.contains("does not exist"));
+        fs::rename(machine.path("unplugged"), &path).unwrap();
+        machine.wait(&format!("pod/{pod}"), "condition=Ready");
+    });
+}
+
+const CLAIM_NAME: &str = ".spec.volumes[*].persistentVolumeClaim.claimName";

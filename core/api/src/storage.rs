@@ -35,6 +35,8 @@ pub const LOCAL_VOLUMES_DIR: &str = "local-path.knarr.io/volumes-dir";
 pub const LOCAL_VOLUMES_AVAILABLE: &str = "local-path.knarr.io/available";
 /// A Node's annotation: the volumes whose folders are to go, with commas between them.
 pub const LOCAL_VOLUMES_RELEASED: &str = "local-path.knarr.io/released";
+/// A PersistentVolume's annotation: no Pod has run on it yet, so its node may create its directory.
+pub const LOCAL_VOLUME_UNUSED: &str = "local-path.knarr.io/unused";
 const OLD_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
 
 /// The claim that is made for an ephemeral volume of a Pod.

@@ -3,25 +3,30 @@
 //! A node says in an annotation where its folders are ([`VOLUMES_DIR`]); one that does not gets
 //! none. When a volume is released, the node is told in another one to remove the folder
 //! ([`RELEASED`]), and takes the name out when that is done: only then the volume goes.
+//!
+//! A node creates a volume's directory only while the volume is marked [`UNUSED`]. The mark goes
+//! when a Pod has run on it, so that lost data is a failed mount and never an empty directory.
 
 use alloc::borrow::ToOwned;
 use alloc::format;
-use alloc::string::String;
+use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api::ObjectKey;
 use knarr_api::storage::{
-    LOCAL_PATH_PROVISIONER as PROVISIONER, LOCAL_VOLUMES_DIR as VOLUMES_DIR,
-    LOCAL_VOLUMES_RELEASED as RELEASED, PROVISIONED_BY, PersistentVolume, PersistentVolumeClaim,
-    SELECTED_NODE, StorageClass,
+    LOCAL_PATH_PROVISIONER as PROVISIONER, LOCAL_VOLUME_UNUSED as UNUSED,
+    LOCAL_VOLUMES_DIR as VOLUMES_DIR, LOCAL_VOLUMES_RELEASED as RELEASED, PROVISIONED_BY,
+    PersistentVolume, PersistentVolumeClaim, SELECTED_NODE, StorageClass,
 };
 use knarr_reconcile::{
     Controller, Ctx, Delta, Event, EventKind, Key, Plan, Row, View, Wake, Watch, Write,
 };
 use serde_json::{Value, json};
 
+use crate::facts::{BY_VOLUME_CLAIM, Phase, Pod};
 use crate::fields::{
-    NODES, PERSISTENT_VOLUME_CLAIMS as CLAIMS, PERSISTENT_VOLUMES as VOLUMES, STORAGE_CLASSES, text,
+    NODES, PERSISTENT_VOLUME_CLAIMS as CLAIMS, PERSISTENT_VOLUMES as VOLUMES, PODS,
+    STORAGE_CLASSES, items, text,
 };
 
 /// A PersistentVolume's annotation: its node has been told.
@@ -38,6 +43,7 @@ pub fn controller() -> Controller {
             Watch::new(VOLUMES, Wake::Itself),
             Watch::new(STORAGE_CLASSES, Wake::Nobody),
             Watch::new(NODES, Wake::With(keys_of_node)),
+            Watch::new(PODS, Wake::With(keys_of_pod)).with_indexes(&[BY_VOLUME_CLAIM]),
         ]),
         reconcile,
     }
@@ -56,6 +62,41 @@ fn keys_of_node(view: &View, delta: &Delta<'_>) -> Vec<Key> {
         keys.extend(ours.map(|row| Key::new(VOLUMES, row.key.clone())));
     }
     keys
+}
+
+/// The claims of a Pod that has started.
+fn keys_of_pod(_: &View, delta: &Delta<'_>) -> Vec<Key> {
+    let started = delta.new.filter(|pod| has_started(pod) && !delta.old.is_some_and(has_started));
+    let keys = started.into_iter().flat_map(|pod| {
+        let key = |name: &str| Key::new(CLAIMS, ObjectKey::new(&*pod.key.namespace, name));
+        Pod::of(pod).claims.iter().map(move |name| key(name))
+    });
+    keys.collect()
+}
+
+/// Whether a Pod with claims has had a container, which needs all its volumes mounted.
+fn has_started(pod: &Row) -> bool {
+    let facts = Pod::of(pod);
+    let has_container = || {
+        let tree = pod.tree();
+        let lists = ["/status/initContainerStatuses", "/status/containerStatuses"];
+        lists
+            .iter()
+            .flat_map(|list| items(&tree, list))
+            .any(|c| !text(c, "/containerID").is_empty())
+    };
+    !facts.claims.is_empty() && (facts.phase == Phase::Running || has_container())
+}
+
+/// Removes the [`UNUSED`] mark of a claim's volume once a Pod has run on it.
+fn mark_used(view: &View, claim: &Row, volume: &Row) -> Plan {
+    let mut pods = view.by_index(PODS, &BY_VOLUME_CLAIM, &claim.key.to_string());
+    if annotation(volume, UNUSED).is_empty() || !pods.any(has_started) {
+        return Plan::none();
+    }
+    let mut tree = volume.tree();
+    tree["metadata"]["annotations"].as_object_mut().map(|all| all.remove(UNUSED));
+    Plan::writes([Write::put_exact(VOLUMES, volume, "", tree)].into())
 }
 
 fn annotation(row: &Row, name: &str) -> String {
@@ -82,9 +123,11 @@ fn reconcile(view: &View, key: &Key, _: &Ctx<'_>) -> Plan {
 fn provision(view: &View, row: &Row) -> Plan {
     let claim = row.facts::<PersistentVolumeClaim>();
     let name = format!("pvc-{}", row.meta.uid);
-    let is_made = view.get(VOLUMES, &ObjectKey::new("", &*name)).is_some();
+    if let Some(volume) = view.get(VOLUMES, &ObjectKey::new("", &*name)) {
+        return mark_used(view, row, volume);
+    }
     let is_wanted = &*claim.provisioner == PROVISIONER && claim.volume.is_empty();
-    if !is_wanted || is_made || row.meta.deleting() {
+    if !is_wanted || row.meta.deleting() {
         return Plan::none();
     }
     let event = |kind, reason, message| {
@@ -144,7 +187,7 @@ fn volume(row: &Row, class: &Row, node: &Row, (name, dir): (&str, &str)) -> Valu
     let term = json!({"matchExpressions": [{"key": HOSTNAME, "operator": "In",
         "values": [hostname]}]});
     json!({"apiVersion": "v1", "kind": "PersistentVolume",
-    "metadata": {"name": name, "annotations": {PROVISIONED_BY: PROVISIONER}},
+    "metadata": {"name": name, "annotations": {PROVISIONED_BY: PROVISIONER, UNUSED: "true"}},
     "spec": {
         "capacity": {"storage": claim["spec"]["resources"]["requests"]["storage"]},
         "accessModes": claim["spec"]["accessModes"],

@@ -7,7 +7,9 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api::quantity::Quantity;
-use knarr_api::storage::{LOCAL_PATH_PROVISIONER, PROVISIONED_BY, ephemeral_claim};
+use knarr_api::storage::{
+    LOCAL_PATH_PROVISIONER, LOCAL_VOLUME_UNUSED, PROVISIONED_BY, ephemeral_claim,
+};
 use knarr_csi_model::{self as csi, PodInfo};
 use knarr_typed::k8s_openapi::api::core::v1::{
     DownwardAPIVolumeFile, EmptyDirVolumeSource, KeyToPath, Volume, VolumeProjection,
@@ -62,8 +64,10 @@ pub enum Content {
     Local {
         /// Where it is.
         path: String,
-        /// How many bytes it may hold, if the node makes it.
-        made: Option<u64>,
+        /// How many bytes it may hold, if it was provisioned on this node.
+        limit: Option<u64>,
+        /// Whether it is created if it is missing: no Pod has run on it yet.
+        is_unused: bool,
         /// When it is given to the Pod's group.
         change: GroupChange,
     },
@@ -423,11 +427,12 @@ impl VolumeContext<'_> {
             ));
         }
         if spec["local"].is_object() {
-            let by = &volume["metadata"]["annotations"][PROVISIONED_BY];
+            let annotations = &volume["metadata"]["annotations"];
+            let is_provisioned = annotations[PROVISIONED_BY] == LOCAL_PATH_PROVISIONER;
             return Ok(Content::Local {
                 path: text(&spec["local"]["path"]),
-                made: (*by == LOCAL_PATH_PROVISIONER)
-                    .then(|| csi::volume_size(volume).unsigned_abs()),
+                limit: is_provisioned.then(|| csi::volume_size(volume).unsigned_abs()),
+                is_unused: is_provisioned && annotations[LOCAL_VOLUME_UNUSED] == "true",
                 change: group_change(self.pod),
             });
         }

@@ -80,9 +80,9 @@ fn volume(own: &Path, content: &Content, group: Option<u32>) -> Result<PathBuf, 
             host_path(Path::new(path), kind)?;
             return Ok(PathBuf::from(path));
         }
-        Content::Local { path, made, change } => {
+        Content::Local { path, limit, is_unused, change } => {
             let path = PathBuf::from(path);
-            let made = local(&path, *made);
+            let made = local(&path, *limit, *is_unused);
             let given = made.and_then(|()| group.map_or(Ok(()), |own| give(&path, own, *change)));
             return given.map(|()| path).map_err(|error| error.to_string());
         }
@@ -99,13 +99,18 @@ fn volume(own: &Path, content: &Content, group: Option<u32>) -> Result<PathBuf, 
 }
 
 /// A folder that outlives the Pod; everybody may write to one that is made.
-fn local(own: &Path, made: Option<u64>) -> io::Result<()> {
-    let Some(bytes) = made else { return fs::metadata(own).map(drop) };
-    if !own.exists() {
+fn local(own: &Path, limit: Option<u64>, is_unused: bool) -> io::Result<()> {
+    if !own.try_exists()? {
+        if !is_unused {
+            return Err(io::Error::other(format!(
+                "path {own:?} does not exist: mount its disk or restore it from a backup, or \
+                 create it to start with an empty volume"
+            )));
+        }
         dir(own, 0o777)?;
         fs::set_permissions(own, fs::Permissions::from_mode(0o777))?;
     }
-    quota::limit(own, bytes)
+    limit.map_or(Ok(()), |bytes| quota::limit(own, bytes))
 }
 
 /// An empty folder, in memory when a bound is given (0 for none).
@@ -261,12 +266,17 @@ pub(crate) fn read_allocation(paths: &Paths) -> Option<Allocation> {
     read_rebuildable(&allocation_file(paths))
 }
 
-/// Reads a JSON state file that is rebuilt when it is missing or damaged.
+/// Reads a JSON state file that is rebuilt when it is missing or damaged. A damaged one is kept
+/// beside the new one.
 pub(crate) fn read_rebuildable<T: serde::de::DeserializeOwned>(file: &Path) -> Option<T> {
     let parsed = fs::read(file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
     match parsed.map_err(absent) {
         Ok(state) => return Some(state),
-        Err(Err(error)) => warn!(file = %file.display(), %error, "failed to read; rebuilding it"),
+        Err(Err(error)) => {
+            let kept = file.with_extension("damaged");
+            let kept = fs::copy(file, &kept).map(|_| kept).ok();
+            warn!(file = %file.display(), ?kept, %error, "failed to read; rebuilding it");
+        }
         Err(Ok(())) => {}
     }
     None
@@ -398,7 +408,7 @@ mod tests {
         let mode = |path: &Path| fs::metadata(path).expect("there").mode() & 0o777;
         for (change, kept) in [(GroupChange::OnRootMismatch, 0o600), (GroupChange::Always, 0o660)] {
             let path = volume.display().to_string();
-            let local = Content::Local { path, made: Some(1 << 20), change };
+            let local = Content::Local { path, limit: Some(1 << 20), is_unused: true, change };
             let contents = [("data".to_owned(), local)];
             prepare_pod(&paths, &contents, Some(group)).expect("made for the first Pod");
             let file = volume.join("file");
