@@ -103,7 +103,14 @@ impl Watcher {
 
     async fn begin(&mut self) -> Result<(), WatcherEnd> {
         let after = match self.spec.start {
-            WatchStart::After(revision) => revision,
+            WatchStart::After(after) => {
+                // The request waited for etcd's revision, so this one is from before a restore.
+                let store = self.server.store();
+                if store.is_shared() && store.group().is_none() && after > store.durable() {
+                    return Err(WatcherEnd::Expired { after, oldest: store.durable() });
+                }
+                after
+            }
             WatchStart::Initial => {
                 let snapshot = self.server.snapshot();
                 let revision = snapshot.revision();

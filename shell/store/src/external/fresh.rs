@@ -7,15 +7,11 @@
 
 use std::sync::{Arc, RwLock};
 
-use bytes::Bytes;
-use knarr_etcdpb::etcdserverpb as pb;
-use knarr_etcdpb::etcdserverpb::kv_client::KvClient;
 use knarr_mvcc::{Command, Keyspace, Refusal, Revision};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::error::StoreError;
-use crate::external::peers::{Peers, Repeat};
-use crate::external::wire;
+use crate::external::{Link, at};
 use crate::store::{read_lock, write_lock};
 
 /// How many are answered with one question.
@@ -29,44 +25,61 @@ pub(crate) fn queue() -> (mpsc::Sender<Asker>, mpsc::Receiver<Asker>) {
     mpsc::channel(TOGETHER)
 }
 
-/// Answers those who ask, until nobody can.
-pub(crate) async fn run(
-    peers: Arc<Peers>,
-    keyspace: Arc<RwLock<Keyspace>>,
-    mut inbox: mpsc::Receiver<Asker>,
-) {
-    let mut askers = Vec::new();
-    while inbox.recv_many(&mut askers, TOGETHER).await > 0 {
-        let answer = revision(&peers, &keyspace).await;
-        for asker in askers.drain(..) {
-            // Who left does not want to know any more.
-            let _ = asker.send(answer.clone());
-        }
-    }
+/// Asks etcd for its revision.
+pub(crate) struct Freshness {
+    pub(crate) link: Link,
+    pub(crate) keyspace: Arc<RwLock<Keyspace>>,
+    pub(crate) durable: watch::Receiver<Revision>,
 }
 
-/// etcd's revision. What it has compacted is not read here either from then on.
-async fn revision(peers: &Peers, keyspace: &RwLock<Keyspace>) -> Result<Revision, StoreError> {
-    let oldest = read_lock(keyspace).oldest_readable();
-    match ask(peers, oldest).await {
-        Err(StoreError::Refused(_)) => {}
-        done => return done,
+impl Freshness {
+    /// Answers those who ask, until nobody can.
+    pub(crate) async fn run(self, mut inbox: mpsc::Receiver<Asker>) {
+        let mut askers = Vec::new();
+        while inbox.recv_many(&mut askers, TOGETHER).await > 0 {
+            let answer = self.checked_revision().await;
+            for asker in askers.drain(..) {
+                // Who left does not want to know any more.
+                let _ = asker.send(answer.clone());
+            }
+        }
     }
-    let now = ask(peers, Revision(0)).await?;
-    let compacted = search(peers, oldest, now).await?;
-    let mut keyspace = write_lock(keyspace);
-    // What the mirror does not have yet, it is told of the next time.
-    let revision = compacted.min(keyspace.revision());
-    let _ = keyspace.apply(0, &Command::Compact { revision });
-    Ok(now)
+
+    /// etcd's revision, unless it is behind the mirror's: nothing may be read from that.
+    async fn checked_revision(&self) -> Result<Revision, StoreError> {
+        let seen = *self.durable.borrow();
+        match self.revision().await {
+            Ok(revision) if revision >= seen => Ok(revision),
+            Ok(_) | Err(StoreError::Refused(Refusal::FutureRevision(_))) => {
+                Err(StoreError::Unreachable("etcd was restored to an earlier revision".into()))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// etcd's revision. What it has compacted is not read here either from then on.
+    async fn revision(&self) -> Result<Revision, StoreError> {
+        let oldest = read_lock(&self.keyspace).oldest_readable();
+        match ask(&self.link, oldest).await {
+            Err(StoreError::Refused(Refusal::Compacted(_))) => {}
+            done => return done,
+        }
+        let now = ask(&self.link, Revision(0)).await?;
+        let compacted = search(&self.link, oldest, now).await?;
+        let mut keyspace = write_lock(&self.keyspace);
+        // What the mirror does not have yet, it is told of the next time.
+        let revision = compacted.min(keyspace.revision());
+        let _ = keyspace.apply(0, &Command::Compact { revision });
+        Ok(now)
+    }
 }
 
 /// The oldest revision that etcd has: after one that is `gone`, at the latest one that it `has`.
-async fn search(peers: &Peers, gone: Revision, has: Revision) -> Result<Revision, StoreError> {
+async fn search(link: &Link, gone: Revision, has: Revision) -> Result<Revision, StoreError> {
     let (mut gone, mut has) = (gone.0, has.0);
     while gone + 1 < has {
         let middle = gone.midpoint(has);
-        match ask(peers, Revision(middle)).await {
+        match ask(link, Revision(middle)).await {
             Ok(_) => has = middle,
             Err(StoreError::Refused(Refusal::Compacted(_))) => gone = middle,
             Err(error) => return Err(error),
@@ -75,13 +88,7 @@ async fn search(peers: &Peers, gone: Revision, has: Revision) -> Result<Revision
     Ok(Revision(has))
 }
 
-/// etcd's revision by a linearizable read, at a revision (0: the newest), of a key that nobody has.
-pub(crate) async fn ask(peers: &Peers, at: Revision) -> Result<Revision, StoreError> {
-    let call = |channel| async move {
-        let (key, revision) = (Bytes::from_static(b"\0"), wire::signed(at.0));
-        let request = pb::RangeRequest { key, revision, ..Default::default() };
-        KvClient::new(channel).range(request).await
-    };
-    let answer: pb::RangeResponse = peers.ask(Repeat::Always, call).await?;
-    Ok(wire::revision(answer.header.unwrap_or_default().revision))
+/// etcd's revision by a linearizable read, at a revision (0: the newest).
+pub(crate) async fn ask(link: &Link, revision: Revision) -> Result<Revision, StoreError> {
+    Ok(at(link.get(link.scope.sync_key(), revision).await?.header))
 }

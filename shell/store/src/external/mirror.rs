@@ -3,7 +3,11 @@
 //! The watch is on *all* of etcd's keys, so that every revision arrives and the mirror's revision
 //! is always one that etcd has shown in full. (Refused: a watch on our keys alone, moved on by
 //! progress notifications when others write. Those sent on request overtook events in etcd before
-//! 3.4.25, Debian's among them, and would have made the mirror claim what it had not seen.)
+//! 3.4.25, Debian's among them, and would have made the mirror claim what it had not seen.) An
+//! etcd user that may read only our prefix gets a watch on that.
+//!
+//! Each new watch first checks that etcd still has the history that was followed. After a restore
+//! it does not, and the mirror ends: every cache above it is wrong, too.
 //!
 //! Invariants: a revision is applied whole or not at all; in order; once.
 
@@ -23,10 +27,10 @@ use tonic::transport::Channel;
 use tonic::{Request, Status, Streaming};
 
 use crate::error::StoreError;
-use crate::external::failure::chain;
-use crate::external::fresh;
-use crate::external::peers::{ANSWER, Peers, Repeat};
+use crate::external::failure::{chain, refusal};
+use crate::external::peers::ANSWER;
 use crate::external::wire::{self, Scope, named, signed};
+use crate::external::{Link, fresh};
 use crate::store::{read_lock, write_lock};
 use crate::watch::Hub;
 
@@ -35,8 +39,11 @@ const PAGE: i64 = 500;
 
 /// What keeps the keyspace as etcd is.
 pub(crate) struct Mirror {
-    pub(crate) peers: Arc<Peers>,
-    pub(crate) scope: Scope,
+    pub(crate) link: Link,
+    /// Whether etcd's user may read only our prefix.
+    pub(crate) is_limited: bool,
+    /// The newest write that was seen, as etcd has it.
+    pub(crate) anchor: Option<mvccpb::KeyValue>,
     pub(crate) cluster: u64,
     pub(crate) keyspace: Arc<RwLock<Keyspace>>,
     pub(crate) announce: watch::Sender<Revision>,
@@ -57,42 +64,74 @@ enum End {
     Broken(String),
     /// What comes next is no longer there.
     Compacted,
+    /// The member is of another cluster, which has this id.
+    Foreign(u64),
+    /// etcd was restored from a snapshot.
+    RolledBack,
 }
 
 /// A revision and what it changed.
 type Step = (Revision, Vec<(Bytes, Option<KeyValue>)>);
 
 impl Mirror {
-    /// Follows etcd for good.
-    pub(crate) async fn run(self) {
-        let mut failed = 0;
+    /// Follows etcd until it is restored from a snapshot.
+    pub(crate) async fn run(mut self) {
+        let peers = self.link.peers.clone();
+        let (mut failed, mut foreign) = (0, 0);
         loop {
-            let (turn, name, channel) = self.peers.current();
+            let (turn, name, channel) = peers.current();
             let before = *self.announce.borrow();
-            match self.follow(turn, channel).await {
-                End::Compacted => self.reload().await,
-                End::Broken(why) => {
-                    tracing::warn!(member = %name, %why, "etcd's watch ended; going on elsewhere");
-                    self.peers.leave(turn);
-                    failed = if *self.announce.borrow() == before { failed + 1 } else { 1 };
-                    if failed >= self.peers.count() {
-                        failed = 0;
-                        sleep(ANSWER / 10).await;
-                    }
+            let end = self.follow(turn, channel).await;
+            foreign = if matches!(end, End::Foreign(_)) { foreign + 1 } else { 0 };
+            let why = match end {
+                End::Compacted => {
+                    self.reload().await;
+                    continue;
                 }
+                End::Broken(why) => why,
+                End::Foreign(theirs) if foreign < peers.count() => {
+                    format!("it is of cluster {theirs:x}, not {:x}", self.cluster)
+                }
+                End::Foreign(_) | End::RolledBack if self.has_state().await => return,
+                // Following an empty etcd would stop every Pod.
+                End::Foreign(_) | End::RolledBack => {
+                    sleep(ANSWER).await;
+                    "it has lost the cluster's state: restore it from a snapshot".to_owned()
+                }
+            };
+            tracing::warn!(member = %name, %why, "etcd's watch ended; going on elsewhere");
+            peers.leave(turn);
+            failed = if *self.announce.borrow() == before { failed + 1 } else { 1 };
+            if failed >= peers.count() {
+                failed = 0;
+                sleep(ANSWER / 10).await;
             }
         }
     }
 
+    async fn has_state(&self) -> bool {
+        let (key, range_end) = named(&self.link.scope.range());
+        let ours = pb::RangeRequest { key, range_end, count_only: true, ..Default::default() };
+        self.link.range(ours).await.is_ok_and(|answer| answer.count > 0)
+    }
+
     /// Follows one member, from the mirror's revision on, until that or its turn ends.
-    async fn follow(&self, turn: usize, channel: Channel) -> End {
-        let left = self.peers.left(turn);
+    async fn follow(&mut self, turn: usize, channel: Channel) -> End {
+        let peers = self.link.peers.clone();
+        let left = peers.left(turn);
         tokio::pin!(left);
-        let mut answers = match timeout(ANSWER, self.open(channel)).await {
+        let limit = peers.answer_within();
+        let late = || End::Broken("no answer in time".to_owned());
+        let mut answers = match timeout(limit, self.open(channel.clone())).await {
             Ok(Ok(answers)) => answers,
             Ok(Err(status)) => return End::Broken(chain(&status)),
-            Err(_) => return End::Broken("no answer in time".to_owned()),
+            Err(_) => return late(),
         };
+        match timeout(limit * 2, self.check_history(channel)).await {
+            Ok(Ok(())) => {}
+            Ok(Err(end)) => return end,
+            Err(_) => return late(),
+        }
         let mut pieces = Vec::new();
         loop {
             let answer = tokio::select! {
@@ -110,9 +149,39 @@ impl Mirror {
         }
     }
 
+    /// Checks that a member has the mirror's revision and its newest write. The revision alone
+    /// would not do: after a restore others may have written past it.
+    async fn check_history(&self, channel: Channel) -> Result<(), End> {
+        let get = async |key: Bytes, revision: i64| {
+            let client = KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
+            let request = pb::RangeRequest { key, revision, ..Default::default() };
+            { client }.range(request).await.map(tonic::Response::into_inner)
+        };
+        let now = get(self.link.scope.sync_key(), 0).await;
+        let header = now.map_err(|status| End::Broken(chain(&status)))?.header.unwrap_or_default();
+        if header.cluster_id != self.cluster {
+            return Err(End::Foreign(header.cluster_id));
+        }
+        if wire::revision(header.revision) < *self.announce.borrow() {
+            return Err(End::RolledBack);
+        }
+        let Some(anchor) = &self.anchor else { return Ok(()) };
+        match get(anchor.key.clone(), anchor.mod_revision).await {
+            Ok(found) if found.kvs.first() == Some(anchor) => Ok(()),
+            Ok(_) => Err(End::RolledBack),
+            Err(status) => match refusal(&status) {
+                StoreError::Refused(Refusal::Compacted(_)) => Ok(()),
+                _ => Err(End::Broken(chain(&status))),
+            },
+        }
+    }
+
     /// Opens the watch. A member that has lost the others ends it, which it else would not.
     async fn open(&self, channel: Channel) -> Result<Streaming<pb::WatchResponse>, Status> {
-        let (key, range_end) = named(&KeyRange::prefix(Bytes::new()));
+        let (key, range_end) = named(&match self.is_limited {
+            true => self.link.scope.range(),
+            false => KeyRange::prefix(Bytes::new()),
+        });
         let next = read_lock(&self.keyspace).revision().0 + 1;
         let create = pb::WatchCreateRequest {
             key,
@@ -129,12 +198,7 @@ impl Mirror {
     }
 
     /// Takes an answer of the watch; one that came in pieces counts when its last is there.
-    fn take(&self, answer: pb::WatchResponse, pieces: &mut Vec<mvccpb::Event>) -> Option<End> {
-        let cluster = answer.header.as_ref().map_or(0, |header| header.cluster_id);
-        if cluster != self.cluster {
-            let (ours, theirs) = (self.cluster, cluster);
-            return Some(End::Broken(format!("it is of cluster {theirs:x}, not {ours:x}")));
-        }
+    fn take(&mut self, answer: pb::WatchResponse, pieces: &mut Vec<mvccpb::Event>) -> Option<End> {
         if answer.compact_revision > 0 {
             return Some(End::Compacted);
         }
@@ -148,8 +212,10 @@ impl Mirror {
         None
     }
 
-    fn apply(&self, events: Vec<mvccpb::Event>) {
-        let steps = steps(&self.scope, events);
+    fn apply(&mut self, events: Vec<mvccpb::Event>) {
+        let put = events.iter().rfind(|event| event.r#type() == mvccpb::event::EventType::Put);
+        self.anchor = put.and_then(|event| event.kv.clone()).or(self.anchor.take());
+        let steps = steps(&self.link.scope, events);
         if steps.is_empty() {
             return;
         }
@@ -168,16 +234,17 @@ impl Mirror {
     }
 
     /// Loads everything anew. Watchers that have not seen what was missed are told that it is gone.
-    async fn reload(&self) {
+    async fn reload(&mut self) {
         tracing::warn!("etcd no longer has what the mirror lacks: loading everything anew");
         let fresh = loop {
-            match load(&self.peers, &self.scope).await {
-                Ok((fresh, _)) => break fresh,
+            match load(&self.link).await {
+                Ok(loaded) => break loaded,
                 Err(error) => tracing::warn!(%error, "etcd cannot be loaded; trying again"),
             }
             sleep(ANSWER / 10).await;
         };
-        let old = std::mem::replace(&mut *write_lock(&self.keyspace), fresh);
+        self.anchor = fresh.anchor;
+        let old = std::mem::replace(&mut *write_lock(&self.keyspace), fresh.keyspace);
         self.publish();
         // A large one takes long to fall apart.
         tokio::task::spawn_blocking(move || drop(old));
@@ -204,15 +271,19 @@ fn steps(scope: &Scope, events: Vec<mvccpb::Event>) -> Vec<Step> {
     steps
 }
 
-/// Loads everything of ours, as of one revision; also gives the header of etcd's answer.
-pub(crate) async fn load(
-    peers: &Peers,
-    scope: &Scope,
-) -> Result<(Keyspace, pb::ResponseHeader), StoreError> {
+/// Everything of ours, as of one revision.
+pub(crate) struct Loaded {
+    pub(crate) keyspace: Keyspace,
+    pub(crate) header: pb::ResponseHeader,
+    /// The newest of the keys, as etcd has it.
+    pub(crate) anchor: Option<mvccpb::KeyValue>,
+}
+
+pub(crate) async fn load(link: &Link) -> Result<Loaded, StoreError> {
     // A small question finds out whether a member hangs, sooner than a large one.
-    fresh::ask(peers, Revision(0)).await?;
+    fresh::ask(link, Revision(0)).await?;
     loop {
-        match load_once(peers, scope).await {
+        match load_once(link).await {
             // It was compacted between two pages.
             Err(StoreError::Refused(Refusal::Compacted(_))) => {}
             done => return done,
@@ -220,21 +291,15 @@ pub(crate) async fn load(
     }
 }
 
-async fn load_once(
-    peers: &Peers,
-    scope: &Scope,
-) -> Result<(Keyspace, pb::ResponseHeader), StoreError> {
+async fn load_once(link: &Link) -> Result<Loaded, StoreError> {
+    let scope = &link.scope;
     let (key, range_end) = named(&scope.range());
     let mut page = pb::RangeRequest { key, range_end, limit: PAGE, ..Default::default() };
     let mut restore = Restore::new();
-    let mut first = None;
+    let (mut first, mut anchor) = (None, None);
     loop {
-        let request = &page;
-        let call = |channel| async move {
-            let client = KvClient::new(channel);
-            client.max_decoding_message_size(usize::MAX).range(request.clone()).await
-        };
-        let answer: pb::RangeResponse = peers.ask(Repeat::Large, call).await?;
+        let answer = link.range(page.clone()).await?;
+        anchor = answer.kvs.iter().chain(&anchor).max_by_key(|kv| kv.mod_revision).cloned();
         let header = answer.header.unwrap_or_default();
         if first.is_none() {
             let revision = wire::revision(header.revision);
@@ -252,7 +317,7 @@ async fn load_once(
         }
     }
     let keyspace = restore.finish().map_err(|error| StoreError::Etcd(error.to_string().into()))?;
-    Ok((keyspace, first.unwrap_or_default()))
+    Ok(Loaded { keyspace, header: first.unwrap_or_default(), anchor })
 }
 
 fn push(restore: &mut Restore, item: Item) -> Result<(), StoreError> {

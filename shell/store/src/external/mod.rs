@@ -21,6 +21,7 @@ pub mod wire;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::stream;
 use knarr_etcdpb::etcdserverpb as pb;
 use knarr_etcdpb::etcdserverpb::kv_client::KvClient;
@@ -28,16 +29,19 @@ use knarr_etcdpb::etcdserverpb::lease_client::LeaseClient;
 use knarr_mvcc::{Answer, Command, Keyspace, LeaseId, Revision, Txn, TxnResponse};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::error::StoreError;
 use crate::external::mirror::Mirror;
-use crate::external::peers::{ANSWER, PATIENCE, Peers, Repeat};
+use crate::external::peers::{PATIENCE, Peers, Repeat};
 use crate::external::wire::{Scope, revision, signed};
 use crate::store::write_lock;
 use crate::watch::Hub;
 
 pub use tls::Tls;
+
+/// How long a watch of our prefix gets to deliver a revision before a write moves it on.
+const DELIVERY: Duration = Duration::from_millis(10);
 
 /// Where etcd is, and what is ours in it.
 #[derive(Clone)]
@@ -66,6 +70,9 @@ pub(crate) struct External {
     keyspace: Arc<RwLock<Keyspace>>,
     durable: watch::Receiver<Revision>,
     fresh: mpsc::Sender<fresh::Asker>,
+    rolled_back: watch::Receiver<bool>,
+    /// With a watch of our prefix only: the revision of the last write that moved it on.
+    synced: Option<tokio::sync::Mutex<Revision>>,
     tasks: Mutex<JoinSet<()>>,
 }
 
@@ -86,7 +93,9 @@ impl External {
     ) -> Result<(Self, Connected), StoreError> {
         let peers = Peers::new(&config.endpoints, &config.tls);
         let peers = Arc::new(peers.map_err(|why| StoreError::Etcd(why.into()))?);
-        let (keyspace, header) = mirror::load(&peers, &config.scope).await?;
+        let link = Link { peers, scope: config.scope };
+        let mirror::Loaded { keyspace, header, anchor } = mirror::load(&link).await?;
+        let is_limited = link.is_limited().await?;
         let (revision, keys) = (keyspace.revision(), keyspace.held_keys());
         tracing::info!(revision = revision.0, keys, "etcd is loaded");
         let (announce, durable) = watch::channel(revision);
@@ -94,8 +103,9 @@ impl External {
         let hub = Arc::<Hub>::default();
         let (cluster, term) = (header.cluster_id, header.raft_term);
         let mirror = Mirror {
-            peers: peers.clone(),
-            scope: config.scope.clone(),
+            link: link.clone(),
+            is_limited,
+            anchor,
             cluster,
             keyspace: keyspace.clone(),
             announce,
@@ -103,18 +113,32 @@ impl External {
             history_bytes,
         };
         mirror.publish();
-        let link = Link { peers: peers.clone(), scope: config.scope };
         let (fresh, inbox) = fresh::queue();
         let mut tasks = JoinSet::new();
-        tasks.spawn(mirror.run());
-        tasks.spawn(fresh::run(peers, keyspace.clone(), inbox));
+        let (rollback, rolled_back) = watch::channel(false);
+        tasks.spawn(async move {
+            mirror.run().await;
+            rollback.send_replace(true);
+        });
+        let freshness = fresh::Freshness {
+            link: link.clone(),
+            keyspace: keyspace.clone(),
+            durable: durable.clone(),
+        };
+        tasks.spawn(freshness.run(inbox));
         if !config.compact_every.is_zero() {
             tasks.spawn(compact::run(link.clone(), config.compact_every));
         }
         let connected = Connected { keyspace, durable: durable.clone(), hub, cluster, term };
         let tasks = Mutex::new(tasks);
         let keyspace = connected.keyspace.clone();
-        Ok((Self { link, keyspace, durable, fresh, tasks }, connected))
+        let synced = is_limited.then(Default::default);
+        Ok((Self { link, keyspace, durable, fresh, rolled_back, synced, tasks }, connected))
+    }
+
+    /// Becomes true when etcd no longer has the history that the mirror followed.
+    pub(crate) fn rolled_back(&self) -> watch::Receiver<bool> {
+        self.rolled_back.clone()
     }
 
     /// Waits until the mirror has everything that anybody was told before this call.
@@ -128,10 +152,11 @@ impl External {
     /// followed may be cut off, and another is.
     async fn reached(&self, revision: Revision) -> Result<(), StoreError> {
         let mut durable = self.durable.clone();
+        self.advance_limited_watch(revision).await?;
         let deadline = Instant::now() + PATIENCE;
         loop {
             let (turn, ..) = self.link.peers.current();
-            let soon = deadline.min(Instant::now() + ANSWER);
+            let soon = deadline.min(Instant::now() + self.link.peers.answer_within());
             match timeout_at(soon, durable.wait_for(|seen| *seen >= revision)).await {
                 Ok(Ok(_)) => return Ok(()),
                 Ok(Err(_)) => return Err(StoreError::Closed),
@@ -142,6 +167,23 @@ impl External {
                 Err(_) => self.link.peers.leave(turn),
             }
         }
+    }
+
+    /// An etcd user that is limited to our prefix cannot watch the revisions that others write. The
+    /// mirror gets past one of those by a write of ours that comes after it.
+    async fn advance_limited_watch(&self, revision: Revision) -> Result<(), StoreError> {
+        let Some(synced) = &self.synced else { return Ok(()) };
+        let mut durable = self.durable.clone();
+        if timeout(DELIVERY, durable.wait_for(|seen| *seen >= revision)).await.is_ok() {
+            return Ok(());
+        }
+        let mut synced = synced.lock().await;
+        if *synced < revision {
+            let request = &pb::PutRequest { key: self.link.scope.sync_key(), ..Default::default() };
+            let put = |channel| async move { KvClient::new(channel).put(request.clone()).await };
+            *synced = at(self.link.peers.ask(Repeat::Always, put).await?.header);
+        }
+        Ok(())
     }
 
     /// Carries a command to etcd; answers once the mirror shows what it did.
@@ -200,6 +242,31 @@ impl External {
 }
 
 impl Link {
+    /// Reads one of etcd's keys at a revision (0: the newest).
+    async fn get(&self, key: Bytes, at: Revision) -> Result<pb::RangeResponse, StoreError> {
+        self.range(pb::RangeRequest { key, revision: signed(at.0), ..Default::default() }).await
+    }
+
+    async fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, StoreError> {
+        let repeat = if request.range_end.is_empty() { Repeat::Always } else { Repeat::Large };
+        let request = &request;
+        let call = |channel| async move {
+            let client = KvClient::new(channel);
+            client.max_decoding_message_size(usize::MAX).range(request.clone()).await
+        };
+        self.peers.ask(repeat, call).await
+    }
+
+    /// Whether etcd's user may not read all keys.
+    async fn is_limited(&self) -> Result<bool, StoreError> {
+        let (key, range_end) = wire::named(&Scope::everything().range());
+        let all = pb::RangeRequest { key, range_end, count_only: true, ..Default::default() };
+        match self.range(all).await {
+            Err(StoreError::Etcd(why)) if why.contains("permission denied") => Ok(true),
+            other => other.map(|_| false),
+        }
+    }
+
     pub(crate) async fn txn(&self, txn: &Txn) -> Result<TxnResponse, StoreError> {
         let repeat = if txn.only_reads() { Repeat::Always } else { Repeat::Undone };
         let request = &self.scope.txn(txn);

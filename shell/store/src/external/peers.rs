@@ -21,11 +21,11 @@ use crate::external::tls::{SECURE, Tls};
 
 /// How long a member may take to answer what can be asked of another: whoever waits for one that
 /// hangs has been answered by the next within a second.
+/// It grows while every member is slower ([`Peers::answer_within`]).
 pub(crate) const ANSWER: Duration = Duration::from_millis(600);
 /// The same where the answer is large.
 const LARGE: Duration = Duration::from_secs(5);
-/// How long a connection may take to come about, and to answer a ping: else it is given up, and
-/// nobody knows what became of the writes on it.
+/// How long a connection may take to come about.
 const CONNECTION: Duration = Duration::from_secs(1);
 /// How long is asked around before giving up; upstream's requests may take longer.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(10);
@@ -40,6 +40,7 @@ pub(crate) struct Peers {
     tls: Tls,
     /// Counts up; which member's it is, is its rest.
     turn: watch::Sender<usize>,
+    answer_within: Mutex<Duration>,
 }
 
 /// Whether a question may be asked again when nobody knows what became of it.
@@ -57,12 +58,24 @@ impl Peers {
     /// # Errors
     /// When an address or the key material is of no use.
     pub(crate) fn new(endpoints: &[String], tls: &Tls) -> Result<Self, String> {
-        let member = |name: &String| Ok((name.clone(), Mutex::new(channel(name, tls)?)));
+        let member = |name: &String| Ok((name.clone(), Mutex::new(channel(name, tls, ANSWER)?)));
         let list = endpoints.iter().map(member).collect::<Result<Vec<_>, String>>()?;
         if list.is_empty() {
             return Err("no etcd server is named".to_owned());
         }
-        Ok(Self { list, tls: tls.clone(), turn: watch::Sender::new(0) })
+        let (turn, answer_within) = (watch::Sender::new(0), Mutex::new(ANSWER));
+        Ok(Self { list, tls: tls.clone(), turn, answer_within })
+    }
+
+    /// The timeout of a small read. It doubles when a whole round of members has timed out, and
+    /// shrinks back slowly to three times the latency that is seen.
+    pub(crate) fn answer_within(&self) -> Duration {
+        *lock(&self.answer_within)
+    }
+
+    fn adapt(&self, next: impl FnOnce(Duration) -> Duration) {
+        let mut timeout = lock(&self.answer_within);
+        *timeout = next(*timeout).clamp(ANSWER, LARGE);
     }
 
     /// The turn, and the member whose it is.
@@ -84,14 +97,15 @@ impl Peers {
         });
     }
 
-    /// The member may not answer because certificates were changed: next time they are as the files
-    /// are now.
+    /// The member may not answer because certificates were changed, or the timeouts are too short:
+    /// the next connection uses the current ones.
     fn renew(&self, turn: usize) {
         let (name, old) = &self.list[turn % self.list.len()];
-        if !name.starts_with(SECURE) {
+        let timeout = self.answer_within();
+        if !name.starts_with(SECURE) && timeout == ANSWER {
             return;
         }
-        match channel(name, &self.tls) {
+        match channel(name, &self.tls, timeout) {
             Ok(new) => *lock(old) = new,
             Err(why) => tracing::warn!(%why, "the certificates stay as they were"),
         }
@@ -118,22 +132,33 @@ impl Peers {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let deadline = Instant::now() + PATIENCE;
+        let mut was_slow = false;
         for asked in 1.. {
             let (turn, name, channel) = self.current();
+            let (start, timeout) = (Instant::now(), self.answer_within());
             let limit = match repeat {
-                Repeat::Always => deadline.min(Instant::now() + ANSWER),
-                Repeat::Large => deadline.min(Instant::now() + LARGE),
+                Repeat::Always => deadline.min(start + timeout),
+                Repeat::Large => deadline.min(start + LARGE),
                 Repeat::Undone => deadline,
             };
             let late = |_| Err(Status::new(Code::DeadlineExceeded, "no answer in time"));
             let answer = timeout_at(limit, call(channel)).await.unwrap_or_else(late);
             let status = match answer {
-                Ok(response) => return Ok(response.into_inner()),
+                Ok(response) => {
+                    if repeat == Repeat::Always {
+                        self.adapt(|timeout| (timeout * 7 + start.elapsed() * 3) / 8);
+                    }
+                    return Ok(response.into_inner());
+                }
                 Err(status) => status,
             };
             let failure = Failure::of(&status);
             if failure == Failure::Refused {
                 return Err(refusal(&status));
+            }
+            was_slow |= status.code() == Code::DeadlineExceeded;
+            if asked % self.count() == 0 && std::mem::take(&mut was_slow) {
+                self.adapt(|now| now.max(timeout * 2));
             }
             self.leave(turn);
             let why: Arc<str> = format!("{name}: {}", chain(&status)).into();
@@ -152,12 +177,14 @@ impl Peers {
     }
 }
 
-fn lock(channel: &Mutex<Channel>) -> MutexGuard<'_, Channel> {
-    channel.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
+    value.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn channel(name: &str, tls: &Tls) -> Result<Channel, String> {
-    tls.channel(name, CONNECTION, |endpoint| {
-        endpoint.http2_keep_alive_interval(PING_EVERY).keep_alive_timeout(CONNECTION)
+/// A connection whose ping is not answered in time is given up, with the writes on it unknown.
+fn channel(name: &str, tls: &Tls, answer_within: Duration) -> Result<Channel, String> {
+    let timeout = CONNECTION.max(answer_within * 3 / 2);
+    tls.channel(name, timeout, |endpoint| {
+        endpoint.http2_keep_alive_interval(PING_EVERY).keep_alive_timeout(timeout)
     })
 }

@@ -47,6 +47,11 @@ impl Scope {
         KeyRange::prefix(self.theirs.clone())
     }
 
+    /// The key that is written to move a watch of our prefix on. It is hidden.
+    pub(crate) fn sync_key(&self) -> Bytes {
+        [&self.theirs[..], b"knarr-sync"].concat().into()
+    }
+
     /// One of our keys as it is in etcd.
     fn out(&self, key: &Bytes) -> Bytes {
         rename(key, &self.ours, &self.theirs).unwrap_or_else(|| key.clone())
@@ -54,7 +59,8 @@ impl Scope {
 
     /// A key of etcd as it is here, if it is ours.
     pub(crate) fn key(&self, key: &Bytes) -> Option<Bytes> {
-        rename(key, &self.theirs, &self.ours)
+        let is_hidden = key.ends_with(b"knarr-sync") && *key == self.sync_key();
+        rename(key, &self.theirs, &self.ours).filter(|_| !is_hidden)
     }
 
     /// A key-value of etcd as it is here, if it is ours.
