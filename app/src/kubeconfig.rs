@@ -260,10 +260,21 @@ fn change(
             file.display()
         ))
     };
-    let old = if text.trim().is_empty() { Ok(json!({})) } else { serde_saphyr::from_str(&text) };
+    let old = if text.trim().is_empty() { Ok(json!({})) } else { knarr_pki::yaml(&text) };
     let merged = change(old.map_err(|error| bad(&error))?, &own).ok_or_else(|| bad(&"no map"))?;
-    let text = serde_saphyr::to_string(&merged).map_err(|error| bad(&error))?;
+    let text = match is_json(&file, &text) {
+        true => format!("{merged:#}\n"),
+        false => serde_saphyr::to_string(&merged).map_err(|error| bad(&error))?,
+    };
     replace(&file, text.as_bytes()).map_err(failed)
+}
+
+/// A kubeconfig keeps its format. A new one is JSON, which YAML parsers read too, unless its name
+/// suggests YAML: releases have written both, and scripts parse either.
+fn is_json(file: &Path, text: &str) -> bool {
+    let is_yaml = file.ends_with("config")
+        || file.extension().is_some_and(|extension| extension == "yaml" || extension == "yml");
+    text.trim_start().chars().next().map_or(!is_yaml, |first| first == '{')
 }
 
 /// A kubeconfig with entries of another in the place of those that have the same names.
@@ -431,5 +442,27 @@ mod tests {
         fs::write(dir.path().join("config.lock"), "").expect("written");
         assert!(merge(&file, &own("one")).is_err());
         assert_eq!(fs::read_to_string(&file).expect("read"), "");
+    }
+
+    #[test]
+    fn a_kubeconfig_keeps_its_format_and_its_errors_quote_nothing() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let own = json!({"apiVersion": "v1", "kind": "Config", "current-context": "c"}).to_string();
+        for (name, before, is_json) in [
+            ("admin", "", true),
+            ("config", "", false),
+            ("a.yaml", r#"{"users": []}"#, true),
+            ("b", "users: []", false),
+        ] {
+            let file = dir.path().join(name);
+            fs::write(&file, before).expect("written");
+            merge(&file, &own).expect("merged");
+            let after = fs::read(&file).expect("read");
+            assert_eq!(serde_json::from_slice::<Value>(&after).is_ok(), is_json, "{name}");
+        }
+        let file = dir.path().join("broken");
+        fs::write(&file, "users:\n- user: {token: hunter2\n  x: [").expect("written");
+        let error = merge(&file, &own).expect_err("it does not parse").0;
+        assert!(!error.contains("hunter2"), "{error}");
     }
 }

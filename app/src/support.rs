@@ -1,6 +1,8 @@
 //! `knarr support-bundle`: what a maintainer would ask for, in one archive. Secrets, ConfigMaps,
 //! keys and what containers are told (arguments, environment) are not in it.
 
+mod redact;
+
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -32,8 +34,7 @@ pub(crate) struct SupportFlags {
     pub(crate) file: Option<PathBuf>,
 }
 
-/// Objects that tell what happened. None of these holds secrets but for what [`without_secrets`]
-/// takes out.
+/// Objects that tell what happened. None of these holds secrets but for what [`redact`] takes out.
 const OBJECTS: [Resource; 10] = [
     Resource::new("v1", "nodes"),
     Resource::new("v1", "namespaces"),
@@ -63,10 +64,8 @@ const PROGRAMS: [(&str, &[&str]); 5] = [
     ("ip-route.txt", &["ip", "route", "show", "table", "all"]),
     ("nft.txt", &["nft", "list", "ruleset"]),
     ("df.txt", &["df", "-h"]),
-    ("journal.txt", &["journalctl", "--unit=knarr", "--no-pager", "--lines=20000"]),
+    ("journal.txt", &["journalctl", "--unit=knarr*", "--no-pager", "--lines=20000"]),
 ];
-/// Flags whose values are secrets.
-const SECRET_FLAGS: [&str; 2] = ["token", "creds"];
 /// Of each file, the end counts.
 const LARGEST: usize = 20 << 20;
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -80,12 +79,13 @@ struct Bundle {
 impl Bundle {
     fn add(&mut self, name: &str, text: &[u8]) -> Result<(), Fatal> {
         let text = &text[text.len().saturating_sub(LARGEST)..];
+        let text = redact::urls(&String::from_utf8_lossy(text)).into_bytes();
         let mut header = Header::new_gnu();
         header.set_size(text.len() as u64);
         header.set_mode(0o600);
         header.set_mtime(self.now.as_second().unsigned_abs());
         let path = format!("{}/{}", self.folder, name.trim_start_matches('/'));
-        Ok(self.archive.append_data(&mut header, path, text)?)
+        Ok(self.archive.append_data(&mut header, path, &text[..])?)
     }
 
     /// What cannot be read is told instead.
@@ -132,7 +132,7 @@ pub(crate) async fn run(flags: SupportFlags) -> Result<(), Fatal> {
 fn configuration() -> Value {
     let read = settings::machine().unwrap_or_default();
     let shown = read.into_iter().map(|(name, setting)| {
-        let is_secret = SECRET_FLAGS.contains(&&*name);
+        let is_secret = redact::is_secret_flag(&name);
         let values = if is_secret { vec!["(left out)".to_owned()] } else { setting.values };
         (name, json!({"values": values, "from": setting.origin}))
     });
@@ -144,41 +144,9 @@ async fn add_objects(bundle: &mut Bundle, kubeconfig: &Path) -> Result<(), Fatal
     for resource in OBJECTS {
         let list = tokio::time::timeout(PATIENCE, client.list(resource, "", "")).await;
         let mut list = list.map_err(|_| Fatal("the API server does not answer".to_owned()))??;
-        without_secrets(&mut list);
+        redact::object(&mut list);
         let text = serde_json::to_string_pretty(&list)?;
         bundle.add(&format!("objects/{}.json", resource.plural), text.as_bytes())?;
     }
     Ok(())
-}
-
-/// Takes out what people put secrets into: what containers are told, and copies of it.
-fn without_secrets(tree: &mut Value) {
-    match tree {
-        Value::Object(fields) => {
-            for name in ["args", "command", "env", "annotations", "managedFields"] {
-                fields.remove(name);
-            }
-            fields.values_mut().for_each(without_secrets);
-        }
-        Value::Array(list) => list.iter_mut().for_each(without_secrets),
-        _ => {}
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_containers_are_told_is_left_out() {
-        let container = json!({"name": "a", "image": "i", "args": ["-p", "hunter2"],
-            "env": [{"name": "PASSWORD", "value": "hunter2"}],
-            "livenessProbe": {"exec": {"command": ["x", "hunter2"]}}});
-        let mut list = json!({"items": [{"metadata": {"name": "pod",
-            "annotations": {"kubectl.kubernetes.io/last-applied-configuration": "hunter2"}},
-            "spec": {"containers": [container.clone()], "initContainers": [container]}}]});
-        without_secrets(&mut list);
-        let text = list.to_string();
-        assert!(!text.contains("hunter2") && text.contains("\"image\":\"i\""), "{text}");
-    }
 }
