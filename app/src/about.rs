@@ -69,7 +69,8 @@ pub(crate) fn version(flags: &VersionFlags) -> Result<(), Fatal> {
     let (own, commit) = (env!("CARGO_PKG_VERSION"), COMMIT.unwrap_or("unknown"));
     let platform = format!("{}/{}", std::env::consts::OS, architecture());
     let tree = json!({"gitVersion": VERSION, "gitCommit": commit, "platform": platform,
-        "kubernetesVersion": KUBERNETES, "knarrVersion": own});
+        "kubernetesVersion": KUBERNETES, "knarrVersion": own,
+        "stateFormat": crate::upgrade::format::FORMAT.to_string()});
     let text = format!("Kubernetes {KUBERNETES}\nknarr {own}\ncommit {commit}\n{platform}");
     flags.output.print(&tree, &text)
 }

@@ -109,6 +109,7 @@ impl NodePaths {
     /// Creates the state directory, private to root: it holds container environments, writable
     /// layers and volumes. An existing one is made private too.
     pub(crate) fn create_state(&self) -> Result<(), Fatal> {
+        crate::upgrade::format::check(&self.state)?;
         let private = || std::fs::set_permissions(&self.state, Permissions::from_mode(0o700));
         let created = std::fs::create_dir_all(&self.state).and_then(|()| private());
         created.map_err(|error| Fatal(format!("cannot make {}: {error}", self.state.display())))

@@ -49,7 +49,7 @@ impl Completed {
     /// # Errors
     /// A file cannot be read, or has a key that is no flag.
     pub(crate) fn of(
-        args: Vec<String>,
+        mut args: Vec<String>,
         env: impl Iterator<Item = (String, String)>,
     ) -> Result<Self, Fatal> {
         let mut root = Cli::command();
@@ -58,7 +58,11 @@ impl Completed {
         if at == 0 || command.get_name() == APART {
             return Ok(Self { args, ..Self::default() });
         }
-        let own = OnTheLine::read(command, &args[at..]);
+        let mut notes = Vec::new();
+        if command.get_name() == "import" {
+            notes.extend(resolve_import_name(&mut args[at..], |name| named::dir(name).exists()));
+        }
+        let own = OnTheLine::read(command, &args[1..]);
         let env = variables(env);
         let first = |name: &str, settings: &Settings| {
             let set = || settings.get(name).and_then(|setting| setting.values.last().cloned());
@@ -73,10 +77,10 @@ impl Completed {
         }
         added.extend(env);
         // A server shares its configuration with the agent on its machine.
-        let mut notes = Vec::new();
         let joins = own.values.contains_key("join") || added.contains_key("join");
-        if command.get_name() == "server" && !joins && added.contains_key("server") {
-            notes.extend(added.remove("token").map(|Setting { origin, .. }| {
+        if flag(command, "join").is_some() && !joins {
+            let tokens = ["token", "token-file"].into_iter().filter_map(|name| added.remove(name));
+            notes.extend(tokens.map(|Setting { origin, .. }| {
                 format!("the token in {origin} is left to the agent; set `join` to join a server")
             }));
         }
@@ -96,6 +100,20 @@ impl Completed {
         let name = about.trim_start_matches('-').split([' ', '=']).next()?;
         self.added.get(name).map(|setting| &*setting.origin)
     }
+}
+
+/// `images import --name X` has named the image in one release and the cluster in another. It is
+/// the cluster if one has that name; otherwise the flag becomes `--image-name`. Returns which.
+fn resolve_import_name(words: &mut [String], is_cluster: impl Fn(&str) -> bool) -> Option<String> {
+    let find = |flag: &str| words.iter().position(|word| word.split('=').next() == Some(flag));
+    let at = find("--name").filter(|_| find("--image-name").is_none())?;
+    let inline = words[at].split_once('=').map(|(_, name)| name);
+    let name = inline.or(words.get(at + 1).map(String::as_str))?.to_owned();
+    if knarr_api::names::dns1123_label(&name).is_ok() && is_cluster(&name) {
+        return Some(format!("--name {name} selects the cluster; --image-name names an image"));
+    }
+    words[at] = words[at].replacen("--name", "--image-name", 1);
+    Some(format!("--name {name} names the image, as no cluster has that name; use --image-name"))
 }
 
 /// The innermost command of a line, and where its own words begin; 0 without one.
@@ -249,15 +267,30 @@ mod tests {
     use super::*;
 
     #[test]
+    fn import_name_is_the_cluster_if_there_is_one() {
+        for (line, wanted, taken) in [
+            ("--name dev x.tar", "--name dev x.tar", Some("cluster;")),
+            ("--name mine x.tar", "--image-name mine x.tar", Some("names the image")),
+            ("x.tar --name=mine:1", "x.tar --image-name=mine:1", Some("names the image")),
+            ("--name new --image-name a x.tar", "--name new --image-name a x.tar", None),
+        ] {
+            let mut words: Vec<String> = line.split(' ').map(Into::into).collect();
+            let note = resolve_import_name(&mut words, |name| name == "dev");
+            assert_eq!(words.join(" "), wanted);
+            assert_eq!(note.is_some(), taken.is_some(), "{line}");
+            assert!(note.unwrap_or_default().contains(taken.unwrap_or_default()), "{line}");
+        }
+    }
+
+    #[test]
     fn a_server_ignores_an_agents_token() {
         for (line, set, has_token) in [
             ("server", "SERVER TOKEN", false),
-            ("up", "SERVER TOKEN", true),
+            ("up", "SERVER TOKEN", false),
             ("agent", "SERVER TOKEN", true),
             ("server", "SERVER TOKEN JOIN", true),
             ("server --join=x", "SERVER TOKEN", true),
-            // The parser refuses this one: `join` was forgotten.
-            ("server", "TOKEN", true),
+            ("server", "TOKEN", false),
         ] {
             let args = format!("knarr {line} --config=/dev/null");
             let env = set.split(' ').map(|name| (format!("KNARR_{name}"), "x".to_owned()));

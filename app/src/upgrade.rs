@@ -1,6 +1,10 @@
 //! Whether this version may go on with what another left: checked before anything is touched, by
 //! upstream's rules of version skew.
 
+#[cfg(test)]
+mod command_lines;
+pub(crate) mod format;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -12,6 +16,8 @@ use knarr_registry::Method;
 use serde_json::{Value, json};
 
 use crate::about::KUBERNETES;
+use crate::flags::PlaceFlags;
+use crate::lifecycle;
 use crate::process::Fatal;
 
 /// A kubelet may be this many minor versions behind its API server.
@@ -27,10 +33,27 @@ fn minor(version: &str) -> Option<u32> {
     version.trim_start_matches('v').strip_prefix("1.")?.split(['.', '+', '-']).next()?.parse().ok()
 }
 
+/// `knarr check upgrade`: whether this version can take over the state on this machine.
+pub(crate) fn run(place: &PlaceFlags) -> Result<(), Fatal> {
+    check(&place.data_dir, &[])?;
+    for (name, node) in lifecycle::nodes(place) {
+        format::check(&node.state)?;
+        // It reads every container's record.
+        if let Err(error) = knarr_sandbox::layers_in_use(&node.state.join("runtime")) {
+            println!("warning: {name}: a Pod will keep running unmanaged: {error}");
+        }
+    }
+    Ok(())
+}
+
 /// Refuses a control plane of another version than may follow, and a changed range of Services.
 pub(crate) fn check(data: &Path, services: &[Cidr]) -> Result<(), Fatal> {
+    format::check(data)?;
     let Ok(text) = fs::read_to_string(file(data)) else { return Ok(()) };
-    let last: Value = serde_json::from_str(&text).unwrap_or_default();
+    let last: Value = serde_json::from_str(&text).map_err(|error| {
+        let file = file(data);
+        Fatal(format!("{}: {error}; delete it to skip the version check", file.display()))
+    })?;
     let before = last["version"].as_str().unwrap_or_default();
     follows(before, KUBERNETES)
         .map_err(|why| Fatal(format!("the state in {} is of {before}: {why}", data.display())))?;
@@ -53,6 +76,7 @@ pub(crate) fn files(data: &Path) -> Vec<PathBuf> {
 
 /// Notes a start for the next one, and its files of configuration for backups.
 pub(crate) fn note(data: &Path, services: &[Cidr], files: &[PathBuf]) -> Result<(), Fatal> {
+    format::write(data)?;
     let range = services.first().map(ToString::to_string);
     let files: Vec<_> = files.iter().map(|file| file.to_string_lossy()).collect();
     let text = json!({"version": KUBERNETES, "services": range, "files": files}).to_string();
@@ -65,7 +89,7 @@ fn follows(before: &str, now: &str) -> Result<(), String> {
     if new < old {
         return Err(format!(
             "{now} is older, and cannot read it for certain; use a knarr of v1.{old}, or go back \
-             to a backup (`knarr store restore`)"
+             to a backup (`knarr restore`)"
         ));
     }
     if new > old + 1 {

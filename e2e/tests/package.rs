@@ -85,12 +85,13 @@ fn the_debian_package_installs_and_goes_again() {
         fs::create_dir_all(root.join("var/lib/dpkg/info")).unwrap();
         fs::create_dir_all(root.join("var/lib/dpkg/updates")).unwrap();
         fs::write(root.join("var/lib/dpkg/status"), "").unwrap();
-        let dpkg = |args: &[&str]| {
+        let try_dpkg = |args: &[&str]| {
             let mut command = Command::new("dpkg");
             // Scripts run outside of the root here; without a systemd they have little to do.
             command.arg(format!("--root={}", root.display())).arg("--force-script-chrootless");
-            Outcome::of(command.args(args)).success()
+            Outcome::of(command.args(args))
         };
+        let dpkg = |args: &[&str]| try_dpkg(args).success();
         dpkg(&["--install", deb.to_str().unwrap()]);
         let version = Outcome::of(Command::new(root.join("usr/bin/knarr")).arg("version"));
         assert!(version.success().contains("Kubernetes v1.36"));
@@ -102,6 +103,11 @@ fn the_debian_package_installs_and_goes_again() {
                 "{name}"
             );
         }
+        assert!(dpkg(&["--status", "knarr"]).contains("ok installed"));
+        fs::create_dir_all(root.join("var/lib/knarr")).unwrap();
+        fs::write(root.join("var/lib/knarr/format"), "99 9.0.0\n").unwrap();
+        let refused = try_dpkg(&["--install", deb.to_str().unwrap()]).failure();
+        assert!(refused.contains("install knarr 9.0.0 or newer"), "{refused}");
         assert!(dpkg(&["--status", "knarr"]).contains("ok installed"));
     });
 }

@@ -1,1 +1,150 @@
 //! Upgrades from earlier releases.
+//!
+//! `releases/COMMIT` has what the release's own binary wrote: `state.tar.gz` and `flags.txt`. The
+//! tests here open those; the ones in [`long`] run the binaries, and write the fixtures.
+
+mod long;
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use knarr_e2e::{Machine, Outcome, Running, alone};
+use rustix::process::Signal;
+
+/// A command line that every release accepts. Fixtures grow older than any default retention.
+const UP: &str = "up @data @root @kubeconfig --node-name node-1 --history-retention 876000h";
+
+fn fixtures(release: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/releases").join(release)
+}
+
+fn ready(command: &mut Command) -> Running {
+    let running = Running::start("knarr", command);
+    running.line("Ready", |line| line.starts_with("Ready"));
+    running
+}
+
+fn up(machine: &Machine) -> Running {
+    ready(&mut machine.command(UP))
+}
+
+/// The objects of [`long`]'s manifest can be read and written, and their controllers run them.
+fn assert_objects_work(machine: &Machine) {
+    assert_eq!(machine.value("configmap/note", ".data.say"), "second");
+    let first = machine.value("configmap/note", ".data.first");
+    let path = format!("/at/{first}/api/v1/namespaces/default/configmaps/note");
+    assert!(machine.kubectl(&format!("get --raw {path}")).contains(r#""data":{"say":"first"}"#));
+    assert_eq!(machine.value("pod/done", ".status.phase"), "Succeeded");
+    machine.wait("job/once", "condition=Complete");
+    machine.kubectl("scale statefulset db --replicas 2");
+    machine.wait("statefulset/db", "jsonpath={.status.observedGeneration}=2");
+    // A default that is new since the release starts no rollout.
+    machine.kubectl("label deployment web touched=yes");
+    assert_eq!(machine.values("replicasets", ".items[*].metadata.name").len(), 1);
+    assert_eq!(machine.values("controllerrevisions", ".items[*].metadata.name").len(), 1);
+}
+
+/// Starts on the state of a release, as after a reboot.
+fn opens_the_state_of(machine: &Machine, release: &str) {
+    let mut tar = Command::new("tar");
+    tar.arg("-xzf").arg(fixtures(release).join("state.tar.gz")).arg("-C").arg(machine.path(""));
+    Outcome::of(&mut tar).success();
+    machine.knarr("check upgrade @data @root").success();
+    machine.import("busybox");
+    let up = up(machine);
+    // The count goes on from the attempt in the container's record.
+    machine.wait("pod/rich", "jsonpath={.status.containerStatuses[0].restartCount}=1");
+    machine.wait("pod/batch", "jsonpath={.status.phase}=Failed");
+    assert_objects_work(machine);
+    let log = up.output();
+    assert!(!log.contains("cannot be read") && !log.contains("failed to read"), "{log}");
+    assert!(!machine.path("root/var/lib/knarr/runtime/damaged").exists(), "{log}");
+    machine.knarr("reset @data @root --yes").success();
+}
+
+#[test]
+fn the_state_of_format_1_opens() {
+    alone(|machine| opens_the_state_of(machine, "911ad80"));
+}
+
+#[test]
+fn the_state_of_format_2_opens() {
+    alone(|machine| opens_the_state_of(machine, "59c5c15"));
+}
+
+#[test]
+fn a_downgrade_is_refused_before_anything_is_touched() {
+    alone(|machine| {
+        for (dir, commands) in [
+            ("data", ["server @data", "check upgrade @data"]),
+            ("root/var/lib/knarr", ["images ls @root", "check upgrade @root"]),
+        ] {
+            let dir = machine.path(dir);
+            fs::create_dir_all(&dir).unwrap();
+            fs::write(dir.join("format"), "99 9.0.0\n").unwrap();
+            for command in commands {
+                let refused = machine.knarr(command).failure();
+                assert!(refused.contains("knarr 9.0.0 or newer"), "{command}: {refused}");
+                assert_eq!(fs::read_dir(&dir).unwrap().count(), 1, "{command} wrote something");
+            }
+            fs::remove_dir_all(dir).unwrap();
+        }
+    });
+}
+
+#[test]
+fn reset_stops_a_server_of_any_name_and_removes_only_what_knarr_made() {
+    alone(|machine| {
+        let foreign = machine.path("root/var/lib/kubelet/pods/of-k3s");
+        fs::create_dir_all(&foreign).unwrap();
+        let refused = machine.knarr("reset --data-dir @root/var @root --yes").failure();
+        assert!(refused.contains("not a knarr data directory"), "{refused}");
+
+        let renamed = machine.path("k8s");
+        std::os::unix::fs::symlink(machine.binary(), &renamed).unwrap();
+        let line = machine.command("kube-apiserver @data --bind-address 127.0.0.1");
+        let mut server = ready(Command::new(&renamed).args(line.get_args()));
+        assert!(machine.knarr("status @data @root").out.contains("running (process"));
+        let effect = machine.knarr("reset @data @root --dry-run").success();
+        assert!(effect.contains("This removes the cluster"), "{effect}");
+        let answer = |word: &str| {
+            let line = machine.command("reset @data @root");
+            let words = [line.get_program()].into_iter().chain(line.get_args());
+            let words: Vec<_> = words.map(|word| word.to_string_lossy()).collect();
+            let script = format!("echo {word} | script -qec '{}' /dev/null", words.join(" "));
+            Outcome::of(Command::new("sh").args(["-c", &script]))
+        };
+        assert!(answer("n").out.contains("cancelled"));
+        assert!(machine.path("data/store").exists());
+        answer("y").success();
+        assert!(server.wait().success(), "the server was not stopped first");
+        assert!(!machine.path("data").exists() && foreign.exists());
+    });
+}
+
+#[test]
+fn a_pod_with_an_unreadable_record_keeps_running_and_is_reported() {
+    alone(|machine| {
+        let state = machine.path("root/var/lib/knarr");
+        fs::create_dir_all(&state).unwrap();
+        let mut first = up(machine);
+        assert_eq!(fs::metadata(&state).unwrap().permissions().mode() & 0o777, 0o700);
+        machine.import("busybox");
+        machine.kubectl("run a --image busybox:1 --restart Never -- sleep 1000");
+        machine.wait("pod/a", "condition=Ready");
+        let id = machine.value("pod/a", ".status.containerStatuses[0].containerID");
+        let process = machine.container_process(&id);
+        first.end(Signal::TERM);
+        let sandbox = fs::read_dir(state.join("runtime/sandboxes")).unwrap().next().unwrap();
+        fs::write(sandbox.unwrap().path().join("sandbox.json"), "{").unwrap();
+
+        let _second = up(machine);
+        let events = machine.follow("get events -w --field-selector reason=FailedSync");
+        events.line("the record", |line| line.contains("sandbox.json"));
+        assert_eq!((machine.container_process(&id), machine.shims()), (process, 1));
+        machine.knarr("reset @data @root --yes").success();
+        machine.assert_as_before();
+    });
+}

@@ -35,20 +35,20 @@ unit() { # NAME ROLE DESCRIPTION
     sed "s|@BIN@|$prefix/bin|; s|@ROLE@|$2|; s|@WHAT@|$3|" "$here/knarr.service" >"$units/$1.service"
 }
 
-# Runs a command of the installed knarr for each named cluster, and for the one without a name.
+# Runs a command line for each named cluster, and for the one without a name.
 each_cluster() {
     for chosen in /var/lib/knarr-*/chosen.yaml; do
         name=${chosen%/*}
-        if [ -e "$chosen" ]; then "$to/bin/knarr" "$@" --name "${name#/var/lib/knarr-}"; fi
+        if [ -e "$chosen" ]; then "$@" --name "${name#/var/lib/knarr-}"; fi
     done
-    "$to/bin/knarr" "$@"
+    "$@"
 }
 
 install() {
     if [ -z "${DESTDIR:-}" ]; then
         "$here/knarr" version >/dev/null || fail "$here/knarr does not run on this machine"
-        # Before anything is touched: an upgrade may leave out no minor version.
-        "$here/knarr" check upgrade
+        # Before anything is touched: no downgrade, and no minor version left out.
+        each_cluster "$here/knarr" check upgrade
     fi
     put 755 "$here/knarr" "$to/bin/knarr"
     put 755 "$here/install.sh" "$to/bin/knarr-uninstall"
@@ -84,9 +84,9 @@ uninstall() {
     done
     if [ -z "${DESTDIR:-}" ] && [ -x "$to/bin/knarr" ]; then
         if [ "${1:-}" = --purge ]; then
-            each_cluster reset --yes
+            each_cluster "$to/bin/knarr" reset --yes
         else
-            each_cluster down --drain
+            each_cluster "$to/bin/knarr" down --drain
         fi
     fi
     rm -f "$to/bin/knarr" "$to/bin/knarr-uninstall" \

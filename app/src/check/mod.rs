@@ -42,7 +42,8 @@ pub(crate) struct NetworkFlags {
     /// Whom to talk to, and as whom.
     #[arg(long, value_name = "FILE", default_value = "/var/lib/knarr/admin.kubeconfig")]
     pub(crate) kubeconfig: PathBuf,
-    /// An image whose entrypoint is knarr [default: one that each node makes of its binary].
+    /// An image whose entrypoint is knarr. Any other image is replaced by the default [default: one
+    /// that each node makes of its binary].
     #[arg(long, value_name = "NAME")]
     pub(crate) image: Option<String>,
     /// How long Pods may take to start, and to answer.
@@ -83,14 +84,17 @@ impl Check {
     async fn run(&self, image: Option<String>) -> Result<(), Fatal> {
         let list = self.client.list(NODES, "", "").await?;
         let nodes: Vec<NodeFacts> = items(&list).map(NodeFacts::read).collect();
-        let image = image.unwrap_or_else(|| own_image(&list));
         let mut findings = Findings { nodes, ..Findings::default() };
+        self.begin().await?;
+        let image = match image {
+            Some(image) if self.runs_knarr(&image, &findings).await? => image,
+            _ => own_image(&list),
+        };
         say(&format!(
             "{} nodes, image {image}, namespace {}",
             findings.nodes.len(),
             self.namespace
         ));
-        self.begin().await?;
         self.serve(&image, &mut findings).await?;
         self.ask(&image, &mut findings).await?;
         report(&findings)
@@ -103,6 +107,24 @@ impl Check {
         self.client.create(NAMESPACES, "", &object).await?;
         let there = |all: &BTreeMap<String, Value>| Ok(all.contains_key("default"));
         self.until(ACCOUNTS, "a service account", there).await.map(drop)
+    }
+
+    /// Whether knarr is an image's entrypoint. Scripts for the first release pass a busybox.
+    async fn runs_knarr(&self, image: &str, findings: &Findings) -> Result<bool, Fatal> {
+        let Some(node) = findings.usable().next() else { return Ok(true) };
+        self.create(PODS, &objects::trial(&node.name, image)).await?;
+        let phase = |pods: &BTreeMap<String, Value>| {
+            pods.values().next().map(|pod| pod["status"]["phase"].clone()).unwrap_or_default()
+        };
+        let has_ended = |pods: &_| Ok(phase(pods) == "Succeeded" || phase(pods) == "Failed");
+        let runs = phase(&self.until(PODS, "--image to run", has_ended).await?) == "Succeeded";
+        let path = format!("/api/v1/namespaces/{}/pods/{}", self.namespace, objects::TRIAL);
+        self.client.send(Method::Delete, &path, "application/json", Default::default()).await?;
+        self.until(PODS, "the trial Pod to go", |pods| Ok(pods.is_empty())).await?;
+        if !runs {
+            say(&format!("the entrypoint of {image} is not knarr: using the default image"));
+        }
+        Ok(runs)
     }
 
     /// Starts the Pods that tell who asks.

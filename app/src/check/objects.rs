@@ -59,6 +59,17 @@ fn pod(name: String, labels: Value, node: &str, containers: Value) -> Value {
             "tolerations": [{"operator": "Exists"}]}})
 }
 
+/// The name of [`trial`].
+pub(super) const TRIAL: &str = "trial";
+
+/// A Pod that succeeds if knarr is the image's entrypoint.
+pub(super) fn trial(node: &str, image: &str) -> Value {
+    let containers = json!([container("ask", image, [])]);
+    let mut pod = pod(TRIAL.to_owned(), json!({}), node, containers);
+    pod["spec"]["restartPolicy"] = "Never".into();
+    pod
+}
+
 /// A Pod with two containers that serve.
 pub(super) fn server(number: usize, node: &str, image: &str) -> Value {
     let containers = json!([serving("web", image, WEB), serving("peer", image, PEER)]);
