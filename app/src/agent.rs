@@ -1,5 +1,7 @@
 //! The node role: get an identity, then run the agent.
 
+mod identity;
+
 use std::fs;
 use std::net::{IpAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
@@ -8,15 +10,14 @@ use std::time::Duration;
 
 use knarr_announce::{AnnounceConfig, PodRouters};
 use knarr_api::ip::{Cidr, Family};
-use knarr_client::{Client, ClientError};
+use knarr_client::Client;
 use knarr_dns::DnsConfig;
 use knarr_images::Peers;
 use knarr_node::{
-    CredentialProviderConfig, ImageConfig, ImageGcPolicy, ImagePeers, JoinError, LogRotationPolicy,
-    NodeConfig, SysctlAllowlist,
+    Certificates, CredentialProviderConfig, ImageConfig, ImageGcPolicy, ImagePeers,
+    LogRotationPolicy, NodeConfig, SysctlAllowlist,
 };
 use knarr_oci::cri::SecurityProfile;
-use knarr_pki::{Kubeconfig, Signed};
 use knarr_podlife::naming::ClusterDns;
 use knarr_policies::PoliciesConfig;
 use knarr_proxy::ProxyConfig;
@@ -26,11 +27,12 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tracing::{info, warn};
 
+pub(crate) use self::identity::Identity;
 use crate::address::{self, Follow, default_source, source_for};
 use crate::cgroups::NodeCgroups;
 use crate::check::host;
 use crate::cluster::Facts;
-use crate::connection::{KnownServers, until_answered};
+use crate::connection::KnownServers;
 use crate::flags::{AgentFlags, NodeFlags};
 use crate::paths::NodePaths;
 use crate::process::{Drain, Fatal, or_end_of_stdin, say};
@@ -38,7 +40,7 @@ use crate::registration::{Label, taints};
 use crate::runtime::{ContainerRuntime, Endpoints, Nodes};
 use crate::server::VERSION;
 use crate::shutdown::{self, StopPods};
-use crate::token::JoinToken;
+use crate::token::{JoinToken, TokenSource};
 use crate::{POD_SHIM, dns, lifecycle, localhost, notify, upgrade};
 
 /// What network policies have not heard yet of Pods' sandboxes.
@@ -64,17 +66,17 @@ pub(crate) async fn run(flags: AgentFlags, drain: Drain) -> Result<(), Fatal> {
 }
 
 async fn join(flags: AgentFlags, stop_pods: StopPods) -> Result<(Joining, ReadyNode), Fatal> {
-    let token = JoinToken::parse(&flags.token)?;
-    let servers = known_servers(&flags.server, &flags.node).urls();
-    let ca = knarr_client::fetch_ca(&servers, &token.ca_hash).await?;
+    let token = TokenSource { text: flags.token, file: flags.token_file };
+    let state = NodePaths::new(&flags.node.root_dir).state;
+    let servers = KnownServers::new(&flags.server, Some(identity::file(&state, "servers"))).urls();
+    let ca = knarr_client::fetch_ca(&servers, &ca_hash(&token, &state)?).await?;
     upgrade::check_node(&servers, &ca).await?;
+    let name = node_name(&flags.node, &state)?;
     let joining = Joining {
         credential_providers: flags.node.credential_providers.read()?,
         flags: flags.node,
         cluster_cidrs: flags.cluster_cidr,
-        server: flags.server.clone(),
-        ca,
-        token,
+        identity: Identity { name, state, server: flags.server, ca, token },
         check_interval: flags.certificate_check_interval,
         stop_pods,
     };
@@ -82,10 +84,19 @@ async fn join(flags: AgentFlags, stop_pods: StopPods) -> Result<(Joining, ReadyN
     Ok((joining, node))
 }
 
-/// The API servers that a node was told of, and those that it has learned of.
-fn known_servers(configured: &str, flags: &NodeFlags) -> KnownServers {
-    let state = NodePaths::new(&flags.root_dir).state;
-    KnownServers::new(configured, Some(identity_file(&state, "servers")))
+/// Identifies the cluster to join: the token's, or without a token the one that was joined before.
+fn ca_hash(token: &TokenSource, state: &Path) -> Result<String, Fatal> {
+    match (token.read(), identity::stored_ca(state)) {
+        (Ok(Some(token)), _) => Ok(JoinToken::parse(&token)?.ca_hash),
+        (Ok(None), None) => Err(Fatal(identity::NO_TOKEN.to_owned())),
+        (Err(error), None) => Err(error),
+        (token, Some(ca)) => {
+            if let Err(error) = token {
+                warn!(%error, "continuing with the node's certificate");
+            }
+            Ok(knarr_pki::ca_hash(&ca)?)
+        }
+    }
 }
 
 /// How a node comes into its cluster.
@@ -95,10 +106,7 @@ pub(crate) struct Joining {
     pub(crate) credential_providers: CredentialProviderConfig,
     /// Where Pods get their addresses from; empty is what the cluster says.
     pub(crate) cluster_cidrs: Vec<Cidr>,
-    /// The API server's URL.
-    pub(crate) server: String,
-    pub(crate) ca: String,
-    pub(crate) token: JoinToken,
+    pub(crate) identity: Identity,
     /// How often to look whether certificates near their end.
     pub(crate) check_interval: Duration,
     pub(crate) stop_pods: StopPods,
@@ -110,45 +118,15 @@ impl Joining {
         if self.flags.node_ip.is_empty() { node.addresses() } else { Vec::new() }
     }
 
-    /// Runs a node, and begins anew when its certificates near their end: it joins again, and takes
-    /// its containers over.
-    pub(crate) async fn keep(self, mut node: ReadyNode, mut drain: Drain) -> Result<(), Fatal> {
-        loop {
-            let (state, name) = (node.config.state_dir.clone(), node.config.name.clone());
-            // Ends with this turn of the loop, as its client does.
-            let mut learning = JoinSet::new();
-            learning.spawn(known_servers(&self.server, &self.flags).follow(node.client.clone()));
-            let (stop, stopped) = watch::channel(false);
-            let mut running = std::pin::pin!(node.run(stopped));
-            let is_over = tokio::select! {
-                result = &mut running => return result,
-                _ = drain.wait_for(|drain| *drain) => true,
-                () = self.renewed(&state, &name) => false,
-            };
-            stop.send_replace(true);
-            running.await?;
-            if is_over {
-                return Ok(());
-            }
-            info!("the node's certificates are renewed");
-            node = self.prepare().await?;
-        }
-    }
-
-    /// Waits until a certificate of the node has less than a third of its life left, and there are
-    /// new ones. Until then the node goes on with those that it has.
-    async fn renewed(&self, state: &Path, name: &str) {
-        // Waits first: a node whose clock is behind the server's gets certificates that are not
-        // valid yet, and would otherwise join again without a pause.
-        crate::certificates::until_next_check(self.check_interval).await;
-        while identity_of(state).is_some() {
-            crate::certificates::until_next_check(self.check_interval).await;
-        }
-        while let Err(error) = self.identity(state, name).await {
-            warn!(%error, "the node's certificates are not renewed yet");
-            // After a clock step, the server may be about to renew its own.
-            tokio::time::sleep(self.check_interval.min(Duration::from_secs(10))).await;
-        }
+    /// Runs a node, and renews its certificates meanwhile.
+    pub(crate) async fn keep(self, node: ReadyNode, drain: Drain) -> Result<(), Fatal> {
+        let (client, certificates) = (node.client.clone(), node.certificates.clone());
+        let mut tasks = JoinSet::new();
+        tasks.spawn(self.identity.known_servers().follow(client.clone()));
+        tasks.spawn(async move {
+            self.identity.renew(&client, certificates, self.check_interval).await;
+        });
+        node.run(drain).await
     }
 }
 
@@ -157,6 +135,7 @@ pub(crate) struct ReadyNode {
     pub(crate) config: NodeConfig,
     runtime: ContainerRuntime,
     client: Client,
+    certificates: watch::Sender<Certificates>,
     cluster_cidrs: Vec<Cidr>,
     service_cidrs: Vec<Cidr>,
     dns: DnsConfig,
@@ -242,8 +221,8 @@ pub(crate) fn host_name() -> String {
 
 /// The configured name, that of the last start, or the host name. Volumes and Pods are bound to a
 /// Node, so a new host name must not make a second one.
-fn node_name(flags: &NodeFlags, state: &Path) -> Result<String, Fatal> {
-    let stored = fs::read_to_string(identity_file(state, "for")).ok().filter(|it| !it.is_empty());
+pub(crate) fn node_name(flags: &NodeFlags, state: &Path) -> Result<String, Fatal> {
+    let stored = fs::read_to_string(identity::file(state, "for")).ok().filter(|it| !it.is_empty());
     let name = flags.node_name.clone().or(stored).unwrap_or_else(host_name);
     if flags.node_name.is_none() && name != host_name() {
         info!(name, host = host_name(), "keeping the node's name; --node-name sets another");
@@ -290,14 +269,13 @@ fn addresses(
 impl Joining {
     /// Gets the node's identity (a kept one, or a new one by joining) and what the agent needs.
     pub(crate) async fn prepare(&self) -> Result<ReadyNode, Fatal> {
-        let Self { flags, cluster_cidrs, ca, .. } = self;
+        let Self { flags, cluster_cidrs, identity, .. } = self;
         let paths = NodePaths::new(&flags.root_dir);
-        let name = node_name(flags, &paths.state)?;
+        let name = identity.name.clone();
         crate::ranges::node_ips(&flags.node_ip)?;
         let published = localhost::listen(&flags.publish).await?;
         claim_dirs(&paths)?;
-        let (kubeconfig, serving) = self.identity(&paths.state, &name).await?;
-        let client = Client::connect(&kubeconfig)?.named("kubelet");
+        let (client, certificates) = identity.connect().await?;
         let dns_servers = dns::addresses(&flags.dns, &client).await?;
         let servers = dns_servers.iter().map(ToString::to_string).collect();
         let mut facts = Facts::learn(&client).await?;
@@ -305,13 +283,12 @@ impl Joining {
             facts.cluster_cidrs = cluster_cidrs.to_vec();
         }
         let (address, second_address) =
-            addresses(&flags.node_ip, &facts.cluster_cidrs, &self.server)?;
+            addresses(&flags.node_ip, &facts.cluster_cidrs, &identity.server)?;
         host::warn_of_overlaps(&paths, &facts).await;
         facts.domain = flags.dns.cluster_domain.clone().unwrap_or(facts.domain);
         let dns = dns::config(&flags.dns, dns_servers, &facts, (&paths.instance, &name));
         flags.resources.warn_of_unused();
-        let peers = image_peers(flags, &name, &kubeconfig, &client)?;
-        let runtime = container_runtime(flags, &paths, peers);
+        let runtime = container_runtime(flags, &paths, self.image_peers(&client, &certificates));
         let config = NodeConfig {
             sandbox_events: None,
             stop_pods: Some(self.stop_pods.subscribe()),
@@ -343,8 +320,9 @@ impl Joining {
             address,
             second_address,
             port: flags.node_port,
-            ca: ca.to_owned(),
-            serving,
+            ca: identity.ca.clone(),
+            certificates: certificates.subscribe(),
+            node_key: identity.public_key()?,
             version: VERSION.to_owned(),
         };
         Ok(ReadyNode {
@@ -352,6 +330,7 @@ impl Joining {
             config,
             runtime,
             client,
+            certificates,
             cluster_cidrs: facts.cluster_cidrs,
             service_cidrs: facts.service_cidrs,
             dns,
@@ -362,18 +341,14 @@ impl Joining {
 }
 
 impl Joining {
-    /// The identity that was kept, or a new one by joining.
-    async fn identity(&self, state: &Path, name: &str) -> Result<(Kubeconfig, Signed), Fatal> {
-        let servers = known_servers(&self.server, &self.flags).urls();
-        if let Some(identity) = kept(state, &servers, &self.ca, name) {
-            return Ok(identity);
-        }
-        let join = || knarr_node::join(&servers, &self.ca, &self.token.bootstrap, name);
-        let is_unanswered = |it: &JoinError| matches!(it, JoinError::Api(ClientError::Unknown(_)));
-        let joined = until_answered(join, is_unanswered).await?;
-        keep(state, name, &joined)?;
-        info!(node = name, "joined");
-        Ok(joined)
+    fn image_peers(
+        &self,
+        client: &Client,
+        certificates: &watch::Sender<Certificates>,
+    ) -> Option<Arc<dyn Peers>> {
+        let Identity { name, ca, .. } = &self.identity;
+        let start = || ImagePeers::start(name, ca, certificates.subscribe(), client.clone());
+        Some(Arc::new(Nodes(self.flags.share_images.then(start)?)))
     }
 
     fn images(&self, archives: PathBuf) -> ImageConfig {
@@ -404,18 +379,6 @@ fn claim_dirs(paths: &NodePaths) -> Result<(), Fatal> {
             .map_err(|error| Fatal(format!("cannot make {}: {error}", dir.display())))
     })?;
     Ok(lifecycle::write_pid(&paths.pid_dir())?)
-}
-
-fn image_peers(
-    flags: &NodeFlags,
-    name: &str,
-    identity: &Kubeconfig,
-    client: &Client,
-) -> Result<Option<Arc<dyn Peers>>, Fatal> {
-    if !flags.share_images {
-        return Ok(None);
-    }
-    Ok(Some(Arc::new(Nodes(ImagePeers::start(name, identity, client.clone())?))))
 }
 
 fn container_runtime(
@@ -461,42 +424,4 @@ fn seccomp_default(flags: &NodeFlags) -> SecurityProfile {
         true => SecurityProfile::RuntimeDefault,
         false => SecurityProfile::Unconfined,
     }
-}
-
-fn identity_file(state: &Path, name: &str) -> PathBuf {
-    state.join("node").join(name)
-}
-
-/// Keeps an identity for the next start.
-fn keep(
-    state: &Path,
-    name: &str,
-    (kubeconfig, serving): &(Kubeconfig, Signed),
-) -> Result<(), Fatal> {
-    let write = |file: &str, text: &str| {
-        knarr_pki::write_private(&identity_file(state, file), text.as_bytes())
-    };
-    write("serving.crt", &serving.certificate)?;
-    write("serving.key", &serving.key)?;
-    write("for", name)?;
-    write("kubeconfig", &kubeconfig.render("node"))?;
-    Ok(())
-}
-
-/// The identity of the last start, if it is for the same node and cluster and lives on.
-fn kept(state: &Path, server: &str, ca: &str, name: &str) -> Option<(Kubeconfig, Signed)> {
-    let (mut kubeconfig, serving) = identity_of(state)?;
-    kubeconfig.server = server.to_owned();
-    let is_for = fs::read_to_string(identity_file(state, "for")).ok()?;
-    (kubeconfig.ca == ca && is_for == name).then_some((kubeconfig, serving))
-}
-
-/// The identity that is kept, unless it nears its end.
-fn identity_of(state: &Path) -> Option<(Kubeconfig, Signed)> {
-    let read = |file: &str| fs::read_to_string(identity_file(state, file)).ok();
-    let kubeconfig = Kubeconfig::read(&identity_file(state, "kubeconfig")).ok()?;
-    let serving = Signed { certificate: read("serving.crt")?, key: read("serving.key")? };
-    let fresh = knarr_pki::is_fresh(&serving.certificate)
-        && kubeconfig.client.as_ref().is_some_and(|c| knarr_pki::is_fresh(&c.certificate));
-    fresh.then_some((kubeconfig, serving))
 }

@@ -24,6 +24,7 @@ use crate::in_place::Plane;
 use crate::keep::KeepFlags;
 use crate::process::{Drain, Fatal};
 use crate::server_token::{self, Wanted};
+use crate::token::TokenSource;
 use crate::{lifecycle, paths};
 
 /// How long a start waits for etcd to answer, as upstream's does.
@@ -62,12 +63,16 @@ pub(crate) struct BackendFlags {
     encryption_provider_config_automatic_reload: bool,
     /// Join the control plane of these servers, with their keys, as one more member of their
     /// store's group.
-    #[arg(long, value_name = "URL", value_delimiter = ',', requires = "token")]
+    #[arg(long, value_name = "URL", value_delimiter = ',')]
     #[arg(conflicts_with_all = ["etcd_servers", "initial_cluster"])]
     join: Vec<String>,
-    /// The content of DATA_DIR/server-token of one of them.
+    /// The server token. Other users can read command lines: prefer --token-file.
     #[arg(long, value_name = "TOKEN", requires = "join")]
     token: Option<String>,
+    /// A file with the server token: DATA_DIR/server-token of a server in the group, or the output
+    /// of `knarr token create --role server`. Needed only for the first start.
+    #[arg(long, value_name = "FILE", requires = "join", conflicts_with = "token")]
+    token_file: Option<PathBuf>,
     #[command(flatten)]
     group: EtcdGroupFlags,
 }
@@ -108,8 +113,8 @@ impl BackendFlags {
         let mut group = self.group.clone();
         group.be_found_at(address);
         if let Some(wanted) = missing.filter(|_| !self.join.is_empty()) {
-            let token = self.token.as_deref().unwrap_or_default();
-            group.join_members(&server_token::join(&self.join, token, data, wanted).await?);
+            let token = TokenSource { text: self.token.clone(), file: self.token_file.clone() };
+            group.join_members(&server_token::join(&self.join, &token, data, wanted).await?);
         }
         Ok(group)
     }
@@ -122,7 +127,7 @@ impl BackendFlags {
     /// Has the store be a member of the group of a server, whose token this is.
     pub(crate) fn join_group(&mut self, site: &str, server: String, token: String) {
         self.group.stand_at(site);
-        (self.join, self.token) = (vec![server], Some(token));
+        (self.join, self.token, self.token_file) = (vec![server], Some(token), None);
     }
 
     /// What is encrypted, if anything.

@@ -109,6 +109,8 @@ pub(crate) enum Command {
     Check(CheckFlags),
     /// Look after certificates; what runs renews its own.
     Certificate(CertificateFlags),
+    /// List, create, revoke and rotate the tokens with which nodes and servers join.
+    Token(crate::token::command::TokenFlags),
     /// Pull, bring in, list, write out and remove container images.
     Images(ImagesFlags),
     /// Be the usual CNI plugins: bridge, host-local, portmap and others.
@@ -511,9 +513,13 @@ pub(crate) struct AgentFlags {
     /// The API server, https://HOST:PORT; several that share their state with commas between them.
     #[arg(long, value_name = "URL")]
     pub(crate) server: String,
-    /// The join token: the content of DATA_DIR/token of the server.
+    /// The join token. Other users can read command lines: prefer --token-file.
     #[arg(long, value_name = "TOKEN")]
-    pub(crate) token: String,
+    pub(crate) token: Option<String>,
+    /// A file with the join token: DATA_DIR/token of a server, or the output of `knarr token
+    /// create`. Needed only for the first start, and after the node's certificate has expired.
+    #[arg(long, value_name = "FILE", conflicts_with = "token")]
+    pub(crate) token_file: Option<PathBuf>,
     /// Where Pods get their addresses from [default: what the cluster says].
     #[arg(long, value_name = "CIDR", value_delimiter = ',')]
     pub(crate) cluster_cidr: Vec<Cidr>,

@@ -190,6 +190,7 @@ fn dispatch(command: Command) -> Result<(), Fatal> {
         Command::Certificate(CertificateFlags { command: CertificateCommand::Check(flags) }) => {
             certificates::check(&flags)
         }
+        Command::Token(flags) => run(|_| token::command::run(flags)),
         Command::Images(flags) => images::run(flags),
         Command::Cni(flags) => cni_plugins::run(&flags),
         Command::Backup(flags) => backup::run(&flags),

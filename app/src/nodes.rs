@@ -33,7 +33,6 @@ pub(crate) struct NodeNetwork {
 /// What a further node is told.
 struct Invitation<'a> {
     server: &'a str,
-    token: &'a str,
     flags: &'a UpFlags,
 }
 
@@ -138,9 +137,9 @@ impl Invitation<'_> {
                 command.env_remove(name);
             }
         }
-        command.env("KNARR_TOKEN", self.token);
         command.args(["agent", "--config", "/dev/null", "--end-with-stdin"]);
         command.args(["--server", self.server, "--node-name", name]);
+        command.arg("--token-file").arg(crate::paths::token(&self.flags.server.data_dir));
         let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
         command.arg("--node-ip").arg(addresses.join(",")).arg("--root-dir").arg(root);
         command.arg("--resolv-conf").arg(&node.dns.resolv_conf);
@@ -196,11 +195,20 @@ pub(crate) async fn start_further(
     plane: &ControlPlane,
     names: &mut Vec<String>,
 ) -> Result<Vec<Further>, Fatal> {
-    let (token, mut further) = (plane.token.to_string(), Vec::new());
-    let invitation = Invitation { server: &plane.endpoint, token: &token, flags };
+    let (admin, mut further) = (crate::server::client_of(plane.server.clone()), Vec::new());
+    let invitation = Invitation { server: &plane.endpoint, flags };
     for number in 2..=flags.nodes {
         let name = format!("{}-{number}", names[0]);
         names.push(name.clone());
+        // After a restore the Node is there, at this seat's address, and its key is not.
+        let state = NodePaths::new(&network.paths.nodes.join(&name)).state;
+        let identity = crate::up::local_identity(flags, plane, name.clone(), state);
+        if let Some(node) = identity.foreign_node(&admin).await?
+            && let Some(address) = node["status"]["addresses"][0]["address"].as_str()
+            && address.parse().is_ok_and(|ip| network.addresses(number).contains(&ip))
+        {
+            identity.release_name(&admin).await?;
+        }
         further.push(network.start(number, name, &invitation).await?);
     }
     Ok(further)

@@ -25,10 +25,9 @@ use crate::gateway::{self, GatewayFlags};
 use crate::kubeconfig::{self, Person};
 use crate::process::{Drain, Fatal, say};
 use crate::ranges::Ranges;
-use crate::token::JoinToken;
 use crate::virtual_ip::Holder;
 use crate::{
-    admission, backend, cluster, etcd, lifecycle, notify, paths, rings, server_token, sites,
+    admission, backend, cluster, etcd, lifecycle, notify, paths, rings, server_token, sites, token,
     upgrade,
 };
 
@@ -56,7 +55,6 @@ pub(crate) struct ControlPlane {
     pub(crate) detected_address: Option<IpAddr>,
     /// Where people find the control plane: kubeconfigs name it.
     pub(crate) endpoint: String,
-    pub(crate) token: JoinToken,
     pub(crate) cluster_cidrs: Vec<Cidr>,
     tasks: JoinSet<()>,
     /// Changes when the state has gone back to an earlier one.
@@ -116,12 +114,10 @@ impl ControlPlane {
         }
         tasks.spawn(server.clone().check_api_services(drain.clone()));
         tasks.spawn(server.clone().keep_flow_control(drain.clone()));
-        let token =
-            JoinToken::load_or_create(&paths::token(&flags.data_dir), authority.certificate())?;
-        server.create(&token.secret()).await;
+        let (client, ca) = (client_of(server.clone()), authority.certificate());
+        token::ensure_default(&client, &paths::token(&flags.data_dir), ca).await?;
         if server.store().group().is_some() {
-            let ca = authority.certificate();
-            server_token::offer(&server, &flags.data_dir, ca, joined.known_urls()).await?;
+            server_token::offer(&client, &flags.data_dir, ca, joined.known_urls()).await?;
         }
         let kubeconfig = paths::kubeconfig(&flags.data_dir);
         kubeconfig::hand_out_changes(&flags.data_dir, || certificates.write_kubeconfigs())?;
@@ -137,7 +133,6 @@ impl ControlPlane {
             kubeconfig,
             url,
             endpoint,
-            token,
             cluster_cidrs: ranges.pods,
             tasks,
             went_back,
@@ -232,7 +227,7 @@ fn facts(ranges: &Ranges, beside: &Beside) -> Facts {
 }
 
 /// The server as its own client.
-fn client_of(server: Arc<Server>) -> Client {
+pub(crate) fn client_of(server: Arc<Server>) -> Client {
     let user = User::new("system:apiserver", &["system:masters"]);
     server.client(user).named("kube-apiserver")
 }

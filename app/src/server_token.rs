@@ -10,26 +10,21 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Component, Path};
-use std::sync::Arc;
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use knarr_api::{ObjectKey, Reason, Resource};
-use knarr_apiserver::Server;
 use knarr_client::Client;
 use knarr_pki::Kubeconfig;
-use knarr_registry::User;
 use serde_json::{Value, json};
 
 use crate::paths;
 use crate::process::Fatal;
-use crate::token::JoinToken;
+use crate::token::{self, Details, JoinToken, NAMESPACE, Role, SECRETS, TokenSource};
 
-const NAMESPACE: &str = "kube-system";
 /// Whoever has a server token is in this group.
-const GROUP: &str = "system:bootstrappers:knarr:servers";
-const SECRETS: Resource = Resource::new("v1", "secrets");
+pub(crate) const GROUP: &str = "system:bootstrappers:knarr:servers";
 const ROLES: Resource = Resource::new("rbac.authorization.k8s.io/v1", "roles");
 const BINDINGS: Resource = Resource::new("rbac.authorization.k8s.io/v1", "rolebindings");
 /// Where each server that starts writes the URLs of the members that it knows.
@@ -40,7 +35,7 @@ const PEERS: &str = "peers/";
 /// A server token in its parts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ServerToken {
-    join: JoinToken,
+    pub(crate) join: JoinToken,
     key: [u8; 32],
 }
 
@@ -68,7 +63,7 @@ impl ServerToken {
     pub(crate) fn parse(text: &str) -> Result<Self, Fatal> {
         let bad = || {
             let what = "give the content of DATA_DIR/server-token of a server in the group";
-            Fatal(format!("--token: this is no server token: {what}"))
+            Fatal(format!("this is no server token: {what}"))
         };
         let (join, hex) = text.trim().rsplit_once("::").ok_or_else(bad)?;
         let digit = |at: usize| u8::from_str_radix(hex.get(at..at + 2)?, 16).ok();
@@ -77,22 +72,41 @@ impl ServerToken {
         Ok(Self { join: JoinToken::parse(join).map_err(|_| bad())?, key })
     }
 
-    /// The token of a data directory, made at the first start.
-    fn load_or_create(path: &Path, ca: &str) -> Result<Self, Fatal> {
-        if let Some(token) = crate::token::load(path, Self::parse)? {
-            return Ok(token);
-        }
+    /// Makes a token, and stores the keys of `data` for it.
+    pub(crate) async fn create(
+        client: &Client,
+        data: &Path,
+        ca: &str,
+        details: &Details,
+    ) -> Result<Self, Fatal> {
         let mut key = [0; 32];
         getrandom::fill(&mut key).map_err(|error| Fatal(format!("no randomness: {error}")))?;
-        let token = Self { join: JoinToken::new(ca)?, key };
-        knarr_pki::write_private(path, format!("{token}\n").as_bytes())?;
+        let token = Self { join: JoinToken::create(client, ca, Role::Server, details).await?, key };
+        token.store_keys(client, data).await?;
         Ok(token)
     }
 
-    /// Names the objects of this token.
-    fn name(&self) -> String {
-        let id = self.join.bootstrap.split('.').next().unwrap_or_default();
-        format!("knarr-server-{id}")
+    /// Stores the `pki` directory, encrypted, where holders of server tokens may read it.
+    async fn store_keys(&self, client: &Client, data: &Path) -> Result<(), Fatal> {
+        let mut files = Files::new();
+        read_all(&paths::pki(data), "", &mut files)?;
+        let name = object_name(self.join.id());
+        let meta = json!({"name": name, "namespace": NAMESPACE});
+        let keys = json!({"apiVersion": "v1", "kind": "Secret", "metadata": meta, "type": "Opaque",
+            "data": {"pki": self.seal(&serde_json::to_vec(&files)?)?}});
+        let rule = json!({"apiGroups": [""], "resources": ["secrets"], "verbs": ["get"],
+            "resourceNames": [name, MEMBERS]});
+        let role = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "Role",
+            "metadata": meta, "rules": [rule]});
+        let group =
+            json!({"apiGroup": "rbac.authorization.k8s.io", "kind": "Group", "name": GROUP});
+        let to = json!({"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": name});
+        let binding = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "RoleBinding",
+            "metadata": meta, "subjects": [group], "roleRef": to});
+        for (resource, object) in [(SECRETS, keys), (ROLES, role), (BINDINGS, binding)] {
+            put(client, resource, &object).await?;
+        }
+        Ok(())
     }
 
     fn seal(&self, text: &[u8]) -> Result<String, Fatal> {
@@ -114,43 +128,40 @@ impl ServerToken {
     }
 }
 
-/// Lets whoever has this server's token join, with all that is in its `pki` folder. `members` are
-/// the URLs of the store's group.
+/// Names the objects that hold a token's keys.
+fn object_name(id: &str) -> String {
+    format!("knarr-server-{id}")
+}
+
+/// Deletes what [`ServerToken::store_keys`] wrote.
+pub(crate) async fn delete_keys(client: &Client, id: &str) -> Result<(), Fatal> {
+    for resource in [SECRETS, BINDINGS, ROLES] {
+        token::delete(client, resource, &ObjectKey::new(NAMESPACE, object_name(id))).await?;
+    }
+    Ok(())
+}
+
+/// Lets servers join with this server's default token, which is made at the first start and after
+/// it was revoked. `members` are the URLs of the store's group.
 pub(crate) async fn offer(
-    server: &Arc<Server>,
+    client: &Client,
     data: &Path,
     ca: &str,
     members: Vec<Vec<String>>,
 ) -> Result<(), Fatal> {
-    let token = ServerToken::load_or_create(&paths::server_token(data), ca)?;
-    let mut files = Files::new();
-    read_all(&paths::pki(data), "", &mut files)?;
-    let text = serde_json::to_vec(&files)?;
-    let (name, mut secret) = (token.name(), token.join.secret());
-    secret["stringData"]["auth-extra-groups"] = GROUP.into();
-    secret["stringData"]["description"] = "joins servers".into();
-    let meta = json!({"name": name, "namespace": NAMESPACE});
-    let kept = json!({"apiVersion": "v1", "kind": "Secret", "metadata": meta, "type": "Opaque",
-        "data": {"pki": token.seal(&text)?}});
     let known = json!({"apiVersion": "v1", "kind": "Secret", "type": "Opaque",
         "metadata": {"name": MEMBERS, "namespace": NAMESPACE},
         "stringData": {"members": serde_json::to_string(&members)?}});
-    let rule = json!({"apiGroups": [""], "resources": ["secrets"], "verbs": ["get"],
-        "resourceNames": [name, MEMBERS]});
-    let role = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "Role",
-        "metadata": meta, "rules": [rule]});
-    let group = json!({"apiGroup": "rbac.authorization.k8s.io", "kind": "Group", "name": GROUP});
-    let to = json!({"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": name});
-    let binding = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "RoleBinding",
-        "metadata": meta, "subjects": [group], "roleRef": to});
-    let user = User::new("system:apiserver", &["system:masters"]);
-    let client = server.clone().client(user).named("kube-apiserver");
-    for (resource, object) in
-        [(SECRETS, secret), (SECRETS, kept), (SECRETS, known), (ROLES, role), (BINDINGS, binding)]
-    {
-        put(&client, resource, &object).await?;
+    put(client, SECRETS, &known).await?;
+    let file = paths::server_token(data);
+    if let Some(token) = token::load(&file, ServerToken::parse)? {
+        if !token.join.is_revoked(client, &file).await {
+            return token.store_keys(client, data).await;
+        }
+        delete_keys(client, token.join.id()).await?;
     }
-    Ok(())
+    let token = ServerToken::create(client, data, ca, &Details::of_default_token()).await?;
+    Ok(knarr_pki::write_private(&file, format!("{token}\n").as_bytes())?)
 }
 
 async fn put(client: &Client, resource: Resource, object: &Value) -> Result<(), Fatal> {
@@ -181,11 +192,14 @@ fn read_all(dir: &Path, name: &str, files: &mut Files) -> io::Result<()> {
 /// Gets what a new server needs from one that is there; the URLs of the store's members.
 pub(crate) async fn join(
     servers: &[String],
-    token: &str,
+    token: &TokenSource,
     data: &Path,
     wanted: Wanted,
 ) -> Result<Vec<Vec<String>>, Fatal> {
-    let (token, mut told) = (ServerToken::parse(token)?, Vec::new());
+    let missing = "--join needs a server token: copy DATA_DIR/server-token of a server in the \
+                   group to a file and pass --token-file";
+    let token = token.read()?.ok_or_else(|| Fatal(missing.to_owned()))?;
+    let (token, mut told) = (ServerToken::parse(&token)?, Vec::new());
     for server in servers {
         match fetch(server, &token).await {
             Ok((files, members)) => {
@@ -210,10 +224,14 @@ async fn fetch(server: &str, token: &ServerToken) -> Result<(Files, Vec<Vec<Stri
     };
     let client = Client::connect(&config)?;
     let read = async |name: &str, entry: &str| {
-        let secret = client.get(SECRETS, &ObjectKey::new(NAMESPACE, name)).await?;
+        let secret = client.get(SECRETS, &ObjectKey::new(NAMESPACE, name)).await;
+        let secret = secret.map_err(|error| match error.is(Reason::Unauthorized) {
+            true => token.join.rejected(),
+            false => error.into(),
+        })?;
         Ok::<_, Fatal>(secret["data"][entry].as_str().unwrap_or_default().to_owned())
     };
-    let files = token.open(&read(&token.name(), "pki").await?);
+    let files = token.open(&read(&object_name(token.join.id()), "pki").await?);
     let files = files.ok_or_else(|| Fatal("its keys are of another token".to_owned()))?;
     let members = BASE64_STANDARD.decode(read(MEMBERS, "members").await?)?;
     Ok((serde_json::from_slice(&files)?, serde_json::from_slice(&members)?))

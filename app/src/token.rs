@@ -1,14 +1,78 @@
 //! Join tokens: `K10<hash of the CA>::<id>.<secret>`. The hash lets a node recognise the server,
 //! the rest is a bootstrap token by which the server recognises the node.
+//!
+//! A token is valid while its Secret exists. The Secret is written once, when the token is made, so
+//! deleting it revokes the token for good and on all servers.
+
+pub(crate) mod command;
 
 use std::fmt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use clap::ValueEnum;
+use jiff::Timestamp;
+use knarr_api::{ClientError, ObjectKey, Reason, Resource};
+use knarr_client::Client;
 use serde_json::{Value, json};
+use tracing::warn;
 
+use crate::agent::host_name;
 use crate::process::Fatal;
+use crate::server_token;
 
 const PREFIX: &str = "K10";
+pub(crate) const NAMESPACE: &str = "kube-system";
+pub(crate) const SECRETS: Resource = Resource::new("v1", "secrets");
+const SECRET_TYPE: &str = "bootstrap.kubernetes.io/token";
+
+/// What a token lets a machine join as.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Role {
+    /// A node.
+    Node,
+    /// A server, which gets the cluster's keys.
+    Server,
+}
+
+impl Role {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Node => "node",
+            Self::Server => "server",
+        }
+    }
+}
+
+/// What is recorded about a token.
+pub(crate) struct Details {
+    description: String,
+    expiration: Option<Timestamp>,
+}
+
+impl Details {
+    /// For a token in a server's data directory.
+    pub(crate) fn of_default_token() -> Self {
+        Self { description: format!("default token of {}", host_name()), expiration: None }
+    }
+}
+
+/// `--token` or `--token-file`. The file is read only when a token is needed, and again each time.
+#[derive(Clone, Debug)]
+pub(crate) struct TokenSource {
+    pub(crate) text: Option<String>,
+    pub(crate) file: Option<PathBuf>,
+}
+
+impl TokenSource {
+    /// Returns `None` if neither flag was given.
+    pub(crate) fn read(&self) -> Result<Option<String>, Fatal> {
+        let Some(file) = &self.file else { return Ok(self.text.clone()) };
+        let failed = |error| Fatal(format!("failed to read the token {}: {error}", file.display()));
+        std::fs::read_to_string(file).map(Some).map_err(failed)
+    }
+}
 
 /// A join token in its parts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,34 +98,115 @@ impl JoinToken {
         Ok(Self { ca_hash: ca_hash.to_owned(), bootstrap: bootstrap.to_owned() })
     }
 
-    /// One that nobody had before.
-    pub(crate) fn new(ca: &str) -> Result<Self, Fatal> {
-        let bootstrap = format!("{}.{}", random_word(6)?, random_word(16)?);
-        Ok(Self { ca_hash: knarr_pki::ca_hash(ca)?, bootstrap })
+    /// The public part, which names the token.
+    pub(crate) fn id(&self) -> &str {
+        self.parts().0
     }
 
-    /// The token of a data directory, made at the first start.
-    pub(crate) fn load_or_create(path: &Path, ca: &str) -> Result<Self, Fatal> {
-        if let Some(token) = load(path, Self::parse)? {
-            return Ok(token);
-        }
-        let token = Self::new(ca)?;
-        knarr_pki::write_private(path, format!("{token}\n").as_bytes())?;
+    fn parts(&self) -> (&str, &str) {
+        self.bootstrap.split_once('.').unwrap_or_default()
+    }
+
+    /// The error for a token that the API server answers with 401.
+    pub(crate) fn rejected(&self) -> Fatal {
+        let id = self.id();
+        Fatal(format!("the join token {id} is wrong, expired or revoked; see `knarr token list`"))
+    }
+
+    /// Makes a token and its Secret.
+    pub(crate) async fn create(
+        client: &Client,
+        ca: &str,
+        role: Role,
+        details: &Details,
+    ) -> Result<Self, Fatal> {
+        let bootstrap = format!("{}.{}", random_word(6)?, random_word(16)?);
+        let token = Self { ca_hash: knarr_pki::ca_hash(ca)?, bootstrap };
+        client.create(SECRETS, NAMESPACE, &token.secret(role, details)).await?;
         Ok(token)
     }
 
+    /// Whether the token from `file` has no Secret any more, and has to be replaced. If the Secret
+    /// cannot be read, the token is kept.
+    pub(crate) async fn is_revoked(&self, client: &Client, file: &Path) -> bool {
+        let (id, secret) = self.parts();
+        let is_revoked = match client.get(SECRETS, &secret_key(id)).await {
+            Ok(stored) => field(&stored, "token-secret").as_deref() != Some(secret),
+            Err(error) if error.is(Reason::NotFound) => true,
+            Err(error) => {
+                warn!(id, %error, "failed to check whether the join token is valid");
+                false
+            }
+        };
+        if is_revoked {
+            warn!(id, file = %file.display(), "the join token is revoked; writing a new one");
+        }
+        is_revoked
+    }
+
     /// The Secret by which the API server knows it.
-    pub(crate) fn secret(&self) -> Value {
-        let (id, secret) = self.bootstrap.split_once('.').unwrap_or((&self.bootstrap, ""));
+    fn secret(&self, role: Role, details: &Details) -> Value {
+        let (id, secret) = self.parts();
+        let expiration = details.expiration.map(|at| format!("{at:.0}"));
+        let fields = [
+            ("token-id", Some(id)),
+            ("token-secret", Some(secret)),
+            ("description", Some(&details.description)),
+            ("usage-bootstrap-authentication", Some("true")),
+            ("usage-bootstrap-signing", Some("true")),
+            ("expiration", expiration.as_deref()),
+            ("auth-extra-groups", (role == Role::Server).then_some(server_token::GROUP)),
+        ];
+        let encode = |(key, value): (_, Option<&str>)| Some((key, BASE64_STANDARD.encode(value?)));
         json!({
-            "apiVersion": "v1", "kind": "Secret", "type": "bootstrap.kubernetes.io/token",
-            "metadata": {"name": format!("bootstrap-token-{id}"), "namespace": "kube-system"},
-            "stringData": {
-                "token-id": id, "token-secret": secret, "description": "joins nodes",
-                "usage-bootstrap-authentication": "true", "usage-bootstrap-signing": "true",
-            },
+            "apiVersion": "v1", "kind": "Secret", "type": SECRET_TYPE,
+            "metadata": {"name": format!("bootstrap-token-{id}"), "namespace": NAMESPACE},
+            "data": fields.into_iter().filter_map(encode).collect::<Value>(),
         })
     }
+}
+
+/// Writes a server's default node token at the first start, and after it was revoked.
+pub(crate) async fn ensure_default(client: &Client, file: &Path, ca: &str) -> Result<(), Fatal> {
+    if let Some(token) = load(file, JoinToken::parse)?
+        && !token.is_revoked(client, file).await
+    {
+        return Ok(());
+    }
+    match JoinToken::create(client, ca, Role::Node, &Details::of_default_token()).await {
+        Ok(token) => knarr_pki::write_private(file, format!("{token}\n").as_bytes())?,
+        // The API must come up, for example to free space or to repair a webhook.
+        Err(error) => warn!(%error, "failed to create the join token; run `knarr token rotate`"),
+    }
+    Ok(())
+}
+
+/// Deletes a token's Secret and, of a server token, its copy of the keys. Returns whether the token
+/// existed.
+pub(crate) async fn revoke(client: &Client, id: &str) -> Result<bool, Fatal> {
+    let existed = delete(client, SECRETS, &secret_key(id)).await?;
+    server_token::delete_keys(client, id).await?;
+    Ok(existed)
+}
+
+/// Returns whether the object existed.
+pub(crate) async fn delete(
+    client: &Client,
+    resource: Resource,
+    key: &ObjectKey,
+) -> Result<bool, ClientError> {
+    match client.delete(resource, key, &json!({})).await {
+        Err(error) if error.is(Reason::NotFound) => Ok(false),
+        result => result.map(|_| true),
+    }
+}
+
+fn secret_key(id: &str) -> ObjectKey {
+    ObjectKey::new(NAMESPACE, format!("bootstrap-token-{id}"))
+}
+
+fn field(secret: &Value, key: &str) -> Option<String> {
+    String::from_utf8(BASE64_STANDARD.decode(secret["data"][key].as_str()?).ok()?).ok()
 }
 
 fn random_word(length: usize) -> Result<String, Fatal> {
@@ -96,7 +241,7 @@ mod tests {
         let path = dir.path().join("token");
         for content in [&b""[..], b"\xff"] {
             std::fs::write(&path, content).expect("written");
-            let Err(Fatal(why)) = JoinToken::load_or_create(&path, "") else { panic!("accepted") };
+            let Err(Fatal(why)) = load(&path, JoinToken::parse) else { panic!("accepted") };
             assert!(why.contains(&*path.to_string_lossy()) && why.contains("delete it"), "{why}");
             assert_eq!(std::fs::read(&path).expect("read"), content);
         }

@@ -1,20 +1,23 @@
 //! `knarr up`: a cluster on one machine, control plane and first node in one process. Every node
 //! joins over TLS like any other.
 
-use std::time::Instant;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
+use knarr_api::node_key;
 use tracing::warn;
 
 use crate::address::{Follow, default_source};
-use crate::agent::Joining;
+use crate::agent::{self, Identity, Joining};
 use crate::check::host;
 use crate::flags::UpFlags;
 use crate::nodes::NodeNetwork;
 use crate::paths::NodePaths;
 use crate::process::{Drain, Fatal, say};
 use crate::readiness::Readiness;
-use crate::server::{Beside, ControlPlane};
+use crate::server::{Beside, ControlPlane, client_of};
 use crate::servers::Servers;
+use crate::token::TokenSource;
 use crate::{detach, journal, lifecycle, log_file, nodes, notify, paths, servers, shutdown};
 
 /// Runs control plane and nodes until told to stop.
@@ -38,16 +41,16 @@ pub(crate) async fn run(mut flags: UpFlags, drain: Drain) -> Result<(), Fatal> {
     plane.start_rings(&flags.server, &drain);
     plane.start_gateway(&flags.server.gateway, &flags.node.node_ip, &drain);
     say(if flags.nodes == 1 { "Starting the node …" } else { "Starting the nodes …" });
+    let state = NodePaths::new(&flags.node.root_dir).state;
     let joining = Joining {
         flags: flags.node.clone(),
         credential_providers,
         cluster_cidrs: Vec::new(),
-        server: plane.local_url.clone(),
-        ca: plane.authority.certificate().to_owned(),
-        token: plane.token.clone(),
+        identity: local_identity(&flags, &plane, agent::node_name(&flags.node, &state)?, state),
         check_interval: flags.server.certificate_check_interval,
         stop_pods: stop_pods.clone(),
     };
+    wait_for_name(&flags, &plane, &joining.identity, drain.clone()).await?;
     let node = joining.prepare().await?;
     if plane.server.store().group().is_none() {
         let detected = plane.detected_address.into_iter().chain(joining.detected_addresses(&node));
@@ -86,6 +89,46 @@ pub(crate) async fn run(mut flags: UpFlags, drain: Drain) -> Result<(), Fatal> {
     plane.finish().await;
     servers.end()?;
     say("Stopped. Containers keep running; `knarr up` takes them over again.");
+    Ok(())
+}
+
+/// The identity of a node on the control plane's machine.
+pub(crate) fn local_identity(
+    flags: &UpFlags,
+    plane: &ControlPlane,
+    name: String,
+    state: PathBuf,
+) -> Identity {
+    let token = TokenSource { text: None, file: Some(paths::token(&flags.server.data_dir)) };
+    let (server, ca) = (plane.local_url.clone(), plane.authority.certificate().to_owned());
+    Identity { name, state, server, ca, token }
+}
+
+/// Waits while the node's name belongs to another machine. Exiting instead would take away the API
+/// that is needed to delete the Node. The only server takes its own Node back, as after a restore.
+async fn wait_for_name(
+    flags: &UpFlags,
+    plane: &ControlPlane,
+    identity: &Identity,
+    mut drain: Drain,
+) -> Result<(), Fatal> {
+    let (admin, store) = (client_of(plane.server.clone()), plane.server.store());
+    let is_only = match store.group() {
+        Some(group) => flags.servers > 1 || group.borrow().members.len() == 1,
+        None => !store.is_shared(),
+    };
+    while let Some(node) = identity.foreign_node(&admin).await? {
+        let labels = &node["metadata"]["labels"];
+        if is_only && labels.get("node-role.kubernetes.io/control-plane").is_some() {
+            return identity.release_name(&admin).await;
+        }
+        let taken = node_key::name_taken(&identity.name);
+        warn!("the API is served, but the node is waiting: {taken}");
+        tokio::select! {
+            () = tokio::time::sleep(Duration::from_secs(5)) => {}
+            _ = drain.wait_for(|drain| *drain) => return Err(Fatal(taken)),
+        }
+    }
     Ok(())
 }
 

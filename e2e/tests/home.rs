@@ -342,12 +342,12 @@ fn certificates_near_their_end_are_renewed_while_everything_runs() {
         let check = machine.knarr("certificate check @data @root");
         assert!(check.status.success() || check.err.contains("less than 30 days"), "{check}");
         up.until_output("certificates were renewed", 1);
-        up.until_output("node registered", 2);
+        up.until_output("the node's certificates are renewed", 1);
         assert_ne!(serial(), before);
         machine.knarr("certificate check @data @root").success();
         assert_eq!(machine.kubectl("exec pod -- echo here"), "here\n");
         let after = machine.value("pod/pod", ".status.containerStatuses[0].containerID");
-        assert_eq!(after, id, "the container was taken over");
+        assert_eq!(after, id, "the container runs on");
     });
 }
 
@@ -372,6 +372,6 @@ fn a_node_waits_for_new_certificates_while_no_server_is_there() {
         node.line("that it waits", |line| line.contains("certificates are not renewed yet"));
         let _server = serve();
         node.line("the node's next", |line| line.contains("certificates are renewed"));
-        node.line("that it is back", |line| line.contains("node registered"));
+        machine.kubectl("get --raw /api/v1/nodes/n/proxy/healthz");
     });
 }

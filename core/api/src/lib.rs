@@ -14,6 +14,7 @@ pub mod ip;
 pub mod ip_pool;
 pub mod names;
 pub mod network_policy;
+pub mod node_key;
 pub mod pkcs10;
 pub mod placement;
 pub mod quantity;

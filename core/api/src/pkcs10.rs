@@ -12,6 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 
 const SEQUENCE: u8 = 0x30;
 const SET: u8 = 0x31;
+const BITS: u8 = 0x03;
 const OCTETS: u8 = 0x04;
 const OID: u8 = 0x06;
 const ATTRIBUTES: u8 = 0xA0;
@@ -20,13 +21,15 @@ const ORGANIZATION: &[u8] = &[0x55, 0x04, 0x0A];
 const EXTENSION_REQUEST: &[u8] = &[0x2A, 0x86, 0x48, 0x86, 0xF7, 0x0D, 0x01, 0x09, 0x0E];
 const ALTERNATIVE_NAMES: &[u8] = &[0x55, 0x1D, 0x11];
 
-/// The subject and the alternative names of a request.
+/// The subject, the key and the alternative names of a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Request {
     /// CN; the last one when there are several.
     pub common_name: String,
     /// O, in order.
     pub organizations: Vec<String>,
+    /// The bits of `subjectPublicKey`; empty if they are malformed.
+    pub public_key: Vec<u8>,
     /// The DNS names that it wants.
     pub dns_names: Vec<String>,
     /// The IP addresses.
@@ -53,7 +56,7 @@ impl Request {
         info.take(0x02)?;
         let mut request = Self::default();
         request.read_subject(info.take(SEQUENCE)?)?;
-        info.take(SEQUENCE)?;
+        request.public_key = public_key(info.take(SEQUENCE)?).unwrap_or_default().into();
         if let Some((ATTRIBUTES, attributes)) = info.next() {
             request.read_attributes(attributes)?;
         }
@@ -122,6 +125,13 @@ impl Request {
         }
         Some(())
     }
+}
+
+/// The key of a `SubjectPublicKeyInfo`, after the byte that counts unused bits.
+fn public_key(info: &[u8]) -> Option<&[u8]> {
+    let mut info = Der(info);
+    info.take(SEQUENCE)?;
+    info.take(BITS)?.strip_prefix(&[0])
 }
 
 /// Four or sixteen bytes.

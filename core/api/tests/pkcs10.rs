@@ -25,6 +25,7 @@ fn subject_and_names_are_read() {
     let request = Request::from_pem(SERVING).unwrap();
     assert_eq!(request.common_name, "system:node:n1");
     assert_eq!(request.organizations, ["system:nodes"]);
+    assert_eq!((request.public_key.len(), &request.public_key[..3]), (65, &[4, 0x90, 0xcc][..]));
     assert_eq!(request.dns_names, ["n1"]);
     assert_eq!(request.addresses, [std::net::Ipv4Addr::new(10, 0, 0, 1)]);
     assert_eq!((request.emails, request.other_names), (0, 0));

@@ -155,7 +155,9 @@ fn bootstrap_token(world: &World, token: &str) -> Result<User, Status> {
     let object = object.ok_or_else(unauthorized)?;
     let data = |key: &str| secret_data(&object, key).unwrap_or_default();
     let same = data("token-secret").as_bytes().ct_eq(secret.as_bytes());
-    let expired = data("expiration").parse::<jiff::Timestamp>().is_ok_and(|at| at <= world.now);
+    // As upstream, an expiration that cannot be parsed counts as expired.
+    let end = data("expiration");
+    let expired = !end.is_empty() && !end.parse::<Timestamp>().is_ok_and(|at| at > world.now);
     let usable = text(&object, "/type") == "bootstrap.kubernetes.io/token"
         && data("usage-bootstrap-authentication") == "true"
         && text(&object, "/metadata/deletionTimestamp").is_empty();
@@ -304,12 +306,13 @@ mod tests {
     fn a_bootstrap_token_is_taken_only_whole_alive_and_for_this_use() {
         let good = "abcdef.0123456789abcdef";
         type Change = fn(&mut Value);
-        let cases: [(&str, Change, bool); 6] = [
+        let cases: [(&str, Change, bool); 7] = [
             (good, |_| {}, true),
             ("abcdef.0123456789abcdee", |_| {}, false),
             ("abcdee.0123456789abcdef", |_| {}, false),
             (good, |data| data["expiration"] = "2025-12-31T23:59:59Z".into(), false),
             (good, |data| data["expiration"] = "2026-01-01T00:00:01Z".into(), true),
+            (good, |data| data["expiration"] = "tomorrow".into(), false),
             (good, |data| data["usage-bootstrap-authentication"] = "false".into(), false),
         ];
         for (token, change, expected) in cases {

@@ -12,7 +12,6 @@ use knarr_client::{Client, ClientError};
 use knarr_cri::{CgroupManager, CriError, ImageService, RuntimeService};
 use knarr_driver::{Scope, reflect};
 use knarr_oci::cri::{ContainerState, SecurityProfile, VersionResponse};
-use knarr_pki::Signed;
 use knarr_podlife::PodEndpoints;
 use knarr_podlife::config::Paths;
 use knarr_podlife::cpu_manager::CpuManagerConfig;
@@ -48,11 +47,11 @@ use crate::serve::Server;
 use crate::single_pod_volumes::SinglePodVolumes;
 use crate::static_pods::{MirrorPod, StaticPods};
 use crate::stats::Usage;
+use crate::{Certificates, cpus, node_shutdown};
 use crate::{
     PODS, cgroups, dra_health, eviction, image_gc, machine, pod_resources, report, serve,
     service_links, static_pods,
 };
-use crate::{cpus, node_shutdown};
 
 /// Watch items waiting for the agent.
 const MAX_ITEMS: usize = 256;
@@ -126,8 +125,10 @@ pub struct NodeConfig {
     pub port: u16,
     /// The cluster's CA, PEM: who may call the node's server.
     pub ca: String,
-    /// The node server's certificate.
-    pub serving: Signed,
+    /// The node's current certificates; new connections use renewed ones.
+    pub certificates: watch::Receiver<Certificates>,
+    /// The public key that binds the Node to this machine, see [`knarr_api::node_key`].
+    pub node_key: String,
     /// What the node reports as its version.
     pub version: String,
     /// Who is told of Pods' networks, and says when the containers of a new one may start.

@@ -16,21 +16,21 @@ use hyper_util::rt::TokioIo;
 use knarr_api::names::node_server_name;
 use knarr_client::Client;
 use knarr_driver::{Scope, reflect};
-use knarr_pki::{Kubeconfig, PkiError, Trust};
+use knarr_pki::Trust;
 use knarr_podlife::image_peers::{ImagePeer, ImagePeers as Nodes, proof};
 use knarr_reconcile::Change;
 use rustls::pki_types::ServerName;
 use serde_json::Value;
 use tokio::net::TcpStream;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsConnector;
 use tracing::debug;
 
-use crate::NODES;
 use crate::agent::{Node, blocking};
 use crate::serve::{Answer, answer};
 use crate::system_logs::content;
+use crate::{Certificates, NODES};
 
 /// Where a node's server has them.
 pub(crate) const PATH: &str = "/images/blobs/";
@@ -46,7 +46,8 @@ const MAX_ITEMS: usize = 256;
 /// The other nodes, as one that pulls asks them.
 pub struct ImagePeers {
     name: String,
-    tls: TlsConnector,
+    ca: String,
+    certificates: watch::Receiver<Certificates>,
     nodes: Arc<Mutex<Nodes>>,
     /// Since when nodes are not asked.
     blamed: Mutex<BTreeMap<String, Instant>>,
@@ -63,12 +64,12 @@ fn read(object: &Bytes) -> Value {
 
 impl ImagePeers {
     /// Begins to learn which images other nodes have.
-    ///
-    /// # Errors
-    /// The node's certificate cannot be used.
-    pub fn start(name: &str, identity: &Kubeconfig, client: Client) -> Result<Self, PkiError> {
-        let trust = Trust::Nodes(&identity.ca);
-        let tls = knarr_pki::client_config(trust, identity.client.as_ref())?;
+    pub fn start(
+        name: &str,
+        ca: &str,
+        certificates: watch::Receiver<Certificates>,
+        client: Client,
+    ) -> Self {
         let nodes = Arc::<Mutex<Nodes>>::default();
         let (send, mut items) = mpsc::channel(MAX_ITEMS);
         let (known, mut watch) = (nodes.clone(), JoinSet::new());
@@ -84,8 +85,8 @@ impl ImagePeers {
                 }
             }
         });
-        let (name, tls) = (name.to_owned(), TlsConnector::from(tls));
-        Ok(Self { name, tls, nodes, blamed: Mutex::default(), _watch: watch })
+        let (name, ca) = (name.to_owned(), ca.to_owned());
+        Self { name, ca, certificates, nodes, blamed: Mutex::default(), _watch: watch }
     }
 
     /// A layer of an image (`registry/repository@digest`) from a node that says it has that: the
@@ -126,7 +127,9 @@ impl ImagePeers {
     ) -> Result<Option<UnsyncBoxBody<Bytes, hyper::Error>>, Box<dyn Error + Send + Sync>> {
         let name = ServerName::try_from(node_server_name(&peer.name))?;
         let stream = TcpStream::connect((peer.address.as_str(), peer.port)).await?;
-        let stream = self.tls.connect(name, stream).await?;
+        let own = self.certificates.borrow().client.clone();
+        let tls = knarr_pki::client_config(Trust::Nodes(&self.ca), Some(&own))?;
+        let stream = TlsConnector::from(tls).connect(name, stream).await?;
         let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
         tokio::spawn(connection);
         let target = format!("{PATH}{}", proof(digest, &self.name));

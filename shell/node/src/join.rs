@@ -5,21 +5,21 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use knarr_api::ObjectKey;
 use knarr_api::names::node_server_name;
-use knarr_client::{Client, ClientError, StreamItem};
+use knarr_api::{ObjectKey, Reason, Status, node_key};
+use knarr_client::{Client, ClientError, PatchType, StreamItem};
 use knarr_pki::{Identity, Kubeconfig, PkiError, Signed};
 use serde_json::{Value, json};
 use tracing::info;
 
-use crate::{REQUESTS, now};
+use crate::{NODES, REQUESTS, now};
 
 const CLIENT_SIGNER: &str = "kubernetes.io/kube-apiserver-client-kubelet";
 const SERVING_SIGNER: &str = "kubernetes.io/kubelet-serving";
 /// Somebody has to approve; in a cluster of ours a controller does, at once.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// Why a node could not join.
+/// Why a node got no certificates.
 #[derive(Debug)]
 pub enum JoinError {
     /// Keys could not be made or used.
@@ -36,57 +36,97 @@ impl fmt::Display for JoinError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Pki(error) => error.fmt(f),
-            Self::Api(error) => write!(f, "joining the cluster: {error}"),
-            Self::NotSigned(why) => write!(f, "joining the cluster: {why}"),
+            Self::Api(error) => write!(f, "requesting the node's certificates: {error}"),
+            Self::NotSigned(why) => write!(f, "requesting the node's certificates: {why}"),
         }
     }
 }
 
-/// Joins a cluster: the node's client kubeconfig, and the certificate of its own server.
+/// A node's certificates.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Certificates {
+    /// For the API server and other nodes.
+    pub client: Signed,
+    /// For the node's own server.
+    pub serving: Signed,
+}
+
+/// Gets a node's first certificates with the bootstrap token in `bootstrap`. The client certificate
+/// is for `node_key` (PEM), which is how the API server recognises a machine that joins again.
 ///
 /// # Errors
 /// [`JoinError`].
 pub async fn join(
-    server: &str,
-    ca: &str,
-    token: &str,
+    bootstrap: &Kubeconfig,
     name: &str,
-) -> Result<(Kubeconfig, Signed), JoinError> {
-    let mut config = Kubeconfig {
-        server: server.to_owned(),
-        ca: ca.to_owned(),
-        client: None,
-        token: Some(token.to_owned()),
-        namespace: String::new(),
-    };
+    node_key: &str,
+) -> Result<Certificates, JoinError> {
+    request_both(bootstrap, name, node_key.to_owned()).await
+}
+
+/// Gets new keys and certificates with the client certificate in `current`, as a kubelet does.
+///
+/// # Errors
+/// [`JoinError`].
+pub async fn renew(current: &Kubeconfig, name: &str) -> Result<Certificates, JoinError> {
+    request_both(current, name, knarr_pki::new_key().map_err(JoinError::Pki)?).await
+}
+
+async fn request_both(
+    config: &Kubeconfig,
+    name: &str,
+    client_key: String,
+) -> Result<Certificates, JoinError> {
     let identity = Identity {
         name: format!("system:node:{name}"),
         groups: vec!["system:nodes".to_owned()],
         ..Identity::default()
     };
-    let bootstrap = Client::connect(&config).map_err(JoinError::Pki)?.named("kubelet");
-    let client = signed(&bootstrap, &identity, CLIENT_SIGNER, "client auth").await?;
-    config.client = Some(client);
-    config.token = None;
+    let first = Client::connect(config).map_err(JoinError::Pki)?.named("kubelet");
+    let client = signed(&first, &identity, client_key, CLIENT_SIGNER, "client auth").await?;
     info!(node = name, "the node has its client certificate");
-    let own = Client::connect(&config).map_err(JoinError::Pki)?.named("kubelet");
+    let config = Kubeconfig { client: Some(client.clone()), token: None, ..config.clone() };
+    let own = first.with_credentials(&config).map_err(JoinError::Pki)?;
     // API servers know a node by its name; for that alone nobody has to be asked.
     let identity = match name.parse() {
         Ok(address) => Identity { addresses: vec![address], ..identity },
         Err(_) => Identity { dns: vec![node_server_name(name)], ..identity },
     };
-    let serving = signed(&own, &identity, SERVING_SIGNER, "server auth").await?;
-    Ok((config, serving))
+    let key = knarr_pki::new_key().map_err(JoinError::Pki)?;
+    let serving = signed(&own, &identity, key, SERVING_SIGNER, "server auth").await?;
+    Ok(Certificates { client, serving })
 }
 
-/// A new key with a certificate that the cluster signed.
+/// Records the machine's key on an existing Node, unless that is bound to another machine.
+pub(crate) async fn claim_name(client: &Client, name: &str, key: &str) -> Result<(), ClientError> {
+    let object = ObjectKey::new("", name);
+    loop {
+        let node = client.get(NODES, &object).await?;
+        if node_key::is_bound_to_other(&node, key) {
+            let status = Status::new(Reason::Forbidden, node_key::name_taken(name));
+            return Err(ClientError::Refused(status));
+        }
+        if node_key::recorded(&node) == Some(key) {
+            return Ok(());
+        }
+        let patch = json!({"metadata": {"annotations": {node_key::ANNOTATION: key},
+            "resourceVersion": node["metadata"]["resourceVersion"]}});
+        match client.patch(NODES, &object, "", PatchType::Merge, &patch).await {
+            Err(error) if error.is(Reason::Conflict) => {}
+            result => return result.map(drop),
+        }
+    }
+}
+
+/// Has the cluster sign a certificate for a key.
 async fn signed(
     client: &Client,
     identity: &Identity,
+    key: String,
     signer: &str,
     usage: &str,
 ) -> Result<Signed, JoinError> {
-    let (key, request) = knarr_pki::new_request(identity).map_err(JoinError::Pki)?;
+    let request = knarr_pki::request_for_key(identity, &key).map_err(JoinError::Pki)?;
     let name = format!("node-csr-{:x}", now().as_nanosecond());
     let object = json!({
         "apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest",

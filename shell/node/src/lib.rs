@@ -58,7 +58,7 @@ pub use agent::{AgentError, Cri, ImageConfig, NodeConfig, run};
 pub use credential_providers::CredentialProviderConfig;
 pub use docker_config::node_credentials;
 pub use image_peers::ImagePeers;
-pub use join::{JoinError, join};
+pub use join::{Certificates, JoinError, join, renew};
 pub use knarr_podlife::cpu_manager::CpuManagerConfig;
 pub use knarr_podlife::eviction::Config as EvictionConfig;
 pub use knarr_podlife::image_gc::Policy as ImageGcPolicy;

@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use knarr_api::{ObjectKey, Reason};
+use knarr_api::{ObjectKey, Reason, node_key};
 use knarr_client::{Client, ClientError, PatchType};
 use knarr_cri::CriError;
 use knarr_driver::{Scope, reflect};
@@ -26,6 +26,7 @@ use tokio::sync::mpsc;
 use tracing::{debug, warn};
 
 use crate::agent::Node;
+use crate::join::claim_name;
 use crate::logs::watch_folder;
 use crate::{EVENTS, LEASES, NODES, csi, local_volumes, now, stamp};
 
@@ -159,11 +160,15 @@ pub(crate) async fn register(node: &Arc<Node>) -> Result<(), ClientError> {
     if !node.config.taints.is_empty() {
         spec["taints"] = node.config.taints.clone().into();
     }
+    let key = &node.config.node_key;
+    let annotations = json!({node_key::ANNOTATION: key});
     let object = json!({"apiVersion": "v1", "kind": "Node",
-        "metadata": {"name": name, "labels": labels}, "spec": spec});
+        "metadata": {"name": name, "labels": labels, "annotations": annotations}, "spec": spec});
     match node.client.create(NODES, "", &object).await {
         Ok(_) => {}
-        Err(error) if error.is(Reason::AlreadyExists) => {}
+        Err(error) if error.is(Reason::AlreadyExists) => {
+            claim_name(&node.client, name, key).await?
+        }
         Err(error) => return Err(error),
     }
     let live = update_node_status(node).await?;

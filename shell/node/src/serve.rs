@@ -69,11 +69,9 @@ pub(crate) fn typed(kind: &'static str, mut answer: Answer) -> Answer {
 
 /// Serves until `drain` says so.
 pub(crate) async fn serve(server: Server, listener: TcpListener, mut drain: watch::Receiver<bool>) {
-    let acceptor = match knarr_pki::server_config(
-        &server.node.config.serving,
-        knarr_pki::Clients::MayShow(&server.node.config.ca),
-    ) {
-        Ok(tls) => TlsAcceptor::from(tls),
+    let mut certificates = server.node.config.certificates.clone();
+    let mut acceptor = match tls_acceptor(&mut certificates, &server.node.config.ca) {
+        Ok(acceptor) => acceptor,
         Err(error) => return warn!(%error, "the node's server has no usable certificate"),
     };
     loop {
@@ -81,6 +79,12 @@ pub(crate) async fn serve(server: Server, listener: TcpListener, mut drain: watc
             accepted = listener.accept() => accepted,
             _ = drain.wait_for(|drain| *drain) => return,
         };
+        if certificates.has_changed().unwrap_or(false) {
+            match tls_acceptor(&mut certificates, &server.node.config.ca) {
+                Ok(renewed) => acceptor = renewed,
+                Err(error) => warn!(%error, "failed to load the renewed serving certificate"),
+            }
+        }
         match accepted {
             Ok((stream, _)) => {
                 drop(tokio::spawn(connection(server.clone(), stream, acceptor.clone())))
@@ -92,6 +96,14 @@ pub(crate) async fn serve(server: Server, listener: TcpListener, mut drain: watc
             }
         }
     }
+}
+
+fn tls_acceptor(
+    certificates: &mut watch::Receiver<crate::Certificates>,
+    ca: &str,
+) -> Result<TlsAcceptor, knarr_pki::PkiError> {
+    let serving = certificates.borrow_and_update().serving.clone();
+    knarr_pki::server_config(&serving, knarr_pki::Clients::MayShow(ca)).map(TlsAcceptor::from)
 }
 
 async fn connection(server: Server, stream: TcpStream, acceptor: TlsAcceptor) {

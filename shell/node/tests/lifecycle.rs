@@ -110,7 +110,8 @@ impl World {
             second_address: None,
             port: 0,
             ca: authority.certificate().to_owned(),
-            serving: authority.issue(&Default::default(), Usage::Server).unwrap(),
+            certificates: certificates(&authority),
+            node_key: "key".to_owned(),
             version: "v1".to_owned(),
         };
         std::fs::create_dir(&config.pods_dir).unwrap();
@@ -617,4 +618,10 @@ async fn a_pod_of_a_file_runs_as_long_as_that_is_there() {
     world.wait("web-node", |pod| pod.is_none()).await;
     let state = world.runtime.state();
     assert!(state.sandboxes.is_empty() && state.containers.is_empty(), "{:?}", state.calls);
+}
+
+fn certificates(authority: &Authority) -> tokio::sync::watch::Receiver<knarr_node::Certificates> {
+    let issue = |usage| authority.issue(&Default::default(), usage).unwrap();
+    let (client, serving) = (issue(Usage::Client), issue(Usage::Server));
+    tokio::sync::watch::channel(knarr_node::Certificates { client, serving }).1
 }

@@ -232,10 +232,33 @@ pub(crate) fn named_for_nodes() -> Result<String, PkiError> {
 /// # Errors
 /// When a name cannot stand in a certificate.
 pub fn new_request(identity: &Identity) -> Result<(String, String), PkiError> {
-    let key = KeyPair::generate()?;
-    let params = named_params(identity)?;
-    let request = params.serialize_request(&key)?.pem()?;
-    Ok((key.serialize_pem(), request))
+    let key = new_key()?;
+    let request = request_for_key(identity, &key)?;
+    Ok((key, request))
+}
+
+/// A new private key, PEM.
+///
+/// # Errors
+/// When there is no randomness.
+pub fn new_key() -> Result<String, PkiError> {
+    Ok(KeyPair::generate()?.serialize_pem())
+}
+
+/// The `subjectPublicKey` bits of a private key (PEM).
+///
+/// # Errors
+/// When the text holds no key.
+pub fn public_key(key: &str) -> Result<Vec<u8>, PkiError> {
+    Ok(KeyPair::from_pem(key)?.public_key_raw().to_vec())
+}
+
+/// A certificate request for an existing key, both PEM.
+///
+/// # Errors
+/// When the text holds no key, or a name cannot stand in a certificate.
+pub fn request_for_key(identity: &Identity, key: &str) -> Result<String, PkiError> {
+    Ok(named_params(identity)?.serialize_request(&KeyPair::from_pem(key)?)?.pem()?)
 }
 
 /// A CA is valid from 1970 on. Join tokens pin its certificate, so it could not be replaced if the

@@ -13,7 +13,9 @@ mod tls;
 mod validity;
 mod verifier;
 
-pub use authority::{Authority, Identity, PkiError, Signed, Usage, new_request};
+pub use authority::{
+    Authority, Identity, PkiError, Signed, Usage, new_key, new_request, public_key, request_for_key,
+};
 pub use kubeconfig::Kubeconfig;
 pub use pinned::{ca_hash, pinned_config};
 pub use tls::{Clients, Trust, certified_key, client_config, peer_identity, server_config};

@@ -9,7 +9,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api::storage::volume_claim;
-use knarr_api::{GroupResource, Status};
+use knarr_api::{GroupResource, Status, node_key};
 use serde_json::Value;
 
 use super::service_account::{MIRROR, is_mirror};
@@ -85,7 +85,7 @@ pub(super) fn admit(
     attributes: &Attributes<'_>,
     object: &mut Value,
 ) -> Result<(), Status> {
-    let Some(node) = node_of(attributes.user) else { return Ok(()) };
+    let Some(node) = node_of(attributes.user) else { return bootstrap(world, attributes, object) };
     if attributes.operation == Operation::Connect {
         return Ok(());
     }
@@ -94,6 +94,25 @@ pub(super) fn admit(
         Refusal::Forbidden(why) => attributes.forbidden(object, &why),
         Refusal::Other(status) => status,
     })
+}
+
+/// A join token gets no certificate for a Node that is bound to another machine's key.
+fn bootstrap(world: &World, attributes: &Attributes<'_>, object: &Value) -> Result<(), Status> {
+    let is_request = attributes.operation == Operation::Create
+        && attributes.target() == ("certificates.k8s.io", "certificatesigningrequests", "");
+    if !is_request || !attributes.user.in_group("system:bootstrappers") {
+        return Ok(());
+    }
+    // Validation refuses a request that cannot be parsed.
+    let request = super::certificate_request(text(object, "/spec/request")).unwrap_or_default();
+    let Some(name) = request.common_name.strip_prefix("system:node:") else { return Ok(()) };
+    let key = node_key::encode(&request.public_key);
+    match find(world, "nodes", "", name) {
+        Some(node) if node_key::is_bound_to_other(&node, &key) => {
+            Err(attributes.forbidden(object, &node_key::name_taken(name)))
+        }
+        _ => Ok(()),
+    }
 }
 
 impl Check<'_> {
