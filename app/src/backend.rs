@@ -15,7 +15,6 @@ use knarr_store::external::{ExternalConfig, Tls};
 use knarr_store::group::consensus::Role;
 use knarr_store::group::{GroupStatus, Owner, owner};
 use knarr_store::{Identity, OpenError, RealDisk, Store, StoreConfig, StoreError, SystemClock};
-use tokio::sync::watch;
 use tracing::warn;
 
 use crate::flags::{ServerFlags, duration};
@@ -141,14 +140,12 @@ fn duration_or_never(text: &str) -> Result<Duration, String> {
     if ["0", "0s"].contains(&text) { Ok(Duration::ZERO) } else { duration(text) }
 }
 
-/// Opens the store in the data directory, or connects to etcd. `went_back` is told whenever the
-/// state has gone back to an earlier one.
+/// Opens the store in the data directory, or connects to etcd.
 pub(crate) async fn open(
     ServerFlags { data_dir, backend: flags, keep, .. }: &ServerFlags,
     address: IpAddr,
-    went_back: watch::Sender<()>,
+    plane: Plane,
 ) -> Result<Joined, Fatal> {
-    let plane = Plane { encrypts: flags.encryption().is_some(), went_back };
     match flags.etcd_servers.is_empty() {
         true => open_log(data_dir, flags, keep, address, plane).await,
         false => Ok(Joined::alone(connect(flags).await?)),

@@ -1,10 +1,11 @@
-//! `knarr backup`: a control plane whole, in one file: its state, keys, token and configuration. It
-//! is made beside the running process, from what that has made durable.
-//!
-//! The file is a gzipped tar; its last entry has the sums of all others, so that one that is cut or
-//! damaged is refused before anything is written.
+//! `knarr backup`: a control plane whole, in one file: its state, keys, token and configuration,
+//! and optionally this machine's local volumes. It is made beside the running process, from what
+//! that has made durable.
 
-use std::collections::BTreeMap;
+pub(crate) mod encryption;
+pub(crate) mod format;
+pub(crate) mod volumes;
+
 use std::fs::{self, OpenOptions};
 use std::io::{self, BufWriter, Read, Write};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -12,32 +13,19 @@ use std::path::{Component, Path, PathBuf};
 
 use bytes::Bytes;
 use clap::Args;
-use flate2::Compression;
-use flate2::read::GzDecoder;
-use flate2::write::GzEncoder;
-use knarr_store::mvcc::{Mark, Revision};
+use knarr_store::mvcc::KeyRange;
 use knarr_store::{EtcdSnapshot, Past};
-use serde_json::{Value, json};
-use sha2::{Digest as _, Sha256};
-use tar::{Archive, Builder, Header};
 
+use self::encryption::{EncryptFlags, encrypted};
+use self::format::{CONFIGURATION, FILES, HISTORY, KEPT, Manifest, STATE, Volume, Writer};
+use self::volumes::Flaws;
 use crate::about::KUBERNETES;
 use crate::process::{Fatal, now};
 use crate::s3::{Object, S3Flags};
-use crate::{history, upgrade};
+use crate::{history, in_place, upgrade};
 
-/// The state, as `etcdctl snapshot save` would have it.
-pub(crate) const STATE: &str = "state.db";
-/// The sums of all other entries, by name.
-const SUMS: &str = "sums.json";
-/// Files of older history, as the store has them.
-const HISTORY: &str = "history";
-/// Files that the server's flags name, such as the keys of encryption at rest, by their paths.
-pub(crate) const FILES: &str = "files";
-/// What a control plane needs beside its state.
-pub(crate) const KEPT: [&str; 4] = ["pki", "token", "server-token", "last-start.json"];
-/// What the machine's administrator has written: the file, and the folder beside it.
-const CONFIGURATION: [&str; 2] = ["/etc/knarr/config.yaml", "/etc/knarr/config.yaml.d"];
+/// How many files are named in each warning.
+const MAX_NAMED: usize = 10;
 
 /// What to save, and where to.
 #[derive(Clone, Debug, Args)]
@@ -48,36 +36,27 @@ pub(crate) struct BackupFlags {
     /// Where the control plane keeps its state.
     #[arg(long, default_value = "/var/lib/knarr", value_name = "DIR")]
     data_dir: PathBuf,
+    /// The node's root, for volumes.
+    #[arg(long, default_value = "/", value_name = "DIR")]
+    root_dir: PathBuf,
     /// Save older history, too: `knarr restore --at` can go back to any moment that is known here.
     #[arg(long)]
     history: bool,
+    /// Also save this machine's local volumes. This is a file-by-file copy, not a snapshot: it is
+    /// consistent only if nothing writes to them meanwhile.
+    #[arg(long)]
+    volumes: bool,
+    /// Save only this machine's local volumes, as on a node without a control plane.
+    #[arg(long, conflicts_with = "history")]
+    volumes_only: bool,
+    #[command(flatten)]
+    encryption: EncryptFlags,
     #[command(flatten)]
     s3: S3Flags,
     /// The file to write, or s3://BUCKET/KEY, which must not be there yet; `-` is the standard
-    /// output. Who has it owns the cluster.
+    /// output. Unless it is encrypted, whoever can read it owns the cluster.
     #[arg(value_name = "FILE")]
     file: PathBuf,
-}
-
-/// A backup that is being written.
-struct Backup<W: Write> {
-    tar: Builder<GzEncoder<W>>,
-    sums: BTreeMap<String, String>,
-    at: u64,
-}
-
-/// Bytes that are summed as they are read.
-struct Summed<R> {
-    from: R,
-    sum: Sha256,
-}
-
-impl<R: Read> Read for Summed<R> {
-    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        let count = self.from.read(buf)?;
-        self.sum.update(&buf[..count]);
-        Ok(count)
-    }
 }
 
 /// The pieces of a snapshot, one after the other.
@@ -94,224 +73,173 @@ impl Read for Pieces {
     }
 }
 
-impl<W: Write> Backup<W> {
-    fn add(&mut self, name: &str, size: u64, from: impl Read) -> io::Result<()> {
-        let mut header = Header::new_gnu();
-        header.set_size(size);
-        header.set_mode(0o600);
-        header.set_mtime(self.at);
-        let mut from = Summed { from, sum: Sha256::new() };
-        self.tar.append_data(&mut header, name, &mut from)?;
-        self.sums.insert(name.to_owned(), hex(&from.sum.finalize()));
-        Ok(())
-    }
-
-    /// Adds the files of older history. One that goes meanwhile is too old to be kept.
-    fn add_history(&mut self, past: &Past) -> io::Result<()> {
-        for name in past.files() {
-            if let Some(bytes) = past.file(&name)? {
-                self.add(&format!("{HISTORY}/{name}"), bytes.len() as u64, &bytes[..])?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Adds a file that a flag names. A backup without it is better than none.
-    fn add_named(&mut self, file: &Path) -> io::Result<()> {
-        let lacks = |error| eprintln!("knarr: the backup LACKS {}: {error}", file.display());
-        let Ok(text) = fs::read(file).map_err(lacks) else { return Ok(()) };
-        let parts = file.components().filter(|part| matches!(part, Component::Normal(_)));
-        let name = Path::new(FILES).join(parts.collect::<PathBuf>());
-        self.add(&name.to_string_lossy(), text.len() as u64, &text[..])
-    }
-
-    /// Adds a file, or all below a folder; what is not there is left out.
-    fn add_all(&mut self, path: &Path, name: &str) -> io::Result<()> {
-        if path.is_dir() {
-            let mut entries: Vec<_> = fs::read_dir(path)?.collect::<io::Result<_>>()?;
-            entries.sort_by_key(fs::DirEntry::file_name);
-            return entries.iter().try_for_each(|entry| {
-                let below = format!("{name}/{}", entry.file_name().to_string_lossy());
-                self.add_all(&entry.path(), &below)
-            });
-        }
-        match fs::read(path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            text => text.and_then(|text| self.add(name, text.len() as u64, &text[..])),
-        }
-    }
-}
-
-fn hex(sum: &[u8]) -> String {
-    sum.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 /// Writes a backup.
 pub(crate) fn run(flags: &BackupFlags) -> Result<(), Fatal> {
-    let cannot = |error| Fatal(format!("cannot write {}: {error}", flags.file.display()));
-    if flags.file == Path::new("-") {
-        let out = BufWriter::new(io::stdout().lock());
-        return write(flags, out, cannot).map(drop);
+    let name = flags.file.display();
+    let encryptor = flags.encryption.encryptor()?;
+    let is_encrypted = encryptor.is_some();
+    let past = (!flags.volumes_only).then(|| history::past(&flags.data_dir)).transpose()?;
+    let volumes = find_volumes(flags)?;
+    let write = |out: &mut dyn Write| {
+        encrypted(encryptor, out, |out| write(flags, past.as_ref(), &volumes, out))
+    };
+    let is_stdout = flags.file == Path::new("-");
+    let written = match Object::named(&flags.file.to_string_lossy(), &flags.s3)? {
+        Some(object) => upload(object, write),
+        None if is_stdout => write(&mut BufWriter::new(io::stdout().lock())),
+        None => create(&flags.file, write),
+    };
+    let flaws = written.map_err(|error| Fatal(format!("cannot write {name}: {error}")))?;
+    if flags.volumes || flags.volumes_only {
+        warn_of_volumes(past.as_ref(), &volumes, &flaws)?;
     }
-    if let Some(object) = Object::named(&flags.file.to_string_lossy(), &flags.s3)? {
-        let revision = upload(flags, object, cannot)?;
-        tell(&flags.file, revision);
-        return Ok(());
+    let mut parts = Vec::new();
+    parts.extend(
+        past.map(|it| format!("revision {}, keys, token and configuration", it.newest().0)),
+    );
+    parts.push(match volumes.len() {
+        0 => "no volumes".to_owned(),
+        count => format!("local volumes: {count}"),
+    });
+    parts.push(match (is_encrypted, flags.volumes_only) {
+        (true, _) => "encrypted".to_owned(),
+        (false, true) => "not encrypted".to_owned(),
+        (false, false) => "not encrypted: who has it owns the cluster".to_owned(),
+    });
+    if !is_stdout {
+        println!("{name}: {}", parts.join("; "));
     }
-    let past = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&flags.file);
-    let file = past.map_err(cannot)?;
-    let written = write(flags, BufWriter::new(&file), cannot);
-    let written = written.and_then(|revision| file.sync_all().map_err(cannot).map(|()| revision));
-    match written {
-        Ok(revision) => tell(&flags.file, revision),
-        Err(_) => fs::remove_file(&flags.file).map_err(cannot)?,
-    }
-    written.map(drop)
+    Ok(())
 }
 
-fn tell(file: &Path, revision: u64) {
-    println!(
-        "{}: revision {revision}, keys, token and configuration; who has it owns the cluster",
-        file.display()
-    );
+fn find_volumes(flags: &BackupFlags) -> Result<Vec<Volume>, Fatal> {
+    if !flags.volumes && !flags.volumes_only {
+        return Ok(Vec::new());
+    }
+    let root = flags.root_dir.display();
+    let volumes = volumes::find(&flags.root_dir)
+        .map_err(|error| Fatal(format!("failed to list the volumes below {root}: {error}")))?;
+    let mut names = std::collections::BTreeSet::new();
+    match volumes.iter().find(|volume| !names.insert(&volume.name)) {
+        Some(twice) => Err(Fatal(format!("two nodes have a volume {}; move one", twice.name))),
+        None => Ok(volumes),
+    }
+}
+
+/// Says what consistency the volumes have, and what is missing of them.
+fn warn_of_volumes(past: Option<&Past>, saved: &[Volume], flaws: &Flaws) -> Result<(), Fatal> {
+    if !saved.is_empty() {
+        eprintln!(
+            "Volumes were copied file by file, not as a snapshot: a volume is consistent only if \
+             nothing wrote to it meanwhile."
+        );
+    }
+    let warn = |what: &str, lines: Vec<String>| {
+        if !lines.is_empty() {
+            let named = lines[..lines.len().min(MAX_NAMED)].join("\n  ");
+            eprintln!("knarr: {what} ({}):\n  {named}", lines.len());
+        }
+    };
+    let changed = flaws.changed.iter().map(|path| format!("{path:?}"));
+    warn("files changed while they were read, and may be torn", changed.collect());
+    let skipped = flaws.skipped.iter().map(|(path, why)| format!("{path:?}: {why}"));
+    warn("the backup LACKS files", skipped.collect());
+    let Some(past) = past else { return Ok(()) };
+    let objects = past.state(&KeyRange::prefix("/registry/persistentvolumes/"), past.newest())?;
+    let missing = objects.kvs.iter().filter_map(|kv| {
+        let name = String::from_utf8_lossy(kv.key.rsplit(|byte| *byte == b'/').next()?);
+        let place = in_place::effect::directory(&kv.value).map(|it| format!(" at {it}"));
+        let is_saved = saved.iter().any(|volume| volume.name == name);
+        (!is_saved).then(|| format!("{name}{}", place.unwrap_or_default()))
+    });
+    warn("the backup LACKS the data of PersistentVolumes", missing.collect());
+    Ok(())
+}
+
+/// Writes a file that is not there yet, and removes it after an error.
+fn create<T>(path: &Path, write: impl FnOnce(&mut dyn Write) -> io::Result<T>) -> io::Result<T> {
+    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+    let written = write(&mut BufWriter::new(&file)).and_then(|it| file.sync_all().map(|()| it));
+    if written.is_err() {
+        fs::remove_file(path)?;
+    }
+    written
 }
 
 /// Writes an object that is not there yet; nothing is there before it is whole.
-fn upload(
-    flags: &BackupFlags,
-    object: Object,
-    cannot: impl Fn(io::Error) -> Fatal + Copy,
-) -> Result<u64, Fatal> {
-    if object.exists().map_err(cannot)? {
-        return Err(cannot(io::ErrorKind::AlreadyExists.into()));
+fn upload<T>(object: Object, write: impl FnOnce(&mut dyn Write) -> io::Result<T>) -> io::Result<T> {
+    if object.exists()? {
+        return Err(io::ErrorKind::AlreadyExists.into());
     }
-    let mut upload = object.write().map_err(cannot)?;
-    let written = write(flags, &mut upload, cannot);
-    let written = written.and_then(|revision| upload.finish().map_err(cannot).map(|()| revision));
+    let mut upload = object.write()?;
+    let written = write(&mut upload).and_then(|it| upload.finish().map(|()| it));
     if written.is_err() {
         upload.abort();
     }
     written
 }
 
-/// Writes all of a data directory; the revision of its state.
 fn write(
     flags: &BackupFlags,
-    out: impl Write,
-    cannot: impl Fn(io::Error) -> Fatal + Copy,
-) -> Result<u64, Fatal> {
+    past: Option<&Past>,
+    volumes: &[Volume],
+    out: &mut dyn Write,
+) -> io::Result<Flaws> {
+    let mut writer = Writer::new(out, now().as_second().unsigned_abs());
+    let (mut manifest, mut flaws) = (Manifest::default(), Flaws::default());
+    if let Some(past) = past {
+        add_control_plane(&mut writer, flags, past)?;
+        manifest.revision = past.newest().0;
+        manifest.marks = past.marks().iter().map(|it| (it.revision.0, it.wall_ms)).collect();
+    }
+    volumes.iter().try_for_each(|volume| volumes::save(&mut writer, volume, &mut flaws))?;
+    (manifest.kubernetes, manifest.volumes) = (KUBERNETES.to_owned(), volumes.to_vec());
+    writer.finish(manifest)?;
+    Ok(flaws)
+}
+
+fn add_control_plane(writer: &mut Writer<'_>, flags: &BackupFlags, past: &Past) -> io::Result<()> {
     let data = &flags.data_dir;
-    let past = history::past(data)?;
-    let at = now().as_second().unsigned_abs();
-    let tar = Builder::new(GzEncoder::new(out, Compression::fast()));
-    let mut backup = Backup { tar, sums: BTreeMap::new(), at };
-    let revision = past.newest().0;
     let snapshot = match flags.history {
         true => past.etcd_snapshot_with_history(),
         false => past.etcd_snapshot(),
     };
-    let add = || {
-        backup.add(STATE, snapshot.size(), Pieces(snapshot, Bytes::new()))?;
-        KEPT.iter().try_for_each(|name| backup.add_all(&data.join(name), name))?;
-        for path in CONFIGURATION {
-            backup.add_all(Path::new(path), path.trim_start_matches('/'))?;
+    writer.add(STATE, snapshot.size(), Pieces(snapshot, Bytes::new()))?;
+    KEPT.iter().try_for_each(|name| add_all(writer, &data.join(name), name))?;
+    for path in CONFIGURATION {
+        add_all(writer, Path::new(path), path.trim_start_matches('/'))?;
+    }
+    upgrade::files(data).iter().try_for_each(|file| add_named(writer, file))?;
+    for name in past.files().iter().filter(|_| flags.history) {
+        // One that goes meanwhile is too old to be kept.
+        if let Some(bytes) = past.file(name)? {
+            writer.add(&format!("{HISTORY}/{name}"), bytes.len() as u64, &bytes[..])?;
         }
-        upgrade::files(data).iter().try_for_each(|file| backup.add_named(file))?;
-        if flags.history {
-            backup.add_history(&past)?;
-        }
-        let marks = past.marks().into_iter().map(|mark| (mark.revision.0, mark.wall_ms));
-        let told = json!({
-            "revision": revision,
-            "kubernetes": KUBERNETES,
-            "marks": marks.collect::<Vec<_>>(),
-            "sums": backup.sums,
+    }
+    Ok(())
+}
+
+/// Adds a file that a flag names. A backup without it is better than none.
+fn add_named(writer: &mut Writer<'_>, file: &Path) -> io::Result<()> {
+    let lacks = |error| eprintln!("knarr: the backup LACKS {}: {error}", file.display());
+    let Ok(text) = fs::read(file).map_err(lacks) else { return Ok(()) };
+    let parts = file.components().filter(|part| matches!(part, Component::Normal(_)));
+    let name = Path::new(FILES).join(parts.collect::<PathBuf>());
+    writer.add(&name.to_string_lossy(), text.len() as u64, &text[..])
+}
+
+/// Adds a file, or all below a folder; what is not there is left out.
+fn add_all(writer: &mut Writer<'_>, path: &Path, name: &str) -> io::Result<()> {
+    if path.is_dir() {
+        let mut entries: Vec<_> = fs::read_dir(path)?.collect::<io::Result<_>>()?;
+        entries.sort_by_key(fs::DirEntry::file_name);
+        return entries.iter().try_for_each(|entry| {
+            let below = format!("{name}/{}", entry.file_name().to_string_lossy());
+            add_all(writer, &entry.path(), &below)
         });
-        let told = told.to_string();
-        backup.add(SUMS, told.len() as u64, told.as_bytes())?;
-        backup.tar.into_inner()?.finish()?.flush()
-    };
-    add().map_err(cannot)?;
-    Ok(revision)
-}
-
-/// What a backup has.
-#[derive(Debug)]
-pub(crate) struct Content {
-    /// Files by name.
-    pub(crate) entries: BTreeMap<String, Vec<u8>>,
-    /// Files of older history.
-    pub(crate) history: Vec<(String, Vec<u8>)>,
-    /// When the revisions of the state were made.
-    pub(crate) marks: Vec<Mark>,
-}
-
-/// Reads a backup that is what was written.
-pub(crate) fn read(file: impl Read) -> io::Result<Content> {
-    let mut tar = Archive::new(GzDecoder::new(file));
-    let mut entries = BTreeMap::new();
-    for entry in tar.entries()? {
-        let mut entry = entry?;
-        let name = entry.path()?.to_string_lossy().into_owned();
-        let mut text = Vec::new();
-        entry.read_to_end(&mut text)?;
-        entries.insert(name, text);
     }
-    // What stands between the entries is in the sum at the end of the whole.
-    io::copy(&mut tar.into_inner(), &mut io::sink())?;
-    let told = entries.remove(SUMS).ok_or_else(|| io::Error::other("it is cut, or no backup"))?;
-    let told: Value = serde_json::from_slice(&told).map_err(io::Error::other)?;
-    let sums = entries.iter().map(|(name, text)| (name.clone(), hex(&Sha256::digest(text)).into()));
-    if told["sums"] != Value::Object(sums.collect()) {
-        return Err(io::Error::other("its sums are wrong: it is damaged"));
-    }
-    match entries.keys().find(|name| !belongs(Path::new(name))) {
-        Some(other) => Err(io::Error::other(format!("{other} belongs in no backup"))),
-        None => Ok(content(entries, &told["marks"])),
-    }
-}
-
-fn content(entries: BTreeMap<String, Vec<u8>>, marks: &Value) -> Content {
-    let is_past = |name: &str| name.strip_prefix(HISTORY)?.strip_prefix('/').map(str::to_owned);
-    let (mut others, mut history) = (BTreeMap::new(), Vec::new());
-    for (name, bytes) in entries {
-        match is_past(&name) {
-            Some(name) => history.push((name, bytes)),
-            None => _ = others.insert(name, bytes),
-        }
-    }
-    let mark = |mark: &Value| {
-        Some(Mark { revision: Revision(mark[0].as_u64()?), wall_ms: mark[1].as_u64()? })
-    };
-    let marks = marks.as_array().into_iter().flatten().filter_map(mark).collect();
-    Content { entries: others, history, marks }
-}
-
-/// Whether it is something that a backup has: whoever made the file may write nothing else here.
-fn belongs(name: &Path) -> bool {
-    let configuration = CONFIGURATION.map(|path| path.trim_start_matches('/'));
-    let mut kept = KEPT.iter().chain(&configuration).chain(&[STATE, HISTORY, FILES]);
-    name.components().all(|part| matches!(part, Component::Normal(_)))
-        && kept.any(|kept| name.starts_with(kept))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_backup_writes_what_it_was_made_of_and_nothing_else() {
-        for name in [
-            "state.db",
-            "history/hist-0000000000000002",
-            "pki/ca.key",
-            "token",
-            "etc/knarr/config.yaml.d/a.yaml",
-        ] {
-            assert!(belongs(Path::new(name)), "{name}");
-        }
-        for name in ["etc/cron.d/a", "pki/../../a", "/etc/knarr/config.yaml", "store/1", "tokens"] {
-            assert!(!belongs(Path::new(name)), "{name}");
-        }
+    match fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        text => text.and_then(|text| writer.add(name, text.len() as u64, &text[..])),
     }
 }

@@ -143,7 +143,16 @@ pub(crate) fn items(data: &Path, at: &str) -> Result<Vec<Item>, Fatal> {
 
 /// The whole state of a past at a moment.
 pub(crate) fn items_of(past: &Past, at: &str) -> Result<Vec<Item>, Fatal> {
-    let read = || Ok(past.items(resolve(past, at)?)?);
+    let read = || match resolve(past, at)? {
+        // The revision of a store before its first write.
+        Revision(0 | 1) => {
+            let start = past.time_of(Revision(2)).ok().flatten();
+            let start = start.map_or(String::new(), |ms| format!(", {}", wall(Some(ms))));
+            let why = format!("--at {at} is before the first start{start}: nothing existed then");
+            Err(Failure::Told(why))
+        }
+        revision => Ok(past.items(revision)?),
+    };
     read().map_err(|failure| match failure {
         Failure::Told(why) => Fatal(why),
         Failure::Output(error) => Fatal(error.to_string()),

@@ -1,19 +1,23 @@
 //! Going back to an earlier state while it is served. What differs is written like anything else:
 //! every member of a group gets it, watchers see it as changes, and revisions go on.
 
-use std::sync::Arc;
+pub(crate) mod effect;
 
+use std::sync::{Arc, OnceLock, Weak};
+
+use knarr_apiserver::Server;
 use knarr_etcd::EtcdServer;
 pub(crate) use knarr_store::group::BUMP;
 use knarr_store::group::KNOWS_ADVANCE;
 use knarr_store::mvcc::{
-    Command, Item, KeyRange, Keyspace, Meaning, Refusal, Restore, Revert, Revision, Txn,
+    Command, Item, Keyspace, Meaning, Op, Refusal, Restore, Revision, Txn, Version,
 };
 use knarr_store::{EtcdSnapshot, HashCheck, Store, StoreError, read_etcd_snapshot};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
+use self::effect::Effect;
 use crate::process::Fatal;
 use crate::socket::Answering;
 
@@ -22,7 +26,9 @@ const TOGETHER: usize = 1 << 20;
 /// How often what still differs is written, when leases end or leaders are lost meanwhile.
 const ATTEMPTS: usize = 5;
 /// How the API server marks what it has encrypted.
-const ENCRYPTED: &[u8] = b"k8s:enc:";
+pub(crate) const ENCRYPTED: &[u8] = b"k8s:enc:";
+/// Asks only for the effect. A server without previews takes it for a damaged state, and refuses.
+pub(crate) const PREVIEW: &[u8] = b"preview\n";
 
 /// Facts about the present, which no earlier state knows: who leads, which nodes there are, which
 /// addresses their Pods have, where the servers are, and by which tokens others join.
@@ -42,9 +48,30 @@ const PRESENT: [&[u8]; 8] = [
 #[derive(Clone, Debug)]
 pub(crate) struct Plane {
     /// Whether it encrypts some of what it writes.
-    pub(crate) encrypts: bool,
+    encrypts: bool,
+    /// The API server, which has the encryption keys. It starts after the store.
+    server: Arc<OnceLock<Weak<Server>>>,
     /// Changes when the state has gone back. What a server writes when it starts may be gone then.
-    pub(crate) went_back: watch::Sender<()>,
+    went_back: watch::Sender<()>,
+}
+
+impl Plane {
+    pub(crate) fn new(encrypts: bool, went_back: watch::Sender<()>) -> Self {
+        Self { encrypts, server: Arc::default(), went_back }
+    }
+
+    pub(crate) fn attach(&self, server: &Arc<Server>) {
+        self.server.get_or_init(|| Arc::downgrade(server));
+    }
+
+    /// The API server, if values have to be encrypted.
+    fn encryption(&self) -> Result<Option<Arc<Server>>, Fatal> {
+        match self.server.get().and_then(Weak::upgrade) {
+            _ if !self.encrypts => Ok(None),
+            None => Err(Fatal("the API server has not loaded its encryption keys yet".to_owned())),
+            server => Ok(server),
+        }
+    }
 }
 
 /// What keys and values mean to Kubernetes.
@@ -71,95 +98,101 @@ pub(crate) fn encode(items: Vec<Item>) -> Vec<u8> {
     EtcdSnapshot::new(items).flatten().collect()
 }
 
-/// Goes back to a state, and says what that has changed.
-pub(crate) async fn answer(asked: &Answering, state: Vec<u8>) -> Value {
-    match go_back(asked, state).await {
-        Ok(Revert { created, changed, deleted, .. }) => {
-            let revision = asked.store.durable().0;
-            json!({
-                "created": created,
-                "changed": changed,
-                "deleted": deleted,
-                "revision": revision,
-            })
-        }
-        Err(Fatal(why)) => json!({"refused": why}),
-    }
+/// Goes back to a state, or previews that if it follows [`PREVIEW`]. Returns an [`Effect`].
+pub(crate) async fn answer(asked: &Answering, request: Vec<u8>) -> Value {
+    let mut effect = Effect::default();
+    let result = go_back(asked, request, &mut effect).await;
+    effect.refused = result.err().map(|Fatal(why)| why);
+    (effect.version, effect.revision) = (1, asked.store.durable().0);
+    json!(effect)
 }
 
-async fn go_back(asked: &Answering, state: Vec<u8>) -> Result<Revert, Fatal> {
+async fn go_back(asked: &Answering, request: Vec<u8>, effect: &mut Effect) -> Result<(), Fatal> {
     let Answering { server, store, plane, .. } = asked;
-    let read = move || rebuilt(read_etcd_snapshot(&state, HashCheck::Required)?);
+    let encryption = plane.as_ref().map(Plane::encryption).transpose()?.flatten();
+    let (is_preview, keys) = (request.starts_with(PREVIEW), encryption.clone());
+    let read = move || {
+        let state = request.strip_prefix(PREVIEW).unwrap_or(&request);
+        rebuilt(read_etcd_snapshot(state, HashCheck::Required)?, keys.as_deref())
+    };
     let then = Arc::new(spawn_blocking(read).await??);
-    if let Some(plane) = plane {
-        refuse_encrypted(plane, &then)?;
-    }
     store.fresh().await?;
     refuse_too_new(server, store, then.revision())?;
-    let mut way = Way { store, then, found: None, has_written: false };
-    let gone = way.go().await;
-    if let Some(plane) = plane.as_ref().filter(|_| way.has_written) {
-        plane.went_back.send_replace(());
+    let mut way = Way { store, then, encryption, has_written: false };
+    let (before, txns);
+    (before, txns, *effect) = way.plan().await?;
+    if plane.is_some() {
+        refuse_undecrypted(&txns)?;
     }
-    match gone {
-        Err(error) if way.has_written => Err(Fatal(format!(
-            "only a part of the state went back ({error}): run it again for the rest"
-        ))),
-        Err(error) => Err(error.into()),
-        Ok(()) => {
-            let revert = way.found.unwrap_or_default();
-            tracing::warn!(
-                "the state went back: {} keys came back, {} changed, {} went",
-                revert.created,
-                revert.changed,
-                revert.deleted
-            );
-            Ok(revert)
+    if is_preview {
+        return Ok(());
+    }
+    let gone = way.go(txns).await;
+    if way.has_written {
+        effect.undo = Some(before.0);
+        if let Some(plane) = plane {
+            plane.went_back.send_replace(());
         }
+        let Effect { created, changed, deleted, .. } = *effect;
+        tracing::warn!(created, changed, deleted, undo_revision = before.0, "the state went back");
     }
+    gone.map_err(|error| match way.has_written {
+        true => Fatal(format!(
+            "only a part of the state went back ({error}): run it again for the rest"
+        )),
+        false => error.into(),
+    })
 }
 
 /// A state on its way back to another one.
 struct Way<'a> {
     store: &'a Store,
+    /// Decrypted.
     then: Arc<Keyspace>,
-    /// What differed at first.
-    found: Option<Revert>,
+    encryption: Option<Arc<Server>>,
     /// Whether something may have been written.
     has_written: bool,
 }
 
 impl Way<'_> {
-    /// Writes what differs until nothing does: what went well before an error stays.
-    async fn go(&mut self) -> Result<(), StoreError> {
+    /// Writes a plan. After a transient error it plans again: what was written stays.
+    async fn go(&mut self, txns: Vec<Txn>) -> Result<(), StoreError> {
+        let mut result = self.apply(txns).await;
         for _ in 1..ATTEMPTS {
-            match self.attempt().await {
-                Err(error) if is_passing(&error) => {
-                    tracing::warn!(%error, "the state has not gone back whole yet");
-                }
-                done => return done,
-            }
+            let Some(error) = result.as_ref().err().filter(|it| is_passing(it)) else { break };
+            tracing::warn!(%error, "the state has not gone back whole yet");
+            result = match self.plan().await {
+                Ok((_, txns, _)) => self.apply(txns).await,
+                Err(error) => Err(error),
+            };
         }
-        self.attempt().await
+        result
     }
 
-    async fn attempt(&mut self) -> Result<(), StoreError> {
+    /// Compares decrypted values. Returns the present revision, and unencrypted transactions.
+    async fn plan(&self) -> Result<(Revision, Vec<Txn>, Effect), StoreError> {
         self.store.fresh().await?;
+        let (items, then, keys) = (self.store.items(), self.then.clone(), self.encryption.clone());
+        let bytes = TOGETHER.min(self.store.command_bytes());
+        let compare = move || {
+            let now = rebuilt(items, keys.as_deref()).expect("a state is made of its own items");
+            let revert = now.revert(&then, &Objects, bytes);
+            let effect = Effect::of(&revert, &now, &then);
+            (now.revision(), revert.txns, effect)
+        };
+        spawn_blocking(compare).await.map_err(|_| StoreError::Closed)
+    }
+
+    async fn apply(&mut self, txns: Vec<Txn>) -> Result<(), StoreError> {
         let then = self.then.revision();
         if then > self.store.durable() {
             let revision = Revision(then.0 + BUMP);
             self.store.command(Command::Advance { revision }).await?;
         }
-        let (items, then) = (self.store.items(), self.then.clone());
-        let bytes = TOGETHER.min(self.store.command_bytes());
-        let compare = move || {
-            let now = rebuilt(items).expect("a state is made of its own items");
-            now.revert(&then, &Objects, bytes)
-        };
-        let mut revert = spawn_blocking(compare).await.map_err(|_| StoreError::Closed)?;
-        let txns = std::mem::take(&mut revert.txns);
-        self.found.get_or_insert(revert);
-        for txn in txns {
+        for mut txn in txns {
+            if let Some(server) = &self.encryption {
+                server.encrypt_txn(&mut txn)?;
+            }
             self.write(txn).await?;
         }
         Ok(())
@@ -182,26 +215,39 @@ fn is_passing(error: &StoreError) -> bool {
     )
 }
 
-fn rebuilt(items: impl IntoIterator<Item = Item>) -> Result<Keyspace, Fatal> {
+/// Builds a state whose values are decrypted, as far as `keys` can.
+fn rebuilt(
+    items: impl IntoIterator<Item = Item>,
+    keys: Option<&Server>,
+) -> Result<Keyspace, Fatal> {
     let mut state = Restore::new();
-    items.into_iter().try_for_each(|item| state.push(item))?;
+    for mut item in items {
+        match (&mut item, keys) {
+            (Item::Base(version), Some(keys)) if version.value().starts_with(ENCRYPTED) => {
+                let mut kv = version.kv();
+                keys.decrypt_value(&mut kv);
+                *version = Version::of(&kv);
+            }
+            (Item::Change { new: Some(kv), .. }, Some(keys)) => keys.decrypt_value(kv),
+            _ => {}
+        }
+        state.push(item)?;
+    }
     Ok(state.finish()?)
 }
 
-/// What is written here is stored as it is: objects that were not encrypted yet would be stored in
-/// the clear, and those of earlier keys could not be read.
-fn refuse_encrypted(plane: &Plane, then: &Keyspace) -> Result<(), Fatal> {
-    let mut all = then.iter(&KeyRange::prefix(""), Revision(0))?;
-    let why = match plane.encrypts {
-        true => "this control plane encrypts objects (--encryption-provider-config)",
-        false if all.any(|kv| kv.value.starts_with(ENCRYPTED)) => {
-            "there are encrypted objects in that state, and this control plane has no keys for them"
-        }
-        false => return Ok(()),
-    };
+/// An object that cannot be decrypted would break every list of its resource.
+fn refuse_undecrypted(txns: &[Txn]) -> Result<(), Fatal> {
+    let mut keys = txns.iter().flat_map(|txn| &txn.success).filter_map(|op| match op {
+        Op::Put { key, value, .. } if value.starts_with(ENCRYPTED) => Some(key),
+        _ => None,
+    });
+    let Some(first) = keys.next() else { return Ok(()) };
     Err(Fatal(format!(
-        "{why}, and nothing is encrypted on the way back: restore a backup into a new --data-dir \
-         instead"
+        "nothing was changed: {} objects of that state cannot be decrypted, such as {}; add their \
+         key to --encryption-provider-config",
+        keys.count() + 1,
+        first.escape_ascii()
     )))
 }
 

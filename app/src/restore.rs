@@ -2,21 +2,25 @@
 //! knows; in a new data directory, or in place, while it runs.
 
 use std::fs::{self, File};
+use std::io::Read;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use knarr_store::mvcc::{Item, Meta, Revision};
+use knarr_store::mvcc::{Item, Mark, Meta, Revision};
 use knarr_store::{HashCheck, Past, read_etcd_snapshot};
-use serde_json::Value;
 
-use crate::backup::{Content, FILES, KEPT, STATE, read};
-use crate::in_place::{self, BUMP};
+use crate::backup::encryption::{DecryptFlags, Keys};
+use crate::backup::format::{self, Content, FILES, KEPT, STATE, Volume};
+use crate::backup::volumes;
+use crate::confirm::{ConfirmFlags, Unattended};
+use crate::in_place::effect::Effect;
+use crate::in_place::{self, BUMP, PREVIEW};
 use crate::process::Fatal;
 use crate::s3::{Object, S3Flags};
 use crate::snapshots::NewStoreFlags;
 use crate::socket::{Question, ask};
-use crate::{history, process, snapshots};
+use crate::{history, paths, snapshots};
 
 /// What to go back to, and where.
 #[derive(Clone, Debug, Args)]
@@ -28,6 +32,9 @@ pub(crate) struct RestoreFlags {
     /// in place.
     #[arg(long, default_value = "/var/lib/knarr", value_name = "DIR")]
     data_dir: PathBuf,
+    /// The node's root, for a backup with volumes.
+    #[arg(long, default_value = "/", value_name = "DIR")]
+    root_dir: PathBuf,
     /// Only say whether the file is whole, and how far back it goes.
     #[arg(long, conflicts_with = "in_place")]
     check: bool,
@@ -40,6 +47,10 @@ pub(crate) struct RestoreFlags {
     #[arg(long, value_name = "MOMENT", allow_hyphen_values = true)]
     at: Option<String>,
     #[command(flatten)]
+    confirm: ConfirmFlags,
+    #[command(flatten)]
+    decryption: DecryptFlags,
+    #[command(flatten)]
     s3: S3Flags,
     /// A file that `knarr backup` wrote, or s3://BUCKET/KEY. With --in-place and --at it can be
     /// left out: the control plane knows its own history.
@@ -47,31 +58,39 @@ pub(crate) struct RestoreFlags {
     file: Option<PathBuf>,
 }
 
+/// A backup that was read and verified.
+struct Backup<'a> {
+    flags: &'a RestoreFlags,
+    file: &'a Path,
+    keys: Keys,
+    content: Content,
+    /// Its volumes that this machine does not have.
+    missing: Vec<Volume>,
+}
+
 /// Makes a data directory of a backup, once all of that is known to be whole, or has what runs on
 /// one go back.
 pub(crate) fn run(flags: &RestoreFlags) -> Result<(), Fatal> {
     let Some(file) = &flags.file else {
         let at = flags.at.as_deref().unwrap_or_default();
-        return go_back(&flags.data_dir, history::items(&flags.data_dir, at)?);
+        return go_back(flags, None, history::items(&flags.data_dir, at)?);
     };
-    let name = file.display();
-    let content = match Object::named(&file.to_string_lossy(), &flags.s3)? {
-        Some(object) => object.read().and_then(read),
-        None => File::open(file).and_then(read),
-    };
-    let mut content = content.map_err(|error| Fatal(format!("{name}: {error}")))?;
-    let items = items(&mut content, &name.to_string())?;
+    let mut backup = Backup::read(flags, file)?;
+    let Some(items) = backup.items()? else { return backup.restore_only_volumes() };
     if !flags.check && flags.at.is_none() && !flags.in_place {
-        return begin(&flags.data_dir, &content, items);
+        return backup.begin(items);
     }
-    let files = content.history.drain(..);
-    let past = Past::restored(items, files).map_err(|error| Fatal(format!("{name}: {error}")))?;
+    let files = backup.content.history.drain(..);
+    let past = Past::restored(items, files).map_err(|error| failed(file, error))?;
     if flags.check {
-        let count = content.entries.len() + 1;
         println!(
-            "{name} is whole: {count} files, the state at revision {}, and what it was since {}",
+            "{} is whole: {} files, the state at revision {}, and what it was since {}; local \
+             volumes: {}",
+            file.display(),
+            backup.content.entries.len() + 1,
             past.newest().0,
-            past.oldest().0
+            past.oldest().0,
+            backup.content.manifest.volumes.len()
         );
         return Ok(());
     }
@@ -79,57 +98,162 @@ pub(crate) fn run(flags: &RestoreFlags) -> Result<(), Fatal> {
         Some(at) => history::items_of(&past, at)?,
         None => past.items(past.newest())?,
     };
-    match flags.in_place {
-        true => {
-            refuse_another(&flags.data_dir, &content)?;
-            go_back(&flags.data_dir, then)
+    if !flags.in_place {
+        return backup.begin(then);
+    }
+    refuse_another(&flags.data_dir, &backup.content)?;
+    go_back(flags, Some(&backup), then)
+}
+
+fn failed(file: &Path, error: impl std::fmt::Display) -> Fatal {
+    Fatal(format!("{}: {error}", file.display()))
+}
+
+/// The decrypted bytes of a backup.
+fn open(file: &Path, s3: &S3Flags, keys: &Keys) -> Result<Box<dyn Read>, Fatal> {
+    let opened = match Object::named(&file.to_string_lossy(), s3)? {
+        Some(object) => object.read().and_then(|download| keys.open(download)),
+        None => File::open(file).and_then(|file| keys.open(file)),
+    };
+    opened.map_err(|error| failed(file, error))
+}
+
+impl<'a> Backup<'a> {
+    fn read(flags: &'a RestoreFlags, file: &'a Path) -> Result<Self, Fatal> {
+        let keys = flags.decryption.keys()?;
+        let content = format::read(open(file, &flags.s3, &keys)?).map_err(|it| failed(file, it))?;
+        let is_missing = |it: &&Volume| !volumes::destination(it, &flags.root_dir).exists();
+        let missing = content.manifest.volumes.iter().filter(is_missing).cloned().collect();
+        Ok(Self { flags, file, keys, content, missing })
+    }
+
+    /// The items of its state, with their times; `None` if it holds only volumes.
+    fn items(&mut self) -> Result<Option<Vec<Item>>, Fatal> {
+        let Some(state) = self.content.entries.remove(STATE) else { return Ok(None) };
+        let items = read_etcd_snapshot(&state, HashCheck::Required);
+        let mut items = items.map_err(|error| failed(self.file, error))?;
+        let mark =
+            |&(revision, wall_ms)| Item::Mark(Mark { revision: Revision(revision), wall_ms });
+        // After the numbers, which come first.
+        items.splice(1..1, self.content.manifest.marks.iter().map(mark));
+        Ok(Some(items))
+    }
+
+    fn restore_only_volumes(&self) -> Result<(), Fatal> {
+        let (flags, name) = (self.flags, self.file.display());
+        let effect = format!("{name} holds no control plane.{}", self.volumes_effect());
+        if flags.check {
+            println!(
+                "{name} is whole: only local volumes: {}",
+                self.content.manifest.volumes.len()
+            );
+        } else if flags.at.is_some() || flags.in_place {
+            return Err(Fatal(format!("{name} holds only volumes: leave out --at and --in-place")));
+        } else if flags.confirm.confirm(&effect, Unattended::Proceed)? && !self.missing.is_empty() {
+            snapshots::say_undo(&self.restore_volumes()?);
         }
-        false => begin(&flags.data_dir, &content, then),
+        Ok(())
     }
-}
 
-/// The items of a backup's state, with the times that etcd's format has no place for.
-fn items(content: &mut Content, name: &str) -> Result<Vec<Item>, Fatal> {
-    let state =
-        content.entries.remove(STATE).ok_or_else(|| Fatal(format!("{name} has no state")))?;
-    let items = read_etcd_snapshot(&state, HashCheck::Required);
-    let mut items = items.map_err(|error| Fatal(format!("{name}: {error}")))?;
-    // After the numbers, which come first.
-    items.splice(1..1, content.marks.drain(..).map(Item::Mark));
-    Ok(items)
-}
-
-/// Makes a data directory. Somebody may have seen revisions that came after the backup: those that
-/// are written from now on are newer.
-fn begin(data: &Path, content: &Content, mut items: Vec<Item>) -> Result<(), Fatal> {
-    if let Some(there) = KEPT.iter().map(|kept| data.join(kept)).find(|path| path.exists()) {
-        return Err(Fatal(format!(
-            "{} is there already: choose another --data-dir, or go back --in-place",
-            there.display()
-        )));
-    }
-    if let Some(Item::Meta(meta)) = items.first_mut() {
-        let revision = Revision(meta.revision.0 + BUMP);
-        *meta = Meta { revision, compacted: revision, ..*meta };
-    }
-    let target = NewStoreFlags { data_dir: data.to_owned(), skip_hash_check: false };
-    snapshots::restore_items(items, &target)?;
-    for (entry, text) in &content.entries {
-        let path = match entry.strip_prefix("etc/") {
-            Some(_) => Path::new("/").join(entry),
-            None => data.join(entry),
+    /// A line for each volume, each after a line break.
+    fn volumes_effect(&self) -> String {
+        let line = |volume: &Volume| {
+            let to = volumes::destination(volume, &self.flags.root_dir);
+            let (is_moved, was, to) = (to != volume.path, volume.path.display(), to.display());
+            match self.missing.contains(volume) {
+                false => format!("\nLeaves the volume {to} as it is; move it away to restore it."),
+                true if is_moved => format!(
+                    "\nRestores the volume {to}. WARNING: its PersistentVolume names {was}; check \
+                     --root-dir."
+                ),
+                true => format!("\nRestores the volume {to}."),
+            }
         };
-        if path.exists() {
-            println!("{} stays as it is here", path.display());
-            continue;
+        let mut lines: String = self.content.manifest.volumes.iter().map(line).collect();
+        if self.flags.at.is_some() && !self.missing.is_empty() {
+            lines += "\nVolumes have their contents from the time of the backup, not from --at.";
         }
-        let dir = path.parent().unwrap_or(data);
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-        knarr_pki::write_private(&path, text)?;
-        // Not written there: whoever made the backup would choose any file of this machine.
-        if let Some(was) = entry.strip_prefix(FILES) {
-            println!("{} was {was}: move it to where the server's flags name it", path.display());
+        lines
+    }
+
+    /// Returns the directories that it made.
+    fn restore_volumes(&self) -> Result<Vec<PathBuf>, Fatal> {
+        let Self { flags, file, keys, content, missing } = self;
+        if missing.is_empty() {
+            return Ok(Vec::new());
         }
+        if fs::metadata(file).is_ok_and(|found| !found.is_file()) {
+            return Err(failed(
+                file,
+                "a backup with volumes is read twice; save it to a file first",
+            ));
+        }
+        volumes::restore(open(file, &flags.s3, keys)?, content, missing, &flags.root_dir)
+            .map_err(|error| failed(file, format!("failed to restore volumes: {error}")))?;
+        let made: Vec<_> =
+            missing.iter().map(|it| volumes::destination(it, &flags.root_dir)).collect();
+        made.iter().for_each(|dir| println!("Restored the volume {}", dir.display()));
+        Ok(made)
+    }
+
+    /// Makes a data directory. Somebody may have seen revisions that came after the backup: those
+    /// that are written from now on are newer.
+    fn begin(&self, mut items: Vec<Item>) -> Result<(), Fatal> {
+        let data = &self.flags.data_dir;
+        if let Some(there) = KEPT.iter().map(|kept| data.join(kept)).find(|path| path.exists()) {
+            return Err(Fatal(format!(
+                "{} is there already: choose another --data-dir, or go back --in-place",
+                there.display()
+            )));
+        }
+        if let Some(Item::Meta(meta)) = items.first_mut() {
+            let revision = Revision(meta.revision.0 + BUMP);
+            *meta = Meta { revision, compacted: revision, ..*meta };
+        }
+        let mut files = self.new_files();
+        let names: Vec<_> = files.iter().map(|path| path.display().to_string()).collect();
+        let store = snapshots::effect(&items, data)?;
+        let effect = format!("{store}\nCreates {}.{}", names.join(", "), self.volumes_effect());
+        if !self.flags.confirm.confirm(&effect, Unattended::Proceed)? {
+            return Ok(());
+        }
+        // First, because only this step can be repeated after it has failed.
+        files.extend(self.restore_volumes()?);
+        let target = NewStoreFlags { data_dir: data.to_owned(), skip_hash_check: false };
+        snapshots::restore_items(items, &target)?;
+        for (entry, text) in &self.content.entries {
+            write_file(entry, &destination(data, entry), text)?;
+        }
+        files.insert(0, paths::store(data));
+        snapshots::say_undo(&files);
+        Ok(())
+    }
+
+    /// The files that a restore creates; `pki` stands for all that is in it.
+    fn new_files(&self) -> Vec<PathBuf> {
+        let names = self.content.entries.keys();
+        let names = names.map(|name| if name.starts_with("pki/") { "pki" } else { name });
+        let mut paths: Vec<_> = names.map(|name| destination(&self.flags.data_dir, name)).collect();
+        paths.dedup();
+        paths.retain(|path| !path.exists());
+        paths
+    }
+}
+
+fn destination(data: &Path, entry: &str) -> PathBuf {
+    if entry.starts_with("etc/") { Path::new("/").join(entry) } else { data.join(entry) }
+}
+
+fn write_file(entry: &str, path: &Path, text: &[u8]) -> Result<(), Fatal> {
+    if path.exists() {
+        println!("{} stays as it is here", path.display());
+        return Ok(());
+    }
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(path))?;
+    knarr_pki::write_private(path, text)?;
+    // Not written there: whoever made the backup would choose any file of this machine.
+    if let Some(was) = entry.strip_prefix(FILES) {
+        println!("{} was {was}: move it to where the server's flags name it", path.display());
     }
     Ok(())
 }
@@ -147,20 +271,47 @@ fn refuse_another(data: &Path, content: &Content) -> Result<(), Fatal> {
 }
 
 /// Has what runs on a data directory go back to a state.
-fn go_back(data: &Path, then: Vec<Item>) -> Result<(), Fatal> {
-    let state = in_place::encode(then);
-    let data = data.to_owned();
-    process::run(|_| async move {
-        let told: Value = ask(&data, Question::GoBack, &state).await.map_err(|error| {
-            Fatal(format!("no control plane answers at {} ({error})", data.display()))
-        })?;
-        if let Some(why) = told["refused"].as_str() {
-            return Err(Fatal(why.to_owned()));
+fn go_back(
+    flags: &RestoreFlags,
+    backup: Option<&Backup<'_>>,
+    then: Vec<Item>,
+) -> Result<(), Fatal> {
+    let (data, state) = (&flags.data_dir, in_place::encode(then));
+    let table = match request(data, &[PREVIEW, &state].concat())? {
+        Effect { version: 0, .. } => {
+            "The running server is of an earlier release, and cannot show what changes.".to_owned()
         }
-        println!(
-            "It is as it was, at revision {}: {} keys came back, {} changed, {} went.",
-            told["revision"], told["created"], told["changed"], told["deleted"]
-        );
-        Ok(())
-    })
+        Effect { refused: Some(why), .. } => return Err(Fatal(why)),
+        preview => preview.table(),
+    };
+    let volumes = backup.map(Backup::volumes_effect).unwrap_or_default();
+    let effect = format!("Takes the running cluster of {} back.\n{table}{volumes}", data.display());
+    if !flags.confirm.confirm(&effect, Unattended::Proceed)? {
+        return Ok(());
+    }
+    // Before their Pods come back.
+    backup.map(Backup::restore_volumes).transpose()?;
+    let done = request(data, &state)?;
+    let undo = done.undo.map_or(String::new(), |revision| {
+        format!("\nTo undo: knarr restore --in-place --at {revision} --data-dir {}", data.display())
+    });
+    if let Some(why) = done.refused {
+        return Err(Fatal(why + &undo));
+    }
+    let Effect { revision, created, changed, deleted, .. } = done;
+    println!(
+        "It is as it was, at revision {revision}: {created} keys came back, {changed} changed, \
+         {deleted} went.{}{undo}",
+        done.orphans()
+    );
+    Ok(())
+}
+
+/// Asks the server without installing signal handlers, so that Ctrl-C still ends a prompt.
+fn request(data: &Path, body: &[u8]) -> Result<Effect, Fatal> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let answer = runtime.block_on(ask(data, Question::GoBack, body)).map_err(|error| {
+        Fatal(format!("no control plane answers at {} ({error})", data.display()))
+    })?;
+    Ok(serde_json::from_value(answer)?)
 }

@@ -22,6 +22,7 @@ use crate::certificates::{Certificates, Urls};
 use crate::cluster::Facts;
 use crate::flags::ServerFlags;
 use crate::gateway::{self, GatewayFlags};
+use crate::in_place::Plane;
 use crate::kubeconfig::{self, Person};
 use crate::process::{Drain, Fatal, say};
 use crate::ranges::Ranges;
@@ -88,7 +89,8 @@ impl ControlPlane {
         let ranges = Ranges::check(flags, advertise)?;
         upgrade::check(&flags.data_dir, &ranges.services)?;
         let (told, went_back) = watch::channel(());
-        let joined = backend::open(flags, advertise, told).await?;
+        let plane = Plane::new(flags.backend.encryption().is_some(), told);
+        let joined = backend::open(flags, advertise, plane.clone()).await?;
         let store = joined.store.clone();
         lifecycle::write_pid(&flags.data_dir)?;
         let dir = paths::pki(&flags.data_dir);
@@ -103,6 +105,7 @@ impl ControlPlane {
         let config = config(flags, SocketAddr::new(advertise, port), &ranges, node_client)?;
         let sites = joined.answering.clone().map(sites::page);
         let server = Server::new(store, &authority, ServerConfig { sites, ..config }).await?;
+        plane.attach(&server);
         let (renewed, tls) = watch::channel(certificates.tls()?);
         let mut tasks = serve(&server, flags, listeners, &tls, &drain).await?;
         let facts = facts(&ranges, beside);

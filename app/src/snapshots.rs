@@ -1,6 +1,7 @@
 //! `knarr store`: the state of a new control plane, made of a snapshot or of a running etcd.
 
 mod fetch;
+mod purge;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -11,9 +12,11 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use knarr_registry::{Report, Takeover, everything};
 use knarr_schema::Schema;
+use knarr_store::group::{Owner, owner};
 use knarr_store::mvcc::{Item, Keyspace, Restore};
-use knarr_store::{HashCheck, RealDisk, RestoreError, read_etcd_snapshot, restore};
+use knarr_store::{HashCheck, ReadDisk, RealDisk, RestoreError, read_etcd_snapshot, restore};
 
+use crate::confirm::{ConfirmFlags, Unattended};
 use crate::history::PastCommand;
 use crate::process::Fatal;
 use crate::{backend, history, paths};
@@ -46,7 +49,11 @@ pub(crate) enum StoreCommand {
         at: Option<String>,
         #[command(flatten)]
         target: NewStoreFlags,
+        #[command(flatten)]
+        confirm: ConfirmFlags,
     },
+    /// Delete all old versions of objects from a stopped server's log, checkpoints and history.
+    PurgeHistory(purge::PurgeFlags),
     /// Take over the cluster of an upstream API server: its objects, as they are now.
     Import(ImportFlags),
     #[command(flatten)]
@@ -99,14 +106,18 @@ pub(crate) struct ImportFlags {
 /// Carries out a store command.
 pub(crate) fn run(flags: StoreFlags) -> Result<(), Fatal> {
     match flags.command {
-        StoreCommand::Restore { snapshot: Some(snapshot), target, .. } => {
-            restore_snapshot(&snapshot, &target)
-        }
-        StoreCommand::Restore { from, at, target, .. } => {
-            let items = history::items(&from.unwrap_or_default(), &at.unwrap_or_default())?;
-            println!("{}", summary(&write(items, &target)?, &target));
+        StoreCommand::Restore { snapshot, from, at, target, confirm } => {
+            let items = match snapshot {
+                Some(file) => read(&read_file(&file)?, &target, &file.display())?,
+                None => history::items(&from.unwrap_or_default(), &at.unwrap_or_default())?,
+            };
+            if confirm.confirm(&effect(&items, &target.data_dir)?, Unattended::Proceed)? {
+                restore_items(items, &target)?;
+                say_undo(&[paths::store(&target.data_dir)]);
+            }
             Ok(())
         }
+        StoreCommand::PurgeHistory(flags) => purge::run(&flags),
         StoreCommand::Past(command) => history::run(command),
         StoreCommand::Import(flags) => import(&flags),
     }
@@ -128,8 +139,25 @@ impl Progress {
     }
 }
 
-fn restore_snapshot(snapshot: &Path, target: &NewStoreFlags) -> Result<(), Fatal> {
-    restore_items(read(&read_file(snapshot)?, target, &snapshot.display())?, target)
+/// Describes the store that [`restore_items`] would make; fails if there is one already.
+pub(crate) fn effect(items: &[Item], data: &Path) -> Result<String, Fatal> {
+    let dir = paths::store(data);
+    if dir.exists() && owner(&ReadDisk::open(&dir)?)? != Owner::Nobody {
+        return Err(Fatal(format!(
+            "cannot use {}: {}: choose another --data-dir",
+            dir.display(),
+            RestoreError::NotEmpty
+        )));
+    }
+    let state = state(items.to_vec())?;
+    let (keys, revision) = (everything(&state).count(), state.revision().0);
+    Ok(format!("Creates the store {} with {keys} keys at revision {revision}.", dir.display()))
+}
+
+/// Says how to undo a restore that only created things.
+pub(crate) fn say_undo(created: &[PathBuf]) {
+    let paths: Vec<_> = created.iter().map(|path| path.display().to_string()).collect();
+    println!("Nothing was replaced. To undo, remove before the first start: {}", paths.join(" "));
 }
 
 /// Makes a store of the items of a snapshot.

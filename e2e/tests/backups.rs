@@ -1,1 +1,142 @@
 //! Encrypted backups, volumes in backups, and restores.
+
+use std::fs;
+use std::process::Command;
+
+use knarr_e2e::{Machine, Outcome, Running, alone};
+use rustix::process::Signal;
+
+const POD: &str = "\
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: data}
+spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: db}
+spec:
+  terminationGracePeriodSeconds: 0
+  securityContext: {runAsUser: 1000}
+  containers:
+  - name: c
+    image: busybox:1
+    imagePullPolicy: Never
+    command: [sleep, '1000']
+    volumeMounts: [{name: data, mountPath: /data}]
+  volumes: [{name: data, persistentVolumeClaim: {claimName: data}}]
+";
+
+const ENCRYPTION: &str = "\
+apiVersion: apiserver.config.k8s.io/v1
+kind: EncryptionConfiguration
+resources:
+- resources: [secrets]
+  providers:
+  - secretbox: {keys: [{name: a, secret: MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY=}]}
+  - identity: {}
+";
+
+fn server(machine: &Machine, flags: &str) -> Running {
+    let server =
+        machine.start(&format!("server @data @kubeconfig --bind-address 127.0.0.1 {flags}"));
+    server.line("Ready", |line| line.starts_with("Ready"));
+    server
+}
+
+#[test]
+fn an_encrypted_backup_brings_cluster_and_volumes_back_on_an_empty_machine() {
+    alone(|machine| {
+        let _up = machine.up();
+        machine.import("busybox");
+        machine.knarr("backup @early.knarr @data").success();
+        machine.apply(POD);
+        machine.wait("pod/db", "condition=Ready");
+        machine.kubectl("exec db -- cp /etc/hostname /data/rows");
+        fs::write(machine.path("passphrase"), "correct horse\n").unwrap();
+        let secret = "@all.knarr @data @root --passphrase-file @passphrase";
+        let backup = machine.knarr(&format!("backup --volumes {secret}"));
+        assert!(
+            backup.err.contains("not as a snapshot") && !backup.err.contains("LACKS"),
+            "{backup}"
+        );
+        assert!(fs::read(machine.path("all.knarr")).unwrap().starts_with(b"age-encryption.org"));
+        let volume = machine.value("pvc/data", ".spec.volumeName");
+        let effect = machine.knarr("restore --in-place --dry-run @early.knarr @data").success();
+        assert!(effect.contains(&format!("/var/lib/knarr/volumes/{volume}")), "{effect}");
+
+        machine.knarr("reset --yes @data @root").success();
+        let error = machine.knarr("restore @all.knarr @data @root").failure();
+        assert!(error.contains("it is encrypted"), "{error}");
+        machine.knarr(&format!("restore {secret}")).success();
+        let _up = machine.up();
+        machine.import("busybox");
+        machine.kubectl("delete pod db");
+        machine.apply(POD);
+        machine.wait("pod/db", "condition=Ready");
+        assert_eq!(machine.kubectl("exec db -- stat -c %u,%s /data/rows"), "1000,3\n");
+    });
+}
+
+#[test]
+fn a_restore_shows_its_effect_asks_on_a_terminal_and_can_be_undone() {
+    alone(|machine| {
+        let _server = server(machine, "");
+        machine.knarr("backup @early.knarr @data").success();
+        machine.kubectl("create configmap later");
+        let error = machine.knarr("restore --in-place --at -1h @data").failure();
+        assert!(error.contains("before the first start"), "{error}");
+        let restore = "restore --in-place @early.knarr @data";
+        let effect = machine.knarr(&format!("{restore} --dry-run")).success();
+        assert!(effect.lines().any(|it| it.starts_with("configmaps") && !it.ends_with(" 0")));
+        let command = machine.command(restore);
+        let decline = "import os, pty, subprocess, sys\nours, theirs = pty.openpty()\n\
+            os.write(ours, b'n\\n')\nsys.exit(subprocess.call(sys.argv[1:], stdin=theirs))";
+        let mut python = Command::new("python3");
+        python.args(["-c", decline]).arg(command.get_program()).args(command.get_args());
+        assert!(Outcome::of(&mut python).failure().contains("Continue?"));
+        machine.kubectl("get configmap later");
+
+        let done = machine.knarr(restore).success();
+        machine.try_kubectl("get configmap later").failure();
+        let undo = done.lines().find_map(|line| line.strip_prefix("To undo: knarr "));
+        machine.knarr(undo.unwrap()).success();
+        machine.kubectl("get configmap later");
+        for line in ["restore @early.knarr", "store restore --from=@data --at 5"] {
+            machine.knarr(&format!("{line} --data-dir @new --dry-run")).success();
+            assert!(!machine.path("new").exists(), "{line}");
+        }
+    });
+}
+
+#[test]
+fn a_purge_removes_plaintext_from_a_member_s_disk() {
+    alone(|machine| {
+        // `plain-text`, as a Secret holds it.
+        let has_plaintext = || {
+            let mut grep = Command::new("grep");
+            grep.args(["-rq", "cGxhaW4tdGV4dA=="]).arg(machine.path("data/store"));
+            grep.status().unwrap().success()
+        };
+        let mut plane = server(machine, "--site a");
+        machine.kubectl("create secret generic old --from-literal=a=plain-text");
+        plane.end(Signal::TERM);
+        fs::write(machine.path("encryption.yaml"), ENCRYPTION).unwrap();
+        let flags = "--site a --encryption-provider-config @encryption.yaml";
+        let mut plane = server(machine, flags);
+        let effect = machine.knarr("store purge-history @data --dry-run").success();
+        assert!(effect.contains("current objects are not encrypted"), "{effect}");
+        machine.kubectl_with("replace -f -", &machine.kubectl("get secrets -A -o json"));
+        let error = machine.knarr("store purge-history @data --yes").failure();
+        assert!(error.contains("stop it first"), "{error}");
+        machine.kubectl("create configmap last");
+        plane.end(Signal::TERM);
+        machine.knarr("store purge-history @data").failure();
+        assert!(has_plaintext());
+        let done = machine.knarr("store purge-history @data --yes").success();
+        assert!(!has_plaintext() && !done.contains("WARNING"), "{done}");
+        let _plane = server(machine, flags);
+        assert_eq!(machine.value("secret/old", ".data.a"), "cGxhaW4tdGV4dA==");
+        machine.kubectl("get configmap last");
+    });
+}

@@ -198,12 +198,15 @@ fn secrets_are_stored_encrypted_and_encrypted_anew_when_written() {
         };
         begins("new", "k8s:enc:secretbox:v1:a:");
         begins("old", "{");
-        // Going back in place would store the old ones in the clear.
-        let back = machine.knarr("restore --in-place @clear.knarr @data").failure();
-        assert!(back.contains("this control plane encrypts objects"), "{back}");
+        // What comes back in place is encrypted, though the backup has it in the clear.
+        machine.kubectl("delete secret old");
+        machine.knarr("restore --in-place @clear.knarr @data").success();
+        begins("old", "k8s:enc:secretbox:v1:a:");
+        machine.kubectl("create secret generic new --from-literal=a=other-text");
         let a = |name: &str| machine.value(&format!("secret/{name}"), ".data.a");
         assert_eq!((&*a("old"), &*a("new")), ("cGxhaW4tdGV4dA==", "b3RoZXItdGV4dA=="));
 
+        machine.knarr("backup @secretbox.knarr @data").success();
         // What is written without a change is encrypted by whoever is first now.
         write(
             machine,
@@ -229,6 +232,9 @@ fn secrets_are_stored_encrypted_and_encrypted_anew_when_written() {
             let refused = machine.try_kubectl(&format!("get {what}")).failure();
             assert!(refused.contains("unable to transform key"), "{refused}");
         }
+
+        let refused = machine.knarr("restore --in-place @secretbox.knarr @data").failure();
+        assert!(refused.contains("cannot be decrypted"), "{refused}");
 
         // A backup has the keys.
         server.end(rustix::process::Signal::TERM);

@@ -573,6 +573,22 @@ impl Server {
         snapshot(&self.store, self.encryption.as_ref())
     }
 
+    /// Encrypts what a transaction writes past the pipeline.
+    ///
+    /// # Errors
+    /// A provider failed; the transaction must not be written.
+    pub fn encrypt_txn(&self, txn: &mut Txn) -> Result<(), StoreError> {
+        let sealed = self.encryption.as_ref().map_or(Ok(()), |encryption| encryption.seal(txn));
+        sealed.map_err(|why| StoreError::Encryption(why.into()))
+    }
+
+    /// Decrypts a stored value. One that cannot be decrypted stays as it is. May block on a KMS.
+    pub fn decrypt_value(&self, kv: &mut knarr_mvcc::KeyValue) {
+        if let Some(encryption) = &self.encryption {
+            encryption.open(kv);
+        }
+    }
+
     /// Makes events readable that came out of the store.
     pub(crate) fn decrypt(&self, events: &mut [Event]) {
         if let Some(encryption) = &self.encryption {

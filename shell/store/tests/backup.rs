@@ -138,3 +138,70 @@ fn a_file_is_held_to_its_sum() {
     assert_eq!(read(&flipped, HashCheck::Skipped), Ok(()));
     assert_eq!(read(cut, HashCheck::Skipped), Ok(()));
 }
+
+/// Whether any file has these bytes.
+pub fn holds(disk: &SimDisk, text: &[u8]) -> bool {
+    disk.files().into_iter().any(|(name, len)| {
+        let mut bytes = vec![0; usize::try_from(len).unwrap()];
+        disk.open(&name).unwrap().read_at(0, &mut bytes).unwrap();
+        bytes.windows(text.len()).any(|window| window == text)
+    })
+}
+
+/// A stopped store that has a replaced value in log, checkpoint and history files.
+fn with_old_values(config: &StoreConfig) -> (SimDisk, Vec<knarr_store::mvcc::KeyValue>) {
+    let disk = SimDisk::default();
+    let mut engine = Engine::open(Arc::new(disk.clone()), config.clone()).unwrap();
+    for number in 0..60 {
+        let value = if number < 55 { "plaintext" } else { "ciphertext" }.repeat(10).into();
+        let put = Op::Put { key: format!("key-{}", number % 5).into(), value, lease: LeaseId(0) };
+        let txn = Txn { success: vec![put], ..Txn::default() };
+        engine.commit(&[Entry::new(Command::Txn(txn))]).unwrap();
+        if let Some(job) = engine.begin_archive() {
+            engine.end_archive(job.run());
+        }
+        if let Some(job) = engine.begin_checkpoint() {
+            engine.end_checkpoint(job.run());
+        }
+    }
+    engine.seal().unwrap();
+    (disk, current(&engine))
+}
+
+fn current(engine: &Engine) -> Vec<knarr_store::mvcc::KeyValue> {
+    engine
+        .keyspace()
+        .read()
+        .unwrap()
+        .held_at(&knarr_store::mvcc::KeyRange::prefix(""), engine.revision())
+}
+
+#[test]
+fn a_purge_leaves_no_old_value_and_survives_a_power_cut_at_each_step() {
+    let config = StoreConfig { history_bytes: 2000, checkpoint_bytes: 5000, ..config(1) };
+    let purge = |disk: &SimDisk| {
+        let disk: Arc<dyn knarr_store::Disk> = Arc::new(disk.clone());
+        knarr_store::purge_history(&disk, &config)
+    };
+    let (whole, expected) = with_old_values(&config);
+    for kind in ["log-", "checkpoint-", "hist-"] {
+        assert!(whole.files().iter().any(|(name, _)| name.starts_with(kind)), "{kind}");
+    }
+    assert!(holds(&whole, b"plaintext"));
+    let before = whole.changes();
+    purge(&whole).unwrap();
+    let steps = whole.changes() - before;
+    for seed in 0..(steps + 1) * 3 {
+        let (disk, _) = with_old_values(&config);
+        disk.crash_after(seed % (steps + 1));
+        let is_done = purge(&disk).is_ok();
+        disk.crash(seed);
+        let reopened = || current(&Engine::open(Arc::new(disk.clone()), config.clone()).unwrap());
+        assert_eq!(reopened(), expected, "seed {seed}");
+        if !is_done {
+            purge(&disk).unwrap();
+        }
+        assert!(!holds(&disk, b"plaintext"), "seed {seed}");
+        assert_eq!(reopened(), expected, "seed {seed}");
+    }
+}

@@ -20,6 +20,7 @@ mod epoch;
 mod frame;
 mod member;
 mod pump;
+mod purge;
 mod record;
 mod rejoin;
 mod restore;
@@ -37,6 +38,7 @@ use knarr_consensus::{EpochStart, Loss, MemberId, MemberStatus, Members, ReadMod
 pub use epoch::{BUMP, KNOWS_ADVANCE, VERSION, agreed, promoted_after};
 pub(crate) use member::Member;
 pub(crate) use pump::Input;
+pub(crate) use purge::committed;
 pub use rejoin::keep_shared;
 pub(crate) use restore::read;
 pub use restore::{Owner, found, owner};

@@ -1,0 +1,35 @@
+//! What a purge of history keeps of a member: see [`crate::purge_history`].
+
+use std::sync::Arc;
+
+use knarr_consensus::{Config, Membership, Raft, Snapshot};
+
+use crate::config::StoreConfig;
+use crate::disk::Disk;
+use crate::error::OpenError;
+use crate::group::record::Record;
+use crate::group::{restore, waiting};
+use crate::recovery::Recovered;
+
+/// Applies a member's entries as far as it knows them to be committed. Returns that state, its
+/// index, and the records of a log that goes on from a checkpoint of it.
+pub(crate) fn committed(
+    disk: &Arc<dyn Disk>,
+    config: &StoreConfig,
+) -> Result<(Recovered, u64, Vec<Vec<u8>>), OpenError> {
+    let (mut recovered, mut restored) =
+        restore::recover(disk.clone(), config, &Membership::default())?;
+    let hard_state = restored.hard_state;
+    let count = restored.entries.partition_point(|it| it.position.index <= hard_state.commit);
+    let uncommitted = restored.entries.split_off(count);
+    for (index, command) in restored.entries.iter().filter_map(waiting::command) {
+        // What was refused then is refused again.
+        let _ = recovered.keyspace.apply(index, &command);
+    }
+    let position = restored.entries.last().map_or(restored.snapshot.position, |it| it.position);
+    let membership = Raft::new(Config::new(0, 0), restored, 0).membership().clone();
+    let head =
+        [Record::HardState(hard_state), Record::Checkpoint(Snapshot { position, membership })];
+    let records = head.into_iter().chain(uncommitted.into_iter().map(Record::Entry));
+    Ok((recovered, position.index, records.map(|record| record.encode()).collect()))
+}
