@@ -22,13 +22,13 @@ use crate::certificates::{Certificates, Urls};
 use crate::cluster::Facts;
 use crate::flags::ServerFlags;
 use crate::gateway::{self, GatewayFlags};
+use crate::in_place::Plane;
 use crate::kubeconfig::{self, Person};
 use crate::process::{Drain, Fatal, say};
 use crate::ranges::Ranges;
-use crate::token::JoinToken;
 use crate::virtual_ip::Holder;
 use crate::{
-    admission, backend, cluster, etcd, lifecycle, notify, paths, rings, server_token, sites,
+    admission, backend, cluster, etcd, lifecycle, notify, paths, rings, server_token, sites, token,
     upgrade,
 };
 
@@ -56,7 +56,6 @@ pub(crate) struct ControlPlane {
     pub(crate) detected_address: Option<IpAddr>,
     /// Where people find the control plane: kubeconfigs name it.
     pub(crate) endpoint: String,
-    pub(crate) token: JoinToken,
     pub(crate) cluster_cidrs: Vec<Cidr>,
     tasks: JoinSet<()>,
     /// Changes when the state has gone back to an earlier one.
@@ -90,7 +89,8 @@ impl ControlPlane {
         let ranges = Ranges::check(flags, advertise)?;
         upgrade::check(&flags.data_dir, &ranges.services)?;
         let (told, went_back) = watch::channel(());
-        let joined = backend::open(flags, advertise, told).await?;
+        let plane = Plane::new(flags.backend.encryption().is_some(), told);
+        let joined = backend::open(flags, advertise, plane.clone()).await?;
         let store = joined.store.clone();
         lifecycle::write_pid(&flags.data_dir)?;
         let dir = paths::pki(&flags.data_dir);
@@ -105,6 +105,7 @@ impl ControlPlane {
         let config = config(flags, SocketAddr::new(advertise, port), &ranges, node_client)?;
         let sites = joined.answering.clone().map(sites::page);
         let server = Server::new(store, &authority, ServerConfig { sites, ..config }).await?;
+        plane.attach(&server);
         let (renewed, tls) = watch::channel(certificates.tls()?);
         let mut tasks = serve(&server, flags, listeners, &tls, &drain).await?;
         let facts = facts(&ranges, beside);
@@ -116,12 +117,10 @@ impl ControlPlane {
         }
         tasks.spawn(server.clone().check_api_services(drain.clone()));
         tasks.spawn(server.clone().keep_flow_control(drain.clone()));
-        let token =
-            JoinToken::load_or_create(&paths::token(&flags.data_dir), authority.certificate())?;
-        server.create(&token.secret()).await;
+        let (client, ca) = (client_of(server.clone()), authority.certificate());
+        token::ensure_default(&client, &paths::token(&flags.data_dir), ca).await?;
         if server.store().group().is_some() {
-            let ca = authority.certificate();
-            server_token::offer(&server, &flags.data_dir, ca, joined.known_urls()).await?;
+            server_token::offer(&client, &flags.data_dir, ca, joined.known_urls()).await?;
         }
         let kubeconfig = paths::kubeconfig(&flags.data_dir);
         kubeconfig::hand_out_changes(&flags.data_dir, || certificates.write_kubeconfigs())?;
@@ -137,7 +136,6 @@ impl ControlPlane {
             kubeconfig,
             url,
             endpoint,
-            token,
             cluster_cidrs: ranges.pods,
             tasks,
             went_back,
@@ -232,7 +230,7 @@ fn facts(ranges: &Ranges, beside: &Beside) -> Facts {
 }
 
 /// The server as its own client.
-fn client_of(server: Arc<Server>) -> Client {
+pub(crate) fn client_of(server: Arc<Server>) -> Client {
     let user = User::new("system:apiserver", &["system:masters"]);
     server.client(user).named("kube-apiserver")
 }
