@@ -8,6 +8,8 @@ use std::io::{self, Read, Write};
 use std::time::Duration;
 
 use aws_lc_rs::hmac;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use clap::Args;
 use http_body_util::{BodyExt as _, Full};
@@ -25,7 +27,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::process::{Fatal, now};
 
-/// Bytes of a part. There may be 10,000 of them, and all but the last need 5 MiB.
+/// Bytes of a part. There may be 10,000 of them, and all but the last need 5 MiB; Cloudflare R2
+/// needs them to be equal.
 const PART: usize = 16 << 20;
 /// How long one request may take until its answer begins, and the next bytes of that.
 const PATIENCE: Duration = Duration::from_secs(300);
@@ -74,13 +77,8 @@ impl Object {
             place.split_once('/').filter(|(bucket, key)| !bucket.is_empty() && !key.is_empty());
         let (bucket, key) = named.ok_or_else(|| Fatal(format!("{url} is not s3://BUCKET/KEY")))?;
         let credentials = Credentials::of_environment()?;
-        let (server, path) = match &flags.endpoint_url {
-            Some(server) => (server.trim_end_matches('/').to_owned(), format!("/{bucket}/{key}")),
-            None => {
-                let region = &credentials.region;
-                (format!("https://{bucket}.s3.{region}.amazonaws.com"), format!("/{key}"))
-            }
-        };
+        let (server, path) = locate(flags.endpoint_url.as_deref(), &credentials.region, bucket);
+        let path = format!("{path}/{key}");
         let server: Uri = server.parse().map_err(|error| Fatal(format!("{server}: {error}")))?;
         if server.scheme().is_none() || server.authority().is_none() || server.path() != "/" {
             return Err(Fatal(format!("--endpoint-url {server} is not such as https://HOST:PORT")));
@@ -138,6 +136,14 @@ impl Object {
                 Ok(answer) if answer.status().is_success() => return Ok(answer),
                 Ok(answer) => {
                     let status = answer.status();
+                    let region = answer.headers().get("x-amz-bucket-region");
+                    if let Some(region) = region.and_then(|region| region.to_str().ok())
+                        && status.is_redirection()
+                    {
+                        let why =
+                            format!("the bucket is in another region: set AWS_REGION={region}");
+                        return Err(io::Error::other(why));
+                    }
                     let error = refused(status, &text(answer).await.unwrap_or_default());
                     let is_busy =
                         status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS;
@@ -181,7 +187,22 @@ impl Object {
         for (name, value) in self.credentials.headers(&asked) {
             request = request.header(name, value);
         }
+        if method == Method::PUT {
+            // Buckets with Object Lock refuse a part without a checksum.
+            request = request.header("content-md5", STANDARD.encode(md5::Md5::digest(&body)));
+        }
         request.body(Full::new(body)).map_err(io::Error::other)
+    }
+}
+
+/// The server and the path of a bucket. AWS's certificate does not cover a bucket name with dots,
+/// so that goes into the path.
+fn locate(endpoint: Option<&str>, region: &str, bucket: &str) -> (String, String) {
+    let in_path = format!("/{bucket}");
+    match endpoint {
+        Some(server) => (server.trim_end_matches('/').to_owned(), in_path),
+        None if bucket.contains('.') => (format!("https://s3.{region}.amazonaws.com"), in_path),
+        None => (format!("https://{bucket}.s3.{region}.amazonaws.com"), String::new()),
     }
 }
 
@@ -315,8 +336,9 @@ impl Write for Upload {
         if self.part.len() >= PART {
             self.send()?;
         }
-        self.part.extend_from_slice(bytes);
-        Ok(bytes.len())
+        let taken = bytes.len().min(PART - self.part.len());
+        self.part.extend_from_slice(&bytes[..taken]);
+        Ok(taken)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -437,6 +459,48 @@ mod tests {
             );
             assert_eq!(signed, expected);
         }
+    }
+
+    #[test]
+    fn a_bucket_with_dots_is_not_in_the_host_name() {
+        let place = |bucket| <[String; 2]>::from(locate(None, "eu-west-1", bucket)).concat();
+        assert_eq!(place("a.b"), "https://s3.eu-west-1.amazonaws.com/a.b");
+        assert_eq!(place("ab"), "https://ab.s3.eu-west-1.amazonaws.com");
+    }
+
+    #[test]
+    fn parts_are_equal_and_have_a_checksum() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+        let server = format!("http://{}", listener.local_addr().expect("an address"));
+        let parts = std::thread::spawn(move || {
+            let mut stream = io::BufReader::new(listener.accept().expect("a client").0);
+            let part = |_| {
+                let lines = io::BufRead::lines(&mut stream).map(|line| line.expect("a header"));
+                let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+                let header = |name| head.iter().find_map(|line| line.strip_prefix(name));
+                let length = header("content-length: ").expect("a length").parse().expect("digits");
+                io::copy(&mut (&mut stream).take(length), &mut io::sink()).expect("the body");
+                let answer = b"HTTP/1.1 200 OK\r\netag: e\r\ncontent-length: 0\r\n\r\n";
+                stream.get_mut().write_all(answer).expect("the answer");
+                (length, header("content-md5: ").map(str::to_owned))
+            };
+            [0, 1].map(part)
+        });
+        let word = || "x".to_owned();
+        let object = Object {
+            server: server.parse().expect("a URL"),
+            path: "/b/k".to_owned(),
+            credentials: Credentials { id: word(), secret: word(), token: None, region: word() },
+            client: client().expect("a client"),
+            runtime: Builder::new_current_thread().enable_all().build().expect("a runtime"),
+        };
+        let mut upload = Upload { object, id: word(), part: Vec::new(), tags: Vec::new() };
+        upload.write_all(&[vec![0; PART], b"abc".to_vec()].concat()).expect("written");
+        upload.send().expect("the last part");
+        let [first, last] = parts.join().expect("the server");
+        assert_eq!(first.0, PART as u64);
+        // The digest of "abc" in RFC 1321.
+        assert_eq!(last, (3, Some("kAFQmDzST7DWlj99KOF/cg==".to_owned())));
     }
 
     #[test]

@@ -126,3 +126,23 @@ fn what_administrators_read(machine: &Machine) {
     let configuration: Value = serde_json::from_str(&raw("configz")).unwrap();
     assert_eq!(configuration["kubeletconfig"]["maxPods"], 110);
 }
+
+#[test]
+fn a_connection_that_sends_nothing_is_closed() {
+    alone(|machine| {
+        let _up = machine.up();
+        let address = machine.value("node/node-1", ".status.addresses[0].address");
+        let mut client = Command::new("timeout");
+        client.args([
+            "80",
+            "openssl",
+            "s_client",
+            "-quiet",
+            "-connect",
+            &format!("{address}:10250"),
+        ]);
+        let outcome = Outcome::of(&mut client);
+        assert!(outcome.err.contains("depth="), "no handshake: {outcome}");
+        assert_ne!(outcome.status.code(), Some(124), "it is still open");
+    });
+}

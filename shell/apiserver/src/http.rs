@@ -14,9 +14,6 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited, StreamBody};
 use hyper::body::{Frame, Incoming};
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use hyper_util::server::conn::auto;
 use knarr_api::{Reason, Status};
 use knarr_audit::Trail;
 use knarr_registry::{Body, Content, Credential, Method, Request, Response};
@@ -47,10 +44,6 @@ const REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 pub(crate) const IMPERSONATE: &str = "impersonate-";
 /// A client that does not finish the handshake in this time is let go.
 const HANDSHAKE: Duration = Duration::from_secs(10);
-/// So is one that sends no request, or not the whole of its headers; upstream's time.
-const HEADERS: Duration = Duration::from_secs(32);
-/// A connection that nothing is asked on for so long is closed; upstream's time.
-const IDLE: Duration = Duration::from_secs(90);
 /// A body has to be here by then, as upstream's `--request-timeout` has it.
 const BODY: Duration = Duration::from_secs(60);
 /// After a connection could not be accepted.
@@ -117,38 +110,8 @@ async fn connection(
     let certificate = knarr_pki::peer_identity(stream.get_ref().1.peer_certificates());
     let peer = Peer { certificate, address };
     let closing = drain.clone();
-    let requests = Requests::default();
-    let quiet = requests.clone();
-    let service = service_fn(move |request| {
-        let (server, peer, closing) = (server.clone(), peer.clone(), closing.clone());
-        let open = requests.open();
-        async move {
-            let response = handle(server, peer, request, closing).await;
-            // It is open until all of its answer is sent, or nobody wants the rest.
-            let until_sent = move |frame| {
-                let _open = &open;
-                frame
-            };
-            Ok::<_, Infallible>(response.map(|body| body.map_frame(until_sent).boxed()))
-        }
-    });
-    let mut builder = auto::Builder::new(TokioExecutor::new());
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADERS);
-    builder.http2().timer(TokioTimer::new()).max_concurrent_streams(1000);
-    let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
-    tokio::pin!(connection);
-    let result = tokio::select! {
-        result = connection.as_mut() => result,
-        () = quiet.rest(HEADERS, IDLE) => {
-            connection.as_mut().graceful_shutdown();
-            // Who does not hear of it is not waited for.
-            tokio::time::timeout(HANDSHAKE, connection).await.unwrap_or(Ok(()))
-        }
-        () = drained(&mut drain) => {
-            connection.as_mut().graceful_shutdown();
-            connection.await
-        }
-    };
+    let handle = move |request| handle(server.clone(), peer.clone(), request, closing.clone());
+    let result = knarr_http::serve_connection(stream, handle, drained(&mut drain)).await;
     if let Err(error) = result {
         debug!(%address, %error, "connection ended");
     }
@@ -182,40 +145,6 @@ async fn handle(
     server.metrics.observe(&method, &path, code, began.elapsed(), streaming);
     debug!(%method, path, code, peer = %peer.address, "request");
     send(&server, response, arrived, (drain, encoding)).await
-}
-
-/// How many requests of a connection are open.
-#[derive(Clone, Default)]
-struct Requests(Arc<watch::Sender<usize>>);
-
-/// One of them, for as long as it lives.
-struct Open(Requests);
-
-impl Requests {
-    fn open(&self) -> Open {
-        self.0.send_modify(|open| *open += 1);
-        Open(self.clone())
-    }
-
-    /// Returns when there is none within `first`, or none for `idle` after one.
-    async fn rest(&self, first: Duration, idle: Duration) {
-        let mut open = self.0.subscribe();
-        let mut patience = first;
-        loop {
-            let asked = open.wait_for(|open| *open > 0);
-            if tokio::time::timeout(patience, asked).await.is_err() {
-                return;
-            }
-            open.wait_for(|open| *open == 0).await.ok();
-            patience = idle;
-        }
-    }
-}
-
-impl Drop for Open {
-    fn drop(&mut self) {
-        self.0.0.send_modify(|open| *open -= 1);
-    }
 }
 
 fn method_of(method: &http::Method) -> Option<Method> {
@@ -450,22 +379,5 @@ impl Events {
             out.push(event);
         }
         out[before..].iter().map(Bytes::len).sum()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn a_connection_rests_when_nothing_is_open_on_it() {
-        let (soon, never) = (Duration::from_millis(5), Duration::from_secs(3600));
-        let requests = Requests::default();
-        requests.rest(soon, never).await;
-        let open = requests.open();
-        let rest = tokio::time::timeout(soon * 10, requests.rest(soon, soon)).await;
-        assert!(rest.is_err(), "what takes long is no idleness");
-        drop(open);
-        requests.rest(soon, never).await;
     }
 }

@@ -10,9 +10,6 @@ use futures_util::stream::{self, Stream};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::{Frame, Incoming};
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo};
-use hyper_util::server::conn::auto;
 use knarr_api::ObjectKey;
 use knarr_podlife::logs::{Run, log_of};
 use knarr_podlife::stats::{self, NodeStats};
@@ -111,27 +108,25 @@ async fn connection(server: Server, stream: TcpStream, acceptor: TlsAcceptor) {
         return;
     };
     let peer = knarr_pki::peer_identity(stream.get_ref().1.peer_certificates());
-    let service = service_fn(move |request: http::Request<Incoming>| {
+    let handle = move |request: http::Request<Incoming>| {
         let (server, peer) = (server.clone(), peer.clone());
         async move {
             let path = request.uri().path().to_owned();
             if matches!(path.as_str(), "/healthz" | "/livez" | "/readyz") {
-                return Ok::<_, Infallible>(answer(200, "ok"));
+                return answer(200, "ok");
             }
             if let Some(wanted) = path.strip_prefix(image_peers::PATH) {
-                return Ok(image_peers::give(&server.node, peer.as_ref(), wanted).await);
+                return image_peers::give(&server.node, peer.as_ref(), wanted).await;
             }
-            Ok(match server.check(peer.as_ref(), &request).await {
+            match server.check(peer.as_ref(), &request).await {
                 Ok(()) => server.page(&path, request).await,
                 Err(Refusal::Unauthorized) => answer(401, "Unauthorized"),
                 Err(Refusal::Forbidden(why)) => answer(403, why),
                 Err(Refusal::Unknown(why)) => answer(500, why),
-            })
+            }
         }
-    });
-    let builder = auto::Builder::new(TokioExecutor::new());
-    if let Err(error) = builder.serve_connection_with_upgrades(TokioIo::new(stream), service).await
-    {
+    };
+    if let Err(error) = knarr_http::serve_connection(stream, handle, std::future::pending()).await {
         debug!(%error, "connection ended");
     }
 }

@@ -108,7 +108,9 @@ async fn connection(inner: Arc<Inner>, stream: TcpStream) {
         let answer = answer(&inner, request).map(Full::new);
         async { Ok::<_, Infallible>(answer) }
     });
-    let http = hyper::server::conn::http1::Builder::new();
+    let mut http = hyper::server::conn::http1::Builder::new();
+    // Without a timer hyper waits for headers for ever.
+    http.timer(hyper_util::rt::TokioTimer::new());
     if let Err(error) = http.serve_connection(TokioIo::new(stream), service).with_upgrades().await {
         debug!(%error, "connection ended");
     }

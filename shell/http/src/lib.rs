@@ -1,0 +1,118 @@
+//! One HTTP/1 or HTTP/2 server connection, with the timeouts that keep an unauthenticated client
+//! from holding it open. The API server and the kubelet share them, as upstream's do.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{Request, Response};
+use http_body_util::BodyExt as _;
+use hyper::body::{Body, Incoming};
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::watch;
+
+/// Time for the first request, and for the headers of each; upstream's value.
+const HEADERS: Duration = Duration::from_secs(32);
+/// Time without a request before a connection is closed; upstream's value.
+const IDLE: Duration = Duration::from_secs(90);
+/// Time for a client to acknowledge the close of an idle connection.
+const CLOSE: Duration = Duration::from_secs(10);
+
+/// Serves a connection until it ends, is idle, or `drain` completes and its requests are answered.
+///
+/// # Errors
+/// Those of the connection.
+pub async fn serve_connection<F, B>(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    handle: impl Fn(Request<Incoming>) -> F,
+    drain: impl Future<Output = ()>,
+) -> Result<(), Box<dyn std::error::Error + Send + Sync>>
+where
+    F: Future<Output = Response<B>> + Send + 'static,
+    B: Body<Data = Bytes, Error = Infallible> + Send + 'static,
+{
+    let requests = Requests::default();
+    let quiet = requests.clone();
+    let service = service_fn(move |request| {
+        let (open, response) = (requests.open(), handle(request));
+        async move {
+            // It is open until all of its answer is sent, or nobody wants the rest.
+            let until_sent = move |frame| {
+                let _open = &open;
+                frame
+            };
+            Ok::<_, Infallible>(response.await.map(|body| body.map_frame(until_sent)))
+        }
+    });
+    let mut builder = auto::Builder::new(TokioExecutor::new());
+    builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADERS);
+    builder.http2().timer(TokioTimer::new()).max_concurrent_streams(1000);
+    let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
+    tokio::pin!(connection);
+    tokio::select! {
+        result = connection.as_mut() => result,
+        () = quiet.rest(HEADERS, IDLE) => {
+            connection.as_mut().graceful_shutdown();
+            tokio::time::timeout(CLOSE, connection).await.unwrap_or(Ok(()))
+        }
+        () = drain => {
+            connection.as_mut().graceful_shutdown();
+            connection.await
+        }
+    }
+}
+
+/// How many requests of a connection are open.
+#[derive(Clone, Default)]
+struct Requests(Arc<watch::Sender<usize>>);
+
+/// One of them, for as long as it lives.
+struct Open(Requests);
+
+impl Requests {
+    fn open(&self) -> Open {
+        self.0.send_modify(|open| *open += 1);
+        Open(self.clone())
+    }
+
+    /// Returns when there is none within `first`, or none for `idle` after one.
+    async fn rest(&self, first: Duration, idle: Duration) {
+        let mut open = self.0.subscribe();
+        let mut patience = first;
+        loop {
+            let asked = open.wait_for(|open| *open > 0);
+            if tokio::time::timeout(patience, asked).await.is_err() {
+                return;
+            }
+            open.wait_for(|open| *open == 0).await.ok();
+            patience = idle;
+        }
+    }
+}
+
+impl Drop for Open {
+    fn drop(&mut self) {
+        self.0.0.send_modify(|open| *open -= 1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_connection_rests_when_nothing_is_open_on_it() {
+        let (soon, never) = (Duration::from_millis(5), Duration::from_secs(3600));
+        let requests = Requests::default();
+        requests.rest(soon, never).await;
+        let open = requests.open();
+        let rest = tokio::time::timeout(soon * 10, requests.rest(soon, soon)).await;
+        assert!(rest.is_err(), "what takes long is no idleness");
+        drop(open);
+        requests.rest(soon, never).await;
+    }
+}
