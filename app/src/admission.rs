@@ -68,7 +68,7 @@ pub(crate) fn pod_security(file: Option<&Path>) -> Result<PodSecurity, Fatal> {
 
 fn read<T: serde::de::DeserializeOwned>(file: &Path) -> Result<T, String> {
     let text = fs::read_to_string(file).map_err(|error| error.to_string())?;
-    serde_saphyr::from_str(&text).map_err(|error| error.to_string())
+    knarr_pki::yaml(&text)
 }
 
 #[cfg(test)]

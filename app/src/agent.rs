@@ -222,8 +222,8 @@ pub(crate) fn host_name() -> String {
 /// The configured name, that of the last start, or the host name. Volumes and Pods are bound to a
 /// Node, so a new host name must not make a second one.
 pub(crate) fn node_name(flags: &NodeFlags, state: &Path) -> Result<String, Fatal> {
-    let stored = fs::read_to_string(identity::file(state, "for")).ok().filter(|it| !it.is_empty());
-    let name = flags.node_name.clone().or(stored).unwrap_or_else(host_name);
+    let name =
+        flags.node_name.clone().or_else(|| identity::stored_name(state)).unwrap_or_else(host_name);
     if flags.node_name.is_none() && name != host_name() {
         info!(name, host = host_name(), "keeping the node's name; --node-name sets another");
     }
@@ -373,12 +373,14 @@ fn log_rotation(flags: &NodeFlags) -> LogRotationPolicy {
 
 /// Makes the node's directories, and records this process as their user.
 fn claim_dirs(paths: &NodePaths) -> Result<(), Fatal> {
-    let mut dirs = [&paths.state, &paths.image_archives, &paths.pods, &paths.logs].into_iter();
+    paths.create_state()?;
+    let mut dirs = [&paths.image_archives, &paths.pods, &paths.logs].into_iter();
     dirs.try_for_each(|dir| {
         fs::create_dir_all(dir)
             .map_err(|error| Fatal(format!("cannot make {}: {error}", dir.display())))
     })?;
-    Ok(lifecycle::write_pid(&paths.pid_dir())?)
+    lifecycle::write_pid(&paths.pid_dir())?;
+    upgrade::format::write(&paths.state)
 }
 
 fn container_runtime(

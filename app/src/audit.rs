@@ -66,7 +66,7 @@ impl AuditFlags {
         let Some(file) = &self.audit_policy_file else { return Ok(None) };
         let bad = |why: String| Fatal(format!("--audit-policy-file {}: {why}", file.display()));
         let text = fs::read_to_string(file).map_err(|error| bad(error.to_string()))?;
-        let tree = serde_saphyr::from_str(&text).map_err(|error| bad(error.to_string()))?;
+        let tree = knarr_pki::yaml(&text).map_err(bad)?;
         let policy = Policy::read(&tree).map_err(bad)?;
         let format = match self.audit_log_format {
             Format::Json => AuditFormat::Json,

@@ -258,8 +258,7 @@ impl SchedulerFlags {
 /// Reads a KubeSchedulerConfiguration.
 fn configuration(file: &str) -> Result<Configuration, String> {
     let text = std::fs::read_to_string(file).map_err(|error| error.to_string())?;
-    let tree: serde_json::Value =
-        serde_saphyr::from_str(&text).map_err(|error| error.to_string())?;
+    let tree: serde_json::Value = knarr_pki::yaml(&text)?;
     Configuration::read(&tree)
 }
 

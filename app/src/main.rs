@@ -182,7 +182,7 @@ fn dispatch(command: Command) -> Result<(), Fatal> {
             run(|_| check::host::run(flags))
         }
         Command::Check(CheckFlags { command: CheckCommand::Upgrade(flags) }) => {
-            upgrade::check(&flags.data_dir, &[])
+            upgrade::run(&flags)
         }
         Command::Check(CheckFlags { command: CheckCommand::Probe(flags) }) => {
             check::probe::run(&flags)

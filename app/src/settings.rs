@@ -22,6 +22,8 @@ use crate::process::Fatal;
 pub(crate) const FILE: &str = "/etc/knarr/config.yaml";
 /// Commands whose flags have a source of their own.
 const APART: &str = "etcd";
+/// Commands that must not run without a configuration that exists: it may hold their protections.
+const SERVING: [&str; 4] = ["up", "server", "kube-apiserver", "agent"];
 
 /// A flag's values, and where they were found.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,7 +70,8 @@ impl Completed {
             let set = || settings.get(name).and_then(|setting| setting.values.last().cloned());
             own.values.get(name).cloned().or_else(set)
         };
-        let mut added = files(&root, first("config", &env).map(PathBuf::from))?;
+        let serves = SERVING.contains(&command.get_name());
+        let mut added = files(&root, first("config", &env).map(PathBuf::from), serves)?;
         let mut name = first("name", &env);
         name = name.or_else(|| first("name", &added));
         if let Some(name) = name.filter(|_| flag(command, "name").is_some()) {
@@ -177,7 +180,12 @@ fn variables(env: impl Iterator<Item = (String, String)>) -> Settings {
 }
 
 /// The configuration file, then its drop-ins; only a file that was asked for must be there.
-fn files(root: &Command, wanted: Option<PathBuf>) -> Result<Settings, Fatal> {
+fn files(root: &Command, wanted: Option<PathBuf>, serves: bool) -> Result<Settings, Fatal> {
+    // Whoever may not read the machine's file does without, as `knarr status` without root.
+    let is_away = |error: &io::Error| {
+        error.kind() == io::ErrorKind::NotFound
+            || error.kind() == io::ErrorKind::PermissionDenied && !serves
+    };
     let file = wanted.clone().unwrap_or_else(|| FILE.into());
     let mut settings = Settings::new();
     match fs::read_to_string(&file) {
@@ -186,8 +194,13 @@ fn files(root: &Command, wanted: Option<PathBuf>) -> Result<Settings, Fatal> {
     }
     let mut dir = file.into_os_string();
     dir.push(".d");
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    let entries = match fs::read_dir(&dir).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
+        Err(error) if is_away(&error) => Vec::new(),
+        read => read.map_err(|error| unreadable(Path::new(&dir), &error))?,
+    };
     let mut dropped: Vec<_> = entries
+        .iter()
+        .map(fs::DirEntry::path)
         .filter(|path| path.extension().is_some_and(|end| end == "yaml" || end == "yml"))
         .collect();
     dropped.sort();
@@ -202,14 +215,13 @@ fn files(root: &Command, wanted: Option<PathBuf>) -> Result<Settings, Fatal> {
 pub(crate) fn machine() -> Result<Settings, Fatal> {
     let mut root = Cli::command();
     root.build();
-    let mut settings = files(&root, None)?;
+    let mut settings = files(&root, None, false)?;
     settings.extend(variables(crate::variables()));
     Ok(settings)
 }
 
-/// Whoever may not read the machine's file does without, as `knarr status` without root.
-fn is_away(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied)
+fn unreadable(path: &Path, error: &io::Error) -> Fatal {
+    Fatal(format!("{}: {error}; make it readable, or name another with --config", path.display()))
 }
 
 fn add(
@@ -219,7 +231,7 @@ fn add(
     read: io::Result<String>,
 ) -> Result<(), Fatal> {
     let bad = |why: &str| Fatal(format!("{}: {why}", file.display()));
-    let text = read.map_err(|error| bad(&error.to_string()))?;
+    let text = read.map_err(|error| unreadable(file, &error))?;
     let tree: Option<Map<String, Value>> = knarr_pki::yaml(&text).map_err(|why| bad(&why))?;
     let tree = kubelet_config::flags(tree.unwrap_or_default()).map_err(|why| bad(&why))?;
     for (key, value) in tree {

@@ -118,8 +118,9 @@ async fn wait_for_name(
         None => !store.is_shared(),
     };
     while let Some(node) = identity.foreign_node(&admin).await? {
-        let labels = &node["metadata"]["labels"];
-        if is_only && labels.get("node-role.kubernetes.io/control-plane").is_some() {
+        // Format 1 set neither the label nor a key.
+        let label = node["metadata"]["labels"].get("node-role.kubernetes.io/control-plane");
+        if is_only && (label.is_some() || node_key::recorded(&node).is_none()) {
             return identity.release_name(&admin).await;
         }
         let taken = node_key::name_taken(&identity.name);
@@ -136,6 +137,7 @@ async fn wait_for_name(
 async fn check(flags: &UpFlags) -> Result<(), Fatal> {
     host::require_root()?;
     lifecycle::refuse_second(&flags.server.data_dir)?;
+    crate::upgrade::format::check(&crate::paths::NodePaths::new(&flags.node.root_dir).state)?;
     servers::check(flags)?;
     host::preflight(&flags.node, &flags.server.cluster_cidr).await
 }

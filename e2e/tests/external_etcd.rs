@@ -31,6 +31,12 @@ fn two_servers(machine: &Machine, etcd: &Etcd<'_>, words: &[String; 2]) -> [Runn
     [one, serve(machine, &format!("{place} {etcd} {}", words[1]))]
 }
 
+fn etcdctl(servers: &str, args: &str) -> Command {
+    let mut command = Command::new("etcdctl");
+    command.env("ETCDCTL_API", "3").args(["--endpoints", servers]).args(args.split_whitespace());
+    command
+}
+
 /// A kubectl at the second server.
 fn at_other(machine: &Machine, args: &str) -> Command {
     let mut command = machine.kubectl_command(args);
@@ -109,9 +115,7 @@ fn foreign(etcd: &Etcd<'_>) {
     let value = [&b"k8s\0"[..], &kind, &field(2, &[&metadata, &data])].concat();
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(file.path(), value).unwrap();
-    let mut etcdctl = Command::new("etcdctl");
-    etcdctl.env("ETCDCTL_API", "3").args(["--endpoints", &etcd.servers(), "put"]);
-    etcdctl.arg("/registry/configmaps/default/foreign");
+    let mut etcdctl = etcdctl(&etcd.servers(), "put /registry/configmaps/default/foreign");
     etcdctl.stdin(fs::File::open(file.path()).unwrap());
     Outcome::of(&mut etcdctl).success();
 }
@@ -239,7 +243,7 @@ fn check(acknowledged: &[String], seen: &[Seen; 2]) {
 }
 
 #[test]
-fn certificates_and_a_prefix_of_its_own() {
+fn certificates_and_a_user_with_a_prefix_of_its_own() {
     alone(|machine| {
         let issue = |name: &str| {
             format!(
@@ -251,16 +255,28 @@ fn certificates_and_a_prefix_of_its_own() {
         let make = format!(
             "cd {} && openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes \
              -days 2 -subj /CN=ca -keyout ca.key -out ca.crt && \
-             echo subjectAltName=IP:127.0.0.1 > san && {} && {}",
+             echo subjectAltName=IP:127.0.0.1 > san && {} && {} && {}",
             machine.path("").display(),
             issue("etcd"),
             issue("knarr"),
+            issue("root"),
         );
         Outcome::of(Command::new("sh").args(["-c", &make])).success();
         let flags = "--cert-file @etcd.crt --key-file @etcd.key --trusted-ca-file @ca.crt \
                      --client-cert-auth";
         let etcd = Etcd::start(machine, 1, "https", flags);
         let servers = etcd.servers();
+        let as_root = |args: &str| {
+            let mut etcdctl = etcdctl(&servers, "--cacert=ca.crt --cert=root.crt --key=root.key");
+            Outcome::of(etcdctl.current_dir(machine.path("")).args(args.split(' '))).success()
+        };
+        for name in ["root", "knarr"] {
+            as_root(&format!("user add {name} --no-password"));
+            as_root(&format!("role add {name}"));
+            as_root(&format!("user grant-role {name} {name}"));
+        }
+        as_root("role grant-permission knarr --prefix readwrite /elsewhere/");
+        as_root("auth enable");
         let words = format!("server @data --bind-address 127.0.0.1 --etcd-servers {servers}");
         let stranger = machine.start(&format!("{words} --etcd-cafile @san"));
         stranger.line("why", |line| line.contains(&servers) && line.contains("certificate"));
@@ -275,12 +291,55 @@ fn certificates_and_a_prefix_of_its_own() {
         );
         machine.kubectl("create configmap a");
         assert!(!server.output().contains("PRIVATE"), "a key is logged");
-        let mut etcdctl = Command::new("etcdctl");
-        etcdctl.env("ETCDCTL_API", "3").current_dir(machine.path(""));
-        etcdctl.args(["--endpoints", &servers, "--cacert=ca.crt", "--cert=knarr.crt"]);
-        etcdctl.args(["--key=knarr.key", "get", "", "--from-key", "--keys-only"]);
-        let keys = Outcome::of(&mut etcdctl).success();
+        // The server's user cannot watch this revision, and a read has to wait for it.
+        as_root("put /elsewhere-not 1");
+        as_root("del /elsewhere-not");
+        machine.kubectl("get configmap a");
+        // As JSON it is larger than etcd's limit for a request.
+        fs::write(machine.path("quotes"), "\"".repeat(1_000_000)).unwrap();
+        let file = machine.path("quotes").display().to_string();
+        machine.kubectl(&format!("create configmap quotes --from-file {file}"));
+        assert_eq!(machine.value("configmap/quotes", ".data.quotes").len(), 1_000_000);
+        let keys = as_root("get  --from-key --keys-only");
         let mut keys = keys.lines().filter(|line| !line.is_empty());
         assert!(keys.all(|key| key.starts_with("/elsewhere/")), "a key is outside of the prefix");
+    });
+}
+
+#[test]
+fn a_server_follows_a_restore_of_its_etcd() {
+    alone(|machine| {
+        let mut etcd = Etcd::start(machine, 1, "http", "");
+        let (servers, dir) = (etcd.servers(), machine.path(""));
+        let etcdctl = |args: &str| Outcome::of(etcdctl(&servers, args).current_dir(&dir)).success();
+        let server = serve(machine, &format!("@data @kubeconfig --etcd-servers {servers}"));
+        machine.kubectl("create configmap kept");
+        etcdctl("snapshot save snapshot.db");
+        machine.kubectl("create configmap lost");
+        let lost: u64 = machine.value("cm/lost", ".metadata.resourceVersion").parse().unwrap();
+
+        // An empty etcd is not followed: every Pod would be stopped.
+        etcd.kill(0);
+        fs::remove_dir_all(machine.path("etcd-0")).unwrap();
+        etcd.restart(0);
+        server.until_output("lost the cluster's state", 1);
+        machine.try_kubectl("get --raw /readyz").failure();
+
+        etcd.kill(0);
+        fs::remove_dir_all(machine.path("etcd-0")).unwrap();
+        let peer = "http://127.0.0.1:2380";
+        etcdctl(&format!(
+            "snapshot restore snapshot.db --data-dir etcd-0 --name m0 --initial-cluster m0={peer} \
+             --initial-advertise-peer-urls {peer}"
+        ));
+        etcd.restart(0);
+        server.until_output("Ready: ", 2);
+        machine.kubectl("get configmap kept");
+        assert!(machine.try_kubectl("get configmap lost").failure().contains("NotFound"));
+        machine.kubectl("create configmap new");
+        // A node that watches from a revision of the lost history has to list again.
+        let watch =
+            format!("/api/v1/pods?watch=1&timeoutSeconds=5&resourceVersion={}", lost + 9999);
+        assert!(machine.kubectl(&format!("get --raw {watch}")).contains(r#""code":410"#));
     });
 }

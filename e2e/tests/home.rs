@@ -180,6 +180,8 @@ fn a_full_disk_is_named_by_its_path() {
         let full = |path: &str| format!("{}/{path}: No space left on device", data.display());
         assert!(refused.contains(&full("store")), "{refused}");
         server.end(Signal::TERM);
+        // The pid file keeps its block.
+        fs::remove_file(data.join("pid")).unwrap();
         fill();
         let refused = machine.knarr(args).failure();
         assert!(refused.contains(&full("pid")), "{refused}");
@@ -284,7 +286,11 @@ fn a_cluster_on_a_host_with_ipv6_keeps_its_network_principles() {
             ip -6 route add default via 2001:db8:7::1");
         let _up = machine.up();
         let check = format!("check network --kubeconfig {}", machine.kubeconfig().display());
-        machine.knarr(&check).success();
+        // As a script for the first release calls it.
+        machine.import("busybox");
+        let outcome = Outcome::of(&mut machine.command(&format!("{check} --image busybox:1")));
+        assert!(outcome.err.contains("busybox:1 is not knarr"), "{outcome}");
+        outcome.success();
     });
 }
 

@@ -53,7 +53,8 @@ fn opens_the_state_of(machine: &Machine, release: &str) {
     Outcome::of(&mut tar).success();
     machine.knarr("check upgrade @data @root").success();
     machine.import("busybox");
-    let up = up(machine);
+    // The node's name is the stored one.
+    let up = ready(&mut machine.command(&UP.replace("--node-name node-1", "")));
     // The count goes on from the attempt in the container's record.
     machine.wait("pod/rich", "jsonpath={.status.containerStatuses[0].restartCount}=1");
     machine.wait("pod/batch", "jsonpath={.status.phase}=Failed");
@@ -99,8 +100,12 @@ fn reset_stops_a_server_of_any_name_and_removes_only_what_knarr_made() {
     alone(|machine| {
         let foreign = machine.path("root/var/lib/kubelet/pods/of-k3s");
         fs::create_dir_all(&foreign).unwrap();
-        let refused = machine.knarr("reset --data-dir @root/var @root --yes").failure();
+        fs::create_dir_all(machine.path("root/var/lib/kubelet/pki")).unwrap();
+        let refused = machine.knarr("reset --data-dir @root/var/lib/kubelet @root --yes").failure();
         assert!(refused.contains("not a knarr data directory"), "{refused}");
+        fs::create_dir_all(machine.path("other/var/lib/knarr/store")).unwrap();
+        let refused = machine.knarr("reset @data --root-dir @other --yes").failure();
+        assert!(refused.contains("holds another cluster"), "{refused}");
 
         let renamed = machine.path("k8s");
         std::os::unix::fs::symlink(machine.binary(), &renamed).unwrap();
@@ -146,5 +151,19 @@ fn a_pod_with_an_unreadable_record_keeps_running_and_is_reported() {
         assert_eq!((machine.container_process(&id), machine.shims()), (process, 1));
         machine.knarr("reset @data @root --yes").success();
         machine.assert_as_before();
+    });
+}
+
+#[test]
+fn a_server_does_not_start_without_a_configuration_that_it_cannot_read() {
+    alone(|machine| {
+        fs::write(machine.path("config.yaml"), "").unwrap();
+        fs::create_dir(machine.path("config.yaml.d")).unwrap();
+        let private = fs::Permissions::from_mode(0o700);
+        fs::set_permissions(machine.path("config.yaml.d"), private).unwrap();
+        fs::set_permissions(machine.path(""), fs::Permissions::from_mode(0o755)).unwrap();
+        let mut server = machine.command_as_nobody("server @data --config @config.yaml");
+        let refused = Outcome::of(&mut server).failure();
+        assert!(refused.contains("config.yaml.d: Permission denied"), "{refused}");
     });
 }

@@ -31,6 +31,11 @@ pub(super) fn file(state: &Path, name: &str) -> PathBuf {
     state.join("node").join(name)
 }
 
+/// The node's name at the last start. Format 1 has the node's address behind it.
+pub(super) fn stored_name(state: &Path) -> Option<String> {
+    fs::read_to_string(file(state, "for")).ok()?.split_whitespace().next().map(str::to_owned)
+}
+
 /// The CA of the cluster that this machine joined last.
 pub(super) fn stored_ca(state: &Path) -> Option<String> {
     Kubeconfig::read(&file(state, "kubeconfig")).ok().map(|config| config.ca)
@@ -211,11 +216,13 @@ impl Identity {
     /// The stored client certificate, if it is for this node and cluster. It may have expired.
     fn stored_client(&self) -> Option<Signed> {
         let config = Kubeconfig::read(&file(&self.state, "kubeconfig")).ok()?;
-        let is_ours = config.ca == self.ca && self.read("for")? == self.name;
+        let is_ours = config.ca == self.ca && stored_name(&self.state)? == self.name;
         config.client.filter(|_| is_ours)
     }
 
     fn stored(&self) -> Option<Certificates> {
+        // A serving certificate of format 1 is for an address, and has to be renewed.
+        self.read("for").filter(|name| *name == self.name)?;
         let serving =
             Signed { certificate: self.read("serving.crt")?, key: self.read("serving.key")? };
         Some(Certificates { client: self.stored_client()?, serving })

@@ -6,9 +6,10 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::io::Errno;
@@ -31,6 +32,7 @@ fn is_among(held: &[File], path: &Path) -> bool {
 }
 
 fn open(path: &Path) -> io::Result<File> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(path))?;
     OpenOptions::new().write(true).create(true).truncate(false).mode(0o644).open(path)
 }
 
@@ -91,7 +93,8 @@ pub(crate) fn running(dir: &Path) -> Option<Pid> {
         return lock.pid;
     }
     let pid: u32 = io::read_to_string(&file).ok()?.trim().parse().ok()?;
-    let is_other = pid != std::process::id() && is_knarr(&pid.to_string());
+    let age = file.metadata().ok()?.modified().ok()?.elapsed().unwrap_or_default();
+    let is_other = pid != std::process::id() && is_knarr(&pid.to_string()) && is_older(pid, age);
     is_other.then(|| Pid::from_raw(pid.try_into().ok()?)).flatten()
 }
 
@@ -102,6 +105,17 @@ fn is_knarr(pid: &str) -> bool {
     let is_shim = line.split(|byte| *byte == 0).nth(1) == Some(crate::POD_SHIM.as_bytes());
     let is_ours = |name: String| name.starts_with("knarr") || Some(name) == name_of("self");
     !is_shim && name_of(pid).is_some_and(is_ours)
+}
+
+/// Whether a process started before a file of this age was written. After a reboot none did.
+fn is_older(pid: u32, age: Duration) -> bool {
+    let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
+    let number = |text: &str, at: usize| text.split_whitespace().nth(at)?.parse::<f64>().ok();
+    let stat = read(&format!("/proc/{pid}/stat"));
+    // Field 22 of proc_pid_stat(5), in hundredths of a second since the boot.
+    let started = stat.rsplit_once(')').and_then(|(_, fields)| number(fields, 19));
+    let times = number(&read("/proc/uptime"), 0).zip(started);
+    times.is_some_and(|(uptime, started)| uptime - started / 100.0 + 1.0 >= age.as_secs_f64())
 }
 
 /// Whether a process with this pid runs.
@@ -144,6 +158,7 @@ mod tests {
             Command::new("cat").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("cat");
         let pid = child.id().to_string();
         assert!(is_alive(&pid));
+        assert!(is_older(child.id(), Duration::ZERO) && !is_older(child.id(), Duration::MAX));
         drop(child.stdin.take());
         let process = pidfd_open(Pid::from_child(&child), PidfdFlags::empty()).expect("a handle");
         poll(&mut [PollFd::new(&process, PollFlags::IN)], None).expect("its end");

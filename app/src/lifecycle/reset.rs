@@ -25,8 +25,13 @@ pub(crate) struct ResetFlags {
     confirm: ConfirmFlags,
 }
 
-/// A directory that is not empty is a data directory only if it has one of these.
-const SERVER_ENTRIES: [&str; 6] = ["store", "pki", "pid", "LOCK", "chosen.yaml", "uninstall"];
+/// Marks a directory whose removal has begun, so that an interrupted reset can be repeated.
+const TOMBSTONE: &str = ".knarr-reset";
+/// Files that only a data directory has.
+const SERVER_ENTRIES: [&str; 6] =
+    ["last-start.json", "store/LOCK", "admin.kubeconfig", "chosen.yaml", "member.sock", TOMBSTONE];
+/// All that a data directory can hold before it has one of those.
+const EARLY_ENTRIES: [&str; 4] = ["pid", "format", "pki", "lost+found"];
 /// A node has run below a root only if its state directory has one of these.
 const NODE_ENTRIES: [&str; 3] = ["image-archives", "runtime", "node"];
 
@@ -54,11 +59,8 @@ pub(crate) async fn reset(flags: ResetFlags) -> Result<(), Fatal> {
     for file in log_file::files(&node.log).filter(|file| file.exists()) {
         fs::remove_file(&file)?;
     }
-    // Last, so that an interrupted reset can be repeated.
-    for dir in [&place.data_dir, &node.state] {
-        knarr_mount::unmount_below(dir)?;
-        remove_dir(dir)?;
-    }
+    // Last, so that an interrupted reset finds them again.
+    [&node.state, &place.data_dir].into_iter().try_for_each(|dir| remove_state(dir))?;
     for dir in [&node.state, &node.logs].into_iter().filter_map(|dir| dir.parent()) {
         remove_empty_parents(dir, &place.root_dir);
     }
@@ -66,17 +68,51 @@ pub(crate) async fn reset(flags: ResetFlags) -> Result<(), Fatal> {
     Ok(())
 }
 
-/// Refuses a `--data-dir` that knarr did not make.
+/// Refuses a `--data-dir` that knarr did not make, and a root that holds another cluster.
 fn check_data_dir(dir: &Path, node: &NodePaths) -> Result<(), Fatal> {
-    let is_empty = !fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some());
-    let is_node_state = std::path::absolute(dir).is_ok_and(|dir| dir == node.state);
-    if is_empty || is_node_state || has_any(dir, &SERVER_ENTRIES) {
+    let resolved = |path: &Path| fs::canonicalize(path).or_else(|_| std::path::absolute(path)).ok();
+    if resolved(dir) == resolved(&node.state) {
+        return Ok(());
+    }
+    if has_any(&node.state, &["store", "pki"]) {
+        return Err(Fatal(format!(
+            "{} holds another cluster, so nothing was removed: name this cluster's --root-dir, or \
+             an empty directory if it has no node",
+            node.state.display()
+        )));
+    }
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let names: Vec<_> = entries.map(|it| it.file_name().to_string_lossy().into_owned()).collect();
+    let is_early = names.iter().all(|name| EARLY_ENTRIES.contains(&&**name))
+        && (dir.join("pid").exists() || !dir.join("pki").exists());
+    let is_store = dir.join("LOCK").exists() && names.iter().any(|name| name.starts_with("log-0"));
+    if is_early || is_store || has_any(dir, &SERVER_ENTRIES) {
         return Ok(());
     }
     Err(Fatal(format!(
         "{} is not a knarr data directory, so nothing was removed: check --data-dir",
         dir.display()
     )))
+}
+
+/// Removes a directory. One that is a mount point is emptied and stays mounted.
+fn remove_state(dir: &Path) -> Result<(), Fatal> {
+    let Ok(entries) = fs::read_dir(dir) else { return remove_dir(dir) };
+    // On a full disk it goes without.
+    let _ = fs::write(dir.join(TOMBSTONE), "");
+    for entry in entries.flatten().filter(|entry| entry.file_name() != TOMBSTONE) {
+        if entry.file_type()?.is_dir() {
+            knarr_mount::unmount_below(&entry.path())?;
+            remove_dir(&entry.path())?;
+        } else {
+            knarr_pki::remove_file(&entry.path())?;
+        }
+    }
+    knarr_pki::remove_file(&dir.join(TOMBSTONE))?;
+    match fs::remove_dir(dir) {
+        Err(error) if error.kind() == std::io::ErrorKind::ResourceBusy => Ok(()),
+        _ => remove_dir(dir),
+    }
 }
 
 fn effect(place: &PlaceFlags, node: &NodePaths) -> String {

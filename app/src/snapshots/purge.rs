@@ -36,6 +36,7 @@ pub(crate) struct PurgeFlags {
 pub(super) fn run(flags: &PurgeFlags) -> Result<(), Fatal> {
     let (mut effect, mut stores) = (Vec::new(), Vec::new());
     for data in [flags.data_dir.clone()].into_iter().chain(paths::servers(&flags.data_dir)) {
+        crate::upgrade::format::check(&data)?;
         let dir = paths::store(&data);
         let unreadable = |error| Fatal(format!("failed to read {}: {error}", dir.display()));
         let kind = owner(&ReadDisk::open(&dir).map_err(unreadable)?)?;

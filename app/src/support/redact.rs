@@ -14,9 +14,9 @@ const FIELDS: [&str; 9] = [
     "options",
     "volumeAttributes",
 ];
-/// Reasons of Events whose messages quote a container's command or output.
-const QUOTING_EVENTS: [&str; 4] =
-    ["Unhealthy", "ProbeWarning", "FailedPostStartHook", "FailedPreStopHook"];
+/// Reasons of Events and container states whose messages quote a container's command or output.
+const QUOTING_EVENTS: [&str; 5] =
+    ["Unhealthy", "ProbeWarning", "FailedPostStartHook", "FailedPreStopHook", "PostStartHookError"];
 const MARK: &str = "REDACTED";
 
 /// Whether a flag's value is a secret, and not the path of one.

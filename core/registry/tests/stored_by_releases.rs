@@ -124,7 +124,7 @@ fn a_view_far_behind_gets_every_change() {
         cluster.put("/other", "x".into());
     }
     cluster.put("/wanted", "x".into());
-    let (keyspace, range) = (cluster.keyspace(), KeyRange::single("/wanted".into()));
+    let (keyspace, range) = (cluster.keyspace(), KeyRange::single("/wanted"));
     let events = Storage::events(&*keyspace, &range, before, keyspace.revision()).unwrap();
     let revisions: Vec<Revision> = events.iter().map(|event: &Event| event.revision).collect();
     assert_eq!(revisions, [keyspace.revision()]);

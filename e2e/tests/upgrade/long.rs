@@ -15,6 +15,7 @@ const MANIFEST: &str = include_str!("../manifests/upgrade.yaml");
 /// What of the test's directory is the fixture: the store and the node's records.
 const STATE: &str = "find data/store data/*.json root/var/lib/kubelet/pods/*/*.json \
     root/var/lib/kubelet/*_state root/var/lib/knarr/addresses root/var/lib/knarr/node/*.json \
+    root/var/lib/knarr/node/for \
     root/var/lib/knarr/runtime/sandboxes/*/*.json \
     root/var/lib/knarr/runtime/sandboxes/*/containers/*/*.json -type f ! -name LOCK 2>/dev/null";
 

@@ -126,8 +126,8 @@ impl ContainerLifecycle {
         if let Some(hook) = hook.and_then(|h| checks::hook(&self.pod, &name, h, &self.addresses)) {
             // One that does not come to its end is cut off, and no failure.
             let ran = tokio::time::timeout(grace, self.run(hook, &id)).await;
-            if let Ok(Err(why)) = ran {
-                debug!(pod = %key(&self.pod), container = name, why, "a hook failed");
+            if let Ok(Err(_)) = ran {
+                debug!(pod = %key(&self.pod), container = name, "the preStop hook failed");
                 let text = "PreStopHook failed";
                 report::event(&self.node, &self.pod, true, "FailedPreStopHook", text);
             }

@@ -139,7 +139,8 @@ fn a_sandbox_with_an_unreadable_record_is_kept_and_reported() {
         assert_ne!(damage(&intact), intact);
         fs::write(dir.join(name), damage(&intact)).unwrap();
         world.open();
-        assert_eq!(world.runtime().list_pod_sandbox().len(), 1, "{name}");
+        let listed = world.runtime().list_pod_sandbox();
+        assert!(matches!(&listed[..], [one] if !one.metadata.uid.is_empty()), "{name}");
         let error = world.runtime().pod_sandbox_status(&sandbox).unwrap_err().to_string();
         assert!(error.contains(name), "{error}");
         assert!(world.runtime().layers_in_use().is_err(), "its layers may be deleted");

@@ -102,7 +102,7 @@ fn begin(
         return spdy_clients::upgrade(request, &spdy_clients::COMMANDS, serve);
     }
     upgrade(request, &channels::PROTOCOLS, move |protocol, socket| {
-        debug!(?plan, "a session begins");
+        debug!("a session begins");
         serve(inner, plan, protocol, socket)
     })
 }

@@ -51,7 +51,8 @@ impl Inner {
             return self.set_aside(id, &dir, cause);
         }
         let tree: Value = state::read(&dir.record()).unwrap_or_default();
-        let config = SandboxRecord::salvage_config(&tree).unwrap_or_else(|| from_cgroup(&dir));
+        let config = SandboxRecord::salvage_config(&tree).filter(|it| !it.metadata.uid.is_empty());
+        let config = config.unwrap_or_else(|| from_cgroup(id, &dir));
         let unreadable = Unreadable { config, cause: cause.to_string() };
         tracing::error!(pod = unreadable.config.metadata.name, "{}", unreadable.error(id));
         let mut state = self.lock();
@@ -79,13 +80,14 @@ impl Inner {
     }
 }
 
-/// Identifies the Pod by its shim's cgroup, which a kubelet names `pod<uid>`.
-fn from_cgroup(dir: &SandboxDir) -> PodSandboxConfig {
-    let mut config = PodSandboxConfig::default();
+/// Identifies the Pod by its shim's cgroup, which a kubelet names `pod<uid>`. Failing that, the
+/// sandbox's id stands in: a kubelet derives paths from the uid, so it must not be empty.
+fn from_cgroup(id: &str, dir: &SandboxDir) -> PodSandboxConfig {
     let parent = cleanup::groups_of_shim(dir).map(|groups| groups.cgroup_parent);
-    if let Some((_, uid)) = parent.as_deref().and_then(|parent| parent.rsplit_once("/pod")) {
-        config.metadata.uid = uid.to_string();
-        config.labels.insert("io.kubernetes.pod.uid".into(), uid.into());
-    }
+    let uid = parent.as_deref().and_then(|parent| Some(parent.rsplit_once("/pod")?.1));
+    let uid = uid.filter(|uid| !uid.is_empty()).unwrap_or(id);
+    let mut config = PodSandboxConfig::default();
+    config.metadata.uid = uid.to_string();
+    config.labels.insert("io.kubernetes.pod.uid".into(), uid.into());
     config
 }

@@ -599,7 +599,7 @@ mod tests {
         let mut config = PodSandboxConfig::default();
         config.linux.cgroup_parent = "/silent".into();
         let spec = generate::sandbox_spec(&config, "id", NetworkNs::Node, None).unwrap();
-        let record = SandboxRecord { config, spec, created_at: 0 };
+        let record = SandboxRecord { version: 2, config, spec, created_at: 0 };
         let dir = SandboxDir(dir.path().into());
         let mut shim = Shim::new(dir, record, Hierarchies::detect().unwrap()).unwrap();
         let (socket, theirs) = protocol::pair().unwrap();

@@ -278,3 +278,17 @@ async fn who_cannot_be_reached_is_named() {
     assert!(matches!(error, StoreError::Unreachable(_)), "{text}");
     assert!(text.contains("http://127.0.0.1:1") && text.contains("onnection refused"), "{text}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_etcd_that_answers_in_700_ms_is_used() {
+    let etcd = Etcd::of(1).await;
+    let road = Road::to(etcd.endpoint()).await;
+    let (near, far) = (store(etcd.endpoints()).await, store(vec![road.endpoint.clone()]).await);
+    road.slow();
+    for value in ["1", "2"] {
+        near.txn(put("a", value)).await.unwrap();
+        far.fresh().await.unwrap();
+        assert_eq!(get(&far, "a").unwrap().value, value);
+    }
+    far.txn(put("b", "1")).await.unwrap();
+}

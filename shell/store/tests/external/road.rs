@@ -17,6 +17,8 @@ enum State {
     LosesAnswers,
     /// Answers take long if they are large.
     Narrow,
+    /// Every answer takes longer than the first timeout.
+    Slow,
     Cut,
 }
 
@@ -55,6 +57,10 @@ impl Road {
         self.state.send_replace(State::Narrow);
     }
 
+    pub fn slow(&self) {
+        self.state.send_replace(State::Slow);
+    }
+
     pub fn cut(&self) {
         self.state.send_replace(State::Cut);
     }
@@ -80,7 +86,7 @@ impl State {
     /// How long a byte of an answer takes, if it arrives.
     fn takes(self) -> Option<Duration> {
         match self {
-            Self::Open | Self::Cut => Some(Duration::ZERO),
+            Self::Open | Self::Slow | Self::Cut => Some(Duration::ZERO),
             Self::Narrow => Some(Duration::from_micros(10)),
             Self::LosesAnswers => None,
         }
@@ -93,12 +99,24 @@ async fn copy(
     takes: fn(State) -> Option<Duration>,
     state: &watch::Sender<State>,
 ) {
-    let mut buffer = vec![0; 64 << 10];
-    while let Ok(read @ 1..) = from.read(&mut buffer).await {
-        let Some(time) = takes(*state.borrow()) else { continue };
-        tokio::time::sleep(time * u32::try_from(read).unwrap()).await;
-        if to.write_all(&buffer[..read]).await.is_err() {
-            return;
+    let (send, mut pieces) = tokio::sync::mpsc::unbounded_channel();
+    let read = async move {
+        let mut buffer = vec![0; 64 << 10];
+        while let Ok(read @ 1..) = from.read(&mut buffer).await {
+            let now = *state.borrow();
+            let Some(time) = takes(now) else { continue };
+            tokio::time::sleep(time * u32::try_from(read).unwrap()).await;
+            let latency = Duration::from_millis(if now == State::Slow { 350 } else { 0 });
+            send.send((tokio::time::Instant::now() + latency, buffer[..read].to_vec())).ok();
         }
-    }
+    };
+    let write = async move {
+        while let Some((due, bytes)) = pieces.recv().await {
+            tokio::time::sleep_until(due).await;
+            if to.write_all(&bytes).await.is_err() {
+                return;
+            }
+        }
+    };
+    tokio::join!(read, write);
 }
