@@ -2,18 +2,24 @@
 //! joins need not be told by hand.
 
 use knarr_api::ip::Cidr;
-use knarr_api::{ObjectKey, Reason, Resource};
+use knarr_api::ip::reserved_ports::{self, ReservedPorts};
+use knarr_api::{Method, ObjectKey, Reason, Resource};
 use knarr_client::{Client, ClientError};
 use serde_json::{Value, json};
 use tracing::warn;
 
+use crate::etcd::ClientUrl;
+use crate::flags::ServerFlags;
 use crate::process::Fatal;
 
 const CONFIG_MAPS: Resource = Resource::new("v1", "configmaps");
+const SERVICES: Resource = Resource::new("v1", "services");
 const ROLES: Resource = Resource::new("rbac.authorization.k8s.io/v1", "roles");
 const BINDINGS: Resource = Resource::new("rbac.authorization.k8s.io/v1", "rolebindings");
 const NAMESPACE: &str = "kube-system";
 const NAME: &str = "knarr-node-config";
+/// Nodes report the port that they have; this one is reserved for those that have yet to join.
+const DEFAULT_KUBELET_PORT: u16 = 10_250;
 /// The domain of a cluster that says nothing of it.
 pub(crate) const DOMAIN: &str = "cluster.local";
 
@@ -90,6 +96,32 @@ impl Facts {
             Err(error) => Err(error.into()),
         }
     }
+}
+
+/// The ports that a server's configuration needs. `peer_urls` are those of its group's members.
+pub(crate) fn server_ports(flags: &ServerFlags, api: u16, peer_urls: &[String]) -> ReservedPorts {
+    let mut ports = ReservedPorts::default();
+    ports.add("TCP", api, "api-server");
+    ports.add_kubelet(DEFAULT_KUBELET_PORT);
+    let clients = flags.etcd.etcd_listen_client_urls.iter().map(ToString::to_string);
+    let clients = clients.map(|url| (url, "etcd-clients"));
+    let peers = peer_urls.iter().map(|url| (url.clone(), "store-peers"));
+    for (url, purpose) in peers.chain(clients) {
+        if let Ok(ClientUrl::Tcp { port, .. }) = url.parse() {
+            ports.add("TCP", port, purpose);
+        }
+    }
+    ports
+}
+
+/// Replaces this machine's part of the list of reserved ports. Other servers' ports stay, and so do
+/// those that an administrator added.
+pub(crate) async fn reserve(client: &Client, ports: &ReservedPorts) -> Result<(), ClientError> {
+    let path = SERVICES.object_path(&reserved_ports::key(), "");
+    let manager = knarr_api::encoded(&format!("knarr-{}", crate::agent::host_name()));
+    let target = format!("{path}?fieldManager={manager}&force=true");
+    let body = ports.to_service().to_string().into();
+    client.send(Method::Patch, &target, "application/apply-patch+yaml", body).await.map(drop)
 }
 
 async fn put(client: &Client, resource: Resource, object: &Value) -> Result<(), ClientError> {

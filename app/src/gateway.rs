@@ -2,12 +2,13 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use clap::Args;
-use knarr_api::ip::Cidr;
+use knarr_api::ip::{Cidr, Family};
 use knarr_gateway::Config;
 
-use crate::address::own_address;
+use crate::address::{default_source, own_address};
 use crate::connection::connect;
 use crate::process::{Drain, Fatal};
 
@@ -60,6 +61,16 @@ impl GatewayFlags {
             ..Config::default()
         }
     }
+}
+
+/// For each Pod CIDR, the first of the machine's `own` addresses in its family, or else that of the
+/// default route: the address that a node on this machine has.
+pub(crate) fn sources(pods: &[Cidr], own: &[IpAddr]) -> Arc<[(Cidr, IpAddr)]> {
+    let source = |range: &Cidr| {
+        let mut all = own.iter().copied().chain(default_source(range.family()));
+        Some((*range, all.find(|ip| Family::of(*ip) == range.family() && !ip.is_loopback())?))
+    };
+    pods.iter().filter_map(source).collect()
 }
 
 /// Runs a gateway alone.

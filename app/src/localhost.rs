@@ -10,6 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use knarr_api::ip::reserved_ports::{self, ReservedPorts};
 use knarr_api::{ObjectKey, Resource};
 use knarr_client::Client;
 use knarr_driver::{Scope, reflect};
@@ -86,7 +87,10 @@ pub(crate) async fn run(
                 services.apply(change);
                 if services.synced && items.is_empty() {
                     let wanted = services.targets();
-                    open_ports(&wanted, &mut open, &mut tasks, &targets).await;
+                    // Reserved ports are reached by `--publish` only.
+                    let mut free = wanted.clone();
+                    free.retain(|port, _| !services.reserved.contains("TCP", *port));
+                    open_ports(&free, &mut open, &mut tasks, &targets).await;
                     tell.send_replace(Some(wanted));
                 }
             }
@@ -157,6 +161,7 @@ async fn pass_on(mut from: TcpStream, target: Option<SocketAddr>) -> io::Result<
 struct Services {
     synced: bool,
     known: BTreeMap<ObjectKey, Targets>,
+    reserved: ReservedPorts,
 }
 
 impl Services {
@@ -167,6 +172,9 @@ impl Services {
             Change::Synced(_) => self.synced = true,
             Change::Put(object, _) => {
                 let service: Value = read(&object);
+                if key(&service) == reserved_ports::key() {
+                    self.reserved = ReservedPorts::of_service(&service);
+                }
                 self.known.insert(key(&service), targets(&service));
             }
             Change::Deleted(object, _) => drop(self.known.remove(&key(&read(&object)))),

@@ -40,7 +40,9 @@ impl ContainerRuntime {
             Self::Embedded(config, paths, peers) => {
                 // What another had before is not this node's any more.
                 fs::remove_file(noted(&paths)).ok();
-                let runtime = Arc::new(knarr_runtime::Runtime::open(config, peers).await?);
+                let runtime = Arc::new(
+                    knarr_runtime::Runtime::open(config, peers, Default::default()).await?,
+                );
                 let cri = Cri { runtime: runtime.clone(), images: runtime };
                 tokio::spawn(serve(paths.cri, &cri, drain));
                 Ok(cri)

@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
+use knarr_api::ip::reserved_ports::ReservedPorts;
 use knarr_api::ip::{Cidr, Family};
 use knarr_apiserver::{Server, ServerConfig};
 use knarr_client::Client;
@@ -108,7 +109,8 @@ impl ControlPlane {
         plane.attach(&server);
         let (renewed, tls) = watch::channel(certificates.tls()?);
         let mut tasks = serve(&server, flags, listeners, &tls, &drain).await?;
-        let facts = facts(&ranges, beside);
+        let reserved = cluster::server_ports(flags, port, &joined.known_urls().concat());
+        let facts = (facts(&ranges, beside), reserved);
         furnish(&server, &facts).await?;
         tokio::spawn(keep_furnished(Arc::downgrade(&server), facts, went_back.clone()));
         flags.service_addresses.write_pool(&client_of(server.clone())).await?;
@@ -189,7 +191,12 @@ impl ControlPlane {
         let client = self.server.clone().client(rings::user(gateway::USER));
         let client = client.named("knarr-gateway");
         let balancers = flags.gateway_proxy_protocol.clone();
-        let run = knarr_gateway::run(flags.config(own), balancers, client, drain.clone());
+        let advertised =
+            self.url.trim_start_matches("https://").parse().map(|at: SocketAddr| at.ip());
+        let candidates: Vec<IpAddr> = own.iter().copied().chain(advertised).collect();
+        let sources = gateway::sources(&self.cluster_cidrs, &candidates);
+        let config = knarr_gateway::Config { sources, ..flags.config(own) };
+        let run = knarr_gateway::run(config, balancers, client, drain.clone());
         self.tasks.spawn(run);
         let (server, mut went_back) = (Arc::downgrade(&self.server), self.went_back.clone());
         tokio::spawn(async move {
@@ -236,13 +243,22 @@ pub(crate) fn client_of(server: Arc<Server>) -> Client {
 }
 
 /// Writes the objects that every cluster has, where they are missing.
-async fn furnish(server: &Arc<Server>, facts: &Facts) -> Result<(), Fatal> {
+async fn furnish(
+    server: &Arc<Server>,
+    (facts, reserved): &(Facts, ReservedPorts),
+) -> Result<(), Fatal> {
     server.bootstrap().await?;
-    Ok(facts.publish(&client_of(server.clone())).await?)
+    let client = client_of(server.clone());
+    cluster::reserve(&client, reserved).await?;
+    Ok(facts.publish(&client).await?)
 }
 
 /// Writes them again whenever the state has gone back to one that may not have them.
-async fn keep_furnished(server: Weak<Server>, facts: Facts, mut went_back: watch::Receiver<()>) {
+async fn keep_furnished(
+    server: Weak<Server>,
+    facts: (Facts, ReservedPorts),
+    mut went_back: watch::Receiver<()>,
+) {
     while went_back.changed().await.is_ok()
         && let Some(server) = server.upgrade()
     {

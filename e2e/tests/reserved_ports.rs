@@ -1,1 +1,75 @@
 //! Ports that the cluster itself needs.
+
+use std::net::{TcpListener, TcpStream};
+use std::time::Duration;
+
+use knarr_e2e::{Machine, UP, alone, eventually};
+use rustix::process::Signal;
+
+const LIMIT: Duration = Duration::from_secs(30);
+const NODE: &str = "198.51.100.10";
+
+/// Everything asks for port 2390. The host port 8080 shows when the Pod's rules are in place.
+const CLAIMANTS: &str = "\
+apiVersion: v1
+kind: Pod
+metadata: {name: web, labels: {app: web}}
+spec:
+  containers:
+  - name: nginx
+    image: nginx:1
+    imagePullPolicy: Never
+    ports: [{containerPort: 80, hostPort: 2390}, {containerPort: 80, hostPort: 8080}]
+---
+apiVersion: v1
+kind: Service
+metadata: {name: web}
+spec: {type: LoadBalancer, selector: {app: web}, ports: [{port: 2390, targetPort: 80}]}
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: Gateway
+metadata: {name: web}
+spec: {gatewayClassName: knarr, listeners: [{name: peers, port: 2380, protocol: HTTP}]}
+";
+
+fn accepts(port: u16) -> bool {
+    TcpStream::connect((NODE, port)).is_ok()
+}
+
+#[track_caller]
+fn until_event(machine: &Machine, reason: &str) {
+    let events = format!("get events --field-selector reason={reason}");
+    eventually(LIMIT, reason, || machine.kubectl(&events).contains("TCP/2390"));
+}
+
+#[test]
+fn nothing_takes_a_port_of_the_cluster() {
+    alone(|machine| {
+        let mut up = machine.up();
+        machine.import("nginx");
+        let has_gateways = || machine.try_kubectl("get gatewayclass knarr").status.success();
+        eventually(LIMIT, "the Gateway API", has_gateways);
+        machine.apply(CLAIMANTS);
+        machine.wait("pod/web", "condition=Ready");
+        machine.wait(
+            "service/web",
+            &format!("jsonpath={{.status.loadBalancer.ingress[0].ip}}={NODE}"),
+        );
+        eventually(LIMIT, "the free port is forwarded", || accepts(2390));
+
+        // The stored objects lose the port to an etcd listener that only loopback reaches.
+        up.end(Signal::TERM);
+        let up = machine.start(&format!("{UP} --etcd-listen-client-urls https://127.0.0.1:2390"));
+        up.line("Ready", |line| line.starts_with("Ready"));
+        machine.kubectl("delete pod web --now");
+        machine.apply(CLAIMANTS);
+        machine.wait("pod/web", "condition=Ready");
+        eventually(LIMIT, "the reserved port is released", || !accepts(2390) && accepts(8080));
+        until_event(machine, "SyncLoadBalancerFailed");
+        until_event(machine, "ReservedPort");
+
+        let reason = "{.status.listeners[0].conditions[?(@.type==\"Accepted\")].reason}";
+        machine.wait("gateway/web", &format!("jsonpath={reason}=PortUnavailable"));
+        TcpListener::bind(("0.0.0.0", 2380)).expect("the gateway has not bound the peer port");
+    });
+}

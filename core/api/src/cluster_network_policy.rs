@@ -216,6 +216,7 @@ fn peers(raw: &Choice) -> Option<Vec<Peer>> {
     let everything = json!({});
     let pods = |namespaces: &Value, pods: &Value| {
         Some(Peer::Pods(PodPeers {
+            gateway_id: String::new(),
             namespaces: Some(LabelSelector::from_object(namespaces)?),
             pods: LabelSelector::from_object(pods)?,
             id: format!("{ID_PREFIX}{}", id(&json!([namespaces, pods]))),

@@ -60,6 +60,10 @@ pub struct PodPeers {
     pub pods: LabelSelector,
     /// The same for all peers that say the same.
     pub id: String,
+    /// The id of the slices with the gateway's addresses, which exist if the peer selects the
+    /// gateway. They are apart because they count for ingress only: the addresses are machines'.
+    /// Empty in a ClusterNetworkPolicy.
+    pub gateway_id: String,
 }
 
 /// Ports of a protocol.
@@ -177,10 +181,12 @@ impl Peer {
         let (namespaces, pods) = (&peer["namespaceSelector"], &peer["podSelector"]);
         let everything = json!({});
         let pods = if pods.is_null() { &everything } else { pods };
+        let id = id(&json!([namespaces, pods]));
         Self::Pods(PodPeers {
             namespaces: LabelSelector::from_object(namespaces),
             pods: LabelSelector::from_object(pods).unwrap_or_default(),
-            id: id(&json!([namespaces, pods])),
+            gateway_id: format!("{id}-gateway"),
+            id,
         })
     }
 }

@@ -27,6 +27,7 @@ mod fields;
 pub mod garbage_collector;
 mod history;
 pub mod horizontal_pod_autoscaler;
+pub mod ingress_annotations;
 pub mod job;
 pub mod legacy_token_cleaner;
 pub mod local_path_provisioner;
@@ -93,6 +94,7 @@ pub fn all(config: &Config) -> Vec<Controller> {
         event_ttl::controller(),
         garbage_collector::controller(&every),
         horizontal_pod_autoscaler::controller(),
+        ingress_annotations::controller(),
         job::controller(),
         legacy_token_cleaner::controller(),
         local_path_provisioner::controller(),

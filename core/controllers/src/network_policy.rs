@@ -4,6 +4,8 @@
 //! A policy has slices for each of its peers (`knarr_api::network_policy`). Pods are grouped by the
 //! ports that they have names for, where rules of egress name ports.
 
+mod gateway;
+
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -19,7 +21,7 @@ use serde_json::{Value, json};
 use crate::facts::{
     BY_CONTROLLER, BY_LABEL, Pod, Service, controlled_by, label_words, selector_word,
 };
-use crate::fields::{ENDPOINT_SLICES, NAMESPACES, PODS, SERVICES};
+use crate::fields::{ENDPOINT_SLICES, NAMESPACES, NODES, PODS, SERVICES};
 use crate::slices::{Group, Owned, reconcile as settle};
 
 const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
@@ -60,12 +62,16 @@ pub fn controller() -> Controller {
         name: "network-policy-controller",
         user: "system:serviceaccount:kube-system:network-policy-controller",
         watches: Vec::from([
-            Watch::new(NETWORK_POLICIES, Wake::Itself).with_indexes(&[BY_PEER, ACROSS]),
+            Watch::new(NETWORK_POLICIES, Wake::Itself).with_indexes(&[
+                BY_PEER,
+                ACROSS,
+                gateway::MAY_SELECT,
+            ]),
             Watch::new(PODS, Wake::With(of_pod)).with_indexes(&[BY_LABEL]),
             Watch::new(NAMESPACES, Wake::With(of_namespace)),
-            Watch::new(SERVICES, Wake::Nobody),
-            Watch::new(ENDPOINT_SLICES, Wake::Controller(NETWORK_POLICIES, "NetworkPolicy"))
-                .with_indexes(&[BY_CONTROLLER]),
+            Watch::new(SERVICES, Wake::With(of_gateway)),
+            Watch::new(NODES, Wake::With(of_gateway)).with_indexes(&[gateway::HOSTS]),
+            Watch::new(ENDPOINT_SLICES, Wake::With(of_slice)).with_indexes(&[BY_CONTROLLER]),
         ]),
         reconcile,
     }
@@ -91,6 +97,19 @@ fn of_namespace(view: &View, delta: &Delta<'_>) -> Vec<Key> {
         true => keys(view.by_index(NETWORK_POLICIES, &ACROSS, "")),
         false => Vec::new(),
     }
+}
+
+/// The policies that may select the gateway, when its addresses may have changed.
+fn of_gateway(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+    match gateway::may_move(delta) {
+        true => keys(view.by_index(NETWORK_POLICIES, &gateway::MAY_SELECT, "")),
+        false => Vec::new(),
+    }
+}
+
+fn of_slice(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+    let owner = Wake::Controller(NETWORK_POLICIES, "NetworkPolicy").keys(view, delta);
+    [owner, of_gateway(view, delta)].concat()
 }
 
 fn keys<'a>(policies: impl Iterator<Item = &'a Row>) -> Vec<Key> {
@@ -123,6 +142,11 @@ fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
             groups.clear();
         }
         wanted.insert(id, groups);
+    }
+    for peers in gateway::peers(view, row) {
+        let groups = gateway::groups(view);
+        left = left.and_then(|left| left.checked_sub(size(&groups)));
+        wanted.extend(left.map(|_| (peers.gateway_id.as_str(), groups)));
     }
     let policy = Policy { row, resource: NETWORK_POLICIES, kind: "NetworkPolicy", namespace };
     let plan = policy.tell(view, &[], wanted, ctx);

@@ -7,6 +7,7 @@
 
 mod judgement;
 mod pools;
+mod reserved;
 
 use alloc::collections::BTreeSet;
 use alloc::format;
@@ -22,14 +23,12 @@ use knarr_reconcile::{
 use serde_json::{Value, json};
 
 use crate::facts::{Node, Service};
-use crate::fields::{ENDPOINT_SLICES, NAMESPACES, NODES, SERVICES, int, items, text};
+use crate::fields::{ENDPOINT_SLICES, NAMESPACES, NODES, SERVICES, items, text};
 use crate::service_ip::RANGES;
 use pools::{BY_ADDRESS, LACKING, NODE_ADDRESS, Source};
 
 /// Nodes that are no way into the cluster.
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
-/// Remote shells of the nodes.
-const SSH: &str = "TCP/22";
 /// Finds the Services that have load balancer addresses of ours.
 const BALANCED: Index = Index {
     name: "load balancer",
@@ -67,8 +66,10 @@ pub fn controller() -> Controller {
                 BY_HOST_PORT,
                 BY_ADDRESS,
                 LACKING,
+                reserved::BY_EXTERNAL_PORT,
             ]),
-            Watch::new(NODES, Wake::With(balanced)).with_indexes(&[NODE_ADDRESS]),
+            Watch::new(NODES, Wake::With(balanced))
+                .with_indexes(&[NODE_ADDRESS, reserved::BY_KUBELET_PORT]),
             Watch::new(ENDPOINT_SLICES, Wake::With(service_of)).with_indexes(&[BY_SERVICE]),
             // Not by name: there may be no such kind.
             Watch::new(CUSTOM_KINDS, Wake::With(of_pool)),
@@ -98,6 +99,7 @@ fn rivals(view: &View, delta: &Delta<'_>) -> Vec<Key> {
     let ports: BTreeSet<&str> = delta.rows().flat_map(|row| ports_at_nodes(view, row)).collect();
     let rivals = ports.iter().flat_map(|port| view.by_index(SERVICES, &BY_HOST_PORT, port));
     let mut keys: BTreeSet<_> = rivals.map(key).chain([key(delta.latest())]).collect();
+    keys.extend(reserved::affected(view, delta).into_iter().map(key));
     let wanted = |row| {
         let service = Service::of(row);
         (&service.ingress, &service.wish, &service.balanced_ports, &service.cluster_ips)
@@ -156,7 +158,7 @@ fn service_of(view: &View, delta: &Delta<'_>) -> Vec<Key> {
 
 /// Every Service with such an address, when a node's have changed.
 fn balanced(view: &View, delta: &Delta<'_>) -> Vec<Key> {
-    let seen = |row| (&Node::of(row).entry_addresses, is_entry(row));
+    let seen = |row| (&Node::of(row).entry_addresses, Node::of(row).kubelet_port, is_entry(row));
     if delta.old.map(seen) == delta.new.map(seen) {
         return Vec::new();
     }
@@ -182,6 +184,11 @@ fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
         };
     }
     let Some(row) = view.get(SERVICES, &key.object) else { return Plan::none() };
+    reserved::events(view, row).into_iter().fold(balance(view, row), Plan::with_event)
+}
+
+/// Gives a Service its load balancer addresses, or takes them away.
+fn balance(view: &View, row: &Row) -> Plan {
     let service = Service::of(row);
     // Those of others keep what they have; the gateway is told if a port of its own is taken.
     if service.has_other_balancer {
@@ -247,11 +254,11 @@ fn publish(row: &Row, addresses: &[String]) -> Option<Write> {
 
 /// Why a Service cannot have its ports at the nodes' addresses.
 fn refusal(view: &View, row: &Row) -> Option<String> {
-    let needed = needed_by_nodes(view);
+    let reserved = reserved::ports(view, row);
     let own = precedence(view, row);
     Service::of(row).balanced_ports.iter().find_map(|port| {
-        if needed.contains(&**port) {
-            return Some(format!("the nodes need port {port} themselves"));
+        if let Some(why) = reserved::refusal(&reserved, port) {
+            return Some(why);
         }
         let others = view.by_index(SERVICES, &BY_HOST_PORT, port);
         let mut others = others.filter(|other| other.key != row.key);
@@ -293,18 +300,6 @@ fn held(view: &View, row: &Row) -> Vec<String> {
     let addresses = Service::of(row).ingress.iter().map(ToString::to_string);
     let is_held = |ip: &String| view.by_index(NODES, &NODE_ADDRESS, ip).any(is_meant_for_entry);
     addresses.filter(is_held).collect()
-}
-
-/// Ports of the API server, the agents, and remote shells.
-fn needed_by_nodes(view: &View) -> BTreeSet<String> {
-    let server = view.by_index(ENDPOINT_SLICES, &BY_SERVICE, "default/kubernetes");
-    let server = server.flat_map(|slice| {
-        let tree = slice.tree();
-        items(&tree, "/ports").filter_map(|port| int(port, "/port")).collect::<Vec<_>>()
-    });
-    let agents = view.all(NODES).map(|node| Node::of(node).kubelet_port);
-    let ports = server.chain(agents).map(|port| format!("TCP/{port}"));
-    ports.chain([SSH.to_string()]).collect()
 }
 
 /// The addresses of the nodes where a Service can be reached, in its families.

@@ -15,6 +15,7 @@ mod connection;
 mod deletion;
 mod denied;
 mod finding;
+mod ingress;
 mod pod;
 mod policies;
 mod scheduling;
@@ -53,6 +54,7 @@ const EXPLAINERS: &[(&str, Explainer)] = &[
     ("pods", pod::explain),
     ("nodes", node),
     ("services", traffic::service),
+    ("ingresses.networking.k8s.io", ingress::explain),
     ("persistentvolumeclaims", volumes::claim),
     ("deployments.apps", workloads::deployment),
     ("replicasets.apps", workloads::replicas),

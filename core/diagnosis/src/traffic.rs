@@ -4,12 +4,31 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api::LabelSelector;
+use knarr_api::ip::reserved_ports::{self, ReservedPorts};
+use knarr_api::{LabelSelector, ip::source_ranges};
+use knarr_netplan::Services;
 use serde_json::Value;
 
 use crate::{Finding, Object, PODS, Snapshot, pod, text};
 
 pub(crate) fn service(service: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    exposure(service, cluster).or_else(|| endpoints(service, cluster))
+}
+
+/// Why clients outside the cluster do not reach it.
+fn exposure(service: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
+    let listed = cluster.object(Services::SERVICES, &reserved_ports::key());
+    let reserved = ReservedPorts::of_service(listed.unwrap_or(&Value::Null));
+    let is_pending = service.text("/spec/type") == "LoadBalancer"
+        && service.list("/status/loadBalancer/ingress").next().is_none();
+    let pending = is_pending.then(|| cluster.event(service, &["SyncLoadBalancerFailed"])).flatten();
+    let causes = reserved.service_problems(service.tree, |_| false);
+    let causes = causes.chain(source_ranges::problem(service.tree)).chain(pending.map(Into::into));
+    let finding = service.finding("is not exposed as it asks").because(causes.map(Finding::new));
+    Some(finding).filter(|finding| !finding.causes.is_empty())
+}
+
+fn endpoints(service: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let selector = service.tree.pointer("/spec/selector").filter(|set| !set.is_null())?;
     let wanted = LabelSelector::from_map(selector);
     let pods = cluster.list(PODS, service.namespace()).map(|tree| Object::new("pod", tree));

@@ -7,10 +7,12 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
+use knarr_api::ip::ingress_annotations::{CLASS, Review};
 use knarr_netplan::Key;
 use knarr_reconcile::or_default;
 use serde::Deserialize;
 
+use crate::access::{Access, Guard};
 use crate::cluster::{Cluster, Kind};
 use crate::host::{covers, hostname};
 use crate::model::{Claim, Config, Offer};
@@ -19,9 +21,6 @@ use crate::owners::Claimant;
 use crate::router::Protocol;
 use crate::rule::{Conditions, Entry, Origin, PathMatch, Rule, WeightedBackend};
 use crate::table::Terms;
-
-/// How an Ingress named its class before there were classes.
-const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 
 /// What is read of an Ingress.
 #[derive(Debug, Default, PartialEq, Deserialize)]
@@ -97,8 +96,13 @@ struct ServicePort {
 impl Ingress {
     /// The name of its class.
     pub(crate) fn class(&self) -> &str {
-        let annotation = self.metadata.annotations.get(CLASS_ANNOTATION);
+        let annotation = self.metadata.annotations.get(CLASS);
         annotation.or(self.spec.ingress_class_name.as_ref()).map_or("", String::as_str)
+    }
+
+    /// The effect of its annotations.
+    pub(crate) fn review(&self) -> Review {
+        Review::new(self.metadata.annotations.iter().map(|(key, value)| (&**key, &**value)))
     }
 
     /// What it asks for.
@@ -106,11 +110,15 @@ impl Ingress {
         &self,
         config: &Config,
         cluster: &Cluster<C>,
+        review: Review,
     ) -> Offer<C> {
+        if review.is_refused_canary {
+            return Offer::default();
+        }
         let secret = |tls: &Tls| Key::new(&self.metadata.namespace, &tls.secret_name);
         let certificate = |key: &Key| cluster.secrets.get(key)?.key_pair().ok();
         let origin = self.metadata.origin();
-        let entries = self.entries(&origin);
+        let entries = self.entries(&origin, &Access::of(review));
         let mut offer = Offer::default();
         let secrets = self.spec.tls.iter().map(|tls| (Kind::Secret, secret(tls)));
         offer.references.extend(secrets);
@@ -156,19 +164,24 @@ impl Ingress {
 
     /// Its rules by their hostnames. The default backend is behind those of each, and there for
     /// hosts that nobody names.
-    fn entries(&self, origin: &Arc<Origin>) -> Vec<(Box<str>, Arc<Entry>)> {
+    fn entries(&self, origin: &Arc<Origin>, access: &Access) -> Vec<(Box<str>, Arc<Entry>)> {
         let mut entries = Vec::new();
         let none = Conditions::default;
         for (at, rule) in self.spec.rules.iter().enumerate() {
             for (of_rule, path) in rule.http.paths.iter().enumerate() {
                 let place = (origin, (at, of_rule));
-                let entry = Entry::new(path.matched(), none(), place, self.rule(&path.backend));
+                let mut entry =
+                    Entry::new(path.matched(), none(), place, self.rule(&path.backend, access));
+                if *access != Access::Open {
+                    entry.guard = Guard::new(&path.path, &path.path_type);
+                }
                 entries.push((hostname(&rule.host), Arc::new(entry)));
             }
         }
         if let Some(backend) = &self.spec.default_backend {
             let place = (origin, (usize::MAX, 0));
-            let mut entry = Entry::new(PathMatch::prefix("/"), none(), place, self.rule(backend));
+            let mut entry =
+                Entry::new(PathMatch::prefix("/"), none(), place, self.rule(backend, access));
             entry.rank.is_default = true;
             let entry = Arc::new(entry);
             let hosts = self.spec.rules.iter().map(|rule| hostname(&rule.host));
@@ -178,14 +191,14 @@ impl Ingress {
         entries
     }
 
-    fn rule(&self, backend: &IngressBackend) -> Arc<Rule> {
+    fn rule(&self, backend: &IngressBackend, access: &Access) -> Arc<Rule> {
         let backends = backend.service.iter().map(|service| {
             let ServicePort { name, number } = &service.port;
             let port = if name.is_empty() { format!("{number}") } else { name.clone() };
             let name = format!("{}/{}:{port}", self.metadata.namespace, service.name);
             WeightedBackend { name: name.into(), weight: 1, filters: None }
         });
-        Arc::new(Rule { backends: backends.collect(), ..Rule::default() })
+        Arc::new(Rule { backends: backends.collect(), access: access.clone(), ..Rule::default() })
     }
 }
 

@@ -11,6 +11,7 @@
 
 extern crate alloc;
 
+mod access;
 mod classes;
 mod clients;
 mod cluster;
@@ -39,10 +40,12 @@ mod status;
 mod steps;
 mod table;
 
+pub use access::{Access, Denial};
 pub use clients::ClientTls;
 pub use cluster::Kind;
 pub use filters::{Cors, HeaderEdit, Headers, PathEdit, Place, Preflight, Redirect};
 pub use host::normalised;
+pub use knarr_netplan::GATEWAY_MARK;
 pub use model::{Config, Model};
 pub use owners::RECORD;
 pub use path::normalised_path;

@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 use alloc::{format, vec};
 use core::net::IpAddr;
 
-use knarr_netplan::Key;
+use knarr_netplan::{Key, reserved_ports_key};
 
 use crate::classes::invalid_parameters;
 use crate::clients::{self, ClientTls};
@@ -326,7 +326,12 @@ fn listener<C: Clone + PartialEq>(
     if let Some((reason, message)) = &clients.problem {
         resolved = Condition::bad("ResolvedRefs", reason, message.clone());
     }
-    let mut accepted = accepted_listener(spec, spoken, conflict, config);
+    references.insert((Kind::Service, reserved_ports_key()));
+    let reserved = spoken.and_then(|it| reserved(cluster, (config.port(spec.port), it.protocol)));
+    let mut accepted = match &reserved {
+        Some(why) => Condition::bad("Accepted", "PortUnavailable", why.clone()),
+        None => accepted_listener(spec, spoken, conflict, config),
+    };
     if accepted.is_true && refuses_all {
         let message = "no client could have a certificate that counts";
         accepted = Condition::bad("Accepted", "NoValidCACertificate", message);
@@ -350,7 +355,7 @@ fn listener<C: Clone + PartialEq>(
         is_passthrough,
         certificate,
         clients: clients.clients,
-        is_served: has_port && has_certificate && !refuses_all,
+        is_served: has_port && reserved.is_none() && has_certificate && !refuses_all,
         conditions: vec![accepted, conflicted(conflict), resolved, programmed],
     }
 }
@@ -387,6 +392,12 @@ fn conflicted(conflict: Option<&'static str>) -> Condition {
             Condition { is_true: true, ..Condition::bad("Conflicted", reason, message) }
         }
     }
+}
+
+/// Why a port is not available to listeners, if the cluster itself needs it.
+fn reserved<C>(cluster: &Cluster<C>, (port, protocol): Port) -> Option<String> {
+    let transport = if protocol == Protocol::Udp { "UDP" } else { "TCP" };
+    cluster.services.reserved_ports().refusal(transport, port)
 }
 
 fn is_taken(config: &Config, port: Port) -> bool {

@@ -8,6 +8,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::net::{IpAddr, SocketAddr};
 
+use knarr_api::ip::Cidr;
 use knarr_api::{ApiRequest, ObjectKey};
 use knarr_netplan::{Key, Protocol as Transport, Services};
 use knarr_reconcile::Change;
@@ -40,6 +41,9 @@ pub struct Config {
     pub own_addresses: Vec<IpAddr>,
     /// Ports that cannot be had.
     pub taken_ports: BTreeSet<LocalPort>,
+    /// The Pod CIDRs, each with the local address that connections to it use. Network policies
+    /// identify the gateway by that address.
+    pub sources: Arc<[(Cidr, IpAddr)]>,
 }
 
 impl Config {
@@ -125,7 +129,9 @@ impl<C: Clone + PartialEq> Model<C> {
     ) -> Self {
         let (offers, dependents, claimants, wanted) = Default::default();
         let (attached, assigned, changed, regrouped) = Default::default();
-        let (statuses, router) = Default::default();
+        let statuses = BTreeMap::new();
+        let ingress_ports = (config.http_port, config.https_port);
+        let router = Router { ingress_ports, ..Router::default() };
         let cluster = Cluster::new(read_key_pair, has_certificate);
         Self {
             config,
@@ -279,13 +285,15 @@ impl<C: Clone + PartialEq> Model<C> {
             Kind::Ingress => {
                 let Some(ingress) = cluster.ingresses.get(key) else { return Default::default() };
                 let is_ours = cluster.is_own_class(Kind::IngressClass, ingress.class());
+                let review = ingress.review();
+                let is_served = !review.is_refused();
                 let mut offer = match is_ours {
-                    true => ingress.offer(config, cluster),
+                    true => ingress.offer(config, cluster, review),
                     false => Offer::default(),
                 };
                 offer.references.insert((Kind::IngressClass, Key::new("", ingress.class())));
                 let addresses = config.addresses.iter().map(|ip| json!({"ip": ip.to_string()}));
-                let addresses: Value = addresses.collect();
+                let addresses = is_served.then(|| addresses.collect::<Value>());
                 let status = is_ours.then(|| json!({"loadBalancer": {"ingress": addresses}}));
                 (offer, status)
             }
@@ -595,7 +603,7 @@ impl<C: Clone + PartialEq> Model<C> {
         let tls = tls.transpose().ok()?.map(Arc::new);
         let endpoints = endpoints(&self.cluster.services, key, &found.name);
         let is_http2 = found.app_protocol == "kubernetes.io/h2c";
-        Some(Backend { endpoints, is_http2, tls })
+        Some(Backend { endpoints, is_http2, tls, sources: self.config.sources.clone() })
     }
 
     /// Makes the table of a hostname anew, from the claims of one namespace: of those that the

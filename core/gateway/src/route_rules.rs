@@ -9,6 +9,7 @@ use core::time::Duration;
 
 use knarr_netplan::Key;
 
+use crate::access::Access;
 use crate::cluster::{Id, Kind};
 use crate::expressions::{self, Expression, Expressions};
 use crate::facts::{
@@ -154,6 +155,7 @@ impl Rules {
             retry: retry.transpose()?,
             session: session.transpose()?,
             is_grpc: context.kind == Kind::GrpcRoute,
+            access: Access::Open,
         })
     }
 

@@ -6,6 +6,9 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::net::{IpAddr, SocketAddr};
 
+use knarr_api::ip::Cidr;
+
+use crate::access::Denial;
 use crate::clients::ClientTls;
 use crate::host;
 use crate::owners::Owner;
@@ -40,6 +43,8 @@ pub struct Router<C> {
     pub(crate) ports: BTreeMap<LocalPort, Shards<HostTable<C>>>,
     pub(crate) backends: Shards<Backend>,
     pub(crate) owners: Shards<Owner>,
+    /// The HTTP and the HTTPS port of Ingresses.
+    pub(crate) ingress_ports: (u16, u16),
 }
 
 impl<C> Clone for Router<C> {
@@ -48,13 +53,15 @@ impl<C> Clone for Router<C> {
             ports: self.ports.clone(),
             backends: self.backends.clone(),
             owners: self.owners.clone(),
+            ingress_ports: self.ingress_ports,
         }
     }
 }
 
 impl<C> Default for Router<C> {
     fn default() -> Self {
-        Self { ports: BTreeMap::new(), backends: Shards::default(), owners: Shards::default() }
+        let (ports, backends, owners, ingress_ports) = Default::default();
+        Self { ports, backends, owners, ingress_ports }
     }
 }
 
@@ -68,6 +75,14 @@ pub struct Backend {
     pub is_http2: bool,
     /// How they are spoken to over TLS; none for plain connections.
     pub tls: Option<Arc<BackendTls>>,
+    pub(crate) sources: Arc<[(Cidr, IpAddr)]>,
+}
+
+impl Backend {
+    /// The local address for connections to an endpoint; see [`crate::Config::sources`].
+    pub fn source(&self, endpoint: IpAddr) -> Option<IpAddr> {
+        self.sources.iter().find(|(pods, _)| pods.contains(endpoint)).map(|(_, source)| *source)
+    }
 }
 
 /// What becomes of a request.
@@ -86,6 +101,8 @@ pub enum NoRoute {
     NotFound,
     /// It takes too long to find out: it is longer than the regular expressions of its host allow.
     TooLong,
+    /// Its rule does not serve the client.
+    Denied(Denial),
 }
 
 impl<C> Router<C> {
@@ -122,13 +139,35 @@ impl<C> Router<C> {
     /// [`NoRoute`].
     pub fn route(&self, port: LocalPort, head: &RequestHead<'_>) -> Result<Decision, NoRoute> {
         let steps = Steps::default();
-        let found = self.host(port, head.host).and_then(|table| table.find(head, &steps));
+        let table = self.host(port, head.host).ok_or(NoRoute::NotFound)?;
+        if let Some(plain) = self.restricted_http_table(port, head.host, table) {
+            plain.find(head, &steps).map_err(NoRoute::Denied)?;
+        }
+        let found = table.find(head, &steps).map_err(NoRoute::Denied)?;
         // What was not looked at to its end may have been the one that goes first.
         if !steps.are_left() {
             return Err(NoRoute::TooLong);
         }
         let (rule, prefix) = found.ok_or(NoRoute::NotFound)?;
         Ok(Decision { rule: rule.clone(), prefix })
+    }
+
+    /// The HTTP rules whose restrictions also apply to an HTTPS request that `table` would answer.
+    /// An Ingress without `spec.tls` has no HTTPS rules, so its paths would otherwise fall through
+    /// to an open Ingress of the same namespace.
+    fn restricted_http_table(
+        &self,
+        (address, port): LocalPort,
+        host: &str,
+        table: &HostTable<C>,
+    ) -> Option<&HostTable<C>> {
+        let (http, https) = self.ingress_ports;
+        if port != (https, Protocol::Tls) || table.terms.listener.is_some() {
+            return None;
+        }
+        let plain = self.host((address, (http, Protocol::Http)), host)?;
+        let applies = plain.is_restricted && plain.claimant.namespace == table.claimant.namespace;
+        applies.then_some(plain)
     }
 
     /// Whether anybody answers TLS clients that ask for a name.

@@ -6,10 +6,12 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::cmp::Reverse;
+use core::net::IpAddr;
 use core::time::Duration;
 
 use knarr_netplan::Key;
 
+use crate::access::{Access, Guard};
 use crate::expressions::Expression;
 use crate::filters::{Cors, HeaderEdit, PathEdit, Redirect};
 use crate::path::normalised_path;
@@ -17,6 +19,8 @@ use crate::steps::Steps;
 
 /// What a request is matched by.
 pub struct RequestHead<'a> {
+    /// The client's address: the connection's, or the one that a trusted PROXY header names.
+    pub client: IpAddr,
     /// Its host without a port, in lower case (see [`crate::normalised`]).
     pub host: &'a str,
     /// Its path (see [`crate::normalised_path`]).
@@ -154,6 +158,8 @@ pub(crate) struct Entry {
     pub(crate) rank: Rank,
     pub(crate) conditions: Conditions,
     pub(crate) rule: Arc<Rule>,
+    /// Further paths that the rule's access restriction applies to.
+    pub(crate) guard: Option<Guard>,
 }
 
 impl Entry {
@@ -171,7 +177,7 @@ impl Entry {
             origin: origin.clone(),
             at,
         };
-        Self { path, rank, conditions, rule }
+        Self { path, rank, conditions, rule, guard: None }
     }
 }
 
@@ -192,6 +198,8 @@ pub struct Rule {
     pub session: Option<Session>,
     /// Whether it is for gRPC, which endpoints speak over HTTP/2 only.
     pub is_grpc: bool,
+    /// Which clients it serves. The router enforces it.
+    pub access: Access,
 }
 
 /// What is changed of requests and answers.

@@ -5,6 +5,7 @@ use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
+use crate::access::{Access, Denial};
 use crate::clients::ClientTls;
 use crate::owners::Claimant;
 use crate::rule::{Entry, PathMatch, RequestHead, Rule};
@@ -38,6 +39,10 @@ pub(crate) struct HostTable<C> {
     regexes: Vec<Arc<Entry>>,
     /// The length of the longest prefix: no longer part of a path is looked up.
     longest: usize,
+    /// The entries that have a guard.
+    guarded: Vec<Arc<Entry>>,
+    /// Whether any rule denies some clients.
+    pub(crate) is_restricted: bool,
 }
 
 impl<C> HostTable<C> {
@@ -46,9 +51,12 @@ impl<C> HostTable<C> {
         terms: Terms<C>,
         claimant: Claimant,
     ) -> Self {
-        let (exact, prefixes, regexes) = Default::default();
-        let mut table = Self { terms, claimant, exact, prefixes, regexes, longest: 0 };
+        let (exact, prefixes, regexes, longest, guarded, is_restricted) = Default::default();
+        let mut table =
+            Self { terms, claimant, exact, prefixes, regexes, longest, guarded, is_restricted };
         for entry in entries {
+            table.is_restricted |= entry.rule.access != Access::Open;
+            table.guarded.extend(entry.guard.is_some().then(|| entry.clone()));
             let bucket = match &entry.path {
                 PathMatch::Exact(path) => table.exact.entry(path.clone()).or_default(),
                 PathMatch::Prefix(path) => {
@@ -78,7 +86,19 @@ impl<C> HostTable<C> {
         &self,
         head: &RequestHead<'_>,
         steps: &Steps,
-    ) -> Option<(&Arc<Rule>, usize)> {
+    ) -> Result<Option<(&Arc<Rule>, usize)>, Denial> {
+        let found = self.best_match(head, steps);
+        for entry in &self.guarded {
+            let Some(guard) = &entry.guard else { continue };
+            if found.is_none_or(|(_, length)| length < guard.length) && guard.covers(head.path) {
+                entry.rule.access.check(head.client)?;
+            }
+        }
+        found.map_or(Ok(()), |(rule, _)| rule.access.check(head.client))?;
+        Ok(found)
+    }
+
+    fn best_match(&self, head: &RequestHead<'_>, steps: &Steps) -> Option<(&Arc<Rule>, usize)> {
         let fits = |entries: &'_ [Arc<Entry>]| -> Option<usize> {
             entries.iter().position(|entry| entry.conditions.fit(head, steps))
         };

@@ -2,6 +2,7 @@
 //!
 //! A line of a script says `KIND NAMESPACE/NAME REST`: an object of that kind is there now, with
 //! REST (YAML in one line) as its `spec`, or for a Service its ports, for a slice its addresses.
+//! `annotations` in a spec goes to the metadata.
 //! `delete KIND NAMESPACE/NAME` takes it away. Objects are the older the earlier they are in the
 //! script. Other lines ask: `GET http://HOST/PATH`, `certificate NAME`, `clients NAME`,
 //! `connect tls 443 NAME`; at

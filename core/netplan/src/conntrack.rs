@@ -4,10 +4,12 @@
 //! had endpoints, or goes to one that is gone, would stay wrong for good.
 
 use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
 use core::net::IpAddr;
 
 use crate::model::{Key, Protocol, Service, ServicePort, Services};
 use knarr_api::ip::Family;
+use knarr_api::ip::reserved_ports::ReservedPorts;
 
 /// A tracked UDP flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -68,4 +70,36 @@ pub fn stale<'a>(
         to.is_some_and(|to| !to.contains(&flow.answers))
     };
     flows.into_iter().filter(wrong).collect()
+}
+
+/// Those of `flows` that a rule redirected away from a reserved port of a node. They outlive the
+/// rule for as long as their client sends, which a tunnel does forever.
+pub fn captured(
+    reserved: &ReservedPorts,
+    is_node: impl Fn(IpAddr) -> bool,
+    flows: impl IntoIterator<Item = Flow>,
+) -> Vec<Flow> {
+    let is_captured = |flow: &Flow| {
+        let (address, port) = flow.destination;
+        flow.answers != flow.destination && reserved.contains("UDP", port) && is_node(address)
+    };
+    flows.into_iter().filter(is_captured).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_redirected_flows_to_a_reserved_port_of_a_node_are_captured() {
+        let [node, pool, pod] = [1, 2, 3].map(|last| IpAddr::from([192, 0, 2, last]));
+        let flow = |destination, answers| Flow { source: (pool, 9), destination, answers };
+        let flows = [
+            flow((node, 4790), (pod, 4790)),
+            flow((node, 4790), (node, 4790)),
+            flow((pool, 4790), (pod, 4790)),
+            flow((node, 53), (pod, 53)),
+        ];
+        assert_eq!(captured(&ReservedPorts::default(), |ip| ip == node, flows), flows[..1]);
+    }
 }

@@ -7,10 +7,12 @@ use core::net::IpAddr;
 
 use serde::{Deserialize, Deserializer};
 
+use crate::chains::any_address;
 use crate::model::{
     Endpoint, EndpointPort, Key, Policy, Protocol, Service, ServicePort, ServiceType, Slice, Target,
 };
 use crate::policies::{NamedPort, PeerSlice};
+use knarr_api::ip::source_ranges;
 use knarr_api::ip::{Cidr, Family};
 use knarr_api::network_policy::PEERS;
 
@@ -35,6 +37,16 @@ struct Metadata {
     name: String,
     #[serde(deserialize_with = "or_default")]
     labels: BTreeMap<String, String>,
+    #[serde(deserialize_with = "or_default")]
+    annotations: Annotations,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Annotations {
+    /// [`source_ranges::ANNOTATION`]
+    #[serde(rename = "service.beta.kubernetes.io/load-balancer-source-ranges")]
+    source_ranges: String,
 }
 
 impl Metadata {
@@ -186,10 +198,14 @@ impl RawSpec {
     }
 
     /// A range that holds a whole family allows everybody of it, so it says nothing: it and its
-    /// family's others are left out.
-    fn source_ranges(&self) -> Vec<Cidr> {
-        let texts = self.load_balancer_source_ranges.iter();
-        let all: Vec<Cidr> = texts.filter_map(|text| text.trim().parse().ok()).collect();
+    /// family's others are left out. A malformed list allows nobody.
+    fn source_ranges(&self, annotation: &str) -> Vec<Cidr> {
+        let parsed = match &self.load_balancer_source_ranges[..] {
+            [] => source_ranges::parse(annotation),
+            field => field.iter().map(|text| text.trim().parse()).collect(),
+        };
+        let nobody = |family: Family| Cidr::new(any_address(family), family.bits());
+        let all = parsed.unwrap_or_else(|_| Family::ALL.into_iter().filter_map(nobody).collect());
         let open = |family: Family| all.iter().any(|c| c.family() == family && c.prefix() == 0);
         all.iter().filter(|cidr| !open(cidr.family())).copied().collect()
     }
@@ -235,7 +251,7 @@ pub(crate) fn service(bytes: &[u8]) -> Result<(Key, Service), serde_json::Error>
         headless: spec.cluster_ip == "None",
         external_policy,
         internal_policy: policy(spec.internal_traffic_policy.as_deref()),
-        source_ranges: spec.source_ranges(),
+        source_ranges: spec.source_ranges(&metadata.annotations.source_ranges),
         affinity: spec.affinity(),
         health_check_node_port: spec.health_check_node_port(),
         external_ips: addresses(spec.external_ips.iter().map(String::as_str)),

@@ -31,16 +31,19 @@ mod tunnel;
 mod wireguard;
 
 pub use choose::Place;
-pub use conntrack::{Flow, stale};
+pub use conntrack::{Flow, captured, stale};
 pub use health::{LocalEndpoints, ProxyHealth};
 pub use host_ports::{HostPort, HostPorts, host_ports, outdated};
+pub use knarr_api::ip::reserved_ports::ReservedPorts;
 pub use knarr_api::ip::{Cidr, Family};
 pub use model::{
     Endpoint, EndpointPort, Key, Policy, Protocol, Service, ServicePort, ServiceType, Services,
-    Slice, Target,
+    Slice, Target, reserved_ports_key,
 };
 pub use nodes::NodeTable;
-pub use policies::{Access, Connection, Direction, LocalPod, NamedPort, Policies, TooLarge};
+pub use policies::{
+    Access, Connection, Direction, GATEWAY_MARK, LocalPod, NamedPort, Policies, TooLarge,
+};
 pub use routes::{LINKS, POD_ROUTERS, PodRoute, RoutePlan, Way};
 pub use rules::{Config, Delta, Nodes, Rules};
 pub use sources::source_rules;

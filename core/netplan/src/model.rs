@@ -7,6 +7,7 @@ use core::fmt;
 use core::net::IpAddr;
 
 use knarr_api::Resource;
+use knarr_api::ip::reserved_ports::{self, ReservedPorts};
 use knarr_api::ip::{Cidr, Family};
 use knarr_reconcile::Change;
 
@@ -32,6 +33,11 @@ impl fmt::Display for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.namespace, self.name)
     }
+}
+
+/// The Service that lists the ports that the cluster itself needs.
+pub fn reserved_ports_key() -> Key {
+    Key::new(reserved_ports::NAMESPACE, reserved_ports::NAME)
 }
 
 /// A transport protocol that Services know.
@@ -307,6 +313,15 @@ impl Services {
     /// A Service.
     pub fn get(&self, key: &Key) -> Option<&Service> {
         self.services.get(key)
+    }
+
+    /// The ports that the cluster itself needs, apart from those that only Nodes report.
+    pub fn reserved_ports(&self) -> ReservedPorts {
+        let mut reserved = ReservedPorts::default();
+        for port in self.get(&reserved_ports_key()).into_iter().flat_map(|it| &it.ports) {
+            reserved.add(port.protocol.name(), port.port, &port.name);
+        }
+        reserved
     }
 
     /// The slices of a Service (which itself may not be there), by their own names.

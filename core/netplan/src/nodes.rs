@@ -19,6 +19,8 @@ const ZONE: &str = "topology.kubernetes.io/zone";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Node {
     zone: String,
+    /// 0 until the node reports it.
+    kubelet_port: u16,
     pub(crate) addresses: BTreeSet<IpAddr>,
     /// In the order that the node names them.
     pub(crate) internal: Vec<IpAddr>,
@@ -72,6 +74,8 @@ struct RawSpec {
 #[derive(Default, Deserialize)]
 struct RawStatus {
     addresses: Option<Vec<RawAddress>>,
+    #[serde(default, rename = "daemonEndpoints")]
+    daemon_endpoints: serde_json::Value,
 }
 
 #[derive(Deserialize)]
@@ -94,7 +98,9 @@ fn decode(bytes: &[u8]) -> Result<(String, Node), serde_json::Error> {
     let RawAnnotations { key, routers } = metadata.annotations.unwrap_or_default();
     let key = key.and_then(|key| key.parse().ok());
     let routers = routers.split(',').filter_map(|router| router.parse().ok()).collect();
-    Ok((metadata.name, Node { zone, addresses, internal, pod_cidrs, key, routers }))
+    let kubelet_port = status.daemon_endpoints["kubeletEndpoint"]["Port"].as_u64();
+    let kubelet_port = kubelet_port.and_then(|port| port.try_into().ok()).unwrap_or_default();
+    Ok((metadata.name, Node { zone, kubelet_port, addresses, internal, pod_cidrs, key, routers }))
 }
 
 impl NodeTable {
@@ -153,6 +159,7 @@ impl NodeTable {
             place: Place { node: name.to_string(), zone },
             own: own.map(|node| node.addresses.clone()).unwrap_or_default(),
             all: self.nodes.values().flat_map(|node| node.addresses.iter().copied()).collect(),
+            kubelet_ports: self.nodes.values().map(|node| node.kubelet_port).collect(),
         }
     }
 }

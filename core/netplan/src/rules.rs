@@ -15,6 +15,7 @@ use crate::choose::{Backend, Choice, Place, choose, is_external};
 use crate::model::{Key, Policy, Service, ServicePort, Services};
 use crate::nft::{Bytes, Chain, Element, ElementKey, Value, Verdict};
 use crate::sets::{Role, Set};
+use knarr_api::ip::reserved_ports::ReservedPorts;
 use knarr_api::ip::{Cidr, Family};
 
 /// What does not change while a proxy runs.
@@ -41,6 +42,8 @@ pub struct Nodes {
     pub own: BTreeSet<IpAddr>,
     /// Addresses of all.
     pub all: BTreeSet<IpAddr>,
+    /// The kubelet ports of all.
+    pub kubelet_ports: BTreeSet<u16>,
 }
 
 /// What is to be done to the table, in this order, as one transaction.
@@ -69,6 +72,8 @@ type Claims = Vec<(u32, Value)>;
 pub struct Rules {
     config: Config,
     nodes: Nodes,
+    /// Ports that get no rule at a node's address, whatever a stored Service says.
+    reserved: ReservedPorts,
     elements: BTreeMap<ElementKey, Claims>,
     claims: BTreeMap<Key, (u32, Vec<ElementKey>)>,
     chains: BTreeSet<Shared>,
@@ -115,10 +120,36 @@ impl Rules {
         let replan = self.nodes.place != nodes.place || self.nodes.own != nodes.own;
         let wanted: Vec<Element> = nodes.all.iter().map(node_ip).collect();
         let old: Vec<ElementKey> = self.nodes.all.iter().map(|ip| node_ip(ip).0).collect();
+        let have_moved = self.nodes.all != nodes.all;
         self.nodes = nodes;
         self.claim(FRAME, &old, wanted, touch);
         let all = self.claims.keys().chain(services.iter().map(|(key, _)| key));
-        all.filter(|_| replan).cloned().collect()
+        let mut keys: BTreeSet<Key> = all.filter(|_| replan).cloned().collect();
+        if have_moved {
+            keys.extend(using(services, &self.reserved).cloned());
+        }
+        keys
+    }
+
+    /// The ports that the cluster itself needs, as of the last plan.
+    pub fn reserved_ports(&self) -> &ReservedPorts {
+        &self.reserved
+    }
+
+    /// Whether a node has this address.
+    pub fn is_node(&self, address: IpAddr) -> bool {
+        self.nodes.all.contains(&address)
+    }
+
+    /// Updates the reserved ports. Returns the Services that a change of them affects.
+    fn update_reserved(&mut self, services: &Services) -> BTreeSet<Key> {
+        let mut reserved = services.reserved_ports();
+        self.nodes.kubelet_ports.iter().for_each(|port| reserved.add_kubelet(*port));
+        if reserved == self.reserved {
+            return BTreeSet::new();
+        }
+        let old = core::mem::replace(&mut self.reserved, reserved);
+        using(services, &old).chain(using(services, &self.reserved)).cloned().collect()
     }
 
     /// Takes everything in at once, for a kernel that is told [`Rules::everything`] next: what
@@ -161,12 +192,18 @@ impl Rules {
         touch: &mut impl FnMut(ElementKey, Option<Value>),
     ) -> BTreeSet<Shared> {
         let mut needed = BTreeSet::new();
+        let mut affected = self.update_reserved(services);
+        let mut keys: Vec<&Key> = Vec::new();
         for key in changed {
+            affected.remove(key);
+            keys.push(key);
+        }
+        for key in keys.into_iter().chain(&affected) {
             let (id, old) = self.claims.remove(key).unwrap_or_else(|| {
                 self.next += 1;
                 (self.next, Vec::new())
             });
-            let plan = ServicePlan::of(services, key, &self.nodes);
+            let plan = ServicePlan::of(services, key, &self.nodes, &self.reserved);
             needed.extend(plan.chains);
             let keys: Vec<ElementKey> = plan.elements.iter().map(|(key, _)| *key).collect();
             self.claim(id, &old, plan.elements, touch);
@@ -232,6 +269,14 @@ impl Rules {
     }
 }
 
+/// The Services that have one of these ports as a port or a node port.
+fn using<'a>(services: &'a Services, ports: &'a ReservedPorts) -> impl Iterator<Item = &'a Key> {
+    let uses = |port: &ServicePort| {
+        [port.port, port.node_port].iter().any(|it| ports.contains(port.protocol.name(), *it))
+    };
+    services.iter().filter(move |(_, it)| it.ports.iter().any(uses)).map(|(key, _)| key)
+}
+
 fn node_ip(address: &IpAddr) -> Element {
     let set = Set { role: Role::NodeIps, family: Family::of(*address) };
     (ElementKey { set, key: Bytes::default().address(address) }, Value::Member)
@@ -245,7 +290,7 @@ struct ServicePlan {
 }
 
 impl ServicePlan {
-    fn of(services: &Services, key: &Key, nodes: &Nodes) -> Self {
+    fn of(services: &Services, key: &Key, nodes: &Nodes, reserved: &ReservedPorts) -> Self {
         let mut plan = Self::default();
         let Some(service) = services.get(key).filter(|service| service.is_proxied()) else {
             return plan;
@@ -267,7 +312,7 @@ impl ServicePlan {
                     chosen && !endpoint.node_name.is_empty() && endpoint.node_name == own
                 });
                 let here: Vec<Backend> = here.map(|(at, _)| *at).collect();
-                let want = PortPlan { service, port, family, choice: &choice, nodes };
+                let want = PortPlan { service, port, family, choice: &choice, nodes, reserved };
                 want.plan(cluster_ip, &here, &mut plan);
             }
         }
@@ -292,6 +337,7 @@ struct PortPlan<'a> {
     family: Family,
     choice: &'a Choice,
     nodes: &'a Nodes,
+    reserved: &'a ReservedPorts,
 }
 
 fn count(backends: &[Backend]) -> u32 {
@@ -315,17 +361,24 @@ impl PortPlan<'_> {
         }
         self.internal(cluster_ip, plan);
         if is_external(self.service, self.port) {
-            let own = |ip: &&IpAddr| Family::of(**ip) == self.family;
-            let ips = self.service.external_ips.iter().chain(&self.service.ingress_ips);
-            for ip in ips.filter(own) {
+            let protocol = self.port.protocol.name();
+            let is_free = !self.reserved.contains_everywhere(protocol, self.port.port);
+            let external = self.service.external_ips.iter().filter(|_| is_free);
+            for ip in external.chain(&self.service.ingress_ips).filter(|ip| self.may_use(**ip)) {
                 self.external(Frontend::Address, *ip, self.port.port, plan);
             }
-            if self.port.node_port != 0 {
+            if self.port.node_port != 0 && !self.reserved.contains(protocol, self.port.node_port) {
                 let any = chains::any_address(self.family);
                 self.external(Frontend::Node, any, self.port.node_port, plan);
             }
             self.guard(plan);
         }
+    }
+
+    /// Whether the port is served at an address outside the cluster's ranges.
+    fn may_use(&self, address: IpAddr) -> bool {
+        let is_reserved = self.reserved.contains(self.port.protocol.name(), self.port.port);
+        Family::of(address) == self.family && !(is_reserved && self.nodes.all.contains(&address))
     }
 
     fn key(&self, address: IpAddr, port: u16) -> Bytes {
@@ -416,7 +469,7 @@ impl PortPlan<'_> {
         if sources.is_empty() {
             return;
         }
-        let ips = self.service.ingress_ips.iter().filter(|ip| Family::of(**ip) == self.family);
+        let ips = self.service.ingress_ips.iter().filter(|ip| self.may_use(**ip));
         if sources.iter().any(|cidr| self.nodes.own.iter().any(|ip| cidr.contains(*ip))) {
             let prefix = self.family.bits();
             sources.extend(ips.clone().filter_map(|ip| Cidr::new(*ip, prefix)));

@@ -3,8 +3,8 @@
 //! A line of a script changes something (`service NAME SPEC`, `slice NAME SERVICE REST`,
 //! `delete service NAME`, `node NAME ZONE ADDRESS…`, `cidr RANGE…`); an empty line ends a step,
 //! and its answer are the lines that open with `=> `. `all` shows the whole table. Specs are YAML
-//! in one line; `ingress` in a Service's spec goes to its status. `KNARR_BLESS=1` rewrites the
-//! answers.
+//! in one line; `ingress` in a Service's spec goes to its status, `annotations` to its
+//! metadata. `KNARR_BLESS=1` rewrites the answers.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -44,11 +44,13 @@ impl World {
         let (verb, name, rest) =
             (words.next().unwrap(), words.next().unwrap_or_default(), words.next());
         let rest = rest.unwrap_or_default();
-        let metadata = json!({"namespace": "a", "name": name});
+        let (namespace, short) = name.split_once('/').unwrap_or(("a", name));
+        let mut metadata = json!({"namespace": namespace, "name": short});
         match verb {
             "service" => {
                 let mut spec: Value = serde_saphyr::from_str(rest).unwrap();
                 let ingress = spec.as_object_mut().unwrap().remove("ingress");
+                metadata["annotations"] = spec["annotations"].take();
                 let status = json!({"loadBalancer": {"ingress": ingress}});
                 let object = json!({"metadata": metadata, "spec": spec, "status": status});
                 self.apply(Services::SERVICES, &object, false);
@@ -89,7 +91,7 @@ impl World {
         let zone = words.next().unwrap().replace('-', "");
         let own: BTreeSet<_> = words.map(|word| word.parse().unwrap()).collect();
         let place = Place { node: name.to_owned(), zone };
-        let nodes = Nodes { place, all: own.clone(), own };
+        let nodes = Nodes { place, all: own.clone(), own, kubelet_ports: [10_250].into() };
         self.learned.learn(Some(nodes.clone()), &self.services, &BTreeSet::new());
         let delta = self.rules.set_nodes(nodes, &self.services);
         self.tell(&delta);

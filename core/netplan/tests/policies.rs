@@ -259,3 +259,24 @@ fn rules_that_are_too_large_together_allow_nothing() {
     let key = Key::new("a", "p");
     assert_eq!(policies.too_large().collect::<Vec<_>>(), [(key, TooLarge::Together)]);
 }
+
+/// The gateway's addresses are those of the servers, which a peer must not open to egress.
+#[test]
+fn the_gateway_is_a_peer_of_ingress_rules_only() {
+    let mut policies = Policies::default();
+    line(&mut policies, "pod web {app: web} 10.42.0.5");
+    let peers = json!([{"namespaceSelector": {}}]);
+    let policy = json!({"metadata": {"namespace": "a", "name": "p"},
+        "spec": {"podSelector": {}, "ingress": [{"from": peers}], "egress": [{"to": peers}]}});
+    policies.apply(NETWORK_POLICIES, &put(&policy)).unwrap();
+    let policy: NetworkPolicy = serde_json::from_value(policy).unwrap();
+    let labels = json!({PEERS: policy.pod_peers().next().unwrap().gateway_id});
+    let slice = json!({"metadata": {"namespace": "a", "name": "s", "labels": labels},
+        "endpoints": [{"addresses": ["192.0.2.1"]}]});
+    policies.apply(Services::SLICES, &put(&slice)).unwrap();
+    policies.plan();
+    let [pod, server] = ["10.42.0.5", "192.0.2.1"].map(|ip| ip.parse().unwrap());
+    let connection = |from, to| Connection { from, to, protocol: Protocol::Tcp, port: 80 };
+    assert_eq!(policies.access(Direction::Ingress, &connection(server, pod)), Access::Allowed);
+    assert_eq!(policies.access(Direction::Egress, &connection(pod, server)), Access::Denied);
+}

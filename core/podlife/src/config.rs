@@ -6,6 +6,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use knarr_api::ip::reserved_ports::ReservedPorts;
 use knarr_api::quantity::Quantity;
 use knarr_api::sysctl::normalized;
 use knarr_oci::cri::{self, EMBEDDED_RUNTIME};
@@ -119,6 +120,24 @@ fn port_mappings(spec: &PodSpec) -> Vec<cri::PortMapping> {
         host_ip: word(&port.host_ip),
     });
     mappings.collect()
+}
+
+/// Whether a port of the node leads to the Pod.
+pub fn forwards_host_ports(pod: &Pod) -> bool {
+    let mut mappings = pod.spec.iter().flat_map(port_mappings);
+    !host_network(pod) && mappings.any(|mapping| mapping.host_port > 0)
+}
+
+/// Removes the host ports that the cluster itself needs, so that no runtime forwards them.
+pub fn drop_reserved_ports(sandbox: &mut cri::PodSandboxConfig, reserved: &ReservedPorts) {
+    sandbox.port_mappings.retain(|mapping| {
+        let protocol = match mapping.protocol {
+            cri::Protocol::Tcp => "TCP",
+            cri::Protocol::Udp => "UDP",
+            cri::Protocol::Sctp => "SCTP",
+        };
+        !u16::try_from(mapping.host_port).is_ok_and(|port| reserved.contains(protocol, port))
+    });
 }
 
 /// The sandbox of a Pod.

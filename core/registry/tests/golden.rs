@@ -291,6 +291,7 @@ golden! {
     persistent_volumes
     plugins
     external_ips
+    traffic_warnings
     pod_resources
     pod_security
     pod_updates

@@ -16,10 +16,11 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, watch};
 use tokio_rustls::TlsAcceptor;
 use tracing::debug;
 
+use crate::dial::Target;
 use crate::headers::Forwarded;
 use crate::keys::Tls;
 use crate::opening::{Opening, Replayed};
-use crate::pool::{Pool, open};
+use crate::pool::Pool;
 use crate::proxy::{Handshake, Proxy};
 use crate::{Current, drained};
 
@@ -124,19 +125,20 @@ impl Arrival {
     /// Joins the connection with an endpoint of the port, or of a name there.
     async fn join<S: AsyncRead + AsyncWrite + Unpin>(self, name: &str, stream: S) {
         let Some(endpoints) = self.endpoints(name) else { return };
-        for address in endpoints {
-            let Ok(endpoint) = open(address).await else { continue };
+        for target in endpoints {
+            let Ok(endpoint) = target.tcp().await else { continue };
             return self.open.join(stream, endpoint).await;
         }
     }
 
     /// The endpoints for a whole connection, the one whose turn it is first.
-    fn endpoints(&self, name: &str) -> Option<Vec<SocketAddr>> {
+    fn endpoints(&self, name: &str) -> Option<Vec<Target>> {
         let router = self.current.load();
         let (rule, _) = router.stream(self.port, name)?;
         let (share, turn) = self.pool.draw();
         let backend = router.backend(&rule.backends[rule.backend(share)?].name)?;
-        let mut endpoints = backend.endpoints.clone();
+        let mut endpoints: Vec<_> =
+            backend.endpoints.iter().map(|at| Target::new(backend, *at)).collect();
         let first = (u64::from(turn) * endpoints.len() as u64) >> 32;
         endpoints.rotate_left(first as usize);
         Some(endpoints)
@@ -151,7 +153,8 @@ impl Arrival {
         let forwarded = Forwarded::new(client, port.1.0, scheme);
         let outdated = Arc::new(Notify::new());
         let is_outdated = outdated.clone();
-        let proxy = Proxy { current, port, handshake, outdated, forwarded, pool, open };
+        let client = client.ip();
+        let proxy = Proxy { current, port, client, handshake, outdated, forwarded, pool, open };
         let proxy = Arc::new(proxy);
         let service = service_fn(move |request| {
             let proxy = proxy.clone();

@@ -3,8 +3,7 @@
 //! A flow costs a socket and a task. Nothing is queued, and all flows of a port share one buffer.
 
 use std::collections::HashMap;
-use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -16,6 +15,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::task::{AbortHandle, JoinSet};
 
 use crate::Current;
+use crate::dial::Target;
 use crate::pool::Pool;
 
 /// A client that is quiet for so long may get another endpoint.
@@ -71,11 +71,11 @@ pub(crate) async fn serve(
             flows.remove(&client);
         }
         if !flows.contains_key(&client)
-            && let Some(endpoint) = endpoint(&current, port, &pool)
+            && let Some(target) = endpoint(&current, port, &pool)
             && let Some(permit) = permit(&budget, flows.len())
-            && let Ok(socket) = connect(endpoint)
+            && let Ok(socket) = target.udp()
         {
-            let used = Notify::new();
+            let (endpoint, used) = (target.address, Notify::new());
             let flow = Arc::new(Flow { client, endpoint, socket, used, _permit: permit });
             flows.insert(client, (flow.clone(), tasks.spawn(answer(flow, listener.clone()))));
         }
@@ -92,24 +92,13 @@ fn permit(budget: &Arc<Semaphore>, taken: usize) -> Option<OwnedSemaphorePermit>
     (taken < budget.available_permits()).then(|| budget.clone().try_acquire_owned().ok())?
 }
 
-fn endpoint(current: &Current, port: LocalPort, pool: &Pool) -> Option<SocketAddr> {
+fn endpoint(current: &Current, port: LocalPort, pool: &Pool) -> Option<Target> {
     let router = current.load();
     let (rule, _) = router.stream(port, "")?;
     let (share, turn) = pool.draw();
     let backend = router.backend(&rule.backends[rule.backend(share)?].name)?;
     let at = (u64::from(turn) * backend.endpoints.len() as u64) >> 32;
-    backend.endpoints.get(at as usize).copied()
-}
-
-fn connect(endpoint: SocketAddr) -> io::Result<UdpSocket> {
-    let any: SocketAddr = match endpoint {
-        SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
-        SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
-    };
-    let socket = std::net::UdpSocket::bind(any)?;
-    socket.connect(endpoint)?;
-    socket.set_nonblocking(true)?;
-    UdpSocket::from_std(socket)
+    backend.endpoints.get(at as usize).map(|address| Target::new(backend, *address))
 }
 
 /// Passes an endpoint's answers back until the flow is idle or refused; its client.

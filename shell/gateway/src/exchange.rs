@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use tracing::debug;
 
 use crate::body::RequestBody;
+use crate::dial::Target;
 use crate::pool::{Answer, Endpoint, Pool};
 use crate::proxy::Refusal;
 use crate::sessions;
@@ -88,7 +89,7 @@ impl Exchange<'_> {
         for at in 0..all.len().min(MAX_ENDPOINTS) {
             let address = all[(first + at) % all.len()];
             let trust = self.backend.tls.clone().map(Trust);
-            let endpoint = Endpoint { address, is_http2, trust };
+            let endpoint = Endpoint { target: Target::new(self.backend, address), is_http2, trust };
             request = match self.send_to(endpoint, request).await {
                 Ok(response) => return Ok((address, response)),
                 Err(Some(again)) => again,

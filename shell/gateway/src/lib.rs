@@ -8,6 +8,7 @@ mod body;
 mod connection;
 mod datagrams;
 mod definitions;
+mod dial;
 mod exchange;
 mod headers;
 mod host_ports;

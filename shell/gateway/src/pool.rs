@@ -1,7 +1,6 @@
 //! A thread's connections to endpoints.
 
 use std::collections::HashMap;
-use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,13 +14,11 @@ use hyper::body::Incoming;
 use hyper::client::conn::{TrySendError, http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 
 use crate::body::{Error, RequestBody, TimedBody};
+use crate::dial::{CONNECT, Target};
 use crate::trust::{Trust, Trusts};
 
-/// An endpoint that does not take a connection in this time is not there.
-const CONNECT: Duration = Duration::from_secs(3);
 /// Shorter than endpoints usually wait themselves, so that none closes while it is asked.
 const IDLE: Duration = Duration::from_secs(20);
 /// Idle connections to an endpoint.
@@ -30,7 +27,7 @@ const MAX_IDLE: usize = 256;
 /// An endpoint, and what it speaks.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Endpoint {
-    pub(crate) address: SocketAddr,
+    pub(crate) target: Target,
     pub(crate) is_http2: bool,
     pub(crate) trust: Option<Trust>,
 }
@@ -124,7 +121,7 @@ impl Pool {
 
     /// Opens a connection to an endpoint.
     pub(crate) async fn connect(self: &Arc<Self>, endpoint: Endpoint) -> std::io::Result<Sender> {
-        let stream = open(endpoint.address).await?;
+        let stream = endpoint.target.tcp().await?;
         match &endpoint.trust {
             None => self.begin(endpoint, stream).await,
             Some(trust) => {
@@ -154,13 +151,6 @@ impl Pool {
         tokio::spawn(connection.with_upgrades());
         Ok(Sender::Http1(sender))
     }
-}
-
-/// Connects to an endpoint.
-pub(crate) async fn open(address: SocketAddr) -> std::io::Result<TcpStream> {
-    let stream = tokio::time::timeout(CONNECT, TcpStream::connect(address)).await??;
-    stream.set_nodelay(true)?;
-    Ok(stream)
 }
 
 /// Closes connections that nobody needs, while there are any.

@@ -1,6 +1,7 @@
 //! A request: to the rule that is for it, to an endpoint, and the answer back.
 
 use std::borrow::Cow;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -15,8 +16,8 @@ use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use knarr_gateway_model::{
-    Backend, ClientTls, Decision, Filters, LocalPort, NoRoute, Place, Preflight, RequestHead,
-    Router, Rule, WeightedBackend, normalised, normalised_path,
+    Backend, ClientTls, Decision, Denial, Filters, LocalPort, NoRoute, Place, Preflight,
+    RequestHead, Router, Rule, WeightedBackend, normalised, normalised_path,
 };
 use tokio::sync::Notify;
 
@@ -39,6 +40,7 @@ pub(crate) type Refusal = (StatusCode, &'static str);
 pub(crate) struct Proxy {
     pub(crate) current: Current,
     pub(crate) port: LocalPort,
+    pub(crate) client: IpAddr,
     /// None without TLS.
     pub(crate) handshake: Option<Handshake>,
     /// Told when the connection is to end after the requests that it has.
@@ -127,6 +129,7 @@ impl Proxy {
         self.check_handshake(&router, name)?;
         let header = |name: &str| joined(request.headers(), name);
         let head = RequestHead {
+            client: self.client,
             host: name,
             path: request.uri().path(),
             query: request.uri().query().unwrap_or_default(),
@@ -136,6 +139,12 @@ impl Proxy {
         let decision = router.route(self.port, &head);
         let decision = decision.map_err(|why| match why {
             NoRoute::NotFound => (StatusCode::NOT_FOUND, "no rule is for this request\n"),
+            NoRoute::Denied(Denial::Source) => {
+                (StatusCode::FORBIDDEN, "the client's address is not allowed\n")
+            }
+            NoRoute::Denied(Denial::Refused) => {
+                (StatusCode::SERVICE_UNAVAILABLE, "the Ingress is not served; see its Events\n")
+            }
             NoRoute::TooLong => {
                 (StatusCode::URI_TOO_LONG, "too long for the regular expressions of this host\n")
             }

@@ -87,7 +87,7 @@ fn rules() -> (Rules, Services) {
         Rules::new(Config { cluster_cidrs: cidrs.to_vec(), node_port_addresses: Vec::new() });
     let place = Place { node: "n1".to_owned(), zone: String::new() };
     let own = "192.0.2.7".parse().expect("an address");
-    let nodes = Nodes { place, own: [own].into(), all: [own].into() };
+    let nodes = Nodes { place, own: [own].into(), all: [own].into(), ..Nodes::default() };
     rules.set_nodes(nodes, &services);
     let keys: Vec<Key> = services.iter().map(|(key, _)| key.clone()).collect();
     rules.plan(&services, &keys);

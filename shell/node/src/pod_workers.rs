@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use knarr_api::{ObjectKey, Resource};
+use knarr_api::ip::reserved_ports::{self, ReservedPorts};
+use knarr_api::{ClientError, ObjectKey, Reason, Resource};
 use knarr_oci::cri::{
     ContainerEventResponse, ContainerEventType, PodSandboxFilter, PodSandboxMetadata,
 };
@@ -376,6 +377,7 @@ impl PodWorkers {
         if known || has_ended(pod) || pod.metadata.deletion_timestamp.is_some() {
             return None;
         }
+        self.report_reserved_ports(pod).await;
         // What was begun before a restart goes on.
         if pod.status.as_ref().is_some_and(|status| status.start_time.is_some()) {
             let promised = self.allocation(pod).applied(pod);
@@ -400,6 +402,20 @@ impl PodWorkers {
             }
         }
         allocated.err()
+    }
+
+    /// The Pod runs without those ports. Rejecting it would make its controller replace it forever.
+    async fn report_reserved_ports(&self, pod: &Pod) {
+        if !knarr_podlife::config::forwards_host_ports(pod) {
+            return;
+        }
+        let reserved = reserved_ports(&self.node).await.unwrap_or_else(|error| {
+            warn!(pod = %key(pod), %error, "failed to read the reserved ports");
+            ReservedPorts::default()
+        });
+        for why in reserved.host_port_problems(&pod.to_tree()["spec"]) {
+            crate::report::event(&self.node, pod, true, reserved_ports::REASON, &why);
+        }
     }
 
     /// Gives a new Pod what it needs for itself. The scheduler does not know of Pods that were
@@ -575,4 +591,17 @@ fn deleted(mut pod: Pod) -> Pod {
     pod.metadata.deletion_timestamp.get_or_insert(Time(now()));
     pod.metadata.deletion_grace_period_seconds = Some(ORPHAN_GRACE);
     pod
+}
+
+/// The ports that the cluster needs on this node.
+pub(crate) async fn reserved_ports(node: &Node) -> Result<ReservedPorts, ClientError> {
+    let services = Resource::new("v1", "services");
+    let service = match node.client.get(services, &reserved_ports::key()).await {
+        // Upstream's server has no such Service.
+        Err(error) if error.is(Reason::NotFound) => Value::Null,
+        result => result?,
+    };
+    let mut ports = ReservedPorts::of_service(&service);
+    ports.add_kubelet(node.config.port);
+    Ok(ports)
 }

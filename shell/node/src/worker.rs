@@ -616,6 +616,10 @@ impl Worker {
         };
         let runtime = &self.node.runtime;
         let mut wanted = self.sandbox_config(pod, attempt).map_err(|error| failed(&error))?;
+        if config::forwards_host_ports(pod) {
+            let reserved = crate::pod_workers::reserved_ports(&self.node).await;
+            config::drop_reserved_ports(&mut wanted, &reserved.map_err(|error| failed(&error))?);
+        }
         let networks = networks::of(&self.node, pod).await;
         wanted.networks = networks.map_err(|error| failed(&error))?;
         let handler = runtime_handler(&self.node, pod).await.map_err(|error| failed(&error))?;

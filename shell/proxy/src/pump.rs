@@ -6,9 +6,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use knarr_api::Resource;
+use knarr_api::ip::reserved_ports::ReservedPorts;
 use knarr_net::{Conntrack, NetfilterError, Table, TableWatch};
 use knarr_netplan::sets::TableKind;
-use knarr_netplan::{Config, Key, LocalEndpoints, NodeTable, Protocol, Rules, Services, stale};
+use knarr_netplan::{
+    Config, Key, LocalEndpoints, NodeTable, Protocol, Rules, Services, captured, stale,
+};
 use knarr_reconcile::Change;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -45,6 +48,8 @@ pub struct Proxy {
     nodes_changed: bool,
     /// Whether the kernel has the rules as they are.
     loaded: bool,
+    /// The reserved ports whose captured flows have been removed.
+    released: Option<ReservedPorts>,
     retry: Option<tokio::time::Instant>,
     health: BTreeMap<u16, HealthPort>,
     health_ports: BTreeMap<Key, u16>,
@@ -70,6 +75,7 @@ impl Proxy {
             changed: BTreeSet::new(),
             nodes_changed: false,
             loaded: false,
+            released: None,
             retry: None,
             health: BTreeMap::new(),
             health_ports: BTreeMap::new(),
@@ -126,6 +132,7 @@ impl Proxy {
                 self.told.synced(began.elapsed());
                 let changed = std::mem::take(&mut self.changed);
                 self.forget_flows(&changed);
+                self.release_reserved_ports();
                 self.tell_balancers(&changed).await;
             }
             Err(error) => {
@@ -178,6 +185,22 @@ impl Proxy {
         }
     }
 
+    /// Removes the UDP flows that began before a port was reserved, or under an earlier release.
+    fn release_reserved_ports(&mut self) {
+        let reserved = self.rules.reserved_ports();
+        if self.released.as_ref() == Some(reserved) {
+            return;
+        }
+        let removed = self.conntrack.flows().and_then(|flows| {
+            let flows = captured(reserved, |address| self.rules.is_node(address), flows);
+            flows.iter().try_for_each(|flow| self.conntrack.forget(flow))
+        });
+        match removed {
+            Ok(()) => self.released = Some(reserved.clone()),
+            Err(error) => warn!(%error, "failed to remove UDP flows to reserved ports"),
+        }
+    }
+
     /// Keeps a port open for every Service whose load balancer asks, with a fresh answer.
     async fn tell_balancers(&mut self, changed: &BTreeSet<Key>) {
         // A port that goes from one Service to another stays open.
@@ -199,6 +222,9 @@ impl Proxy {
     }
 
     async fn open_health(&mut self, port: u16, local: LocalEndpoints) {
+        if let Some(why) = self.rules.reserved_ports().refusal("TCP", port) {
+            return warn!("failed to open a healthCheckNodePort: {why}");
+        }
         let all = SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
         let listener = match TcpListener::bind(all).await {
             // A machine may be without IPv6.

@@ -9,7 +9,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use knarr_net::{Conntrack, NetfilterError, Pool, Table, TableWatch};
 use knarr_netplan::sets::TableKind;
-use knarr_netplan::{Delta, HostPort, HostPorts, Protocol, host_ports, outdated};
+use knarr_netplan::{Delta, HostPort, HostPorts, Protocol, ReservedPorts, host_ports, outdated};
 use knarr_oci::cri::PodSandboxConfig;
 use knarr_sandbox::Runtime;
 
@@ -23,6 +23,7 @@ pub(crate) struct PortRules {
 
 struct State {
     ports: HostPorts,
+    reserved: ReservedPorts,
     /// The ports and addresses of the sandboxes that have host ports.
     sandboxes: BTreeMap<String, (Vec<HostPort>, Vec<IpAddr>)>,
     table: Table,
@@ -43,11 +44,12 @@ fn ports_of(config: &PodSandboxConfig) -> Vec<HostPort> {
 }
 
 impl PortRules {
-    pub(crate) fn open(instance: &str) -> Result<Self, NetfilterError> {
+    pub(crate) fn open(instance: &str, reserved: ReservedPorts) -> Result<Self, NetfilterError> {
         let mut table = Table::open(instance, TableKind::HostPorts)?;
         let watch = table.watch()?;
         let (ports, sandboxes) = Default::default();
-        let state = Mutex::new(State { ports, sandboxes, table, loaded: Loaded::Unknown });
+        let state =
+            Mutex::new(State { ports, reserved, sandboxes, table, loaded: Loaded::Unknown });
         Ok(Self { links: format!("kn{instance}"), state, watch })
     }
 
@@ -77,6 +79,7 @@ impl PortRules {
             return Ok(());
         }
         state.load(&self.links)?;
+        state.release_reserved()?;
         state.sandboxes.values().try_for_each(|(ports, addresses)| forget_flows(ports, addresses))
     }
 
@@ -118,9 +121,25 @@ impl State {
         if ports.is_empty() || addresses.is_empty() {
             return Delta::default();
         }
-        let delta = self.ports.add(sandbox, &ports, addresses);
+        let is_free = |port: &&HostPort| !self.reserved.contains(port.protocol.name(), port.port);
+        let free: Vec<HostPort> = ports.iter().filter(is_free).cloned().collect();
+        let delta = self.ports.add(sandbox, &free, addresses);
         self.sandboxes.insert(sandbox.to_owned(), (ports, addresses.to_vec()));
         delta
+    }
+
+    /// Removes the UDP flows that an earlier start forwarded from a reserved port.
+    fn release_reserved(&self) -> Result<(), NetfilterError> {
+        let is_reserved = |port: &HostPort| {
+            port.protocol == Protocol::Udp && self.reserved.contains("UDP", port.port)
+        };
+        for (ports, _) in self.sandboxes.values() {
+            let reserved: Vec<HostPort> =
+                ports.iter().filter(|it| is_reserved(it)).cloned().collect();
+            // No address is a valid destination for them any more.
+            forget_flows(&reserved, &[])?;
+        }
+        Ok(())
     }
 
     fn commit(&mut self, delta: &Delta, links: &str) -> Result<(), NetfilterError> {

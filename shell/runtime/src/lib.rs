@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use knarr_cri::{Code, CriError};
 use knarr_images::{Peers, Puller, Store};
+use knarr_netplan::ReservedPorts;
 use tokio::task::JoinSet;
 use tracing::warn;
 
@@ -91,11 +92,17 @@ struct Inner {
 
 impl Runtime {
     /// Opens the state folder and takes over what runs. `peers` are asked for layers of images.
+    /// The built-in network forwards no `reserved` port, not even to a sandbox that is adopted.
     ///
     /// # Errors
     /// The state cannot be read, or this machine lacks what containers need.
-    pub async fn open(config: Config, peers: Option<Arc<dyn Peers>>) -> Result<Self, OpenError> {
-        let (runtime, happened) = Self::assemble(config, peers).await.map_err(OpenError)?;
+    pub async fn open(
+        config: Config,
+        peers: Option<Arc<dyn Peers>>,
+        reserved: ReservedPorts,
+    ) -> Result<Self, OpenError> {
+        let (runtime, happened) =
+            Self::assemble(config, peers, reserved).await.map_err(OpenError)?;
         events::forward(&runtime.inner, happened);
         Ok(runtime)
     }
@@ -103,6 +110,7 @@ impl Runtime {
     async fn assemble(
         config: Config,
         peers: Option<Arc<dyn Peers>>,
+        reserved: ReservedPorts,
     ) -> Result<(Self, knarr_sandbox::Events), Box<dyn std::error::Error + Send + Sync>> {
         let images_dir = config.state_dir.join("images");
         let images = Arc::new(Store::open(images_dir.clone())?);
@@ -113,7 +121,7 @@ impl Runtime {
             node: config.index,
             selinux: config.selinux,
         })?;
-        let network = PodNetwork::open(&config, &sandboxes).await?;
+        let network = PodNetwork::open(&config, &sandboxes, reserved).await?;
         let (streaming, listener) = StreamingServer::open().await?;
         let events = Events::default();
         let cdi_dirs = config.cdi_dirs;

@@ -78,11 +78,12 @@ impl PodNetwork {
     pub(crate) async fn open(
         config: &Config,
         sandboxes: &knarr_sandbox::Runtime,
+        reserved: knarr_netplan::ReservedPorts,
     ) -> Result<Self, Why> {
         let addresses_dir = config.state_dir.join("addresses");
         // Nothing is given out before the node's ranges are known.
         let pool = Pool::open(&addresses_dir, &[])?;
-        let host_ports = PortRules::open(&config.instance)?;
+        let host_ports = PortRules::open(&config.instance, reserved)?;
         host_ports.restore(sandboxes, &pool);
         let mut cni = Cni::open(config.cni.clone())?;
         if let Err(error) = cni.collect_garbage().await {

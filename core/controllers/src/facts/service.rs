@@ -30,6 +30,8 @@ pub(crate) struct Service {
     pub(crate) balanced_ports: Box<[Box<str>]>,
     /// Its ports at every node's addresses: `TCP/30080`.
     pub(crate) node_ports: Box<[Box<str>]>,
+    /// Its ports at its `externalIPs`, if it has any.
+    pub(crate) external_ports: Box<[Box<str>]>,
     /// Whether somebody else gives it load balancer addresses.
     pub(crate) has_other_balancer: bool,
     /// The load balancer addresses it has, whoever gave them.
@@ -98,7 +100,7 @@ pub(crate) struct AddressWish {
 
 impl AddressWish {
     fn of(annotations: Annotations, spec: &Spec) -> Self {
-        let addresses = annotations.ips.or(annotations.metallb_ips);
+        let addresses = annotations.ips.or(annotations.metallb_ips).or(annotations.legacy_ips);
         let addresses = addresses.as_ref().or(spec.load_balancer_ip.as_ref());
         let words = addresses.iter().flat_map(|list| list.split(',')).map(str::trim);
         let mut unreadable = None;
@@ -107,8 +109,11 @@ impl AddressWish {
         Self {
             addresses,
             unreadable,
-            pool: annotations.pool.or(annotations.metallb_pool),
-            sharing_key: annotations.sharing_key.or(annotations.metallb_sharing_key),
+            pool: annotations.pool.or(annotations.metallb_pool).or(annotations.legacy_pool),
+            sharing_key: annotations
+                .sharing_key
+                .or(annotations.metallb_sharing_key)
+                .or(annotations.legacy_sharing_key),
             needs_both: spec.ip_family_policy.as_deref() == Some("RequireDualStack"),
         }
     }
@@ -152,6 +157,12 @@ struct Annotations {
     metallb_pool: Option<Box<str>>,
     #[serde(rename = "metallb.io/allow-shared-ip")]
     metallb_sharing_key: Option<Box<str>>,
+    #[serde(rename = "metallb.universe.tf/loadBalancerIPs")]
+    legacy_ips: Option<Box<str>>,
+    #[serde(rename = "metallb.universe.tf/address-pool")]
+    legacy_pool: Option<Box<str>>,
+    #[serde(rename = "metallb.universe.tf/allow-shared-ip")]
+    legacy_sharing_key: Option<Box<str>>,
 }
 
 #[derive(Default, Deserialize)]
@@ -184,6 +195,8 @@ struct Spec {
     cluster_ips: Vec<Box<str>>,
     #[serde(deserialize_with = "or_default")]
     ports: Vec<Port>,
+    #[serde(rename = "externalIPs", deserialize_with = "or_default")]
+    external_ips: Vec<Box<str>>,
     load_balancer_class: Option<Box<str>>,
     #[serde(rename = "loadBalancerIP")]
     load_balancer_ip: Option<Box<str>>,
@@ -230,6 +243,8 @@ impl From<Object> for Service {
                 Box::default()
             },
             node_ports: spec.numbered(|port| port.node_port),
+            external_ports: spec
+                .numbered(|port| if spec.external_ips.is_empty() { 0 } else { port.port }),
             has_other_balancer: is_balancer && !is_ours,
             ingress: ingress.filter_map(|one| one.ip?.parse().ok()).collect(),
             wish: is_ours.then(|| Box::new(AddressWish::of(metadata.annotations, &spec))),

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use bytes::Bytes;
 use knarr_gateway_model::{
-    Config, Kind, Model, NoRoute, Protocol, RequestHead, Router, StatusUpdate, normalised,
+    Config, Denial, Kind, Model, NoRoute, Protocol, RequestHead, Router, StatusUpdate, normalised,
 };
 use knarr_reconcile::Change;
 use serde_json::{Value, json};
@@ -80,7 +80,11 @@ fn object(kind: Kind, name: &str, rest: &str) -> Value {
             let labels = json!({"kubernetes.io/service-name": name.split('-').next()});
             json!({"metadata": {"labels": labels}, "ports": ports, "endpoints": endpoints})
         }
-        _ => json!({"spec": yaml()}),
+        _ => {
+            let mut spec = yaml();
+            let annotations = spec.as_object_mut().and_then(|spec| spec.remove("annotations"));
+            json!({"metadata": {"annotations": annotations}, "spec": spec})
+        }
     }
 }
 
@@ -309,7 +313,7 @@ impl World {
         }
     }
 
-    /// Who answers `http://HOST[:PORT]/PATH?QUERY name=value…`.
+    /// Who answers `http://HOST[:PORT]/PATH?QUERY name=value…`; `client=ADDRESS` says who asks.
     pub fn ask(&self, method: &str, url: &str) -> String {
         let mut words = url.split(' ');
         let (scheme, rest) = words.next().unwrap().split_once("://").unwrap();
@@ -327,11 +331,14 @@ impl World {
         };
         let lower = normalised(host);
         let host = lower.as_deref().unwrap_or(host);
-        let head = RequestHead { host, path, query, method, header: &header };
+        let client = header("client").as_deref().unwrap_or("203.0.113.1").parse().unwrap();
+        let head = RequestHead { client, host, path, query, method, header: &header };
         let decision = match self.router.route((self.at, (port, protocol)), &head) {
             Ok(decision) => decision,
             Err(NoRoute::NotFound) => return "404".to_owned(),
             Err(NoRoute::TooLong) => return "414".to_owned(),
+            Err(NoRoute::Denied(Denial::Source)) => return "403".to_owned(),
+            Err(NoRoute::Denied(Denial::Refused)) => return "503".to_owned(),
         };
         let backends = decision.rule.backends.iter().map(|one| {
             let weight = if one.weight == 1 { String::new() } else { format!("{}x ", one.weight) };

@@ -15,6 +15,9 @@ use crate::sets::{Role, Set};
 
 /// After destinations were translated, before the Services' own chains refuse anything.
 const PRIORITY: i32 = -5;
+/// The bit of the packet mark that the gateway sets on its sockets. kube-proxy and CNI's portmap
+/// use the three bits above it.
+pub const GATEWAY_MARK: u32 = 0x1000;
 /// The chain for packets that nobody forbids at one end.
 pub(super) const LET_PASS: &str = "let-pass";
 
@@ -57,6 +60,12 @@ pub(super) fn frame() -> Vec<Chain> {
         let base = Some((Purpose::Filter, hook, PRIORITY));
         chains.push(Chain { name: name.into(), base, rules: judge.clone() });
     }
+    // The node reaches its own Pods, but the gateway is checked as it is on any other node.
+    chains.push(Chain { name: "gateway".into(), base: None, rules: judge });
+    let from_gateway =
+        vec![Statement::Marked(GATEWAY_MARK), Statement::Go(Verdict::Jump("gateway".into()))];
+    let base = Some((Purpose::Filter, Hook::Output, PRIORITY));
+    chains.push(Chain { name: "output".into(), base, rules: vec![from_gateway] });
     chains
 }
 

@@ -5,7 +5,7 @@
 //! nevertheless, and by whom. ClusterNetworkPolicies, of all namespaces together, count before and
 //! after them (see `cluster`). Each packet that does not answer another is judged, so a connection
 //! that a change forbids ends with it. The node itself reaches its Pods always, and a Pod itself
-//! unless a ClusterNetworkPolicy forbids that.
+//! unless a ClusterNetworkPolicy forbids that. The gateway does not count as the node.
 //!
 //! Addresses of Pods on the other side come as EndpointSlices (see `knarr_api::network_policy`).
 
@@ -27,6 +27,7 @@ use knarr_api::network_policy::{NETWORK_POLICIES, NetworkPolicy, Rule};
 use knarr_reconcile::Change;
 
 pub use self::access::{Access, Connection};
+pub use self::chains::GATEWAY_MARK;
 use self::chains::{LET_PASS, frame};
 use self::cluster::ClusterPolicies;
 pub use self::namespace::TooLarge;

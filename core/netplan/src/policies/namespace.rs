@@ -403,11 +403,11 @@ impl<'a> Planner<'a> {
 
     /// The number of a rule's peers; their addresses are worked out once.
     fn source(&mut self, source: Source, rule: &Rule, family: Family) -> Option<u32> {
-        let with = source.with.clone();
+        let (with, direction) = (source.with.clone(), source.direction);
         let known = (&self.before.sources, &mut self.plan.lists.sources);
         let number = number(source, known, self.numbers);
         if !self.peers.contains_key(&(family, number)) {
-            let peers = self.addresses(rule, with.as_ref(), family)?;
+            let peers = self.addresses(direction, rule, with.as_ref(), family)?;
             self.peers.insert((family, number), peers);
         }
         Some(number)
@@ -416,6 +416,7 @@ impl<'a> Planner<'a> {
     /// The addresses of a rule's peers, or of those Pods among them that have a certain port.
     fn addresses(
         &mut self,
+        direction: Direction,
         rule: &Rule,
         with: Option<&NamedPort>,
         family: Family,
@@ -431,7 +432,10 @@ impl<'a> Planner<'a> {
                     blocks.extend(without(range(cidr), except.iter().map(range).collect()));
                 }
                 Peer::Block(..) => {}
-                Peer::Pods(peers) => drop(ids.insert(&*peers.id)),
+                Peer::Pods(peers) => {
+                    ids.insert(&*peers.id);
+                    ids.extend((direction == Direction::Ingress).then_some(&*peers.gateway_id));
+                }
             }
         }
         let pods = || ids.iter().filter_map(|id| self.pods.get(id));

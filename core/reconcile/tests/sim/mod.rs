@@ -59,7 +59,7 @@ const KINDS: [(&str, &str, &str, bool); 34] = [
 ];
 /// Others: Events are met by their own controller only, not by those that walk every kind, and
 /// custom kinds have to be defined.
-const OTHERS: [(&str, &str, &str, bool); 12] = [
+const OTHERS: [(&str, &str, &str, bool); 14] = [
     (
         "admissionregistration.k8s.io/v1",
         "ValidatingAdmissionPolicy",
@@ -67,6 +67,8 @@ const OTHERS: [(&str, &str, &str, bool); 12] = [
         false,
     ),
     ("v1", "Event", "events", true),
+    ("networking.k8s.io/v1", "Ingress", "ingresses", true),
+    ("networking.k8s.io/v1", "IngressClass", "ingressclasses", false),
     ("example.com/v1", "Widget", "widgets", true),
     ("network.knarr.io/v1", "IPPool", "ippools", false),
     ("policy.networking.k8s.io/v1alpha2", "ClusterNetworkPolicy", "clusternetworkpolicies", false),

@@ -36,6 +36,7 @@ pub(crate) mod resource_quota;
 mod runtime_class;
 mod service_account;
 mod storage_object_in_use_protection;
+pub(crate) mod traffic_warnings;
 pub(crate) mod validating_admission_policy;
 mod versions;
 pub(crate) mod webhook;
@@ -200,6 +201,7 @@ pub(crate) async fn validate<'a>(
     webhook::validate(exchange, attributes, object).await?;
     not_kept::warn(attributes, object);
     warnings::warn(attributes, object);
+    traffic_warnings::warn(&exchange.world(), attributes, object);
     all_was_readable(&exchange.world(), attributes)
 }
 

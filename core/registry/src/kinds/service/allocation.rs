@@ -13,7 +13,8 @@ use knarr_api::ip::{Cidr, Family, parse};
 use knarr_api::{Cause, GroupResource, Kind, ObjectKey, Status};
 use serde_json::{Value, json};
 
-use super::{families, intent};
+use super::{PROTOCOLS, families, intent};
+use crate::admission::traffic_warnings::reserved_ports;
 use crate::call::World;
 use crate::claims::{Claims, Taken};
 use crate::object::{set, strings, text, tree};
@@ -310,6 +311,11 @@ impl<'a> Pool<'a> {
                 range.end()
             ));
         }
+        // A node port is allocated for all protocols at once.
+        let reserved = reserved_ports(self.world);
+        if let Some(why) = PROTOCOLS.iter().find_map(|protocol| reserved.refusal(protocol, port)) {
+            return Err(why);
+        }
         if self.port_owner(port) {
             return Err("provided port is already allocated".to_owned());
         }
@@ -325,6 +331,8 @@ impl<'a> Pool<'a> {
         let (start, size) = (u128::from(*range.start()), range.len() as u128);
         let places = order(size, kept_for_static(size, 128, 32), self.world.seed);
         let ports = places.filter_map(|at| u16::try_from(start + at).ok());
+        let reserved = reserved_ports(self.world);
+        let ports = ports.filter(|port| !PROTOCOLS.iter().any(|it| reserved.contains(it, *port)));
         let mut free = ports.filter(|port| !held.contains(port) && !self.port_owner(*port));
         let why = "failed to allocate a nodePort: range is full";
         free.next().ok_or_else(|| Status::internal(why))

@@ -5,7 +5,7 @@ use alloc::format;
 use alloc::vec::Vec;
 
 use knarr_api::ip::{Cidr, Family};
-use knarr_api::{Cause, ip, names};
+use knarr_api::{Cause, ip, ip::source_ranges, names};
 use serde_json::Value;
 
 use super::formats;
@@ -54,6 +54,7 @@ pub(super) fn service(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) 
     kind.one_of(&["ClusterIP", "ExternalName", "LoadBalancer", "NodePort"], out);
     node_ports(kind.text(), &ports, out);
     balancer(&spec, out);
+    source_ranges_annotation(tree, live, out);
     policies(tree, &spec, out);
 }
 
@@ -197,6 +198,29 @@ fn balancer(spec: &Part<'_>, out: &mut Vec<Cause>) {
     }
     if balances {
         spec.get("loadBalancerClass").if_set_follows(names::qualified_name, out);
+    }
+}
+
+/// Earlier releases stored any value on any type, and such a Service stays writable.
+fn source_ranges_annotation(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+    fn inputs(service: &Value) -> [&Value; 3] {
+        let annotation = &service["metadata"]["annotations"][source_ranges::ANNOTATION];
+        [annotation, &service["spec"]["type"], &service["spec"]["loadBalancerSourceRanges"]]
+    }
+    let root = Part::root(tree);
+    let annotation = root.get("metadata").get("annotations").key(source_ranges::ANNOTATION);
+    let applies =
+        annotation.is_set() && root.get("spec").get("loadBalancerSourceRanges").is_empty();
+    if !applies || live.is_some_and(|live| inputs(live) == inputs(tree)) {
+        return;
+    }
+    if tree["spec"]["type"] != "LoadBalancer" {
+        annotation.forbidden(BALANCER_ONLY, out);
+    }
+    for entry in source_ranges::entries(annotation.text()) {
+        if let Err(why) = entry.parse::<Cidr>() {
+            annotation.invalid_as(&entry.into(), &format!("{why}"), out);
+        }
     }
 }
 

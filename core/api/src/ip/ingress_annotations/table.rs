@@ -1,0 +1,123 @@
+//! The annotations of well-known ingress controllers. One that has no row here restricts access.
+
+/// What an annotation means for access to the backend.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Meaning {
+    /// A source allow list.
+    Allow,
+    /// A source deny list.
+    Deny,
+    /// The Ingress only takes a share of another one's traffic.
+    Canary,
+    /// Not implemented, and may restrict access.
+    Restricts,
+    /// Not implemented, and does not restrict access.
+    Harmless,
+    /// It turns off a feature that the gateway does not have.
+    Off,
+}
+
+/// The controllers' domains; subdomains count too. The first covers ingress-nginx, Traefik, the AWS
+/// and Azure load balancers, and Caddy.
+const DOMAINS: &str = "\
+    ingress.kubernetes.io nginx.org nginx.com f5.com haproxy.org haproxy.com \
+    haproxy-ingress.github.io router.openshift.io route.openshift.io konghq.com \
+    projectcontour.io contour.heptio.com apisix.apache.org ingress.cilium.io traefik.io higress.io \
+    zalando.org getambassador.io ingress.pomerium.io ingress.citrix.com networking.gke.io \
+    tailscale.com k8s.ngrok.com bunkerweb.io ingress.appscode.com ingress.bluemix.net \
+    ako.vmware.com";
+
+/// Keys of controllers that have no domain of their own: Traefik 1, early Cilium, GKE.
+const OTHER_KEYS: &str = "traefik.frontend.* io.cilium/* kubernetes.io/ingress.allow-http";
+
+/// How the value of an annotation is interpreted.
+#[derive(Clone, Copy)]
+enum Rule {
+    /// The value does not matter.
+    Always(Meaning),
+    /// Means this unless the value turns it off.
+    Switch(Meaning),
+    /// Restricts access unless the value is true.
+    Permission,
+    /// Traefik's entry points: `web` is its usual name for the public HTTP port.
+    EntryPoints,
+}
+use Rule::{Always, EntryPoints, Permission, Switch};
+
+/// Rules by the name after the domain, where `*` ends a prefix. Controllers copy each other's
+/// names, so a row applies to all domains.
+const NAMES: &[(Rule, &str)] = &[
+    (Always(Meaning::Allow), "allowlist-source-range whitelist-source-range allow-list whitelist"),
+    (Always(Meaning::Deny), "denylist-source-range blocklist-source-range deny-list blacklist"),
+    (Switch(Meaning::Canary), "canary"),
+    (
+        Switch(Meaning::Restricts),
+        "ssl-redirect force-ssl-redirect redirect-to-https ssl-passthrough router.tls \
+         auth-tls-verify-client proxy-ssl-verify enable-global-auth enable-modsecurity \
+         enable-owasp-core-rules",
+    ),
+    (Permission, "ingress.allow-http"),
+    (EntryPoints, "router.entrypoints"),
+    // Rewrites, and matching.
+    (
+        Always(Meaning::Harmless),
+        "rewrite-target rewrites path-rewrite strip-path app-root use-regex upstream-vhost \
+         preserve-host x-forwarded-prefix preserve-trailing-slash from-to-www-redirect \
+         server-alias proxy-redirect-* proxy-cookie-* router.priority router.pathmatcher",
+    ),
+    // Timeouts, retries, and sizes.
+    (
+        Always(Meaning::Harmless),
+        "proxy-connect-timeout proxy-read-timeout proxy-send-timeout connect-timeout read-timeout \
+         write-timeout request-timeout response-timeout timeout-* proxy-next-upstream* retries \
+         num-retries retry-on proxy-body-size client-max-body-size client-body-buffer-size \
+         proxy-buffer* proxy-busy-buffers-size proxy-request-buffering proxy-max-temp-file-size",
+    ),
+    // Connections to backends, and load balancing.
+    (
+        Always(Meaning::Harmless),
+        "backend-protocol proxy-http-version proxy-ssl-name proxy-ssl-server-name \
+         connection-proxy-header websocket-services websocket-routes service-upstream \
+         load-balance lb-method upstream-hash-by* affinity affinity-* session-cookie-* \
+         service.sticky.* service.passhostheader service.serversscheme service.nativelb \
+         target-type healthcheck-*",
+    ),
+    // Responses, and observability.
+    (
+        Always(Meaning::Harmless),
+        "enable-cors cors-* custom-headers custom-http-errors default-backend http2-push-preload \
+         mirror-* enable-access-log enable-rewrite-log enable-opentelemetry opentelemetry-* \
+         enable-opentracing router.observability.*",
+    ),
+    // Parameters of an annotation that is judged itself.
+    (
+        Always(Meaning::Harmless),
+        "canary-* satisfy permanent-redirect-code temporal-redirect-code ssl-redirect-code",
+    ),
+];
+
+/// `None` for an annotation that is not a known controller's.
+pub(super) fn meaning(key: &str, value: &str) -> Option<Meaning> {
+    let (domain, name) = key.split_once('/').unwrap_or(("", key));
+    let is_under = |known| {
+        domain.strip_suffix(known).is_some_and(|rest: &str| rest.is_empty() || rest.ends_with('.'))
+    };
+    if !DOMAINS.split(' ').any(is_under) && !is_listed(OTHER_KEYS, key) {
+        return None;
+    }
+    let is_any = |words: &[&str]| words.iter().any(|word| value.eq_ignore_ascii_case(word));
+    Some(match NAMES.iter().find(|(_, names)| is_listed(names, name)).map(|(rule, _)| *rule) {
+        Some(Switch(_)) if is_any(&["false", "f", "0", "off"]) => Meaning::Off,
+        Some(Always(meaning) | Switch(meaning)) => meaning,
+        Some(Permission) if is_any(&["true"]) => Meaning::Off,
+        Some(EntryPoints) if value.split(',').any(|it| it.trim() == "web") => Meaning::Harmless,
+        _ => Meaning::Restricts,
+    })
+}
+
+fn is_listed(patterns: &str, name: &str) -> bool {
+    patterns.split(' ').any(|pattern| match pattern.strip_suffix('*') {
+        Some(prefix) => name.starts_with(prefix),
+        None => name == pattern,
+    })
+}

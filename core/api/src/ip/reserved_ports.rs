@@ -1,0 +1,188 @@
+//! The ports that the cluster itself needs on its machines. No Service, Gateway listener or
+//! `hostPort` gets one.
+//!
+//! Some are fixed ([`ReservedPorts::default`]). Each server adds those of its configuration to the
+//! headless Service `kube-system/reserved-ports`: every component that hands out ports watches
+//! Services already, and server-side apply merges the lists of several servers. Nodes report their
+//! kubelet port in their status.
+
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::{String, ToString};
+
+use serde_json::{Value, json};
+
+use crate::ObjectKey;
+
+/// The namespace of the Service that lists the configured ports.
+pub const NAMESPACE: &str = "kube-system";
+/// Its name.
+pub const NAME: &str = "reserved-ports";
+/// The reason of Events about an object that asks for a reserved port.
+pub const REASON: &str = "ReservedPort";
+
+/// VXLAN-GPE between nodes, UDP.
+pub const VXLAN: u16 = 4790;
+/// WireGuard between nodes, UDP.
+pub const WIREGUARD: u16 = 51_871;
+const SSH: u16 = 22;
+
+/// Reserved even while unused: adding a server, a node or a BGPPeer must not break a Service.
+const FIXED: [(&str, u16, &str); 5] = [
+    ("TCP", SSH, "ssh"),
+    ("TCP", 179, "bgp"),
+    ("TCP", 2380, "store-peers"),
+    ("UDP", VXLAN, "vxlan"),
+    ("UDP", WIREGUARD, "wireguard"),
+];
+
+/// The Service that lists the configured ports.
+pub fn key() -> ObjectKey {
+    ObjectKey::new(NAMESPACE, NAME)
+}
+
+/// Reserved ports and their purposes. Protocols are spelled as in the API, in either case.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReservedPorts(BTreeMap<u16, BTreeMap<String, String>>);
+
+impl Default for ReservedPorts {
+    fn default() -> Self {
+        let mut ports = Self(BTreeMap::new());
+        FIXED.into_iter().for_each(|(protocol, port, purpose)| ports.add(protocol, port, purpose));
+        ports
+    }
+}
+
+impl ReservedPorts {
+    /// The fixed ports and those that the Service [`key`] lists; `Null` if there is none.
+    pub fn of_service(service: &Value) -> Self {
+        let mut ports = Self::default();
+        for port in service["spec"]["ports"].as_array().into_iter().flatten() {
+            let Some(number) = number(&port["port"]) else { continue };
+            ports.add(protocol(port), number, port["name"].as_str().unwrap_or_default());
+        }
+        ports
+    }
+
+    /// Reserves a port. `name` is its purpose, or the name of a port of the Service [`key`].
+    pub fn add(&mut self, protocol: &str, port: u16, name: &str) {
+        if port != 0 {
+            let purpose = name.strip_suffix(&format!("-{port}")).unwrap_or(name);
+            let protocols = self.0.entry(port).or_default();
+            protocols.entry(protocol.to_ascii_uppercase()).or_insert_with(|| purpose.to_string());
+        }
+    }
+
+    /// Reserves a kubelet's port. Load balancer heartbeats use the same number over UDP.
+    pub fn add_kubelet(&mut self, port: u16) {
+        self.add("TCP", port, "kubelet");
+        self.add("UDP", port, "heartbeats");
+    }
+
+    /// Every reserved port, after its protocol.
+    pub fn iter(&self) -> impl Iterator<Item = (&str, u16)> {
+        self.0.iter().flat_map(|(port, all)| all.keys().map(|protocol| (&**protocol, *port)))
+    }
+
+    fn purpose(&self, protocol: &str, port: u16) -> Option<&str> {
+        let mut protocols = self.0.get(&port)?.iter();
+        protocols.find(|(known, _)| known.eq_ignore_ascii_case(protocol)).map(|(_, it)| &**it)
+    }
+
+    /// Whether a port is reserved at the addresses of nodes.
+    pub fn contains(&self, protocol: &str, port: u16) -> bool {
+        self.purpose(protocol, port).is_some()
+    }
+
+    /// Whether a port is reserved at every external IP. Nodes capture what they send to such an
+    /// address too, and it may be that of a server, an etcd or a router. Nodes never dial ssh.
+    pub fn contains_everywhere(&self, protocol: &str, port: u16) -> bool {
+        port != SSH && self.contains(protocol, port)
+    }
+
+    /// Why a port is not available, if it is reserved.
+    pub fn refusal(&self, protocol: &str, port: u16) -> Option<String> {
+        let purpose = self.purpose(protocol, port)?;
+        let protocol = protocol.to_ascii_uppercase();
+        Some(format!("the nodes need port {protocol}/{port} themselves ({purpose})"))
+    }
+
+    /// One message for each `hostPort` of a Pod spec that is not forwarded. Pods on the host's
+    /// network are exempt: nothing is forwarded to them, and they may run what needs the port.
+    pub fn host_port_problems(&self, spec: &Value) -> impl Iterator<Item = String> {
+        let is_forwarded = spec["hostNetwork"] != true;
+        let containers = items(&spec["containers"]).filter(move |_| is_forwarded);
+        containers.flat_map(|container| items(&container["ports"])).filter_map(|port| {
+            let why = self.refusal(protocol(port), number(&port["hostPort"])?)?;
+            Some(format!("hostPort is not forwarded to the Pod: {why}"))
+        })
+    }
+
+    /// One message for each node port or external IP port of a Service that is not forwarded.
+    pub fn service_problems(
+        &self,
+        service: &Value,
+        is_node: impl Fn(&str) -> bool,
+    ) -> impl Iterator<Item = String> {
+        let mut external = items(&service["spec"]["externalIPs"]).filter_map(Value::as_str);
+        let has_external = !service["spec"]["externalIPs"][0].is_null();
+        let has_node = external.any(is_node);
+        items(&service["spec"]["ports"]).flat_map(move |port| {
+            let protocol = protocol(port);
+            let is_refused = |number: &u16| {
+                has_node || has_external && self.contains_everywhere(protocol, *number)
+            };
+            let external = number(&port["port"]).filter(is_refused);
+            let asked = [("externalIPs", external), ("nodePort", number(&port["nodePort"]))];
+            asked.into_iter().filter_map(move |(field, number)| {
+                Some(format!("{field}: not forwarded: {}", self.refusal(protocol, number?)?))
+            })
+        })
+    }
+
+    /// The Service [`key`] with these ports, for server-side apply.
+    pub fn to_service(&self) -> Value {
+        let ports = self.0.iter().flat_map(|(port, protocols)| {
+            protocols.iter().map(move |(protocol, purpose)| {
+                json!({"name": format!("{purpose}-{port}"), "protocol": protocol, "port": port})
+            })
+        });
+        json!({"apiVersion": "v1", "kind": "Service",
+            "metadata": {"name": NAME, "namespace": NAMESPACE},
+            "spec": {"clusterIP": "None", "ports": ports.collect::<Value>()}})
+    }
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+fn number(port: &Value) -> Option<u16> {
+    port.as_u64()?.try_into().ok()
+}
+
+fn protocol(port: &Value) -> &str {
+    port["protocol"].as_str().unwrap_or("TCP")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn configured_ports_are_read_back_from_the_service() {
+        let mut ports = ReservedPorts::default();
+        ports.add("TCP", 7443, "api-server");
+        ports.add_kubelet(10_261);
+        assert_eq!(ReservedPorts::of_service(&ports.to_service()), ports);
+        assert!(ports.contains("udp", 10_261) && !ports.contains("UDP", 7443));
+    }
+
+    #[test]
+    fn pods_on_the_host_network_are_exempt() {
+        let mut spec = json!({"containers": [{"ports": [{"hostPort": 2380}, {"hostPort": 80}]}]});
+        assert_eq!(ReservedPorts::default().host_port_problems(&spec).count(), 1);
+        spec["hostNetwork"] = true.into();
+        assert_eq!(ReservedPorts::default().host_port_problems(&spec).count(), 0);
+    }
+}

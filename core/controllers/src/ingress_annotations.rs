@@ -1,0 +1,70 @@
+//! Records Events on Ingresses that the gateway refuses, serves without some annotations, or skips
+//! because their class does not exist. It writes nothing else; the gateway enforces the review.
+
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+
+use knarr_api::ObjectKey;
+use knarr_api::ip::ingress_annotations::{
+    INGRESS_CLASSES, INGRESSES, Review, class, missing_class,
+};
+use knarr_api::names::GATEWAY_CONTROLLER;
+use knarr_reconcile::{
+    Controller, Ctx, Delta, Event, EventKind, Index, Key, Plan, View, Wake, Watch,
+};
+use serde_json::Value;
+
+const BY_CLASS: Index =
+    Index { name: "class", values: |row| [class(&row.tree()).to_string()].into() };
+
+/// The row.
+pub fn controller() -> Controller {
+    Controller {
+        name: "ingress-annotations-controller",
+        user: "system:serviceaccount:kube-system:ingress-annotations-controller",
+        watches: Vec::from([
+            Watch::new(INGRESSES, Wake::With(changed)).with_indexes(&[BY_CLASS]),
+            Watch::new(INGRESS_CLASSES, Wake::With(of_class)),
+        ]),
+        reconcile,
+    }
+}
+
+/// The Ingress, unless only its status changed.
+fn changed(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+    let input = |tree: Value| (Review::of(&tree), class(&tree).to_string());
+    match delta.differs(|row| (&row.meta.uid, input(row.tree()))) {
+        true => Wake::Itself.keys(view, delta),
+        false => Vec::new(),
+    }
+}
+
+fn of_class(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+    let ingresses = view.by_index(INGRESSES, &BY_CLASS, &delta.latest().key.name);
+    ingresses.map(|row| Key::new(INGRESSES, row.key.clone())).collect()
+}
+
+fn reconcile(view: &View, key: &Key, _: &Ctx<'_>) -> Plan {
+    let Some(row) = view.get(INGRESSES, &key.object) else { return Plan::none() };
+    let events = warnings(view, &row.tree()).into_iter().map(|(reason, message)| {
+        Event::about(row, INGRESSES.api_version, "Ingress", EventKind::Warning, reason, message)
+    });
+    events.fold(Plan::none(), Plan::with_event)
+}
+
+fn warnings(view: &View, ingress: &Value) -> Vec<(&'static str, String)> {
+    let name = class(ingress);
+    let Some(class) = view.get(INGRESS_CLASSES, &ObjectKey::new("", name)) else {
+        // Older controllers serve Ingresses without an IngressClass object.
+        let has_address = !ingress["status"]["loadBalancer"]["ingress"][0].is_null();
+        let message = format!("knarr does not serve the Ingress: {}", missing_class(name));
+        return (!has_address).then_some(("IngressClassNotFound", message)).into_iter().collect();
+    };
+    if class.tree()["spec"]["controller"] != GATEWAY_CONTROLLER {
+        return Vec::new();
+    }
+    let review = Review::of(ingress);
+    let refused = review.refusal().map(|why| ("NotServed", format!("Not served: {why}")));
+    refused.into_iter().chain(review.warning().map(|text| ("AnnotationsIgnored", text))).collect()
+}

@@ -1,0 +1,92 @@
+//! The gateway as a peer of ingress rules.
+//!
+//! It runs on the host of every server and is no Pod. Policies select it as they would an ingress
+//! controller: as a Pod of `kube-system` with the label `k8s-app: knarr-gateway`. Its addresses are
+//! those of the servers.
+
+use alloc::collections::BTreeSet;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use core::net::IpAddr;
+
+use knarr_api::ObjectKey;
+use knarr_api::ip::Family;
+use knarr_api::network_policy::{NetworkPolicy, Peer, PodPeers};
+use knarr_reconcile::{Delta, Index, Row, View};
+use serde_json::json;
+
+use super::put;
+use crate::facts::{Node, Service};
+use crate::fields::{ENDPOINT_SLICES, NAMESPACES, NODES, SERVICES, items, text};
+use crate::slices::Group;
+
+const NAMESPACE: &str = "kube-system";
+const LABEL: (&str, &str) = ("k8s-app", "knarr-gateway");
+const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
+
+/// Finds the policies with an ingress peer whose Pod selector matches the gateway.
+pub(super) const MAY_SELECT: Index = Index {
+    name: "may select the gateway",
+    values: |row| candidates(row).next().map(|_| String::new()).into_iter().collect(),
+};
+/// Finds nodes by their addresses, and those of the control plane by that label.
+pub(super) const HOSTS: Index = Index {
+    name: "gateway host",
+    values: |row| {
+        let role = row.meta.labels.contains_key(CONTROL_PLANE).then(|| CONTROL_PLANE.to_string());
+        Node::of(row).addresses.iter().map(ToString::to_string).chain(role).collect()
+    },
+};
+
+fn candidates(policy: &Row) -> impl Iterator<Item = &PodPeers> {
+    let rules = policy.facts::<NetworkPolicy>().ingress.iter().flatten();
+    let label = |key: &str| (key == LABEL.0).then_some(LABEL.1);
+    rules.flat_map(|rule| &rule.peers).filter_map(move |peer| match peer {
+        Peer::Pods(peers) if peers.pods.matches_with(label) => Some(peers),
+        _ => None,
+    })
+}
+
+/// The ingress peers of a policy that select the gateway.
+pub(super) fn peers<'a>(view: &'a View, policy: &'a Row) -> impl Iterator<Item = &'a PodPeers> {
+    let namespace = view.get(NAMESPACES, &ObjectKey::new("", NAMESPACE));
+    candidates(policy).filter(move |peers| match &peers.namespaces {
+        None => &*policy.key.namespace == NAMESPACE,
+        Some(selector) => namespace.is_some_and(|row| selector.matches_map(&row.meta.labels)),
+    })
+}
+
+/// The addresses that gateways connect from: those of the API servers, and all addresses of the
+/// nodes that run a server or a gateway.
+pub(super) fn groups(view: &View) -> Vec<Group> {
+    let slice = view.get(ENDPOINT_SLICES, &servers()).map(Row::tree).unwrap_or_default();
+    let servers = items(&slice, "/endpoints").map(|endpoint| text(endpoint, "/addresses/0"));
+    let mut addresses: BTreeSet<IpAddr> = servers.filter_map(|ip| ip.parse().ok()).collect();
+    let published = view.get(SERVICES, &service()).into_iter();
+    let known = addresses.iter().chain(published.flat_map(|row| &Service::of(row).ingress));
+    let hosts: Vec<String> = known.map(ToString::to_string).chain([CONTROL_PLANE.into()]).collect();
+    let nodes = hosts.iter().flat_map(|host| view.by_index(NODES, &HOSTS, host));
+    addresses.extend(nodes.flat_map(|node| &Node::of(node).addresses));
+    let mut groups = Vec::new();
+    for address in addresses {
+        put(&mut groups, Family::of(address), &json!([]), &address.to_string());
+    }
+    groups
+}
+
+/// Whether a change of a Node, a Service or an EndpointSlice may change [`groups`].
+pub(super) fn may_move(delta: &Delta<'_>) -> bool {
+    match delta.resource {
+        NODES => delta.differs(HOSTS.values),
+        SERVICES => *delta.latest().key == service(),
+        _ => *delta.latest().key == servers(),
+    }
+}
+
+fn servers() -> ObjectKey {
+    ObjectKey::new("default", "kubernetes")
+}
+
+fn service() -> ObjectKey {
+    ObjectKey::new(NAMESPACE, "gateway")
+}

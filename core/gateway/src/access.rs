@@ -1,0 +1,87 @@
+//! Which clients a rule of an Ingress serves.
+
+use alloc::boxed::Box;
+use alloc::sync::Arc;
+use core::net::IpAddr;
+
+use knarr_api::ip::ingress_annotations::{Review, SourceFilter};
+
+/// Which clients a rule serves.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Access {
+    /// All.
+    #[default]
+    Open,
+    /// Those that pass the source lists.
+    Filtered(Arc<SourceFilter>),
+    /// None. The rule stays in the table, so that its requests reach no less specific rule.
+    Refused,
+}
+
+/// Why a request is not passed to its rule's backend.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Denial {
+    /// The client's address is not allowed.
+    Source,
+    /// The Ingress is refused because of its annotations.
+    Refused,
+}
+
+impl Access {
+    pub(crate) fn of(review: Review) -> Self {
+        match review.is_refused() {
+            true => Self::Refused,
+            false if review.sources.is_open() => Self::Open,
+            false => Self::Filtered(Arc::new(review.sources)),
+        }
+    }
+
+    pub(crate) fn check(&self, client: IpAddr) -> Result<(), Denial> {
+        match self {
+            Self::Refused => Err(Denial::Refused),
+            Self::Filtered(sources) if !sources.allows(client) => Err(Denial::Source),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Covers what a restricted path may match in other controllers, which read it as a string prefix
+/// or as a case-insensitive regular expression. The gateway matches whole path elements, so
+/// `/admin(/|$)` alone would leave `/admin` to an open rule for `/`.
+#[derive(Clone, Debug)]
+pub(crate) struct Guard {
+    /// The literal text that every match begins with.
+    stem: Box<str>,
+    /// The length of the path. As in ingress-nginx, a rule with a longer path goes first.
+    pub(crate) length: usize,
+}
+
+impl Guard {
+    /// `None` if controllers agree on what the path matches.
+    pub(crate) fn new(path: &str, path_type: &str) -> Option<Self> {
+        // A dot is far more often meant literally, as in `/.well-known`.
+        let operator = path.find(['(', '[', '{', '*', '+', '?', '|', '^', '$', '\\']);
+        let mut stem = match (path_type, operator) {
+            ("Exact", _) | ("Prefix", None) => return None,
+            (_, None) => path.chars(),
+            _ if has_outer_alternation(path) => "".chars(),
+            (_, Some(at)) => path[..at].chars(),
+        };
+        if operator.is_some_and(|at| path[at..].starts_with(['{', '*', '+', '?'])) {
+            stem.next_back();
+        }
+        Some(Self { stem: stem.as_str().into(), length: path.trim_end_matches('/').len() })
+    }
+
+    pub(crate) fn covers(&self, path: &str) -> bool {
+        path.get(..self.stem.len()).is_some_and(|start| start.eq_ignore_ascii_case(&self.stem))
+    }
+}
+
+fn has_outer_alternation(pattern: &str) -> bool {
+    let mut depth = 0_isize;
+    pattern.chars().any(|letter| {
+        depth += isize::from(letter == '(') - isize::from(letter == ')');
+        letter == '|' && depth <= 0
+    })
+}
