@@ -1,6 +1,7 @@
 //! Stores that are members of a group: who the others are, and how they are reached. `knarr etcd`
 //! and a control plane take the same flags, which are etcd's.
 
+mod force;
 mod joining;
 mod priority;
 mod room;
@@ -13,23 +14,27 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use clap::{ArgAction, Args, ValueEnum};
 use knarr_etcd::{EtcdConfig, EtcdServer, Named};
 use knarr_peers::{Address, Admitted, Caller, Introduction, MemberId, Own, Peers, Versions};
-use knarr_store::group::consensus::{Member, Members, ReadMode, Role};
-use knarr_store::group::{GroupConfig, Owner, found, owner};
-use knarr_store::{Disk, Identity, OpenError, RealDisk, Store, StoreConfig, SystemClock};
+use knarr_store::group::consensus::{Member, Members, ReadMode, Role, Start, StartOptions};
+use knarr_store::group::found::{plan_start, prepare_start};
+use knarr_store::group::{GroupConfig, Owner, owner};
+use knarr_store::{Identity, OpenError, RealDisk, Store, StoreConfig, SystemClock};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tracing::{info, warn};
 
 use crate::etcd::ClientUrl;
-use crate::flags::truth;
+use crate::flags::{duration_or_zero, truth};
 use crate::in_place::Plane;
 use crate::process::Fatal;
 use crate::socket::{self, Answering};
+use force::Force;
+pub(crate) use force::UNDO;
 pub(crate) use superseded::Superseded;
 use tls::PeerTls;
 
@@ -63,11 +68,16 @@ pub(crate) struct EtcdGroupFlags {
     /// added this one (`etcdctl member add`).
     #[arg(long, value_enum, value_name = "STATE", default_value_t = ClusterState::New)]
     initial_cluster_state: ClusterState,
-    /// Make this member the only one of its group, or a store that had no group the first member of
-    /// one. For one start: others are added then.
-    #[arg(long, value_parser = truth, action = ArgAction::Set, num_args = SWITCH)]
+    /// Make this member the only one of its group after quorum is lost for good, or a store without
+    /// a group the first member of one. It counts for one start, and asks on a terminal: =yes does
+    /// not ask, =dry-run only shows the effect.
+    #[arg(long, value_parser = Force::parse, action = ArgAction::Set, num_args = SWITCH)]
     #[arg(require_equals = true, default_value = "false", default_missing_value = "true")]
-    force_new_cluster: bool,
+    force_new_cluster: Force,
+    /// How often the members compare hashes of their state while this one leads; 0 is never.
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = duration_or_zero)]
+    #[arg(alias = "experimental-corrupt-check-time")]
+    corrupt_check_time: Duration,
     /// Where this member stands, such as a data centre: `knarr sites` says what the loss of each
     /// site would cost.
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
@@ -195,6 +205,8 @@ pub(crate) struct Joined {
     pub(crate) store: Store,
     /// The others, as the flags name them.
     pub(crate) others: BTreeMap<MemberId, Named>,
+    /// The URLs that --initial-cluster has for each name.
+    configured: BTreeMap<String, Vec<String>>,
     /// Its own URLs for them.
     urls: Vec<String>,
     /// Where it stands.
@@ -240,15 +252,35 @@ impl Joined {
     ) {
         self.served.spawn(joining::admit(server.clone(), peers.joining()));
         let versions = peers.versions();
-        self.served.spawn(follow(server.clone(), peers.clone()));
+        self.served.spawn(follow(
+            server.clone(),
+            self.store.clone(),
+            peers.clone(),
+            self.configured.clone(),
+        ));
+        self.warn_if_moved();
         self.served.spawn(priority::keep(self.store.clone(), self.priority));
         self.served.spawn(room::keep(server.clone()));
         let (store, known) = (self.store.clone(), self.versions);
         self.served.spawn(version::keep(server.clone(), store, peers.clone(), known));
-        let watched = superseded::watch(server.clone(), self.store.clone(), peers, data.to_owned());
+        let watched =
+            superseded::watch(server.clone(), self.store.clone(), peers.clone(), data.to_owned());
         self.served.spawn(watched);
         let (server, store) = (server.clone(), self.store.clone());
-        self.answer(Answering { server, store, versions, plane }, data);
+        self.answer(Answering { server, store, versions, peers: Some(peers), plane }, data);
+    }
+
+    fn warn_if_moved(&self) {
+        let own = self.store.identity().member;
+        let recorded = self.store.read(|state, _| Named::recorded(state, own));
+        if let Some(Named { peer_urls, .. }) = recorded.filter(|it| it.peer_urls != self.urls) {
+            let (old, new) = (peer_urls.join(","), self.urls.join(","));
+            warn!(
+                "the peer address of this member has changed from {old} to {new}. The others \
+                 follow once it reaches them; if they run an older knarr, use `etcdctl member \
+                 update {own:x} --peer-urls={new}`"
+            );
+        }
     }
 
     fn answer(&mut self, answering: Answering, data: &Path) {
@@ -267,7 +299,7 @@ impl Joined {
     pub(crate) fn alone_on(store: Store, data: &Path, plane: Plane) -> Result<Self, Fatal> {
         let server = EtcdServer::new(store.clone(), EtcdConfig::default())?;
         let (versions, plane) = (watch::channel(BTreeMap::new()).1, Some(plane));
-        let answering = Answering { server, store: store.clone(), versions, plane };
+        let answering = Answering { server, store: store.clone(), versions, peers: None, plane };
         let mut joined = Self::alone(store);
         joined.answer(answering, data);
         Ok(joined)
@@ -280,6 +312,7 @@ impl Joined {
         Self {
             store,
             others,
+            configured: BTreeMap::new(),
             urls,
             site,
             priority: 0,
@@ -297,11 +330,15 @@ impl EtcdGroupFlags {
         site.clone_into(&mut self.site);
     }
 
-    /// Whether a store becomes the only member of a group. One that had no group needs no force for
-    /// that: there are no others who could go on beside it.
-    fn founds_group(&self, owner: Owner) -> bool {
-        let is_first = !self.site.is_empty() && !self.names_members() && !self.joins_by_itself();
-        self.force_new_cluster || owner == Owner::Store && is_first
+    fn start_options(&self, superseded: Option<&Superseded>) -> Result<StartOptions, Fatal> {
+        Ok(StartOptions {
+            force: self.force_new_cluster != Force::No,
+            is_superseded: superseded.is_some(),
+            joins: self.joins_by_itself(),
+            was_added: self.initial_cluster_state == ClusterState::Existing,
+            has_site: !self.site.is_empty(),
+            named: self.names()?.len(),
+        })
     }
 
     /// Refuses what contradicts itself.
@@ -401,37 +438,35 @@ impl EtcdGroupFlags {
         superseded: Option<Superseded>,
     ) -> Result<Opened, Fatal> {
         let disk = Arc::new(disk);
-        let (names, owner) = (self.names()?, data_owner(&disk)?);
-        let is_one = self.joins_by_itself() || superseded.is_some() || !self.site.is_empty();
-        let founds = self.founds_group(owner);
-        if !matches!(owner, Owner::Member(_)) && names.len() < 2 && !is_one && !founds {
-            return self.alone(disk, config);
-        }
-        let tls = Arc::new(self.tls(made)?);
-        if founds {
-            found(&(disk.clone() as Arc<dyn Disk>), &config).map_err(unusable)?;
-            info!("this member is the only one of its group");
-        }
-        let owner = data_owner(&disk)?;
-        let is_new = owner == Owner::Nobody;
-        let Known { identity, mut others, first, admitted } = match (owner, &superseded) {
-            (Owner::Nobody, Some(Superseded { members, .. })) => {
-                self.joined(self.newcomer(name, self.member()), members, &tls).await?
-            }
-            _ => self.identify(name, owner, &tls).await?,
+        let (dir, options) = (disk.clone() as _, self.start_options(superseded.as_ref())?);
+        refuse_witness(&disk)?;
+        let start = match plan_start(&*disk, options).map_err(unusable)? {
+            Start::Standalone => return self.alone(disk, config),
+            Start::Refuse => return Err(has_no_group()),
+            start => start,
         };
+        self.confirm_force(start, &dir, &config).await?;
+        let tls = Arc::new(self.tls(made)?);
+        prepare_start(&dir, &config, options).map_err(unusable)?;
+        let known = match (owner(&*disk).map_err(unusable)?, &superseded) {
+            (Owner::Member(identity), _) => Known::new(identity, self.named()?),
+            (_, Some(superseded)) => self.rejoined(name, superseded, &tls).await?,
+            _ => self.identify(name, start, &tls).await?,
+        };
+        let Known { identity, mut others, first, admitted } = known;
         others.retain(|id, member| *id != identity.member && member.name != name);
         let own = Own { cluster: identity.cluster, member: identity.member };
         let peers = Peers::new(own, self.caller(), tls.clone());
         let listeners = self.listen(&tls).await?;
         let group = self.group_config(first, peers.clone())?;
-        let (config, clock) = (StoreConfig { identity, ..config }, SystemClock::default());
-        if let Some(superseded) = superseded.as_ref().filter(|_| is_new) {
+        let corrupt_check_interval = self.corrupt_check_interval();
+        let config = StoreConfig { identity, corrupt_check_interval, ..config };
+        if let Some(superseded) = superseded.as_ref().filter(|_| start == Start::Rejoin) {
             // Before there is a new member: another start would not know since when.
-            superseded.list_lost(admitted.promoted_after);
-            superseded.keep_shared(&(disk.clone() as _), &config, &admitted.epochs)?;
+            superseded.salvage(&dir, &config, &admitted)?;
         }
-        let store = Store::join(disk, Arc::new(clock), config, group).map_err(unusable)?;
+        let store =
+            Store::join(disk, Arc::new(SystemClock::default()), config, group).map_err(unusable)?;
         superseded.map_or(Ok(()), |superseded| superseded.finish())?;
         let known = others.iter().map(|(id, member)| Ok((*id, addresses(&member.peer_urls)?)));
         peers.set(known.collect::<Result<_, Fatal>>()?, []);
@@ -442,8 +477,9 @@ impl EtcdGroupFlags {
         }
         let (urls, site) = (self.initial_advertise_peer_urls.clone(), self.site.clone());
         let (priority, versions, peers) = (self.leader_priority, self.versions(), Some(peers));
-        let alone = Joined::alone(store);
-        let joined = Joined { others, urls, site, priority, versions, peers, served, ..alone };
+        let (configured, alone) = (self.names()?, Joined::alone(store));
+        let joined =
+            Joined { others, configured, urls, site, priority, versions, peers, served, ..alone };
         Ok(Opened::Member(joined))
     }
 
@@ -457,6 +493,11 @@ impl EtcdGroupFlags {
             seed: seed()?,
             network,
         })
+    }
+
+    /// In milliseconds. Only 0 turns the check off.
+    fn corrupt_check_interval(&self) -> u64 {
+        u64::try_from(self.corrupt_check_time.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
     }
 
     fn alone(&self, disk: Arc<RealDisk>, config: StoreConfig) -> Result<Opened, Fatal> {
@@ -502,32 +543,25 @@ impl EtcdGroupFlags {
         }
     }
 
-    /// Who this member is, and everybody whom it knows, itself included if it begins a group.
-    async fn identify(&self, name: &str, owner: Owner, tls: &PeerTls) -> Result<Known, Fatal> {
+    /// Who a member without data is, and everybody whom it knows, itself included if it begins a
+    /// group.
+    async fn identify(&self, name: &str, start: Start, tls: &PeerTls) -> Result<Known, Fatal> {
         let members = self.named()?;
         let voter = Member { role: Role::Voter, priority: 0 };
-        match owner {
-            Owner::Member(identity) => Ok(Known::new(identity, members)),
-            Owner::Nobody if self.joins_by_itself() => {
+        match start {
+            Start::Join => {
                 let urls: Vec<_> = members.into_values().map(|member| member.peer_urls).collect();
                 self.joined(self.newcomer(name, self.member()), &urls, tls).await
             }
-            Owner::Store | Owner::Witness(_) => Err(Fatal(
-                "--data-dir has the data of a store without a group, and the flags are those of a \
-                 member: start it alone with --force-new-cluster, and add the others"
-                    .to_owned(),
-            )),
-            Owner::Nobody if self.initial_cluster_state == ClusterState::Existing => {
-                self.introduced(name, &members, tls).await
-            }
+            Start::Introduce => self.introduced(name, &members, tls).await,
             // Nobody else has to know who it is. Had it been the first of a group once, and lost
             // its disk, the others must not take it for what it was.
-            Owner::Nobody if members.len() < 2 => {
+            _ if members.len() < 2 => {
                 let identity = Identity { cluster: seed()?, member: seed()?.max(1) };
                 let first = Members::from([(identity.member, voter)]);
                 Ok(Known { first, ..Known::new(identity, members) })
             }
-            Owner::Nobody => {
+            _ => {
                 let own = members.iter().find(|(_, member)| member.name == name);
                 let member = *own.expect("it was checked").0;
                 // Without its votes and entries it would agree to what it had ruled out.
@@ -539,6 +573,15 @@ impl EtcdGroupFlags {
                 Ok(Known { first, ..Known::new(Identity { cluster, member }, members) })
             }
         }
+    }
+
+    /// Joins the epoch that has superseded this member, under a new id.
+    async fn rejoined(&self, name: &str, old: &Superseded, tls: &PeerTls) -> Result<Known, Fatal> {
+        let members = old.members.iter().cloned().chain(self.names()?.into_values());
+        let (members, newcomer): (Vec<_>, _) =
+            (members.collect(), self.newcomer(name, self.member()));
+        let joined = self.joined(newcomer, &members, tls).await;
+        joined.map_err(|Fatal(why)| Fatal(format!("{why}. {}", old.way_back())))
     }
 
     /// Asks the other members who this one is.
@@ -612,15 +655,35 @@ fn unusable(error: OpenError) -> Fatal {
     Fatal(format!("cannot use --data-dir: {error}"))
 }
 
-/// Whose data a directory has, unless it is a witness's.
-fn data_owner(disk: &RealDisk) -> Result<Owner, Fatal> {
+fn refuse_witness(disk: &RealDisk) -> Result<(), Fatal> {
     match owner(disk).map_err(unusable)? {
         Owner::Witness(_) => Err(Fatal(
             "--data-dir has what a witness promised: start it with --witness, or use another one"
                 .to_owned(),
         )),
-        owner => Ok(owner),
+        _ => Ok(()),
     }
+}
+
+fn has_no_group() -> Fatal {
+    Fatal(
+        "--data-dir has the data of a store without a group, such as a restored backup, and the \
+         flags are those of a member: stop any old members, start it alone with \
+         --force-new-cluster, and add the others with empty data directories"
+            .to_owned(),
+    )
+}
+
+/// Those of some members that take connections, each as `NAME (URL)`.
+pub(crate) async fn reachable(members: impl Iterator<Item = Named>) -> Vec<String> {
+    let mut asked = JoinSet::new();
+    for Named { name, peer_urls } in members {
+        for address in addresses(&peer_urls).into_iter().flatten() {
+            let text = format!("{name} ({address})");
+            asked.spawn(async move { knarr_peers::is_there(&address).await.then_some(text) });
+        }
+    }
+    asked.join_all().await.into_iter().flatten().collect()
 }
 
 fn has_lost_its_data(member: MemberId) -> Fatal {
@@ -637,13 +700,23 @@ fn is_loopback(host: &str) -> bool {
 
 /// Keeps the ways to the other members as these say they are, and until they do, as the flags do.
 /// Whoever leads and is none of them calls by itself.
-async fn follow(server: Arc<EtcdServer>, peers: Arc<Peers>) {
+async fn follow(
+    server: Arc<EtcdServer>,
+    store: Store,
+    peers: Arc<Peers>,
+    configured: BTreeMap<String, Vec<String>>,
+) {
     let Some(mut group) = server.group() else { return };
     loop {
         peers.follow(group.borrow_and_update().leader);
+        peers.admit_strangers(store.began_epoch());
         // Those of before a promotion have to hear of it when they come back.
-        let told = server.members().into_iter().chain(server.former());
-        let known = told.filter_map(|member| match addresses(&member.peer_ur_ls) {
+        let told = server.members_and_former();
+        let named = told
+            .iter()
+            .filter_map(|member| Some((member.id, addresses(configured.get(&member.name)?).ok()?)));
+        peers.configure(named.collect());
+        let known = told.iter().filter_map(|member| match addresses(&member.peer_ur_ls) {
             Ok(addresses) => Some((member.id, addresses)).filter(|(_, known)| !known.is_empty()),
             Err(error) => {
                 warn!(%error, "member {:x} cannot be reached", member.id);

@@ -1,6 +1,7 @@
 //! `knarr sites`: how the members of a group stand, and what the loss of each site would cost now.
 
 mod promote;
+pub(crate) mod remove;
 mod report;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,12 +12,16 @@ use bytes::Bytes;
 use clap::{Args, Subcommand};
 use knarr_apiserver::Page;
 use knarr_client::{Client, Method};
-use knarr_etcd::Placed;
+use knarr_etcd::{EtcdServer, Named, Placed};
 use knarr_pki::Kubeconfig;
+use knarr_store::group::Standing;
+use knarr_store::group::consensus::CheckStatus;
 use serde_json::{Value, json};
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::about::Format;
+use crate::group::reachable;
 use crate::kubeconfig;
 use crate::process::Fatal;
 use crate::socket::{self, Answering, Question};
@@ -54,16 +59,20 @@ pub(crate) struct SitesFlags {
 enum SitesCommand {
     /// Let a follower in another city go on alone, after all members that vote are lost.
     Promote(promote::PromoteFlags),
+    /// Remove a member from the group.
+    Remove(remove::RemoveFlags),
 }
 
 /// Asks the member of a data directory, or an API server.
 pub(crate) async fn run(flags: SitesFlags) -> Result<(), Fatal> {
-    if let Some(SitesCommand::Promote(wanted)) = &flags.command {
-        return promote::run(&flags.data_dir, wanted).await;
+    match &flags.command {
+        Some(SitesCommand::Promote(wanted)) => return promote::run(&flags.data_dir, wanted).await,
+        Some(SitesCommand::Remove(wanted)) => return remove::run(&flags.data_dir, wanted).await,
+        None => {}
     }
     let tree = match &flags.kubeconfig {
         Some(file) => ask_api(file).await?,
-        None => match (ask(&flags.data_dir, Question::Sites).await, kubeconfig::in_use()) {
+        None => match (ask(&flags.data_dir, Question::Sites, "").await, kubeconfig::in_use()) {
             (Err(_), file) if flags.data_dir == Path::new(DATA_DIR) && file.exists() => {
                 let server = Kubeconfig::read(&file)?.server;
                 eprintln!("No member answers on this machine: asking {server}");
@@ -72,15 +81,18 @@ pub(crate) async fn run(flags: SitesFlags) -> Result<(), Fatal> {
             (told, _) => told?,
         },
     };
-    if let Some(why) = tree["refused"].as_str() {
-        return Err(Fatal(why.to_owned()));
-    }
+    refuse(&tree)?;
     flags.output.print(&tree, &report::text(&tree))
 }
 
+/// Turns an answer that is a refusal into an error.
+fn refuse(answer: &Value) -> Result<(), Fatal> {
+    answer["refused"].as_str().map_or(Ok(()), |why| Err(Fatal(why.to_owned())))
+}
+
 /// Asks the member of a data directory, which has to be one of a group.
-async fn ask(data: &Path, question: Question) -> Result<Value, Fatal> {
-    socket::ask(data, question, &[]).await.map_err(|error| {
+async fn ask(data: &Path, question: Question, rest: &str) -> Result<Value, Fatal> {
+    socket::ask(data, question, rest.as_bytes()).await.map_err(|error| {
         let dir = data.display();
         Fatal(format!(
             "no member of a group with data runs on {dir} ({error}): ask where one does, and name \
@@ -117,7 +129,7 @@ pub(crate) async fn answer(question: Question, answering: &Answering) -> Value {
 }
 
 /// How the group stands, as its leader says, or without one, as it is seen from here.
-async fn look(Answering { server, store, versions, .. }: &Answering) -> Report {
+async fn look(Answering { server, store, versions, peers, .. }: &Answering) -> Report {
     let (mut placed, own) = (server.placed(), store.identity().member);
     placed.sort_by_key(|member| (site(member), member.name.clone()));
     let sites = members_by_site(&placed);
@@ -132,7 +144,37 @@ async fn look(Answering { server, store, versions, .. }: &Answering) -> Report {
     let behind = status.behind_since(store.now());
     let (entries_behind, version) = (status.entries_behind(), server.agreed());
     let versions = versions.borrow().iter().map(|(id, known)| (*id, known.newest)).collect();
-    Report { placed, own, standing, behind, entries_behind, version, versions }
+    let unreachable = unreachable(server, own, standing.as_ref()).await;
+    let outsiders = peers.iter().flat_map(|peers| peers.outsiders()).collect();
+    let CheckStatus { alarms, last_check } = store.check_status();
+    Report {
+        placed,
+        own,
+        standing,
+        behind,
+        entries_behind,
+        version,
+        versions,
+        unreachable,
+        outsiders,
+        alarms,
+        last_check,
+    }
+}
+
+/// The members that take no connection from here. Those that keep up with a leader are not asked.
+async fn unreachable(server: &EtcdServer, own: u64, standing: Option<&Standing>) -> BTreeSet<u64> {
+    let statuses = standing.iter().flat_map(|standing| &standing.members);
+    let in_sync: Vec<u64> = statuses.filter(|it| it.lag == Some(0)).map(|it| it.id).collect();
+    let mut asked = JoinSet::new();
+    for member in server.members() {
+        if member.id != own && !in_sync.contains(&member.id) {
+            let named = Named { name: member.name, peer_urls: member.peer_ur_ls };
+            let probe = reachable(std::iter::once(named));
+            asked.spawn(async move { probe.await.is_empty().then_some(member.id) });
+        }
+    }
+    asked.join_all().await.into_iter().flatten().collect()
 }
 
 /// Who would be lost with each site. A member that nobody has said anything of stands alone.

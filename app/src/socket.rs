@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use knarr_etcd::EtcdServer;
-use knarr_peers::{MemberId, Versions};
+use knarr_peers::{MemberId, Peers, Versions};
 use knarr_store::Store;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -34,15 +34,18 @@ pub(crate) enum Question {
     Outlook,
     /// To have this member go on without the others.
     Promote,
+    /// To remove the member whose id follows, in hex.
+    Remove,
     /// To go back to the state that follows.
     GoBack,
 }
 
 impl Question {
-    const ALL: [(&str, Self); 4] = [
+    const ALL: [(&str, Self); 5] = [
         ("sites", Self::Sites),
         ("outlook", Self::Outlook),
         ("promote", Self::Promote),
+        ("remove", Self::Remove),
         ("go-back", Self::GoBack),
     ];
 
@@ -84,6 +87,8 @@ pub(crate) struct Answering {
     pub(crate) store: Store,
     /// The versions of a group that its members know, as far as they are connected.
     pub(crate) versions: watch::Receiver<BTreeMap<MemberId, Versions>>,
+    /// The connections to the other members, if there is a group.
+    pub(crate) peers: Option<Arc<Peers>>,
     /// The control plane, if there is one beside the store.
     pub(crate) plane: Option<Plane>,
 }
@@ -116,6 +121,11 @@ async fn answer(answering: &Answering, stream: UnixStream) -> io::Result<()> {
             let mut state = Vec::new();
             stream.read_to_end(&mut state).await?;
             in_place::answer(answering, state).await
+        }
+        Some((_, Question::Remove)) => {
+            let mut id = String::new();
+            (&mut stream).take(LONGEST).read_to_string(&mut id).await?;
+            sites::remove::answer(&answering.server, &id).await
         }
         Some((_, question)) => sites::answer(*question, answering).await,
     };

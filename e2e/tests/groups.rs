@@ -147,10 +147,10 @@ fn members_are_upgraded_one_by_one() {
             let known: Vec<_> = known.map(|member| member["newestVersion"].as_u64()).collect();
             known == newest.map(Some)
         };
-        says(machine, 0, "who knows what", |told| knows(told, [2, 2, 1]));
+        says(machine, 0, "who knows what", |told| knows(told, [3, 3, 1]));
         assert_eq!(sites(machine, 0)["version"], 1);
         let told = machine.knarr("sites --data-dir @etcd-0").success();
-        assert!(told.ends_with("The group uses version 1: 2 waits for m2.\n"), "{told}");
+        assert!(told.ends_with("The group uses version 1: 3 waits for m2.\n"), "{told}");
         let newer = newer_state(machine);
         let restore = || machine.knarr(&format!("restore --in-place {newer} --data-dir @etcd-0"));
         let refused = restore().failure();
@@ -159,12 +159,12 @@ fn members_are_upgraded_one_by_one() {
         // A downgrade job keeps the way back open when all are newer.
         downgrade("ENABLE", "1.0", r#""version":"1.0""#);
         change(2, "");
-        says(machine, 0, "who knows what", |told| knows(told, [2, 2, 2]));
+        says(machine, 0, "who knows what", |told| knows(told, [3, 3, 3]));
         downgrade("VALIDATE", "1.0", "has a downgrade job in progress");
         change(2, old);
         change(2, "");
         downgrade("CANCEL", "", r#""version":"1.0""#);
-        says(machine, 0, "its version", |told| told["version"] == 2);
+        says(machine, 0, "its version", |told| told["version"] == 3);
         restore().success();
         for n in 0..3 {
             assert_eq!(etcdctl(n, "get a"), "a\n40\n");
@@ -173,14 +173,12 @@ fn members_are_upgraded_one_by_one() {
         downgrade("ENABLE", "1.0", "invalid downgrade target version");
         members[1].1.end(Signal::TERM);
         let (_, mut late) = start(1, old);
-        late.line("why it ends", |line| {
-            line.contains("this member ends") && line.contains("newer")
-        });
+        late.line("why it ends", |line| line.contains("start a newer one"));
         late.wait();
         etcdctl(0, "member add m3 --peer-urls http://127.0.0.1:2410");
         let joins = "m3=http://127.0.0.1:2410 --initial-cluster-state existing";
         let mut stranger = member(machine, 3, &format!("{all},{joins} {old}"));
-        stranger.line("why", |line| line.contains("the group uses version 2"));
+        stranger.line("why", |line| line.contains("the group uses version 3"));
         assert!(!stranger.wait().success());
     });
 }

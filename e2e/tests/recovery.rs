@@ -1,1 +1,181 @@
 //! Forced recovery of a group, and corruption checks.
+
+use std::fs;
+use std::process::Command;
+
+use knarr_e2e::{Machine, Outcome, PATIENCE, Running, alone, eventually};
+use rustix::process::Signal;
+use serde_json::Value;
+
+/// Starts server `n` at an address of its own. All but the first join that one.
+fn server(machine: &Machine, n: usize, flags: &str) -> Running {
+    let token = fs::read_to_string(machine.path("s0/server-token")).ok().filter(|_| n > 0);
+    let join = token.map(|token| format!("--join https://127.0.0.1:6443 --token {}", token.trim()));
+    let (join, socket) = (join.unwrap_or_default(), machine.path(&format!("etcd-{n}.sock")));
+    machine.start(&format!(
+        "server --bind-address 127.0.0.{} --site s{n} --data-dir @s{n} --kubeconfig @k{n} \
+         --etcd-listen-client-urls unix://{} {join} {flags}",
+        n + 1,
+        socket.display()
+    ))
+}
+
+fn ready(process: Running) -> Running {
+    says(&process, "Ready");
+    process
+}
+
+#[track_caller]
+fn says(process: &Running, text: &str) {
+    process.line(text, |line| line.contains(text));
+}
+
+fn kubectl(machine: &Machine, n: usize, args: &str) -> Outcome {
+    let mut command = machine.kubectl_command(args);
+    Outcome::of(command.env("KUBECONFIG", machine.path(&format!("k{n}"))))
+}
+
+fn etcdctl(endpoint: &str, args: &str) -> Outcome {
+    let mut command = Command::new("etcdctl");
+    command.env("ETCDCTL_API", "3").args(["--command-timeout=15s", "--endpoints", endpoint]);
+    Outcome::of(command.args(args.split_whitespace()))
+}
+
+#[track_caller]
+fn sites_say(machine: &Machine, n: usize, text: &str) {
+    let sites = || machine.knarr(&format!("sites --data-dir @s{n}")).success();
+    eventually(PATIENCE, text, || sites().contains(text));
+}
+
+fn three_voters(machine: &Machine, flags: &str) -> [Running; 3] {
+    let servers = [0, 1, 2].map(|n| ready(server(machine, n, flags)));
+    eventually(PATIENCE, "three voters", || {
+        let sites = machine.knarr("sites --data-dir @s2 -o json").success();
+        let sites: Value = serde_json::from_str(&sites).unwrap();
+        sites["members"].as_array().unwrap().iter().all(|member| member["role"] == "voter")
+    });
+    servers
+}
+
+#[test]
+fn servers_that_return_after_a_forced_start_join_the_new_epoch() {
+    alone(|machine| {
+        let [mut a, mut b, mut c] = three_voters(machine, "");
+        c.end(Signal::KILL);
+        kubectl(machine, 0, "create configmap missed").success();
+        sites_say(machine, 0, "UNREACHABLE");
+        says(&server(machine, 2, "--force-new-cluster"), "still takes connections");
+        [&mut a, &mut b].into_iter().for_each(|lost| _ = lost.end(Signal::KILL));
+        let mut dry = server(machine, 2, "--force-new-cluster=dry-run");
+        says(&dry, "Dry run: nothing was changed");
+        assert!(dry.wait().success());
+        let mut c = ready(server(machine, 2, "--force-new-cluster"));
+        c.until_output("To undo it", 1);
+        kubectl(machine, 2, "create configmap forced").success();
+
+        for mut old in [0, 1].map(|n| server(machine, n, "")) {
+            says(&old, "joins that group at its next start");
+            old.wait();
+        }
+        let _back = [0, 1].map(|n| ready(server(machine, n, "")));
+        for n in 0..3 {
+            let names = kubectl(machine, n, "get configmaps -o name").success();
+            assert!(names.contains("forced") && !names.contains("missed"), "s{n}: {names}");
+        }
+        let folders = fs::read_dir(machine.path("s0")).unwrap().flatten();
+        let mut lists =
+            folders.flat_map(|it| fs::read_to_string(it.path().join("lost-writes.txt")));
+        assert!(lists.next().unwrap().contains("missed"));
+
+        c.end(Signal::TERM);
+        let c = ready(server(machine, 2, "--force-new-cluster"));
+        c.until_output("is ignored, as the previous start had it too", 1);
+        sites_say(machine, 2, "lies on 3 disks");
+    });
+}
+
+/// Changes a text in a member's log so that no checksum notices: by the polynomial of CRC-32.
+fn corrupt(machine: &Machine, n: usize, text: &[u8]) {
+    for file in fs::read_dir(machine.path(&format!("s{n}/store"))).unwrap().flatten() {
+        let mut bytes = fs::read(file.path()).unwrap();
+        if let Some(at) = bytes.windows(text.len()).position(|window| window == text) {
+            let polynomial = [0x41, 0x06, 0x71, 0xdb, 0x01];
+            bytes[at..].iter_mut().zip(polynomial).for_each(|(byte, mask)| *byte ^= mask);
+            return fs::write(file.path(), bytes).unwrap();
+        }
+    }
+    panic!("s{n} does not have the text");
+}
+
+#[test]
+fn a_server_with_a_different_state_raises_an_alarm_and_is_replaced() {
+    alone(|machine| {
+        let flags = "--corrupt-check-time 500ms";
+        let [_a, b, mut c] = three_voters(machine, flags);
+        let socket =
+            |n: usize| format!("unix://{}", machine.path(&format!("etcd-{n}.sock")).display());
+        etcdctl(&socket(2), "put canary precious-value").success();
+        sites_say(machine, 0, "3 members had the same state");
+        c.end(Signal::TERM);
+        corrupt(machine, 2, b"precious-value");
+        let mut c = server(machine, 2, flags);
+        says(&c, "so it serves no clients");
+        sites_say(machine, 1, "ALARM: the state of s2 differs from the majority's");
+        says(&b, "alarm CORRUPT");
+        assert!(etcdctl(&socket(1), "alarm list").success().contains("alarm:CORRUPT"));
+        let metrics = kubectl(machine, 1, "get --raw /metrics").success();
+        assert!(metrics.contains("knarr_group_corrupt_alarms 1\n"), "{metrics}");
+        kubectl(machine, 2, "get --raw /api/v1/namespaces?resourceVersion=0").failure();
+        etcdctl(&socket(2), "--command-timeout=1s get canary --consistency=s").failure();
+        kubectl(machine, 1, "create configmap still-served").success();
+
+        let remove = |flags| machine.knarr(&format!("sites remove s2 --data-dir @s0 {flags}"));
+        assert!(remove("--dry-run").success().contains("Failures tolerated: 0"));
+        assert!(remove("").failure().contains("add --yes"));
+        c.end(Signal::TERM);
+        assert!(remove("--yes").success().contains("To undo it"));
+        fs::remove_dir_all(machine.path("s2/store")).unwrap();
+        let _c = ready(server(machine, 2, flags));
+        sites_say(machine, 2, "3 members had the same state");
+        assert_eq!(etcdctl(&socket(1), "alarm list").success(), "");
+    });
+}
+
+/// Starts `knarr etcd` number `n`; the members have these peer ports.
+fn member(machine: &Machine, n: usize, ports: [u16; 2], flags: &str) -> Running {
+    let [first, second] = ports.map(|port| format!("http://127.0.0.1:{port}"));
+    machine.start(&format!(
+        "etcd --name m{n} --data-dir @s{n} --listen-client-urls http://127.0.0.1:{} \
+         --listen-peer-urls {own} --initial-advertise-peer-urls {own} --heartbeat-interval=20 \
+         --election-timeout=200 --initial-cluster m0={first},m1={second} {flags}",
+        2379 + 10 * n,
+        own = [&first, &second][n],
+    ))
+}
+
+#[test]
+fn members_follow_new_addresses_and_never_merge_with_a_restored_store() {
+    alone(|machine| {
+        let start = |n, ports| member(machine, n, ports, "");
+        let [m0, mut m1] = [0, 1].map(|n| start(n, [2380, 2390])).map(ready);
+        m1.end(Signal::KILL);
+        let m1 = ready(start(1, [2380, 2391]));
+        assert!(etcdctl("127.0.0.1:2379", "member list").success().contains(":2391"));
+        drop((m0, m1));
+        let ports = [2382, 2392];
+        let [m0, m1] = [0, 1].map(|n| start(n, ports)).map(ready);
+
+        let snapshot = machine.path("snapshot.db").display().to_string();
+        etcdctl("127.0.0.1:2379", &format!("snapshot save {snapshot}")).success();
+        drop(m0);
+        fs::remove_dir_all(machine.path("s0")).unwrap();
+        machine.knarr(&format!("store restore {snapshot} --data-dir @s0")).success();
+        says(&start(0, ports), "stop any old members");
+        says(&member(machine, 0, ports, "--force-new-cluster"), "still takes connections");
+        drop(m1);
+        let _m0 = ready(member(machine, 0, ports, "--force-new-cluster"));
+        let m1 = start(1, ports);
+        sites_say(machine, 0, "http://127.0.0.1:2392 calls this member but belongs to ANOTHER");
+        says(&m1, "it belongs to another group");
+    });
+}

@@ -44,7 +44,7 @@ const fn only(
 
 const OWN_WAY: &str = "members of knarr's find out for themselves";
 const FILES: &str = "the store's files are not etcd's, and keep their own measure";
-const CHECKED: &str = "every record's sum is checked at each start";
+const CHECKED: &str = "checksums are checked at each start, and states by --corrupt-check-time";
 const PACE: &str = "what was compacted leaves in pieces while writes go on";
 const NOWHERE: &str = "members are named by --initial-cluster, and looked for nowhere else";
 const NO_V2: &str = "the second version of the API is not served";
@@ -135,12 +135,7 @@ const ROWS: &[Row] = &[
     idle(
         Kind::Duration,
         CHECKED,
-        &[
-            "corrupt-check-time",
-            "experimental-corrupt-check-time",
-            "compact-hash-check-time",
-            "experimental-compact-hash-check-time",
-        ],
+        &["compact-hash-check-time", "experimental-compact-hash-check-time"],
     ),
     idle(Kind::Text, "there are no experiments to be switched", &["feature-gates"]),
     idle(Kind::Number, PACE, &["compaction-batch-limit", "experimental-compaction-batch-limit"]),

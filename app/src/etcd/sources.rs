@@ -15,8 +15,12 @@ use crate::process::Fatal;
 /// The subcommand, and the name that starts it where the binary is called so.
 const ETCD: &str = "etcd";
 /// The flags that take a duration and mean something here.
-const DURATIONS: &[&str] =
-    &["grpc-keepalive-interval", "grpc-keepalive-timeout", "watch-progress-notify-interval"];
+const DURATIONS: &[&str] = &[
+    "corrupt-check-time",
+    "grpc-keepalive-interval",
+    "grpc-keepalive-timeout",
+    "watch-progress-notify-interval",
+];
 
 /// What was given, by the flags' names.
 type Given = BTreeMap<String, String>;

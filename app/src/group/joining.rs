@@ -12,6 +12,7 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tracing::warn;
 
+use super::force::Force;
 use super::tls::PeerTls;
 use super::{EtcdGroupFlags, Known, addresses, seed};
 use crate::etcd::ClientUrl;
@@ -99,13 +100,13 @@ impl EtcdGroupFlags {
                 "--leader-priority: neither a witness nor a follower ever leads".into(),
             ));
         }
-        if self.force_new_cluster {
+        if self.force_new_cluster != Force::No {
             return Err(Fatal("--force-new-cluster: a group does not begin with this".into()));
         }
         self.check_times()
     }
 
-    fn are_own(&self, urls: &[String]) -> bool {
+    pub(super) fn are_own(&self, urls: &[String]) -> bool {
         urls.iter().any(|url| self.initial_advertise_peer_urls.contains(url))
     }
 

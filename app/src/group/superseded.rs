@@ -1,6 +1,6 @@
-//! A member whose group was given up: another site was promoted while this one was away. On contact
-//! it stops, and at its next start it joins the group that goes on. What it had is set aside, and
-//! what nobody else received is listed.
+//! A member whose group was given up: another one was promoted or forced while this one was away.
+//! On contact it stops, and at its next start it joins the group that goes on. What it had is set
+//! aside, and what nobody else received is listed.
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write as _};
@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use knarr_etcd::{EtcdServer, Placed};
-use knarr_peers::{Address, MemberId, Peers};
-use knarr_store::group::consensus::EpochStart;
+use knarr_peers::{Address, Admitted, Peers};
+use knarr_store::group::found::Kept;
 use knarr_store::group::keep_shared;
 use knarr_store::{Disk, ReadDisk, Store, StoreConfig};
 use serde_json::{Value, json};
@@ -23,6 +23,8 @@ use crate::{history, paths};
 
 /// What nobody else received, beside the state that was set aside.
 const LIST: &str = "lost-writes.txt";
+
+const WHY: &str = "another site was promoted, or started with --force-new-cluster";
 
 /// A group that goes on without this member.
 #[derive(Clone, Debug)]
@@ -44,9 +46,9 @@ pub(super) async fn watch(server: Arc<EtcdServer>, store: Store, peers: Arc<Peer
     let own = store.identity().member;
     tokio::select! {
         heard = group.wait_for(|group| group.is_superseded) => if heard.is_err() { return },
-        () = strangers_say_so(&server, &peers, own) => {}
+        () = strangers_say_so(&server, &store, &peers) => {}
     }
-    let members = server.members().into_iter().filter(|member| member.id != own);
+    let members = server.members_and_former().into_iter().filter(|member| member.id != own);
     // Whom it heard that from may have joined the newer group later than all that this one knows.
     let newer = strangers(&peers).into_iter();
     end(&data, newer.chain(members.map(|member| member.peer_ur_ls)).collect());
@@ -65,11 +67,15 @@ fn addresses_of(strangers: &[Vec<String>]) -> Vec<Address> {
 /// Waits until somebody who calls and is no member says that the group went on without this one.
 /// Of those whom this one knows nobody may be left in the newer group, so that consensus, which
 /// speaks with members only, never hears of it.
-async fn strangers_say_so(server: &EtcdServer, peers: &Peers, own: MemberId) {
+async fn strangers_say_so(server: &EtcdServer, store: &Store, peers: &Peers) {
+    let own = store.identity().member;
     loop {
         tokio::select! {
             () = peers.stranger() => {}
             () = sleep(REFRESH) => {}
+        }
+        if store.began_epoch() {
+            continue;
         }
         let Some(Placed { name, site, .. }) =
             server.placed().into_iter().find(|member| member.id == own)
@@ -90,9 +96,9 @@ pub(super) fn end(data: &Path, members: Vec<Vec<String>>) {
     let dir = data.join(now().strftime("superseded-%Y%m%dT%H%M%SZ").to_string());
     let text = json!({"members": members, "dir": dir}).to_string();
     if let Err(error) = knarr_pki::write_private(&paths::superseded(data), text.as_bytes()) {
-        return error!(%error, "another site was promoted, and this member has stopped");
+        return error!(%error, "{WHY}, and this member has stopped");
     }
-    error!("another site was promoted: this member ends, and joins that group at its next start");
+    error!("{WHY}: this member ends, and joins that group at its next start");
     end_in_order();
 }
 
@@ -118,11 +124,11 @@ impl Superseded {
 
     /// The new group began after a revision of the old one: what this member wrote later is listed.
     /// Without a list the old state is there all the same.
-    pub(super) fn list_lost(&self, since: u64) {
+    fn list_lost(&self, since: u64) {
         let dir = self.dir.display();
         match self.list(since) {
             Ok(count) => warn!(
-                "{count} changes, which the promoted site may never have received, are listed in \
+                "{count} changes, which the newer epoch may never have received, are listed in \
                  {dir}/{LIST}; `knarr store diff --data-dir {dir} --at {since}` shows them"
             ),
             Err(error) => error!(%error, "what only this member had is not listed, but in {dir}"),
@@ -134,24 +140,40 @@ impl Superseded {
         Ok(fs::remove_file(&self.note)?)
     }
 
-    /// Has a new member begin with what its old state and the newer group have in common.
+    /// Has a new member begin with what its old state and the newer epoch have in common, and lists
+    /// the rest.
     ///
     /// # Errors
     /// What is in the way in its new directory.
-    pub(super) fn keep_shared(
+    pub(super) fn salvage(
         &self,
         new: &Arc<dyn Disk>,
         config: &StoreConfig,
-        epochs: &[EpochStart],
+        admitted: &Admitted,
     ) -> Result<(), Fatal> {
-        let old = paths::store(&self.dir);
-        let Ok(old) = ReadDisk::open(&old) else { return Ok(()) };
-        let kept = keep_shared(&(Arc::new(old) as _), new, config, epochs);
-        match kept.map_err(|error| Fatal(format!("cannot begin anew: {error}")))? {
-            Some(index) => info!("the state up to entry {index} is kept"),
+        let kept = match ReadDisk::open(&paths::store(&self.dir)) {
+            Ok(old) => keep_shared(&(Arc::new(old) as _), new, config, &admitted.epochs),
+            Err(_) => Ok(None),
+        };
+        let kept = kept.map_err(|error| Fatal(format!("cannot begin anew: {error}")))?;
+        match kept {
+            Some(Kept { index, .. }) => info!("the state up to entry {index} is kept"),
             None => info!("the newer group sends the whole state"),
         }
+        self.list_lost(kept.map_or(admitted.promoted_after, |kept| kept.revision.0));
         Ok(())
+    }
+
+    /// How to go on from the old state if the newer epoch is lost too.
+    pub(super) fn way_back(&self) -> String {
+        let data = self.note.parent().unwrap_or(Path::new("."));
+        format!(
+            "If the newer group is lost for good, remove {}, replace {} by {}, and force a new \
+             cluster with --force-new-cluster",
+            self.note.display(),
+            paths::store(data).display(),
+            paths::store(&self.dir).display()
+        )
     }
 
     /// The new group has taken this witness in, which had written nothing.

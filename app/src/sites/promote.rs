@@ -9,16 +9,19 @@ use std::time::Duration;
 
 use clap::Args;
 use jiff::Timestamp;
-use knarr_etcd::{EtcdServer, Placed};
+use knarr_etcd::{EtcdServer, Named, Placed};
 use knarr_store::Store;
-use knarr_store::group::consensus::Role;
+use knarr_store::group::consensus::Membership;
 use serde_json::{Value, json};
-use tokio::task::JoinSet;
 
-use super::{ask, site};
-use crate::group::addresses;
+use super::{ask, refuse, site};
+use crate::confirm::ConfirmFlags;
+use crate::group::{UNDO, reachable};
 use crate::process::{Fatal, now};
 use crate::socket::Question;
+
+const EFFECT: &str = "This member becomes the only one of its group, in a new epoch. When other \
+    members return, they set their data aside and join it.";
 
 /// What a person says of the others.
 #[derive(Clone, Debug, Args)]
@@ -26,17 +29,20 @@ pub(crate) struct PromoteFlags {
     /// The site that is to go on: that of the member that is asked.
     #[arg(value_name = "SITE")]
     site: String,
-    /// Do not ask: for scripts, which have to say what they know, too.
-    #[arg(long, requires = "others_are_off")]
-    yes: bool,
-    /// All other members that vote are off, and stay off until they can hear of this.
+    #[command(flatten)]
+    confirm: ConfirmFlags,
+    /// All other members that vote are off, and stay off until they can hear of this. Required with
+    /// --yes.
     #[arg(long, requires = "yes")]
     others_are_off: bool,
 }
 
 /// Tells what would be lost, asks, and has the member go on.
 pub(super) async fn run(data: &Path, flags: &PromoteFlags) -> Result<(), Fatal> {
-    let outlook = ask(data, Question::Outlook).await?;
+    if flags.confirm.yes && !flags.others_are_off {
+        return Err(Fatal("--yes needs --others-are-off".to_owned()));
+    }
+    let outlook = ask(data, Question::Outlook, "").await?;
     if outlook["site"] != flags.site {
         return Err(Fatal(format!(
             "the member here stands in {}: ask one in {}",
@@ -45,20 +51,21 @@ pub(super) async fn run(data: &Path, flags: &PromoteFlags) -> Result<(), Fatal> 
     }
     println!("{}", text(&outlook));
     refuse(&outlook)?;
-    if !flags.yes && !is_sure(&flags.site)? {
+    println!("{EFFECT}");
+    if flags.confirm.dry_run {
+        println!("Dry run: nothing was changed.");
+        return Ok(());
+    }
+    if !flags.confirm.yes && !is_sure(&flags.site)? {
         return Err(Fatal("nothing has changed".to_owned()));
     }
-    let done = ask(data, Question::Promote).await?;
+    let done = ask(data, Question::Promote, "").await?;
     refuse(&done)?;
     println!(
-        "{} goes on by itself after revision {}, from revision {}.",
+        "{} goes on by itself after revision {}, from revision {}.\n{UNDO}",
         flags.site, done["revision"], done["next"]
     );
     Ok(())
-}
-
-fn refuse(told: &Value) -> Result<(), Fatal> {
-    told["refused"].as_str().map_or(Ok(()), |why| Err(Fatal(why.to_owned())))
 }
 
 fn is_sure(site: &str) -> Result<bool, Fatal> {
@@ -123,20 +130,10 @@ pub(super) async fn promote(server: &EtcdServer, store: &Store) -> Value {
 }
 
 async fn refusal(server: &EtcdServer, placed: &[Placed], own: u64) -> Option<String> {
-    let votes = |id: u64| {
-        placed.iter().any(|member| member.id == id && member.member.role != Role::Learner)
-    };
-    let mut asked = JoinSet::new();
-    for member in server.members().into_iter().filter(|member| member.id != own && votes(member.id))
-    {
-        for address in addresses(&member.peer_ur_ls).into_iter().flatten() {
-            let name = member.name.clone();
-            asked.spawn(async move {
-                knarr_peers::is_there(&address).await.then(|| format!("{name} ({address})"))
-            });
-        }
-    }
-    let there: Vec<String> = asked.join_all().await.into_iter().flatten().collect();
+    let members = placed.iter().map(|placed| (placed.id, placed.member)).collect();
+    let rivals = Membership::new(members).other_voters(own);
+    let rivals = server.members().into_iter().filter(|member| rivals.contains(&member.id));
+    let there = reachable(rivals.map(|it| Named { name: it.name, peer_urls: it.peer_ur_ls })).await;
     (!there.is_empty()).then(|| {
         format!(
             "{} still takes connections: as long as any does, nothing is lost",

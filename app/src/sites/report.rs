@@ -1,17 +1,18 @@
 //! What is known of a group, as a tree for programs and as tables for people.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use knarr_etcd::Placed;
+use knarr_peers::Outsider;
 use knarr_store::group::Standing;
-use knarr_store::group::consensus::{Loss, MemberStatus, Role};
+use knarr_store::group::consensus::{Alarm, Loss, MemberStatus, Role};
 use serde_json::{Value, json};
 
 use super::{members_by_site, site};
 
 /// What a member knows of its group.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Report {
     pub(super) placed: Vec<Placed>,
     /// Who says this.
@@ -25,6 +26,14 @@ pub(super) struct Report {
     pub(super) version: Option<u32>,
     /// The newest version that each member knows, of those who are connected here.
     pub(super) versions: BTreeMap<u64, u32>,
+    /// The members that take no connection from here.
+    pub(super) unreachable: BTreeSet<u64>,
+    /// Callers that are no members.
+    pub(super) outsiders: Vec<Outsider>,
+    /// The members whose state differs from others'.
+    pub(super) alarms: BTreeMap<u64, Alarm>,
+    /// The revision of the last corruption check, and how many members had this one's state.
+    pub(super) last_check: Option<(u64, usize)>,
 }
 
 impl Report {
@@ -41,7 +50,14 @@ impl Report {
             };
             json!({"site": site, "loss": kind, "after": after})
         });
+        let outsiders = self.outsiders.iter();
+        let outsiders = outsiders.map(|it| json!({"urls": it.urls, "otherCluster": it.is_foreign}));
+        let last_check = self
+            .last_check
+            .map(|(revision, agreeing)| json!({"revision": revision, "agreeing": agreeing}));
         json!({
+            "outsiders": outsiders.collect::<Vec<_>>(),
+            "lastCheck": last_check,
             "preferred": self.preferred(),
             "leader": self.standing.as_ref().map(|standing| self.name(standing.leader)),
             "committed": self.standing.as_ref().map(|standing| standing.commit),
@@ -75,7 +91,8 @@ impl Report {
     fn copies(&self) -> Option<usize> {
         let standing = self.standing.as_ref()?;
         let has_all = |member: &&MemberStatus| {
-            member.role != Role::Witness && member.match_index >= standing.commit
+            let is_sound = self.alarms.get(&member.id) != Some(&Alarm::Corrupt);
+            member.role != Role::Witness && member.match_index >= standing.commit && is_sound
         };
         Some(standing.members.iter().filter(has_all).count())
     }
@@ -102,6 +119,11 @@ impl Report {
             "leads": standing.map(|standing| standing.leader == placed.id),
             "lagMilliseconds": status.and_then(|status| status.lag),
             "late": status.map(|status| status.is_late),
+            "unreachable": self.unreachable.contains(&placed.id),
+            "alarm": self.alarms.get(&placed.id).map(|alarm| match alarm {
+                Alarm::Mismatch => "mismatch",
+                Alarm::Corrupt => "corrupt",
+            }),
             "newestVersion": self.versions.get(&placed.id),
         })
     }
@@ -116,7 +138,7 @@ pub(super) fn text(tree: &Value) -> String {
     });
     let members = table(["SITE", "MEMBER", "ROLE", "STATE"], members);
     if tree["leader"].is_null() {
-        return format!("{members}\n{}", without_leader(&tree["here"]));
+        return format!("{members}\n{}{}", without_leader(&tree["here"]), warnings(tree));
     }
     let sites = list("sites").into_iter().map(|site| [word(&site, "site"), cost(&site)]);
     let sites = table(["SITE", "IF IT IS LOST NOW"], sites);
@@ -124,7 +146,50 @@ pub(super) fn text(tree: &Value) -> String {
         1 => "What was acknowledged last lies on ONE disk only.".to_owned(),
         copies => format!("What was acknowledged lies on {copies} disks."),
     };
-    format!("{members}\n{sites}\n{copies}{}{}", should_lead(tree), waits_with_version(tree))
+    let notes = [last_check(tree), should_lead(tree), waits_with_version(tree), warnings(tree)];
+    format!("{members}\n{sites}\n{copies}{}", notes.concat())
+}
+
+fn last_check(tree: &Value) -> String {
+    let check = &tree["lastCheck"];
+    match check["agreeing"].as_u64() {
+        Some(agreeing @ 2..) => {
+            format!("\nAt revision {}, {agreeing} members had the same state.", check["revision"])
+        }
+        _ => String::new(),
+    }
+}
+
+/// What needs an operator: corruption alarms, and callers that may be a second cluster.
+fn warnings(tree: &Value) -> String {
+    let list = |name: &str| tree[name].as_array().into_iter().flatten();
+    let alarms = list("members").filter_map(|member| {
+        let name = member["name"].as_str()?;
+        Some(match member["alarm"].as_str()? {
+            "corrupt" => format!(
+                "\nALARM: the state of {name} differs from the majority's, so it is no copy and \
+                 serves no clients. Stop it, run `knarr sites remove {name}` on another member, \
+                 move its DATA_DIR/store away, and add it again."
+            ),
+            _ => format!(
+                "\nALARM: the state of {name} differs from another member's, and no majority says \
+                 which is right. Compare backups of both, and replace the wrong one."
+            ),
+        })
+    });
+    let outsiders = list("outsiders").map(|outsider| {
+        let urls = outsider["urls"].as_array().into_iter().flatten().filter_map(Value::as_str);
+        let what = match outsider["otherCluster"].as_bool() {
+            Some(true) => "belongs to ANOTHER CLUSTER, such as the one from before a restore",
+            _ => "is not in this group, and may serve old data",
+        };
+        format!(
+            "\nWARNING: {} calls this member but {what}. Stop it; to use it here, move its \
+             DATA_DIR/store away and add it.",
+            urls.collect::<Vec<_>>().join(",")
+        )
+    });
+    alarms.chain(outsiders).collect()
 }
 
 /// Whom a newer version of the group waits for.
@@ -169,6 +234,11 @@ fn state(member: &Value) -> String {
     let lag = member["lagMilliseconds"].as_u64();
     let is_late = member["late"].as_bool();
     match (member["leads"].as_bool(), member["role"].as_str()) {
+        _ if member["alarm"] == "corrupt" => "CORRUPT".to_owned(),
+        _ if member["unreachable"] == true => match lag.filter(|_| member["role"] != "witness") {
+            Some(lag) => format!("UNREACHABLE, had everything {} ago", duration(lag)),
+            None => "UNREACHABLE".to_owned(),
+        },
         (None, _) => "unknown".to_owned(),
         (Some(true), _) => "leads".to_owned(),
         (_, Some("witness")) if is_late == Some(false) => "votes".to_owned(),
@@ -186,6 +256,9 @@ fn cost(site: &Value) -> String {
     match site["loss"].as_str() {
         Some("None") => "nothing is lost, and writes go on".to_owned(),
         Some("Availability") => "nothing is lost, but nothing is written before it is back".into(),
+        _ if site["after"] == 0 => {
+            "writes stop; with its disk the only copy is lost, so keep backups".to_owned()
+        }
         _ => format!("WRITES ARE LOST: all after entry {}", site["after"]),
     }
 }
@@ -226,6 +299,43 @@ mod tests {
     }
 
     #[test]
+    fn a_single_member_has_lost_nothing() {
+        let (members, losses) =
+            (vec![status(1, Role::Voter, 9, 0, false)], vec![Loss::Entries { after: 0 }]);
+        let standing = Some(Standing { leader: 1, commit: 9, members, losses });
+        let placed = vec![placed(1, "a", "a", Role::Voter)];
+        let told = text(&Report { placed, own: 1, standing, ..Report::default() }.tree());
+        assert!(told.contains("only copy") && !told.contains("WRITES ARE LOST"), "{told}");
+    }
+
+    #[test]
+    fn dead_and_corrupt_members_and_other_clusters_are_named() {
+        let members = [(1, 9, 0), (2, 5, 90_000), (3, 9, 0)];
+        let members = members.map(|(id, at, lag)| status(id, Role::Voter, at, lag, lag > 0)).into();
+        let report = Report {
+            placed: (1..)
+                .zip(["a", "b", "c"])
+                .map(|(id, it)| placed(id, it, it, Role::Voter))
+                .collect(),
+            standing: Some(Standing { leader: 1, commit: 9, members, losses: Vec::new() }),
+            unreachable: BTreeSet::from([2]),
+            alarms: BTreeMap::from([(3, Alarm::Corrupt)]),
+            outsiders: vec![Outsider { urls: vec!["https://x:1".into()], is_foreign: true }],
+            ..Report::default()
+        };
+        let told = text(&report.tree());
+        for expected in [
+            "voter   UNREACHABLE, had everything 90 s ago\n",
+            "voter   CORRUPT\n",
+            "ONE disk only",
+            "`knarr sites remove c`",
+            "https://x:1 calls this member but belongs to ANOTHER CLUSTER",
+        ] {
+            assert!(told.contains(expected), "{expected}: {told}");
+        }
+    }
+
+    #[test]
     fn a_group_is_told_to_people() {
         let placed = vec![
             placed(1, "a", "north", Role::Voter),
@@ -245,7 +355,7 @@ mod tests {
         let versions = BTreeMap::from([(1, 3), (2, 2), (3, 3)]);
         let (behind, version) = (Some(0), Some(2));
         let report =
-            Report { placed, own: 1, standing, behind, entries_behind: 0, version, versions };
+            Report { placed, own: 1, standing, behind, version, versions, ..Report::default() };
         let expected = "\
 SITE    MEMBER   ROLE       STATE
 north   a        voter      leads

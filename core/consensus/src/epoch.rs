@@ -9,11 +9,12 @@
 use alloc::vec::Vec;
 use core::fmt;
 
+use crate::config::Config;
 use crate::membership::{EpochStart, Member, Members, Membership, Role};
-use crate::message::{Payload, Snapshot};
+use crate::message::{Beat, Body, Entry, Payload, Snapshot};
 use crate::raft::{Raft, Restored, State};
 use crate::ready::HardState;
-use crate::term::{Millis, Position, Term};
+use crate::term::{MemberId, Millis, Position, Term};
 
 /// A newer epoch began without this member. It takes part again once its state is what it was at
 /// `fork`, and it starts with [`Fence::restored`].
@@ -47,6 +48,44 @@ impl Fence {
         let hard_state = HardState { term, vote: None, commit: fork.index, epoch: term.epoch() };
         let snapshot = Snapshot { position: fork, membership: Membership::default() };
         Restored { hard_state, snapshot, ..Restored::default() }
+    }
+}
+
+impl Restored {
+    /// The newest membership.
+    pub fn membership(&self) -> &Membership {
+        let in_log = self.entries.iter().rev().find_map(|entry| match &entry.payload {
+            Payload::Membership(membership) => Some(membership),
+            Payload::Command(_) => None,
+        });
+        in_log.unwrap_or(&self.snapshot.membership)
+    }
+
+    /// The members that must be off before [`Restored::force`]; `None` if there is nothing to
+    /// force. `former` are those that have left the membership without being removed.
+    pub fn rivals(&self, own: MemberId, former: Vec<MemberId>) -> Option<Vec<MemberId>> {
+        let membership = self.membership();
+        if !membership.is_only(own) {
+            return Some(membership.other_voters(own));
+        }
+        let epoch = membership.epochs.last().map_or(0, |start| start.term.epoch());
+        let is_fenced = self.hard_state.term.epoch() != epoch;
+        // Earlier releases forced a member without a new epoch.
+        (is_fenced || epoch == 0 && !former.is_empty()).then_some(former)
+    }
+
+    /// What [`Raft::promote`] writes, for a member that is not running: to be made durable
+    /// together. It is never refused, not even for a member that was removed or fenced.
+    pub fn force(self, own: MemberId) -> (HardState, Entry) {
+        let mut raft = Raft::new(Config::new(own, 0), self, 0);
+        // After a force without a new epoch, equal positions may name different entries: the
+        // others must keep nothing of their logs.
+        match raft.membership().is_only(own) && raft.membership().epochs.is_empty() {
+            true => raft.begin_epoch(0, Position::default()),
+            false => raft.begin_epoch(raft.commit, raft.log.last()),
+        }
+        let mut ready = raft.ready();
+        ready.hard_state.zip(ready.entries.pop()).expect("an epoch begins with a term and an entry")
     }
 }
 
@@ -104,8 +143,15 @@ impl Raft {
         if is_led || self.state == State::Leader {
             return Err(PromoteError::LeaderLives);
         }
+        self.begin_epoch(self.commit, self.log.last());
+        Ok(())
+    }
+
+    /// Leads a group of one in a new epoch, which shares the log up to `last` with the old one.
+    fn begin_epoch(&mut self, committed: u64, last: Position) {
+        let id = self.config.id;
         let term = self.term().promoted(id);
-        let start = EpochStart { term, committed: self.commit, last: self.log.last() };
+        let start = EpochStart { term, committed, last };
         let mut epochs: Vec<EpochStart> = self.membership().epochs.clone();
         epochs.push(start);
         let members = Members::from([(id, Member { role: Role::Voter, priority: 0 })]);
@@ -114,7 +160,12 @@ impl Raft {
         self.ballot.vote = Some(id);
         self.epoch = term.epoch();
         self.become_leader(Payload::Membership(membership));
-        Ok(())
+    }
+
+    /// Tells a member of an earlier epoch this one's term, which stops it. Without that a learner,
+    /// or a member that was promoted too, would never hear of it: they call nobody.
+    pub fn fence(&mut self, former: MemberId) {
+        self.reply(former, Body::HeartbeatResponse { beat: Beat::default() });
     }
 
     /// The newest commit index that it has heard of.

@@ -235,16 +235,24 @@ impl Raft {
             return;
         }
         let own = membership.members.get(&self.config.id).map_or(0, |member| member.priority);
-        let must = has_left || !self.is_synced(self.config.id);
+        let is_avoided = |id: &MemberId| self.avoided.contains(id);
+        let must = has_left || !self.is_synced(self.config.id) || is_avoided(&self.config.id);
         let better = membership.members.iter().filter(|(id, member)| {
             **id != self.config.id
                 && member.role == Role::Voter
                 && (must || member.priority > own)
+                && (has_left || !is_avoided(id))
                 && self.is_synced(**id)
         });
         if let Some((to, _)) = better.max_by_key(|(_, member)| member.priority) {
             let _ = self.transfer_leader(self.now, *to);
         }
+    }
+
+    /// Names the members that should not lead, whatever their priority. They still campaign, as
+    /// one of them may have the only complete log, and then hand over.
+    pub fn avoid_as_leaders(&mut self, members: Vec<MemberId>) {
+        self.avoided = members;
     }
 
     /// Begins to hand over to another voter. Until that has happened, or an election timeout has

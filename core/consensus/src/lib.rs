@@ -42,13 +42,16 @@
 //!
 //! *A whole city*: a member elsewhere is promoted by a person ([`Raft::promote`]). What it had not
 //! received is lost, and [`Raft::members`] shows all the time how much that would be.
+//! [`Restored::force`] does the same to a member that is not running.
 #![no_std]
 
 extern crate alloc;
 
+mod addresses;
 mod ballot;
 mod commit;
 mod config;
+mod corruption;
 mod election;
 mod epoch;
 mod follower;
@@ -61,18 +64,22 @@ mod propose;
 mod raft;
 mod read;
 mod ready;
+mod start;
 mod term;
 mod version;
 mod witness;
 
+pub use addresses::AddressBook;
 pub use commit::{Loss, MemberStatus};
 pub use config::{Config, ReadMode};
+pub use corruption::{Alarm, CheckStatus, CorruptionCheck, HashReport};
 pub use epoch::{Fence, PromoteError};
 pub use membership::{Damaged, EpochStart, Member, Members, Membership, Role};
 pub use message::{Beat, Body, Campaign, Entry, Message, Payload, Snapshot, SnapshotPiece};
 pub use propose::ProposeError;
 pub use raft::{Raft, Received, Restored, State};
 pub use ready::{HardState, ReadState, Ready, ReceivedPiece};
+pub use start::{DataDir, Start, StartOptions};
 pub use term::{MemberId, Millis, Position, Term};
 pub use version::{VersionError, Versions, next_version};
 pub use witness::{Witness, WitnessState};

@@ -42,6 +42,13 @@ pub struct EpochStart {
     pub last: Position,
 }
 
+impl EpochStart {
+    /// Whether this member began the epoch.
+    pub fn is_by(&self, member: MemberId) -> bool {
+        self.term.is_promotion_of(member)
+    }
+}
+
 /// The members, and those before them while a change is under way.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Membership {
@@ -83,6 +90,17 @@ impl Membership {
     pub fn role(&self, id: MemberId) -> Option<Role> {
         let roles = || self.halves().filter_map(|half| half.get(&id)).map(|member| member.role);
         roles().find(|role| *role != Role::Learner).or_else(|| roles().next())
+    }
+
+    /// Whether a member is the only one.
+    pub fn is_only(&self, id: MemberId) -> bool {
+        self.ids().eq([id])
+    }
+
+    /// The members that vote, witnesses among them, except one. They could form a quorum without
+    /// it, so they must be off before it begins a new epoch.
+    pub fn other_voters(&self, own: MemberId) -> Vec<MemberId> {
+        self.ids().filter(|id| *id != own && self.role(*id) != Some(Role::Learner)).collect()
     }
 
     /// Whether a member may lead.

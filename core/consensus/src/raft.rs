@@ -74,6 +74,8 @@ pub struct Raft {
     /// The newest commit index that a leader spoke of.
     pub(crate) leader_commit: u64,
     pub(crate) outbox: Outbox,
+    /// Members that should not lead; see [`Raft::avoid_as_leaders`].
+    pub(crate) avoided: Vec<MemberId>,
     random: u64,
 }
 
@@ -101,6 +103,7 @@ impl Raft {
             received,
             leader_commit: commit,
             outbox: Outbox::new(hard_state),
+            avoided: Vec::new(),
             random: config.seed,
             config,
         };

@@ -28,6 +28,10 @@ impl Term {
         Self(self.0 + 1)
     }
 
+    pub(crate) const fn is_promotion_of(self, member: MemberId) -> bool {
+        (self.epoch() as u64 ^ member).trailing_zeros() >= PROMOTED_BITS
+    }
+
     /// The first term of the epoch that begins with the promotion of `member`.
     pub(crate) const fn promoted(self, member: MemberId) -> Self {
         let generation = (self.epoch() >> PROMOTED_BITS) as u64 + 1;

@@ -37,8 +37,9 @@ impl Versions {
     /// the newest, and has it wait for the group's version.
     ///
     /// * 1 – all that there was before members agreed on a version;
-    /// * 2 – the command that has revisions go on from a newer one.
-    pub const OWN: Self = Self { oldest: 1, newest: 2 };
+    /// * 2 – the command that has revisions go on from a newer one;
+    /// * 3 – the message that carries a member's state hash.
+    pub const OWN: Self = Self { oldest: 1, newest: 3 };
 
     /// Whether a member that knows these can take part in a group that has agreed on a version, or
     /// on none yet.

@@ -126,6 +126,13 @@ impl Keyspace {
         walk
     }
 
+    /// As [`Keyspace::begin_walk`], but of the newest revision only: the keys as they are now, and
+    /// no changes.
+    pub fn begin_walk_without_history(&mut self) -> Walk {
+        self.history.enter(self.revision);
+        self.walk(self.revision)
+    }
+
     /// Nothing is held for this snapshot any more.
     pub fn end_walk(&mut self, walk: &Walk) {
         if walk.replaced == self.replaced {

@@ -109,6 +109,9 @@ impl Metrics {
         }
         self.memory.set(resident_bytes().unwrap_or(0.0));
         let mut text = group_lag(store);
+        for (name, help, value) in store.corruption_gauges() {
+            text += &format!("# HELP {name} {help}\n# TYPE {name} gauge\n{name} {value}\n");
+        }
         encode(&mut text, &self.registry).expect("writing to a string");
         text
     }

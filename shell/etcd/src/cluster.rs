@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use knarr_etcdpb::etcdserverpb as pb;
-use knarr_mvcc::{Change, Command, Refusal, Revision};
+use knarr_mvcc::{Change, Command, Keyspace, Refusal, Revision};
 use knarr_store::group::consensus::{Member, Role};
+use knarr_store::group::found::{LEAVING, MEMBERS, former_members, recorded_ids};
 use knarr_store::group::{GroupStatus, VERSION, agreed, promoted_after};
 use knarr_store::{Store, StoreError};
 use pb::cluster_server::Cluster;
@@ -18,8 +19,6 @@ use tonic::{Request, Response, Status};
 use crate::refusal::failed;
 use crate::server::{EtcdServer, Named};
 
-/// Before the names of members' settings.
-const MEMBERS: &str = "members/";
 /// Before those that say where a member stands.
 const SITES: &str = "sites/";
 /// Before those of members that have no room for more.
@@ -74,7 +73,11 @@ fn facts(id: u64, told: Option<(&pb::Member, &str)>) -> Vec<Fact> {
     let member = told.map(|(member, _)| member.encode_to_vec().into());
     let site = told.map(|(_, site)| Bytes::copy_from_slice(site.as_bytes()));
     let site = site.filter(|site| !site.is_empty());
-    vec![(setting(MEMBERS, id), member), (setting(SITES, id), site), (setting(FULL, id), None)]
+    let cleared = [FULL, LEAVING].map(|prefix| (setting(prefix, id), None));
+    [(setting(MEMBERS, id), member), (setting(SITES, id), site)]
+        .into_iter()
+        .chain(cleared)
+        .collect()
 }
 
 /// A setting and its value, if it is to have one.
@@ -157,13 +160,27 @@ impl EtcdServer {
         while let Err(error) = self.publish().await {
             tracing::warn!(%error, "this member does not take part in its group yet");
             tokio::time::sleep(PAUSE).await;
+            self.store.until_not_corrupt().await;
         }
     }
 
-    async fn publish(&self) -> Result<(), StoreError> {
+    /// Records this member's name and addresses, and clears the records of members that have
+    /// left.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub async fn publish(&self) -> Result<(), StoreError> {
         self.store.fresh().await?;
-        let own = self.own();
-        self.note(facts(own.id, Some((&own, &self.config.site)))).await
+        let (own, members) = (self.own(), self.members());
+        let mut left = self.store.read(|keyspace, _| recorded_ids(keyspace, LEAVING));
+        left.retain(|id| *id != own.id && members.iter().all(|member| member.id != *id));
+        let cleared = left.into_iter().flat_map(|id| facts(id, None));
+        self.note(cleared.chain(facts(own.id, Some((&own, &self.config.site)))).collect()).await
+    }
+
+    /// The members and the former members, which a new epoch has to fence.
+    pub fn members_and_former(&self) -> Vec<pb::Member> {
+        self.members().into_iter().chain(self.former()).collect()
     }
 
     /// Notes what is known of a member, or that it is none.
@@ -233,11 +250,8 @@ impl EtcdServer {
     pub fn former(&self) -> Vec<pb::Member> {
         let Some(group) = self.store.group() else { return Vec::new() };
         let members = group.borrow().members.clone();
-        self.store.read(|keyspace, _| {
-            let told = keyspace.settings().iter(MEMBERS.as_bytes());
-            let told = told.filter_map(|(_, told)| pb::Member::decode(told.clone()).ok());
-            told.filter(|member| !members.contains_key(&member.id)).collect()
-        })
+        let former = self.store.read(|keyspace, _| former_members(keyspace, &members));
+        former.into_iter().filter_map(|id| told(&self.store, id)).collect()
     }
 
     /// Whether another site was promoted while this member belonged to the group, and it has not
@@ -312,8 +326,7 @@ impl EtcdServer {
             return Err("this store has no group: start it once with --force-new-cluster".into());
         };
         let members = group.borrow().members.clone();
-        let known = self.members().into_iter().chain(self.former());
-        for old in known.filter(|old| old.id != new.id) {
+        for old in self.members_and_former().into_iter().filter(|old| old.id != new.id) {
             if !old.peer_ur_ls.iter().any(|url| new.peer_ur_ls.contains(url)) {
                 continue;
             }
@@ -332,19 +345,26 @@ impl EtcdServer {
         Ok(())
     }
 
-    /// Removes a member and what is noted of it. One that has left can note nothing, so this one
-    /// takes its own notes away first.
-    async fn remove(&self, id: u64) -> Result<(), StoreError> {
-        if id != self.store.identity().member {
-            self.store.change_member(id, None).await?;
-            return self.note(facts(id, None)).await;
+    /// Removes a member and its record.
+    ///
+    /// The call may be cancelled at any point. A member that is still there needs its record: that
+    /// is how the others reach it, and recognise it after the loss of its disk. One that has left
+    /// must not be taken for a former member. So the record is marked first, and deleted last; a
+    /// member that has removed itself cannot write, and leaves that to the next one to start.
+    ///
+    /// # Errors
+    /// [`StoreError`].
+    pub async fn remove(&self, id: u64) -> Result<(), StoreError> {
+        self.note(vec![(setting(LEAVING, id), Some(Bytes::new()))]).await?;
+        match self.store.change_member(id, None).await {
+            Ok(()) if id == self.store.identity().member => Ok(()),
+            Ok(()) => self.note(facts(id, None)).await,
+            Err(refusal @ StoreError::Group(_)) => {
+                self.note(vec![(setting(LEAVING, id), None)]).await.and(Err(refusal))
+            }
+            // It may still happen.
+            Err(error) => Err(error),
         }
-        self.note(facts(id, None)).await?;
-        let removed = self.store.change_member(id, None).await;
-        if removed.is_err() {
-            self.publish().await?;
-        }
-        removed
     }
 
     fn administrator<T>(&self, request: &Request<T>) -> Result<(), Status> {
@@ -369,8 +389,18 @@ impl EtcdServer {
 
 /// What a member has said of itself.
 fn told(store: &Store, id: u64) -> Option<pb::Member> {
-    let told = store.read(|keyspace, _| keyspace.settings().get(&setting(MEMBERS, id)).cloned());
-    pb::Member::decode(told?).ok()
+    store.read(|keyspace, _| record(keyspace, id))
+}
+
+fn record(state: &Keyspace, id: u64) -> Option<pb::Member> {
+    pb::Member::decode(state.settings().get(&setting(MEMBERS, id))?.clone()).ok()
+}
+
+impl Named {
+    /// The name and the URLs that a state records for a member.
+    pub fn recorded(state: &Keyspace, id: u64) -> Option<Self> {
+        record(state, id).map(|member| Self { name: member.name, peer_urls: member.peer_ur_ls })
+    }
 }
 
 #[tonic::async_trait]

@@ -102,6 +102,7 @@ impl Maintenance for Keeper {
         request: Request<pb::SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
         self.administrator(&request)?;
+        self.0.refuse_if_corrupt()?;
         Ok(Response::new(self.0.clone().snapshot().boxed()))
     }
 
@@ -138,14 +139,25 @@ impl EtcdServer {
         let is_full = weights.is_full() || weights.disk_full;
         let others = self.full_members().into_iter().filter(|id| *id != own);
         let full = is_full.then_some(own).into_iter().chain(others);
-        let alarm = pb::AlarmType::Nospace.into();
-        full.map(|member_id| pb::AlarmMember { member_id, alarm }).collect()
+        let differing = self.store.check_status().alarms.into_keys();
+        let alarms = full.map(|id| (id, pb::AlarmType::Nospace));
+        let alarms = alarms.chain(differing.map(|id| (id, pb::AlarmType::Corrupt)));
+        alarms
+            .map(|(member_id, alarm)| pb::AlarmMember { member_id, alarm: alarm.into() })
+            .collect()
     }
 
     /// Ends an alarm, and names it if it was on. Refused while its cause lasts.
     async fn disarm(&self, alarm: pb::AlarmMember) -> Result<Vec<pb::AlarmMember>, Status> {
         if !self.alarms().contains(&alarm) {
             return Ok(Vec::new());
+        }
+        if alarm.alarm() == pb::AlarmType::Corrupt {
+            return Err(Status::failed_precondition(format!(
+                "etcdserver: the state of member {:x} still differs: the alarm ends when the \
+                 member is replaced, or agrees with a majority again; see `knarr sites`",
+                alarm.member_id
+            )));
         }
         if alarm.member_id == self.store.identity().member {
             self.store.disarm();

@@ -276,6 +276,9 @@ impl EtcdServer {
                 text.one("knarr_group_lag_seconds", "gauge", help, seconds);
             }
         }
+        for (name, help, value) in self.store.corruption_gauges() {
+            text.one(name, "gauge", help, value);
+        }
         let measures = self.store.measures();
         for (name, help, syncs) in [
             (

@@ -2,6 +2,8 @@
 
 use std::sync::atomic::Ordering;
 
+use knarr_etcdpb::etcdserverpb::AlarmType;
+
 pub(crate) use crate::metrics::Metrics;
 use crate::server::EtcdServer;
 
@@ -25,7 +27,7 @@ const LOCAL_READ: Check = ("serializable_read", |_| None);
 
 const LIVEZ: &[Check] = &[WRITES, LOCAL_READ];
 const READYZ: &[Check] = &[
-    ("data_corruption", |_| None), // damage is found when it is read, which is at the start
+    ("data_corruption", |server| server.store.is_corrupt().then(|| "ALARM CORRUPT".to_owned())),
     DISK_ROOM,
     WRITES,
     ("linearizable_read", EtcdServer::without_leader),
@@ -71,9 +73,12 @@ impl EtcdServer {
         self.store.weights().disk_full.then(|| "no space left on the store's disk".to_owned())
     }
 
-    /// `/health`: alarms may be excluded; that the disk failed may not.
+    /// `/health`: alarms may be excluded; that the disk failed may not. `CORRUPT` counts only at
+    /// the member that has stopped serving: probes must not take the healthy ones down.
     fn health(&self, query: &str) -> Page {
-        let alarms = self.alarms().into_iter().map(|alarm| alarm.alarm().as_str_name());
+        let counts = |alarm: &AlarmType| *alarm != AlarmType::Corrupt || self.store.is_corrupt();
+        let alarms = self.alarms().into_iter().map(|alarm| alarm.alarm()).filter(counts);
+        let alarms = alarms.map(|alarm| alarm.as_str_name());
         let mut alarms = alarms.filter(|name| !values(query, "exclude").any(|word| word == *name));
         let reason = self.failed().or_else(|| alarms.next().map(|name| format!("ALARM {name}")));
         // Who asks for a serializable read needs no leader.

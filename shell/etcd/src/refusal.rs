@@ -76,6 +76,7 @@ pub(crate) fn failed(error: StoreError) -> Status {
         StoreError::Failed(why) => Status::data_loss(format!("etcdserver: the disk failed: {why}")),
         StoreError::Closed => Status::unavailable("etcdserver: server stopped"),
         StoreError::NoLeader => Status::unavailable("etcdserver: no leader"),
+        StoreError::Corrupt => Status::data_loss("etcdserver: corrupt cluster"),
         StoreError::Group(why) => Status::failed_precondition(format!("etcdserver: {why}")),
         // This server has a log of its own behind it.
         StoreError::Encryption(why)

@@ -152,8 +152,14 @@ impl EtcdServer {
 
     /// Judges whether somebody may do all of this.
     pub(crate) fn judge(&self, auth: &Auth, caller: &Caller, needs: &[Need]) -> Result<(), Status> {
+        self.refuse_if_corrupt()?;
         self.unprotected(needs)?;
         auth.permits(caller.name(auth)?, needs).map_err(denied)
+    }
+
+    /// A member that a majority disagrees with shows nothing of its state.
+    pub(crate) fn refuse_if_corrupt(&self) -> Result<(), Status> {
+        if self.store.is_corrupt() { Err(failed(StoreError::Corrupt)) } else { Ok(()) }
     }
 
     fn unprotected(&self, needs: &[Need]) -> Result<(), Status> {

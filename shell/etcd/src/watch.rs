@@ -227,6 +227,7 @@ impl Session {
     async fn drain(&mut self, token: u64) -> Result<(), Gone> {
         while let Some(watched) = self.watches.get_mut(&token) {
             let batch = match watched.watch.try_next().await {
+                _ if self.server.store.is_corrupt() => return Err(Gone),
                 Ok(Some(batch)) => batch,
                 Ok(None) => return Ok(()),
                 Err(WatchError::Closed | WatchError::Past(_)) => return Err(Gone),

@@ -108,7 +108,10 @@ impl Greeting {
         let mut protocol = [0; 8];
         stream.read_exact(&mut protocol).await?;
         if protocol != *PROTOCOL {
-            return Err(io::Error::other("another protocol is spoken"));
+            let (theirs, ours) = (protocol.escape_ascii(), PROTOCOL.escape_ascii());
+            return Err(io::Error::other(format!(
+                "another protocol is spoken: {theirs}, not {ours}"
+            )));
         }
         let (cluster, member) = (stream.read_u64_le().await?, stream.read_u64_le().await?);
         let to = stream.read_u64_le().await?;

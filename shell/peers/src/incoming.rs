@@ -15,7 +15,7 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::greeting::{Greeting, Reply, say_text};
 use crate::outgoing::lines;
-use crate::{Address, Caller, MemberId, Newcomer, Own, Peers, Refusal, TakenIn};
+use crate::{Address, Caller, MemberId, Newcomer, Outsider, Own, Peers, Refusal, TakenIn};
 
 /// A caller who has not said who it is by then is let go.
 const GREETING: Duration = Duration::from_secs(5);
@@ -122,6 +122,11 @@ async fn greeted(
             None => Reply::Stranger,
         },
     };
+    // A member that dials the wrong address for another one is no outsider.
+    let is_foreign = from.cluster != peers.own.cluster;
+    if is_foreign || !peers.lock().links.contains_key(&from.member) {
+        peers.note_outsider(Outsider { urls: caller.urls, is_foreign });
+    }
     refused.say(&mut stream).await?;
     let Own { cluster, member } = from;
     Err(io::Error::other(format!("member {member:x} of {cluster:x} called {to:x}: {refused:?}")))

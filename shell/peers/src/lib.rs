@@ -29,8 +29,8 @@ use tokio::time::sleep;
 
 use greeting::Greeting;
 pub use incoming::{Inbox, serve};
+use outgoing::{Hints, Link, lines};
 pub use outgoing::{Introduction, introduce, is_superseded, is_there, join};
-use outgoing::{Link, lines};
 
 /// A member's id.
 pub type MemberId = u64;
@@ -130,6 +130,20 @@ const JOINING: usize = 16;
 /// have to be agreed on with them.
 const GRACE: Duration = Duration::from_secs(10);
 
+/// So many outsiders are remembered, each for so long after its last call.
+const OUTSIDERS: usize = 16;
+const OUTSIDER_SILENCE: Duration = Duration::from_secs(10);
+
+/// Somebody who calls this member as one of its group, and is none. It may be part of a second
+/// cluster: the one that a restored backup or a new epoch was meant to replace.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Outsider {
+    /// Where it listens.
+    pub urls: Vec<String>,
+    /// Whether it has another cluster id; if not, it was removed or is not known here.
+    pub is_foreign: bool,
+}
+
 /// The way to the other members.
 #[derive(Debug)]
 pub struct Peers {
@@ -137,6 +151,7 @@ pub struct Peers {
     caller: Caller,
     tls: Arc<dyn Tls>,
     known: Mutex<Known>,
+    hints: Hints,
     /// The versions of those whose connections are there.
     versions: watch::Sender<BTreeMap<MemberId, Versions>>,
     /// Who decides about those who want to join.
@@ -165,6 +180,9 @@ struct Known {
     guests: BTreeSet<MemberId>,
     /// Where the last one is that called and was not known.
     stranger: Vec<String>,
+    admits_strangers: bool,
+    /// When each has called last.
+    outsiders: BTreeMap<Outsider, Instant>,
 }
 
 /// What a member hears of a leader.
@@ -194,12 +212,47 @@ impl Peers {
     pub fn new(own: Own, caller: Caller, tls: Arc<dyn Tls>) -> Arc<Self> {
         let (known, joining, met) = (Mutex::default(), Mutex::default(), Notify::new());
         let versions = watch::Sender::new(BTreeMap::from([(own.member, caller.versions)]));
-        Arc::new(Self { own, caller, tls, known, versions, joining, met })
+        Arc::new(Self { own, caller, tls, known, hints: Hints::default(), versions, joining, met })
     }
 
     /// The versions of all members whose connections are there, this one among them.
     pub fn versions(&self) -> watch::Receiver<BTreeMap<MemberId, Versions>> {
         self.versions.subscribe()
+    }
+
+    /// Says where the operator has members. These addresses are tried after the recorded ones.
+    pub fn configure(&self, members: BTreeMap<MemberId, Vec<Address>>) {
+        self.hints.lock().configure(members);
+    }
+
+    /// The callers that were refused in the last few seconds, and guests that cannot be the leader.
+    pub fn outsiders(&self) -> Vec<Outsider> {
+        let known = self.lock();
+        let recent = known.outsiders.iter().filter(|(_, at)| at.elapsed() < OUTSIDER_SILENCE);
+        let guests = known.guests.iter().filter(|id| !known.may_lead(**id));
+        let guests = guests.filter_map(|id| known.links.get(id)).map(|link| {
+            let urls = link.addresses().iter().map(Address::to_string).collect();
+            Outsider { urls, is_foreign: false }
+        });
+        recent.map(|(outsider, _)| outsider.clone()).chain(guests).collect()
+    }
+
+    fn note_outsider(&self, outsider: Outsider) {
+        let outsiders = &mut self.lock().outsiders;
+        outsiders.retain(|_, at| at.elapsed() < OUTSIDER_SILENCE);
+        let is_new = !outsiders.contains_key(&outsider);
+        if is_new && outsiders.len() >= OUTSIDERS {
+            return;
+        }
+        if is_new && outsider.is_foreign {
+            tracing::error!(
+                "{} is a member of another cluster that had this address. If this one was restored \
+                 to replace it, stop the old members, move their DATA_DIR/store away, and join \
+                 them to this one",
+                outsider.urls.join(",")
+            );
+        }
+        outsiders.insert(outsider, Instant::now());
     }
 
     /// Says which version the group has agreed on: who does not know it is refused.
@@ -249,6 +302,11 @@ impl Peers {
         self.lock().leader = Some(Heard(leader));
     }
 
+    /// Says whether callers that are no members are let in even while there is a leader.
+    pub fn admit_strangers(&self, admits: bool) {
+        self.lock().admits_strangers = admits;
+    }
+
     /// Where callers are who are no members as far as this one knows, and may lead.
     pub fn guests(&self) -> Vec<Vec<String>> {
         let known = self.lock();
@@ -292,6 +350,7 @@ impl Peers {
         Link::open(
             Greeting { from: self.own, to, caller: self.caller.clone() },
             addresses,
+            self.hints.clone(),
             self.tls.clone(),
         )
     }
@@ -300,15 +359,18 @@ impl Peers {
     /// that this member has not heard of yet.
     fn take_in(&self, from: MemberId, caller: &Caller) -> Option<TakenIn> {
         let mut known = self.lock();
+        let announced: Option<Vec<Address>> =
+            caller.urls.iter().map(|url| url.parse().ok()).collect();
         if !known.links.contains_key(&from) {
             known.stranger.clone_from(&caller.urls);
             self.met.notify_one();
-            let addresses: Option<Vec<Address>> =
-                caller.urls.iter().map(|url| url.parse().ok()).collect();
-            let addresses = addresses.filter(|_| known.may_lead(from))?;
+            let addresses =
+                announced.clone().filter(|_| known.admits_strangers || known.may_lead(from))?;
             known.links.insert(from, self.open(from, addresses));
             known.guests.insert(from);
         }
+        self.hints.lock().announce(from, announced.unwrap_or_default());
+        known.outsiders.retain(|outsider, _| outsider.urls != caller.urls);
         let (end, ended) = oneshot::channel();
         known.taken_in += 1;
         let number = known.taken_in;
@@ -324,6 +386,7 @@ impl Peers {
             return;
         }
         known.calls.remove(&from);
+        self.hints.lock().withdraw(from);
         if known.guests.remove(&from) {
             known.links.remove(&from);
         }

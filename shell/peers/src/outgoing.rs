@@ -3,11 +3,12 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use knarr_store::group::consensus::AddressBook;
 use rustls_pki_types::ServerName;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufWriter};
@@ -41,17 +42,33 @@ pub(crate) struct Link {
     task: JoinHandle<()>,
 }
 
+/// Where members may be beside their recorded addresses; shared by all links.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Hints(Arc<Mutex<AddressBook<Address>>>);
+
+impl Hints {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, AddressBook<Address>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 struct Dialer {
     greeting: Greeting,
     addresses: Vec<Address>,
+    hints: Hints,
     tls: Arc<dyn Tls>,
 }
 
 impl Link {
-    pub(crate) fn open(greeting: Greeting, addresses: Vec<Address>, tls: Arc<dyn Tls>) -> Self {
+    pub(crate) fn open(
+        greeting: Greeting,
+        addresses: Vec<Address>,
+        hints: Hints,
+        tls: Arc<dyn Tls>,
+    ) -> Self {
         let (frames, waiting) = mpsc::channel(WAITING);
         let is_connected = Arc::<AtomicBool>::default();
-        let dialer = Dialer { greeting, addresses: addresses.clone(), tls };
+        let dialer = Dialer { greeting, addresses: addresses.clone(), hints, tls };
         let task = tokio::spawn(dialer.run(waiting, is_connected.clone()));
         Self { addresses, frames, is_connected, task }
     }
@@ -73,9 +90,11 @@ impl Drop for Link {
 
 impl Dialer {
     async fn run(self, mut frames: mpsc::Receiver<Bytes>, is_connected: Arc<AtomicBool>) {
-        let mut told = String::new();
+        let mut told = BTreeMap::new();
         loop {
-            for address in &self.addresses {
+            let candidates = self.hints.lock().candidates(self.greeting.to, &self.addresses);
+            told.retain(|at, _| *at < candidates.len());
+            for (at, address) in candidates.iter().enumerate() {
                 let error = match self.call(address, &mut frames, &is_connected).await {
                     Ok(()) => return,
                     Err(error) => error.to_string(),
@@ -83,11 +102,11 @@ impl Dialer {
                 let was_connected = is_connected.swap(false, Ordering::AcqRel);
                 // What was meant for the connection that broke.
                 while frames.try_recv().is_ok() {}
-                if was_connected || error != told {
+                if was_connected || told.get(&at) != Some(&error) {
                     let member = self.greeting.to;
                     let member = format!("{member:x}");
                     tracing::warn!(member, %address, error, "no connection to a member");
-                    told = error;
+                    told.insert(at, error);
                 }
             }
             sleep(PAUSE).await;

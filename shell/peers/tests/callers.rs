@@ -99,3 +99,14 @@ async fn who_does_not_know_the_groups_version_hears_so() {
     let told = ask(OLD).await;
     assert!(told.contains("uses version 2") && told.contains("up to 1"), "{told}");
 }
+
+#[tokio::test]
+async fn a_member_that_has_moved_is_dialed_where_it_says_it_is() {
+    let (stayed, address, _heard) = member(1, NEW).await;
+    let (moved, _, _heard_there) = member(2, NEW).await;
+    // Its old address now belongs to another member.
+    let (_other, old, _heard_elsewhere) = member(3, NEW).await;
+    stayed.set(BTreeMap::from([(2, vec![old])]), []);
+    moved.set(BTreeMap::from([(1, vec![address])]), []);
+    hears(&moved, 1).await;
+}

@@ -34,7 +34,7 @@ fn volume_name(first: Revision) -> String {
     format!("{VOLUME}{:016x}", first.0)
 }
 
-fn parse_volume(name: &str) -> Option<Revision> {
+pub(crate) fn parse_volume(name: &str) -> Option<Revision> {
     parse_indexed(name, VOLUME).map(Revision)
 }
 

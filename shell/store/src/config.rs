@@ -34,6 +34,8 @@ pub struct StoreConfig {
     /// Whether a command that is alone may be committed by the thread that sends it, which then
     /// waits for a disk that was prompt of late: for processes that have nothing else to do.
     pub senders_commit: bool,
+    /// How often a member starts a corruption check while it leads, in milliseconds; 0 is never.
+    pub corrupt_check_interval: u64,
     /// The largest encoded command.
     pub command_bytes: usize,
     /// What state and history may weigh together; what would grow beyond is refused.
@@ -102,6 +104,7 @@ impl Default for StoreConfig {
             history_bytes: 4 << 20,
             queue_bytes: 32 << 20,
             senders_commit: false,
+            corrupt_check_interval: 0,
             command_bytes: 8 << 20,
             memory_bytes: memory::default_budget(),
             archive: ArchiveConfig::default(),

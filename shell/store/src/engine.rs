@@ -1,9 +1,12 @@
 //! Log and keyspace as one deterministic machine, without threads: the writer thread drives it,
 //! and so does the simulator.
 
+mod hash;
+
 use std::io;
 use std::sync::{Arc, OnceLock, RwLock, Weak};
 
+use knarr_consensus::{HashReport, Position};
 use knarr_mvcc::{Command, Keyspace, Outcome, Refusal, Revision};
 
 use crate::archive::{Archive, ArchiveJob};
@@ -19,6 +22,7 @@ use crate::record::{FILE_HEADER, Magic, Record};
 use crate::recovery::{Recovered, recover};
 use crate::spawn::Aside;
 use crate::store::{read_lock, write_lock};
+use hash::HashJob;
 
 /// History may weigh so many times its budget while it is written down.
 const HISTORY_LIMIT: usize = 2;
@@ -59,6 +63,15 @@ pub struct Engine {
     failed: Failure,
     /// A checkpoint of a member of a group, which the group's log does not know of yet.
     saved: Option<u64>,
+    hashing: Hashing,
+}
+
+/// The state hashes of a group's corruption check. One is computed at a time.
+#[derive(Debug, Default)]
+struct Hashing {
+    due: Option<HashJob>,
+    is_running: bool,
+    done: Option<HashReport>,
 }
 
 /// Why nothing is written any more, once that is so.
@@ -113,6 +126,7 @@ impl Engine {
             starved: false,
             failed: Failure::default(),
             saved: None,
+            hashing: Hashing::default(),
         };
         engine.hold();
         engine
@@ -250,7 +264,9 @@ impl Engine {
 
     /// Whether something reads the whole state, or writes its past down.
     pub(crate) fn is_read(&self) -> bool {
-        self.checkpoint != Checkpoint::Idle || self.archiving == Archiving::Running
+        self.checkpoint != Checkpoint::Idle
+            || self.archiving == Archiving::Running
+            || self.hashing.is_running
     }
 
     /// Goes on with another state, which other members have made.
@@ -261,6 +277,7 @@ impl Engine {
         if let Some(archive) = &self.archive {
             archive.reset(state.floor()).map_err(|error| self.fail(&error))?;
         }
+        self.hashing.due = None;
         write_lock(&self.keyspace).replace(state);
         self.hold();
         Ok(())
@@ -417,6 +434,31 @@ impl Engine {
     /// The checkpoint of a group's member that was written since this was asked last.
     pub(crate) fn take_saved(&mut self) -> Option<u64> {
         self.saved.take()
+    }
+
+    /// Asks for a hash of the state as it is now, in place of one that has not begun.
+    pub(crate) fn request_hash(&mut self, position: Position) {
+        self.hashing.due = Some(HashJob::new(self.keyspace.clone(), position));
+    }
+
+    /// The hash that is due, to be run anywhere; its result goes to [`Engine::end_hash`].
+    pub(crate) fn begin_hash(&mut self) -> Option<HashJob> {
+        let job = self.hashing.due.take_if(|_| !self.hashing.is_running)?;
+        self.hashing.is_running = true;
+        Some(job)
+    }
+
+    pub(crate) fn end_hash(&mut self, result: io::Result<HashReport>) {
+        self.hashing.is_running = false;
+        match result {
+            Ok(report) => self.hashing.done = Some(report),
+            Err(error) => tracing::warn!(%error, "failed to hash the state; this check is skipped"),
+        }
+    }
+
+    /// The hash that was computed since this was last called.
+    pub(crate) fn take_hash(&mut self) -> Option<HashReport> {
+        self.hashing.done.take()
     }
 
     /// Removes the log up to a record, and the checkpoints before one unless they are `needed`.

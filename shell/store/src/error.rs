@@ -33,6 +33,8 @@ pub enum OpenError {
         /// The oldest format version that may read it.
         oldest_reader: u32,
     },
+    /// The files are intact, but cannot be used by this build or in this way; why not.
+    Unusable(String),
     /// The state needs more memory than it may have. Nothing is wrong with it.
     TooLarge {
         /// Which file.
@@ -68,6 +70,8 @@ pub enum StoreError {
     Closed,
     /// The group has had no leader for a while; nothing was written.
     NoLeader,
+    /// A majority of the group disagrees with this member's state; nothing was read or written.
+    Corrupt,
     /// The group cannot be changed in this way.
     Group(Arc<str>),
     /// It cannot be encrypted, and is not written in the clear.
@@ -166,6 +170,7 @@ impl fmt::Display for OpenError {
             Self::TooNew { file, oldest_reader } => {
                 write!(f, "{file} needs a knarr that reads format {oldest_reader} or newer")
             }
+            Self::Unusable(why) => f.write_str(why),
             Self::TooLarge { file, budget } => write!(
                 f,
                 "{file} needs more than the {budget} bytes of memory that state and history may \
@@ -197,6 +202,10 @@ impl fmt::Display for StoreError {
             Self::Failed(why) => write!(f, "the store stopped after a disk failure: {why}"),
             Self::Closed => f.write_str("the store is closed"),
             Self::NoLeader => f.write_str("no leader"),
+            Self::Corrupt => f.write_str(
+                "this member's state differs from the majority's: use another server, and see \
+                 `knarr sites`",
+            ),
             Self::Group(why) => f.write_str(why),
             Self::Encryption(why) => write!(f, "encryption at rest: {why}"),
             Self::Etcd(why) => write!(f, "etcd: {why}"),

@@ -24,6 +24,12 @@ impl Items {
         Self { keyspace, walk, read: vec::IntoIter::default() }
     }
 
+    /// Of the newest revision only.
+    pub(crate) fn without_history(keyspace: Arc<RwLock<Keyspace>>) -> Self {
+        let walk = write_lock(&keyspace).begin_walk_without_history();
+        Self { keyspace, walk, read: vec::IntoIter::default() }
+    }
+
     /// The numbers of the state.
     pub fn meta(&self) -> Meta {
         self.walk.meta()

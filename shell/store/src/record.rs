@@ -36,6 +36,12 @@ pub(crate) enum Magic {
 }
 
 impl Magic {
+    /// The kind of file that begins with these bytes.
+    pub(crate) fn of(header: &[u8]) -> Option<Self> {
+        let all = [Self::Log, Self::GroupLog, Self::Witness, Self::Checkpoint, Self::History];
+        all.into_iter().find(|magic| header.starts_with(magic.bytes()))
+    }
+
     fn bytes(self) -> &'static [u8; 8] {
         match self {
             Self::Log => b"knarrlog",
@@ -150,6 +156,15 @@ impl<'a> Record<'a> {
         }
         let crc = checksum(record);
         record[4..8].copy_from_slice(&crc.to_le_bytes());
+    }
+
+    /// The format of the record at the beginning of `bytes`, if that is intact but too new. It must
+    /// not be taken for a torn write.
+    pub(crate) fn newer_format(bytes: &[u8]) -> Option<u32> {
+        let header = bytes.first_chunk::<RECORD_HEADER>()?;
+        let whole = bytes.get(..Self::size_from(header))?;
+        let format = u32_at(header, 32);
+        (format > FORMAT && u32_at(header, 4) == checksum(whole)).then_some(format)
     }
 
     /// The record at the beginning of `bytes`, if a valid one is there.

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use knarr_mvcc::{Command, Keyspace, Revision};
 
 use crate::ahead::Ahead;
-use crate::archive::{Access, Archive};
+use crate::archive::{Access, Archive, parse_volume};
 use crate::checkpoint::{Loaded, load, parse_checkpoint};
 use crate::config::{Identity, StoreConfig};
 use crate::disk::Disk;
@@ -78,6 +78,7 @@ pub(crate) fn read(
     config: &StoreConfig,
     access: Access,
 ) -> Result<Opened, OpenError> {
+    refuse_newer(&**disk)?;
     let files = survey(&**disk).map_err(io_error("the data directory"))?;
     if files.segments.is_empty() && files.checkpoints.is_empty() {
         let keyspace = Keyspace::new();
@@ -122,6 +123,30 @@ pub(crate) fn open_archive(
     }
     let archive = Archive::open(disk.clone(), identity, config.archive, floor, access);
     archive.map(|archive| Some(Arc::new(archive))).map_err(io_error("the archive"))
+}
+
+/// Refuses a directory with a file in a newer format. Recovery would otherwise pass over such a
+/// checkpoint or history file as damaged, and delete it later.
+pub(crate) fn refuse_newer(disk: &dyn Disk) -> Result<(), OpenError> {
+    let is_ours = |name: &String| {
+        parse_segment(name).or(parse_checkpoint(name)).is_some() || parse_volume(name).is_some()
+    };
+    for name in disk.list().map_err(io_error("the data directory"))?.into_iter().filter(is_ours) {
+        // Any other fault of a file is judged, and reported, by whoever needs that file.
+        if let Err(error @ OpenError::TooNew { .. }) = read_header(disk, &name) {
+            return Err(error);
+        }
+    }
+    Ok(())
+}
+
+/// The header of a file of any kind.
+pub(crate) fn read_header(disk: &dyn Disk, name: &str) -> Result<FileHeader, OpenError> {
+    let mut header = [0; FILE_HEADER];
+    let read = disk.open(name).and_then(|file| file.read_at(0, &mut header));
+    read.map_err(io_error(name))?;
+    let magic = Magic::of(&header).unwrap_or(Magic::Log);
+    FileHeader::decode(&header, magic).map_err(|error| OpenError::header(name, error))
 }
 
 pub(crate) fn survey(disk: &dyn Disk) -> io::Result<Files> {
@@ -293,6 +318,9 @@ impl Records {
             }
             offset += size;
             expected += 1;
+        }
+        if let Some(oldest_reader) = Record::newer_format(&bytes[offset..]) {
+            return Err(OpenError::TooNew { file: name, oldest_reader });
         }
         let torn = judge_tail(&bytes[offset..], expected, place)
             .map_err(|what| OpenError::corrupt(&name, offset as u64, what))?;

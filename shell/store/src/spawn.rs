@@ -8,6 +8,7 @@ use std::thread;
 pub(crate) enum Aside {
     Archive,
     Checkpoint,
+    Hash,
     Segment,
 }
 
@@ -17,6 +18,7 @@ impl Aside {
         match self {
             Self::Archive => "knarr-archive",
             Self::Checkpoint => "knarr-checkpoint",
+            Self::Hash => "knarr-hash",
             Self::Segment => "knarr-segment",
         }
     }

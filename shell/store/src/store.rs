@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGua
 use std::thread;
 
 use bytes::Bytes;
-use knarr_consensus::Member;
+use knarr_consensus::{Alarm, CheckStatus, Member};
 use knarr_mvcc::{
     Answer, Command, Compacted, Compactor, EventBatch, KeyRange, Keyspace, Lease, LeaseId, Query,
     RangeResult, ReadError, Revision, Txn, TxnResponse,
@@ -62,6 +62,8 @@ enum Backend {
 struct Log {
     /// What is known of the group, if this is a member of one.
     group: Option<watch::Receiver<GroupStatus>>,
+    /// What it knows from the group's corruption checks.
+    checks: Option<watch::Receiver<CheckStatus>>,
     /// One permit per KiB of frames that other members have sent.
     frames: Arc<Semaphore>,
     /// One permit per KiB of queued commands.
@@ -124,6 +126,7 @@ impl Store {
             }
         };
         let (member, group) = member.unzip();
+        let checks = member.as_ref().map(group::Member::watch_checks);
         let keyspace = engine.keyspace();
         write_lock(&keyspace).renew_all(clock.now());
         let identity = engine.identity();
@@ -165,7 +168,7 @@ impl Store {
         let (desk, writer) = run(writer).unzip();
         let desk = desk.filter(|_| config.senders_commit && group.is_none());
         let writer = Mutex::new(writer);
-        let log = Log { group, frames, room, queue, desk, archive, usage, failure, writer };
+        let log = Log { group, checks, frames, room, queue, desk, archive, usage, failure, writer };
         let backend = Backend::Log(log);
         let shared =
             Shared { keyspace, durable, hub, term, clock, config, identity, measures, backend };
@@ -205,6 +208,62 @@ impl Store {
             Backend::Log(log) => log.group.clone(),
             Backend::External(_) => None,
         }
+    }
+
+    /// Whether a majority of the group disagrees with this member's state. It must serve no
+    /// clients then: [`Store::fresh`] and [`Store::command`] fail, and who reads without them asks
+    /// here.
+    pub fn is_corrupt(&self) -> bool {
+        self.checks().is_some_and(|checks| self.is_corrupt_by(&checks.borrow()))
+    }
+
+    /// Whether this member began the epoch that it is in, by a promotion or a forced start.
+    ///
+    /// Its id is older than its epoch, so a rival epoch counts it as a former member whichever of
+    /// the two is newer. It must not take a caller's word that it is superseded: it lets every
+    /// caller in, and their terms decide.
+    pub fn began_epoch(&self) -> bool {
+        let own = self.shared.identity.member;
+        let began = |status: &GroupStatus| status.epochs.last().is_some_and(|it| it.is_by(own));
+        self.group().is_some_and(|group| began(&group.borrow()))
+    }
+
+    /// Waits while [`Store::is_corrupt`].
+    pub async fn until_not_corrupt(&self) {
+        let Some(mut checks) = self.checks().cloned() else { return };
+        // A store that is closed has nothing to wait for.
+        let _ = checks.wait_for(|status| !self.is_corrupt_by(status)).await;
+    }
+
+    /// What this member knows from its group's corruption checks.
+    pub fn check_status(&self) -> CheckStatus {
+        self.checks().map(|checks| checks.borrow().clone()).unwrap_or_default()
+    }
+
+    fn checks(&self) -> Option<&watch::Receiver<CheckStatus>> {
+        match &self.shared.backend {
+            Backend::Log(log) => log.checks.as_ref(),
+            Backend::External(_) => None,
+        }
+    }
+
+    fn is_corrupt_by(&self, status: &CheckStatus) -> bool {
+        status.alarms.get(&self.shared.identity.member) == Some(&Alarm::Corrupt)
+    }
+
+    /// The metrics of the corruption check: name, help and value. None without a group.
+    pub fn corruption_gauges(&self) -> Vec<(&'static str, &'static str, u64)> {
+        if self.checks().is_none() {
+            return Vec::new();
+        }
+        let CheckStatus { alarms, last_check } = self.check_status();
+        let (alarms, checked) = (alarms.len() as u64, last_check.map_or(0, |last| last.0));
+        let is_corrupt = self.is_corrupt().into();
+        vec![
+            ("knarr_group_corrupt_alarms", "Members whose state differs from others'.", alarms),
+            ("knarr_group_corrupt", "Whether a majority disagrees with this member.", is_corrupt),
+            ("knarr_group_checked_revision", "The revision of the last state hash.", checked),
+        ]
     }
 
     /// Lets another member lead, and waits until it does.
@@ -250,7 +309,7 @@ impl Store {
         match &self.shared.backend {
             Backend::Log(log) if log.group.is_some() => {
                 let shared = log.ask(group::Input::Promote).await?;
-                self.fresh().await.map(|()| shared)
+                log.ask(group::Input::Fresh).await.map(|()| shared)
             }
             _ => Err(StoreError::Group("this store is no member of a group".into())),
         }
@@ -281,6 +340,7 @@ impl Store {
     /// [`StoreError`] when etcd does not answer.
     pub async fn fresh(&self) -> Result<(), StoreError> {
         match &self.shared.backend {
+            Backend::Log(_) if self.is_corrupt() => Err(StoreError::Corrupt),
             Backend::Log(log) if log.group.is_some() => log.ask(group::Input::Fresh).await,
             Backend::Log(_) => Ok(()),
             Backend::External(external) => external.fresh().await,
@@ -583,6 +643,7 @@ impl Store {
         let measures = &self.shared.measures;
         let _under_way = measures.begin();
         let result = match &self.shared.backend {
+            Backend::Log(_) if self.is_corrupt() => Err(StoreError::Corrupt),
             Backend::Log(log) => log.submit(command, &self.shared.config).await,
             // Boxed: it is large, and writes to a log would carry the room for it.
             Backend::External(external) => Box::pin(external.submit(command)).await,

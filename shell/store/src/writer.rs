@@ -219,6 +219,9 @@ impl Writer {
         if let Some(job) = self.engine.begin_archive() {
             self.aside(Aside::Archive, || job.run(), Engine::end_archive);
         }
+        if let Some(job) = self.engine.begin_hash() {
+            self.aside(Aside::Hash, || Ok(job.run()), Engine::end_hash);
+        }
         if let Some(job) = self.engine.begin_segment() {
             self.aside(Aside::Segment, || job.run(), Engine::end_segment);
         }

@@ -381,3 +381,50 @@ fn a_damaged_past_is_reported_or_harmless() {
     }
     assert!(reported > 10, "{reported}");
 }
+
+/// Rewrites a file.
+fn forge(disk: &SimDisk, name: &str, change: impl Fn(&mut [u8])) {
+    let mut bytes = read(disk, name);
+    change(&mut bytes);
+    let mut file = disk.open(name).unwrap();
+    file.write_at(0, &bytes).unwrap();
+    file.sync_data().unwrap();
+}
+
+#[test]
+fn a_file_in_a_newer_format_is_refused_before_anything_is_changed() {
+    for prefix in ["log-", "checkpoint-", "hist-"] {
+        let (disk, _) = filled();
+        // It is not needed to open the store, so it would be passed over, and deleted later.
+        let name = format!("{prefix}{:016x}", 1);
+        let mut header = [0; 64];
+        header[..8].copy_from_slice(match prefix {
+            "log-" => b"knarrlog",
+            "hist-" => b"knarrhst",
+            _ => b"knarrckp",
+        });
+        (header[8], header[12]) = (2, 2);
+        let crc = crc32fast::hash(&header[..60]);
+        header[60..].copy_from_slice(&crc.to_le_bytes());
+        disk.create(&name).unwrap().write_at(0, &header).unwrap();
+        let changes = disk.changes();
+        let refused = open(&disk).err();
+        assert!(matches!(refused, Some(OpenError::TooNew { oldest_reader: 2, .. })), "{name}");
+        assert_eq!(disk.changes(), changes, "{name}");
+    }
+}
+
+#[test]
+fn a_last_record_in_a_newer_format_is_not_cut_off_as_torn() {
+    let disk = SimDisk::default();
+    open(&disk).unwrap().seal().unwrap();
+    forge(&disk, "log-0000000000000001", |bytes| {
+        let record = &mut bytes[64..64 + MARK];
+        record[32] = 2;
+        let crc = crc32fast::hash(&[&record[..4], &record[8..]].concat());
+        record[4..8].copy_from_slice(&crc.to_le_bytes());
+    });
+    let changes = disk.changes();
+    assert!(matches!(open(&disk), Err(OpenError::TooNew { oldest_reader: 2, .. })));
+    assert_eq!(disk.changes(), changes);
+}

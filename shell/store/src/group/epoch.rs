@@ -6,7 +6,7 @@
 //! What is left to do is read from the state, so a crash at any point only delays it.
 
 use bytes::Bytes;
-use knarr_consensus::EpochStart;
+use knarr_consensus::{EpochStart, MemberId, Members};
 use knarr_mvcc::{Change, Command, Keyspace, Revision};
 
 /// How far revisions go on after a state that somebody may have seen the rest of: as many as etcd's
@@ -14,6 +14,12 @@ use knarr_mvcc::{Change, Command, Keyspace, Revision};
 pub const BUMP: u64 = 1_000_000_000;
 /// The version of a group that knows [`Command::Advance`].
 pub const KNOWS_ADVANCE: u32 = 2;
+/// The version of a group whose members compare hashes of their states.
+pub const KNOWS_HASHES: u32 = 3;
+/// The prefix of the settings that record members' names and addresses, by id.
+pub const MEMBERS: &str = "members/";
+/// The prefix of the settings that mark members whose removal was asked for, by id.
+pub const LEAVING: &str = "leaving/";
 /// The setting that has the version that the group has agreed on.
 pub const VERSION: Bytes = Bytes::from_static(b"version");
 /// Before the terms that began with a promotion, each with the last revision from before it.
@@ -26,6 +32,42 @@ fn number<T: std::str::FromStr>(text: &Bytes) -> Option<T> {
 /// The version that the group has agreed on, if it has.
 pub fn agreed(state: &Keyspace) -> Option<u32> {
     number(state.settings().get(&VERSION)?)
+}
+
+/// Follows the agreed version through commands without applying them.
+#[derive(Debug)]
+pub(super) struct Agreement {
+    pub(super) version: Option<u32>,
+    settings: u64,
+}
+
+impl Agreement {
+    pub(super) fn of(state: &Keyspace) -> Self {
+        Self { version: agreed(state), settings: state.settings().version() }
+    }
+
+    pub(super) fn apply(&mut self, command: &Command) {
+        if let Command::Settings(Change { expect, entries }) = command
+            && *expect == self.settings
+        {
+            self.settings += 1;
+            let set = entries.iter().rfind(|(key, _)| *key == VERSION);
+            self.version = set.map_or(self.version, |(_, value)| value.as_ref().and_then(number));
+        }
+    }
+}
+
+/// The ids in the names of the settings with a prefix.
+pub fn recorded_ids(state: &Keyspace, prefix: &str) -> Vec<MemberId> {
+    let id = |key: &Bytes| u64::from_str_radix(str::from_utf8(&key[prefix.len()..]).ok()?, 16).ok();
+    state.settings().iter(prefix.as_bytes()).filter_map(|(key, _)| id(key)).collect()
+}
+
+/// The members that a new epoch has left behind, and that have not joined again.
+pub fn former_members(state: &Keyspace, members: &Members) -> Vec<MemberId> {
+    let (mut ids, left) = (recorded_ids(state, MEMBERS), recorded_ids(state, LEAVING));
+    ids.retain(|id| !members.contains_key(id) && !left.contains(id));
+    ids
 }
 
 /// The last revision from before the newest promotion, if there was one.

@@ -3,8 +3,8 @@
 
 use bytes::Bytes;
 use knarr_consensus::{
-    Beat, Body, Campaign, EpochStart, Loss, MemberId, MemberStatus, Membership, Message, Role,
-    Snapshot, SnapshotPiece, Term,
+    Beat, Body, Campaign, EpochStart, HashReport, Loss, MemberId, MemberStatus, Membership,
+    Message, Role, Snapshot, SnapshotPiece, Term,
 };
 use knarr_mvcc::LeaseId;
 
@@ -25,6 +25,8 @@ pub(super) enum Frame {
     Ask(u64, Question),
     /// The answer.
     Tell(u64, Told),
+    /// The sender's state hash. Since version 3.
+    Hash(HashReport),
 }
 
 impl Frame {
@@ -44,6 +46,9 @@ impl Frame {
             }
             Self::Ask(ticket, question) => put_question(out.numbers(&[3, *ticket]), question),
             Self::Tell(ticket, told) => put_told(out.numbers(&[4, *ticket]), told),
+            Self::Hash(HashReport { position, revision, hash }) => {
+                out.numbers(&[5]).position(*position).numbers(&[*revision]).string(hash);
+            }
         }
         out.0.into()
     }
@@ -64,6 +69,11 @@ impl Frame {
             2 => Self::Declined(Term(input.number()?), input.list(Input::number)?),
             3 => Self::Ask(input.number()?, take_question(&mut input)?),
             4 => Self::Tell(input.number()?, take_told(&mut input)?),
+            5 => Self::Hash(HashReport {
+                position: input.position()?,
+                revision: input.number()?,
+                hash: input.string()?[..].try_into().ok()?,
+            }),
             _ => return None,
         };
         input.finish(frame)
@@ -348,7 +358,11 @@ mod tests {
 
     fn frame(rng: &mut Rng) -> Frame {
         let id = LeaseId(rng.draw() as i64);
-        match rng.below(12) {
+        match rng.below(13) {
+            12 => {
+                let (position, hash) = (position(rng), [rng.draw() as u8; 32]);
+                Frame::Hash(HashReport { position, revision: rng.draw(), hash })
+            }
             10 => {
                 let sets = vec![vec![rng.draw(), rng.draw()]; rng.below(3) as usize];
                 Frame::Ask(rng.draw(), Question::Standing(sets))
@@ -375,6 +389,27 @@ mod tests {
                 Frame::Raft(Message { from, to, term, body: body(rng) })
             }
         }
+    }
+
+    /// Members of different builds exchange these bytes, and entries are stored in this form. The
+    /// order of an enum's variants, for one, must not change them.
+    #[test]
+    fn the_encoding_is_pinned() {
+        let numbers = |frame: Frame| -> Vec<u64> {
+            frame.encode().as_chunks().0.iter().map(|bytes| u64::from_le_bytes(*bytes)).collect()
+        };
+        let raft = |body| numbers(Frame::Raft(Message { from: 1, to: 2, term: Term(3), body }));
+        let roles = [Role::Voter, Role::Witness, Role::Learner];
+        let members = (7..).zip(roles.map(|role| Member { role, priority: 1 })).collect();
+        let position = Position { term: Term(3), index: 5 };
+        let entry = Entry { position, payload: Payload::Membership(Membership::new(members)) };
+        let append = raft(Body::Append { prev: position, entries: vec![entry], commit: 4 });
+        let membership = [3, 7, 256, 8, 257, 9, 258, 0, 0];
+        assert_eq!(append, [&[0, 1, 2, 3, 2, 3, 5, 4, 1, 3, 5, 1, 72][..], &membership].concat());
+        let vote = raft(Body::Vote { campaign: Campaign::Vote, granted: false });
+        assert_eq!(vote, [0, 1, 2, 3, 1, 1, 0]);
+        let report = HashReport { position, revision: 6, hash: [0; 32] };
+        assert_eq!(numbers(Frame::Hash(report)), [5, 3, 5, 6, 32, 0, 0, 0, 0]);
     }
 
     #[test]

@@ -1,6 +1,8 @@
 //! One member: the core of consensus, and what it wants done with the disk, the state, the others
 //! and those who wait.
 
+mod corruption;
+mod promotion;
 mod requests;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -9,8 +11,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use knarr_consensus::{
-    Body, Config, Entry, HardState, MemberId, Membership, Message, Payload, Position, Raft, Ready,
-    ReceivedPiece, Restored, Role, Snapshot, State, Term, Versions,
+    Alarm, Body, Config, CorruptionCheck, Entry, HardState, MemberId, Membership, Message, Payload,
+    Position, Raft, Ready, ReceivedPiece, Restored, Role, Snapshot, State, Term, Versions,
 };
 use knarr_mvcc::{Command, LeaseId, Outcome, Revision};
 use tokio::sync::watch;
@@ -20,15 +22,17 @@ use crate::config::StoreConfig;
 use crate::disk::Disk;
 use crate::engine::Engine;
 use crate::error::{OpenError, StoreError};
-use crate::group::epoch::{self, KNOWS_ADVANCE};
 use crate::group::frame::Frame;
 use crate::group::record::Record;
+use crate::group::restore::marker::Marker;
 use crate::group::restore::recover;
 use crate::group::snapshots::Snapshots;
 use crate::group::waiting::{self, Asker, Commands, Proposal, Questions, Reads, Request, Taken};
 use crate::group::{GroupConfig, GroupStatus, Network, consensus};
+use crate::recovery::io_error;
 use crate::store::{read_lock, write_lock};
 use crate::writer::Reply;
+use corruption::{Checker, is_marker};
 
 /// Bytes of commands that go to the leader in one frame, or into its log at once.
 const TOGETHER: usize = 1 << 20;
@@ -61,6 +65,9 @@ pub(crate) struct Member {
     versions: Versions,
     /// The revision at the last entry that was known to be committed when the epoch began.
     shared: Revision,
+    /// When former members are fenced again.
+    fence_at: u64,
+    checker: Checker,
 }
 
 /// What is to be written, and what the log has.
@@ -115,15 +122,17 @@ impl Member {
     ) -> Result<(Engine, (Self, watch::Receiver<GroupStatus>)), OpenError> {
         let config = config.fitted();
         let first = Membership::new(group.members.clone());
-        let (recovered, restored) = recover(disk, &config, &first)?;
+        let is_corrupt = Marker::Corrupt.is_set(&*disk).map_err(io_error("the data directory"))?;
+        let (recovered, restored) = recover(disk, &config, &first, group.versions)?;
         let engine = Engine::new(recovered, config);
-        let member = Self::new(group, restored, &engine, now);
+        let member = Self::new(group, restored, is_corrupt.then_some(Alarm::Corrupt), &engine, now);
         Ok((engine, member))
     }
 
     fn new(
         group: GroupConfig,
         restored: Restored,
+        alarm: Option<Alarm>,
         engine: &Engine,
         now: u64,
     ) -> (Self, watch::Receiver<GroupStatus>) {
@@ -142,6 +151,8 @@ impl Member {
         let (hard_state, checkpoint) = (restored.hard_state, position.index);
         let disk = Writes { hard_state, written, checkpoint, ..Writes::default() };
         let raft = Raft::new(config, restored, now);
+        let mut check = CorruptionCheck::new(id, alarm);
+        check.evaluate(&raft.membership().members);
         let (status, watched) = watch::channel(GroupStatus::default());
         let member = Self {
             raft,
@@ -160,6 +171,8 @@ impl Member {
             heard_at: None,
             versions,
             shared: engine.revision(),
+            fence_at: 0,
+            checker: Checker::new(check, engine.config().corrupt_check_interval, election_timeout),
         };
         member.tell(now, engine);
         (member, watched)
@@ -200,6 +213,7 @@ impl Member {
                 self.take_request(now, engine, Request { from, ticket, question });
             }
             Frame::Tell(ticket, told) => self.questions.answer(ticket, told),
+            Frame::Hash(report) => self.take_report(from, report),
         }
     }
 
@@ -231,11 +245,13 @@ impl Member {
     pub(super) fn turn(&mut self, now: u64, engine: &mut Engine, can_write: bool) -> Done {
         let mut done = Done { is_full: !can_write, ..Done::default() };
         self.raft.handle_timeout(now);
+        self.fence_former(now, engine);
         if self.advance(now, engine, &mut done).is_err() || !done.is_partial {
             self.save(now, engine);
             self.give_up(now, engine, &mut done);
             self.promote(now);
         }
+        self.compare_hashes(now, engine);
         self.tell(now, engine);
         self.questions.pass_on();
         done
@@ -256,6 +272,7 @@ impl Member {
                 done.is_full = true;
             }
             // What was applied may have made a command lost, or this member the leader.
+            self.finish_promotion(now, engine);
             self.ask(now, engine);
             self.send_commands(now, engine);
             let ready = self.raft.ready();
@@ -292,6 +309,9 @@ impl Member {
 
     fn send(&mut self, now: u64, engine: &Engine, mut message: Message) {
         let to = message.to;
+        if matches!(message.body, Body::Snapshot(_)) && self.is_corrupt(self.raft.id()) {
+            return tracing::error!("member {to:x} needs a checkpoint; a corrupt one is not sent");
+        }
         if let Body::Snapshot(piece) = &mut message.body
             && let Err(error) = self.snapshots.read(now, engine, to, piece)
         {
@@ -382,7 +402,7 @@ impl Member {
     ) -> Result<(), StoreError> {
         let fork = self.raft.membership().epochs.last().map(|start| start.committed);
         let together = |a: &Entry, b: &Entry| {
-            a.position.term == b.position.term && Some(a.position.index) != fork
+            a.position.term == b.position.term && Some(a.position.index) != fork && !is_marker(a)
         };
         for entries in entries.chunk_by(together) {
             if Some(self.applied.1) == fork {
@@ -420,6 +440,9 @@ impl Member {
                 commands.iter().map(|(_, command, _)| engine.recalls(command).is_ok()).collect();
             let outcomes =
                 engine.apply(commands.iter().map(|(index, command, _)| (*index, command)));
+            if let Some(marker) = entries.last().filter(|entry| is_marker(entry)) {
+                engine.request_hash(marker.position);
+            }
             for (((_, _, waiting), outcome), told) in commands.into_iter().zip(outcomes).zip(told) {
                 let Some(waiting) = waiting else { continue };
                 let forgotten = || StoreError::Unknown("what it reads is forgotten".into());
@@ -463,18 +486,6 @@ impl Member {
             if !first.is_empty() {
                 self.propose(now, &first);
             }
-        }
-    }
-
-    /// What has to be applied after a promotion before anybody is served, or joins.
-    fn first_commands(&self, engine: &Engine) -> Vec<Command> {
-        let membership = self.raft.membership();
-        let is_alone = || membership.ids().eq([self.raft.id()]);
-        match membership.epochs.last() {
-            Some(start) if is_alone() && self.versions.newest >= KNOWS_ADVANCE => {
-                epoch::first_commands(&read_lock(&engine.keyspace()), start, self.shared)
-            }
-            _ => Vec::new(),
         }
     }
 
@@ -610,30 +621,6 @@ impl Member {
         });
     }
 
-    /// Makes this member a group of its own, as a person wants who knows that the others are
-    /// gone. What it has up to the revision that this answers was committed; what comes after it
-    /// here may be something else elsewhere.
-    pub(super) fn begin_epoch(
-        &mut self,
-        now: u64,
-        engine: &Engine,
-    ) -> Result<Revision, StoreError> {
-        if self.versions.newest < KNOWS_ADVANCE {
-            let why = format!(
-                "lost revisions are skipped from version {KNOWS_ADVANCE} on: start this member \
-                 without --group-version"
-            );
-            return Err(StoreError::Group(why.into()));
-        }
-        let revision = engine.revision();
-        let begun = self.raft.promote(now);
-        begun.map_err(|error| StoreError::Group(error.to_string().into()))?;
-        // They were meant for the old group.
-        self.questions.give_up(u64::MAX, &StoreError::NoLeader);
-        tracing::warn!(term = %self.raft.term(), "this member goes on without the others");
-        Ok(revision)
-    }
-
     /// Lets a learner vote that has caught up, if it was added for that.
     fn promote(&mut self, now: u64) {
         if !self.leads() {
@@ -658,7 +645,8 @@ impl Member {
         let best = voters.filter(|member| !member.is_late && is_other(&member.id));
         let members = &self.raft.membership().members;
         let priority = |id| members.get(&id).map(|member| member.priority);
-        let best = best.max_by_key(|member| (priority(member.id), member.match_index));
+        let is_sound = |id| !self.checker.check.alarms().contains_key(&id);
+        let best = best.max_by_key(|it| (is_sound(it.id), priority(it.id), it.match_index));
         let best = best.map(|member| member.id);
         best.is_some_and(|to| self.raft.transfer_leader(now, to))
     }

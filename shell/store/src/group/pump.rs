@@ -124,6 +124,7 @@ impl Writer {
                 self.mark_at = now + MARK_EVERY;
             }
         }
+        member.start_check(now, self.clock.wall(), &self.engine);
         let ended = read_lock(&self.engine.keyspace()).expired(now);
         let ended = member.to_revoke(ended);
         let revoke: Vec<Command> =

@@ -6,12 +6,14 @@ use std::sync::{Arc, RwLock};
 use knarr_consensus::{
     Beat, Body, Config, Entry, EpochStart, Fence, Message, Payload, Position, Raft, Restored,
 };
+use knarr_mvcc::Revision;
 
 use crate::checkpoint::{CheckpointJob, checkpoint_name};
 use crate::config::StoreConfig;
 use crate::disk::Disk;
 use crate::error::OpenError;
 use crate::group::record::Record;
+use crate::group::restore::marker::Marker;
 use crate::group::restore::{journal, state};
 use crate::group::waiting;
 use crate::items::Items;
@@ -19,6 +21,15 @@ use crate::log::Log;
 use crate::pace::{Pace, Tempo};
 use crate::record::{FileHeader, Magic};
 use crate::recovery::{io_error, survey};
+
+/// The end of what an old member and a newer epoch have in common.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Kept {
+    /// The last shared entry.
+    pub index: u64,
+    /// The revision after it. The old member's later changes are not in the newer epoch.
+    pub revision: Revision,
+}
 
 /// Makes of a member's old directory, which stays as it is, the beginning of a new one: the state
 /// up to where its group and a newer one, which has these `epochs`, were the same. The new member
@@ -32,7 +43,7 @@ pub fn keep_shared(
     new: &Arc<dyn Disk>,
     config: &StoreConfig,
     epochs: &[EpochStart],
-) -> Result<Option<u64>, OpenError> {
+) -> Result<Option<Kept>, OpenError> {
     // An earlier attempt may have ended in the middle.
     clear(&**new)?;
     let kept = copy_shared(old, new, config, epochs);
@@ -56,7 +67,11 @@ fn copy_shared(
     new: &Arc<dyn Disk>,
     config: &StoreConfig,
     epochs: &[EpochStart],
-) -> Result<Option<u64>, OpenError> {
+) -> Result<Option<Kept>, OpenError> {
+    // A corrupt state must not be carried into the newer epoch.
+    if Marker::Corrupt.is_set(&**old).map_err(io_error("the old data directory"))? {
+        return Ok(None);
+    }
     let restored = journal(old)?.1;
     let Some(fence) = fence(restored.clone(), epochs) else { return Ok(None) };
     let config = config.clone().fitted();
@@ -79,6 +94,7 @@ fn copy_shared(
     if fork == Position::default() {
         return Ok(None);
     }
+    let revision = keyspace.revision();
     let items = Items::new(Arc::new(RwLock::new(keyspace)), config.history_bytes);
     let pace = Pace::default();
     pace.set(Tempo::Hurried);
@@ -86,7 +102,7 @@ fn copy_shared(
     let index = job.run().map_err(io_error("a checkpoint"))?;
     debug_assert_eq!(index, fork.index, "a state is of its last command");
     begin(new, &config, Fence { fork, ..fence }).map_err(io_error("the log"))?;
-    Ok(Some(index))
+    Ok(Some(Kept { index, revision }))
 }
 
 fn has_command(entry: &Entry) -> bool {

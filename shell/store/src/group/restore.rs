@@ -1,26 +1,27 @@
 //! What a member starts with: the checkpoint that its log names last, and the entries after it.
 
-use std::sync::{Arc, RwLock};
+#[path = "restore/start.rs"]
+pub mod found;
+pub(super) mod marker;
+
+use std::sync::Arc;
 
 use bytes::Bytes;
-use knarr_consensus::{
-    Config, Entry, HardState, Member, Members, Membership, Position, Raft, Restored, Role,
-    Snapshot, Term,
-};
-use knarr_mvcc::{Keyspace, Revision};
+use knarr_consensus::{Entry, HardState, Membership, Payload, Restored, Snapshot, Versions};
+use knarr_mvcc::{Command, Keyspace, Revision};
 
 use crate::archive::{Access, Archive};
-use crate::checkpoint::{CheckpointJob, load};
+use crate::checkpoint::load;
 use crate::config::{Identity, StoreConfig};
 use crate::disk::Disk;
 use crate::error::OpenError;
 use crate::group::record::Record;
-use crate::group::waiting;
-use crate::items::Items;
+use crate::group::{epoch, waiting};
 use crate::log::{Log, segment_name};
-use crate::pace::{Pace, Tempo};
-use crate::record::{FILE_HEADER, FileHeader, Magic};
-use crate::recovery::{LogEnd, Records, Recovered, clean, io_error, open_archive, survey};
+use crate::record::{FileHeader, Magic};
+use crate::recovery::{
+    LogEnd, Records, Recovered, clean, io_error, open_archive, read_header, refuse_newer, survey,
+};
 
 /// What the records say, taken together.
 #[derive(Debug, Default)]
@@ -110,70 +111,73 @@ pub fn owner(disk: &dyn Disk) -> Result<Owner, OpenError> {
 }
 
 fn writer(disk: &dyn Disk, first: u64) -> Result<Owner, OpenError> {
-    let name = segment_name(first);
-    let mut header = [0; FILE_HEADER];
-    let read = disk.open(&name).and_then(|file| file.read_at(0, &mut header));
-    read.map_err(io_error(&name))?;
-    let identity = |magic| FileHeader::decode(&header, magic).ok().map(|header| header.identity);
-    let member = identity(Magic::GroupLog).map(Owner::Member);
-    Ok(member.or_else(|| identity(Magic::Witness).map(Owner::Witness)).unwrap_or(Owner::Store))
+    let FileHeader { magic, identity, .. } = read_header(disk, &segment_name(first))?;
+    Ok(match magic {
+        Magic::GroupLog => Owner::Member(identity),
+        Magic::Witness => Owner::Witness(identity),
+        Magic::Log | Magic::Checkpoint | Magic::History => Owner::Store,
+    })
 }
 
-/// Makes the state in a directory, of a store of its own or of a member of another group, that of
-/// the only member of a group. All that the log has counts, though some of it may never have been
-/// committed: a member alone cannot tell.
-///
-/// # Errors
-/// [`OpenError`]. It may be repeated then.
-pub fn found(disk: &Arc<dyn Disk>, config: &StoreConfig) -> Result<(), OpenError> {
-    let config = config.clone().fitted();
-    let mut epochs = Vec::new();
-    let (keyspace, log, term) = match owner(&**disk)? {
-        // A witness has nothing to begin with, which is said there.
-        Owner::Nobody | Owner::Store | Owner::Witness(_) => {
-            let Recovered { keyspace, log, .. } = crate::recovery::recover(disk.clone(), &config)?;
-            (keyspace, log, Term(1))
-        }
-        Owner::Member(_) => {
-            let (recovered, restored) = recover(disk.clone(), &config, &Membership::default())?;
-            let (mut keyspace, hard_state) = (recovered.keyspace, restored.hard_state);
-            for (index, command) in restored.entries.iter().filter_map(waiting::command) {
-                let _ = keyspace.apply(index, &command);
-            }
-            epochs.clone_from(&Raft::new(Config::new(0, 0), restored, 0).membership().epochs);
-            (keyspace, recovered.log, hard_state.term)
-        }
-    };
-    let items = Items::new(Arc::new(RwLock::new(keyspace)), config.history_bytes);
-    let (identity, pace) = (log.identity, Pace::default());
-    pace.set(Tempo::Hurried);
-    let job = CheckpointJob::new(disk.clone(), identity, 1, items, pace);
-    let index = job.run().map_err(io_error("a checkpoint"))?;
-    let own = (identity.member, Member { role: Role::Voter, priority: 0 });
-    let epoch = epochs.last().map_or(0, |start| start.term.epoch());
-    let membership = Membership { epochs, ..Membership::new(Members::from([own])) };
-    // Nothing is before the first entry, of any term.
-    let position = if index == 0 { Position::default() } else { Position { term, index } };
-    let snapshot = Snapshot { position, membership };
-    let hard_state = HardState { term, epoch, ..HardState::default() };
-    let records = [Record::Received(snapshot).encode(), Record::HardState(hard_state).encode()];
-    let header = FileHeader { magic: Magic::GroupLog, identity, index: log.next };
-    let log = Log::create(disk.clone(), header, config.segment_bytes as u64, &records);
-    log.map(drop).map_err(io_error("the log"))
+/// Splits off the segments from before the store had a group.
+fn take_obsolete(disk: &dyn Disk, segments: &mut Vec<u64>) -> Result<Vec<u64>, OpenError> {
+    let (newest, mut obsolete) = (owner(disk)?, Vec::new());
+    while let Some(first) = segments.first()
+        && writer(disk, *first)? != newest
+    {
+        obsolete.push(segments.remove(0));
+    }
+    Ok(obsolete)
 }
 
 /// Reads what a member's log says, without a change to the directory.
 pub(super) fn journal(disk: &Arc<dyn Disk>) -> Result<(Identity, Restored), OpenError> {
+    refuse_newer(&**disk)?;
     let mut segments = survey(&**disk).map_err(io_error("the data directory"))?.segments;
-    let newest = owner(&**disk)?;
-    while let Some(first) = segments.first()
-        && writer(&**disk, *first)? != newest
-    {
-        segments.remove(0);
+    take_obsolete(&**disk, &mut segments)?;
+    if segments.is_empty() {
+        return Err(OpenError::corrupt("the log", 0, "all segments are missing"));
     }
     let mut journal = Journal::default();
     let identity = journal.read(disk, segments)?.records.identity.unwrap_or_default();
     Ok((identity, journal.restored()?))
+}
+
+/// The command of an entry, if it has one.
+fn command(entry: &Entry) -> Result<Option<Command>, OpenError> {
+    match (&entry.payload, waiting::command(entry)) {
+        (_, Some((_, command))) => Ok(Some(command)),
+        (Payload::Command(bytes), None) if !bytes.is_empty() => Err(OpenError::Unusable(format!(
+            "log entry {} is of a newer version: start a newer knarr",
+            entry.position
+        ))),
+        _ => Ok(None),
+    }
+}
+
+/// Applies entries, whether or not they are committed.
+pub(super) fn replay(state: &mut Keyspace, entries: &[Entry]) -> Result<(), OpenError> {
+    for entry in entries {
+        if let Some(command) = command(entry)? {
+            // What was refused then is refused again.
+            let _ = state.apply(entry.position.index, &command);
+        }
+    }
+    Ok(())
+}
+
+/// Refuses a log that a member with these versions could not apply.
+fn refuse_version(
+    state: &Keyspace,
+    restored: &Restored,
+    versions: Versions,
+) -> Result<(), OpenError> {
+    let mut agreed = epoch::Agreement::of(state);
+    for entry in &restored.entries {
+        let is_committed = entry.position.index <= restored.hard_state.commit;
+        command(entry)?.iter().filter(|_| is_committed).for_each(|command| agreed.apply(command));
+    }
+    versions.fit(agreed.version).map_err(|error| OpenError::Unusable(error.to_string()))
 }
 
 /// Reads the state in a member's directory without a change to that. All that the log has counts:
@@ -186,10 +190,7 @@ pub(crate) fn read(
     let mut keyspace = state(&**disk, &restored, config)?;
     let archive = open_archive(disk, identity, config, keyspace.floor(), Access::Reader)?;
     keyspace.hold(archive.as_ref().map_or(Revision(u64::MAX), |archive| archive.end()));
-    for (index, command) in restored.entries.iter().filter_map(waiting::command) {
-        // What was refused then is refused again.
-        let _ = keyspace.apply(index, &command);
-    }
+    replay(&mut keyspace, &restored.entries)?;
     Ok((keyspace, archive))
 }
 
@@ -205,47 +206,52 @@ pub(super) fn state(
     }
 }
 
-/// Reads a member's directory back, or begins a new one. `first` are a new group's members.
+/// Reads a member's directory back, or begins a new one. `first` are a new group's members. Nothing
+/// is changed before all of it is known to be readable, by a member with these `versions`.
 pub(crate) fn recover(
     disk: Arc<dyn Disk>,
     config: &StoreConfig,
     first: &Membership,
+    versions: Versions,
 ) -> Result<(Recovered, Restored), OpenError> {
+    refuse_newer(&*disk)?;
     let mut files = survey(&*disk).map_err(io_error("the data directory"))?;
-    // What was there before the group, or before this member was made a group of its own.
-    let newest = owner(&*disk)?;
-    while let Some(first) = files.segments.first()
-        && writer(&*disk, *first)? != newest
-    {
-        disk.remove(&segment_name(*first)).map_err(io_error("the log"))?;
-        files.segments.remove(0);
-    }
-    let segment_bytes = config.segment_bytes as u64;
+    let obsolete = take_obsolete(&*disk, &mut files.segments)?;
     let mut journal = Journal::default();
-    let (log, log_bytes) = if !files.segments.is_empty() {
-        let end = journal.read(&disk, files.segments)?;
-        let log_bytes = end.records.log_bytes;
-        (end.open(disk.clone(), segment_bytes)?, log_bytes)
+    let end = if !files.segments.is_empty() {
+        Some(journal.read(&disk, files.segments)?)
     } else if files.checkpoints.is_empty() {
         let snapshot = Snapshot { membership: first.clone(), ..Snapshot::default() };
-        let record = Record::Checkpoint(snapshot.clone()).encode();
         journal.take(Record::Checkpoint(snapshot));
-        let header = FileHeader { magic: Magic::GroupLog, identity: config.identity, index: 1 };
-        let log = Log::create(disk.clone(), header, segment_bytes, &[record]);
-        (log.map_err(io_error(&segment_name(1)))?, 0)
+        None
     } else {
         return Err(OpenError::corrupt("the log", 0, "all segments are missing"));
     };
-    clean(&log, &files.leftovers);
     let restored = journal.restored()?;
     let keyspace = state(&*disk, &restored, config)?;
+    refuse_version(&keyspace, &restored, versions)?;
+    for first in obsolete {
+        disk.remove(&segment_name(first)).map_err(io_error("the log"))?;
+    }
+    let segment_bytes = config.segment_bytes as u64;
+    let log_bytes = end.as_ref().map_or(0, |end| end.records.log_bytes);
+    let log = match end {
+        Some(end) => end.open(disk.clone(), segment_bytes)?,
+        None => {
+            let record = Record::Checkpoint(restored.snapshot.clone()).encode();
+            let header = FileHeader { magic: Magic::GroupLog, identity: config.identity, index: 1 };
+            let log = Log::create(disk.clone(), header, segment_bytes, &[record]);
+            log.map_err(io_error(&segment_name(1)))?
+        }
+    };
+    clean(&log, &files.leftovers);
     let archive = open_archive(&disk, log.identity, config, keyspace.floor(), Access::Owner)?;
     Ok((Recovered { keyspace, archive, log, log_bytes }, restored))
 }
 
 #[cfg(test)]
 mod tests {
-    use knarr_consensus::Payload;
+    use knarr_consensus::{Position, Term};
 
     use super::*;
 

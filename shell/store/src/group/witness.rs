@@ -24,7 +24,7 @@ use crate::group::codec::{Input, Output};
 use crate::group::frame::Frame;
 use crate::log::{Log, segment_name};
 use crate::record::{FileHeader, Magic};
-use crate::recovery::{LogEnd, Records, clean, io_error, survey};
+use crate::recovery::{LogEnd, Records, clean, io_error, refuse_newer, survey};
 
 /// Room for some ten thousand changes.
 const SEGMENT: u64 = 1 << 20;
@@ -58,6 +58,7 @@ impl WitnessStore {
         election_timeout: u64,
         now: u64,
     ) -> Result<Self, OpenError> {
+        refuse_newer(&*disk)?;
         let files = survey(&*disk).map_err(io_error("the data directory"))?;
         let mut durable = WitnessState::default();
         let log = match files.segments.first() {

@@ -8,7 +8,8 @@ use std::mem;
 use bytes::Bytes;
 use knarr_store::group::consensus::Role::{Learner, Voter, Witness};
 use knarr_store::group::consensus::{Member, ReadMode, Role};
-use knarr_store::group::promoted_after;
+use knarr_store::group::found::KNOWS_HASHES;
+use knarr_store::group::{VERSION, promoted_after};
 use knarr_store::mvcc::*;
 use knarr_store::{Store, WatchError};
 
@@ -50,8 +51,9 @@ struct Run {
 /// Plays a seed to the end, and checks it; a hash of all that was answered and written.
 pub fn run(seed: u64) -> (u64, Seen) {
     let reads = [ReadMode::Index, ReadMode::Lease { drift_percent: DRIFT_PERCENT }];
-    let world = World::new(seed, GROUPS[seed as usize % 3], reads[seed as usize % 2]);
-    let (clients, current) = (Clients::new(Model::new(), Seen::default()), world.ids().collect());
+    let mut world = World::new(seed, GROUPS[seed as usize % 3], reads[seed as usize % 2]);
+    let first = if seed % 5 < 2 { begin_checks(&mut world) } else { Model::new() };
+    let (clients, current) = (Clients::new(first, Seen::default()), world.ids().collect());
     let mut run = Run {
         world,
         clients,
@@ -71,6 +73,14 @@ pub fn run(seed: u64) -> (u64, Seen) {
     let traces: Vec<u64> = world.nodes.values().map(|node| node.disk.trace()).collect();
     (traces, format!("{calls:?}")).hash(&mut hasher);
     (hasher.finish(), seen)
+}
+
+/// Has a new group agree on the version that compares states; the state after that.
+fn begin_checks(world: &mut World) -> Model {
+    let entries = vec![(VERSION, Some(KNOWS_HASHES.to_string().into()))];
+    let store = world.store(1);
+    world.wait(store.command(Command::Settings(Change { expect: 0, entries }))).unwrap();
+    store.read(|keyspace, _| Model::of(keyspace))
 }
 
 impl Run {
@@ -240,8 +250,8 @@ impl Run {
         id
     }
 
-    /// A member loses sight of the others and is promoted, while they run on. One history ends, and
-    /// another one begins with what that member has.
+    /// A member loses sight of the others and is promoted or forced, while they run on. One history
+    /// ends, and another one begins with what that member has.
     fn promote(&mut self) {
         let id = self.world.pick(&self.world.data());
         self.mend(id);
@@ -253,7 +263,8 @@ impl Run {
         if status.leader.is_some() || !status.members.contains_key(&id) || !is_newest {
             return;
         }
-        self.note("promotions", id);
+        let is_forced = status.members.len() > 1 && self.world.rng.one_in(3);
+        self.note(if is_forced { "forces" } else { "promotions" }, id);
         self.promotions += 1;
         let (all, shared) = (KeyRange::prefix(""), store.durable());
         let had = store.read(|keyspace, at| keyspace.iter(&all, at).unwrap().collect());
@@ -265,6 +276,9 @@ impl Run {
         next(&mut resumed).unwrap();
         self.former = self.world.data().into_iter().filter(|other| *other != id).collect();
         (self.current, self.change) = (vec![id], None);
+        if is_forced {
+            return self.force(id, newest);
+        }
         assert_eq!(self.world.wait(store.promote()).unwrap(), shared);
         // What waited there for a leader is carried out.
         self.world.settle(ELECTION);
@@ -272,6 +286,19 @@ impl Run {
         assert!(store.read(|keyspace, _| keyspace.compacted()) > newest, "revisions come again");
         let is_told = matches!(next(&mut resumed), Err(WatchError::Compacted(_)));
         assert!(is_told || newest == shared, "a watch goes on from what is lost");
+        self.begin_history(&store);
+    }
+
+    /// `newest` is the last revision that a client of the old epoch has seen.
+    fn force(&mut self, id: u64, newest: Revision) {
+        self.world.force(id);
+        self.world.settle(ELECTION);
+        let store = self.world.store(id);
+        assert!(store.read(|keyspace, _| keyspace.compacted()) > newest, "revisions come again");
+        self.begin_history(&store);
+    }
+
+    fn begin_history(&mut self, store: &Store) {
         let first = store.read(|keyspace, _| Model::of(keyspace));
         self.clients = Clients::new(first, mem::take(&mut self.clients.seen));
         self.clients.pass(self.world.now);
@@ -308,6 +335,10 @@ impl Run {
         self.world.settle(ELECTION);
         for other in self.world.data() {
             assert_eq!(self.world.state(other), self.world.state(id), "{other} and {id} differ");
+        }
+        if self.world.store(id).check_status().last_check.is_some_and(|(_, agreeing)| agreeing > 1)
+        {
+            self.clients.seen.count("runs that compare states");
         }
         let query = Query::of(KeyRange::prefix(""));
         let (answer, at) = self.world.store(id).read(|keyspace, at| (keyspace.query(&query), at));

@@ -2,10 +2,16 @@
 //! delays, all by seed; and the checker of `linearizable`, which decides whether what clients of
 //! all members were told can be true.
 //!
+//! `chaos` has the faults and the checker; `operator` has what operators do, on a `fleet` of
+//! machines that start as the binary does. A seed names one run of each.
+//!
 //! `cargo xtask sim --stores --seed N` replays one seed, `--seeds FROM..TO` runs many.
 
 mod chaos;
 mod clients;
+mod fleet;
+mod operator;
+mod recovery;
 mod scenarios;
 mod world;
 
@@ -16,7 +22,8 @@ use crate::linearizable::{check, naive, traffic};
 use chaos::{Seen, run};
 
 /// So many kinds of things are counted in [`Seen`].
-const KINDS: usize = 24;
+const KINDS: usize = 26;
+const OPERATOR_KINDS: usize = 11;
 
 fn from_env(name: &str) -> Option<u64> {
     Some(std::env::var(name).ok()?.parse().expect("a number"))
@@ -28,11 +35,11 @@ fn is_replay() -> bool {
 }
 
 /// Runs many seeds, and names those that fail.
-fn seeds(seeds: Range<u64>) -> Seen {
+fn seeds(seeds: Range<u64>, run: fn(u64) -> Seen) -> Seen {
     let (mut total, mut failed) = (Seen::default(), Vec::new());
     for seed in seeds {
         match catch_unwind(|| run(seed)) {
-            Ok((_, seen)) => {
+            Ok(seen) => {
                 seen.0.into_iter().for_each(|(what, n)| *total.0.entry(what).or_default() += n);
             }
             Err(_) => {
@@ -47,7 +54,8 @@ fn seeds(seeds: Range<u64>) -> Seen {
 }
 
 fn members_are_one_store(range: Range<u64>) {
-    let often = seeds(range).0.into_values().filter(|count| *count > 20).count();
+    let often =
+        seeds(range, |seed| run(seed).1).0.into_values().filter(|count| *count > 20).count();
     assert_eq!(often, KINDS, "the runs are too tame");
 }
 
@@ -59,6 +67,12 @@ fn seeds_from_0() {
 #[test]
 fn seeds_from_250() {
     members_are_one_store(250..500);
+}
+
+#[test]
+fn operators_cannot_split_a_group() {
+    let often = seeds(0..30, operator::run).0.into_values().filter(|count| *count > 2).count();
+    assert_eq!(often, OPERATOR_KINDS, "the runs are too tame");
 }
 
 #[test]
@@ -74,5 +88,7 @@ fn the_same_seed_gives_the_same_history() {
 #[ignore = "replays what it is told"]
 fn replay() {
     let from = from_env("KNARR_SIM_FROM").expect("`cargo xtask sim` says which seeds");
-    seeds(from..from_env("KNARR_SIM_TO").unwrap_or(from + 1));
+    let range = from..from_env("KNARR_SIM_TO").unwrap_or(from + 1);
+    seeds(range.clone(), operator::run);
+    seeds(range, |seed| run(seed).1);
 }

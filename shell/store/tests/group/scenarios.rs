@@ -9,14 +9,14 @@ use knarr_etcdpb::etcdserverpb::MemberRemoveRequest;
 use knarr_etcdpb::etcdserverpb::cluster_server::Cluster as _;
 use knarr_store::group::consensus::ReadMode;
 use knarr_store::group::consensus::Role::{self, Learner, Voter};
-use knarr_store::group::{BUMP, agreed, found, promoted_after};
+use knarr_store::group::{BUMP, agreed, promoted_after};
 use knarr_store::mvcc::*;
 use knarr_store::sim::SimDisk;
 use knarr_store::{StoreError, WatchError};
 
 use super::clients::next;
 use super::traffic;
-use super::world::{ELECTION, JOINER, World, config, poll};
+use super::world::{ELECTION, JOINER, World, poll};
 
 /// The follower, in groups that have one.
 const FAR: u64 = 4;
@@ -136,9 +136,7 @@ fn a_member_that_is_kept_at_version_1_is_not_promoted() {
 fn a_promoted_member_can_be_forced_to_be_a_new_cluster() {
     let mut world = apart(0);
     world.wait(world.store(FAR).promote()).unwrap();
-    world.crash(FAR);
-    found(&(Arc::new(world.node(FAR).disk.clone()) as _), &config(FAR)).unwrap();
-    world.start(FAR);
+    world.force(FAR);
     world.write(FAR).unwrap();
     assert!(!world.status(FAR).is_superseded);
 }

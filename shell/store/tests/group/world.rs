@@ -7,7 +7,8 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
-use knarr_store::group::consensus::{Member, Members, ReadMode, Role, Versions};
+use knarr_store::group::consensus::{Member, Members, ReadMode, Role, StartOptions, Versions};
+use knarr_store::group::found::prepare_start;
 use knarr_store::group::{GroupConfig, GroupStatus, Network, WitnessStore, keep_shared};
 use knarr_store::mvcc::*;
 use knarr_store::sim::{Pump, Rng, SimClock, SimDisk};
@@ -19,6 +20,8 @@ use super::check::FOREVER;
 use super::traffic;
 
 pub const ELECTION: u64 = 100;
+/// How often states are compared, in milliseconds.
+pub const CHECK: u64 = 3 * ELECTION;
 const HEARTBEAT: u64 = 20;
 /// A learner that votes once it has caught up.
 pub const JOINER: Member = Member { role: Role::Learner, priority: 1 };
@@ -27,12 +30,12 @@ pub const JOINER: Member = Member { role: Role::Learner, priority: 1 };
 pub type Pending<T> = Pin<Box<dyn Future<Output = Result<T, StoreError>>>>;
 
 /// What is on its way, with whom it is from and for.
-type Wire = Arc<Mutex<Vec<(u64, u64, Bytes)>>>;
+pub type Wire = Arc<Mutex<Vec<(u64, u64, Bytes)>>>;
 
 #[derive(Debug)]
-struct Line {
-    from: u64,
-    wire: Wire,
+pub struct Line {
+    pub from: u64,
+    pub wire: Wire,
 }
 
 impl Network for Line {
@@ -42,7 +45,7 @@ impl Network for Line {
     }
 }
 
-enum Process {
+pub enum Process {
     Store(Store, Pump),
     /// With what has come for it.
     Witness(WitnessStore, Vec<(u64, Bytes)>),
@@ -97,6 +100,7 @@ pub fn config(member: u64) -> StoreConfig {
         command_bytes: 4000,
         watch_batch_bytes: 600,
         archive: ArchiveConfig::OFF,
+        corrupt_check_interval: CHECK,
         ..StoreConfig::default()
     }
 }
@@ -138,7 +142,21 @@ impl World {
     pub fn inherit(&mut self, old: u64, new: u64, newer: &GroupStatus) -> Option<u64> {
         self.crash(old);
         let disk = |id| Arc::new(self.nodes[&id].disk.clone()) as Arc<dyn Disk>;
-        keep_shared(&disk(old), &disk(new), &config(new), &newer.epochs).unwrap()
+        keep_shared(&disk(old), &disk(new), &config(new), &newer.epochs)
+            .unwrap()
+            .map(|kept| kept.index)
+    }
+
+    /// Restarts a member with `--force-new-cluster`, after a start without it.
+    pub fn force(&mut self, id: u64) {
+        self.crash(id);
+        let disk = Arc::new(self.nodes[&id].disk.clone()) as Arc<dyn Disk>;
+        self.nodes[&id].disk.set_capacity(FOREVER);
+        for force in [false, true] {
+            let options = StartOptions { force, ..StartOptions::default() };
+            prepare_start(&disk, &config(id), options).unwrap();
+        }
+        self.start(id);
     }
 
     pub fn node(&mut self, id: u64) -> &mut Node {
@@ -248,6 +266,7 @@ impl World {
             assert!(!self.nodes[&id].disk.healthy(), "member {id} has stopped: {why}");
             return self.crash(id);
         }
+        assert_eq!(store.check_status().alarms, BTreeMap::new(), "a false alarm at {id}");
         if status.leader == Some(id) {
             assert_eq!(*self.leaders.entry(status.term).or_insert(id), id, "two lead one term");
             if self.leader() == id && self.members != status.members {
@@ -297,7 +316,7 @@ impl World {
         }
     }
 
-    fn open(&mut self, id: u64) -> Result<Process, OpenError> {
+    pub fn open(&mut self, id: u64) -> Result<Process, OpenError> {
         let Node { disk, clock, is_witness, first, .. } = &self.nodes[&id];
         if *is_witness {
             let (disk, identity) = (Arc::new(disk.clone()), config(id).identity);

@@ -82,7 +82,9 @@ impl Member {
                 Some(Told::Standing(Standing { leader, commit, members, losses: losses? }))
             }
             Question::MoveLeader(to) if to == self.raft.id() => Some(Told::Done),
-            Question::MoveLeader(to) if !self.raft.membership().may_lead(to) => {
+            Question::MoveLeader(to)
+                if !self.raft.membership().may_lead(to) || self.is_corrupt(to) =>
+            {
                 Some(Told::Refused("bad leader transferee".into()))
             }
             Question::MoveLeader(to) => {

@@ -1,0 +1,131 @@
+//! `--force-new-cluster`: the checks and the confirmation before a member leaves its group behind.
+//! The store decides whether the flag counts, and begins the new epoch.
+
+use std::sync::Arc;
+
+use knarr_etcd::Named;
+use knarr_store::group::consensus::Start;
+use knarr_store::group::found::{ForcePreview, preview_force};
+use knarr_store::group::{BUMP, KNOWS_ADVANCE};
+use knarr_store::{Disk, StoreConfig};
+use tracing::warn;
+
+use super::{EtcdGroupFlags, reachable, unusable};
+use crate::confirm::{ConfirmFlags, Unattended};
+use crate::flags::truth;
+use crate::process::Fatal;
+
+/// The value of `--force-new-cluster`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Force {
+    No,
+    /// Asks on a terminal.
+    Ask,
+    Yes,
+    DryRun,
+}
+
+impl Force {
+    pub(super) fn parse(text: &str) -> Result<Self, String> {
+        match (text, truth(text)) {
+            ("yes", _) => Ok(Self::Yes),
+            ("dry-run", _) => Ok(Self::DryRun),
+            (_, Ok(true)) => Ok(Self::Ask),
+            (_, Ok(false)) => Ok(Self::No),
+            (_, Err(_)) => Err("must be true, false, yes or dry-run".to_owned()),
+        }
+    }
+}
+
+impl EtcdGroupFlags {
+    /// Refuses to force while other voters run, shows the effect, and asks. Ends the process after
+    /// a dry run.
+    pub(super) async fn confirm_force(
+        &self,
+        start: Start,
+        disk: &Arc<dyn Disk>,
+        config: &StoreConfig,
+    ) -> Result<(), Fatal> {
+        let harmless = match start {
+            _ if self.force_new_cluster == Force::No => return Ok(()),
+            Start::Force => match preview_force(disk, config).map_err(unusable)? {
+                Some(preview) => return self.confirm_new_epoch(&preview).await,
+                None => "has no effect: this member is the only one of its group already",
+            },
+            Start::Found => {
+                let named = self.named()?.into_values();
+                refuse_running(named.filter(|member| !self.are_own(&member.peer_urls))).await?;
+                "makes this store the first member of a new group; no data is lost"
+            }
+            Start::Resume => {
+                "is ignored, as the previous start had it too: remove the flag. To force a new \
+                 cluster again, start once without it first"
+            }
+            _ => "is ignored: this member joins the newer epoch that has superseded it",
+        };
+        match self.force_new_cluster {
+            Force::DryRun => self.confirm(&format!("--force-new-cluster {harmless}.")),
+            _ => {
+                warn!("--force-new-cluster {harmless}");
+                Ok(())
+            }
+        }
+    }
+
+    async fn confirm_new_epoch(&self, preview: &ForcePreview) -> Result<(), Fatal> {
+        if self.versions().newest < KNOWS_ADVANCE {
+            return Err(Fatal(format!(
+                "--force-new-cluster needs version {KNOWS_ADVANCE} of the group to skip the lost \
+                 revisions: start without --group-version"
+            )));
+        }
+        let (named, mut rivals) = (self.named()?, Vec::new());
+        for id in &preview.rivals {
+            let known = Named::recorded(&preview.state, *id).or_else(|| named.get(id).cloned());
+            let Named { name, peer_urls } = known.unwrap_or_default();
+            let name = if name.is_empty() { format!("{id:x}") } else { name };
+            rivals.push(Named { name, peer_urls });
+        }
+        let names: Vec<&str> = rivals.iter().map(|rival| &*rival.name).collect();
+        let effect = effect(preview.state.revision().0, &names);
+        refuse_running(rivals.into_iter()).await?;
+        self.confirm(&effect)
+    }
+
+    fn confirm(&self, effect: &str) -> Result<(), Fatal> {
+        let force = self.force_new_cluster;
+        let flags = ConfirmFlags { yes: force == Force::Yes, dry_run: force == Force::DryRun };
+        if !flags.confirm(effect, Unattended::Proceed)? {
+            // Nothing has been started yet that would have to be shut down.
+            std::process::exit(0);
+        }
+        Ok(())
+    }
+}
+
+async fn refuse_running(rivals: impl Iterator<Item = Named>) -> Result<(), Fatal> {
+    match &reachable(rivals).await[..] {
+        [] => Ok(()),
+        running => Err(Fatal(format!(
+            "--force-new-cluster: {} still takes connections, and would be a second cluster or \
+             lose its newer writes: start without the flag, or stop all other voters first",
+            running.join(", ")
+        ))),
+    }
+}
+
+fn effect(revision: u64, rivals: &[&str]) -> String {
+    let rivals = if rivals.is_empty() { "none".to_owned() } else { rivals.join(", ") };
+    format!(
+        "--force-new-cluster makes this member the only one of its group, in a new epoch.\n\
+         Voters left behind: {rivals}.\n\
+         Its state is at revision {revision}. Later writes that only others have are lost, and \
+         revisions continue from {}.\n\
+         When other members return, they set their data aside and join this one.\n{UNDO}",
+        revision + BUMP
+    )
+}
+
+/// How a new epoch is taken back, whichever command began it.
+pub(crate) const UNDO: &str = "To undo it, stop this member before any other one returns, move \
+    its DATA_DIR/store away, start the others, and add this one as a new member.";

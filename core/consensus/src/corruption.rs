@@ -1,0 +1,181 @@
+//! The corruption check: members hash their state at the same log position and compare the results.
+//!
+//! Every member draws its own conclusions from the reports that it has received, so a corrupt
+//! leader cannot accuse healthy followers. Only voters with data count towards a majority: a
+//! learner is a copy of one of them, and would repeat its damage.
+
+use alloc::collections::BTreeMap;
+
+use crate::membership::{Members, data_voters};
+use crate::term::{MemberId, Position};
+
+/// How many checks are remembered, for members whose reports arrive late.
+const ROUNDS: usize = 4;
+
+/// A member's state hash after one log entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HashReport {
+    /// The entry that started the check.
+    pub position: Position,
+    /// The member's revision at that entry.
+    pub revision: u64,
+    /// The hash of its state.
+    pub hash: [u8; 32],
+}
+
+/// What a check has found out about a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Alarm {
+    /// Its state differs from another member's, and no majority says which is right. It serves.
+    Mismatch,
+    /// A majority agrees on another state. It serves no clients until it agrees with a majority.
+    Corrupt,
+}
+
+/// What a member knows from the checks so far.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CheckStatus {
+    /// The members whose state differs from others'.
+    pub alarms: BTreeMap<MemberId, Alarm>,
+    /// Its revision at its last check, and how many members had the same state, itself included.
+    pub last_check: Option<(u64, usize)>,
+}
+
+/// The reports that one member has received, and the alarms that follow from them.
+#[derive(Clone, Debug)]
+pub struct CorruptionCheck {
+    own: MemberId,
+    rounds: BTreeMap<Position, BTreeMap<MemberId, HashReport>>,
+    alarms: BTreeMap<MemberId, Alarm>,
+}
+
+impl CorruptionCheck {
+    /// Starts without reports. `alarm` is what this member knew of itself before its restart.
+    pub fn new(own: MemberId, alarm: Option<Alarm>) -> Self {
+        let alarms = alarm.map(|alarm| (own, alarm)).into_iter().collect();
+        Self { own, rounds: BTreeMap::new(), alarms }
+    }
+
+    /// Records a report; [`CorruptionCheck::evaluate`] draws the conclusions.
+    pub fn record(&mut self, from: MemberId, report: HashReport) {
+        self.rounds.entry(report.position).or_default().insert(from, report);
+        if self.rounds.len() > ROUNDS {
+            self.rounds.pop_first();
+        }
+    }
+
+    /// Updates the alarms for the current members.
+    pub fn evaluate(&mut self, members: &Members) {
+        self.alarms.retain(|id, _| *id == self.own || members.contains_key(id));
+        for round in self.rounds.values() {
+            evaluate_round(round, members, &mut self.alarms);
+        }
+        // The only voter is its own majority, as after a promotion.
+        let mut voters = data_voters(members);
+        if let (Some(only), None) = (voters.next(), voters.next()) {
+            self.alarms.remove(&only);
+        }
+    }
+
+    /// The members that have an alarm.
+    pub fn alarms(&self) -> &BTreeMap<MemberId, Alarm> {
+        &self.alarms
+    }
+
+    /// The alarms, and the result of the last check.
+    pub fn status(&self) -> CheckStatus {
+        let last_check = self.latest().map(|(report, agreeing)| (report.revision, agreeing));
+        CheckStatus { alarms: self.alarms.clone(), last_check }
+    }
+
+    /// This member's newest report, and how many members have the same hash, itself included.
+    pub fn latest(&self) -> Option<(HashReport, usize)> {
+        self.rounds.values().rev().find_map(|round| {
+            let own = *round.get(&self.own)?;
+            Some((own, round.values().filter(|report| report.hash == own.hash).count()))
+        })
+    }
+}
+
+fn evaluate_round(
+    round: &BTreeMap<MemberId, HashReport>,
+    members: &Members,
+    alarms: &mut BTreeMap<MemberId, Alarm>,
+) {
+    let reports = || round.iter().filter(|(id, _)| members.contains_key(id));
+    let votes = || data_voters(members).filter_map(|id| Some(round.get(&id)?.hash));
+    let needed = data_voters(members).count() / 2 + 1;
+    let majority = votes().find(|hash| votes().filter(|other| other == hash).count() >= needed);
+    for (id, report) in reports() {
+        let is_trusted = |id: &MemberId| alarms.get(id) != Some(&Alarm::Corrupt);
+        let is_contradicted =
+            || reports().any(|(other, theirs)| is_trusted(other) && theirs.hash != report.hash);
+        match majority {
+            Some(hash) if hash == report.hash => alarms.remove(id),
+            Some(_) => alarms.insert(*id, Alarm::Corrupt),
+            None if is_trusted(id) && is_contradicted() => alarms.insert(*id, Alarm::Mismatch),
+            None => None,
+        };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::string::String;
+
+    use super::*;
+    use crate::membership::{Member, Role};
+    use crate::term::Term;
+
+    /// `roles` has a letter for each member, and each round a letter for each member's hash, or `-`
+    /// for no report. `expected` has `C` for corrupt, `M` for a mismatch, and `.` for no alarm.
+    #[track_caller]
+    fn check(roles: &str, rounds: &[&str], expected: &str) {
+        let member = |letter| match letter {
+            'v' => Member { role: Role::Voter, priority: 0 },
+            'w' => Member { role: Role::Witness, priority: 0 },
+            _ => Member { role: Role::Learner, priority: 0 },
+        };
+        let members: Members = (1..).zip(roles.chars().map(member)).collect();
+        let mut check = CorruptionCheck::new(1, None);
+        for (index, round) in (1..).zip(rounds) {
+            for (id, hash) in (1..).zip(round.bytes()).filter(|(_, hash)| *hash != b'-') {
+                let position = Position { term: Term(1), index };
+                check.record(id, HashReport { position, revision: 1, hash: [hash; 32] });
+                check.evaluate(&members);
+            }
+        }
+        let letter = |id| match check.alarms().get(id) {
+            None => '.',
+            Some(Alarm::Mismatch) => 'M',
+            Some(Alarm::Corrupt) => 'C',
+        };
+        assert_eq!(members.keys().map(letter).collect::<String>(), expected);
+    }
+
+    #[test]
+    fn only_a_majority_declares_a_member_corrupt() {
+        check("vvv", &["aaa"], "...");
+        check("vvv", &["baa"], "C..");
+        check("vvv", &["ab-"], "MM.");
+        check("vvv", &["abc"], "MMM");
+        check("vvvvv", &["aab--"], "MMM..");
+        check("vvvvv", &["abaca"], ".C.C.");
+    }
+
+    #[test]
+    fn witnesses_and_learners_do_not_decide() {
+        check("vvw", &["ab-"], "MM.");
+        check("vvwl", &["ab-a"], "MM.M");
+        check("vvwl", &["aa-b"], "...C");
+        check("vll", &["abb"], ".CC");
+    }
+
+    #[test]
+    fn an_alarm_lasts_until_a_majority_agrees() {
+        check("vvv", &["aab", "c-d", "e-f", "g--", "h--", "i--"], "..C");
+        check("vvv", &["aab", "cc-"], "..C");
+        check("vvv", &["aab", "c-c"], "...");
+        check("vvw", &["ab-", "cc-"], "...");
+    }
+}

@@ -1,0 +1,105 @@
+//! What a start does with a data directory: the decision that the flags and the disk lead to.
+
+/// What a data directory holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DataDir {
+    /// No store.
+    Empty,
+    /// A store without a group, such as a restored backup.
+    Standalone,
+    /// The data of a member.
+    Member {
+        /// Whether its previous start had `--force-new-cluster`.
+        was_forced: bool,
+    },
+}
+
+/// What the operator asks for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StartOptions {
+    /// `--force-new-cluster`.
+    pub force: bool,
+    /// A newer epoch has stopped this member, and its old data is set aside.
+    pub is_superseded: bool,
+    /// It asks to be admitted: `--join`, `--follower`.
+    pub joins: bool,
+    /// `--initial-cluster-state=existing`.
+    pub was_added: bool,
+    /// Whether `--site` is given.
+    pub has_site: bool,
+    /// How many members `--initial-cluster` names.
+    pub named: usize,
+}
+
+/// How a store starts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Start {
+    /// Without a group.
+    Standalone,
+    /// As the member that it was.
+    Resume,
+    /// A store without a group, which may be empty, becomes the first member of a new one.
+    Found,
+    /// A member leaves its group behind, in a new epoch.
+    Force,
+    /// A superseded member joins the newer epoch under a new id.
+    Rejoin,
+    /// A new member asks to be admitted.
+    Join,
+    /// A member that was added asks the others for its id.
+    Introduce,
+    /// The named members begin a group together.
+    Bootstrap,
+    /// Not at all: the data of a store without a group must not be mixed with other members'.
+    Refuse,
+}
+
+impl StartOptions {
+    /// Decides how to start.
+    ///
+    /// `--force-new-cluster` counts once. Left on, it would throw out the members that have joined
+    /// since, with the writes that only they have; and it would make an empty cluster of a
+    /// superseded member.
+    pub fn decide(self, data: DataDir) -> Start {
+        let Self { force, is_superseded, joins, was_added, has_site, named } = self;
+        let force = force && !is_superseded;
+        match data {
+            DataDir::Member { was_forced: false } if force => Start::Force,
+            DataDir::Member { .. } => Start::Resume,
+            _ if force => Start::Found,
+            _ if named < 2 && !(joins || is_superseded || has_site) => Start::Standalone,
+            DataDir::Standalone if named == 0 && has_site && !joins => Start::Found,
+            DataDir::Standalone => Start::Refuse,
+            DataDir::Empty if is_superseded => Start::Rejoin,
+            DataDir::Empty if joins => Start::Join,
+            DataDir::Empty if was_added => Start::Introduce,
+            DataDir::Empty => Start::Bootstrap,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn force_counts_once_and_never_for_a_superseded_member() {
+        let force = StartOptions { force: true, named: 3, ..StartOptions::default() };
+        assert_eq!(force.decide(DataDir::Member { was_forced: false }), Start::Force);
+        assert_eq!(force.decide(DataDir::Member { was_forced: true }), Start::Resume);
+        assert_eq!(force.decide(DataDir::Standalone), Start::Found);
+        let superseded = StartOptions { is_superseded: true, ..force };
+        assert_eq!(superseded.decide(DataDir::Empty), Start::Rejoin);
+    }
+
+    #[test]
+    fn a_restored_store_never_takes_an_old_members_place() {
+        let options = StartOptions::default();
+        assert_eq!(options.decide(DataDir::Standalone), Start::Standalone);
+        let first = StartOptions { has_site: true, ..options };
+        assert_eq!(first.decide(DataDir::Standalone), Start::Found);
+        for member in [StartOptions { named: 3, ..first }, StartOptions { joins: true, ..first }] {
+            assert_eq!(member.decide(DataDir::Standalone), Start::Refuse);
+        }
+    }
+}

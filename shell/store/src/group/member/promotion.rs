@@ -1,0 +1,73 @@
+//! A member's part in a new epoch: beginning it, skipping the lost revisions, and fencing the
+//! members that it has left behind.
+
+use knarr_mvcc::{Command, Revision};
+
+use super::Member;
+use crate::engine::Engine;
+use crate::error::StoreError;
+use crate::group::epoch::{self, KNOWS_ADVANCE};
+use crate::store::read_lock;
+
+/// How often former members are told of the newer epoch, in milliseconds.
+const FENCE_INTERVAL: u64 = 500;
+
+impl Member {
+    /// Makes this member a group of its own, as a person wants who knows that the others are
+    /// gone. What it has up to the revision that this answers was committed; what comes after it
+    /// here may be something else elsewhere.
+    pub(crate) fn begin_epoch(
+        &mut self,
+        now: u64,
+        engine: &Engine,
+    ) -> Result<Revision, StoreError> {
+        if self.versions.newest < KNOWS_ADVANCE {
+            let why = format!(
+                "lost revisions are skipped from version {KNOWS_ADVANCE} on: start this member \
+                 without --group-version"
+            );
+            return Err(StoreError::Group(why.into()));
+        }
+        let revision = engine.revision();
+        let begun = self.raft.promote(now);
+        begun.map_err(|error| StoreError::Group(error.to_string().into()))?;
+        // They were meant for the old group.
+        self.questions.give_up(u64::MAX, &StoreError::NoLeader);
+        tracing::warn!(term = %self.raft.term(), "this member goes on without the others");
+        Ok(revision)
+    }
+
+    /// What has to be applied after a promotion before anybody is served, or joins.
+    pub(super) fn first_commands(&self, engine: &Engine) -> Vec<Command> {
+        let membership = self.raft.membership();
+        let is_alone = || membership.is_only(self.raft.id());
+        match membership.epochs.last() {
+            Some(start) if is_alone() && self.versions.newest >= KNOWS_ADVANCE => {
+                epoch::first_commands(&read_lock(&engine.keyspace()), start, self.shared)
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    /// Proposes the first commands if they are still due and nothing is under way. That happens in
+    /// the middle of a term when a group that an older build has promoted shrinks to one member.
+    pub(super) fn finish_promotion(&mut self, now: u64, engine: &Engine) {
+        if self.leads() && self.applied.1 == self.raft.last().index {
+            let first = self.first_commands(engine);
+            if !first.is_empty() {
+                self.propose(now, &first);
+            }
+        }
+    }
+
+    /// As the leader of a new epoch, stops the former members that can be reached.
+    pub(super) fn fence_former(&mut self, now: u64, engine: &Engine) {
+        if now < self.fence_at || self.raft.epoch() == 0 || !self.leads() {
+            return;
+        }
+        self.fence_at = now + FENCE_INTERVAL;
+        let members = &self.raft.membership().members;
+        let former = epoch::former_members(&read_lock(&engine.keyspace()), members);
+        former.into_iter().for_each(|id| self.raft.fence(id));
+    }
+}

@@ -1,0 +1,38 @@
+//! Empty files in a member's directory that record one fact each across restarts. Earlier releases
+//! ignore them.
+
+use std::io;
+
+use crate::disk::Disk;
+
+/// A fact about a member.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Marker {
+    /// Its previous start had `--force-new-cluster`.
+    Forced,
+    /// A majority disagrees with its state.
+    Corrupt,
+}
+
+impl Marker {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Forced => "forced",
+            Self::Corrupt => "corrupt",
+        }
+    }
+
+    pub(crate) fn is_set(self, disk: &dyn Disk) -> io::Result<bool> {
+        Ok(disk.list()?.iter().any(|name| name == self.name()))
+    }
+
+    /// Records the fact, or its end, durably.
+    pub(crate) fn set(self, disk: &dyn Disk, is_so: bool) -> io::Result<()> {
+        match (self.is_set(disk)?, is_so) {
+            (false, true) => disk.create(self.name())?.sync_data()?,
+            (true, false) => disk.remove(self.name())?,
+            _ => return Ok(()),
+        }
+        disk.sync_dir()
+    }
+}

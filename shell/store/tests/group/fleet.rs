@@ -1,0 +1,368 @@
+//! Machines with addresses, which start, join and rejoin by the code that the binary uses. Only the
+//! sockets are modelled: a frame arrives if the sender dials an address at which the receiver runs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::Future;
+use std::mem;
+use std::pin::pin;
+use std::sync::{Arc, Mutex};
+use std::task::Poll;
+
+use knarr_etcd::{EtcdConfig, EtcdServer, Joiner, Named};
+use knarr_store::group::consensus::{
+    AddressBook, Member, Members, ReadMode, Role, Start, StartOptions, Versions,
+};
+use knarr_store::group::found::{plan_start, prepare_start, preview_force};
+use knarr_store::group::{GroupConfig, GroupStatus, keep_shared};
+use knarr_store::sim::{Pump, Rng, SimClock, SimDisk};
+use knarr_store::{Disk, Identity, OpenError, Store, StoreConfig};
+
+use super::world::{ELECTION, JOINER, Line, Pending, Wire, config, poll};
+
+#[derive(Default)]
+pub struct Machine {
+    pub disk: SimDisk,
+    pub url: String,
+    /// `--force-new-cluster`.
+    pub force: bool,
+    /// `--follower`.
+    pub is_follower: bool,
+    /// It cannot reach the others, nor they it.
+    pub is_isolated: bool,
+    /// The data that was set aside, and where the newer epoch may be.
+    pub superseded: Option<(SimDisk, Vec<String>)>,
+    pub process: Option<Process>,
+}
+
+pub struct Process {
+    pub store: Store,
+    pub server: Arc<EtcdServer>,
+    pump: Pump,
+    wire: Wire,
+    book: AddressBook<String>,
+    /// The URLs of the others that it was given at its start.
+    told: BTreeMap<u64, Vec<String>>,
+    /// The machine that its connection to each member leads to.
+    routes: BTreeMap<u64, usize>,
+    publishing: Option<Pending<()>>,
+    /// The URL of a caller that it does not know, and that says that it is superseded.
+    superseded_by: Option<String>,
+}
+
+pub struct Fleet {
+    pub rng: Rng,
+    pub machines: Vec<Machine>,
+    /// Whether members are given the present addresses of all, as by `--initial-cluster`.
+    pub names_addresses: bool,
+    clock: Arc<SimClock>,
+}
+
+/// Who a starting member is, whom it begins a group with, and the URLs of the others.
+type Admission = (Identity, Members, BTreeMap<u64, Vec<String>>);
+
+impl Process {
+    pub fn status(&self) -> GroupStatus {
+        self.store.group().unwrap().borrow().clone()
+    }
+
+    fn recorded(&self) -> BTreeMap<u64, Vec<String>> {
+        let known = self.server.members_and_former().into_iter();
+        let known = known.filter(|member| !member.peer_ur_ls.is_empty());
+        let recorded: BTreeMap<_, _> = known.map(|it| (it.id, it.peer_ur_ls)).collect();
+        // A new member has only what it was told until it has caught up.
+        self.told.clone().into_iter().chain(recorded).collect()
+    }
+
+    fn publish(&mut self) {
+        let server = self.server.clone();
+        self.publishing = Some(Box::pin(async move { server.publish().await }));
+    }
+}
+
+fn shared(disk: &SimDisk) -> Arc<dyn Disk> {
+    Arc::new(disk.clone())
+}
+
+impl Fleet {
+    /// The first `voters` machines begin a group together; the others are empty, and off.
+    pub fn new(seed: u64, machines: usize, voters: usize) -> Self {
+        let machine = |at| Machine { url: format!("m{at}"), ..Machine::default() };
+        let machines = (0..machines).map(machine).collect();
+        let (rng, clock) = (Rng::new(seed), Arc::default());
+        let mut fleet = Self { rng, machines, names_addresses: false, clock };
+        let ids: Vec<u64> = (0..voters).map(|_| fleet.rng.draw()).collect();
+        let first: Members =
+            ids.iter().map(|id| (*id, Member { role: Role::Voter, priority: 0 })).collect();
+        let told = || ids.iter().zip(0..).map(|(id, at)| (*id, vec![format!("m{at}")])).collect();
+        for (at, member) in ids.iter().enumerate() {
+            fleet.open(at, (Identity { cluster: 7, member: *member }, first.clone(), told()));
+        }
+        while fleet.running().any(|(_, process)| process.publishing.is_some()) {
+            fleet.settle(ELECTION);
+        }
+        let server = fleet.process(0).server.clone();
+        fleet.wait(server.agree(Versions::OWN.newest)).unwrap();
+        fleet.settle(ELECTION);
+        fleet
+    }
+
+    pub fn process(&self, at: usize) -> &Process {
+        self.machines[at].process.as_ref().unwrap()
+    }
+
+    pub fn running(&self) -> impl Iterator<Item = (usize, &Process)> {
+        self.machines.iter().enumerate().filter_map(|(at, it)| Some((at, it.process.as_ref()?)))
+    }
+
+    /// The machine that takes a connection from another one at a URL.
+    pub fn dial(&self, from: usize, url: &str) -> Option<usize> {
+        let is_cut = |at: usize| self.machines[at].is_isolated;
+        let mut running = self.running().map(|(at, _)| at);
+        running.find(|at| {
+            *at != from && self.machines[*at].url == url && !is_cut(*at) && !is_cut(from)
+        })
+    }
+
+    pub fn crash(&mut self, at: usize) {
+        self.machines[at].process = None;
+        self.machines[at].disk.crash(self.rng.draw());
+    }
+
+    /// Stops a machine and empties its data directory.
+    pub fn wipe(&mut self, at: usize) {
+        let machine = &mut self.machines[at];
+        (machine.process, machine.superseded, machine.disk) = (None, None, SimDisk::default());
+    }
+
+    /// Starts a machine that is off; how, or `None` if the start is refused or fails. An empty one
+    /// asks the machine `join` to be admitted.
+    pub fn start(&mut self, at: usize, join: Option<usize>) -> Option<Start> {
+        let Machine { disk, force, superseded, .. } = &self.machines[at];
+        let (disk, is_superseded) = (shared(disk), superseded.is_some());
+        let (force, joins) = (*force, join.is_some());
+        let options =
+            StartOptions { force, is_superseded, joins, has_site: true, ..StartOptions::default() };
+        let start = plan_start(&*disk, options).unwrap();
+        if matches!(start, Start::Bootstrap | Start::Refuse)
+            || start == Start::Force && self.has_rivals(at)
+        {
+            return None;
+        }
+        match prepare_start(&disk, &config(0), options) {
+            Err(OpenError::Io { .. }) if !self.machines[at].disk.healthy() => {
+                self.crash(at);
+                return None;
+            }
+            prepared => prepared.unwrap(),
+        }
+        if !self.machines[at].disk.healthy() {
+            self.crash(at);
+        }
+        let admission = match start {
+            Start::Join => self.admit(at, &[self.machines[join?].url.clone()])?,
+            Start::Rejoin => {
+                let mut urls = self.machines[at].superseded.as_ref()?.1.clone();
+                let named = self.machines.iter().filter(|_| self.names_addresses);
+                urls.extend(named.map(|machine| machine.url.clone()));
+                self.admit(at, &urls)?
+            }
+            _ => Admission::default(),
+        };
+        self.open(at, admission);
+        Some(start)
+    }
+
+    /// Whether a force is refused.
+    fn has_rivals(&self, at: usize) -> bool {
+        let preview = match preview_force(&shared(&self.machines[at].disk), &config(0)) {
+            Ok(Some(preview)) => preview,
+            Ok(None) => return false,
+            Err(OpenError::Unusable(_)) => return true,
+            Err(error) => panic!("{error}"),
+        };
+        let rivals = preview.rivals.iter().filter_map(|id| Named::recorded(&preview.state, *id));
+        rivals.flat_map(|rival| rival.peer_urls).any(|url| self.dial(at, &url).is_some())
+    }
+
+    /// Asks members at these URLs to take a machine in, and keeps what its old data shares.
+    fn admit(&mut self, at: usize, urls: &[String]) -> Option<Admission> {
+        let (id, machine) = (self.rng.draw(), &self.machines[at]);
+        let named = Named { name: format!("n{at}"), peer_urls: vec![machine.url.clone()] };
+        let member = Member { priority: u8::from(!machine.is_follower), ..JOINER };
+        let joiner = Joiner { id, has_joined: false, member, named, site: String::new() };
+        urls.iter().find_map(|url| {
+            // One without a leader refuses too, but takes ten seconds for it.
+            let asked =
+                self.dial(at, url).filter(|at| self.process(*at).status().leader.is_some())?;
+            let server = self.process(asked).server.clone();
+            self.try_wait(server.admit(joiner.clone()))?.ok()?;
+            let identity = Identity { cluster: server.cluster(), member: id };
+            if let Some((old, _)) = self.machines[at].superseded.take() {
+                let (new, epochs) =
+                    (&self.machines[at].disk, server.group()?.borrow().epochs.clone());
+                let config = StoreConfig { identity, ..config(0) };
+                keep_shared(&shared(&old), &shared(new), &config, &epochs).unwrap();
+            }
+            let told = server.members().into_iter().map(|member| (member.id, member.peer_ur_ls));
+            Some((identity, Members::new(), told.collect()))
+        })
+    }
+
+    fn open(&mut self, at: usize, (identity, members, told): Admission) {
+        let wire = Wire::default();
+        let group = GroupConfig {
+            members,
+            election_timeout: ELECTION,
+            heartbeat_interval: ELECTION / 5,
+            reads: ReadMode::Index,
+            versions: Versions::OWN,
+            seed: self.rng.draw(),
+            network: Arc::new(Line { from: 0, wire: wire.clone() }),
+        };
+        let (machine, config) = (&mut self.machines[at], StoreConfig { identity, ..config(0) });
+        let opened = Store::simulated_member(&machine.disk, &self.clock, config, Some(group));
+        let (store, pump) = opened.unwrap();
+        let (name, peer_urls) = (format!("n{at}"), vec![machine.url.clone()]);
+        let server =
+            EtcdServer::new(store.clone(), EtcdConfig { name, peer_urls, ..EtcdConfig::default() });
+        let (server, book, routes) = (server.unwrap(), AddressBook::default(), BTreeMap::new());
+        let process = Process {
+            store,
+            server,
+            pump,
+            wire,
+            book,
+            told,
+            routes,
+            publishing: None,
+            superseded_by: None,
+        };
+        machine.process.insert(process).publish();
+    }
+
+    /// Makes the connections that can be made now.
+    fn connect(&mut self) {
+        let known: BTreeMap<usize, _> =
+            self.running().map(|(at, it)| (at, it.recorded())).collect();
+        for (from, recorded) in &known {
+            let (process, mut told) = (self.process(*from), Vec::new());
+            let (own, mut routes) = (process.store.identity(), BTreeMap::new());
+            for (to, receiver) in self.running().filter(|(to, _)| to != from) {
+                let Identity { cluster, member } = receiver.store.identity();
+                let mut book = process.book.clone();
+                if self.names_addresses && recorded.contains_key(&member) {
+                    book.configure([(member, vec![self.machines[to].url.clone()])].into());
+                }
+                let urls = book.candidates(member, recorded.get(&member).map_or(&[], |urls| urls));
+                let is_found = urls.iter().any(|url| self.dial(*from, url) == Some(to));
+                let is_known = known[&to].contains_key(&own.member) || receiver.store.began_epoch();
+                let is_asked = is_found && !is_known && cluster == own.cluster;
+                if is_asked && process.server.went_on_without(member) {
+                    told.push(to);
+                }
+                let is_welcome =
+                    is_known || receiver.status().leader.is_none_or(|leader| leader == own.member);
+                if is_found && is_welcome && cluster == own.cluster {
+                    routes.insert(member, to);
+                }
+            }
+            let (url, reached) =
+                (self.machines[*from].url.clone(), BTreeSet::from_iter(routes.values()));
+            for (at, machine) in self.machines.iter_mut().enumerate() {
+                let Some(Process { book, superseded_by, .. }) = &mut machine.process else {
+                    continue;
+                };
+                if told.contains(&at) {
+                    *superseded_by = Some(url.clone());
+                }
+                match reached.contains(&at) {
+                    true => book.announce(own.member, vec![url.clone()]),
+                    false => book.withdraw(own.member),
+                }
+            }
+            self.machines[*from].process.as_mut().unwrap().routes = routes;
+        }
+    }
+
+    /// Lets a process do what it can. Whether there was anything.
+    fn pump(&mut self, at: usize) -> bool {
+        let Some(process) = &mut self.machines[at].process else { return false };
+        let did = process.pump.step() | process.pump.work();
+        let published = process.publishing.as_mut().filter(|_| did).map(|it| poll(it.as_mut()));
+        match published {
+            Some(Poll::Ready(Ok(()))) => {
+                (process.publishing, process.told) = (None, BTreeMap::new())
+            }
+            Some(Poll::Ready(Err(_))) => process.publish(),
+            _ => {}
+        }
+        let frames = mem::take(&mut *Mutex::lock(&process.wire).unwrap());
+        let process = self.process(at);
+        for (_, to, frame) in frames {
+            let receiver =
+                process.routes.get(&to).and_then(|at| self.machines[*at].process.as_ref());
+            if let Some(Process { store, .. }) =
+                receiver.filter(|it| it.store.identity().member == to)
+            {
+                assert!(
+                    poll(pin!(store.deliver(process.store.identity().member, frame))).is_ready()
+                );
+            }
+        }
+        did
+    }
+
+    /// A member that has heard of a newer epoch ends, and sets its data aside.
+    fn end_superseded(&mut self) {
+        for machine in &mut self.machines {
+            if let Some(process) = machine
+                .process
+                .take_if(|it| it.status().is_superseded || it.superseded_by.is_some())
+            {
+                let urls = process
+                    .recorded()
+                    .into_values()
+                    .flatten()
+                    .chain(process.superseded_by)
+                    .collect();
+                machine.superseded = Some((mem::take(&mut machine.disk), urls));
+            }
+        }
+    }
+
+    /// Lets so many milliseconds pass.
+    pub fn settle(&mut self, millis: u64) {
+        for _ in 0..millis.div_ceil(20) {
+            self.clock.advance(20);
+            self.connect();
+            let mut rounds = 0;
+            while (0..self.machines.len()).filter(|at| self.pump(*at)).count() > 0 {
+                rounds += 1;
+                assert!(rounds < 2000, "members spin without time passing");
+            }
+            self.end_superseded();
+        }
+    }
+
+    /// Lets time pass until there is an answer, for at most two seconds.
+    pub fn try_wait<T>(&mut self, asked: impl Future<Output = T>) -> Option<T> {
+        self.wait_for(20 * ELECTION, asked)
+    }
+
+    /// The same for so many milliseconds, after which the call is cancelled.
+    pub fn wait_for<T>(&mut self, millis: u64, asked: impl Future<Output = T>) -> Option<T> {
+        let mut asked = pin!(asked);
+        for _ in 0..millis / 20 {
+            if let Poll::Ready(answer) = poll(asked.as_mut()) {
+                return Some(answer);
+            }
+            self.settle(20);
+        }
+        None
+    }
+
+    #[track_caller]
+    pub fn wait<T>(&mut self, asked: impl Future<Output = T>) -> T {
+        self.try_wait(asked).expect("nobody answers")
+    }
+}

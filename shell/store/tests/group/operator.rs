@@ -1,0 +1,323 @@
+//! An operator who forces, promotes, restores, removes, joins and moves members at random, while
+//! machines fail and clients write. It may be wrong about who is off, and leaves flags on.
+//!
+//! Always: members of one epoch have the same state at the same entry, and no alarm is raised. At
+//! the end: every member that the newest epoch knows is in it, or has stopped; all machines can
+//! join it; and it has every write that it acknowledged, and all that its first member had.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use knarr_etcd::EtcdServer;
+use knarr_store::group::consensus::{Membership, Start};
+use knarr_store::mvcc::*;
+use knarr_store::{HashCheck, Identity, Store, StoreConfig, read_etcd_snapshot, restore};
+
+use super::chaos::Seen;
+use super::fleet::{Fleet, Process};
+use super::world::{CHECK, ELECTION, config};
+
+const ACTIONS: usize = 40;
+const MACHINES: usize = 4;
+
+/// A cluster id and an epoch of it.
+type Epoch = (u64, u64);
+
+struct Run {
+    fleet: Fleet,
+    /// The cluster that the operator looks after: a restore begins another.
+    cluster: u64,
+    /// The keys that each epoch must have.
+    acknowledged: BTreeMap<Epoch, Vec<Bytes>>,
+    /// The state after each entry of each epoch.
+    states: BTreeMap<(Epoch, u64), Vec<KeyValue>>,
+    /// Whether each machine's last successful start had `--force-new-cluster`.
+    had_flag: [bool; MACHINES],
+    seen: Seen,
+}
+
+/// Plays a seed to the end, and checks it.
+pub fn run(seed: u64) -> Seen {
+    let mut fleet = Fleet::new(seed, MACHINES, 3);
+    fleet.machines[3].is_follower = seed.is_multiple_of(2);
+    let (acknowledged, states, seen) = Default::default();
+    let mut run =
+        Run { fleet, cluster: 7, acknowledged, states, had_flag: [false; MACHINES], seen };
+    for _ in 0..ACTIONS {
+        run.act();
+        let millis = run.fleet.rng.below(3 * ELECTION);
+        run.fleet.settle(millis);
+        (0..run.fleet.rng.below(4)).for_each(|_| run.write());
+        run.check();
+    }
+    run.end();
+    run.seen
+}
+
+pub fn put(key: impl Into<Bytes>) -> Command {
+    let put = Op::Put { key: key.into(), value: "v".into(), lease: LeaseId(0) };
+    Command::Txn(Txn { success: vec![put], ..Txn::default() })
+}
+
+pub fn contents(store: &Store) -> Vec<KeyValue> {
+    store.read(|state, at| state.iter(&KeyRange::prefix(""), at).unwrap().collect())
+}
+
+fn epoch(process: &Process) -> Epoch {
+    (process.store.identity().cluster, process.status().term >> 32)
+}
+
+impl Run {
+    fn act(&mut self) {
+        let at = self.fleet.rng.below(MACHINES as u64) as usize;
+        match self.fleet.rng.below(40) {
+            0..4 => self.fleet.crash(at),
+            4..6 => self.fleet.machines[at].is_isolated = true,
+            6..10 => self.fleet.machines.iter_mut().for_each(|it| it.is_isolated = false),
+            10..13 => self.force(at),
+            13..15 => self.promote(at),
+            15 => self.restore(at),
+            16..19 => self.remove(at),
+            19..22 => self.relocate(at),
+            22..26 => self.replace(at),
+            _ => (0..MACHINES).for_each(|at| self.start(at)),
+        }
+    }
+
+    fn note(&mut self, what: &'static str, at: usize) {
+        self.seen.count(what);
+        if super::is_replay() {
+            eprintln!("{what}: machine {at}");
+        }
+    }
+
+    /// The members of the operator's cluster that run.
+    fn members(&self) -> impl Iterator<Item = (usize, &Process)> {
+        self.fleet.running().filter(|(_, it)| it.store.identity().cluster == self.cluster)
+    }
+
+    /// The leader of the newest epoch that has one.
+    fn leader(&self) -> Option<usize> {
+        let leads = |it: &Process| it.status().leader == Some(it.store.identity().member);
+        let leaders = self.members().filter(|(_, it)| leads(it));
+        leaders.max_by_key(|(_, it)| it.status().term).map(|(at, _)| at)
+    }
+
+    /// Starts a machine that is off, with the flags that it had.
+    fn start(&mut self, at: usize) {
+        let machine = &self.fleet.machines[at];
+        let is_empty = machine.superseded.is_none() && !has_log(machine);
+        if machine.process.is_some() {
+            return;
+        }
+        self.fleet.machines[at].force &= !is_empty;
+        let (force, join) = (self.fleet.machines[at].force, self.leader().filter(|_| is_empty));
+        let Some(start) = self.fleet.start(at, join) else { return };
+        let had_flag = std::mem::replace(&mut self.had_flag[at], force);
+        assert!(start != Start::Force || !had_flag, "a flag that was left on forces again");
+        match start {
+            Start::Force => self.note("forced starts", at),
+            Start::Rejoin => self.note("rejoins", at),
+            Start::Join => self.note("joins by request", at),
+            Start::Resume if force => self.note("flags left on", at),
+            _ => {}
+        }
+    }
+
+    /// The others are lost, or only look so, or the operator has not looked.
+    fn lose_others(&mut self, at: usize) {
+        match self.fleet.rng.below(5) {
+            0 => {}
+            1 | 2 => self.fleet.machines[at].is_isolated = true,
+            _ => (0..MACHINES).filter(|it| *it != at).for_each(|it| self.fleet.crash(it)),
+        }
+    }
+
+    fn force(&mut self, at: usize) {
+        if !self.members().any(|(other, _)| other == at) {
+            return;
+        }
+        self.lose_others(at);
+        let had = contents(&self.fleet.process(at).store);
+        let is_left_on = self.had_flag[at];
+        self.fleet.crash(at);
+        self.fleet.machines[at].force = true;
+        if self.fleet.rng.one_in(3) {
+            self.fleet.machines[at].disk.crash_after(self.fleet.rng.below(10));
+            self.start(at);
+            self.fleet.crash(at);
+        }
+        self.start(at);
+        if self.fleet.machines[at].process.is_none() {
+            self.note("refused forces", at);
+            self.fleet.machines[at].force = false;
+            return;
+        }
+        self.fleet.machines[at].force = self.fleet.rng.one_in(2);
+        if !is_left_on {
+            self.inherit(at, &had);
+        }
+    }
+
+    fn promote(&mut self, at: usize) {
+        if !self.members().any(|(other, _)| other == at) {
+            return;
+        }
+        self.lose_others(at);
+        self.fleet.settle(3 * ELECTION);
+        let Some(process) = &self.fleet.machines[at].process else { return };
+        let (store, had) = (process.store.clone(), contents(&process.store));
+        let rivals =
+            Membership::new(process.status().members).other_voters(store.identity().member);
+        let rivals = process.server.members().into_iter().filter(|it| rivals.contains(&it.id));
+        if rivals.flat_map(|it| it.peer_ur_ls).any(|url| self.fleet.dial(at, &url).is_some()) {
+            return;
+        }
+        if let Some(Ok(_)) = self.fleet.try_wait(store.promote()) {
+            self.note("promotions by the operator", at);
+            self.inherit(at, &had);
+        }
+    }
+
+    /// The epoch that a machine has begun must keep what that had.
+    fn inherit(&mut self, at: usize, had: &[KeyValue]) {
+        let Some(process) = &self.fleet.machines[at].process else { return };
+        let keys = self.acknowledged.entry(epoch(process)).or_default();
+        keys.extend(had.iter().map(|kv| kv.key.clone()));
+    }
+
+    /// A backup is restored on one machine, while the others run on.
+    fn restore(&mut self, at: usize) {
+        let Some((_, source)) = self.members().next() else { return };
+        let had = contents(&source.store);
+        let file: Vec<u8> = source.store.etcd_snapshot().flatten().collect();
+        self.fleet.wipe(at);
+        self.cluster += 1;
+        let config =
+            StoreConfig { identity: Identity { cluster: self.cluster, member: 1 }, ..config(0) };
+        let items = read_etcd_snapshot(&file, HashCheck::Required).unwrap();
+        restore(Arc::new(self.fleet.machines[at].disk.clone()), &config, items).unwrap();
+        self.had_flag[at] = false;
+        self.start(at);
+        self.inherit(at, &had);
+        self.note("restores", at);
+    }
+
+    /// Some member is asked to remove a machine's member, which runs on. The call may be cancelled.
+    fn remove(&mut self, at: usize) {
+        let asked = if self.fleet.rng.one_in(2) { Some(at) } else { self.leader() };
+        let find = |at| self.members().find(|(other, _)| *other == at).map(|(_, it)| it);
+        let Some((removed, asked)) = find(at).zip(asked.and_then(find)) else { return };
+        let (id, server) = (removed.store.identity().member, asked.server.clone());
+        let patience = [20, 40, 10 * ELECTION][self.fleet.rng.below(3) as usize];
+        match self.fleet.wait_for(patience, server.remove(id)) {
+            Some(Ok(())) => self.note("removals by the operator", at),
+            Some(Err(_)) => {}
+            None => self.note("cancelled removals", at),
+        }
+    }
+
+    fn relocate(&mut self, at: usize) {
+        self.fleet.crash(at);
+        self.fleet.machines[at].url += "'";
+        self.start(at);
+        self.note("new addresses", at);
+    }
+
+    /// Empties a machine that the newest group has no member on, and has it join.
+    fn replace(&mut self, at: usize) {
+        let Some(leader) = self.leader().filter(|leader| *leader != at) else { return };
+        let Some(process) = &self.fleet.machines[at].process else { return };
+        let (identity, group) = (process.store.identity(), self.fleet.process(leader));
+        let is_newer = identity.cluster == self.cluster && epoch(process) > epoch(group);
+        let store = group.store.clone();
+        if is_newer || is_member(&group.server, identity) {
+            return;
+        }
+        // Its removal may not be committed yet.
+        if let Some(Ok(())) = self.fleet.try_wait(store.change_member(identity.member, None)) {
+            self.fleet.wipe(at);
+            self.had_flag[at] = false;
+            self.start(at);
+        }
+    }
+
+    fn write(&mut self) {
+        let at = self.fleet.rng.below(MACHINES as u64) as usize;
+        let key = Bytes::from(format!("{:x}", self.fleet.rng.draw()));
+        let led =
+            self.fleet.machines[at].process.as_ref().filter(|it| it.status().leader.is_some());
+        let Some((store, epoch)) = led.map(|it| (it.store.clone(), epoch(it))) else { return };
+        if let Some(Ok(_)) = self.fleet.wait_for(ELECTION, store.command(put(key.clone()))) {
+            self.acknowledged.entry(epoch).or_default().push(key);
+        }
+    }
+
+    fn check(&mut self) {
+        for (at, process) in self.fleet.running() {
+            let (status, state) = (process.status(), contents(&process.store));
+            assert_eq!(process.store.check_status().alarms, BTreeMap::new(), "at machine {at}");
+            let known = self.states.entry((epoch(process), status.applied));
+            assert_eq!(*known.or_insert(state.clone()), state, "machine {at} has diverged");
+        }
+    }
+
+    /// Everything is mended and started, with the addresses of all.
+    fn end(&mut self) {
+        self.fleet.machines.iter_mut().for_each(|it| it.is_isolated = false);
+        self.fleet.names_addresses = true;
+        for _ in 0..3 {
+            (0..MACHINES).for_each(|at| self.start(at));
+            self.fleet.settle(8 * ELECTION);
+            self.check();
+        }
+        let leader = self.leader().unwrap_or_else(|| panic!("no leader: {}", self.describe()));
+        let former = self.fleet.process(leader).server.former();
+        for (at, process) in self.members() {
+            let is_former = former.iter().any(|it| it.id == process.store.identity().member);
+            assert!(!is_former, "machine {at} is not fenced: {}", self.describe());
+        }
+        // Removals that were cancelled may still happen.
+        for _ in 0..4 {
+            (0..MACHINES).for_each(|at| self.replace(at));
+            (0..MACHINES).for_each(|at| self.start(at));
+            self.fleet.settle(2 * CHECK);
+        }
+        self.check();
+        let group = self.fleet.process(self.leader().unwrap());
+        let state = contents(&group.store);
+        for at in 0..MACHINES {
+            let process = self.fleet.machines[at].process.as_ref();
+            let is_in = |it: &Process| is_member(&group.server, it.store.identity());
+            assert!(process.is_some_and(is_in), "machine {at} is out: {}", self.describe());
+            assert_eq!(contents(&self.fleet.process(at).store), state, "machine {at}");
+        }
+        for key in self.acknowledged.get(&epoch(group)).into_iter().flatten() {
+            assert!(state.iter().any(|kv| kv.key == key), "{key:?} is lost");
+        }
+        if group.store.check_status().last_check.is_some_and(|(_, agreeing)| agreeing == MACHINES) {
+            self.seen.count("checks by all members");
+        }
+    }
+
+    fn describe(&self) -> String {
+        let line = |(at, it): (usize, &Process)| {
+            format!(
+                "\n{at} {} {:?} {:?}",
+                self.fleet.machines[at].url,
+                it.store.identity(),
+                it.status()
+            )
+        };
+        self.fleet.running().map(line).collect()
+    }
+}
+
+fn has_log(machine: &super::fleet::Machine) -> bool {
+    machine.disk.files().iter().any(|(name, _)| name.starts_with("log-"))
+}
+
+fn is_member(server: &EtcdServer, Identity { cluster, member }: Identity) -> bool {
+    server.cluster() == cluster && server.members().iter().any(|known| known.id == member)
+}
