@@ -235,8 +235,13 @@ impl Run {
         if is_newer || is_member(&group.server, identity) {
             return;
         }
-        // Its removal may not be committed yet.
-        if let Some(Ok(())) = self.fleet.try_wait(store.change_member(identity.member, None)) {
+        // Its removal may not be committed yet. In another cluster, its id means somebody else.
+        let is_out = identity.cluster != self.cluster
+            || matches!(
+                self.fleet.try_wait(store.change_member(identity.member, None)),
+                Some(Ok(()))
+            );
+        if is_out {
             self.fleet.wipe(at);
             self.had_flag[at] = false;
             self.start(at);

@@ -140,8 +140,8 @@ impl Member {
         if let Err(error) = Marker::Corrupt.set(engine.disk(), self.is_corrupt(self.raft.id())) {
             tracing::error!(%error, "failed to record the result of the corruption check on disk");
         }
-        let corrupt = alarms.iter().filter(|(_, alarm)| **alarm == Alarm::Corrupt);
-        self.raft.avoid_as_leaders(corrupt.map(|(id, _)| *id).collect());
+        // A mismatch counts too: after a restart, it may be all that is known of a corrupt member.
+        self.raft.avoid_as_leaders(alarms.keys().copied().collect());
         self.checker.handled = Some(alarms);
     }
 
