@@ -156,6 +156,11 @@ pub(crate) async fn open(
 pub(crate) async fn wait_for_group(store: &Store, data: &Path, mut drain: Drain) {
     let majority = async {
         while store.group().is_some() && store.fresh().await.is_err() {
+            if store.is_corrupt() {
+                // The store has logged why. Meanwhile this member votes.
+                store.until_not_corrupt().await;
+                continue;
+            }
             let pki = paths::pki(data).display().to_string();
             match paths::server_token(data).exists() {
                 true => warn!("no majority of the members answers: see `knarr sites`"),

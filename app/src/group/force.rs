@@ -5,8 +5,7 @@ use std::sync::Arc;
 
 use knarr_etcd::Named;
 use knarr_store::group::consensus::Start;
-use knarr_store::group::found::{ForcePreview, preview_force};
-use knarr_store::group::{BUMP, KNOWS_ADVANCE};
+use knarr_store::group::{BUMP, ForcePreview, KNOWS_ADVANCE, preview_force};
 use knarr_store::{Disk, StoreConfig};
 use tracing::warn;
 

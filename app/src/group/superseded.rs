@@ -10,8 +10,7 @@ use std::time::Duration;
 
 use knarr_etcd::{EtcdServer, Placed};
 use knarr_peers::{Address, Admitted, Peers};
-use knarr_store::group::found::Kept;
-use knarr_store::group::keep_shared;
+use knarr_store::group::{Kept, keep_shared};
 use knarr_store::{Disk, ReadDisk, Store, StoreConfig};
 use serde_json::{Value, json};
 use tokio::time::sleep;

@@ -469,7 +469,9 @@ impl Server {
         request: Request,
         body: impl Future<Output = Result<Content, Status>>,
     ) -> Response {
-        if !request.content_with(self.store.durable())
+        // A corrupt member shows no objects, however old a state would do.
+        let is_withheld = request.path.starts_with("/api") && self.store.is_corrupt();
+        if (is_withheld || !request.content_with(self.store.durable()))
             && let Err(error) = self.fresh().await
         {
             return refused(&error);

@@ -8,8 +8,9 @@ use bytes::Bytes;
 use knarr_etcdpb::etcdserverpb as pb;
 use knarr_mvcc::{Change, Command, Keyspace, Refusal, Revision};
 use knarr_store::group::consensus::{Member, Role};
-use knarr_store::group::found::{LEAVING, MEMBERS, former_members, recorded_ids};
-use knarr_store::group::{GroupStatus, VERSION, agreed, promoted_after};
+use knarr_store::group::{
+    GroupStatus, LEAVING, MEMBERS, VERSION, agreed, former_members, promoted_after, recorded_ids,
+};
 use knarr_store::{Store, StoreError};
 use pb::cluster_server::Cluster;
 use prost::Message as _;

@@ -11,13 +11,15 @@
 //! * `witness` – a member that only votes, without a store;
 //! * `record` – the log's records; `frame` – what members tell each other; `codec` – the bytes of
 //!   both; `restore` – what a start makes of the log; `rejoin` – what a member keeps whose group
-//!   went on elsewhere; `epoch` – the first commands after a promotion.
+//!   went on elsewhere; `epoch` – the first commands after a promotion;
+//! * `start` – founding a group, and forcing a new epoch; `marker` – facts that outlive a restart.
 //!
 //! Invariant: no command is given to a leader while it may be in the log of another one.
 
 mod codec;
 mod epoch;
 mod frame;
+mod marker;
 mod member;
 mod pump;
 mod purge;
@@ -25,6 +27,7 @@ mod record;
 mod rejoin;
 mod restore;
 mod snapshots;
+mod start;
 mod waiting;
 mod witness;
 
@@ -35,13 +38,17 @@ use bytes::Bytes;
 pub use knarr_consensus as consensus;
 use knarr_consensus::{EpochStart, Loss, MemberId, MemberStatus, Members, ReadMode, Versions};
 
-pub use epoch::{BUMP, KNOWS_ADVANCE, VERSION, agreed, promoted_after};
+pub use epoch::{
+    BUMP, KNOWS_ADVANCE, KNOWS_HASHES, LEAVING, MEMBERS, VERSION, agreed, former_members,
+    promoted_after, recorded_ids,
+};
 pub(crate) use member::Member;
 pub(crate) use pump::Input;
 pub(crate) use purge::committed;
-pub use rejoin::keep_shared;
+pub use rejoin::{Kept, keep_shared};
 pub(crate) use restore::read;
-pub use restore::{Owner, found, owner};
+pub use restore::{Owner, owner};
+pub use start::{ForcePreview, plan_start, prepare_start, preview_force};
 pub(crate) use waiting::{Asker, Question, Told};
 pub use witness::{WitnessInbox, WitnessStore};
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use knarr_consensus::{Config, Membership, Raft, Snapshot};
+use knarr_consensus::{Config, Membership, Raft, Snapshot, Versions};
 
 use crate::config::StoreConfig;
 use crate::disk::Disk;
@@ -18,7 +18,7 @@ pub(crate) fn committed(
     config: &StoreConfig,
 ) -> Result<(Recovered, u64, Vec<Vec<u8>>), OpenError> {
     let (mut recovered, mut restored) =
-        restore::recover(disk.clone(), config, &Membership::default())?;
+        restore::recover(disk.clone(), config, &Membership::default(), Versions::OWN)?;
     let hard_state = restored.hard_state;
     let count = restored.entries.partition_point(|it| it.position.index <= hard_state.commit);
     let uncommitted = restored.entries.split_off(count);

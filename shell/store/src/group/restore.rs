@@ -1,9 +1,5 @@
 //! What a member starts with: the checkpoint that its log names last, and the entries after it.
 
-#[path = "restore/start.rs"]
-pub mod found;
-pub(super) mod marker;
-
 use std::sync::Arc;
 
 use bytes::Bytes;

@@ -8,8 +8,7 @@ use std::mem;
 use bytes::Bytes;
 use knarr_store::group::consensus::Role::{Learner, Voter, Witness};
 use knarr_store::group::consensus::{Member, ReadMode, Role};
-use knarr_store::group::found::KNOWS_HASHES;
-use knarr_store::group::{VERSION, promoted_after};
+use knarr_store::group::{KNOWS_HASHES, VERSION, promoted_after};
 use knarr_store::mvcc::*;
 use knarr_store::{Store, WatchError};
 

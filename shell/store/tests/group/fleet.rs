@@ -12,8 +12,9 @@ use knarr_etcd::{EtcdConfig, EtcdServer, Joiner, Named};
 use knarr_store::group::consensus::{
     AddressBook, Member, Members, ReadMode, Role, Start, StartOptions, Versions,
 };
-use knarr_store::group::found::{plan_start, prepare_start, preview_force};
-use knarr_store::group::{GroupConfig, GroupStatus, keep_shared};
+use knarr_store::group::{
+    GroupConfig, GroupStatus, keep_shared, plan_start, prepare_start, preview_force,
+};
 use knarr_store::sim::{Pump, Rng, SimClock, SimDisk};
 use knarr_store::{Disk, Identity, OpenError, Store, StoreConfig};
 

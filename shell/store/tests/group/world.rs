@@ -8,8 +8,9 @@ use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 use knarr_store::group::consensus::{Member, Members, ReadMode, Role, StartOptions, Versions};
-use knarr_store::group::found::prepare_start;
-use knarr_store::group::{GroupConfig, GroupStatus, Network, WitnessStore, keep_shared};
+use knarr_store::group::{
+    GroupConfig, GroupStatus, Network, WitnessStore, keep_shared, prepare_start,
+};
 use knarr_store::mvcc::*;
 use knarr_store::sim::{Pump, Rng, SimClock, SimDisk};
 use knarr_store::{

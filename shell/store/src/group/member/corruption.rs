@@ -17,7 +17,7 @@ use super::Member;
 use crate::engine::Engine;
 use crate::group::epoch::{KNOWS_HASHES, agreed};
 use crate::group::frame::Frame;
-use crate::group::restore::marker::Marker;
+use crate::group::marker::Marker;
 use crate::group::waiting;
 use crate::store::read_lock;
 
