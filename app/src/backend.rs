@@ -15,7 +15,6 @@ use knarr_store::external::{ExternalConfig, Tls};
 use knarr_store::group::consensus::Role;
 use knarr_store::group::{GroupStatus, Owner, owner};
 use knarr_store::{Identity, OpenError, RealDisk, Store, StoreConfig, StoreError, SystemClock};
-use tokio::sync::watch;
 use tracing::warn;
 
 use crate::flags::{ServerFlags, duration};
@@ -24,6 +23,7 @@ use crate::in_place::Plane;
 use crate::keep::KeepFlags;
 use crate::process::{Drain, Fatal};
 use crate::server_token::{self, Wanted};
+use crate::token::TokenSource;
 use crate::{lifecycle, paths};
 
 /// How long a start waits for etcd to answer, as upstream's does.
@@ -62,12 +62,16 @@ pub(crate) struct BackendFlags {
     encryption_provider_config_automatic_reload: bool,
     /// Join the control plane of these servers, with their keys, as one more member of their
     /// store's group.
-    #[arg(long, value_name = "URL", value_delimiter = ',', requires = "token")]
+    #[arg(long, value_name = "URL", value_delimiter = ',')]
     #[arg(conflicts_with_all = ["etcd_servers", "initial_cluster"])]
     join: Vec<String>,
-    /// The content of DATA_DIR/server-token of one of them.
+    /// The server token. Other users can read command lines: prefer --token-file.
     #[arg(long, value_name = "TOKEN", requires = "join")]
     token: Option<String>,
+    /// A file with the server token: DATA_DIR/server-token of a server in the group, or the output
+    /// of `knarr token create --role server`. Needed only for the first start.
+    #[arg(long, value_name = "FILE", requires = "join", conflicts_with = "token")]
+    token_file: Option<PathBuf>,
     #[command(flatten)]
     group: EtcdGroupFlags,
 }
@@ -108,8 +112,8 @@ impl BackendFlags {
         let mut group = self.group.clone();
         group.be_found_at(address);
         if let Some(wanted) = missing.filter(|_| !self.join.is_empty()) {
-            let token = self.token.as_deref().unwrap_or_default();
-            group.join_members(&server_token::join(&self.join, token, data, wanted).await?);
+            let token = TokenSource { text: self.token.clone(), file: self.token_file.clone() };
+            group.join_members(&server_token::join(&self.join, &token, data, wanted).await?);
         }
         Ok(group)
     }
@@ -122,7 +126,7 @@ impl BackendFlags {
     /// Has the store be a member of the group of a server, whose token this is.
     pub(crate) fn join_group(&mut self, site: &str, server: String, token: String) {
         self.group.stand_at(site);
-        (self.join, self.token) = (vec![server], Some(token));
+        (self.join, self.token, self.token_file) = (vec![server], Some(token), None);
     }
 
     /// What is encrypted, if anything.
@@ -136,14 +140,12 @@ fn duration_or_never(text: &str) -> Result<Duration, String> {
     if ["0", "0s"].contains(&text) { Ok(Duration::ZERO) } else { duration(text) }
 }
 
-/// Opens the store in the data directory, or connects to etcd. `went_back` is told whenever the
-/// state has gone back to an earlier one.
+/// Opens the store in the data directory, or connects to etcd.
 pub(crate) async fn open(
     ServerFlags { data_dir, backend: flags, keep, .. }: &ServerFlags,
     address: IpAddr,
-    went_back: watch::Sender<()>,
+    plane: Plane,
 ) -> Result<Joined, Fatal> {
-    let plane = Plane { encrypts: flags.encryption().is_some(), went_back };
     match flags.etcd_servers.is_empty() {
         true => open_log(data_dir, flags, keep, address, plane).await,
         false => Ok(Joined::alone(connect(flags).await?)),
@@ -154,6 +156,11 @@ pub(crate) async fn open(
 pub(crate) async fn wait_for_group(store: &Store, data: &Path, mut drain: Drain) {
     let majority = async {
         while store.group().is_some() && store.fresh().await.is_err() {
+            if store.is_corrupt() {
+                // The store has logged why. Meanwhile this member votes.
+                store.until_not_corrupt().await;
+                continue;
+            }
             let pki = paths::pki(data).display().to_string();
             match paths::server_token(data).exists() {
                 true => warn!("no majority of the members answers: see `knarr sites`"),

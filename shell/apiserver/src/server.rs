@@ -469,7 +469,9 @@ impl Server {
         request: Request,
         body: impl Future<Output = Result<Content, Status>>,
     ) -> Response {
-        if !request.content_with(self.store.durable())
+        // A corrupt member shows no objects, however old a state would do.
+        let is_withheld = request.path.starts_with("/api") && self.store.is_corrupt();
+        if (is_withheld || !request.content_with(self.store.durable()))
             && let Err(error) = self.fresh().await
         {
             return refused(&error);
@@ -571,6 +573,22 @@ impl Server {
     /// The objects as of the newest durable revision.
     pub(crate) fn snapshot(&self) -> Snapshot {
         snapshot(&self.store, self.encryption.as_ref())
+    }
+
+    /// Encrypts what a transaction writes past the pipeline.
+    ///
+    /// # Errors
+    /// A provider failed; the transaction must not be written.
+    pub fn encrypt_txn(&self, txn: &mut Txn) -> Result<(), StoreError> {
+        let sealed = self.encryption.as_ref().map_or(Ok(()), |encryption| encryption.seal(txn));
+        sealed.map_err(|why| StoreError::Encryption(why.into()))
+    }
+
+    /// Decrypts a stored value. One that cannot be decrypted stays as it is. May block on a KMS.
+    pub fn decrypt_value(&self, kv: &mut knarr_mvcc::KeyValue) {
+        if let Some(encryption) = &self.encryption {
+            encryption.open(kv);
+        }
     }
 
     /// Makes events readable that came out of the store.
