@@ -195,7 +195,8 @@ impl ReadyNode {
         let policies = knarr_policies::run(policies, self.client.clone(), sandboxes, drain.clone());
         let config = NodeConfig { sandbox_events: Some(sandbox_events), ..self.config };
         let cgroups = Arc::new(NodeCgroups(knarr_sandbox::Hierarchies::detect()?));
-        let cri = self.runtime.open(cgroups.clone(), drain.clone()).await?;
+        let reserved = crate::cluster::node_ports(&self.client, config.port).await?;
+        let cri = self.runtime.open(cgroups.clone(), reserved, drain.clone()).await?;
         let node = knarr_node::run(config, cri, cgroups, self.client.clone(), drain.clone());
         let proxy = async { proxy.await.map_err(Fatal::from) };
         let dns = async { dns.await.map_err(Fatal::from) };

@@ -24,7 +24,7 @@ use crate::keep::KeepFlags;
 use crate::process::{Drain, Fatal};
 use crate::server_token::{self, Wanted};
 use crate::token::TokenSource;
-use crate::{lifecycle, paths};
+use crate::{lifecycle, paths, process, upgrade};
 
 /// How long a start waits for etcd to answer, as upstream's does.
 const ETCD_PATIENCE: Duration = Duration::from_secs(60);
@@ -82,6 +82,17 @@ impl BackendFlags {
         self.group.witness
     }
 
+    /// The URLs of an external etcd.
+    pub(crate) fn etcd_servers(&self) -> &[String] {
+        &self.etcd_servers
+    }
+
+    /// The URLs at which this member listens for its peers, and those that they dial.
+    pub(crate) fn peer_urls(&self) -> impl Iterator<Item = String> {
+        let listened = self.group.listen_peer_urls.iter().map(ToString::to_string);
+        listened.chain(self.group.initial_advertise_peer_urls.clone())
+    }
+
     /// Runs nothing but a vote.
     pub(crate) async fn run_witness(
         &self,
@@ -90,8 +101,9 @@ impl BackendFlags {
         drain: Drain,
     ) -> Result<(), Fatal> {
         lifecycle::refuse_second(data)?;
-        std::fs::create_dir_all(data)?;
+        upgrade::format::check(data)?;
         lifecycle::write_pid(data)?;
+        upgrade::format::write(data)?;
         let made = paths::pki(data).join("peers");
         let superseded = Superseded::take(data)?;
         let owner = owner(&RealDisk::open(paths::store(data))?)?;
@@ -264,7 +276,10 @@ async fn connect(flags: &BackendFlags) -> Result<Store, Fatal> {
     let start = Instant::now();
     loop {
         match Store::connect(external.clone(), config.clone()).await {
-            Ok(store) => return Ok(store),
+            Ok(store) => {
+                tokio::spawn(restart_after_restore(store.rolled_back()));
+                return Ok(store);
+            }
             Err(error @ StoreError::Unreachable(_)) if start.elapsed() < ETCD_PATIENCE => {
                 warn!(%error, "trying again");
             }
@@ -273,20 +288,39 @@ async fn connect(flags: &BackendFlags) -> Result<Store, Fatal> {
     }
 }
 
+/// Every cache in the process has revisions of the lost history.
+async fn restart_after_restore(rolled_back: impl Future<Output = bool>) {
+    if rolled_back.await {
+        warn!("etcd was restored from a snapshot; restarting to load it");
+        process::restart();
+    }
+}
+
 fn config(flags: &BackendFlags) -> ExternalConfig {
     let client = flags.etcd_certfile.clone().zip(flags.etcd_keyfile.clone());
     let theirs = format!("/{}/", flags.etcd_prefix.trim_matches('/'));
+    let schema = Arc::new(Schema::builtin());
+    let (canonical, outgoing) = (canonical(schema.clone()), outgoing(schema));
     ExternalConfig {
         endpoints: flags.etcd_servers.clone(),
         tls: Tls { authority: flags.etcd_cafile.clone(), client },
-        scope: Scope { ours: KEYS.into(), theirs: theirs.into(), canonical: canonical() },
+        scope: Scope { ours: KEYS.into(), theirs: theirs.into(), canonical, outgoing },
         compact_every: flags.etcd_compaction_interval,
     }
 }
 
+/// Writes large objects as protobuf, as upstream does: escaped as JSON, a ConfigMap that the API
+/// accepts may exceed etcd's request limit of 1.5 MiB.
+fn outgoing(schema: Arc<Schema>) -> Canonical {
+    Arc::new(move |_, value| {
+        let protobuf = (value.len() > 1 << 20).then(|| schema.json_to_protobuf(&value).ok());
+        protobuf.flatten().map_or(value, Into::into)
+    })
+}
+
 /// Reads what upstream's API server writes, which is protobuf.
-fn canonical() -> Canonical {
-    let (catalog, schema) = (Catalog::builtin(), Schema::builtin());
+fn canonical(schema: Arc<Schema>) -> Canonical {
+    let catalog = Catalog::builtin();
     Arc::new(move |key, value| {
         if !value.starts_with(b"k8s\0") {
             return value;

@@ -2,7 +2,7 @@
 //! joins need not be told by hand.
 
 use knarr_api::ip::Cidr;
-use knarr_api::ip::reserved_ports::{self, ReservedPorts};
+use knarr_api::reserved_ports::{self, ReservedPorts};
 use knarr_api::{Method, ObjectKey, Reason, Resource};
 use knarr_client::{Client, ClientError};
 use serde_json::{Value, json};
@@ -104,8 +104,9 @@ pub(crate) fn server_ports(flags: &ServerFlags, api: u16, peer_urls: &[String]) 
     ports.add("TCP", api, "api-server");
     ports.add_kubelet(DEFAULT_KUBELET_PORT);
     let clients = flags.etcd.etcd_listen_client_urls.iter().map(ToString::to_string);
+    let clients = clients.chain(flags.backend.etcd_servers().to_vec());
     let clients = clients.map(|url| (url, "etcd-clients"));
-    let peers = peer_urls.iter().map(|url| (url.clone(), "store-peers"));
+    let peers = flags.backend.peer_urls().chain(peer_urls.to_vec()).map(|url| (url, "store-peers"));
     for (url, purpose) in peers.chain(clients) {
         if let Ok(ClientUrl::Tcp { port, .. }) = url.parse() {
             ports.add("TCP", port, purpose);
@@ -122,6 +123,18 @@ pub(crate) async fn reserve(client: &Client, ports: &ReservedPorts) -> Result<()
     let target = format!("{path}?fieldManager={manager}&force=true");
     let body = ports.to_service().to_string().into();
     client.send(Method::Patch, &target, "application/apply-patch+yaml", body).await.map(drop)
+}
+
+/// The reserved ports for a node whose kubelet listens on `kubelet`.
+pub(crate) async fn node_ports(client: &Client, kubelet: u16) -> Result<ReservedPorts, Fatal> {
+    let service = match crate::connection::get(client, SERVICES, &reserved_ports::key()).await {
+        // Upstream's server has no such Service.
+        Err(error) if error.is(Reason::NotFound) => Value::Null,
+        result => result?,
+    };
+    let mut ports = ReservedPorts::of_service(&service);
+    ports.add_kubelet(kubelet);
+    Ok(ports)
 }
 
 async fn put(client: &Client, resource: Resource, object: &Value) -> Result<(), ClientError> {

@@ -50,7 +50,7 @@ pub(crate) struct EtcdGroupFlags {
         value_delimiter = ',',
         default_value = "http://localhost:2380"
     )]
-    listen_peer_urls: Vec<ClientUrl>,
+    pub(crate) listen_peer_urls: Vec<ClientUrl>,
     /// What other members are told to dial.
     #[arg(
         long,

@@ -10,7 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use knarr_api::ip::reserved_ports::{self, ReservedPorts};
+use knarr_api::reserved_ports::{self, ReservedPorts};
 use knarr_api::{ObjectKey, Resource};
 use knarr_client::Client;
 use knarr_driver::{Scope, reflect};

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use knarr_api::reserved_ports::ReservedPorts;
 use knarr_cri::{CgroupManager, RemoteConfig, RemoteRuntime};
 use knarr_images::{PeerBody, Peers};
 use knarr_node::{Cri, ImagePeers};
@@ -34,15 +35,15 @@ impl ContainerRuntime {
     pub(crate) async fn open(
         self,
         cgroups: Arc<dyn CgroupManager>,
+        reserved: ReservedPorts,
         drain: Drain,
     ) -> Result<Cri, Fatal> {
         match self {
             Self::Embedded(config, paths, peers) => {
                 // What another had before is not this node's any more.
                 fs::remove_file(noted(&paths)).ok();
-                let runtime = Arc::new(
-                    knarr_runtime::Runtime::open(config, peers, Default::default()).await?,
-                );
+                let runtime =
+                    Arc::new(knarr_runtime::Runtime::open(config, peers, reserved).await?);
                 let cri = Cri { runtime: runtime.clone(), images: runtime };
                 tokio::spawn(serve(paths.cri, &cri, drain));
                 Ok(cri)

@@ -4,8 +4,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
-use knarr_api::ip::reserved_ports::ReservedPorts;
 use knarr_api::ip::{Cidr, Family};
+use knarr_api::reserved_ports::ReservedPorts;
 use knarr_apiserver::{Server, ServerConfig};
 use knarr_client::Client;
 use knarr_driver::Lease;
@@ -94,6 +94,7 @@ impl ControlPlane {
         let joined = backend::open(flags, advertise, plane.clone()).await?;
         let store = joined.store.clone();
         lifecycle::write_pid(&flags.data_dir)?;
+        upgrade::format::write(&flags.data_dir)?;
         let dir = paths::pki(&flags.data_dir);
         let authority = Arc::new(Authority::load_or_create(&dir)?);
         backend::wait_for_group(&store, &flags.data_dir, drain.clone()).await;

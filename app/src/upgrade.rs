@@ -4,6 +4,7 @@
 #[cfg(test)]
 mod command_lines;
 pub(crate) mod format;
+mod objects;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -36,6 +37,11 @@ fn minor(version: &str) -> Option<u32> {
 /// `knarr check upgrade`: whether this version can take over the state on this machine.
 pub(crate) fn run(place: &PlaceFlags) -> Result<(), Fatal> {
     check(&place.data_dir, &[])?;
+    if crate::paths::store(&place.data_dir).exists() {
+        let unchecked = |why| vec![format!("stored objects were not checked: {why}")];
+        let warnings = objects::warnings(&place.data_dir).unwrap_or_else(unchecked);
+        warnings.iter().for_each(|warning| println!("warning: {warning}"));
+    }
     for (name, node) in lifecycle::nodes(place) {
         format::check(&node.state)?;
         // It reads every container's record.
@@ -76,7 +82,6 @@ pub(crate) fn files(data: &Path) -> Vec<PathBuf> {
 
 /// Notes a start for the next one, and its files of configuration for backups.
 pub(crate) fn note(data: &Path, services: &[Cidr], files: &[PathBuf]) -> Result<(), Fatal> {
-    format::write(data)?;
     let range = services.first().map(ToString::to_string);
     let files: Vec<_> = files.iter().map(|file| file.to_string_lossy()).collect();
     let text = json!({"version": KUBERNETES, "services": range, "files": files}).to_string();

@@ -61,9 +61,6 @@ fn nothing_takes_a_port_of_the_cluster() {
         up.end(Signal::TERM);
         let up = machine.start(&format!("{UP} --etcd-listen-client-urls https://127.0.0.1:2390"));
         up.line("Ready", |line| line.starts_with("Ready"));
-        machine.kubectl("delete pod web --now");
-        machine.apply(CLAIMANTS);
-        machine.wait("pod/web", "condition=Ready");
         eventually(LIMIT, "the reserved port is released", || !accepts(2390) && accepts(8080));
         until_event(machine, "SyncLoadBalancerFailed");
         until_event(machine, "ReservedPort");

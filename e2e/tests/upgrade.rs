@@ -167,3 +167,17 @@ fn a_server_does_not_start_without_a_configuration_that_it_cannot_read() {
         assert!(refused.contains("config.yaml.d: Permission denied"), "{refused}");
     });
 }
+
+#[test]
+fn check_upgrade_lists_the_objects_that_it_affects() {
+    alone(|machine| {
+        let _server = ready(&mut machine.command("kube-apiserver @data @kubeconfig"));
+        let basic = "--annotation nginx.ingress.kubernetes.io/auth-type=basic";
+        machine.kubectl(&format!("create ingress closed --rule a.example/=web:80 {basic}"));
+        machine.kubectl("create ingress open --rule b.example/=web:80");
+        machine.kubectl("create service loadbalancer etcd --tcp 2380:2380");
+        let warnings = machine.knarr("check upgrade @data @root").success();
+        let objects: Vec<_> = warnings.lines().filter_map(|line| line.split(": ").nth(1)).collect();
+        assert_eq!(objects, ["ingress default/closed", "service default/etcd"], "{warnings}");
+    });
+}

@@ -324,6 +324,7 @@ impl IdleFlags {
     /// Says that they change nothing.
     pub(super) fn tell(&self) {
         for (name, value, why) in &self.0 {
+            let value = if name.contains("password") { "…" } else { value };
             info!("--{name}={value} changes nothing: {why}");
         }
     }

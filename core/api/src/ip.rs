@@ -3,10 +3,6 @@
 //! Classes are those of RFC 791 (A to E) and the special-purpose registries of RFC 6890; a field or
 //! flag that takes an address asks [`Class::of`] what it got.
 
-pub mod ingress_annotations;
-pub mod reserved_ports;
-pub mod source_ranges;
-
 use alloc::borrow::ToOwned;
 use alloc::format;
 use alloc::string::String;

@@ -6,9 +6,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api::ObjectKey;
-use knarr_api::ip::ingress_annotations::{
-    INGRESS_CLASSES, INGRESSES, Review, class, missing_class,
-};
+use knarr_api::ingress_annotations::{INGRESS_CLASSES, INGRESSES, Review, class, missing_class};
 use knarr_api::names::GATEWAY_CONTROLLER;
 use knarr_reconcile::{
     Controller, Ctx, Delta, Event, EventKind, Index, Key, Plan, View, Wake, Watch,

@@ -3,7 +3,7 @@
 use alloc::format;
 
 use knarr_api::ObjectKey;
-use knarr_api::ip::ingress_annotations::{CLASS, INGRESS_CLASSES, Review, class, missing_class};
+use knarr_api::ingress_annotations::{CLASS, INGRESS_CLASSES, Review, class, missing_class};
 use knarr_api::names::GATEWAY_CONTROLLER;
 
 use crate::{Answer, Finding, Object, Snapshot, text};

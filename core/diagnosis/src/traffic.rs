@@ -4,8 +4,8 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api::ip::reserved_ports::{self, ReservedPorts};
-use knarr_api::{LabelSelector, ip::source_ranges};
+use knarr_api::reserved_ports::{self, ReservedPorts};
+use knarr_api::{LabelSelector, source_ranges};
 use knarr_netplan::Services;
 use serde_json::Value;
 

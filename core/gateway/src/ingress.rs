@@ -7,7 +7,7 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use knarr_api::ip::ingress_annotations::{CLASS, Review};
+use knarr_api::ingress_annotations::{CLASS, Review};
 use knarr_netplan::Key;
 use knarr_reconcile::or_default;
 use serde::Deserialize;

@@ -12,9 +12,9 @@ use crate::model::{
     Endpoint, EndpointPort, Key, Policy, Protocol, Service, ServicePort, ServiceType, Slice, Target,
 };
 use crate::policies::{NamedPort, PeerSlice};
-use knarr_api::ip::source_ranges;
 use knarr_api::ip::{Cidr, Family};
 use knarr_api::network_policy::PEERS;
+use knarr_api::source_ranges;
 
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
 /// Objects with one of these labels are not the proxy's.

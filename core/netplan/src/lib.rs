@@ -34,8 +34,8 @@ pub use choose::Place;
 pub use conntrack::{Flow, captured, stale};
 pub use health::{LocalEndpoints, ProxyHealth};
 pub use host_ports::{HostPort, HostPorts, host_ports, outdated};
-pub use knarr_api::ip::reserved_ports::ReservedPorts;
 pub use knarr_api::ip::{Cidr, Family};
+pub use knarr_api::reserved_ports::ReservedPorts;
 pub use model::{
     Endpoint, EndpointPort, Key, Policy, Protocol, Service, ServicePort, ServiceType, Services,
     Slice, Target, reserved_ports_key,

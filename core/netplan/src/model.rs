@@ -7,8 +7,8 @@ use core::fmt;
 use core::net::IpAddr;
 
 use knarr_api::Resource;
-use knarr_api::ip::reserved_ports::{self, ReservedPorts};
 use knarr_api::ip::{Cidr, Family};
+use knarr_api::reserved_ports::{self, ReservedPorts};
 use knarr_reconcile::Change;
 
 use crate::decode;

@@ -15,8 +15,8 @@ use crate::choose::{Backend, Choice, Place, choose, is_external};
 use crate::model::{Key, Policy, Service, ServicePort, Services};
 use crate::nft::{Bytes, Chain, Element, ElementKey, Value, Verdict};
 use crate::sets::{Role, Set};
-use knarr_api::ip::reserved_ports::ReservedPorts;
 use knarr_api::ip::{Cidr, Family};
+use knarr_api::reserved_ports::ReservedPorts;
 
 /// What does not change while a proxy runs.
 #[derive(Clone, Debug, Default)]

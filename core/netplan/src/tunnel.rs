@@ -24,7 +24,7 @@ use crate::rules::Delta;
 use crate::sets::{Role, Set};
 
 /// Where tunnels end (VXLAN-GPE's own UDP port).
-pub const TUNNEL_PORT: u16 = knarr_api::ip::reserved_ports::VXLAN;
+pub const TUNNEL_PORT: u16 = knarr_api::reserved_ports::VXLAN;
 /// The priority of rules that see packets as they come in.
 const BEFORE_ALL: i32 = -300;
 

@@ -17,7 +17,7 @@ use crate::routes::{Way, endpoint};
 /// The annotation with a Node's public key. A node that has one encrypts.
 pub const WIREGUARD_KEY: &str = "network.knarr.io/wireguard-public-key";
 /// Where nodes take encrypted packets, by UDP. People's own links are mostly at 51820.
-pub const WIREGUARD_PORT: u16 = knarr_api::ip::reserved_ports::WIREGUARD;
+pub const WIREGUARD_PORT: u16 = knarr_api::reserved_ports::WIREGUARD;
 
 /// A public key of WireGuard, in base64 as everywhere.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -6,8 +6,8 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api::ip::reserved_ports::ReservedPorts;
 use knarr_api::quantity::Quantity;
+use knarr_api::reserved_ports::ReservedPorts;
 use knarr_api::sysctl::normalized;
 use knarr_oci::cri::{self, EMBEDDED_RUNTIME};
 use knarr_oci::generate::{DEFAULT_MASKED_PATHS, DEFAULT_READONLY_PATHS, TIME_OFFSETS};

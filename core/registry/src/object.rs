@@ -240,6 +240,18 @@ pub(crate) fn tree_at(kind: &Kind, kv: &KeyValue) -> Result<Value, Status> {
     Ok(tree)
 }
 
+/// The same with today's defaults, as upstream decodes a stored object. A custom one has them.
+pub(crate) fn defaulted_tree(schema: &Schema, kind: &Kind, kv: &KeyValue) -> Result<Value, Status> {
+    let mut tree = tree_at(kind, kv)?;
+    if let Some(id) = schema.kind_type(&kind.group, &kind.version, &kind.kind)
+        && !kind.custom
+    {
+        schema.default(id, &mut tree);
+        schema.normalize(id, &mut tree);
+    }
+    Ok(tree)
+}
+
 pub(crate) fn set_revision(tree: &mut Value, revision: Revision) {
     if let Some(metadata) = tree.get_mut("metadata").and_then(Value::as_object_mut) {
         metadata.insert("resourceVersion".to_owned(), Value::String(revision.0.to_string()));

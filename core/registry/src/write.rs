@@ -28,7 +28,7 @@ use crate::delete::{self, DeleteOptions, Fate};
 use crate::exchange::{Content, Exchange};
 use crate::kinds::Strategy;
 use crate::managed_fields::{Conversions, ManagedFields};
-use crate::object::{set, set_revision, text, tree_at};
+use crate::object::{defaulted_tree, set, set_revision, text, tree_at};
 use crate::options::{self, FieldValidation, dry_run, options};
 use crate::patch::Patch;
 use crate::read::{Rendering, list_metadata, object_response, selected};
@@ -550,19 +550,8 @@ impl Write {
         Ok(sent)
     }
 
-    /// The stored object with today's defaults, as upstream decodes it. A custom one has them.
-    fn defaulted(&self, world: &World, stored: &KeyValue) -> Result<Value, Status> {
-        let mut tree = tree_at(&self.kind, stored)?;
-        if !self.kind.custom {
-            let id = self.object_type(world)?;
-            world.schema().default(id, &mut tree);
-            world.schema().normalize(id, &mut tree);
-        }
-        Ok(tree)
-    }
-
     async fn update(&mut self, exchange: &Exchange, live_kv: &KeyValue) -> Result<Decided, Status> {
-        let live = self.defaulted(&exchange.world(), live_kv)?;
+        let live = defaulted_tree(exchange.world().schema(), &self.kind, live_kv)?;
         let mut sent = self.sent(exchange, &live).await?;
         let (kind, user, target) = (self.kind.clone(), self.user.clone(), self.target.clone());
         let options = self.options.clone();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use knarr_api::ip::reserved_ports::{self, ReservedPorts};
+use knarr_api::reserved_ports::{self, ReservedPorts};
 use knarr_api::{ClientError, ObjectKey, Reason, Resource};
 use knarr_oci::cri::{
     ContainerEventResponse, ContainerEventType, PodSandboxFilter, PodSandboxMetadata,
@@ -548,7 +548,9 @@ impl PodWorkers {
         };
         for sandbox in sandboxes {
             let PodSandboxMetadata { name, uid, namespace, .. } = sandbox.metadata;
-            if self.is_known(&uid) {
+            // Paths are made of the uid, and any CRI client may have chosen it.
+            let is_uid = !uid.is_empty() && !uid.contains(['/', '.']);
+            if self.is_known(&uid) || !is_uid {
                 continue;
             }
             info!(pod = name, namespace, uid, "a Pod that the API does not have is taken down");

@@ -151,6 +151,7 @@ impl Worker {
     pub(crate) async fn run(mut self) {
         // Nothing is known of the Pod before it is shown.
         self.admitted.changed().await.ok();
+        let mut last_error = None;
         loop {
             let admitted = self.take_admitted();
             let pod = admitted.pod.clone();
@@ -163,11 +164,17 @@ impl Worker {
             let observed = match self.observe(admitted).await {
                 Ok(observed) => observed,
                 Err(error) => {
-                    warn!(pod = %key(&pod), %error, "the container runtime does not answer");
+                    let message = format!("error determining status: {error}");
+                    if last_error.as_ref() != Some(&message) {
+                        warn!(pod = %key(&pod), %error, "failed to get the Pod's runtime status");
+                        report::event(&self.node, &pod, true, "FailedSync", &message);
+                        last_error = Some(message);
+                    }
                     tokio::time::sleep(RUNTIME_RETRY).await;
                     continue;
                 }
             };
+            last_error = None;
             let Some(decision) = decide(&pod, &observed, &mut self.memory, now()) else { return };
             self.report(&pod, &observed, &decision).await;
             if decision.actions.is_empty() {
@@ -448,7 +455,9 @@ impl Worker {
     fn fail(&mut self, pod: &Pod, name: String, error: StepError) {
         let StepError { reason, message } = error;
         let times = self.failures.get(&name).map_or(0, |failure| failure.times) + 1;
-        warn!(pod = %key(pod), container = name, reason, message, "error syncing pod");
+        // That message is the hook's output, which may hold secrets.
+        let detail = if reason == "PostStartHookError" { "" } else { &message };
+        warn!(pod = %key(pod), container = name, reason, detail, "error syncing pod");
         match reason {
             "RunContainerError" | "CreateContainerError" | "CreateContainerConfigError" => {
                 let text = format!("Error: {message}");

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use knarr_api::Resource;
-use knarr_api::ip::reserved_ports::ReservedPorts;
+use knarr_api::reserved_ports::ReservedPorts;
 use knarr_net::{Conntrack, NetfilterError, Table, TableWatch};
 use knarr_netplan::sets::TableKind;
 use knarr_netplan::{

@@ -194,6 +194,19 @@ impl Store {
         Ok(Self { shared: Arc::new(shared) })
     }
 
+    /// Completes with `true` when an external etcd was restored under it; it serves nothing from
+    /// then on. Completes with `false` when that cannot happen any more.
+    pub fn rolled_back(&self) -> impl Future<Output = bool> + use<> {
+        let receiver = match &self.shared.backend {
+            Backend::Log(_) => None,
+            Backend::External(external) => Some(external.rolled_back()),
+        };
+        async move {
+            let Some(mut receiver) = receiver else { return false };
+            receiver.wait_for(|rolled_back| *rolled_back).await.is_ok()
+        }
+    }
+
     /// Whether others may write to it too.
     pub fn is_shared(&self) -> bool {
         match &self.shared.backend {

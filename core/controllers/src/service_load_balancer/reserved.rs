@@ -3,8 +3,8 @@
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api::ip::reserved_ports::{self, REASON, ReservedPorts};
-use knarr_api::ip::source_ranges;
+use knarr_api::reserved_ports::{self, REASON, ReservedPorts};
+use knarr_api::source_ranges;
 use knarr_reconcile::{Delta, Event, EventKind, Index, Row, View};
 
 use super::pools::NODE_ADDRESS;

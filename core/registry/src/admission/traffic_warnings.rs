@@ -5,9 +5,9 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api::ip::ingress_annotations::{Review, class, missing_class};
-use knarr_api::ip::reserved_ports::{NAME, NAMESPACE, ReservedPorts};
+use knarr_api::ingress_annotations::{Review, class, missing_class};
 use knarr_api::names::GATEWAY_CONTROLLER;
+use knarr_api::reserved_ports::{NAME, NAMESPACE, ReservedPorts};
 use knarr_api::{GroupResource, ObjectKey};
 use serde_json::Value;
 

@@ -27,6 +27,8 @@ pub struct Scope {
     pub theirs: Bytes,
     /// How their values look here.
     pub canonical: Canonical,
+    /// How our values are written to etcd; `canonical` undoes it.
+    pub outgoing: Canonical,
 }
 
 impl fmt::Debug for Scope {
@@ -38,8 +40,8 @@ impl fmt::Debug for Scope {
 impl Scope {
     /// All of etcd's keys as they are.
     pub fn everything() -> Self {
-        let canonical = Arc::new(|_: &[u8], value| value);
-        Self { ours: Bytes::new(), theirs: Bytes::new(), canonical }
+        let same: Canonical = Arc::new(|_, value| value);
+        Self { ours: Bytes::new(), theirs: Bytes::new(), canonical: same.clone(), outgoing: same }
     }
 
     /// Everything of ours in etcd.
@@ -141,7 +143,7 @@ impl Scope {
         let request = match op {
             Op::Put { key, value, lease } => Request::RequestPut(pb::PutRequest {
                 key: self.out(key),
-                value: value.clone(),
+                value: (self.outgoing)(key, value.clone()),
                 lease: lease.0,
                 prev_kv: true,
                 ..pb::PutRequest::default()

@@ -16,7 +16,7 @@ use knarr_store::{StoreError, WatchError};
 
 use super::clients::next;
 use super::traffic;
-use super::world::{ELECTION, JOINER, World, poll};
+use super::world::{ELECTION, JOINER, World, config, poll};
 
 /// The follower, in groups that have one.
 const FAR: u64 = 4;
@@ -258,4 +258,37 @@ fn a_write_waits_for_its_own_sync_only() {
     }
     assert_eq!(world.store(other).durable(), store.durable());
     assert_eq!(world.node(other).disk.syncs(), before[1] + 2);
+}
+
+#[test]
+fn members_are_purged_one_by_one_through_power_cuts() {
+    for seed in 0..20 {
+        let mut world = group(seed, &[Voter; 3]);
+        for value in ["plaintext", "ciphertext"] {
+            let put = Op::Put { key: "secret".into(), value: value.into(), lease: LeaseId(0) };
+            let txn = Txn { success: vec![put], ..Txn::default() };
+            world.wait(world.store(1).command(Command::Txn(txn))).unwrap();
+        }
+        for id in 1..=3 {
+            (0..3).for_each(|_| _ = world.write(id).unwrap());
+            world.crash(id);
+            let disk = world.node(id).disk.clone();
+            let purged: Arc<dyn knarr_store::Disk> = Arc::new(disk.clone());
+            disk.crash_after(seed);
+            let done = knarr_store::purge_history(&purged, &config(id)).is_ok();
+            world.crash(id);
+            if !done {
+                world.start(id);
+                world.settle(5 * ELECTION);
+                world.crash(id);
+                knarr_store::purge_history(&purged, &config(id)).unwrap();
+            }
+            assert!(!crate::backup::holds(&disk, b"plaintext"), "seed {seed}, member {id}");
+            world.start(id);
+            world.settle(5 * ELECTION);
+        }
+        world.write(1).unwrap();
+        world.settle(ELECTION);
+        assert!((2..=3).all(|id| world.state(id) == world.state(1)), "seed {seed}");
+    }
 }

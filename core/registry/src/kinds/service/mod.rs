@@ -5,7 +5,7 @@ use alloc::format;
 use alloc::vec::Vec;
 
 use knarr_api::ip::{Cidr, Family};
-use knarr_api::{Cause, ip, ip::source_ranges, names};
+use knarr_api::{Cause, ip, names, source_ranges};
 use serde_json::Value;
 
 use super::formats;
