@@ -104,7 +104,11 @@ pub(crate) fn server_ports(flags: &ServerFlags, api: u16, peer_urls: &[String]) 
     ports.add("TCP", api, "api-server");
     ports.add_kubelet(DEFAULT_KUBELET_PORT);
     let clients = flags.etcd.etcd_listen_client_urls.iter().map(ToString::to_string);
-    let clients = clients.chain(flags.backend.etcd_servers().to_vec());
+    // An etcd behind a web port is on another machine, and the gateway needs that port.
+    let is_web =
+        |url: &&String| [":80", ":443"].iter().any(|p| url.trim_end_matches('/').ends_with(p));
+    let clients =
+        clients.chain(flags.backend.etcd_servers().iter().filter(|url| !is_web(url)).cloned());
     let clients = clients.map(|url| (url, "etcd-clients"));
     let peers = flags.backend.peer_urls().chain(peer_urls.to_vec()).map(|url| (url, "store-peers"));
     for (url, purpose) in peers.chain(clients) {

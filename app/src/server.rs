@@ -237,6 +237,9 @@ fn facts(ranges: &Ranges, beside: &Beside) -> Facts {
     }
 }
 
+/// The pause before settings that admission has refused are written again.
+const PUBLISH_RETRY: std::time::Duration = std::time::Duration::from_secs(10);
+
 /// The server as its own client.
 pub(crate) fn client_of(server: Arc<Server>) -> Client {
     let user = User::new("system:apiserver", &["system:masters"]);
@@ -244,14 +247,31 @@ pub(crate) fn client_of(server: Arc<Server>) -> Client {
 }
 
 /// Writes the objects that every cluster has, where they are missing.
-async fn furnish(
-    server: &Arc<Server>,
-    (facts, reserved): &(Facts, ReservedPorts),
-) -> Result<(), Fatal> {
+async fn furnish(server: &Arc<Server>, facts: &(Facts, ReservedPorts)) -> Result<(), Fatal> {
     server.bootstrap().await?;
+    // These pass admission. A webhook may need a Pod that starts only after this server has.
+    if !publish(server, facts).await {
+        let (server, facts) = (Arc::downgrade(server), facts.clone());
+        tokio::spawn(async move {
+            loop {
+                tokio::time::sleep(PUBLISH_RETRY).await;
+                let Some(server) = server.upgrade() else { return };
+                if publish(&server, &facts).await {
+                    return;
+                }
+            }
+        });
+    }
+    Ok(())
+}
+
+/// Writes the cluster's ranges and reserved ports for nodes; whether both were accepted.
+async fn publish(server: &Arc<Server>, (facts, reserved): &(Facts, ReservedPorts)) -> bool {
     let client = client_of(server.clone());
-    cluster::reserve(&client, reserved).await?;
-    Ok(facts.publish(&client).await?)
+    let (facts, reserved) =
+        (facts.publish(&client).await, cluster::reserve(&client, reserved).await);
+    let failed = |error: &_| warn!(%error, "failed to publish settings in kube-system; will retry");
+    facts.and(reserved).inspect_err(failed).is_ok()
 }
 
 /// Writes them again whenever the state has gone back to one that may not have them.

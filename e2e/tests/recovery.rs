@@ -160,7 +160,8 @@ fn members_follow_new_addresses_and_never_merge_with_a_restored_store() {
         let [m0, mut m1] = [0, 1].map(|n| start(n, [2380, 2390])).map(ready);
         m1.end(Signal::KILL);
         let m1 = ready(start(1, [2380, 2391]));
-        assert!(etcdctl("127.0.0.1:2379", "member list").success().contains(":2391"));
+        let members = || etcdctl("127.0.0.1:2379", "member list").success();
+        eventually(PATIENCE, "the new address", || members().contains(":2391"));
         drop((m0, m1));
         let ports = [2382, 2392];
         let [m0, m1] = [0, 1].map(|n| start(n, ports)).map(ready);

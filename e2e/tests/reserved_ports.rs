@@ -70,3 +70,34 @@ fn nothing_takes_a_port_of_the_cluster() {
         TcpListener::bind(("0.0.0.0", 2380)).expect("the gateway has not bound the peer port");
     });
 }
+
+const NO_SERVICES: &str = r#"
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingWebhookConfiguration
+metadata: {name: down}
+webhooks:
+- name: down.example.com
+  admissionReviewVersions: [v1]
+  sideEffects: None
+  clientConfig: {url: "https://127.0.0.1:9/"}
+  rules:
+  - {apiGroups: [""], apiVersions: [v1], operations: ["*"], resources: [services, configmaps]}
+"#;
+
+#[test]
+fn a_webhook_that_is_down_does_not_keep_the_server_from_starting() {
+    alone(|machine| {
+        let start = |flags: &str| {
+            let server = machine.start(&format!("kube-apiserver @data @kubeconfig {flags}"));
+            server.line("Ready", |line| line.starts_with("Ready"));
+            server
+        };
+        let mut first = start("");
+        machine.apply(NO_SERVICES);
+        first.end(Signal::TERM);
+        let _second = start("--etcd-listen-client-urls https://127.0.0.1:2390");
+        machine.kubectl("delete validatingwebhookconfiguration down");
+        let ports = || machine.value("service/reserved-ports -n kube-system", ".spec.ports");
+        eventually(LIMIT, "the port is reserved", || ports().contains("2390"));
+    });
+}

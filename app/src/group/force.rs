@@ -78,6 +78,13 @@ impl EtcdGroupFlags {
                  revisions: start without --group-version"
             )));
         }
+        if preview.is_corrupt && self.force_new_cluster != Force::Yes {
+            return Err(Fatal(
+                "--force-new-cluster: a majority has found this member's state corrupt: force \
+                 another member or restore a backup; --force-new-cluster=yes keeps this state"
+                    .to_owned(),
+            ));
+        }
         let (named, mut rivals) = (self.named()?, Vec::new());
         for id in &preview.rivals {
             let known = Named::recorded(&preview.state, *id).or_else(|| named.get(id).cloned());

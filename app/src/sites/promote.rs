@@ -114,13 +114,13 @@ pub(super) async fn outlook(server: &EtcdServer, store: &Store) -> Value {
         "revision": store.durable().0,
         "at": at.map(|at: Timestamp| at.to_string()),
         "missing": status.entries_behind(),
-        "refused": refusal(server, &placed, own).await,
+        "refused": refusal(server, store, &placed).await,
     })
 }
 
 /// Has this member go on alone, unless one of the others answers.
 pub(super) async fn promote(server: &EtcdServer, store: &Store) -> Value {
-    if let Some(why) = refusal(server, &server.placed(), store.identity().member).await {
+    if let Some(why) = refusal(server, store, &server.placed()).await {
         return json!({"refused": why});
     }
     match store.promote().await {
@@ -129,7 +129,11 @@ pub(super) async fn promote(server: &EtcdServer, store: &Store) -> Value {
     }
 }
 
-async fn refusal(server: &EtcdServer, placed: &[Placed], own: u64) -> Option<String> {
+async fn refusal(server: &EtcdServer, store: &Store, placed: &[Placed]) -> Option<String> {
+    if store.is_corrupt() {
+        return Some("a majority has found this member's state corrupt: promote another".into());
+    }
+    let own = store.identity().member;
     let members = placed.iter().map(|placed| (placed.id, placed.member)).collect();
     let rivals = Membership::new(members).other_voters(own);
     let rivals = server.members().into_iter().filter(|member| rivals.contains(&member.id));

@@ -14,18 +14,30 @@ use crate::process::Fatal;
 type Check = fn(&Value) -> Option<String>;
 
 /// Key prefix, kind and check.
-const CHECKS: [(&str, &str, Check); 3] = [
+const CHECKS: [(&str, &str, Check); 5] = [
     ("/registry/ingress/", "ingress", ingress_annotations::refusal),
+    ("/registry/ingress/", "ingress", source_list),
     ("/registry/services/specs/", "service", reserved_port),
+    ("/registry/services/specs/", "service", knarr_api::source_ranges::problem),
     ("/registry/namespaces/", "namespace", lost_finalizer),
 ];
 
 /// One warning for each affected object in the store of a data directory, which may be in use.
 pub(super) fn warnings(data: &Path) -> Result<Vec<String>, Fatal> {
     let (past, mut warnings) = (history::past(data)?, Vec::new());
+    let classes = past.state(&KeyRange::prefix("/registry/ingressclasses/"), past.newest())?.kvs;
+    let classes = classes.iter().filter_map(|kv| serde_json::from_slice(&kv.value).ok());
+    let classes: Vec<Value> = classes.collect();
+    let is_foreign = |ingress: &Value| {
+        classes.iter().any(|class| {
+            class["metadata"]["name"] == ingress_annotations::class(ingress)
+                && class["spec"]["controller"] != knarr_api::names::GATEWAY_CONTROLLER
+        })
+    };
     for (prefix, kind, check) in CHECKS {
         for stored in past.state(&KeyRange::prefix(prefix), past.newest())?.kvs {
             let why = match serde_json::from_slice(&stored.value) {
+                Ok(ingress) if kind == "ingress" && is_foreign(&ingress) => None,
                 Ok(object) => check(&object),
                 Err(_) => Some("not checked: it is encrypted".to_owned()),
             };
@@ -45,6 +57,12 @@ fn reserved_port(service: &Value) -> Option<String> {
         ReservedPorts::default().refusal(port["protocol"].as_str()?, number)
     })?;
     Some(format!("{refusal}; if it has a node's address, change its port before the upgrade"))
+}
+
+fn source_list(ingress: &Value) -> Option<String> {
+    let review = ingress_annotations::Review::of(ingress);
+    let is_filtered = !review.is_refused() && !review.sources.is_open();
+    is_filtered.then(|| "clients outside its source lists will get 403".to_owned())
 }
 
 fn lost_finalizer(namespace: &Value) -> Option<String> {

@@ -46,6 +46,19 @@ fn remove_dot_segments(path: &str) -> Option<String> {
     Some(format!("/{}", kept.join("/")))
 }
 
+/// A normalised path as lenient servers read it, if that differs: slashes decoded and merged, and
+/// segments cut at `;`. A restriction has to hold for this path too.
+pub(crate) fn as_backends_read_it(path: &str) -> Option<String> {
+    if !path.contains(['%', '\\', ';']) && !path.contains("//") {
+        return None;
+    }
+    let decoded = path.replace("%2F", "/").replace("%5C", "/");
+    let segments = decoded.split(['/', '\\']).filter_map(|segment| segment.split(';').next());
+    let segments: Vec<&str> = segments.filter(|segment| !["", "."].contains(segment)).collect();
+    let end = if decoded.ends_with('/') && !segments.is_empty() { "/" } else { "" };
+    Some(format!("/{}{end}", segments.join("/")))
+}
+
 /// Some servers take an encoded slash or a backslash for a slash, or cut a segment at `;`.
 fn hides_dot_segment(path: &str) -> bool {
     let path = path.to_ascii_lowercase().replace("%2f", "/").replace("%5c", "/");

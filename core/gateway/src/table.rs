@@ -8,6 +8,7 @@ use alloc::vec::Vec;
 use crate::access::{Access, Denial};
 use crate::clients::ClientTls;
 use crate::owners::Claimant;
+use crate::path::as_backends_read_it;
 use crate::rule::{Entry, PathMatch, RequestHead, Rule};
 use crate::steps::Steps;
 
@@ -83,6 +84,21 @@ impl<C> HostTable<C> {
     /// The rule that a request is for, and how much of its path the rule's prefix is. It counts
     /// only where steps are left.
     pub(crate) fn find(
+        &self,
+        head: &RequestHead<'_>,
+        steps: &Steps,
+    ) -> Result<Option<(&Arc<Rule>, usize)>, Denial> {
+        if self.is_restricted
+            && let Some(path) = &as_backends_read_it(head.path)
+        {
+            let header = &|name: &str| (head.header)(name);
+            let RequestHead { client, host, query, method, .. } = *head;
+            self.allowed_match(&RequestHead { client, host, path, query, method, header }, steps)?;
+        }
+        self.allowed_match(head, steps)
+    }
+
+    fn allowed_match(
         &self,
         head: &RequestHead<'_>,
         steps: &Steps,

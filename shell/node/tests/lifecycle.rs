@@ -255,7 +255,8 @@ impl World {
     /// A volume of the node for the claim `data`; its folder.
     async fn create_folder(&self) -> std::path::PathBuf {
         let path = self.dir.path().join("volume");
-        let made_by = json!({"pv.kubernetes.io/provisioned-by": "knarr.io/local-path"});
+        let made_by = json!({"pv.kubernetes.io/provisioned-by": "knarr.io/local-path",
+                "local-path.knarr.io/unused": "true"});
         let volume = json!({"metadata": {"name": "pv", "annotations": made_by}, "spec": {
             "capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"],
             "local": {"path": path}, "nodeAffinity": {"required": {"nodeSelectorTerms": [

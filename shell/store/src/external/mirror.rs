@@ -120,18 +120,25 @@ impl Mirror {
         let peers = self.link.peers.clone();
         let left = peers.left(turn);
         tokio::pin!(left);
-        let limit = peers.answer_within();
-        let late = || End::Broken("no answer in time".to_owned());
-        let mut answers = match timeout(limit, self.open(channel.clone())).await {
-            Ok(Ok(answers)) => answers,
-            Ok(Err(status)) => return End::Broken(chain(&status)),
-            Err(_) => return late(),
+        let checked = async {
+            let answers = self.open(channel.clone()).await;
+            let answers = answers.map_err(|status| End::Broken(chain(&status)))?;
+            // A member's own state needs no leader, but only a linearizable read tells a member
+            // that lags from one that was restored.
+            if self.check_history(&channel, true).await.is_err() {
+                self.check_history(&channel, false).await?;
+            }
+            Ok(answers)
         };
-        match timeout(limit * 2, self.check_history(channel)).await {
-            Ok(Ok(())) => {}
+        let opened = tokio::select! {
+            opened = timeout(peers.answer_within() * 5, checked) => opened,
+            () = &mut left => return End::Broken("it did not answer somebody".to_owned()),
+        };
+        let mut answers = match opened {
+            Ok(Ok(answers)) => answers,
             Ok(Err(end)) => return end,
-            Err(_) => return late(),
-        }
+            Err(_) => return End::Broken("no answer in time".to_owned()),
+        };
         let mut pieces = Vec::new();
         loop {
             let answer = tokio::select! {
@@ -151,10 +158,10 @@ impl Mirror {
 
     /// Checks that a member has the mirror's revision and its newest write. The revision alone
     /// would not do: after a restore others may have written past it.
-    async fn check_history(&self, channel: Channel) -> Result<(), End> {
+    async fn check_history(&self, channel: &Channel, serializable: bool) -> Result<(), End> {
         let get = async |key: Bytes, revision: i64| {
             let client = KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
-            let request = pb::RangeRequest { key, revision, ..Default::default() };
+            let request = pb::RangeRequest { key, revision, serializable, ..Default::default() };
             { client }.range(request).await.map(tonic::Response::into_inner)
         };
         let now = get(self.link.scope.sync_key(), 0).await;

@@ -31,6 +31,8 @@ pub struct ForcePreview {
     pub state: Keyspace,
     /// The members that it leaves behind, and that could go on beside it. They must be off.
     pub rivals: Vec<MemberId>,
+    /// Whether a majority has found its state corrupt.
+    pub is_corrupt: bool,
 }
 
 /// Decides how a directory is started, without changing it.
@@ -68,7 +70,8 @@ pub fn preview_force(
     let mut state = restore::state(&**disk, &restored, &config.clone().fitted())?;
     restore::replay(&mut state, &restored.entries)?;
     let rivals = restored.rivals(identity.member, former_members(&state, &membership.members));
-    Ok(rivals.map(|rivals| ForcePreview { state, rivals }))
+    let is_corrupt = Marker::Corrupt.is_set(&**disk).map_err(io_error("the data directory"))?;
+    Ok(rivals.map(|rivals| ForcePreview { state, rivals, is_corrupt }))
 }
 
 /// Makes the changes that a start needs before the store is opened.
