@@ -36,15 +36,14 @@ impl ConfirmFlags {
             println!("{effect}\nDry run: nothing was changed.");
             return Ok(false);
         }
-        eprintln!("{effect}");
-        if self.yes {
-            return Ok(true);
+        let can_ask = io::stdin().is_terminal();
+        if !self.yes && !can_ask && unattended == Unattended::Refuse {
+            let effect = effect.replace('\n', " ");
+            return Err(Fatal(format!("{effect} Nothing was changed: add --yes to do it")));
         }
-        if !io::stdin().is_terminal() {
-            return match unattended {
-                Unattended::Proceed => Ok(true),
-                Unattended::Refuse => Err(Fatal("nothing was changed: add --yes to do it".into())),
-            };
+        eprintln!("{effect}");
+        if self.yes || !can_ask {
+            return Ok(true);
         }
         eprint!("Continue? [y/N] ");
         let mut answer = String::new();

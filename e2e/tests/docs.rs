@@ -9,10 +9,11 @@ use std::process::{Command, Stdio};
 use knarr_e2e::{Machine, Outcome, alone};
 
 /// The pages, each with a test of its own below.
-const PAGES: [&str; 17] = [
+const PAGES: [&str; 18] = [
     "../README",
     "backup",
     "coming-from",
+    "compatibility",
     "devices",
     "etcd",
     "high-availability",

@@ -107,8 +107,9 @@ fn kubectl_works_without_root_after_sudo_knarr_up() {
         drop(reader);
         let unread = Outcome::of(machine.command("status @data @root").stdout(writer));
         assert_eq!((unread.status.code(), &*unread.err), (Some(141), ""), "as after SIGPIPE");
-        let status = Outcome::of(&mut machine.command_as_nobody("status @data @root")).success();
-        assert!(status.contains("control plane: only root can tell"), "{status}");
+        let status = Outcome::of(&mut machine.command_as_nobody("status @data @root"));
+        assert!(status.out.contains("control plane: only root can tell"), "{status}");
+        assert!(status.failure().contains("run this with sudo"));
         let second = up_detached(machine, "@data @root").failure();
         assert!(second.contains("runs already") && second.contains("--name"), "{second}");
         let log = machine.path("root/var/log/knarr.log");

@@ -119,8 +119,8 @@ impl Check {
         let has_ended = |pods: &_| Ok(phase(pods) == "Succeeded" || phase(pods) == "Failed");
         let runs = phase(&self.until(PODS, "--image to run", has_ended).await?) == "Succeeded";
         let path = format!("/api/v1/namespaces/{}/pods/{}", self.namespace, objects::TRIAL);
+        // It has no grace period, so it is gone at once.
         self.client.send(Method::Delete, &path, "application/json", Default::default()).await?;
-        self.until(PODS, "the trial Pod to go", |pods| Ok(pods.is_empty())).await?;
         if !runs {
             say(&format!("the entrypoint of {image} is not knarr: using the default image"));
         }

@@ -150,7 +150,7 @@ impl Superseded {
         config: &StoreConfig,
         admitted: &Admitted,
     ) -> Result<(), Fatal> {
-        let kept = match ReadDisk::open(&paths::store(&self.dir)) {
+        let kept = match ReadDisk::open(paths::store(&self.dir)) {
             Ok(old) => keep_shared(&(Arc::new(old) as _), new, config, &admitted.epochs),
             Err(_) => Ok(None),
         };

@@ -155,7 +155,7 @@ async fn remove_kernel_state(place: &PlaceFlags, node: &NodePaths) -> Result<(),
     }
     let network = Network::open()?;
     network.set_pod_routes(&node.instance, &RoutePlan::default()).await?;
-    remove_links(&node, &network).await?;
+    remove_links(node, &network).await?;
     for kind in TableKind::ALL {
         knarr_net::Table::open(&node.instance, kind)?.remove()?;
     }
