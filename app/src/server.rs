@@ -79,7 +79,25 @@ impl ControlPlane {
     pub(crate) async fn start(
         flags: &ServerFlags,
         beside: &Beside,
+        mut drain: Drain,
+    ) -> Result<Self, Fatal> {
+        let mut store = None;
+        let started = Self::start_with(flags, beside, drain.clone(), &mut store).await;
+        // A corrupt member still votes and reports its hash. The next start waits for the alarm's
+        // end before it writes anything.
+        if started.is_err() && store.is_some_and(|store| store.is_corrupt()) {
+            crate::process::restart();
+            drain.wait_for(|drain| *drain).await.ok();
+        }
+        started
+    }
+
+    /// Puts the store into `opened` as soon as there is one.
+    async fn start_with(
+        flags: &ServerFlags,
+        beside: &Beside,
         drain: Drain,
+        opened: &mut Option<knarr_store::Store>,
     ) -> Result<Self, Fatal> {
         if flags.backend.is_witness() {
             return Err(Fatal("--witness: a witness runs nothing else; use `knarr server`".into()));
@@ -92,7 +110,7 @@ impl ControlPlane {
         let (told, went_back) = watch::channel(());
         let plane = Plane::new(flags.backend.encryption().is_some(), told);
         let joined = backend::open(flags, advertise, plane.clone()).await?;
-        let store = joined.store.clone();
+        let store = opened.insert(joined.store.clone()).clone();
         lifecycle::write_pid(&flags.data_dir)?;
         upgrade::format::write(&flags.data_dir)?;
         let dir = paths::pki(&flags.data_dir);

@@ -321,6 +321,8 @@ impl Server {
             match response.code {
                 201 => made += 1,
                 409 => self.update(object).await,
+                // Admission comes before the conflict, and a webhook may be down until Pods run.
+                _ if self.exists(object).await => self.update(object).await,
                 _ => {
                     let text = response.bytes().unwrap_or_default();
                     let text = String::from_utf8_lossy(&text).into_owned();
@@ -329,6 +331,10 @@ impl Server {
             }
         }
         Ok(made)
+    }
+
+    async fn exists(self: &Arc<Self>, object: &serde_json::Value) -> bool {
+        self.send(Method::Get, self.object_path(object), &serde_json::Value::Null).await.code == 200
     }
 
     /// Adds to a bootstrap object what this build has more of it.
