@@ -297,6 +297,8 @@ impl EtcdServer {
             self.store.fresh().await.map_err(|error| error.to_string())?;
         }
         match is_known() {
+            // A member that has not replayed its log yet asks without knowing its name and site.
+            true if has_joined && own.name.is_empty() => return Ok(()),
             // Whoever leads hears what has changed; until then the others are told all the same.
             true if has_joined => {
                 let facts = facts(id, Some((&own, &site)));
