@@ -28,7 +28,11 @@ kind: NetworkPolicy
 metadata: {name: web}
 spec:
   podSelector: {matchLabels: {app: web}}
-  ingress: [{from: [{podSelector: {matchLabels: {app: client}}}]}]
+  ingress:
+  - from:
+    - podSelector: {matchLabels: {app: client}}
+    - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: kube-system}}
+      podSelector: {matchLabels: {k8s-app: knarr-gateway}}
 ---
 apiVersion: v1
 kind: PersistentVolumeClaim
