@@ -324,6 +324,11 @@ fn a_server_follows_a_restore_of_its_etcd() {
         etcd.restart(0);
         server.until_output("lost the cluster's state", 1);
         machine.try_kubectl("get --raw /readyz").failure();
+        // Nor once a running server has written to it.
+        etcdctl("put /registry/leases/kube-system/stray {}");
+        let refusals = server.output().matches("lost the cluster's state").count();
+        server.until_output("lost the cluster's state", refusals + 2);
+        assert!(!server.output().contains("restarting"));
 
         etcd.kill(0);
         fs::remove_dir_all(machine.path("etcd-0")).unwrap();

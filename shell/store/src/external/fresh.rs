@@ -17,6 +17,9 @@ use crate::store::{read_lock, write_lock};
 /// How many are answered with one question.
 const TOGETHER: usize = 1024;
 
+/// The error of a request that etcd answers from behind the mirror.
+pub(crate) const RESTORED: &str = "etcd was restored to an earlier revision";
+
 /// One who wants to know.
 pub(crate) type Asker = oneshot::Sender<Result<Revision, StoreError>>;
 
@@ -51,7 +54,7 @@ impl Freshness {
         match self.revision().await {
             Ok(revision) if revision >= seen => Ok(revision),
             Ok(_) | Err(StoreError::Refused(Refusal::FutureRevision(_))) => {
-                Err(StoreError::Unreachable("etcd was restored to an earlier revision".into()))
+                Err(StoreError::Unreachable(RESTORED.into()))
             }
             Err(error) => Err(error),
         }

@@ -109,8 +109,11 @@ impl Mirror {
         }
     }
 
+    /// Whether etcd has a cluster's Namespaces. Any key would not do: running servers create
+    /// Leases and Events in an empty etcd before they notice that it is one.
     async fn has_state(&self) -> bool {
-        let (key, range_end) = named(&self.link.scope.range());
+        let namespaces = [&self.link.scope.theirs[..], b"namespaces/"].concat();
+        let (key, range_end) = named(&KeyRange::prefix(namespaces));
         let ours = pb::RangeRequest { key, range_end, count_only: true, ..Default::default() };
         self.link.range(ours).await.is_ok_and(|answer| answer.count > 0)
     }

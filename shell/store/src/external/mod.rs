@@ -190,8 +190,12 @@ impl External {
     pub(crate) async fn submit(&self, command: Command) -> Result<Answer, StoreError> {
         let (answer, at) = match command {
             Command::Txn(txn) => {
+                let seen = *self.durable.borrow();
                 let response = self.link.txn(&txn).await?;
                 let at = response.revision;
+                if at < seen {
+                    return Err(StoreError::Unknown(fresh::RESTORED.into()));
+                }
                 (Answer::Txn(response), at)
             }
             Command::Compact { revision } => {
