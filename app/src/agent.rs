@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use knarr_announce::{AnnounceConfig, PodRouters};
 use knarr_api::ip::{Cidr, Family};
+use knarr_api::reserved_ports::ReservedPorts;
 use knarr_client::Client;
 use knarr_dns::DnsConfig;
 use knarr_images::Peers;
@@ -140,6 +141,7 @@ pub(crate) struct ReadyNode {
     service_cidrs: Vec<Cidr>,
     dns: DnsConfig,
     published: Vec<(TcpListener, u16)>,
+    reserved: ReservedPorts,
     encryption: Encryption,
     host_network: knarr_host_network::HostNetworkConfig,
 }
@@ -195,8 +197,7 @@ impl ReadyNode {
         let policies = knarr_policies::run(policies, self.client.clone(), sandboxes, drain.clone());
         let config = NodeConfig { sandbox_events: Some(sandbox_events), ..self.config };
         let cgroups = Arc::new(NodeCgroups(knarr_sandbox::Hierarchies::detect()?));
-        let reserved = crate::cluster::node_ports(&self.client, config.port).await?;
-        let cri = self.runtime.open(cgroups.clone(), reserved, drain.clone()).await?;
+        let cri = self.runtime.open(cgroups.clone(), self.reserved, drain.clone()).await?;
         let node = knarr_node::run(config, cri, cgroups, self.client.clone(), drain.clone());
         let proxy = async { proxy.await.map_err(Fatal::from) };
         let dns = async { dns.await.map_err(Fatal::from) };
@@ -328,6 +329,7 @@ impl Joining {
         };
         Ok(ReadyNode {
             host_network: flags.host_network.apply(&config.name, &config.instance),
+            reserved: crate::cluster::node_ports(&client, config.port).await?,
             config,
             runtime,
             client,

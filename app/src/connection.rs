@@ -2,14 +2,14 @@
 //! credentials.
 
 use std::collections::BTreeSet;
-use std::fmt::Display;
 use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use knarr_api::{ObjectKey, Resource};
-use knarr_client::{Client, ClientError};
+use knarr_client::{Client, ClientError, is_transient, retry};
 use knarr_driver::{Scope, reflect};
 use knarr_pki::Kubeconfig;
 use knarr_reconcile::Change;
@@ -35,31 +35,16 @@ pub(crate) fn connect(kubeconfig: &Path) -> Result<Client, Fatal> {
     Ok(client)
 }
 
-/// How often a starting node repeats a request that got no answer.
-const ATTEMPTS: usize = 6;
+/// How long a starting node waits for an API server that has gone away.
+pub(crate) const START_TIMEOUT: Duration = Duration::from_mins(2);
 
-/// Repeats a request while `is_unanswered` holds for its error. On a slow machine an API server
-/// that has just started can miss the client's connect timeout.
-pub(crate) async fn until_answered<T, E: Display, F: Future<Output = Result<T, E>>>(
-    request: impl Fn() -> F,
-    is_unanswered: impl Fn(&E) -> bool,
-) -> Result<T, E> {
-    for _ in 1..ATTEMPTS {
-        match request().await {
-            Err(error) if is_unanswered(&error) => warn!(%error, "asking the API server again"),
-            answer => return answer,
-        }
-    }
-    request().await
-}
-
-/// Reads an object by [`until_answered`].
+/// Reads an object for a starting node.
 pub(crate) async fn get(
     client: &Client,
     resource: Resource,
     key: &ObjectKey,
 ) -> Result<Value, ClientError> {
-    until_answered(|| client.get(resource, key), |it| matches!(it, ClientError::Unknown(_))).await
+    retry(START_TIMEOUT, || client.get(resource, key), is_transient).await
 }
 
 /// Takes up the credentials of a kubeconfig whenever they change.
@@ -165,19 +150,6 @@ mod tests {
     fn slice(addresses: &[&str]) -> Value {
         let endpoints: Vec<_> = addresses.iter().map(|ip| json!({"addresses": [ip]})).collect();
         json!({"endpoints": endpoints, "ports": [{"port": 443}]})
-    }
-
-    #[tokio::test]
-    async fn only_a_request_without_an_answer_is_repeated() {
-        for (errors, expected) in [
-            (vec!["timeout", "timeout"], Ok(())),
-            (vec!["timeout", "refused"], Err("refused")),
-            (vec!["timeout"; ATTEMPTS], Err("timeout")),
-        ] {
-            let errors = std::cell::RefCell::new(errors.into_iter());
-            let request = || std::future::ready(errors.borrow_mut().next().map_or(Ok(()), Err));
-            assert_eq!(until_answered(request, |it| *it == "timeout").await, expected);
-        }
     }
 
     #[test]

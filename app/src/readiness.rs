@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use knarr_api::{Reason, Resource};
+use knarr_api::Resource;
 use knarr_apiserver::Server;
-use knarr_client::{Client, ClientError, StreamItem};
+use knarr_client::{Client, StreamItem, is_transient, retry};
 use knarr_registry::User;
 use serde_json::Value;
 use tokio::sync::watch;
 
-use crate::connection::until_answered;
+use crate::connection::START_TIMEOUT;
 use crate::lifecycle::NODES;
 use crate::notify;
 use crate::process::{Fatal, say};
@@ -29,7 +29,8 @@ impl Readiness {
     pub(crate) async fn new(server: &Arc<Server>) -> Result<Self, Fatal> {
         let client = server.clone().client(User::new("system:apiserver", &["system:masters"]));
         let list =
-            until_answered(|| client.list(LEASES, NODE_LEASES, "limit=1"), is_transient).await?;
+            retry(START_TIMEOUT, || client.list(LEASES, NODE_LEASES, "limit=1"), is_transient)
+                .await?;
         let revision = list["metadata"]["resourceVersion"].as_str().and_then(|it| it.parse().ok());
         Ok(Self { client, revision: revision.unwrap_or_default() })
     }
@@ -70,7 +71,7 @@ impl Readiness {
         let query = format!("fieldSelector=metadata.name%3D{name}");
         loop {
             let open = || self.client.watch(resource, namespace, &query);
-            let mut watch = until_answered(open, is_transient).await?;
+            let mut watch = retry(START_TIMEOUT, open, is_transient).await?;
             while let Ok(item) = watch.next().await {
                 let StreamItem::Event { object, revision, .. } = item else { continue };
                 let object = serde_json::from_slice(&object).unwrap_or_default();
@@ -94,11 +95,6 @@ fn verdict(name: &str, node: &Value) -> Option<bool> {
     }
     notify::status(&format!("node {name} is not ready: {}", not_ready(node)));
     None
-}
-
-/// The store may be electing a leader.
-fn is_transient(error: &ClientError) -> bool {
-    matches!(error, ClientError::Unknown(_)) || error.is(Reason::ServiceUnavailable)
 }
 
 fn ready_condition(node: &Value) -> Option<&Value> {

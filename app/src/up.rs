@@ -51,7 +51,11 @@ pub(crate) async fn run(mut flags: UpFlags, drain: Drain) -> Result<(), Fatal> {
         stop_pods: stop_pods.clone(),
     };
     wait_for_name(&flags, &plane, &joining.identity, drain.clone()).await?;
-    let node = joining.prepare().await?;
+    let mut stopped = drain.clone();
+    let node = tokio::select! {
+        node = joining.prepare() => node?,
+        _ = stopped.wait_for(|drain| *drain) => return Ok(()),
+    };
     if plane.server.store().group().is_none() {
         let detected = plane.detected_address.into_iter().chain(joining.detected_addresses(&node));
         tokio::spawn(offline.unwrap_or_else(|| Follow::Gone(detected.collect())).run());

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use knarr_api::{ObjectKey, Reason, Resource, node_key};
-use knarr_client::{Client, ClientError, PatchType};
+use knarr_client::{Client, PatchType, is_transient, retry};
 use knarr_node::{Certificates, JoinError};
 use knarr_pki::{Clients, Kubeconfig, Signed, Validity};
 use serde_json::{Value, json};
@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tracing::{info, warn};
 
 use crate::certificates::until_next_check;
-use crate::connection::{self, KnownServers, until_answered};
+use crate::connection::{self, KnownServers, START_TIMEOUT};
 use crate::process::{Fatal, now};
 use crate::token::{JoinToken, TokenSource};
 
@@ -131,11 +131,12 @@ impl Identity {
         let config = Kubeconfig { token: Some(token.bootstrap.clone()), ..self.kubeconfig(None) };
         let key = self.load_or_create_key()?;
         let join = || knarr_node::join(&config, &self.name, &key);
-        let is_unanswered = |it: &JoinError| matches!(it, JoinError::Api(ClientError::Unknown(_)));
-        let joined = until_answered(join, is_unanswered).await.map_err(|error| match error {
-            JoinError::Api(error) if error.is(Reason::Unauthorized) => token.rejected(),
-            error => error.into(),
-        })?;
+        let is_transient = |it: &JoinError| matches!(it, JoinError::Api(it) if is_transient(it));
+        let joined =
+            retry(START_TIMEOUT, join, is_transient).await.map_err(|error| match error {
+                JoinError::Api(error) if error.is(Reason::Unauthorized) => token.rejected(),
+                error => error.into(),
+            })?;
         // Before they are stored: stored certificates count as proof that the Node is ours.
         self.check_name(&Client::connect(&self.kubeconfig(Some(&joined.client)))?).await?;
         info!(node = self.name, "joined");

@@ -4,6 +4,7 @@
 //! requests through authorization, admission and audit. Nothing here knows a kind.
 
 mod remote;
+mod retry;
 mod servers;
 mod stream;
 
@@ -17,6 +18,7 @@ use knarr_pki::{Kubeconfig, PkiError};
 use serde_json::Value;
 
 pub use knarr_api::{ClientError, EventType, Method, PatchType};
+pub use retry::{is_transient, retry};
 pub use stream::{EventSource, StreamItem, WatchError, WatchStream};
 
 use remote::{Remote, Session};

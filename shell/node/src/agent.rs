@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use knarr_api::Reason;
-use knarr_client::{Client, ClientError};
+use knarr_client::{Client, ClientError, is_transient};
 use knarr_cri::{CgroupManager, CriError, ImageService, RuntimeService};
 use knarr_driver::{Scope, reflect};
 use knarr_oci::cri::{ContainerState, SecurityProfile, VersionResponse};
@@ -57,10 +57,6 @@ use crate::{
 const MAX_ITEMS: usize = 256;
 /// Events waiting to be recorded; more are dropped.
 const MAX_EVENTS: usize = 1024;
-/// How soon an API server that gave no answer is asked again, which doubles up to the last: those
-/// of upstream's `registerWithAPIServer`.
-const FIRST_RETRY: Duration = Duration::from_millis(100);
-const LAST_RETRY: Duration = Duration::from_secs(7);
 
 /// A node's configuration.
 #[derive(Clone, Debug)]
@@ -392,7 +388,9 @@ pub async fn run(
         config,
     });
     tokio::select! {
-        answer = until_answered(|| register(node.clone())) => answer.map_err(AgentError::Api)?,
+        answer = knarr_client::retry(Duration::MAX, || register(node.clone()), is_transient) => {
+            answer.map_err(AgentError::Api)?
+        }
         _ = drain.wait_for(|drain| *drain) => return Ok(()),
     }
     let mut tasks = JoinSet::new();
@@ -463,26 +461,6 @@ async fn register(node: Arc<Node>) -> Result<(), ClientError> {
     Ok(())
 }
 
-/// Asks until there is an answer: an API server may go away at any time, and another one or itself
-/// come in its place. Only a refusal is an error.
-async fn until_answered<T, F>(ask: impl Fn() -> F) -> Result<T, ClientError>
-where
-    F: Future<Output = Result<T, ClientError>>,
-{
-    let mut wait = FIRST_RETRY;
-    loop {
-        match ask().await {
-            Err(ClientError::Unknown(why)) => warn!(why, "the API server is asked again"),
-            Err(error) if error.is(Reason::ServiceUnavailable) => {
-                warn!(%error, "the API server is asked again");
-            }
-            answer => return answer,
-        }
-        tokio::time::sleep(wait).await;
-        wait = (wait * 2).min(LAST_RETRY);
-    }
-}
-
 async fn pull_records(
     config: &NodeConfig,
     images: &dyn ImageService,
@@ -494,30 +472,4 @@ async fn pull_records(
     let here = images.list_images().await.map_err(AgentError::Runtime)?;
     let here: Vec<_> = here.into_iter().flat_map(named).collect();
     PullRecords::open(config.state_dir.join("node/pulled.json"), &here).map_err(AgentError::State)
-}
-
-#[cfg(test)]
-mod tests {
-    use std::cell::Cell;
-
-    use knarr_api::{Reason, Status};
-    use knarr_client::ClientError;
-
-    use super::until_answered;
-
-    #[tokio::test]
-    async fn an_api_server_is_asked_until_it_answers() {
-        let asked = Cell::new(0);
-        let refused = |reason| ClientError::Refused(Status::new(reason, ""));
-        let answer = until_answered(|| async {
-            asked.set(asked.get() + 1);
-            Err::<(), _>(match asked.get() {
-                1 => ClientError::Unknown("connection reset".to_owned()),
-                2 => refused(Reason::ServiceUnavailable),
-                _ => refused(Reason::Forbidden),
-            })
-        });
-        assert!(answer.await.unwrap_err().is(Reason::Forbidden));
-        assert_eq!(asked.get(), 3);
-    }
 }
