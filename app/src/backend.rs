@@ -18,7 +18,7 @@ use knarr_store::{Identity, OpenError, RealDisk, Store, StoreConfig, StoreError,
 use tracing::warn;
 
 use crate::flags::{ServerFlags, duration};
-use crate::group::{EtcdGroupFlags, Joined, Opened, Superseded};
+use crate::group::{EtcdGroupFlags, Joined, Opened};
 use crate::in_place::Plane;
 use crate::keep::KeepFlags;
 use crate::process::{Drain, Fatal};
@@ -105,7 +105,7 @@ impl BackendFlags {
         lifecycle::write_pid(data)?;
         upgrade::format::write(data)?;
         let made = paths::pki(data).join("peers");
-        let superseded = Superseded::take(data)?;
+        let superseded = self.group.take_superseded(data)?;
         let owner = owner(&RealDisk::open(paths::store(data))?)?;
         let is_new = owner == Owner::Nobody && superseded.is_none();
         let missing = is_new.then_some(Wanted::Peers);
@@ -231,7 +231,7 @@ async fn open_log(
         error => Fatal(format!("cannot use --data-dir {}: {error}", data.display())),
     };
     let config = keep.over(new_store()?);
-    let superseded = Superseded::take(data)?;
+    let superseded = flags.group.take_superseded(data)?;
     let disk = RealDisk::open(paths::store(data)).map_err(refused)?;
     let missing = match owner(&disk).map_err(refused)? {
         Owner::Nobody if superseded.is_none() => {

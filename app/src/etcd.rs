@@ -22,7 +22,7 @@ use tracing::{info, warn};
 
 use crate::certificates::sleep_until;
 use crate::flags::duration;
-use crate::group::{Joined, Opened, Superseded};
+use crate::group::{Joined, Opened};
 use crate::process::{Drain, Fatal, now, say};
 use crate::{notify, paths};
 
@@ -82,11 +82,14 @@ pub(crate) async fn run(flags: EtcdFlags, drain: Drain) -> Result<(), Fatal> {
     flags.group.check(&flags.name)?;
     flags.idle.tell();
     let data = flags.data()?;
+    crate::upgrade::format::check(&data)?;
     if flags.group.witness {
-        let superseded = Superseded::take(&data)?;
+        crate::upgrade::format::write(&data)?;
+        let superseded = flags.group.take_superseded(&data)?;
         return flags.group.run_witness(&flags.name, &data, None, superseded, drain).await;
     }
     let mut joined = open_store(&flags, &data).await?;
+    crate::upgrade::format::write(&data)?;
     let store = joined.store.clone();
     let tls = flags.tls.keeper(&data)?;
     let config = EtcdConfig {
@@ -196,7 +199,7 @@ async fn open_store(flags: &EtcdFlags, data: &Path) -> Result<Joined, Fatal> {
     };
     let config = flags.keep.over(config).map_err(Fatal)?;
     let unusable = |error| Fatal(format!("cannot use --data-dir {}: {error}", data.display()));
-    let superseded = Superseded::take(data)?;
+    let superseded = flags.group.take_superseded(data)?;
     let disk = RealDisk::open(paths::store(data)).map_err(unusable)?;
     match flags.group.open(&flags.name, None, disk, config, superseded).await? {
         Opened::Member(joined) => Ok(joined),

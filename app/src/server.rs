@@ -266,15 +266,16 @@ pub(crate) fn client_of(server: Arc<Server>) -> Client {
 
 /// Writes the objects that every cluster has, where they are missing.
 async fn furnish(server: &Arc<Server>, facts: &(Facts, ReservedPorts)) -> Result<(), Fatal> {
-    server.bootstrap().await?;
+    let mut is_complete = server.bootstrap().await?;
     // These pass admission. A webhook may need a Pod that starts only after this server has.
-    if !publish(server, facts).await {
+    if !publish(server, facts).await || !is_complete {
         let (server, facts) = (Arc::downgrade(server), facts.clone());
         tokio::spawn(async move {
             loop {
                 tokio::time::sleep(PUBLISH_RETRY).await;
                 let Some(server) = server.upgrade() else { return };
-                if publish(&server, &facts).await {
+                is_complete = is_complete || server.bootstrap().await.unwrap_or(false);
+                if publish(&server, &facts).await && is_complete {
                     return;
                 }
             }

@@ -41,11 +41,12 @@ pub(crate) fn run(place: &PlaceFlags) -> Result<(), Fatal> {
         let unchecked = |why| vec![format!("stored objects were not checked: {why}")];
         let warnings = objects::warnings(&place.data_dir).unwrap_or_else(unchecked);
         warnings.iter().for_each(|warning| println!("warning: {warning}"));
+    } else if file(&place.data_dir).exists() {
+        println!("warning: objects in an external etcd were not checked: read the changelog");
     }
     for (name, node) in lifecycle::nodes(place) {
         format::check(&node.state)?;
-        // It reads every container's record.
-        if let Err(error) = knarr_sandbox::layers_in_use(&node.state.join("runtime")) {
+        if let Err(error) = knarr_sandbox::check_records(&node.state.join("runtime")) {
             println!("warning: {name}: a Pod will keep running unmanaged: {error}");
         }
     }

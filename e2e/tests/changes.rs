@@ -124,9 +124,10 @@ fn a_running_pod_is_looked_into_and_resized() {
 /// The memory limit that the kernel has for all containers of a Pod, in MiB, with that of the shim.
 fn pod_limit(machine: &Machine) -> u64 {
     let uid = machine.value("pod/app", ".metadata.uid");
+    // `find` fails when other tests remove their cgroups during the search.
     let script = format!(
         "find /sys/fs/cgroup -type d -name pod{uid} -exec \\
-         sh -c 'cat $1/memory.max $1/memory.limit_in_bytes 2> /dev/null' sh {{}} ';'"
+         sh -c 'cat $1/memory.max $1/memory.limit_in_bytes 2> /dev/null' sh {{}} ';' || true"
     );
     let limit = Outcome::of(Command::new("sh").args(["-c", &script])).success();
     limit.trim().parse::<u64>().unwrap() >> 20

@@ -67,6 +67,7 @@ fn servers_that_return_after_a_forced_start_join_the_new_epoch() {
         says(&server(machine, 2, "--force-new-cluster"), "still takes connections");
         [&mut a, &mut b].into_iter().for_each(|lost| _ = lost.end(Signal::KILL));
         let mut dry = server(machine, 2, "--force-new-cluster=dry-run");
+        says(&dry, "Its log ends at term");
         says(&dry, "Dry run: nothing was changed");
         assert!(dry.wait().success());
         let mut c = ready(server(machine, 2, "--force-new-cluster"));

@@ -93,11 +93,13 @@ fn a_webhook_that_is_down_does_not_keep_the_server_from_starting() {
             server
         };
         let mut first = start("");
+        machine.kubectl("delete service kubernetes");
         machine.apply(NO_SERVICES);
         first.end(Signal::TERM);
         let _second = start("--etcd-listen-client-urls https://127.0.0.1:2390");
         machine.kubectl("delete validatingwebhookconfiguration down");
         let ports = || machine.value("service/reserved-ports -n kube-system", ".spec.ports");
         eventually(LIMIT, "the port is reserved", || ports().contains("2390"));
+        machine.wait("service/kubernetes", "create");
     });
 }

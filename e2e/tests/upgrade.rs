@@ -79,8 +79,8 @@ fn the_state_of_format_2_opens() {
 fn a_downgrade_is_refused_before_anything_is_touched() {
     alone(|machine| {
         for (dir, commands) in [
-            ("data", ["server @data", "check upgrade @data"]),
-            ("root/var/lib/knarr", ["images ls @root", "check upgrade @root"]),
+            ("data", &["server @data", "etcd @data", "check upgrade @data"][..]),
+            ("root/var/lib/knarr", &["images ls @root", "check upgrade @root"]),
         ] {
             let dir = machine.path(dir);
             fs::create_dir_all(&dir).unwrap();
@@ -176,8 +176,18 @@ fn check_upgrade_lists_the_objects_that_it_affects() {
         machine.kubectl(&format!("create ingress closed --rule a.example/=web:80 {basic}"));
         machine.kubectl("create ingress open --rule b.example/=web:80");
         machine.kubectl("create service loadbalancer etcd --tcp 2380:2380");
+        machine.kubectl("create service loadbalancer api --tcp 6443:443");
+        machine.kubectl("create serviceaccount default");
+        let ports = r#"{"spec":{"containers":[{"name":"c","image":"i","ports":
+            [{"containerPort":1,"hostPort":179}]}]}}"#;
+        let ports: String = ports.split_whitespace().collect();
+        machine.kubectl(&format!("run bgp --image i --overrides {ports}"));
         let warnings = machine.knarr("check upgrade @data @root").success();
         let objects: Vec<_> = warnings.lines().filter_map(|line| line.split(": ").nth(1)).collect();
-        assert_eq!(objects, ["ingress default/closed", "service default/etcd"], "{warnings}");
+        let services = ["service default/api", "service default/etcd"];
+        assert_eq!(
+            objects,
+            ["ingress default/closed", services[0], services[1], "pod default/bgp"]
+        );
     });
 }

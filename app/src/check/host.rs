@@ -152,11 +152,24 @@ fn log(finding: &Finding) {
     }
 }
 
+/// A kubelet removes the directories of Pods that it does not know, with their `emptyDir` volumes.
+/// On an external runtime knarr replaces the kubelet that made them, and does the same.
+fn other_kubelet(paths: &NodePaths) -> Finding {
+    let pods = paths.pods.join("pods");
+    let is_first_start = ["runtime", "node"].iter().all(|dir| !paths.state.join(dir).exists());
+    let result = match pods.read_dir().map_or(0, Iterator::count) {
+        1.. if is_first_start => Err(format!("{} has Pods of another kubelet", pods.display())),
+        _ => Ok(()),
+    };
+    Finding::of("kubelet", result, "uninstall that and remove the directory, or set --root-dir")
+}
+
 async fn node(paths: &NodePaths, is_embedded: bool, pods: &[Cidr]) -> Vec<Finding> {
     // Before the overlay is tried there.
     let written = paths.state.metadata().and_then(|state| state.modified()).ok();
     let mut findings = vec![cgroups(paths)];
     if is_embedded {
+        findings.push(other_kubelet(paths));
         findings
             .extend([kernel(&rustix::system::uname().release().to_string_lossy()), overlay(paths)]);
     }

@@ -1,17 +1,19 @@
 //! `--force-new-cluster`: the checks and the confirmation before a member leaves its group behind.
 //! The store decides whether the flag counts, and begins the new epoch.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use knarr_etcd::Named;
-use knarr_store::group::consensus::Start;
+use knarr_store::group::consensus::{Position, Start};
 use knarr_store::group::{BUMP, ForcePreview, KNOWS_ADVANCE, preview_force};
 use knarr_store::{Disk, StoreConfig};
 use tracing::warn;
 
-use super::{EtcdGroupFlags, reachable, unusable};
+use super::{EtcdGroupFlags, Superseded, reachable, unusable};
 use crate::confirm::{ConfirmFlags, Unattended};
 use crate::flags::truth;
+use crate::paths;
 use crate::process::Fatal;
 
 /// The value of `--force-new-cluster`.
@@ -36,7 +38,17 @@ impl Force {
     }
 }
 
+const SUPERSEDED: &str = "is ignored: this member joins the newer epoch that has superseded it";
+
 impl EtcdGroupFlags {
+    /// Sets the store aside if a newer epoch has superseded it. A dry run ends before that.
+    pub(crate) fn take_superseded(&self, data: &Path) -> Result<Option<Superseded>, Fatal> {
+        if self.force_new_cluster == Force::DryRun && paths::superseded(data).exists() {
+            self.confirm(&format!("--force-new-cluster {SUPERSEDED}."))?;
+        }
+        Superseded::take(data)
+    }
+
     /// Refuses to force while other voters run, shows the effect, and asks. Ends the process after
     /// a dry run.
     pub(super) async fn confirm_force(
@@ -60,7 +72,7 @@ impl EtcdGroupFlags {
                 "is ignored, as the previous start had it too: remove the flag. To force a new \
                  cluster again, start once without it first"
             }
-            _ => "is ignored: this member joins the newer epoch that has superseded it",
+            _ => SUPERSEDED,
         };
         match self.force_new_cluster {
             Force::DryRun => self.confirm(&format!("--force-new-cluster {harmless}.")),
@@ -93,7 +105,7 @@ impl EtcdGroupFlags {
             rivals.push(Named { name, peer_urls });
         }
         let names: Vec<&str> = rivals.iter().map(|rival| &*rival.name).collect();
-        let effect = effect(preview.state.revision().0, &names);
+        let effect = effect(preview, &names);
         refuse_running(rivals.into_iter()).await?;
         self.confirm(&effect)
     }
@@ -120,11 +132,14 @@ async fn refuse_running(rivals: impl Iterator<Item = Named>) -> Result<(), Fatal
     }
 }
 
-fn effect(revision: u64, rivals: &[&str]) -> String {
+fn effect(preview: &ForcePreview, rivals: &[&str]) -> String {
+    let (revision, Position { term, index }) = (preview.state.revision().0, preview.last);
     let rivals = if rivals.is_empty() { "none".to_owned() } else { rivals.join(", ") };
     format!(
         "--force-new-cluster makes this member the only one of its group, in a new epoch.\n\
          Voters left behind: {rivals}.\n\
+         Its log ends at term {term}, index {index}: force the member with the highest term, then \
+         index.\n\
          Its state is at revision {revision}. Later writes that only others have are lost, and \
          revisions continue from {}.\n\
          When other members return, they set their data aside and join this one.\n{UNDO}",

@@ -103,7 +103,7 @@ pub(super) fn end(data: &Path, members: Vec<Vec<String>>) {
 
 impl Superseded {
     /// What was noted in a data directory, if anything. The old state is out of the way then.
-    pub(crate) fn take(data: &Path) -> Result<Option<Self>, Fatal> {
+    pub(super) fn take(data: &Path) -> Result<Option<Self>, Fatal> {
         let note = paths::superseded(data);
         let text = match fs::read_to_string(&note) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),

@@ -54,23 +54,25 @@ pub(crate) struct Guard {
     stem: Box<str>,
     /// The length of the path. As in ingress-nginx, a rule with a longer path goes first.
     pub(crate) length: usize,
+    /// Controllers agree on what the path matches, unless an Ingress of its host asks for regular
+    /// expressions.
+    pub(crate) needs_regex: bool,
 }
 
 impl Guard {
-    /// `None` if controllers agree on what the path matches.
-    pub(crate) fn new(path: &str, path_type: &str) -> Option<Self> {
+    pub(crate) fn new(path: &str, path_type: &str) -> Self {
         // A dot is far more often meant literally, as in `/.well-known`.
         let operator = path.find(['(', '[', '{', '*', '+', '?', '|', '^', '$', '\\']);
-        let mut stem = match (path_type, operator) {
-            ("Exact", _) | ("Prefix", None) => return None,
-            (_, None) => path.chars(),
+        let needs_regex = matches!((path_type, operator), ("Exact", _) | ("Prefix", None));
+        let mut stem = match operator {
+            None => path.chars(),
             _ if has_outer_alternation(path) => "".chars(),
-            (_, Some(at)) => path[..at].chars(),
+            Some(at) => path[..at].chars(),
         };
         if operator.is_some_and(|at| path[at..].starts_with(['{', '*', '+', '?'])) {
             stem.next_back();
         }
-        Some(Self { stem: stem.as_str().into(), length: path.trim_end_matches('/').len() })
+        Self { stem: stem.as_str().into(), length: path.trim_end_matches('/').len(), needs_regex }
     }
 
     pub(crate) fn covers(&self, path: &str) -> bool {

@@ -154,6 +154,13 @@ impl Ingress {
         offer
     }
 
+    /// Whether ingress-nginx would read all paths of its hosts as regular expressions.
+    fn asks_for_regex(&self) -> bool {
+        self.metadata.annotations.iter().any(|(key, value)| {
+            key.ends_with("/rewrite-target") || key.ends_with("/use-regex") && value != "false"
+        })
+    }
+
     /// The secret for a hostname: one that names no hosts is for all.
     fn tls(&self, host: &str) -> Option<&Tls> {
         let is_for = |tls: &&Tls| {
@@ -173,8 +180,9 @@ impl Ingress {
                 let mut entry =
                     Entry::new(path.matched(), none(), place, self.rule(&path.backend, access));
                 if *access != Access::Open {
-                    entry.guard = Guard::new(&path.path, &path.path_type);
+                    entry.guard = Some(Guard::new(&path.path, &path.path_type));
                 }
+                entry.asks_for_regex = self.asks_for_regex();
                 entries.push((hostname(&rule.host), Arc::new(entry)));
             }
         }

@@ -160,6 +160,8 @@ pub(crate) struct Entry {
     pub(crate) rule: Arc<Rule>,
     /// Further paths that the rule's access restriction applies to.
     pub(crate) guard: Option<Guard>,
+    /// Whether its Ingress has an annotation that turns on regular expressions for its host.
+    pub(crate) asks_for_regex: bool,
 }
 
 impl Entry {
@@ -177,7 +179,7 @@ impl Entry {
             origin: origin.clone(),
             at,
         };
-        Self { path, rank, conditions, rule, guard: None }
+        Self { path, rank, conditions, rule, guard: None, asks_for_regex: false }
     }
 }
 

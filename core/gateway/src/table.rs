@@ -5,7 +5,7 @@ use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use crate::access::{Access, Denial};
+use crate::access::{Access, Denial, Guard};
 use crate::clients::ClientTls;
 use crate::owners::Claimant;
 use crate::path::as_backends_read_it;
@@ -55,7 +55,9 @@ impl<C> HostTable<C> {
         let (exact, prefixes, regexes, longest, guarded, is_restricted) = Default::default();
         let mut table =
             Self { terms, claimant, exact, prefixes, regexes, longest, guarded, is_restricted };
+        let mut uses_regex = false;
         for entry in entries {
+            uses_regex |= entry.asks_for_regex;
             table.is_restricted |= entry.rule.access != Access::Open;
             table.guarded.extend(entry.guard.is_some().then(|| entry.clone()));
             let bucket = match &entry.path {
@@ -68,6 +70,8 @@ impl<C> HostTable<C> {
             };
             bucket.push(entry);
         }
+        let applies = |guard: &Guard| uses_regex || !guard.needs_regex;
+        table.guarded.retain(|entry| entry.guard.as_ref().is_some_and(applies));
         let buckets = table.exact.values_mut().chain(table.prefixes.values_mut());
         buckets.for_each(|bucket| bucket.sort_by(|one, other| one.rank.cmp(&other.rank)));
         // The longest expression first, for want of a better measure.

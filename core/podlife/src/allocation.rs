@@ -3,6 +3,8 @@
 //! They are what the Pod asked for when it was admitted, and change when a resize of it is. Until
 //! then the node goes by them, not by what the Pod asks for by now.
 
+mod record;
+
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use core::cmp::Reverse;
@@ -16,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 /// What is promised to a Pod's containers.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(from = "record::Record", into = "record::Record")]
 pub struct Allocation {
     /// The generation of the Pod that asked for it.
     pub generation: Option<i64>,

@@ -268,19 +268,27 @@ impl Server {
         Ok(())
     }
 
-    /// Makes the objects that every cluster starts with, where they are missing.
+    /// Makes the objects that every cluster starts with, where they are missing. Returns whether
+    /// all exist: in an existing cluster a webhook may refuse one until its Pod runs.
     ///
     /// # Errors
-    /// When one of them is refused.
-    pub async fn bootstrap(self: &Arc<Self>) -> Result<(), StartError> {
+    /// When one of them is refused in a new cluster.
+    pub async fn bootstrap(self: &Arc<Self>) -> Result<bool, StartError> {
         let objects = bootstrap::objects(&self.config);
         let (grounds, others): (Vec<_>, Vec<_>) = objects.iter().partition(|object| {
             ["Namespace", "ServiceCIDR"].iter().any(|kind| object["kind"] == *kind)
         });
         // Namespaces and address ranges come before what is in them; the rest shares its trips to
         // the disk.
-        let mut made = self.create_all(&grounds).await?;
-        made += self.create_all(&others).await?;
+        let mut refusals = Vec::new();
+        let mut made = self.create_all(&grounds, &mut refusals).await;
+        let is_new = made + refusals.len() == grounds.len();
+        made += self.create_all(&others, &mut refusals).await;
+        match refusals.first() {
+            Some(refusal) if is_new => return Err(StartError::Bootstrap(refusal.clone())),
+            Some(refusal) => warn!(refusal, "failed to create a bootstrap object; will retry"),
+            None => {}
+        }
         self.put(&self.authentication).await;
         let own = self.config.advertise.parse::<SocketAddr>().map(|at| at.ip());
         if !self.store.is_shared() {
@@ -290,7 +298,7 @@ impl Server {
             info!(objects = made, "bootstrap objects created");
         }
         self.ready.store(true, Ordering::Release);
-        Ok(())
+        Ok(refusals.is_empty())
     }
 
     /// Makes the Service `kubernetes` lead to these servers.
@@ -314,7 +322,8 @@ impl Server {
     async fn create_all(
         self: &Arc<Self>,
         objects: &[&serde_json::Value],
-    ) -> Result<usize, StartError> {
+        refusals: &mut Vec<String>,
+    ) -> usize {
         let mut made = 0;
         let responses = join_all(objects.iter().map(|object| self.create(object))).await;
         for (object, response) in objects.iter().zip(responses) {
@@ -325,12 +334,11 @@ impl Server {
                 _ if self.exists(object).await => self.update(object).await,
                 _ => {
                     let text = response.bytes().unwrap_or_default();
-                    let text = String::from_utf8_lossy(&text).into_owned();
-                    return Err(StartError::Bootstrap(text));
+                    refusals.push(String::from_utf8_lossy(&text).into_owned());
                 }
             }
         }
-        Ok(made)
+        made
     }
 
     async fn exists(self: &Arc<Self>, object: &serde_json::Value) -> bool {

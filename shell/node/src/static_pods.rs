@@ -19,6 +19,7 @@ use tokio::net::unix::pipe;
 use tracing::{info, warn};
 
 use crate::agent::{Node, blocking};
+use crate::files::read_rebuildable;
 use crate::logs::watch_folder_for;
 use crate::report::own_key;
 use crate::worker::key;
@@ -86,15 +87,9 @@ pub(crate) async fn read_files(node: &Arc<Node>, folder: &Path) -> Result<Static
     let live = node.client.get(NODES, &own_key(node)).await?;
     let uid = live["metadata"]["uid"].as_str().unwrap_or_default().to_owned();
     let (folder, name) = (folder.to_owned(), node.config.name.clone());
-    let found = blocking(move || read(&folder, Owner { name: &name, uid: &uid })).await;
-    let found = match found {
-        Ok(found) => found,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => StaticPods::new(),
-        Err(error) => {
-            warn!(%error, "the folder of static Pods cannot be read");
-            node.static_pods.borrow().clone()
-        }
-    };
+    let cache = node.config.state_dir.join("node/static-pods.json");
+    let found = blocking(move || Ok(read(&folder, &cache, Owner { name: &name, uid: &uid }))).await;
+    let found = found.unwrap_or_else(|_| node.static_pods.borrow().clone());
     let is_same = |old: &StaticPods| old.keys().eq(found.keys());
     node.static_pods.send_if_modified(|old| {
         let is_news = !is_same(old);
@@ -104,25 +99,40 @@ pub(crate) async fn read_files(node: &Arc<Node>, folder: &Path) -> Result<Static
     Ok(found)
 }
 
-/// The Pods of a folder's files. One that cannot be read holds up no other.
-fn read(folder: &Path, owner: Owner<'_>) -> io::Result<StaticPods> {
-    let mut pods = StaticPods::new();
-    for entry in fs::read_dir(folder)? {
-        let path = entry?.path();
-        let is_hidden =
-            path.file_name().is_some_and(|name| name.to_string_lossy().starts_with('.'));
-        if is_hidden || !path.is_file() {
-            continue;
-        }
-        let place = path.display().to_string();
-        let pod = text(&path).map_err(|error| error.to_string());
-        let pod = pod.and_then(|text| knarr_pki::yaml::<Value>(&text));
-        match pod.and_then(|pod| static_pods::mirror_pod(pod, &place, owner, now())) {
-            Ok((uid, mirror)) => drop(pods.insert(uid, mirror)),
-            Err(why) => warn!(file = place, why, "a file of a static Pod is of no use"),
-        }
+/// The Pods of a directory's manifests. A manifest that cannot be read keeps its last valid Pod,
+/// which `cache` holds across restarts: only removing or replacing a manifest stops a Pod.
+fn read(folder: &Path, cache: &Path, owner: Owner<'_>) -> StaticPods {
+    let mirror = |path: &str, pod: &Value| static_pods::mirror_pod(pod.clone(), path, owner, now());
+    let cached: BTreeMap<String, Value> = read_rebuildable(cache).unwrap_or_default();
+    let paths = manifest_paths(folder).unwrap_or_else(|error| {
+        warn!(%error, "failed to list static Pod manifests; keeping the running Pods");
+        cached.keys().cloned().collect()
+    });
+    let load = |path: String| {
+        let text = text(Path::new(&path)).map_err(|error| error.to_string());
+        let pod = text.and_then(|text| knarr_pki::yaml::<Value>(&text));
+        let pod = pod.and_then(|pod| mirror(&path, &pod).map(|_| pod)).inspect_err(|why| {
+            warn!(file = path, why, "invalid static Pod manifest; keeping its last valid Pod");
+        });
+        pod.ok().or_else(|| cached.get(&path).cloned()).map(|pod| (path, pod))
+    };
+    let manifests: BTreeMap<_, _> = paths.into_iter().filter_map(load).collect();
+    if manifests != cached
+        && let Err(error) = knarr_pki::write_private(cache, json!(manifests).to_string().as_bytes())
+    {
+        warn!(%error, "failed to save the static Pod manifests");
     }
-    Ok(pods)
+    manifests.iter().filter_map(|(path, pod)| mirror(path, pod).ok()).collect()
+}
+
+fn manifest_paths(folder: &Path) -> io::Result<Vec<String>> {
+    let entries = match fs::read_dir(folder) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?.collect::<io::Result<Vec<_>>>()?,
+    };
+    let visible = entries.iter().filter(|it| !it.file_name().to_string_lossy().starts_with('.'));
+    let files = visible.map(fs::DirEntry::path).filter(|path| path.is_file());
+    Ok(files.map(|path| path.display().to_string()).collect())
 }
 
 fn text(path: &Path) -> io::Result<String> {

@@ -47,6 +47,18 @@ fn specs(folder: &Path) -> Vec<Spec> {
 fn read(path: &Path) -> io::Result<Spec> {
     let mut text = String::new();
     File::open(path)?.take(MAX_FILE).read_to_string(&mut text)?;
-    // JSON is YAML.
-    serde_saphyr::from_str(&text).map_err(io::Error::other)
+    // JSON is YAML. The error is logged, so it must not quote the file's environment variables.
+    let options = serde_saphyr::options! { with_snippet: false };
+    serde_saphyr::from_str_with_options(&text, options).map_err(io::Error::other)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_syntax_error_does_not_quote_the_file() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "containerEdits: {env: [KEY=hunter2]\n").unwrap();
+        let error = super::read(file.path()).expect_err("a brace is missing").to_string();
+        assert!(!error.contains("hunter2"), "{error}");
+    }
 }

@@ -38,7 +38,7 @@ pub use probe::{probe_cgroups, probe_overlay};
 pub use runtime::{Config, CreateContainer, Event, Events, Runtime};
 pub use session::{Session, StreamOptions};
 pub use shim::shim_main;
-pub use state::layers_in_use;
+pub use state::{check_records, layers_in_use};
 
 /// What went wrong, for the caller.
 #[derive(Debug)]

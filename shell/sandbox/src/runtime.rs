@@ -699,12 +699,11 @@ impl Inner {
 
     /// One request to a shim on a connection of its own, and its answer.
     fn ask(&self, sandbox: &str, request: &Request) -> Result<Reply, Error> {
-        let answer = tell(&self.sandbox_dir(sandbox), request).and_then(|shim| hear(&shim));
-        self.in_time(sandbox, answer)
+        tell(&self.sandbox_dir(sandbox), request).and_then(|shim| hear(&shim))
     }
 
-    /// Passes on what a shim answered. If that came too late, its sandbox is taken down: nobody
-    /// else could end what runs there.
+    /// Passes on a shim's reply to a stop. After a timeout the sandbox is killed: nothing else
+    /// could stop the container.
     fn in_time(&self, sandbox: &str, answer: Result<Reply, Error>) -> Result<Reply, Error> {
         let late = |error: &io::Error| error.kind() == io::ErrorKind::WouldBlock;
         if matches!(&answer, Err(Error::Io(_, error)) if late(error)) {

@@ -132,6 +132,18 @@ pub(crate) fn is_nonsense(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
 }
 
+/// Reads every sandbox and container record in a state directory.
+///
+/// # Errors
+/// The first record that this version cannot read.
+pub fn check_records(state_dir: &Path) -> io::Result<()> {
+    for id in folder_names(&state_dir.join("sandboxes")) {
+        let path = SandboxDir::new(state_dir, &id).record();
+        read_record(&path, knarr_oci::record::SandboxRecord::from_json)?;
+    }
+    layers_in_use(state_dir).map(drop)
+}
+
 /// Image layers of the containers in a state folder, whether or not a runtime has it open.
 ///
 /// # Errors

@@ -64,12 +64,9 @@ impl Shared {
     fn adopt(&self, sandbox: &str) {
         match self.subscribe(sandbox) {
             Ok(()) => {}
-            Err(error)
-                if protocol::is_gone(&error) || error.kind() == io::ErrorKind::WouldBlock =>
-            {
-                self.inner.shim_died(sandbox);
-            }
-            // A reply of a newer shim, or no file descriptors left here: the shim is not at fault.
+            Err(error) if protocol::is_gone(&error) => self.inner.shim_died(sandbox),
+            // The reply of a newer shim, a timeout on a machine that is swapping, or no file
+            // descriptors left: the containers may be healthy.
             Err(error) => self.inner.keep_unreadable(sandbox, &error),
         }
     }

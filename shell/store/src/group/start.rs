@@ -29,6 +29,8 @@ pub struct ForcePreview {
     /// The state that the new epoch begins with. All of the log counts, also entries that were
     /// never committed: a member alone cannot tell.
     pub state: Keyspace,
+    /// The last entry of the log. The member with the highest term, then index, loses least.
+    pub last: knarr_consensus::Position,
     /// The members that it leaves behind, and that could go on beside it. They must be off.
     pub rivals: Vec<MemberId>,
     /// Whether a majority has found its state corrupt.
@@ -71,7 +73,8 @@ pub fn preview_force(
     restore::replay(&mut state, &restored.entries)?;
     let rivals = restored.rivals(identity.member, former_members(&state, &membership.members));
     let is_corrupt = Marker::Corrupt.is_set(&**disk).map_err(io_error("the data directory"))?;
-    Ok(rivals.map(|rivals| ForcePreview { state, rivals, is_corrupt }))
+    let last = restored.entries.last().map_or(restored.snapshot.position, |entry| entry.position);
+    Ok(rivals.map(|rivals| ForcePreview { state, last, rivals, is_corrupt }))
 }
 
 /// Makes the changes that a start needs before the store is opened.
