@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use jsonwebtoken::Algorithm;
-use knarr_access::{Anonymous, Authorizer, Configuration};
 use knarr_apiserver::{AuthenticationConfig, Server};
+use knarr_apiserver_core::Access;
+use knarr_auth_core::{Anonymous, Authorizer, Configuration};
 use knarr_pki::Kubeconfig;
-use knarr_registry::Access;
 use serde_json::{Value, json};
 use tracing::{info, warn};
 
-use crate::flags::{duration, truth};
+use crate::flags::{duration, parse_bool};
 use crate::process::Fatal;
 
 /// All that an issuer's keys can sign with; none of it is a shared secret.
@@ -37,7 +37,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, Args)]
 pub(crate) struct AccessFlags {
     /// Whether requests without credentials are taken, as system:anonymous.
-    #[arg(long, value_name = "BOOL", value_parser = truth, default_value = "true")]
+    #[arg(long, value_name = "BOOL", value_parser = parse_bool, default_value = "true")]
     #[arg(action = clap::ArgAction::Set, num_args = 0..=1, default_missing_value = "true")]
     anonymous_auth: bool,
     /// Which issuers of tokens are believed, and how claims become users

@@ -7,7 +7,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
-use knarr_api::ip::{Cidr, Family};
+use knarr_api_core::ip::{Cidr, Family};
 use knarr_net::Network;
 use tracing::{info, warn};
 

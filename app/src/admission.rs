@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::Path;
 
-use knarr_registry::{Plugins, PodSecurity};
+use knarr_apiserver_core::{Plugins, PodSecurity};
 use serde::Deserialize;
 use serde_json::Value;
 

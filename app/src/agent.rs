@@ -8,20 +8,20 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use knarr_announce::{AnnounceConfig, PodRouters};
-use knarr_api::ip::{Cidr, Family};
-use knarr_api::reserved_ports::ReservedPorts;
+use knarr_api_core::ip::{Cidr, Family};
+use knarr_api_core::reserved_ports::ReservedPorts;
 use knarr_client::Client;
 use knarr_dns::DnsConfig;
 use knarr_images::Peers;
-use knarr_node::{
+use knarr_kube_proxy::ProxyConfig;
+use knarr_kubelet::{
     Certificates, CredentialProviderConfig, ImageConfig, ImageGcPolicy, ImagePeers,
     LogRotationPolicy, NodeConfig, SysctlAllowlist,
 };
-use knarr_oci::cri::SecurityProfile;
-use knarr_podlife::naming::ClusterDns;
-use knarr_policies::PoliciesConfig;
-use knarr_proxy::ProxyConfig;
+use knarr_kubelet_core::dns_config::ClusterDns;
+use knarr_lb_speaker::{AnnounceConfig, PodRouters};
+use knarr_network_policy::PoliciesConfig;
+use knarr_oci_core::cri::SecurityProfile;
 use knarr_routes::{Encryption, RoutesConfig};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
@@ -36,7 +36,7 @@ use crate::cluster::Facts;
 use crate::connection::KnownServers;
 use crate::flags::{AgentFlags, NodeFlags};
 use crate::paths::NodePaths;
-use crate::process::{Drain, Fatal, or_end_of_stdin, say};
+use crate::process::{Fatal, ShutdownSignal, or_end_of_stdin, say};
 use crate::registration::{Label, taints};
 use crate::runtime::{ContainerRuntime, Endpoints, Nodes};
 use crate::server::VERSION;
@@ -48,7 +48,7 @@ use crate::{POD_SHIM, dns, lifecycle, localhost, notify, upgrade};
 const MAX_SANDBOX_EVENTS: usize = 64;
 
 /// Joins a cluster and runs the agent.
-pub(crate) async fn run(flags: AgentFlags, drain: Drain) -> Result<(), Fatal> {
+pub(crate) async fn run(flags: AgentFlags, drain: ShutdownSignal) -> Result<(), Fatal> {
     host::require_root()?;
     host::preflight(&flags.node, &flags.cluster_cidr).await?;
     let drain = if flags.end_with_stdin { or_end_of_stdin(drain) } else { drain };
@@ -120,7 +120,7 @@ impl Joining {
     }
 
     /// Runs a node, and renews its certificates meanwhile.
-    pub(crate) async fn keep(self, node: ReadyNode, drain: Drain) -> Result<(), Fatal> {
+    pub(crate) async fn keep(self, node: ReadyNode, drain: ShutdownSignal) -> Result<(), Fatal> {
         let (client, certificates) = (node.client.clone(), node.certificates.clone());
         let mut tasks = JoinSet::new();
         tasks.spawn(self.identity.known_servers().follow(client.clone()));
@@ -153,7 +153,7 @@ impl ReadyNode {
 
     /// Runs the agent, the Service proxy, routes, network policies, DNS, and who announces load
     /// balancer addresses, all as the node.
-    pub(crate) async fn run(self, drain: Drain) -> Result<(), Fatal> {
+    pub(crate) async fn run(self, drain: ShutdownSignal) -> Result<(), Fatal> {
         let (instance, services) = (self.config.instance.clone(), self.service_cidrs.clone());
         let mut tasks = JoinSet::new();
         tasks.spawn(address::route_services(instance, services, self.addresses()));
@@ -175,7 +175,7 @@ impl ReadyNode {
             healthz: None,
             metrics: None,
         };
-        let proxy = knarr_proxy::run(proxy, self.client.clone(), drain.clone());
+        let proxy = knarr_kube_proxy::run(proxy, self.client.clone(), drain.clone());
         let dns = async {
             match self.dns.addresses.is_empty() {
                 true => Ok(()),
@@ -183,7 +183,7 @@ impl ReadyNode {
             }
         };
         let announce = AnnounceConfig { node_name: self.config.name.clone(), pod_routers };
-        let announce = knarr_announce::run(announce, self.client.clone(), drain.clone());
+        let announce = knarr_lb_speaker::run(announce, self.client.clone(), drain.clone());
         let local = localhost::run(self.client.clone(), self.published, drain.clone());
         let local = async {
             local.await;
@@ -194,11 +194,12 @@ impl ReadyNode {
             instance: self.config.instance.clone(),
         };
         let (sandbox_events, sandboxes) = mpsc::channel(MAX_SANDBOX_EVENTS);
-        let policies = knarr_policies::run(policies, self.client.clone(), sandboxes, drain.clone());
+        let policies =
+            knarr_network_policy::run(policies, self.client.clone(), sandboxes, drain.clone());
         let config = NodeConfig { sandbox_events: Some(sandbox_events), ..self.config };
         let cgroups = Arc::new(NodeCgroups(knarr_sandbox::Hierarchies::detect()?));
         let cri = self.runtime.open(cgroups.clone(), self.reserved, drain.clone()).await?;
-        let node = knarr_node::run(config, cri, cgroups, self.client.clone(), drain.clone());
+        let node = knarr_kubelet::run(config, cri, cgroups, self.client.clone(), drain.clone());
         let proxy = async { proxy.await.map_err(Fatal::from) };
         let dns = async { dns.await.map_err(Fatal::from) };
         let routes = async { routes.await.map_err(Fatal::from) };
@@ -229,7 +230,7 @@ pub(crate) fn node_name(flags: &NodeFlags, state: &Path) -> Result<String, Fatal
     if flags.node_name.is_none() && name != host_name() {
         info!(name, host = host_name(), "keeping the node's name; --node-name sets another");
     }
-    knarr_api::names::dns1123_subdomain(&name).map_err(|why| {
+    knarr_api_core::names::dns1123_subdomain(&name).map_err(|why| {
         Fatal(format!("{name:?} cannot be a node's name: {why}; use --node-name"))
     })?;
     Ok(name)

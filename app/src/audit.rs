@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use knarr_apiserver::{AuditConfig, AuditFormat, AuditLog, AuditWebhook};
-use knarr_audit::Policy;
+use knarr_audit_core::Policy;
 use knarr_pki::Kubeconfig;
 
 use crate::flags::duration;

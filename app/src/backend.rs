@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use knarr_api::Catalog;
+use knarr_api_core::Catalog;
 use knarr_apiserver::EncryptionConfig;
-use knarr_schema::Schema;
+use knarr_schema_core::Schema;
 use knarr_store::external::wire::{Canonical, Scope};
 use knarr_store::external::{ExternalConfig, Tls};
 use knarr_store::group::consensus::Role;
@@ -21,7 +21,7 @@ use crate::flags::{ServerFlags, duration};
 use crate::group::{EtcdGroupFlags, Joined, Opened};
 use crate::in_place::Plane;
 use crate::keep::KeepFlags;
-use crate::process::{Drain, Fatal};
+use crate::process::{Fatal, ShutdownSignal};
 use crate::server_token::{self, Wanted};
 use crate::token::TokenSource;
 use crate::{lifecycle, paths, process, upgrade};
@@ -98,7 +98,7 @@ impl BackendFlags {
         &self,
         data: &Path,
         address: IpAddr,
-        drain: Drain,
+        drain: ShutdownSignal,
     ) -> Result<(), Fatal> {
         lifecycle::refuse_second(data)?;
         upgrade::format::check(data)?;
@@ -165,7 +165,7 @@ pub(crate) async fn open(
 }
 
 /// Waits until a member's group has a majority. Without one nothing can be read.
-pub(crate) async fn wait_for_group(store: &Store, data: &Path, mut drain: Drain) {
+pub(crate) async fn wait_for_group(store: &Store, data: &Path, mut drain: ShutdownSignal) {
     let majority = async {
         while store.group().is_some() && store.fresh().await.is_err() {
             if store.is_corrupt() {
@@ -188,7 +188,7 @@ pub(crate) async fn wait_for_group(store: &Store, data: &Path, mut drain: Drain)
 
 /// Waits until this member votes. Controllers beside a follower would wait for another city with
 /// each write, and keep those beside the leader from their work.
-pub(crate) async fn until_voter(store: &Store, mut drain: Drain) {
+pub(crate) async fn until_voter(store: &Store, mut drain: ShutdownSignal) {
     let Some(mut group) = store.group() else { return };
     let own = store.identity().member;
     let is_voter = |group: &GroupStatus| {
@@ -326,7 +326,7 @@ fn canonical(schema: Arc<Schema>) -> Canonical {
             return value;
         }
         let key = String::from_utf8_lossy(key);
-        match knarr_registry::canonical(&catalog, &schema, &key, &value) {
+        match knarr_apiserver_core::canonical(&catalog, &schema, &key, &value) {
             Ok(stored) => stored.value,
             Err(why) => {
                 warn!(%key, %why, "what another server wrote cannot be read");

@@ -3,8 +3,8 @@
 use std::io;
 
 use knarr_cri::CgroupManager;
-use knarr_oci::cgroup_stats::CgroupStats;
-use knarr_oci::cri::{LinuxContainerResources, MemoryUsage};
+use knarr_oci_core::cgroup_stats::CgroupStats;
+use knarr_oci_core::cri::{LinuxContainerResources, MemoryUsage};
 use knarr_sandbox::Hierarchies;
 
 pub(crate) struct NodeCgroups(pub(crate) Hierarchies);

@@ -1,9 +1,9 @@
 //! What a node must know of its cluster besides objects: a ConfigMap says it, so that a node that
 //! joins need not be told by hand.
 
-use knarr_api::ip::Cidr;
-use knarr_api::reserved_ports::{self, ReservedPorts};
-use knarr_api::{Method, ObjectKey, Reason, Resource};
+use knarr_api_core::ip::Cidr;
+use knarr_api_core::reserved_ports::{self, ReservedPorts};
+use knarr_api_core::{Method, ObjectKey, Reason, Resource};
 use knarr_client::{Client, ClientError};
 use serde_json::{Value, json};
 use tracing::warn;
@@ -123,7 +123,7 @@ pub(crate) fn server_ports(flags: &ServerFlags, api: u16, peer_urls: &[String]) 
 /// those that an administrator added.
 pub(crate) async fn reserve(client: &Client, ports: &ReservedPorts) -> Result<(), ClientError> {
     let path = SERVICES.object_path(&reserved_ports::key(), "");
-    let manager = knarr_api::encoded(&format!("knarr-{}", crate::agent::host_name()));
+    let manager = knarr_api_core::encoded(&format!("knarr-{}", crate::agent::host_name()));
     let target = format!("{path}?fieldManager={manager}&force=true");
     let body = ports.to_service().to_string().into();
     client.send(Method::Patch, &target, "application/apply-patch+yaml", body).await.map(drop)

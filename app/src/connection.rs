@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use knarr_api::{ObjectKey, Resource};
+use knarr_api_core::{ObjectKey, Resource};
 use knarr_client::{Client, ClientError, is_transient, retry};
-use knarr_driver::{Scope, reflect};
+use knarr_informer::{Scope, reflect};
 use knarr_pki::Kubeconfig;
-use knarr_reconcile::Change;
+use knarr_reconcile_core::Change;
 use serde_json::Value;
 use tokio::sync::mpsc;
 use tracing::{info, warn};

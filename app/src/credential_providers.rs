@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use clap::Args;
-use knarr_node::CredentialProviderConfig;
-use knarr_podlife::credential_provider;
+use knarr_kubelet::CredentialProviderConfig;
+use knarr_kubelet_core::credential_provider;
 use serde_json::Value;
 
 use crate::process::Fatal;

@@ -4,8 +4,8 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use clap::Args;
-use knarr_api::ip::Cidr;
-use knarr_api::{ObjectKey, Reason, Resource};
+use knarr_api_core::ip::Cidr;
+use knarr_api_core::{ObjectKey, Reason, Resource};
 use knarr_client::Client;
 use knarr_dns::{DnsConfig, StubDomain};
 use tracing::warn;
@@ -13,7 +13,7 @@ use tracing::warn;
 use crate::cluster::Facts;
 use crate::connection::connect;
 use crate::paths::NodePaths;
-use crate::process::{Drain, Fatal};
+use crate::process::{Fatal, ShutdownSignal};
 
 const SERVICES: Resource = Resource::new("v1", "services");
 const PORT: u16 = 53;
@@ -99,7 +99,7 @@ pub(crate) fn config(
 }
 
 /// Runs DNS alone.
-pub(crate) async fn run(flags: DnsRoleFlags, drain: Drain) -> Result<(), Fatal> {
+pub(crate) async fn run(flags: DnsRoleFlags, drain: ShutdownSignal) -> Result<(), Fatal> {
     let client = connect(&flags.kubeconfig)?;
     let addresses = addresses(&flags.dns, &client).await?;
     let instance = NodePaths::new(&flags.root_dir).instance;

@@ -23,7 +23,7 @@ use tracing::{info, warn};
 use crate::certificates::sleep_until;
 use crate::flags::duration;
 use crate::group::{Joined, Opened};
-use crate::process::{Drain, Fatal, now, say};
+use crate::process::{Fatal, ShutdownSignal, now, say};
 use crate::{notify, paths};
 
 mod flags;
@@ -74,7 +74,7 @@ impl fmt::Display for ClientUrl {
 }
 
 /// Runs the store alone until it is told to go down.
-pub(crate) async fn run(flags: EtcdFlags, drain: Drain) -> Result<(), Fatal> {
+pub(crate) async fn run(flags: EtcdFlags, drain: ShutdownSignal) -> Result<(), Fatal> {
     if flags.version {
         println!("etcd Version: {ETCD_VERSION}\nknarr Version: {}", env!("CARGO_PKG_VERSION"));
         return Ok(());
@@ -134,7 +134,7 @@ pub(crate) async fn run(flags: EtcdFlags, drain: Drain) -> Result<(), Fatal> {
     Ok(())
 }
 
-async fn drained(mut drain: Drain) {
+async fn drained(mut drain: ShutdownSignal) {
     // Without a sender nobody says it any more.
     let _ = drain.wait_for(|drain| *drain).await;
 }
@@ -144,7 +144,7 @@ pub(crate) async fn serve_beside(
     flags: &EtcdBesideFlags,
     data: &Path,
     store: &Store,
-    drain: Drain,
+    drain: ShutdownSignal,
 ) -> Result<JoinSet<()>, Fatal> {
     let urls = &flags.etcd_listen_client_urls;
     if urls.is_empty() {
@@ -216,7 +216,7 @@ pub(crate) async fn listen_and_serve(
     server: Arc<EtcdServer>,
     urls: &[ClientUrl],
     tls: Option<Arc<TlsKeeper>>,
-    drain: Drain,
+    drain: ShutdownSignal,
 ) -> Result<JoinSet<()>, Fatal> {
     let mut served = JoinSet::new();
     for listener in listen(urls, tls.as_ref()).await? {

@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use knarr_api::ip::Cidr;
-use knarr_api::quantity::Quantity;
-use knarr_scheduler::Configuration;
+use knarr_api_core::ip::Cidr;
+use knarr_api_core::quantity::Quantity;
+use knarr_scheduler_core::Configuration;
 
 use crate::about::{CompletionFlags, Format, ManFlags, VersionFlags};
 use crate::access::AccessFlags;
@@ -278,7 +278,7 @@ pub(crate) struct ControllerFlags {
 /// Reads an entry of `--controllers`.
 fn controller(word: &str) -> Result<String, String> {
     let name = word.strip_prefix('-').unwrap_or(word);
-    let known = knarr_controllers::all(&knarr_reconcile::Config::default());
+    let known = knarr_controllers_core::all(&knarr_reconcile_core::Config::default());
     match word == "*" || known.iter().any(|row| row.name == name) {
         true => Ok(word.to_owned()),
         false => Err(format!("{name:?} is not in the list of known controllers")),
@@ -323,7 +323,7 @@ pub(crate) fn duration_or_zero(text: &str) -> Result<Duration, String> {
 }
 
 /// Reads a switch's value as Go does.
-pub(crate) fn truth(text: &str) -> Result<bool, String> {
+pub(crate) fn parse_bool(text: &str) -> Result<bool, String> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
@@ -606,7 +606,7 @@ pub(crate) struct ManagerFlags {
 
 /// Which instance is meant.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct PlaceFlags {
+pub(crate) struct InstanceFlags {
     /// The cluster's name, if it was started with one.
     #[arg(long, value_name = "NAME")]
     pub(crate) name: Option<String>,
@@ -622,7 +622,7 @@ pub(crate) struct PlaceFlags {
 #[derive(Clone, Debug, Args)]
 pub(crate) struct StatusFlags {
     #[command(flatten)]
-    pub(crate) place: PlaceFlags,
+    pub(crate) place: InstanceFlags,
     /// The form of the answer.
     #[arg(long, short, value_enum, default_value_t = Format::Text)]
     pub(crate) output: Format,
@@ -655,7 +655,7 @@ pub(crate) enum CertificateCommand {
 #[derive(Clone, Debug, Args)]
 pub(crate) struct CertificateCheckFlags {
     #[command(flatten)]
-    pub(crate) place: PlaceFlags,
+    pub(crate) place: InstanceFlags,
     /// The form of the answer.
     #[arg(long, short, value_enum, default_value_t = Format::Text)]
     pub(crate) output: Format,
@@ -674,7 +674,7 @@ pub(crate) enum CheckCommand {
     #[command(hide = true)]
     Probe(crate::check::probe::ProbeFlags),
     /// Whether this version may go on with the state of another.
-    Upgrade(PlaceFlags),
+    Upgrade(InstanceFlags),
 }
 
 #[cfg(test)]

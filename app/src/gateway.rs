@@ -5,12 +5,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::Args;
-use knarr_api::ip::{Cidr, Family};
+use knarr_api_core::ip::{Cidr, Family};
 use knarr_gateway::Config;
 
 use crate::address::{default_source, own_address};
 use crate::connection::connect;
-use crate::process::{Drain, Fatal};
+use crate::process::{Fatal, ShutdownSignal};
 
 /// Whom RBAC knows it as.
 pub(crate) const USER: &str = "system:serviceaccount:kube-system:gateway";
@@ -74,7 +74,7 @@ pub(crate) fn sources(pods: &[Cidr], own: &[IpAddr]) -> Arc<[(Cidr, IpAddr)]> {
 }
 
 /// Runs a gateway alone.
-pub(crate) async fn run(flags: GatewayRoleFlags, drain: Drain) -> Result<(), Fatal> {
+pub(crate) async fn run(flags: GatewayRoleFlags, drain: ShutdownSignal) -> Result<(), Fatal> {
     let client = connect(&flags.kubeconfig)?.named("knarr-gateway");
     let balancers = flags.gateway.gateway_proxy_protocol.clone();
     knarr_gateway::run(flags.gateway.config(&[]), balancers, client, drain).await;

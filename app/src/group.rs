@@ -18,7 +18,9 @@ use std::time::Duration;
 
 use clap::{ArgAction, Args, ValueEnum};
 use knarr_etcd::{EtcdConfig, EtcdServer, Named};
-use knarr_peers::{Address, Admitted, Caller, Introduction, MemberId, Own, Peers, Versions};
+use knarr_peers::{
+    Address, Admitted, Caller, Introduction, LocalMember, MemberId, Peers, Versions,
+};
 use knarr_store::group::consensus::{Member, Members, ReadMode, Role, Start, StartOptions};
 use knarr_store::group::{GroupConfig, Owner, owner, plan_start, prepare_start};
 use knarr_store::{Identity, OpenError, RealDisk, Store, StoreConfig, SystemClock};
@@ -28,7 +30,7 @@ use tokio::task::JoinSet;
 use tracing::{info, warn};
 
 use crate::etcd::ClientUrl;
-use crate::flags::{duration_or_zero, truth};
+use crate::flags::{duration_or_zero, parse_bool};
 use crate::in_place::Plane;
 use crate::process::Fatal;
 use crate::socket::{self, Answering};
@@ -92,12 +94,12 @@ pub(crate) struct EtcdGroupFlags {
     group_version: Option<u32>,
     /// Only vote, and keep no data: for a third room, so that two others outlive each other. It
     /// joins the group of the members in --initial-cluster by itself.
-    #[arg(long, value_parser = truth, action = ArgAction::Set, num_args = SWITCH)]
+    #[arg(long, value_parser = parse_bool, action = ArgAction::Set, num_args = SWITCH)]
     #[arg(require_equals = true, default_value = "false", default_missing_value = "true")]
     pub(crate) witness: bool,
     /// Follow without a vote: for another city, which nobody waits for. It joins the group of the
     /// members in --initial-cluster by itself.
-    #[arg(long, value_parser = truth, action = ArgAction::Set, num_args = SWITCH)]
+    #[arg(long, value_parser = parse_bool, action = ArgAction::Set, num_args = SWITCH)]
     #[arg(require_equals = true, default_value = "false", default_missing_value = "true")]
     follower: bool,
     /// It joins the members in --initial-cluster by itself, to vote once it has everything.
@@ -126,12 +128,12 @@ pub(crate) struct EtcdGroupFlags {
     peer_trusted_ca_file: Option<PathBuf>,
     /// Ask members for a certificate of --peer-trusted-ca-file.
     #[arg(long, requires_if("true", "peer_trusted_ca_file"))]
-    #[arg(value_parser = truth, action = ArgAction::Set, num_args = SWITCH)]
+    #[arg(value_parser = parse_bool, action = ArgAction::Set, num_args = SWITCH)]
     #[arg(require_equals = true, default_value = "false", default_missing_value = "true")]
     peer_client_cert_auth: bool,
     /// Refused in a group: members that anybody can be are no protection.
     #[arg(long, hide = true)]
-    #[arg(value_parser = truth, action = ArgAction::Set, num_args = SWITCH)]
+    #[arg(value_parser = parse_bool, action = ArgAction::Set, num_args = SWITCH)]
     #[arg(require_equals = true, default_value = "false", default_missing_value = "true")]
     peer_auto_tls: bool,
 }
@@ -454,7 +456,7 @@ impl EtcdGroupFlags {
         };
         let Known { identity, mut others, first, admitted } = known;
         others.retain(|id, member| *id != identity.member && member.name != name);
-        let own = Own { cluster: identity.cluster, member: identity.member };
+        let own = LocalMember { cluster: identity.cluster, member: identity.member };
         let peers = Peers::new(own, self.caller(), tls.clone());
         let listeners = self.listen(&tls).await?;
         let group = self.group_config(first, peers.clone())?;

@@ -12,7 +12,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use clap::{Args, Subcommand, ValueEnum};
 use jiff::Timestamp;
-use knarr_registry::{Moment, pieces};
+use knarr_apiserver_core::{Moment, pieces};
 use knarr_store::mvcc::{Event, Item, KeyRange, KeyValue, Revision};
 use knarr_store::{Past, PastError, ReadDisk};
 use serde_json::Value;

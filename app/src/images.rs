@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use knarr_images::{PullOptions, Puller, Scheme, Store};
-use knarr_oci::credentials::AuthConfig;
-use knarr_oci::cri::Image;
-use knarr_oci::reference::Reference;
+use knarr_oci_core::credentials::AuthConfig;
+use knarr_oci_core::cri::Image;
+use knarr_oci_core::reference::Reference;
 
 use crate::credential_providers;
 use crate::paths::NodePaths;
@@ -181,7 +181,7 @@ fn pull(store: Store, paths: &NodePaths, flags: &PullFlags) -> Result<(), Fatal>
 /// The most specific of the node's own credentials for an image.
 fn node_credentials(paths: &NodePaths, image: &str) -> Option<AuthConfig> {
     let (home, repository) = (credential_providers::home(), Reference::parse(image).ok()?.name());
-    knarr_node::node_credentials(&paths.pods, Some(&home), &repository).into_iter().next()
+    knarr_kubelet::node_credentials(&paths.pods, Some(&home), &repository).into_iter().next()
 }
 
 fn export(store: &Store, image: &str, file: &Path) -> Result<(), Fatal> {

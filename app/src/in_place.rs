@@ -10,7 +10,7 @@ use knarr_etcd::EtcdServer;
 pub(crate) use knarr_store::group::BUMP;
 use knarr_store::group::KNOWS_ADVANCE;
 use knarr_store::mvcc::{
-    Command, Item, Keyspace, Meaning, Op, Refusal, Restore, Revision, Txn, Version,
+    Command, Item, Keyspace, Op, Refusal, Restore, RevertPolicy, Revision, Txn, Version,
 };
 use knarr_store::{EtcdSnapshot, HashCheck, Store, StoreError, read_etcd_snapshot};
 use serde_json::{Value, json};
@@ -77,7 +77,7 @@ impl Plane {
 /// What keys and values mean to Kubernetes.
 struct Objects;
 
-impl Meaning for Objects {
+impl RevertPolicy for Objects {
     fn stays(&self, key: &[u8]) -> bool {
         PRESENT.iter().any(|prefix| key.starts_with(prefix))
     }

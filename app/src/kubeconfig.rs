@@ -11,7 +11,7 @@ use clap::Args;
 use nix::unistd::{Gid, Uid, setfsgid, setfsuid};
 use serde_json::{Value, json};
 
-use crate::flags::PlaceFlags;
+use crate::flags::InstanceFlags;
 use crate::lifecycle;
 use crate::process::Fatal;
 
@@ -22,7 +22,7 @@ const NAMED: [&str; 3] = ["clusters", "contexts", "users"];
 #[derive(Clone, Debug, Args)]
 pub(crate) struct KubeconfigFlags {
     #[command(flatten)]
-    place: PlaceFlags,
+    place: InstanceFlags,
     /// The user whose ~/.kube/config gets the entries [default: the user who ran sudo, or root].
     #[arg(long, value_name = "NAME", conflicts_with = "file")]
     user: Option<String>,

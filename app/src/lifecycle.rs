@@ -8,16 +8,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use knarr_api::{ObjectKey, Resource};
+use knarr_api_core::{ObjectKey, Resource};
 use knarr_apiserver::Server;
+use knarr_apiserver_core::User;
 use knarr_client::PatchType;
-use knarr_registry::User;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use serde_json::json;
 use tracing::warn;
 
-use crate::flags::PlaceFlags;
+use crate::flags::InstanceFlags;
 use crate::paths::NodePaths;
 use crate::process::Fatal;
 use crate::{paths, runtime};
@@ -29,7 +29,7 @@ pub(crate) use reset::{ResetFlags, reset};
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct DownFlags {
     #[command(flatten)]
-    pub(crate) place: PlaceFlags,
+    pub(crate) place: InstanceFlags,
     /// Stop the containers too.
     #[arg(long)]
     pub(crate) drain: bool,
@@ -46,7 +46,7 @@ pub(crate) fn end_running(dir: &Path) -> io::Result<()> {
 }
 
 /// The nodes of this machine, the first (which is in the control plane's process) first.
-pub(crate) fn nodes(flags: &PlaceFlags) -> Vec<(String, NodePaths)> {
+pub(crate) fn nodes(flags: &InstanceFlags) -> Vec<(String, NodePaths)> {
     let first = NodePaths::new(&flags.root_dir);
     let further = first.further().into_iter().map(|(name, paths)| (format!("node {name}"), paths));
     let further: Vec<_> = further.collect();
@@ -64,14 +64,14 @@ pub(crate) async fn mark_control_plane(server: &Arc<Server>, name: &str) -> Resu
 }
 
 /// The directories of an instance that have a pid file.
-fn pid_dirs(flags: &PlaceFlags) -> Vec<PathBuf> {
+fn pid_dirs(flags: &InstanceFlags) -> Vec<PathBuf> {
     let states = nodes(flags).into_iter().map(|(_, paths)| paths.pid_dir());
     let servers = paths::servers(&flags.data_dir);
     [flags.data_dir.clone()].into_iter().chain(states).chain(servers).collect()
 }
 
 /// Stops the processes of an instance; whether there were some.
-fn stop(flags: &PlaceFlags) -> Result<bool, Fatal> {
+fn stop(flags: &InstanceFlags) -> Result<bool, Fatal> {
     // Further nodes and servers end with the first.
     let mut pids: Vec<Pid> = pid_dirs(flags).iter().filter_map(|dir| running(dir)).collect();
     pids.dedup();

@@ -10,11 +10,11 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use knarr_api::reserved_ports::{self, ReservedPorts};
-use knarr_api::{ObjectKey, Resource};
+use knarr_api_core::reserved_ports::{self, ReservedPorts};
+use knarr_api_core::{ObjectKey, Resource};
 use knarr_client::Client;
-use knarr_driver::{Scope, reflect};
-use knarr_reconcile::Change;
+use knarr_informer::{Scope, reflect};
+use knarr_reconcile_core::Change;
 use serde_json::Value;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};

@@ -10,7 +10,7 @@ use std::ops::RangeInclusive;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
-use knarr_api::ip::Cidr;
+use knarr_api_core::ip::Cidr;
 use serde_json::Value;
 
 use crate::process::Fatal;
@@ -54,7 +54,7 @@ pub(crate) fn settings(
     command: &str,
     fixed: &BTreeSet<&str>,
 ) -> Result<Settings, Fatal> {
-    knarr_api::names::dns1123_label(name)
+    knarr_api_core::names::dns1123_label(name)
         .map_err(|why| Fatal(format!("--name {name:?} cannot be a cluster's name: {why}")))?;
     let place = [("data-dir", dir(name)), ("root-dir", root(name))];
     let kubeconfig = ("kubeconfig", crate::paths::kubeconfig(&dir(name)));

@@ -9,16 +9,16 @@ use std::time::Duration;
 
 use clap::Args;
 use jiff::SignedDuration;
-use knarr_api::quantity::Quantity;
-use knarr_node::{
+use knarr_api_core::quantity::Quantity;
+use knarr_kubelet::{
     CpuManagerConfig, EvictionConfig, GracePeriod, MemoryManagerConfig, Reservations,
     TopologyManagerConfig, grace_periods,
 };
-use knarr_podlife::cpu_manager::{CpuManagerPolicy, CpuSet, cpu_list, parse_cpus};
-use knarr_podlife::eviction::{ThresholdConfig, default_hard};
-use knarr_podlife::memory_manager::{MemoryManagerPolicy, reserved_memory};
-use knarr_podlife::node_resources::{ReservedCgroups, reserved};
-use knarr_podlife::topology_manager::{TopologyManagerPolicy, TopologyManagerScope};
+use knarr_kubelet_core::cpu_manager::{CpuManagerPolicy, CpuSet, cpu_list, parse_cpus};
+use knarr_kubelet_core::eviction::{ThresholdConfig, default_hard};
+use knarr_kubelet_core::memory_manager::{MemoryManagerPolicy, reserved_memory};
+use knarr_kubelet_core::node_resources::{ReservedCgroups, reserved};
+use knarr_kubelet_core::topology_manager::{TopologyManagerPolicy, TopologyManagerScope};
 use tracing::warn;
 
 use crate::flags::{duration, duration_or_zero};

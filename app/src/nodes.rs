@@ -6,16 +6,16 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use knarr_api::ip::{Cidr, Family};
+use knarr_api_core::ip::{Cidr, Family};
+use knarr_kubelet_core::cpu_manager::CpuManagerPolicy;
+use knarr_kubelet_core::memory_manager::MemoryManagerPolicy;
 use knarr_net::{Namespace, Network, Seat};
-use knarr_podlife::cpu_manager::CpuManagerPolicy;
-use knarr_podlife::memory_manager::MemoryManagerPolicy;
 use tokio::sync::watch;
 use tracing::{info, warn};
 
 use crate::flags::UpFlags;
 use crate::paths::NodePaths;
-use crate::process::{Drain, Fatal};
+use crate::process::{Fatal, ShutdownSignal};
 use crate::registration::Label;
 use crate::server::ControlPlane;
 use crate::{lifecycle, notify, servers};
@@ -220,8 +220,8 @@ pub(crate) async fn start_further(
 pub(crate) async fn keep(
     nodes: Vec<Further>,
     failed: watch::Sender<Vec<String>>,
-    mut drain: Drain,
-    mut stop_pods: Drain,
+    mut drain: ShutdownSignal,
+    mut stop_pods: ShutdownSignal,
 ) {
     let (mut waits, mut ropes) = (tokio::task::JoinSet::new(), Vec::new());
     for Further { name, mut child } in nodes {

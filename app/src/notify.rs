@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use knarr_api::{ObjectKey, Resource};
+use knarr_api_core::{ObjectKey, Resource};
 use knarr_apiserver::Server;
-use knarr_registry::User;
+use knarr_apiserver_core::User;
 use sd_notify::NotifyState;
 use tracing::debug;
 

@@ -49,10 +49,10 @@ pub(crate) fn now() -> Timestamp {
 }
 
 /// Becomes true once, when everybody is to finish.
-pub(crate) type Drain = watch::Receiver<bool>;
+pub(crate) type ShutdownSignal = watch::Receiver<bool>;
 
 /// A drain that also comes when the standard input ends: when who started this process is gone.
-pub(crate) fn or_end_of_stdin(mut drain: Drain) -> Drain {
+pub(crate) fn or_end_of_stdin(mut drain: ShutdownSignal) -> ShutdownSignal {
     let (send, both) = watch::channel(false);
     let send = Arc::new(send);
     let ended = send.clone();
@@ -189,7 +189,7 @@ const TIDY_EVERY: Duration = Duration::from_secs(1);
 
 /// Runs a role until it ends or a signal (INT, TERM) asks it to.
 pub(crate) fn run<F: Future<Output = Result<(), Fatal>>>(
-    role: impl FnOnce(Drain) -> F,
+    role: impl FnOnce(ShutdownSignal) -> F,
 ) -> Result<(), Fatal> {
     raise_open_files_limit();
     let mut children = inherited_children();

@@ -2,13 +2,13 @@
 
 use std::net::SocketAddr;
 
-use knarr_proxy::ProxyConfig;
+use knarr_kube_proxy::ProxyConfig;
 
 use crate::agent::host_name;
 use crate::connection::connect;
 use crate::flags::ProxyFlags;
 use crate::paths::NodePaths;
-use crate::process::{Drain, Fatal};
+use crate::process::{Fatal, ShutdownSignal};
 
 /// Reads where to listen; an empty text is nowhere, and a bare address has upstream's port.
 fn listen(flag: &str, text: &str, port: u16) -> Result<Option<SocketAddr>, Fatal> {
@@ -21,7 +21,7 @@ fn listen(flag: &str, text: &str, port: u16) -> Result<Option<SocketAddr>, Fatal
 }
 
 /// Runs a proxy alone.
-pub(crate) async fn run(flags: ProxyFlags, drain: Drain) -> Result<(), Fatal> {
+pub(crate) async fn run(flags: ProxyFlags, drain: ShutdownSignal) -> Result<(), Fatal> {
     let client = connect(&flags.kubeconfig)?;
     let config = ProxyConfig {
         node_name: flags.hostname_override.unwrap_or_else(host_name),
@@ -33,7 +33,7 @@ pub(crate) async fn run(flags: ProxyFlags, drain: Drain) -> Result<(), Fatal> {
     };
     let events = knarr_host_network::record_events(client.clone(), config.node_name.clone());
     tokio::select! {
-        ended = knarr_proxy::run(config, client, drain) => Ok(ended?),
+        ended = knarr_kube_proxy::run(config, client, drain) => Ok(ended?),
         never = events => match never {},
     }
 }

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use knarr_api::ip::{Cidr, Class, Family};
+use knarr_api_core::ip::{Cidr, Class, Family};
 
 use crate::flags::ServerFlags;
 use crate::process::Fatal;

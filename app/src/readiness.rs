@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use knarr_api::Resource;
+use knarr_api_core::Resource;
 use knarr_apiserver::Server;
+use knarr_apiserver_core::User;
 use knarr_client::{Client, StreamItem, is_transient, retry};
-use knarr_registry::User;
 use serde_json::Value;
 use tokio::sync::watch;
 

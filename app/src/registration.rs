@@ -1,6 +1,6 @@
 //! What a node is registered with: labels and taints, in the kubelet's words.
 
-use knarr_api::names::{label_value, qualified_name};
+use knarr_api_core::names::{label_value, qualified_name};
 use serde_json::{Value, json};
 
 use crate::process::Fatal;
@@ -15,7 +15,7 @@ impl Label {
         let (key, value) = text.split_once('=').unwrap_or((text, ""));
         qualified_name(key).map_err(|why| format!("{key:?}: {why}"))?;
         label_value(value).map_err(|why| format!("{value:?}: {why}"))?;
-        if knarr_registry::is_label_for_others(key) {
+        if knarr_apiserver_core::is_label_for_others(key) {
             return Err(format!(
                 "a node may not give itself {key}: use a key that does not end in kubernetes.io or \
                  k8s.io, one of node.kubernetes.io/, or `kubectl label node`"

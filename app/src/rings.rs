@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use jiff::Timestamp;
-use knarr_api::ip::Cidr;
-use knarr_api::{Catalog, ObjectKey, Resource};
+use knarr_api_core::ip::Cidr;
+use knarr_api_core::{Catalog, ObjectKey, Resource};
 use knarr_apiserver::Server;
+use knarr_apiserver_core::User;
 use knarr_client::Client;
-use knarr_driver::{Gauges, Lease, Ring, lead};
+use knarr_controller_manager::{ControllerManager, Gauges, Lease, lead};
 use knarr_pki::{Authority, Kubeconfig};
-use knarr_reconcile::{Config, KindRow};
-use knarr_registry::User;
+use knarr_reconcile_core::{Config, KindRow};
 use serde_json::json;
 use tracing::warn;
 
@@ -19,7 +19,7 @@ use crate::certificates::sleep_until;
 use crate::connection::connect;
 use crate::flags::{ControllerFlags, ManagerFlags, SchedulerFlags, SchedulerRoleFlags};
 use crate::health::{Health, Subject};
-use crate::process::{Drain, Fatal, now};
+use crate::process::{Fatal, ShutdownSignal, now};
 use crate::ranges;
 
 pub(crate) const MANAGER: &str = "system:kube-controller-manager";
@@ -86,10 +86,10 @@ pub(crate) fn manager_in_process(
     server: &Arc<Server>,
     authority: Arc<Authority>,
     config: Config,
-) -> Ring {
+) -> ControllerManager {
     let of = server.clone();
-    Ring {
-        controllers: knarr_controllers::all(&config),
+    ControllerManager {
+        controllers: knarr_controllers_core::all(&config),
         watcher: server.clone().client(user(MANAGER)).named(MANAGER_LEASE),
         config,
         authority: Some(authority),
@@ -102,10 +102,10 @@ pub(crate) fn manager_in_process(
 pub(crate) async fn run_leading(
     client: Client,
     lease: Lease,
-    drain: Drain,
-    ring: impl Fn() -> Ring,
+    drain: ShutdownSignal,
+    ring: impl Fn() -> ControllerManager,
 ) {
-    lead(client, lease, drain, |stop| knarr_driver::run(ring(), stop)).await;
+    lead(client, lease, drain, |stop| knarr_controller_manager::run(ring(), stop)).await;
 }
 
 /// Runs the scheduler while its lease is held.
@@ -113,13 +113,13 @@ pub(crate) async fn lead_scheduler(
     client: Client,
     flags: &SchedulerFlags,
     lease: Lease,
-    drain: Drain,
+    drain: ShutdownSignal,
     gauges: Arc<Gauges>,
 ) {
     let configuration = flags.configuration();
     let run = |stop| {
         let configuration = configuration.clone();
-        knarr_driver::run_scheduler(client.clone(), configuration, gauges.clone(), stop)
+        knarr_controller_manager::run_scheduler(client.clone(), configuration, gauges.clone(), stop)
     };
     lead(client.clone(), lease, drain, run).await;
 }
@@ -131,7 +131,10 @@ fn holder() -> String {
 }
 
 /// Runs the scheduler against an API server.
-pub(crate) async fn run_scheduler(flags: SchedulerRoleFlags, drain: Drain) -> Result<(), Fatal> {
+pub(crate) async fn run_scheduler(
+    flags: SchedulerRoleFlags,
+    drain: ShutdownSignal,
+) -> Result<(), Fatal> {
     let client = connect(&flags.component.kubeconfig)?.named("kube-scheduler");
     let lease = Lease { name: "kube-scheduler", holder: holder() };
     let gauges = Arc::<Gauges>::default();
@@ -145,7 +148,7 @@ pub(crate) async fn run_scheduler(flags: SchedulerRoleFlags, drain: Drain) -> Re
 }
 
 /// Runs the controllers against an API server, each with the token of its own service account.
-pub(crate) async fn run_manager(flags: ManagerFlags, drain: Drain) -> Result<(), Fatal> {
+pub(crate) async fn run_manager(flags: ManagerFlags, drain: ShutdownSignal) -> Result<(), Fatal> {
     let gauges = Arc::<Gauges>::default();
     let subject = Subject { lease: MANAGER_LEASE, gauges: gauges.clone() };
     let health = Health::bind(&flags.component.health, MANAGER_PORT, subject).await?;
@@ -155,13 +158,17 @@ pub(crate) async fn run_manager(flags: ManagerFlags, drain: Drain) -> Result<(),
     }
 }
 
-async fn manage(flags: ManagerFlags, drain: Drain, gauges: Arc<Gauges>) -> Result<(), Fatal> {
+async fn manage(
+    flags: ManagerFlags,
+    drain: ShutdownSignal,
+    gauges: Arc<Gauges>,
+) -> Result<(), Fatal> {
     let kubeconfig = Kubeconfig::read(&flags.component.kubeconfig)?;
     let client = connect(&flags.component.kubeconfig)?.named(MANAGER_LEASE);
     let authority = Arc::new(Authority::load_or_create(&flags.pki_dir)?);
     let config = config(&authority, &ranges::pods(&flags.cluster_cidr)?, &flags.controllers);
     let names: BTreeSet<&str> =
-        knarr_controllers::all(&config).iter().map(|row| row.user).collect();
+        knarr_controllers_core::all(&config).iter().map(|row| row.user).collect();
     let mut clients = std::collections::BTreeMap::new();
     for name in names {
         clients.insert(name.to_owned(), account_client(&client, &kubeconfig, name).await?);
@@ -169,8 +176,8 @@ async fn manage(flags: ManagerFlags, drain: Drain, gauges: Arc<Gauges>) -> Resul
     let lease = Lease { name: MANAGER_LEASE, holder: holder() };
     let ring = || {
         let (clients, fallback) = (clients.clone(), client.clone());
-        Ring {
-            controllers: knarr_controllers::all(&config),
+        ControllerManager {
+            controllers: knarr_controllers_core::all(&config),
             watcher: client.clone(),
             config: config.clone(),
             authority: Some(authority.clone()),
@@ -217,7 +224,7 @@ async fn token(
     let object = json!({"apiVersion": "v1", "kind": "ServiceAccount",
         "metadata": {"name": account.name, "namespace": account.namespace}});
     if let Err(error) = client.create(ACCOUNTS, &account.namespace, &object).await
-        && !error.is(knarr_api::Reason::AlreadyExists)
+        && !error.is(knarr_api_core::Reason::AlreadyExists)
     {
         warn!(%account, %error, "the service account was refused");
     }

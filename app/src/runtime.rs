@@ -6,15 +6,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use knarr_api::reserved_ports::ReservedPorts;
+use knarr_api_core::reserved_ports::ReservedPorts;
 use knarr_cri::{CgroupManager, RemoteConfig, RemoteRuntime};
 use knarr_images::{PeerBody, Peers};
-use knarr_node::{Cri, ImagePeers};
+use knarr_kubelet::{Cri, ImagePeers};
 use tracing::warn;
 
 use crate::cgroups::NodeCgroups;
 use crate::paths::NodePaths;
-use crate::process::{Drain, Fatal};
+use crate::process::{Fatal, ShutdownSignal};
 
 /// A node's container runtime.
 pub(crate) enum ContainerRuntime {
@@ -36,7 +36,7 @@ impl ContainerRuntime {
         self,
         cgroups: Arc<dyn CgroupManager>,
         reserved: ReservedPorts,
-        drain: Drain,
+        drain: ShutdownSignal,
     ) -> Result<Cri, Fatal> {
         match self {
             Self::Embedded(config, paths, peers) => {
@@ -71,7 +71,7 @@ impl Peers for Nodes {
     }
 }
 
-fn serve(socket: PathBuf, cri: &Cri, drain: Drain) -> impl Future<Output = ()> + use<> {
+fn serve(socket: PathBuf, cri: &Cri, drain: ShutdownSignal) -> impl Future<Output = ()> + use<> {
     let (runtime, images) = (Arc::downgrade(&cri.runtime), Arc::downgrade(&cri.images));
     async move {
         if let Err(error) = knarr_cri::serve(&socket, runtime, images, drain).await {

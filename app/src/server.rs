@@ -4,13 +4,13 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
-use knarr_api::ip::{Cidr, Family};
-use knarr_api::reserved_ports::ReservedPorts;
+use knarr_api_core::ip::{Cidr, Family};
+use knarr_api_core::reserved_ports::ReservedPorts;
 use knarr_apiserver::{Server, ServerConfig};
+use knarr_apiserver_core::{Config, ExternalIps, User};
 use knarr_client::Client;
-use knarr_driver::Lease;
+use knarr_controller_manager::Lease;
 use knarr_pki::{Authority, Signed};
-use knarr_registry::{Config, ExternalIps, User};
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::IpFreebind;
 use tokio::net::{TcpListener, TcpSocket};
@@ -25,7 +25,7 @@ use crate::flags::ServerFlags;
 use crate::gateway::{self, GatewayFlags};
 use crate::in_place::Plane;
 use crate::kubeconfig::{self, Person};
-use crate::process::{Drain, Fatal, say};
+use crate::process::{Fatal, ShutdownSignal, say};
 use crate::ranges::Ranges;
 use crate::virtual_ip::Holder;
 use crate::{
@@ -79,7 +79,7 @@ impl ControlPlane {
     pub(crate) async fn start(
         flags: &ServerFlags,
         beside: &Beside,
-        mut drain: Drain,
+        mut drain: ShutdownSignal,
     ) -> Result<Self, Fatal> {
         let mut store = None;
         let started = Self::start_with(flags, beside, drain.clone(), &mut store).await;
@@ -96,7 +96,7 @@ impl ControlPlane {
     async fn start_with(
         flags: &ServerFlags,
         beside: &Beside,
-        drain: Drain,
+        drain: ShutdownSignal,
         opened: &mut Option<knarr_store::Store>,
     ) -> Result<Self, Fatal> {
         if flags.backend.is_witness() {
@@ -180,7 +180,7 @@ impl ControlPlane {
     /// Starts controllers and scheduler in this process. The lease's holder is this data
     /// directory, so that the next start need not wait for the last one's lease to end; with an
     /// etcd that others use too it is this process.
-    pub(crate) fn start_rings(&mut self, flags: &ServerFlags, drain: &Drain) {
+    pub(crate) fn start_rings(&mut self, flags: &ServerFlags, drain: &ShutdownSignal) {
         let identity = self.server.store().identity();
         let holder = format!("knarr_{:016x}_{:x}", identity.cluster, identity.member);
         let config = rings::config(&self.authority, &self.cluster_cidrs, &flags.controllers);
@@ -206,7 +206,12 @@ impl ControlPlane {
     }
 
     /// Starts the gateway in this process; `own` are addresses of this machine.
-    pub(crate) fn start_gateway(&mut self, flags: &GatewayFlags, own: &[IpAddr], drain: &Drain) {
+    pub(crate) fn start_gateway(
+        &mut self,
+        flags: &GatewayFlags,
+        own: &[IpAddr],
+        drain: &ShutdownSignal,
+    ) {
         let client = self.server.clone().client(rings::user(gateway::USER));
         let client = client.named("knarr-gateway");
         let balancers = flags.gateway_proxy_protocol.clone();
@@ -352,7 +357,7 @@ fn config(
 }
 
 /// Runs a control plane until it is told to go down.
-pub(crate) async fn run(flags: ServerFlags, drain: Drain) -> Result<(), Fatal> {
+pub(crate) async fn run(flags: ServerFlags, drain: ShutdownSignal) -> Result<(), Fatal> {
     if flags.backend.is_witness() {
         let address = flags.advertise_address.unwrap_or_else(|| own_address(flags.bind_address));
         return flags.backend.run_witness(&flags.data_dir, address, drain).await;
@@ -380,7 +385,7 @@ async fn serve(
     flags: &ServerFlags,
     listeners: Vec<TcpListener>,
     tls: &watch::Receiver<Arc<rustls::ServerConfig>>,
-    drain: &Drain,
+    drain: &ShutdownSignal,
 ) -> Result<JoinSet<()>, Fatal> {
     let mut tasks = JoinSet::new();
     for listener in listeners {
@@ -400,7 +405,7 @@ async fn serve(
 pub(crate) async fn run_beside_first(
     flags: &ServerFlags,
     beside: &Beside,
-    drain: Drain,
+    drain: ShutdownSignal,
 ) -> Result<(), Fatal> {
     let mut plane = ControlPlane::start(flags, beside, drain.clone()).await?;
     plane.start_rings(flags, &drain);
@@ -410,7 +415,7 @@ pub(crate) async fn run_beside_first(
 }
 
 /// Runs store and API server alone.
-pub(crate) async fn run_alone(flags: ServerFlags, drain: Drain) -> Result<(), Fatal> {
+pub(crate) async fn run_alone(flags: ServerFlags, drain: ShutdownSignal) -> Result<(), Fatal> {
     let mut plane = ControlPlane::start(&flags, &Beside::default(), drain).await?;
     if let Some(file) = &flags.kubeconfig {
         plane.hand_out_kubeconfig(Some(file));

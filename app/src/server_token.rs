@@ -14,7 +14,7 @@ use std::path::{Component, Path};
 use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use knarr_api::{ObjectKey, Reason, Resource};
+use knarr_api_core::{ObjectKey, Reason, Resource};
 use knarr_client::Client;
 use knarr_pki::Kubeconfig;
 use serde_json::{Value, json};

@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 
 use crate::flags::UpFlags;
 use crate::nodes::NodeNetwork;
-use crate::process::{Drain, Fatal};
+use crate::process::{Fatal, ShutdownSignal};
 use crate::server::{self, Beside};
 use crate::{lifecycle, notify, paths};
 
@@ -169,7 +169,7 @@ fn command(number: u16) -> Result<Command, Fatal> {
 }
 
 /// Runs a further server.
-pub(crate) async fn run(flags: UpFlags, number: u16, drain: Drain) -> Result<(), Fatal> {
+pub(crate) async fn run(flags: UpFlags, number: u16, drain: ShutdownSignal) -> Result<(), Fatal> {
     let (network, mut server) = (NodeNetwork::known(&flags)?, flags.server);
     let (first, own) = (network.addresses(1)[0], network.addresses(SEATS + number)[0]);
     let first = SocketAddr::new(server.advertise_address.unwrap_or(first), server.secure_port);

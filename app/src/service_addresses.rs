@@ -1,9 +1,9 @@
 //! Flags about the addresses that Services have besides their cluster IPs.
 
 use clap::Args;
-use knarr_api::ip::Cidr;
-use knarr_api::ip_pool::{AddressRange, IP_POOLS};
-use knarr_api::{ObjectKey, Reason};
+use knarr_api_core::ip::Cidr;
+use knarr_api_core::ip_pool::{AddressRange, IP_POOLS};
+use knarr_api_core::{ObjectKey, Reason};
 use knarr_client::{Client, ClientError, PatchType};
 use serde_json::json;
 

@@ -112,7 +112,7 @@ fn resolve_import_name(words: &mut [String], is_cluster: impl Fn(&str) -> bool) 
     let at = find("--name").filter(|_| find("--image-name").is_none())?;
     let inline = words[at].split_once('=').map(|(_, name)| name);
     let name = inline.or(words.get(at + 1).map(String::as_str))?.to_owned();
-    if knarr_api::names::dns1123_label(&name).is_ok() && is_cluster(&name) {
+    if knarr_api_core::names::dns1123_label(&name).is_ok() && is_cluster(&name) {
         return Some(format!("--name {name} selects the cluster; --image-name names an image"));
     }
     words[at] = words[at].replacen("--name", "--image-name", 1);

@@ -12,13 +12,16 @@ use tracing::warn;
 
 use crate::flags::NodeFlags;
 use crate::init;
-use crate::process::{self, Drain};
+use crate::process::{self, ShutdownSignal};
 
 /// Becomes true when Pods are to stop. Each node subscribes, and drops its receiver when done.
 pub(crate) type StopPods = watch::Sender<bool>;
 
 /// A drain that follows `drain`: at once, or at a shutdown when all Pods have stopped.
-pub(crate) fn after_pods(mut drain: Drain, node: &NodeFlags) -> (Drain, StopPods) {
+pub(crate) fn after_pods(
+    mut drain: ShutdownSignal,
+    node: &NodeFlags,
+) -> (ShutdownSignal, StopPods) {
     let ((send, delayed), stop_pods) = (watch::channel(false), StopPods::new(false));
     let stop = stop_pods.clone();
     // The containers of an external runtime outlive knarr's own.

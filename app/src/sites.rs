@@ -14,7 +14,7 @@ use knarr_apiserver::Page;
 use knarr_client::{Client, Method};
 use knarr_etcd::{EtcdServer, Named, Placed};
 use knarr_pki::Kubeconfig;
-use knarr_store::group::Standing;
+use knarr_store::group::ClusterStatus;
 use knarr_store::group::consensus::CheckStatus;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
@@ -163,7 +163,11 @@ async fn look(Answering { server, store, versions, peers, .. }: &Answering) -> R
 }
 
 /// The members that take no connection from here. Those that keep up with a leader are not asked.
-async fn unreachable(server: &EtcdServer, own: u64, standing: Option<&Standing>) -> BTreeSet<u64> {
+async fn unreachable(
+    server: &EtcdServer,
+    own: u64,
+    standing: Option<&ClusterStatus>,
+) -> BTreeSet<u64> {
     let statuses = standing.iter().flat_map(|standing| &standing.members);
     let in_sync: Vec<u64> = statuses.filter(|it| it.lag == Some(0)).map(|it| it.id).collect();
     let mut asked = JoinSet::new();

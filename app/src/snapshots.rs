@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use knarr_registry::{Report, Takeover, everything};
-use knarr_schema::Schema;
+use knarr_apiserver_core::{Report, Takeover, everything};
+use knarr_schema_core::Schema;
 use knarr_store::group::{Owner, owner};
 use knarr_store::mvcc::{Item, Keyspace, Restore};
 use knarr_store::{HashCheck, ReadDisk, RealDisk, RestoreError, read_etcd_snapshot, restore};

@@ -9,7 +9,7 @@ use knarr_client::Client;
 use knarr_pki::Kubeconfig;
 use serde_json::{Value, json};
 
-use crate::flags::{PlaceFlags, StatusFlags};
+use crate::flags::{InstanceFlags, StatusFlags};
 use crate::lifecycle::{NODES, nodes, running};
 use crate::process::{self, Fatal};
 use crate::readiness::is_ready;
@@ -104,7 +104,7 @@ pub(crate) fn run(flags: &StatusFlags) -> Result<(), Fatal> {
 }
 
 /// The cluster's nodes and whether they are ready, as far as this user may ask.
-fn known_nodes(place: &PlaceFlags) -> Vec<(String, bool)> {
+fn known_nodes(place: &InstanceFlags) -> Vec<(String, bool)> {
     let Ok(config) = Kubeconfig::read(&paths::kubeconfig(&place.data_dir)) else {
         return Vec::new();
     };

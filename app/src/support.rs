@@ -13,14 +13,14 @@ use std::time::Duration;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use jiff::Timestamp;
-use knarr_api::Resource;
+use knarr_api_core::Resource;
 use knarr_client::Client;
 use knarr_pki::Kubeconfig;
 use serde_json::{Value, json};
 use tar::{Builder, Header};
 
 use crate::about::{self, KUBERNETES};
-use crate::flags::PlaceFlags;
+use crate::flags::InstanceFlags;
 use crate::paths::{self, NodePaths};
 use crate::process::{self, Fatal};
 use crate::{log_file, settings};
@@ -29,7 +29,7 @@ use crate::{log_file, settings};
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct SupportFlags {
     #[command(flatten)]
-    pub(crate) place: PlaceFlags,
+    pub(crate) place: InstanceFlags,
     /// The archive to write [default: knarr-support-TIME.tar.gz].
     pub(crate) file: Option<PathBuf>,
 }

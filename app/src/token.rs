@@ -13,7 +13,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use clap::ValueEnum;
 use jiff::Timestamp;
-use knarr_api::{ClientError, ObjectKey, Reason, Resource};
+use knarr_api_core::{ClientError, ObjectKey, Reason, Resource};
 use knarr_client::Client;
 use serde_json::{Value, json};
 use tracing::warn;

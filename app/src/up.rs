@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use knarr_api::node_key;
+use knarr_api_core::node_key;
 use tracing::warn;
 
 use crate::address::{Follow, default_source};
@@ -13,7 +13,7 @@ use crate::check::host;
 use crate::flags::UpFlags;
 use crate::nodes::NodeNetwork;
 use crate::paths::NodePaths;
-use crate::process::{Drain, Fatal, say};
+use crate::process::{Fatal, ShutdownSignal, say};
 use crate::readiness::Readiness;
 use crate::server::{Beside, ControlPlane, client_of};
 use crate::servers::Servers;
@@ -21,7 +21,7 @@ use crate::token::TokenSource;
 use crate::{detach, journal, lifecycle, log_file, nodes, notify, paths, servers, shutdown};
 
 /// Runs control plane and nodes until told to stop.
-pub(crate) async fn run(mut flags: UpFlags, drain: Drain) -> Result<(), Fatal> {
+pub(crate) async fn run(mut flags: UpFlags, drain: ShutdownSignal) -> Result<(), Fatal> {
     if let Some(number) = flags.server_number {
         return servers::run(flags, number, drain).await;
     }
@@ -114,7 +114,7 @@ async fn wait_for_name(
     flags: &UpFlags,
     plane: &ControlPlane,
     identity: &Identity,
-    mut drain: Drain,
+    mut drain: ShutdownSignal,
 ) -> Result<(), Fatal> {
     let (admin, store) = (client_of(plane.server.clone()), plane.server.store());
     let is_only = match store.group() {

@@ -10,14 +10,14 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use knarr_api::ip::Cidr;
+use knarr_api_core::ip::Cidr;
+use knarr_apiserver_core::Method;
 use knarr_client::Client;
 use knarr_pki::Kubeconfig;
-use knarr_registry::Method;
 use serde_json::{Value, json};
 
 use crate::about::KUBERNETES;
-use crate::flags::PlaceFlags;
+use crate::flags::InstanceFlags;
 use crate::lifecycle;
 use crate::process::Fatal;
 
@@ -35,7 +35,7 @@ fn minor(version: &str) -> Option<u32> {
 }
 
 /// `knarr check upgrade`: whether this version can take over the state on this machine.
-pub(crate) fn run(place: &PlaceFlags) -> Result<(), Fatal> {
+pub(crate) fn run(place: &InstanceFlags) -> Result<(), Fatal> {
     check(&place.data_dir, &[])?;
     if crate::paths::store(&place.data_dir).exists() {
         let unchecked = |why| vec![format!("stored objects were not checked: {why}")];

@@ -3,13 +3,13 @@
 
 use std::time::Duration;
 
-use knarr_announce::VirtualIp;
+use knarr_lb_speaker::VirtualIp;
 use knarr_store::Store;
 use knarr_store::group::GroupStatus;
 use tokio::sync::watch;
 
 use crate::flags::ServerFlags;
-use crate::process::{Drain, Fatal};
+use crate::process::{Fatal, ShutdownSignal};
 
 /// How often it is renewed.
 const RENEW: Duration = Duration::from_millis(500);
@@ -44,7 +44,7 @@ impl Holder {
     }
 
     /// Keeps it right until `drain` says so, and then gives it up.
-    pub(crate) async fn keep(mut self, mut drain: Drain) {
+    pub(crate) async fn keep(mut self, mut drain: ShutdownSignal) {
         while !*drain.borrow() {
             self.look().await;
             tokio::select! {

@@ -7,9 +7,9 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use clap::Args;
-use knarr_api::{ClientError, Method, Reason};
+use knarr_api_core::{ClientError, Method, Reason};
 use knarr_client::Client;
-use knarr_diagnosis::{
+use knarr_diagnosis_core::{
     Answer, Finding, LOOKUP, Snapshot, Target, TargetError, connection, denied, why,
 };
 use knarr_pki::Kubeconfig;
@@ -111,7 +111,7 @@ pub(crate) async fn run(flags: WhyFlags) -> Result<(), Fatal> {
 pub(crate) async fn trace(flags: TraceFlags) -> Result<(), Fatal> {
     let Cluster { client, namespace } = Cluster::connect(&flags.question)?;
     let question =
-        |known: &Snapshot| knarr_diagnosis::trace(&flags.from, &flags.to, &namespace, known);
+        |known: &Snapshot| knarr_diagnosis_core::trace(&flags.from, &flags.to, &namespace, known);
     let trace = ask(&client, question).await?.map_err(Fatal)?;
     flags.question.output.print(&trace.to_json(), &trace.to_string())?;
     match trace.end() {

@@ -206,7 +206,7 @@ fn neighbours_reach_a_service_and_again_when_its_node_dies() {
 }
 
 /// Has a client for each address ask for page after page, from before a failure until all get
-/// theirs again. Prints the longest gap; its bound is tested in `core/announce`.
+/// theirs again. Prints the longest gap; its bound is tested in `core/lb-speaker`.
 fn under_load(client: &Neighbour, addresses: &[String], fail: impl FnOnce()) {
     let netns = File::open(format!("/proc/{}/ns/net", client.0.pid().as_raw_nonzero())).unwrap();
     // When each request began that was answered.

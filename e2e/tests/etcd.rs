@@ -8,7 +8,7 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use knarr_e2e::{Machine, Outcome, Running, alone};
 use knarr_pki::{Authority, Identity, Usage};
-use knarr_schema::Schema;
+use knarr_schema_core::Schema;
 use knarr_store::etcd::Image;
 use knarr_store::mvcc::{
     Command as Entry, Item, KeyRange, Keyspace, LeaseId, Op, Restore, Revision, Txn,

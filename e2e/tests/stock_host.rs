@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use knarr_e2e::{Machine, Outcome, Running, alone_within, eventually};
-use knarr_guest::Stock;
+use knarr_test_vm::Stock;
 
 /// Emulation is ten times slower, and other tests run beside it.
 const PATIENCE: Duration = Duration::from_secs(420);

@@ -58,12 +58,12 @@ const BENCHMARKS: &[Benchmark] = &[
 /// What benchmarks run that are programs of their own: crates' examples.
 const EXAMPLES: &[(&str, &str, &str)] = &[
     ("container", "knarr-sandbox", "bench"),
-    ("proxy", "knarr-proxy", "rules"),
-    ("policies", "knarr-policies", "changes"),
+    ("proxy", "knarr-kube-proxy", "rules"),
+    ("policies", "knarr-network-policy", "changes"),
     ("etcd", "knarr-etcd", "workloads"),
     ("etcd", "knarr-store", "slow_disk"),
     ("etcd-group", "knarr-etcd", "workloads"),
-    ("scheduler", "knarr-scheduler", "backlog"),
+    ("scheduler", "knarr-scheduler-core", "backlog"),
     ("dns", "knarr-dns", "questions"),
     ("gateway", "knarr-gateway", "load"),
     ("gateway", "knarr-gateway", "route_changes"),

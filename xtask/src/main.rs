@@ -7,7 +7,6 @@ mod bench;
 mod feature_tests;
 mod image;
 mod kinds;
-mod not_kept;
 mod sim;
 mod test;
 mod test_layout;
@@ -15,6 +14,7 @@ mod tidy;
 #[cfg(test)]
 mod tour;
 mod types;
+mod unimplemented_fields;
 
 /// One chore: its name, what it is for, and what runs it with the remaining arguments.
 type Chore = (&'static str, &'static str, fn(&[String]) -> Result<(), String>);

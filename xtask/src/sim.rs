@@ -9,7 +9,7 @@ use crate::flag;
 pub fn run(args: &[String]) -> Result<(), String> {
     let (package, module) = match args.iter().any(|arg| arg == "--stores") {
         true => ("knarr-store", "group"),
-        false => ("knarr-consensus", "simulator"),
+        false => ("knarr-raft-core", "simulator"),
     };
     let mut simulator = Command::new("cargo");
     simulator.args(["test", "--quiet", "--package", package, "--package", "knarr", "--test", "it"]);

@@ -37,23 +37,27 @@ const UNSAFE: &[&str] = &[
 /// Edges that must not exist: (crate, what it may not depend on, why).
 const FORBIDDEN_EDGES: &[(&str, &str, &str)] = &[
     ("core/api", "k8s-openapi", "typed structs live in core/typed"),
-    ("core/controllers", "knarr-mvcc", "controllers see the view, never the store"),
-    ("core/scheduler", "knarr-mvcc", "the scheduler sees the view, never the store"),
-    ("shell/driver", "knarr-store", "only the API server touches the store"),
-    ("shell/node", "knarr-store", "only the API server touches the store"),
-    ("shell/node", "knarr-runtime", "a node knows its runtime by CRI"),
-    ("shell/node", "knarr-sandbox", "a node knows containers by CRI"),
-    ("shell/node", "knarr-images", "a node knows images by CRI"),
-    ("shell/node", "knarr-net", "a node knows the network of Pods by CRI"),
-    ("shell/node", "knarr-cni", "a node knows the network of Pods by CRI"),
+    ("core/controllers", "knarr-mvcc-core", "controllers see the view, never the store"),
+    ("core/scheduler", "knarr-mvcc-core", "the scheduler sees the view, never the store"),
+    ("shell/controller-manager", "knarr-store", "only the API server touches the store"),
+    ("shell/kubelet", "knarr-store", "only the API server touches the store"),
+    ("shell/kubelet", "knarr-runtime", "a node knows its runtime by CRI"),
+    ("shell/kubelet", "knarr-sandbox", "a node knows containers by CRI"),
+    ("shell/kubelet", "knarr-images", "a node knows images by CRI"),
+    ("shell/kubelet", "knarr-net", "a node knows the network of Pods by CRI"),
+    ("shell/kubelet", "knarr-cni", "a node knows the network of Pods by CRI"),
     ("shell/client", "knarr-store", "only the API server touches the store"),
     ("shell/client", "knarr-apiserver", "every component would be rebuilt with the API server"),
-    ("shell/client", "knarr-registry", "every component would be rebuilt with the API server"),
+    (
+        "shell/client",
+        "knarr-apiserver-core",
+        "every component would be rebuilt with the API server",
+    ),
 ];
 
 /// Calls that some crates must not make: (crates, call, what to use).
 const FORBIDDEN_CALLS: &[(&[&str], &str, &str)] = &[(
-    &["shell/images/src", "shell/node/src", "shell/runtime/src", "shell/sandbox/src"],
+    &["shell/images/src", "shell/kubelet/src", "shell/runtime/src", "shell/sandbox/src"],
     "fs::remove_dir_all(",
     "containers make trees too deep for it: knarr_mount::remove_dir_all",
 )];
@@ -83,7 +87,7 @@ fn check(root: &Path) -> Vec<String> {
         check_source(&name, &text, &mut broken);
     }
     broken.extend(crate::test_layout::check(root));
-    broken.extend(crate::not_kept::check(root));
+    broken.extend(crate::unimplemented_fields::check(root));
     broken.extend(crate::feature_tests::check(root));
     broken
 }

@@ -6,9 +6,9 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use knarr_api::{ObjectKey, Reason, Resource, node_key};
+use knarr_api_core::{ObjectKey, Reason, Resource, node_key};
 use knarr_client::{Client, PatchType, is_transient, retry};
-use knarr_node::{Certificates, JoinError};
+use knarr_kubelet::{Certificates, JoinError};
 use knarr_pki::{Clients, Kubeconfig, Signed, Validity};
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -114,7 +114,8 @@ impl Identity {
     async fn request(&self) -> Result<Certificates, Fatal> {
         let certificates = match self.stored_client() {
             None => self.join().await?,
-            Some(own) => match knarr_node::renew(&self.kubeconfig(Some(&own)), &self.name).await {
+            Some(own) => match knarr_kubelet::renew(&self.kubeconfig(Some(&own)), &self.name).await
+            {
                 Ok(renewed) => renewed,
                 Err(error) => self.join().await.map_err(|second| {
                     Fatal(format!("with the current certificate: {error}; with a token: {second}"))
@@ -130,7 +131,7 @@ impl Identity {
         let token = JoinToken::parse(&token)?;
         let config = Kubeconfig { token: Some(token.bootstrap.clone()), ..self.kubeconfig(None) };
         let key = self.load_or_create_key()?;
-        let join = || knarr_node::join(&config, &self.name, &key);
+        let join = || knarr_kubelet::join(&config, &self.name, &key);
         let is_transient = |it: &JoinError| matches!(it, JoinError::Api(it) if is_transient(it));
         let joined =
             retry(START_TIMEOUT, join, is_transient).await.map_err(|error| match error {

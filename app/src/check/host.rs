@@ -8,7 +8,7 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
-use knarr_api::ip::Cidr;
+use knarr_api_core::ip::Cidr;
 use knarr_net::{HostFirewall, Network, Scratch};
 use serde::Serialize;
 use serde_json::json;
@@ -16,7 +16,7 @@ use tracing::warn;
 
 use crate::about::Format;
 use crate::cluster::Facts;
-use crate::flags::{NodeFlags, PlaceFlags};
+use crate::flags::{InstanceFlags, NodeFlags};
 use crate::lifecycle;
 use crate::paths::NodePaths;
 use crate::process::Fatal;
@@ -35,7 +35,7 @@ const CNI_LINKS: [&str; 9] =
 #[derive(Clone, Debug, Args)]
 pub(crate) struct HostFlags {
     #[command(flatten)]
-    place: PlaceFlags,
+    place: InstanceFlags,
     /// The Pod ranges.
     #[arg(long, default_value = "10.42.0.0/16", value_name = "CIDR", value_delimiter = ',')]
     cluster_cidr: Vec<Cidr>,

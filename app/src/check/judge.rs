@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use knarr_api::ip::Cidr;
+use knarr_api_core::ip::Cidr;
 use serde_json::Value;
 
 use super::objects::{HOST, PEER, Page, Target, WEB};
@@ -129,8 +129,8 @@ impl Findings {
                 add(format!("pod/{name}/{ip}"), ip, WEB, Page::Who);
             }
             let Some(ip) = server.addresses.first() else { continue };
-            add(format!("own/{name}/web"), ip, WEB, Page::Own);
-            add(format!("own/{name}/peer"), ip, PEER, Page::Own);
+            add(format!("own/{name}/web"), ip, WEB, Page::LocalMember);
+            add(format!("own/{name}/peer"), ip, PEER, Page::LocalMember);
             add(format!("local/{name}"), ip, PEER, Page::Local);
         }
         for ip in self.usable().flat_map(|node| &node.addresses) {

@@ -14,16 +14,16 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use knarr_api::{ObjectKey, Reason, Resource};
+use knarr_api_core::{ObjectKey, Reason, Resource};
+use knarr_apiserver_core::Method;
 use knarr_client::{Client, EventType, StreamItem};
 use knarr_images::OWN_IMAGE;
-use knarr_oci::cri::EMBEDDED_RUNTIME;
+use knarr_oci_core::cri::EMBEDDED_RUNTIME;
 use knarr_pki::Kubeconfig;
-use knarr_registry::Method;
 use serde_json::{Value, json};
 
 use self::judge::{Findings, NodeFacts, Probe, Seen};
-use crate::process::{Drain, Fatal};
+use crate::process::{Fatal, ShutdownSignal};
 
 const NAMESPACES: Resource = Resource::new("v1", "namespaces");
 const NODES: Resource = Resource::new("v1", "nodes");
@@ -52,7 +52,7 @@ pub(crate) struct NetworkFlags {
 }
 
 /// Tries the principles; `Err` unless all hold.
-pub(crate) async fn run(flags: NetworkFlags, mut drain: Drain) -> Result<(), Fatal> {
+pub(crate) async fn run(flags: NetworkFlags, mut drain: ShutdownSignal) -> Result<(), Fatal> {
     let client = Client::connect(&Kubeconfig::read(&flags.kubeconfig)?)?;
     let check = Check {
         namespace: format!("knarr-check-{:x}", std::process::id()),

@@ -36,7 +36,7 @@ pub(super) enum Page {
     /// The client's address.
     Who,
     /// Its own addresses.
-    Own,
+    LocalMember,
     /// What the container at [`WEB`] says who asks by the loopback address.
     Local,
 }

@@ -50,7 +50,7 @@ fn answer(mut stream: TcpStream) -> io::Result<()> {
     BufReader::new((&stream).take(MAX_LENGTH)).read_line(&mut line)?;
     let text = match serde_json::from_str(&line)? {
         Page::Who => stream.peer_addr()?.ip().to_string(),
-        Page::Own => own_addresses()?.join(" "),
+        Page::LocalMember => own_addresses()?.join(" "),
         Page::Local => ask("127.0.0.1", WEB, Page::Who)?,
     };
     stream.write_all(text.as_bytes())

@@ -11,7 +11,7 @@ use tracing_subscriber::fmt::writer::{BoxMakeWriter, MakeWriterExt as _};
 
 use super::ClientUrl;
 use super::idle::IdleFlags;
-use crate::flags::{LogFormat, duration, duration_or_zero, truth};
+use crate::flags::{LogFormat, duration, duration_or_zero, parse_bool};
 use crate::group::EtcdGroupFlags;
 use crate::keep::EtcdKeepFlags;
 use crate::process::{self, Fatal};
@@ -51,7 +51,7 @@ pub(crate) struct EtcdFlags {
     #[arg(long, value_name = "FILE")]
     config_file: Option<PathBuf>,
     /// Say which version of etcd's API is spoken.
-    #[arg(long, value_parser = truth, action = ArgAction::Set, num_args = SWITCH)]
+    #[arg(long, value_parser = parse_bool, action = ArgAction::Set, num_args = SWITCH)]
     #[arg(require_equals = true, default_value = "false", default_missing_value = "true")]
     pub(crate) version: bool,
     /// What is measured: `extensive` is also how long calls take.
@@ -105,14 +105,14 @@ pub(crate) struct EtcdTlsFlags {
     pub(crate) key_file: Option<PathBuf>,
     /// Ask clients for a certificate of --trusted-ca-file.
     #[arg(long, requires_if("true", "trusted_ca_file"))]
-    #[arg(value_parser = truth, action = ArgAction::Set, num_args = SWITCH)]
+    #[arg(value_parser = parse_bool, action = ArgAction::Set, num_args = SWITCH)]
     #[arg(require_equals = true, default_value = "false", default_missing_value = "true")]
     pub(crate) client_cert_auth: bool,
     /// The authority of clients' certificates, PEM; with it every client needs one.
     #[arg(long, value_name = "FILE", requires = "cert_file")]
     pub(crate) trusted_ca_file: Option<PathBuf>,
     /// Make a certificate in DATA_DIR/fixtures/client where none is named.
-    #[arg(long, value_parser = truth, action = ArgAction::Set, num_args = SWITCH)]
+    #[arg(long, value_parser = parse_bool, action = ArgAction::Set, num_args = SWITCH)]
     #[arg(require_equals = true, default_value = "false", default_missing_value = "true")]
     pub(crate) auto_tls: bool,
 }
@@ -163,7 +163,7 @@ pub(crate) struct EtcdConnectionFlags {
     #[arg(long, default_value_t = u32::MAX, value_name = "N")]
     max_concurrent_streams: u32,
     /// Serve JSON at /v3/ too.
-    #[arg(long, value_parser = truth, action = ArgAction::Set, num_args = SWITCH)]
+    #[arg(long, value_parser = parse_bool, action = ArgAction::Set, num_args = SWITCH)]
     #[arg(require_equals = true, default_value = "true", default_missing_value = "true")]
     pub(crate) enable_grpc_gateway: bool,
 }
@@ -192,7 +192,7 @@ pub(crate) struct EtcdLogFlags {
     #[arg(long, value_enum, value_name = "LEVEL")]
     log_level: Option<Level>,
     /// Log everything that debugging needs.
-    #[arg(long, hide = true, value_parser = truth, action = ArgAction::Set, num_args = SWITCH)]
+    #[arg(long, hide = true, value_parser = parse_bool, action = ArgAction::Set, num_args = SWITCH)]
     #[arg(require_equals = true, default_value = "false", default_missing_value = "true")]
     debug: bool,
     /// Where to log to: stderr, stdout, files.

@@ -6,7 +6,7 @@
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use tracing::info;
 
-use crate::flags::{duration_or_zero, truth};
+use crate::flags::{duration_or_zero, parse_bool};
 
 /// What a flag takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -292,7 +292,7 @@ impl Row {
     /// A value, if it is of the kind and harmless.
     fn check(&self, text: &str) -> Result<String, String> {
         let checked = match self.kind {
-            Kind::Bool => truth(text).map(drop),
+            Kind::Bool => parse_bool(text).map(drop),
             Kind::Number => {
                 text.parse::<i64>().map(drop).map_err(|_| format!("{text:?} is no whole number"))
             }

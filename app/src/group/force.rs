@@ -12,7 +12,7 @@ use tracing::warn;
 
 use super::{EtcdGroupFlags, Superseded, reachable, unusable};
 use crate::confirm::{ConfirmFlags, Unattended};
-use crate::flags::truth;
+use crate::flags::parse_bool;
 use crate::paths;
 use crate::process::Fatal;
 
@@ -28,7 +28,7 @@ pub(super) enum Force {
 
 impl Force {
     pub(super) fn parse(text: &str) -> Result<Self, String> {
-        match (text, truth(text)) {
+        match (text, parse_bool(text)) {
             ("yes", _) => Ok(Self::Yes),
             ("dry-run", _) => Ok(Self::DryRun),
             (_, Ok(true)) => Ok(Self::Ask),

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use knarr_etcd::{EtcdServer, Joiner, Named};
-use knarr_peers::{Address, Admitted, Introduction, Joining, Member, Newcomer, Own, Refusal, Role};
+use knarr_peers::{
+    Address, Admitted, Introduction, Joining, LocalMember, Member, Newcomer, Refusal, Role,
+};
 use knarr_store::Identity;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
@@ -121,7 +123,8 @@ impl EtcdGroupFlags {
 
     /// What this member says it is. It belongs to no group yet.
     pub(super) fn newcomer(&self, name: &str, member: Member) -> Newcomer {
-        let (own, name, site) = (Own { cluster: 0, member: 0 }, name.to_owned(), self.site.clone());
+        let (own, name, site) =
+            (LocalMember { cluster: 0, member: 0 }, name.to_owned(), self.site.clone());
         Newcomer { own, caller: self.caller(), member, name, site }
     }
 
@@ -137,7 +140,8 @@ impl EtcdGroupFlags {
                 "--initial-cluster has to name members that are to take it in".into(),
             ));
         }
-        let newcomer = Newcomer { own: Own { cluster: 0, member: seed()?.max(1) }, ..newcomer };
+        let newcomer =
+            Newcomer { own: LocalMember { cluster: 0, member: seed()?.max(1) }, ..newcomer };
         let (start, mut told) = (Instant::now(), String::new());
         loop {
             match self.join(&newcomer, members, tls).await {

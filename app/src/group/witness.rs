@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use knarr_peers::{Address, MemberId, Newcomer, Own, Peers};
+use knarr_peers::{Address, LocalMember, MemberId, Newcomer, Peers};
 use knarr_store::group::{Owner, WitnessStore, owner};
 use knarr_store::{Clock as _, OpenError, RealDisk, SystemClock};
 use tokio::task::JoinSet;
@@ -16,7 +16,7 @@ use tracing::warn;
 use super::joining::NotTaken;
 use super::tls::PeerTls;
 use super::{EtcdGroupFlags, Known, Superseded, addresses, superseded};
-use crate::process::{Drain, Fatal, say};
+use crate::process::{Fatal, ShutdownSignal, say};
 use crate::{notify, paths};
 
 /// How often a witness asks who the members are, unless somebody calls whom it does not know.
@@ -33,7 +33,7 @@ impl EtcdGroupFlags {
         data: &Path,
         made: Option<&Path>,
         superseded: Option<Superseded>,
-        mut drain: Drain,
+        mut drain: ShutdownSignal,
     ) -> Result<(), Fatal> {
         self.check(name)?;
         let unusable =
@@ -64,7 +64,7 @@ impl EtcdGroupFlags {
         };
         let clock = Arc::new(SystemClock::default());
         let store = WitnessStore::open(disk, identity, self.election_timeout, clock.now());
-        let own = Own { cluster: identity.cluster, member: identity.member };
+        let own = LocalMember { cluster: identity.cluster, member: identity.member };
         let peers = Peers::new(own, self.caller(), tls.clone());
         peers.set(reachable(&others), []);
         let (inbox, failed) = store.map_err(unusable)?.run(clock, peers.clone())?;

@@ -3,15 +3,15 @@
 use std::fs;
 use std::path::Path;
 
+use knarr_kube_proxy_core::RoutePlan;
+use knarr_kube_proxy_core::sets::TableKind;
 use knarr_net::Network;
-use knarr_netplan::RoutePlan;
-use knarr_netplan::sets::TableKind;
 use knarr_store::{OpenError, RealDisk};
 use tracing::warn;
 
 use super::{lock, nodes, pid_dirs, stop, stop_containers};
 use crate::confirm::{ConfirmFlags, Unattended};
-use crate::flags::PlaceFlags;
+use crate::flags::InstanceFlags;
 use crate::paths::NodePaths;
 use crate::process::Fatal;
 use crate::{kubeconfig, log_file, paths};
@@ -20,7 +20,7 @@ use crate::{kubeconfig, log_file, paths};
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct ResetFlags {
     #[command(flatten)]
-    place: PlaceFlags,
+    place: InstanceFlags,
     #[command(flatten)]
     confirm: ConfirmFlags,
 }
@@ -115,7 +115,7 @@ fn remove_state(dir: &Path) -> Result<(), Fatal> {
     }
 }
 
-fn effect(place: &PlaceFlags, node: &NodePaths) -> String {
+fn effect(place: &InstanceFlags, node: &NodePaths) -> String {
     let count = |dir: &str| -> usize {
         let entries = |node: &NodePaths| fs::read_dir(node.state.join(dir)).map(Iterator::count);
         nodes(place).iter().filter_map(|(_, node)| entries(node).ok()).sum()
@@ -132,7 +132,7 @@ fn effect(place: &PlaceFlags, node: &NodePaths) -> String {
 
 /// Fails if a process still uses the instance, and keeps a service manager from starting one.
 /// Every release locks its store, whatever its binary is called.
-fn lock_all(place: &PlaceFlags) -> Result<Vec<RealDisk>, Fatal> {
+fn lock_all(place: &InstanceFlags) -> Result<Vec<RealDisk>, Fatal> {
     for dir in pid_dirs(place).iter().filter(|dir| dir.join("pid").exists()) {
         lock(dir)?;
     }
@@ -145,7 +145,7 @@ fn lock_all(place: &PlaceFlags) -> Result<Vec<RealDisk>, Fatal> {
     stores.map_err(|error| Fatal(format!("nothing was removed: {error}")))
 }
 
-async fn remove_kernel_state(place: &PlaceFlags, node: &NodePaths) -> Result<(), Fatal> {
+async fn remove_kernel_state(place: &InstanceFlags, node: &NodePaths) -> Result<(), Fatal> {
     let groups = knarr_sandbox::Hierarchies::detect()?;
     // What further nodes have in the kernel besides lives in their namespaces and ends with them.
     for (_, node) in nodes(place) {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use knarr_etcd::Placed;
 use knarr_peers::Outsider;
-use knarr_store::group::Standing;
+use knarr_store::group::ClusterStatus;
 use knarr_store::group::consensus::{Alarm, Loss, MemberStatus, Role};
 use serde_json::{Value, json};
 
@@ -18,7 +18,7 @@ pub(super) struct Report {
     /// Who says this.
     pub(super) own: u64,
     /// What the leader says; the losses are those of the sites, in order.
-    pub(super) standing: Option<Standing>,
+    pub(super) standing: Option<ClusterStatus>,
     /// How long ago this member had everything, in milliseconds.
     pub(super) behind: Option<u64>,
     pub(super) entries_behind: u64,
@@ -302,7 +302,7 @@ mod tests {
     fn a_single_member_has_lost_nothing() {
         let (members, losses) =
             (vec![status(1, Role::Voter, 9, 0, false)], vec![Loss::Entries { after: 0 }]);
-        let standing = Some(Standing { leader: 1, commit: 9, members, losses });
+        let standing = Some(ClusterStatus { leader: 1, commit: 9, members, losses });
         let placed = vec![placed(1, "a", "a", Role::Voter)];
         let told = text(&Report { placed, own: 1, standing, ..Report::default() }.tree());
         assert!(told.contains("only copy") && !told.contains("WRITES ARE LOST"), "{told}");
@@ -317,7 +317,7 @@ mod tests {
                 .zip(["a", "b", "c"])
                 .map(|(id, it)| placed(id, it, it, Role::Voter))
                 .collect(),
-            standing: Some(Standing { leader: 1, commit: 9, members, losses: Vec::new() }),
+            standing: Some(ClusterStatus { leader: 1, commit: 9, members, losses: Vec::new() }),
             unreachable: BTreeSet::from([2]),
             alarms: BTreeMap::from([(3, Alarm::Corrupt)]),
             outsiders: vec![Outsider { urls: vec!["https://x:1".into()], is_foreign: true }],
@@ -351,7 +351,7 @@ mod tests {
         ];
         // In the order of the sites' names.
         let losses = vec![Loss::None, Loss::Entries { after: 7 }, Loss::None, Loss::Availability];
-        let standing = Some(Standing { leader: 1, commit: 9, members, losses });
+        let standing = Some(ClusterStatus { leader: 1, commit: 9, members, losses });
         let versions = BTreeMap::from([(1, 3), (2, 2), (3, 3)]);
         let (behind, version) = (Some(0), Some(2));
         let report =

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::Args;
-use knarr_registry::everything;
+use knarr_apiserver_core::everything;
 use knarr_store::group::{Owner, owner};
 use knarr_store::mvcc::{KeyRange, KeyValue};
 use knarr_store::{Disk, OpenError, ReadDisk, RealDisk, StoreConfig, purge_history};

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use knarr_api::ingress_annotations;
-use knarr_api::reserved_ports::ReservedPorts;
+use knarr_api_core::ingress_annotations;
+use knarr_api_core::reserved_ports::ReservedPorts;
 use knarr_store::Past;
 use knarr_store::mvcc::KeyRange;
 use serde_json::Value;
@@ -19,7 +19,7 @@ const CHECKS: [(&str, &str, Check); 7] = [
     ("/registry/ingress/", "ingress", |it, _| ingress_annotations::refusal(it)),
     ("/registry/ingress/", "ingress", |it, _| source_list(it)),
     ("/registry/services/specs/", "service", reserved_port),
-    ("/registry/services/specs/", "service", |it, _| knarr_api::source_ranges::problem(it)),
+    ("/registry/services/specs/", "service", |it, _| knarr_api_core::source_ranges::problem(it)),
     ("/registry/gateway.networking.k8s.io/gateways/", "gateway", reserved_listener),
     ("/registry/pods/", "pod", |pod, ports| ports.host_port_problems(&pod["spec"]).next()),
     ("/registry/namespaces/", "namespace", |it, _| lost_finalizer(it)),
@@ -56,7 +56,7 @@ pub(super) fn warnings(data: &Path) -> Result<Vec<String>, Fatal> {
     let is_foreign = |ingress: &Value| {
         classes.iter().any(|class| {
             class["metadata"]["name"] == ingress_annotations::class(ingress)
-                && class["spec"]["controller"] != knarr_api::names::GATEWAY_CONTROLLER
+                && class["spec"]["controller"] != knarr_api_core::names::GATEWAY_CONTROLLER
         })
     };
     for (prefix, kind, check) in CHECKS {

@@ -6,7 +6,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use jiff::Timestamp;
-use knarr_api::User;
+use knarr_api_core::User;
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::{Map, Value};
 

@@ -4,7 +4,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api::{RequestAttributes, names};
+use knarr_api_core::{RequestAttributes, names};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -199,7 +199,7 @@ impl GroupResources {
 #[allow(clippy::unwrap_used)] // a test fails by panicking
 mod tests {
     use super::*;
-    use knarr_api::User;
+    use knarr_api_core::User;
 
     fn policy(rules: &str) -> Result<Policy, String> {
         let text = format!("apiVersion: {API_VERSION}\nkind: Policy\nrules: {rules}\n");

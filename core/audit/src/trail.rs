@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 use core::mem;
 
 use jiff::Timestamp;
-use knarr_api::{RequestAttributes, User};
+use knarr_api_core::{RequestAttributes, User};
 use serde_json::Value;
 use spin::Mutex;
 

@@ -5,7 +5,7 @@ use alloc::sync::Arc;
 use core::fmt;
 use core::net::IpAddr;
 
-use knarr_api::quantity::Quantity;
+use knarr_api_core::quantity::Quantity;
 
 use crate::authorizer::{Attributes, Decision};
 use crate::semver::Semver;

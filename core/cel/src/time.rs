@@ -126,5 +126,5 @@ fn time_zone(name: &str) -> Result<TimeZone, Error> {
         let offset = Offset::from_seconds(seconds).map_err(|_| Error::from("invalid time zone"))?;
         return Ok(TimeZone::fixed(offset));
     }
-    knarr_cron::time_zone(name).ok_or_else(|| format!("unknown time zone {name}").into())
+    knarr_cron_core::time_zone(name).ok_or_else(|| format!("unknown time zone {name}").into())
 }

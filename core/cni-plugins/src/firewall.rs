@@ -4,7 +4,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api::ip::Family;
+use knarr_api_core::ip::Family;
 use serde::Deserialize;
 
 use crate::call::{Call, Failure};

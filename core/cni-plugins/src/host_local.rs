@@ -5,7 +5,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::net::IpAddr;
 
-use knarr_api::ip::{Cidr, Family, address, number};
+use knarr_api_core::ip::{Cidr, Family, address, number};
 use serde::Deserialize;
 
 use crate::call::{Call, Failure};
@@ -167,7 +167,7 @@ impl Addresses {
         let wanted = argument.into_iter().chain(config.args.cni.ips).chain(config.runtime.ips);
         let wanted = wanted.map(|text| {
             let ip = text.split('/').next().unwrap_or_default();
-            knarr_api::ip::parse(ip).map_err(|_| format!("invalid IP address {text}"))
+            knarr_api_core::ip::parse(ip).map_err(|_| format!("invalid IP address {text}"))
         });
         let requested = wanted.collect::<Result<Vec<_>, _>>()?;
         let own = ipam.range.subnet.is_some().then(|| Vec::from([ipam.range]));

@@ -6,7 +6,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::net::IpAddr;
 
-use knarr_api::ip::Family;
+use knarr_api_core::ip::Family;
 use serde::Deserialize;
 
 use crate::call::{Call, Failure};
@@ -144,7 +144,7 @@ fn conditions(arguments: &[String]) -> Result<Vec<Match>, Failure> {
             option => (Sense::Is, option),
         };
         let value = words.next().unwrap_or_default();
-        let net = || value.parse().or_else(|_| knarr_api::ip::parse(value).map(IpNet::host));
+        let net = || value.parse().or_else(|_| knarr_api_core::ip::parse(value).map(IpNet::host));
         let known = match option {
             "-i" | "--in-interface" => Some(Match::In(sense, value.into())),
             "-o" | "--out-interface" => Some(Match::Out(sense, value.into())),
@@ -227,7 +227,7 @@ fn translations(config: &Config, mapping: &Mapping, ip: IpNet) -> Result<Vec<Rul
         "" => None,
         text => {
             let wrong = |_| format!("invalid host IP {text:?}");
-            Some(knarr_api::ip::parse(text).map_err(wrong)?)
+            Some(knarr_api_core::ip::parse(text).map_err(wrong)?)
         }
     };
     if host.is_some_and(|host| Family::of(host) != family) {

@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 use core::fmt::Write;
 use core::net::IpAddr;
 
-use knarr_api::ip::Family;
+use knarr_api_core::ip::Family;
 use sha2::{Digest, Sha512};
 
 use crate::ipnet::IpNet;

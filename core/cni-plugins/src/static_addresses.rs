@@ -72,7 +72,7 @@ pub fn static_addresses(call: &Call) -> Result<Success, Failure> {
     let named = items("IP").map(|text| ip("the 'ip' field is expected to be", text, None));
     let mut ips = configured.chain(named).collect::<Result<Vec<_>, _>>()?;
     for text in items("GATEWAY") {
-        let gateway = knarr_api::ip::parse(text);
+        let gateway = knarr_api_core::ip::parse(text);
         let gateway = gateway.map_err(|_| format!("invalid gateway address: {text}"))?;
         let near = ips.iter_mut().filter(|ip| ip.address.network().contains(gateway));
         near.for_each(|ip| ip.gateway = Some(gateway));

@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use knarr_cni_plugin_model::{
+use knarr_cni_plugins_core::{
     Addresses, BridgeConfig, Call, Failure, Limits, PortVlan, Tuning, hash, is_allowed,
     static_addresses, sysctl_path,
 };

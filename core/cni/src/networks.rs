@@ -11,7 +11,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_oci::cri::NetworkAttachment;
+use knarr_oci_core::cri::NetworkAttachment;
 use serde_json::{Map, Value, json};
 
 use crate::answer::{addresses, default_gateways};
@@ -83,7 +83,8 @@ pub fn attachments(annotation: &str, namespace: &str) -> Result<Vec<NetworkAttac
 fn look(one: &NetworkAttachment, of: &str) -> Result<(), Refused> {
     let NetworkAttachment { name, namespace, interface, .. } = one;
     // They become parts of a path.
-    if [name, namespace].iter().any(|name| knarr_api::names::dns1123_subdomain(name).is_err()) {
+    if [name, namespace].iter().any(|name| knarr_api_core::names::dns1123_subdomain(name).is_err())
+    {
         return refuse(format!("{namespace}/{name} is no name"));
     }
     if namespace != of && namespace != SHARED {

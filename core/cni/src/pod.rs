@@ -4,8 +4,8 @@ use alloc::format;
 use alloc::string::ToString;
 use alloc::vec::Vec;
 
-use knarr_api::quantity::Quantity;
-use knarr_oci::cri::{PodSandboxConfig, Protocol};
+use knarr_api_core::quantity::Quantity;
+use knarr_oci_core::cri::{PodSandboxConfig, Protocol};
 
 use crate::call::{Bandwidth, PortMapping, Wanted};
 use crate::list::Refused;

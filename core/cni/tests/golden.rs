@@ -9,11 +9,11 @@
 
 use std::{env, fs};
 
-use knarr_cni_protocol::{
+use knarr_cni_core::{
     Attachment, List, Refused, Verb, Wanted, addresses, attachments, candidates, failure, result,
     status,
 };
-use knarr_oci::cri::{NetworkAttachment, PodSandboxConfig};
+use knarr_oci_core::cri::{NetworkAttachment, PodSandboxConfig};
 use serde_json::Value;
 
 #[derive(Default)]

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use jiff::Timestamp;
-use knarr_api::Resource;
-use knarr_reconcile::{Change, Config, Engine, KindRow, Outcome, Write};
+use knarr_api_core::Resource;
+use knarr_reconcile_core::{Change, Config, Engine, KindRow, Outcome, Write};
 use serde_json::{Value, json};
 
 const PODS: Resource = Resource::new("v1", "pods");
@@ -174,7 +174,7 @@ fn main() {
         KindRow { kind: kind.into(), resource: Resource::new(api_version, plural), namespaced }
     };
     let config = Config { kinds: KINDS.iter().map(row).collect(), ..Config::default() };
-    let engine = Engine::new(knarr_controllers::all(&config), config);
+    let engine = Engine::new(knarr_controllers_core::all(&config), config);
     let now = "2026-01-01T00:00:10Z".parse().expect("a time");
     let mut cluster = Cluster { engine, revision: 0, now, runs: 0, writes: 0 };
     for resource in cluster.engine.resources() {

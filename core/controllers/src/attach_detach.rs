@@ -19,11 +19,12 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use jiff::Timestamp;
-use knarr_api::ObjectKey;
-use knarr_api::storage::{CsiSource, PersistentVolume, PersistentVolumeClaim};
-use knarr_csi_model::{CsiDriver, attachment_name, unique_name};
-use knarr_reconcile::{
-    Controller, Ctx, Delta, Event, EventKind, Key, Plan, Row, View, Wake, Watch, Write,
+use knarr_api_core::ObjectKey;
+use knarr_api_core::storage::{CsiSource, PersistentVolume, PersistentVolumeClaim};
+use knarr_csi_core::{CsiDriver, attachment_name, unique_name};
+use knarr_reconcile_core::{
+    CachedObject, Controller, Ctx, Delta, Event, EventKind, InformerCache, Key, Plan, Wake, Watch,
+    Write,
 };
 use serde_json::json;
 
@@ -63,7 +64,7 @@ fn node_key(name: &str) -> Key {
 }
 
 /// A Node; and the volumes that its Pods use, when it begins or ends to have them attached.
-fn of_node(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn of_node(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let name = delta.latest().key.name.as_str();
     let mut keys = Vec::from([node_key(name)]);
     if delta.differs(|row| Node::of(row).managed_attach) {
@@ -74,21 +75,22 @@ fn of_node(view: &View, delta: &Delta<'_>) -> Vec<Key> {
 }
 
 /// The node of a Pod, and the volumes that it uses.
-fn of_pod(view: &View, delta: &Delta<'_>) -> Vec<Key> {
-    let using = |row: &&Row| !Pod::of(row).node.is_empty() && !Pod::of(row).claims.is_empty();
+fn of_pod(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let using =
+        |row: &&CachedObject| !Pod::of(row).node.is_empty() && !Pod::of(row).claims.is_empty();
     let rows = delta.rows().filter(using);
     let keys = rows
         .flat_map(|row| exclusive::keys_of_pod(view, row).chain([node_key(&Pod::of(row).node)]));
     keys.collect::<BTreeSet<_>>().into_iter().collect()
 }
 
-fn nodes_using(view: &View, claim: &ObjectKey) -> Vec<Key> {
+fn nodes_using(view: &InformerCache, claim: &ObjectKey) -> Vec<Key> {
     let pods = view.by_index(PODS, &BY_VOLUME_CLAIM, &claim.to_string()).map(Pod::of);
     let nodes: BTreeSet<&str> = pods.map(|pod| &*pod.node).collect();
     nodes.into_iter().filter(|node| !node.is_empty()).map(node_key).collect()
 }
 
-fn of_claim(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn of_claim(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let claim = &delta.latest().key;
     let mut keys = nodes_using(view, claim);
     keys.extend(exclusive::key_of_claim(view, claim));
@@ -96,7 +98,7 @@ fn of_claim(view: &View, delta: &Delta<'_>) -> Vec<Key> {
 }
 
 /// A volume, and the nodes that use it or wait for it; when it is gone, those that have it.
-fn of_volume(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn of_volume(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let volume = delta.latest();
     let mut keys = volume_and_nodes(view, volume);
     if delta.new.is_none() {
@@ -106,7 +108,7 @@ fn of_volume(view: &View, delta: &Delta<'_>) -> Vec<Key> {
     keys
 }
 
-fn volume_and_nodes(view: &View, volume: &Row) -> Vec<Key> {
+fn volume_and_nodes(view: &InformerCache, volume: &CachedObject) -> Vec<Key> {
     let claim = volume.facts::<PersistentVolume>().claim.as_ref();
     let mut keys = claim.map(|claim| nodes_using(view, &claim.key())).unwrap_or_default();
     keys.extend(exclusive::key_of_volume(volume));
@@ -114,7 +116,7 @@ fn volume_and_nodes(view: &View, volume: &Row) -> Vec<Key> {
 }
 
 /// An attachment's own node, its volume, and the nodes that wait for that.
-fn of_attachment(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn of_attachment(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let attachment = VolumeAttachment::of(delta.latest());
     let mut keys = Vec::from([node_key(&attachment.node)]);
     let volume = view.get(VOLUMES, &ObjectKey::new("", &*attachment.volume));
@@ -123,10 +125,10 @@ fn of_attachment(view: &View, delta: &Delta<'_>) -> Vec<Key> {
 }
 
 /// All nodes, and the volumes of a driver.
-fn of_driver(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn of_driver(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let nodes = view.all(NODES).map(|node| Key::new(NODES, node.key.clone()));
     let driver = delta.latest().key.name.as_str();
-    let is_served = |volume: &&Row| {
+    let is_served = |volume: &&CachedObject| {
         let csi = volume.facts::<PersistentVolume>().csi.as_ref();
         csi.is_some_and(|csi| &*csi.driver == driver)
     };
@@ -134,7 +136,7 @@ fn of_driver(view: &View, delta: &Delta<'_>) -> Vec<Key> {
     nodes.chain(volumes).collect()
 }
 
-fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     if key.resource == VOLUMES {
         return exclusive::attach(view, &key.object.name);
     }
@@ -159,7 +161,7 @@ fn volume_name(csi: &CsiSource) -> String {
 }
 
 /// The write that has a volume attached to a node.
-fn attach(name: &str, node: &str, volume: &Row, csi: &CsiSource) -> Write {
+fn attach(name: &str, node: &str, volume: &CachedObject, csi: &CsiSource) -> Write {
     let object = json!({"apiVersion": "storage.k8s.io/v1", "kind": "VolumeAttachment",
         "metadata": {"name": name}, "spec": {"attacher": csi.driver, "nodeName": node,
             "source": {"persistentVolumeName": volume.key.name}}});
@@ -168,13 +170,13 @@ fn attach(name: &str, node: &str, volume: &Row, csi: &CsiSource) -> Write {
 
 /// A volume that Pods of the node use.
 struct Wanted<'a> {
-    volume: &'a Row,
+    volume: &'a CachedObject,
     csi: &'a CsiSource,
-    pods: Vec<&'a Row>,
+    pods: Vec<&'a CachedObject>,
 }
 
 /// The volumes that have to be attached to a node, by the names of their attachments.
-fn wanted<'a>(view: &'a View, node: &str) -> BTreeMap<String, Wanted<'a>> {
+fn wanted<'a>(view: &'a InformerCache, node: &str) -> BTreeMap<String, Wanted<'a>> {
     let mut all = BTreeMap::new();
     for pod in view.by_index(PODS, &BY_NODE, node).filter(|pod| !Pod::of(pod).finished()) {
         for claim in &Pod::of(pod).claims {
@@ -189,7 +191,10 @@ fn wanted<'a>(view: &'a View, node: &str) -> BTreeMap<String, Wanted<'a>> {
 }
 
 /// The volume of a bound claim, if it is attached before it is mounted.
-fn volume_to_attach<'a>(view: &'a View, claim: &ObjectKey) -> Option<(&'a Row, &'a CsiSource)> {
+fn volume_to_attach<'a>(
+    view: &'a InformerCache,
+    claim: &ObjectKey,
+) -> Option<(&'a CachedObject, &'a CsiSource)> {
     let row = view.get(CLAIMS, claim)?;
     let claim = row.facts::<PersistentVolumeClaim>();
     let volume = view.get(VOLUMES, &ObjectKey::new("", &*claim.volume))?;
@@ -203,7 +208,7 @@ fn volume_to_attach<'a>(view: &'a View, claim: &ObjectKey) -> Option<(&'a Row, &
 
 /// An attachment that was made here, and how the Node's status calls its volume.
 struct Attachment<'a> {
-    row: &'a Row,
+    row: &'a CachedObject,
     facts: &'a VolumeAttachment,
     volume: String,
     is_exclusive: bool,
@@ -211,7 +216,7 @@ struct Attachment<'a> {
 
 impl<'a> Attachment<'a> {
     /// `None` for those that others have made: their names are not made of the volume's.
-    fn of(view: &View, row: &'a Row, node: &str) -> Option<Self> {
+    fn of(view: &InformerCache, row: &'a CachedObject, node: &str) -> Option<Self> {
         let facts = VolumeAttachment::of(row);
         let volume = view.get(VOLUMES, &ObjectKey::new("", &*facts.volume))?;
         let csi = volume.facts::<PersistentVolume>().csi.as_ref()?;
@@ -223,7 +228,12 @@ impl<'a> Attachment<'a> {
 
     /// One whose PersistentVolume is gone. What the node says that it uses tells which volume it
     /// was: its name is made of the volume's and the node's.
-    fn of_gone(view: &View, row: &'a Row, name: &str, node: &Node) -> Option<Self> {
+    fn of_gone(
+        view: &InformerCache,
+        row: &'a CachedObject,
+        name: &str,
+        node: &Node,
+    ) -> Option<Self> {
         let facts = VolumeAttachment::of(row);
         let volume = ObjectKey::new("", &*facts.volume);
         if !row.key.name.starts_with("csi-") || view.get(VOLUMES, &volume).is_some() {
@@ -254,10 +264,10 @@ impl<'a> Attachment<'a> {
 
 /// A node, and what is attached to it.
 struct NodeVolumes<'a> {
-    view: &'a View,
+    view: &'a InformerCache,
     name: &'a str,
     /// `None`: the Node is deleted. What it has mounted it may have mounted still.
-    row: Option<&'a Row>,
+    row: Option<&'a CachedObject>,
     node: &'a Node,
     wanted: BTreeMap<String, Wanted<'a>>,
     own: Vec<Attachment<'a>>,
@@ -364,7 +374,8 @@ impl<'a> NodeVolumes<'a> {
                 (EventKind::Warning, "FailedAttachVolume", text)
             }
         };
-        let about = |pod: &&Row| Event::about(pod, "v1", "Pod", kind, reason, text.clone());
+        let about =
+            |pod: &&CachedObject| Event::about(pod, "v1", "Pod", kind, reason, text.clone());
         wanted.pods.iter().map(about).collect()
     }
 
@@ -386,7 +397,7 @@ impl<'a> NodeVolumes<'a> {
             false => format!("Volume is already used by pod(s) {}", users.join(", ")),
         };
         let text = format!("Multi-Attach error for volume {volume:?} {why}");
-        let about = |pod: &&Row| {
+        let about = |pod: &&CachedObject| {
             let (kind, reason) = (EventKind::Warning, "FailedAttachVolume");
             Event::about(pod, "v1", "Pod", kind, reason, text.clone())
         };
@@ -394,7 +405,7 @@ impl<'a> NodeVolumes<'a> {
     }
 
     /// The write that has the Node say what it may mount, if it does not say so.
-    fn status(&self, row: &Row, attached: &BTreeSet<String>) -> Option<Write> {
+    fn status(&self, row: &CachedObject, attached: &BTreeSet<String>) -> Option<Write> {
         let told: BTreeSet<&str> = self.node.volumes_attached.iter().map(|name| &**name).collect();
         if told.iter().copied().eq(attached.iter().map(String::as_str)) {
             return None;

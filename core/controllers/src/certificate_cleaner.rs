@@ -5,8 +5,8 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use jiff::Timestamp;
-use knarr_api::Resource;
-use knarr_reconcile::{Controller, Ctx, Key, Plan, View, Wake, Watch, Write};
+use knarr_api_core::Resource;
+use knarr_reconcile_core::{Controller, Ctx, InformerCache, Key, Plan, Wake, Watch, Write};
 use serde_json::Value;
 
 use crate::fields::{items, text, time};
@@ -25,7 +25,7 @@ pub fn controller() -> Controller {
     }
 }
 
-fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(CSRS, &key.object) else { return Plan::none() };
     let Some(end) = end(&row.tree()) else { return Plan::none() };
     match Duration::try_from(end.duration_since(ctx.now)) {

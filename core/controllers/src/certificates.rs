@@ -13,10 +13,12 @@ use core::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use knarr_api::Resource;
-use knarr_api::names::node_server_name;
-use knarr_api::pkcs10::Request;
-use knarr_reconcile::{Ask, Controller, Ctx, Key, Plan, Row, Usage, View, Wake, Watch, Write};
+use knarr_api_core::Resource;
+use knarr_api_core::names::node_server_name;
+use knarr_api_core::pkcs10::Request;
+use knarr_reconcile_core::{
+    Ask, CachedObject, Controller, Ctx, InformerCache, Key, Plan, Usage, Wake, Watch, Write,
+};
 use serde_json::{Value, json};
 
 use crate::fields::{int, items, stamp, text};
@@ -41,7 +43,7 @@ pub fn controller() -> Controller {
     }
 }
 
-fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(CSRS, &key.object) else { return Plan::none() };
     let tree = row.tree();
     let has = |kind: &str| {
@@ -154,7 +156,7 @@ fn client_usages_fault(usages: &[&str]) -> Option<String> {
     missing.then(|| "missing required usage for client certificate: client auth".to_owned())
 }
 
-fn approve(row: &Row, mut tree: Value, approval: &Approval, ctx: &Ctx<'_>) -> Plan {
+fn approve(row: &CachedObject, mut tree: Value, approval: &Approval, ctx: &Ctx<'_>) -> Plan {
     let message = match approval {
         Approval::Given(message) => message,
         Approval::Review(subresource, message) => {
@@ -185,7 +187,7 @@ fn approve(row: &Row, mut tree: Value, approval: &Approval, ctx: &Ctx<'_>) -> Pl
 
 /// Signs what was approved, by whomever; what no node should have fails for good.
 fn sign(
-    row: &Row,
+    row: &CachedObject,
     tree: &Value,
     request_pem: String,
     request: Option<Request>,

@@ -8,13 +8,14 @@ use alloc::collections::BTreeMap;
 use alloc::string::ToString;
 use alloc::vec::Vec;
 
-use knarr_api::ObjectKey;
-use knarr_api::cluster_network_policy::{
+use knarr_api_core::ObjectKey;
+use knarr_api_core::cluster_network_policy::{
     CLUSTER_NETWORK_POLICIES, ClusterNetworkPolicy, Peer, SLICES_IN,
 };
-use knarr_api::ip::Family;
-use knarr_reconcile::{
-    CUSTOM_KINDS, Controller, Ctx, Delta, Event, EventKind, Key, Plan, Row, View, Wake, Watch,
+use knarr_api_core::ip::Family;
+use knarr_reconcile_core::{
+    CUSTOM_KINDS, CachedObject, Controller, Ctx, Delta, Event, EventKind, InformerCache, Key, Plan,
+    Wake, Watch,
 };
 use serde_json::json;
 
@@ -43,26 +44,26 @@ pub fn controller() -> Controller {
     }
 }
 
-fn itself(_: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn itself(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     match delta.resource == CLUSTER_NETWORK_POLICIES {
         true => [key(delta.latest())].into(),
         false => Vec::new(),
     }
 }
 
-fn key(row: &Row) -> Key {
+fn key(row: &CachedObject) -> Key {
     Key::new(CLUSTER_NETWORK_POLICIES, row.key.clone())
 }
 
 /// The policies with a peer that may be another now.
-fn with(view: &View, is_other: impl Fn(&Peer) -> bool) -> Vec<Key> {
+fn with(view: &InformerCache, is_other: impl Fn(&Peer) -> bool) -> Vec<Key> {
     let policies = view.all(CLUSTER_NETWORK_POLICIES);
     let policies = policies
         .filter(|row| row.facts::<ClusterNetworkPolicy>().peers().any(|(_, peer)| is_other(peer)));
     policies.map(key).collect()
 }
 
-fn of_pod(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn of_pod(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     if !delta.differs(|row| (&row.meta.labels, addresses(row))) {
         return Vec::new();
     }
@@ -72,28 +73,28 @@ fn of_pod(view: &View, delta: &Delta<'_>) -> Vec<Key> {
     })
 }
 
-fn of_namespace(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn of_namespace(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     match delta.differs(|row| &row.meta.labels) {
         true => with(view, |peer| matches!(peer, Peer::Pods(_))),
         false => Vec::new(),
     }
 }
 
-fn of_node(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn of_node(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     match delta.differs(|row| (&row.meta.labels, &Node::of(row).addresses)) {
         true => with(view, |peer| matches!(peer, Peer::Nodes(_))),
         false => Vec::new(),
     }
 }
 
-fn of_slice(_: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn of_slice(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let owners = delta.rows().filter_map(|row| row.meta.controller());
     let mut owners = owners.filter(|owner| *owner.kind == *KIND);
     let key = |name: &str| Key::new(CLUSTER_NETWORK_POLICIES, ObjectKey::new("", name));
     owners.next().map(|owner| key(&owner.name)).into_iter().collect()
 }
 
-fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let resource = CLUSTER_NETWORK_POLICIES;
     let Some(row) = view.get(resource, &key.object) else { return Plan::none() };
     let policy = row.facts::<ClusterNetworkPolicy>();
@@ -126,7 +127,7 @@ fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
     }
 }
 
-fn nodes_as_groups<'a>(nodes: impl Iterator<Item = &'a Row>) -> Vec<Group> {
+fn nodes_as_groups<'a>(nodes: impl Iterator<Item = &'a CachedObject>) -> Vec<Group> {
     let mut groups = Vec::new();
     for address in nodes.flat_map(|row| &Node::of(row).addresses) {
         put(&mut groups, Family::of(*address), &json!([]), &address.to_string());
@@ -134,7 +135,7 @@ fn nodes_as_groups<'a>(nodes: impl Iterator<Item = &'a Row>) -> Vec<Group> {
     groups
 }
 
-fn event(row: &Row, reason: &'static str, message: &str) -> Event {
+fn event(row: &CachedObject, reason: &'static str, message: &str) -> Event {
     let version = CLUSTER_NETWORK_POLICIES.api_version;
     Event::about(row, version, KIND, EventKind::Warning, reason, message)
 }

@@ -3,8 +3,10 @@
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api::LabelSelector;
-use knarr_reconcile::{Controller, Ctx, Delta, Index, Key, Plan, Row, View, Wake, Watch, Write};
+use knarr_api_core::LabelSelector;
+use knarr_reconcile_core::{
+    CachedObject, Controller, Ctx, Delta, Index, InformerCache, Key, Plan, Wake, Watch, Write,
+};
 use serde_json::{Value, json};
 
 use crate::fields::{CLUSTER_ROLES, items};
@@ -37,12 +39,12 @@ fn selectors(tree: &Value) -> Vec<LabelSelector> {
 }
 
 /// Any role may be a part of any other, and there are few that have parts.
-fn aggregates(view: &View, _: &Delta<'_>) -> Vec<Key> {
+fn aggregates(view: &InformerCache, _: &Delta<'_>) -> Vec<Key> {
     let all = view.by_index(CLUSTER_ROLES, &AGGREGATED, "");
     all.map(|role| Key::new(CLUSTER_ROLES, role.key.clone())).collect()
 }
 
-fn reconcile(view: &View, key: &Key, _: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, _: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(CLUSTER_ROLES, &key.object) else { return Plan::none() };
     let tree = row.tree();
     let selectors = selectors(&tree);
@@ -51,7 +53,8 @@ fn reconcile(view: &View, key: &Key, _: &Ctx<'_>) -> Plan {
     }
     let mut rules: Vec<Value> = Vec::new();
     for selector in &selectors {
-        let found = |role: &&Row| role.key != row.key && selector.matches_map(&role.meta.labels);
+        let found =
+            |role: &&CachedObject| role.key != row.key && selector.matches_map(&role.meta.labels);
         for role in view.all(CLUSTER_ROLES).filter(found) {
             for rule in items(&role.tree(), "/rules") {
                 if !rules.contains(rule) {

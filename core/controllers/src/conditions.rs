@@ -3,7 +3,7 @@
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_reconcile::Ctx;
+use knarr_reconcile_core::Ctx;
 use serde_json::{Value, json};
 
 use crate::fields::stamp;

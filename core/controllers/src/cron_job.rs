@@ -9,9 +9,9 @@ use core::time::Duration;
 
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
-use knarr_cron::{Schedule, time_zone};
-use knarr_reconcile::{
-    Controller, Ctx, Event, EventKind, Key, Plan, Row, View, Wake, Watch, Write,
+use knarr_cron_core::{Schedule, time_zone};
+use knarr_reconcile_core::{
+    CachedObject, Controller, Ctx, Event, EventKind, InformerCache, Key, Plan, Wake, Watch, Write,
 };
 use serde_json::{Value, json};
 
@@ -39,7 +39,7 @@ pub fn controller() -> Controller {
     }
 }
 
-fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(CRON_JOBS, &key.object) else { return Plan::none() };
     let jobs = controlled_by(view, JOBS, &row.meta.uid);
     let jobs = jobs.map(|row| Child { row, tree: row.tree() }).collect();
@@ -56,7 +56,7 @@ fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
 }
 
 struct Child<'a> {
-    row: &'a Row,
+    row: &'a CachedObject,
     tree: Value,
 }
 
@@ -73,7 +73,7 @@ impl Child<'_> {
 }
 
 struct Cron<'a> {
-    row: &'a Row,
+    row: &'a CachedObject,
     tree: Value,
     ctx: &'a Ctx<'a>,
     jobs: Vec<Child<'a>>,

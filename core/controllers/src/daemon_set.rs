@@ -13,14 +13,14 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use jiff::SignedDuration;
-use knarr_api::placement::{RequiredNodeAffinity, Toleration};
-use knarr_reconcile::{
-    Controller, Ctx, Delta, EventKind, Key, Plan, Row, View, Wake, Watch, Write,
+use knarr_api_core::placement::{RequiredNodeAffinity, Toleration};
+use knarr_reconcile_core::{
+    CachedObject, Controller, Ctx, Delta, EventKind, InformerCache, Key, Plan, Wake, Watch, Write,
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::claim::{Owner, keys_of_pod};
+use crate::controller_ref::{Owner, keys_of_pod};
 use crate::facts::{BY_CONTROLLER, Node, ORPHANS, Phase, Pod, Selects, Workload};
 use crate::fields::{CONTROLLER_REVISIONS, DAEMON_SETS, NODES, PODS, int, items, text};
 use crate::history::{History, REVISION_HASH, Revision};
@@ -61,7 +61,7 @@ pub fn controller() -> Controller {
 }
 
 /// A node concerns all DaemonSets when another choice may fall on it.
-fn keys_of_node(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn keys_of_node(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     if !delta.differs(|node| (&node.meta.labels, &Node::of(node).taints)) {
         return Vec::new();
     }
@@ -99,7 +99,7 @@ impl Placement {
         }
     }
 
-    fn fit(&self, node: &Row) -> Fit {
+    fn fit(&self, node: &CachedObject) -> Fit {
         let labels = |key: &str| node.meta.labels.get(key).map(String::as_str);
         let is_named = self.node_name.is_empty() || self.node_name == node.key.name;
         if !is_named || !self.affinity.matches(&node.key.name, labels) {
@@ -135,7 +135,7 @@ fn tolerate(spec: &mut Value) {
 }
 
 /// The node that a Pod is on or is meant for.
-fn target(pod: &Row) -> String {
+fn target(pod: &CachedObject) -> String {
     let node = &Pod::of(pod).node;
     if !node.is_empty() {
         return (**node).to_owned();
@@ -148,7 +148,7 @@ fn target(pod: &Row) -> String {
     named.map_or("", |field| text(field, "/values/0")).to_owned()
 }
 
-fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(DAEMON_SETS, &key.object) else { return Plan::none() };
     let Some(selector) = Workload::of(row).selector.as_ref().filter(|s| !s.is_empty()) else {
         return Plan::none();
@@ -170,12 +170,12 @@ fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
     };
     tolerate(&mut tree["spec"]["template"]["spec"]);
     let placement = Placement::new(&tree["spec"]["template"]["spec"]);
-    let mut by_node: BTreeMap<String, Vec<&Row>> = BTreeMap::new();
+    let mut by_node: BTreeMap<String, Vec<&CachedObject>> = BTreeMap::new();
     for pod in pods {
         by_node.entry(target(pod)).or_default().push(pod);
     }
     // Those that are on their node come first, then the oldest.
-    let age = |pod: &Row| (Pod::of(pod).node.is_empty(), pod.meta.creation_timestamp);
+    let age = |pod: &CachedObject| (Pod::of(pod).node.is_empty(), pod.meta.creation_timestamp);
     for pods in by_node.values_mut() {
         pods.sort_by(|a, b| age(a).cmp(&age(b)).then_with(|| a.key.cmp(&b.key)));
     }
@@ -196,44 +196,44 @@ fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
     Plan { retry_after: wait, ..Plan::writes(writes) }
 }
 
-fn set_hash(pod: &Row) -> Option<&str> {
+fn set_hash(pod: &CachedObject) -> Option<&str> {
     pod.meta.labels.get(REVISION_HASH).map(String::as_str)
 }
 
 /// One DaemonSet at one moment.
 struct Set<'a> {
-    view: &'a View,
+    view: &'a InformerCache,
     ctx: &'a Ctx<'a>,
-    row: &'a Row,
+    row: &'a CachedObject,
     /// With the tolerations of daemons.
     tree: &'a Value,
     owner: Owner<'a>,
     placement: Placement,
     /// Its Pods by the node that they are on or meant for.
-    by_node: BTreeMap<String, Vec<&'a Row>>,
+    by_node: BTreeMap<String, Vec<&'a CachedObject>>,
     update: &'a Revision<'a>,
 }
 
 impl<'a> Set<'a> {
-    fn pods(&self) -> impl Iterator<Item = &'a Row> {
+    fn pods(&self) -> impl Iterator<Item = &'a CachedObject> {
         self.by_node.values().flatten().copied()
     }
 
-    fn on(&self, node: &str) -> &[&'a Row] {
+    fn on(&self, node: &str) -> &[&'a CachedObject] {
         self.by_node.get(node).map_or(&[], Vec::as_slice)
     }
 
     /// Those that are not on their way out.
-    fn alive_on(&self, node: &str) -> impl Iterator<Item = &'a Row> {
+    fn alive_on(&self, node: &str) -> impl Iterator<Item = &'a CachedObject> {
         self.on(node).iter().copied().filter(|pod| !pod.meta.deleting())
     }
 
-    fn is_updated(&self, pod: &Row) -> bool {
+    fn is_updated(&self, pod: &CachedObject) -> bool {
         set_hash(pod) == Some(self.update.hash())
     }
 
     /// How long a Pod must go on being ready until it is available; `None` when it is not ready.
-    fn available_in(&self, pod: &Row) -> Option<SignedDuration> {
+    fn available_in(&self, pod: &CachedObject) -> Option<SignedDuration> {
         let ready = Pod::of(pod).ready?;
         match int(self.tree, "/spec/minReadySeconds").unwrap_or(0) {
             0 => Some(SignedDuration::ZERO),
@@ -244,7 +244,7 @@ impl<'a> Set<'a> {
         }
     }
 
-    fn is_available(&self, pod: &Row) -> bool {
+    fn is_available(&self, pod: &CachedObject) -> bool {
         self.available_in(pod) == Some(SignedDuration::ZERO)
     }
 
@@ -269,7 +269,7 @@ impl<'a> Set<'a> {
     }
 
     /// Creates and deletes Pods, the deletions last.
-    fn act(&self, mut plan: Plan, nodes: &[&str], surplus: Vec<&Row>) -> Plan {
+    fn act(&self, mut plan: Plan, nodes: &[&str], surplus: Vec<&CachedObject>) -> Plan {
         if !nodes.is_empty() {
             let pods = (0..).zip(nodes).map(|(at, node)| self.pod(node, at));
             plan = self.owner.create_pods(plan, pods);
@@ -286,7 +286,7 @@ impl<'a> Set<'a> {
                 Fit::Runs if self.on(name).is_empty() => missing.push(name),
                 Fit::No => surplus.extend(self.alive_on(name)),
                 fit => {
-                    let (ended, running): (Vec<&Row>, Vec<&Row>) =
+                    let (ended, running): (Vec<&CachedObject>, Vec<&CachedObject>) =
                         self.alive_on(name).partition(|pod| Pod::of(pod).finished());
                     for pod in ended {
                         plan = self.replace(plan, pod, name, &mut surplus);
@@ -299,18 +299,24 @@ impl<'a> Set<'a> {
             }
         }
         // Those meant for a node that is gone are never scheduled, and nobody else collects them.
-        let is_lost = |pod: &&Row| {
+        let is_lost = |pod: &&CachedObject| {
             let node = target(pod);
             Pod::of(pod).node.is_empty()
                 && !pod.meta.deleting()
-                && self.view.get(NODES, &knarr_api::ObjectKey::new("", node)).is_none()
+                && self.view.get(NODES, &knarr_api_core::ObjectKey::new("", node)).is_none()
         };
         surplus.extend(self.pods().filter(is_lost));
         self.act(plan, &missing, surplus)
     }
 
     /// Takes away a Pod that ended, so that the next one takes its place.
-    fn replace(&self, plan: Plan, pod: &'a Row, node: &str, surplus: &mut Vec<&'a Row>) -> Plan {
+    fn replace(
+        &self,
+        plan: Plan,
+        pod: &'a CachedObject,
+        node: &str,
+        surplus: &mut Vec<&'a CachedObject>,
+    ) -> Plan {
         let (namespace, name) = (&pod.key.namespace, &pod.key.name);
         if Pod::of(pod).phase == Phase::Succeeded {
             surplus.push(pod);

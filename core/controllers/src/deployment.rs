@@ -11,13 +11,13 @@ mod rollout;
 
 use alloc::vec::Vec;
 
-use knarr_api::{LabelSelector, ObjectKey};
-use knarr_reconcile::{
-    Controller, Ctx, Delta, EventKind, Key, Plan, Row, View, Wake, Watch, Write,
+use knarr_api_core::{LabelSelector, ObjectKey};
+use knarr_reconcile_core::{
+    CachedObject, Controller, Ctx, Delta, EventKind, InformerCache, Key, Plan, Wake, Watch, Write,
 };
 use serde_json::json;
 
-use crate::claim::Owner;
+use crate::controller_ref::Owner;
 use crate::facts::{BY_CONTROLLER, ORPHANS, Pod, Selects, Workload, selecting};
 use crate::fields::{DEPLOYMENTS, PODS, REPLICA_SETS, int};
 use model::{Deployment, Rollout};
@@ -37,12 +37,12 @@ pub fn controller() -> Controller {
     }
 }
 
-fn of_changed_set(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn of_changed_set(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     delta.rows().flat_map(|set| of_set(view, set)).collect()
 }
 
 /// Whom a ReplicaSet concerns: its Deployment, or whichever might adopt it.
-fn of_set(view: &View, set: &Row) -> Vec<Key> {
+fn of_set(view: &InformerCache, set: &CachedObject) -> Vec<Key> {
     match set.meta.controller() {
         Some(owner) if *owner.kind == *"Deployment" => {
             let object = ObjectKey::new(&*set.key.namespace, &*owner.name);
@@ -54,7 +54,7 @@ fn of_set(view: &View, set: &Row) -> Vec<Key> {
 }
 
 /// A Deployment that recreates waits for old Pods to end; no other looks at Pods.
-fn of_pod(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn of_pod(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let pod = delta.latest();
     let Some(owner) = pod.meta.controller().filter(|owner| *owner.kind == *"ReplicaSet") else {
         return Vec::new();
@@ -71,7 +71,7 @@ fn of_pod(view: &View, delta: &Delta<'_>) -> Vec<Key> {
     keys
 }
 
-fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(DEPLOYMENTS, &key.object) else { return Plan::none() };
     let deployment = Deployment::read(row, ctx);
     let Some(selector) = LabelSelector::from_object(&deployment.tree["spec"]["selector"]) else {

@@ -6,10 +6,11 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
-use knarr_api::ObjectKey;
-use knarr_dra::{ClaimName, claim_names, is_for_pod};
-use knarr_reconcile::{
-    Controller, Ctx, Delta, Event, EventKind, Index, Key, Plan, Row, View, Wake, Watch, Write,
+use knarr_api_core::ObjectKey;
+use knarr_dra_core::{ClaimName, claim_names, is_for_pod};
+use knarr_reconcile_core::{
+    CachedObject, Controller, Ctx, Delta, Event, EventKind, Index, InformerCache, Key, Plan, Wake,
+    Watch, Write,
 };
 use serde_json::Value;
 
@@ -54,8 +55,8 @@ fn pool(of: &Value, name: &str) -> String {
 }
 
 /// A Pod that is on its node and has claims.
-fn itself(_: &View, delta: &Delta<'_>) -> Vec<Key> {
-    let has_claims = |row: &&Row| {
+fn itself(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let has_claims = |row: &&CachedObject| {
         let pod = Pod::of(row);
         !pod.node.is_empty() && !pod.resource_claims.is_empty()
     };
@@ -64,20 +65,21 @@ fn itself(_: &View, delta: &Delta<'_>) -> Vec<Key> {
 }
 
 /// The Pods that a claim is reserved for.
-fn users_of(row: &Row) -> Vec<Key> {
+fn users_of(row: &CachedObject) -> Vec<Key> {
     let claim = row.tree();
     let users = items(&claim, "/status/reservedFor").filter(|user| user["resource"] == "pods");
     let keys = users.map(|user| ObjectKey::new(&*row.key.namespace, text(user, "/name")));
     keys.map(|pod| Key::new(PODS, pod)).collect()
 }
 
-fn users(_: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn users(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     delta.new.map(users_of).unwrap_or_default()
 }
 
 /// The Pods with devices of a pool, if it has or had tainted ones.
-fn users_of_slice(view: &View, delta: &Delta<'_>) -> Vec<Key> {
-    let is_tainted = |row: &Row| devices(&row.tree()).any(|device| taints(device).next().is_some());
+fn users_of_slice(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let is_tainted =
+        |row: &CachedObject| devices(&row.tree()).any(|device| taints(device).next().is_some());
     if !delta.rows().any(is_tainted) {
         return Vec::new();
     }
@@ -93,7 +95,7 @@ fn taints(device: &Value) -> impl Iterator<Item = &Value> {
     items(device, "/taints").filter(|taint| taint["effect"] == "NoExecute")
 }
 
-fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(PODS, &key.object).filter(|row| !row.meta.deleting()) else {
         return Plan::none();
     };
@@ -120,7 +122,7 @@ fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
     }
 }
 
-fn uses(pod: &Row, claim: &Row, is_own: bool) -> bool {
+fn uses(pod: &CachedObject, claim: &CachedObject, is_own: bool) -> bool {
     let uid = &*pod.meta.uid;
     let owner = claim.meta.controller().map(|owner| &*owner.uid);
     let names = (&*pod.key.namespace, &*pod.key.name, uid);
@@ -130,7 +132,7 @@ fn uses(pod: &Row, claim: &Row, is_own: bool) -> bool {
 }
 
 /// When a claim's users must leave because of a taint; `None`: never.
-fn leaves_at(view: &View, claim: &Value, ctx: &Ctx<'_>) -> Option<Timestamp> {
+fn leaves_at(view: &InformerCache, claim: &Value, ctx: &Ctx<'_>) -> Option<Timestamp> {
     let ends = results(claim).filter_map(|result| {
         let device = device(view, result)?;
         let ends = taints(&device).filter_map(|taint| tolerated_until(result, taint, ctx));
@@ -140,8 +142,8 @@ fn leaves_at(view: &View, claim: &Value, ctx: &Ctx<'_>) -> Option<Timestamp> {
 }
 
 /// A device as the newest generation of its pool has it.
-fn device(view: &View, result: &Value) -> Option<Value> {
-    let slices = view.by_index(SLICES, &BY_POOL, &pool(result, "/pool")).map(Row::tree);
+fn device(view: &InformerCache, result: &Value) -> Option<Value> {
+    let slices = view.by_index(SLICES, &BY_POOL, &pool(result, "/pool")).map(CachedObject::tree);
     let slices: Vec<Value> = slices.collect();
     let generation = |slice: &Value| int(slice, "/spec/pool/generation").unwrap_or(0);
     let newest = slices.iter().map(generation).max()?;
@@ -173,7 +175,7 @@ fn tolerates(toleration: &Value, taint: &Value) -> bool {
         }
 }
 
-fn evict(row: &Row, pod: &Value, ctx: &Ctx<'_>) -> Plan {
+fn evict(row: &CachedObject, pod: &Value, ctx: &Ctx<'_>) -> Plan {
     let (kind, reason) = (EventKind::Normal, "DeviceTaintManagerEviction");
     let event = Event::about(row, "v1", "Pod", kind, reason, "Marking for deletion");
     let text = "Device Taint manager: deleting due to NoExecute taint";

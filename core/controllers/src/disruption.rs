@@ -10,9 +10,10 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use jiff::SignedDuration;
-use knarr_api::{ObjectKey, Resource};
-use knarr_reconcile::{
-    Ask, Controller, Ctx, Delta, Event, EventKind, Key, Owner, Plan, Row, View, Wake, Watch, Write,
+use knarr_api_core::{ObjectKey, Resource};
+use knarr_reconcile_core::{
+    Ask, CachedObject, Controller, Ctx, Delta, Event, EventKind, InformerCache, Key, Owner, Plan,
+    Wake, Watch, Write,
 };
 use serde_json::{Value, json};
 
@@ -36,9 +37,9 @@ pub fn controller() -> Controller {
 }
 
 /// The budgets that select a Pod, when it came, went, or its health or labels changed.
-fn keys_of_pod(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn keys_of_pod(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let counted = |pod| {
-        let row: &Row = pod;
+        let row: &CachedObject = pod;
         (&row.meta.labels, Pod::of(row).ready.is_some(), row.meta.deleting())
     };
     if !delta.differs(counted) {
@@ -51,7 +52,7 @@ fn keys_of_pod(view: &View, delta: &Delta<'_>) -> Vec<Key> {
     keys
 }
 
-fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(DISRUPTION_BUDGETS, &key.object) else { return Plan::none() };
     let Some(selector) = &Workload::of(row).selector else { return Plan::none() };
     if row.meta.deleting() {
@@ -59,7 +60,7 @@ fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
     }
     let namespace = &row.key.namespace;
     // An empty selector is about all Pods of the namespace.
-    let pods: Vec<&Row> = match selector.is_empty() {
+    let pods: Vec<&CachedObject> = match selector.is_empty() {
         true => view.in_namespace(PODS, namespace).collect(),
         false => selected(view, PODS, &BY_LABEL, namespace, selector).collect(),
     };
@@ -79,10 +80,10 @@ enum Unknown {
 }
 
 struct Budget<'a> {
-    row: &'a Row,
+    row: &'a CachedObject,
     tree: Value,
     ctx: &'a Ctx<'a>,
-    pods: Vec<&'a Row>,
+    pods: Vec<&'a CachedObject>,
 }
 
 impl Budget<'_> {
@@ -141,7 +142,7 @@ impl Budget<'_> {
 
     fn status(&self, expected: i64, desired: i64) -> Plan {
         let disrupted = self.disrupted();
-        let is_healthy = |pod: &&&Row| {
+        let is_healthy = |pod: &&&CachedObject| {
             !pod.meta.deleting()
                 && Pod::of(pod).ready.is_some()
                 && !disrupted.iter().any(|(name, _)| *name == pod.key.name)

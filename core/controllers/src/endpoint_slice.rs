@@ -4,16 +4,16 @@ use alloc::format;
 use alloc::string::ToString;
 use alloc::vec::Vec;
 
-use knarr_api::ObjectKey;
-use knarr_api::ip::Family;
-use knarr_reconcile::{
-    Controller, Ctx, Delta, Event, EventKind, Key, Plan, Row, View, Wake, Watch,
+use knarr_api_core::ObjectKey;
+use knarr_api_core::ip::Family;
+use knarr_reconcile_core::{
+    CachedObject, Controller, Ctx, Delta, Event, EventKind, InformerCache, Key, Plan, Wake, Watch,
 };
 use serde_json::{Value, json};
 
 use crate::facts::{BY_CONTROLLER, BY_LABEL, BY_NODE, Selects, Service, controlled_by, selecting};
 use crate::fields::{ENDPOINT_SLICES, NODES, PODS, SERVICES, items, text};
-use crate::selected::{Backend, backends, endpoint_port, is_headless, services_of};
+use crate::service_selector::{Backend, backends, endpoint_port, is_headless, services_of};
 use crate::slices::{Group, Owned, reconcile as settle};
 use crate::topology_hints::{self, BY_CAPACITY, BY_TOPOLOGY_MODE, ZONE};
 
@@ -40,7 +40,7 @@ pub fn controller() -> Controller {
 }
 
 /// A node that comes, or changes its zone, concerns the Services of its Pods.
-fn on_node(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn on_node(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let hinted = topology_hints::concerned(view, delta);
     if !delta.differs(|node| node.meta.labels.get(ZONE)) {
         return hinted;
@@ -49,7 +49,7 @@ fn on_node(view: &View, delta: &Delta<'_>) -> Vec<Key> {
     pods.flat_map(|pod| selecting::<Service>(view, SERVICES, pod)).chain(hinted).collect()
 }
 
-fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(SERVICES, &key.object) else { return Plan::none() };
     if !Service::of(row).has_backends() {
         return Plan::none();
@@ -82,7 +82,8 @@ fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
             }
         }
     }
-    let existing: Vec<&Row> = controlled_by(view, ENDPOINT_SLICES, &row.meta.uid).collect();
+    let existing: Vec<&CachedObject> =
+        controlled_by(view, ENDPOINT_SLICES, &row.meta.uid).collect();
     let labels = labels(&service, row);
     let owned = Owned {
         owner: row,
@@ -99,7 +100,12 @@ fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
 }
 
 /// Adds topology aware hints to the endpoints of a family; else the Event that says why not.
-fn add_hints(view: &View, row: &Row, family: Family, groups: &mut [Group]) -> Option<Event> {
+fn add_hints(
+    view: &InformerCache,
+    row: &CachedObject,
+    family: Family,
+    groups: &mut [Group],
+) -> Option<Event> {
     let groups = groups.iter_mut().filter(|group| group.family == family);
     let endpoints = groups.flat_map(|group| &mut group.endpoints);
     let ready = endpoints.filter(|endpoint| endpoint["conditions"]["ready"] == true);
@@ -114,7 +120,7 @@ fn ports(service: &Value, pod: &Backend<'_>) -> Value {
 }
 
 /// The Service's labels, and those that say whose the slice is.
-fn labels(service: &Value, row: &Row) -> Value {
+fn labels(service: &Value, row: &CachedObject) -> Value {
     let mut labels = json!(*row.meta.labels);
     for reserved in [SERVICE_NAME, MANAGED_BY, HEADLESS] {
         labels.as_object_mut().map(|labels| labels.remove(reserved));
@@ -129,9 +135,9 @@ fn labels(service: &Value, row: &Row) -> Value {
 
 fn endpoint(
     service: &Value,
-    row: &Row,
+    row: &CachedObject,
     pod: &Backend<'_>,
-    node: Option<&Row>,
+    node: Option<&CachedObject>,
     addresses: Vec<alloc::string::String>,
 ) -> Value {
     let (serving, terminating) = (pod.ready(), pod.terminating());

@@ -4,8 +4,10 @@
 use alloc::vec::Vec;
 use core::net::IpAddr;
 
-use knarr_api::ip::Family;
-use knarr_reconcile::{Controller, Ctx, Key, Plan, Row, View, Wake, Watch, Write};
+use knarr_api_core::ip::Family;
+use knarr_reconcile_core::{
+    CachedObject, Controller, Ctx, InformerCache, Key, Plan, Wake, Watch, Write,
+};
 use serde_json::{Value, json};
 
 use crate::facts::{BY_CONTROLLER, Service, controlled_by};
@@ -35,10 +37,11 @@ pub fn controller() -> Controller {
     }
 }
 
-fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     // Slices of Endpoints that are gone go with them: they own them.
     let Some(row) = view.get(ENDPOINTS, &key.object) else { return Plan::none() };
-    let existing: Vec<&Row> = controlled_by(view, ENDPOINT_SLICES, &row.meta.uid).collect();
+    let existing: Vec<&CachedObject> =
+        controlled_by(view, ENDPOINT_SLICES, &row.meta.uid).collect();
     let tree = row.tree();
     let service = view.get(SERVICES, &key.object);
     let wanted = service.is_some_and(|service| Service::of(service).selector.is_none())

@@ -4,13 +4,15 @@ use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api::ip::Family;
-use knarr_reconcile::{Ask, Controller, Ctx, Delta, Key, Plan, Row, View, Wake, Watch, Write};
+use knarr_api_core::ip::Family;
+use knarr_reconcile_core::{
+    Ask, CachedObject, Controller, Ctx, Delta, InformerCache, Key, Plan, Wake, Watch, Write,
+};
 use serde_json::{Value, json};
 
 use crate::facts::{BY_LABEL, Selects, Service};
 use crate::fields::{ENDPOINTS, PODS, SERVICES, items};
-use crate::selected::{Backend, backends, endpoint_port, is_headless, services_of};
+use crate::service_selector::{Backend, backends, endpoint_port, is_headless, services_of};
 
 const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 const MANAGER: &str = "endpoint-controller";
@@ -33,7 +35,7 @@ pub fn controller() -> Controller {
 }
 
 /// Endpoints that people write for themselves are none of our business.
-fn of_service(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn of_service(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let row = delta.latest();
     let service = view.get(SERVICES, &row.key);
     let ours = row.meta.labels.get(MANAGED_BY).is_some_and(|by| by == MANAGER);
@@ -41,7 +43,7 @@ fn of_service(view: &View, delta: &Delta<'_>) -> Vec<Key> {
     (ours || service.is_some()).then_some(key).into_iter().collect()
 }
 
-fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let existing = view.get(ENDPOINTS, &key.object);
     let Some(row) = view.get(SERVICES, &key.object) else {
         let Some(existing) = existing else { return Plan::none() };
@@ -64,7 +66,7 @@ fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
         labels[HEADLESS] = "".into();
     }
     labels[MANAGED_BY] = MANAGER.into();
-    let mut tree = existing.map(Row::tree).unwrap_or_else(|| {
+    let mut tree = existing.map(CachedObject::tree).unwrap_or_else(|| {
         json!({
         "apiVersion": "v1", "kind": "Endpoints", "metadata": {
         "name": row.key.name, "namespace": row.key.namespace}})
@@ -98,7 +100,7 @@ struct Subset {
     others: BTreeMap<String, Value>,
 }
 
-fn subsets(view: &View, row: &Row, service: &Value) -> Vec<Value> {
+fn subsets(view: &InformerCache, row: &CachedObject, service: &Value) -> Vec<Value> {
     let published = service["spec"]["publishNotReadyAddresses"] == true;
     let mut subsets: BTreeMap<String, Subset> = BTreeMap::new();
     for pod in backends(view, row).filter(|pod| published || !pod.terminating()) {
@@ -152,7 +154,7 @@ fn bare(mut port: Value) -> Value {
     port
 }
 
-fn shown(service: &Row, pod: &Backend<'_>, address: &str) -> Value {
+fn shown(service: &CachedObject, pod: &Backend<'_>, address: &str) -> Value {
     let mut shown = json!({"ip": address, "targetRef": pod.target()});
     if !pod.node().is_empty() {
         shown["nodeName"] = pod.node().into();

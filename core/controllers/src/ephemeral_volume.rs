@@ -3,10 +3,10 @@
 use alloc::format;
 use alloc::vec::Vec;
 
-use knarr_api::ObjectKey;
-use knarr_api::storage::ephemeral_claim;
-use knarr_reconcile::{
-    Controller, Ctx, Delta, Event, EventKind, Key, Plan, View, Wake, Watch, Write,
+use knarr_api_core::ObjectKey;
+use knarr_api_core::storage::ephemeral_claim;
+use knarr_reconcile_core::{
+    Controller, Ctx, Delta, Event, EventKind, InformerCache, Key, Plan, Wake, Watch, Write,
 };
 use serde_json::{Value, json};
 
@@ -27,14 +27,14 @@ pub fn controller() -> Controller {
 }
 
 /// The Pods whose claim somebody has deleted.
-fn keys_of_claim(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn keys_of_claim(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let Some(gone) = delta.old.filter(|_| delta.new.is_none()) else { return Vec::new() };
     let claim = format!("{}/{}", gone.key.namespace, gone.key.name);
     let pods = view.by_index(PODS, &BY_VOLUME_CLAIM, &claim);
     pods.map(|pod| Key::new(PODS, pod.key.clone())).collect()
 }
 
-fn reconcile(view: &View, key: &Key, _: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, _: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(PODS, &key.object).filter(|row| !row.meta.deleting()) else {
         return Plan::none();
     };

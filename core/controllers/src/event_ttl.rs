@@ -4,8 +4,10 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use jiff::Timestamp;
-use knarr_api::Resource;
-use knarr_reconcile::{Controller, Ctx, Key, Plan, Row, View, Wake, Watch, Write};
+use knarr_api_core::Resource;
+use knarr_reconcile_core::{
+    CachedObject, Controller, Ctx, InformerCache, Key, Plan, Wake, Watch, Write,
+};
 use serde_json::Value;
 
 const EVENTS: Resource = Resource::new("v1", "events");
@@ -24,7 +26,7 @@ pub fn controller() -> Controller {
     }
 }
 
-fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(EVENTS, &key.object) else { return Plan::none() };
     let age = last_told(row).map(|at| ctx.now.duration_since(at)).unwrap_or_default();
     let age = Duration::try_from(age).unwrap_or_default();
@@ -34,7 +36,7 @@ fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
     }
 }
 
-fn last_told(row: &Row) -> Option<Timestamp> {
+fn last_told(row: &CachedObject) -> Option<Timestamp> {
     let tree = row.tree();
     let at = |pointer: &&str| tree.pointer(pointer).and_then(Value::as_str)?.parse().ok();
     TOLD.iter().filter_map(at).max()

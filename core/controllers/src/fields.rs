@@ -3,8 +3,8 @@
 use alloc::string::{String, ToString};
 
 use jiff::Timestamp;
-use knarr_api::Resource;
-use knarr_reconcile::Ctx;
+use knarr_api_core::Resource;
+use knarr_reconcile_core::Ctx;
 use serde_json::Value;
 
 pub(crate) const NODES: Resource = Resource::new("v1", "nodes");

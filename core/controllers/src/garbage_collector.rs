@@ -7,10 +7,10 @@
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api::{ObjectKey, Resource};
-use knarr_reconcile::{
-    Ask, CUSTOM_KINDS, Controller, Ctx, Delta, Index, Key, KindRow, Owner, Plan, Row, View, Wake,
-    Watch, Write,
+use knarr_api_core::{ObjectKey, Resource};
+use knarr_reconcile_core::{
+    Ask, CUSTOM_KINDS, CachedObject, Controller, Ctx, Delta, Index, InformerCache, Key, KindRow,
+    Owner, Plan, Wake, Watch, Write,
 };
 use serde_json::{Value, json};
 
@@ -45,13 +45,13 @@ pub fn controller(resources: &[Resource]) -> Controller {
 
 /// Whom a change concerns: the object, its owners if they may be waiting for it, and what depends
 /// on it if it goes.
-fn concerned(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn concerned(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let mut keys = Vec::new();
     if !delta.differs(|row| (&row.meta.owner_references, &row.meta.finalizers, row.meta.deleting()))
     {
         return keys;
     }
-    let key = |(resource, row): (Resource, &Row)| Key::new(resource, row.key.clone());
+    let key = |(resource, row): (Resource, &CachedObject)| Key::new(resource, row.key.clone());
     let row = delta.latest();
     if !row.meta.owner_references.is_empty() || !row.meta.finalizers.is_empty() {
         keys.push(key((delta.resource, row)));
@@ -66,11 +66,14 @@ fn concerned(view: &View, delta: &Delta<'_>) -> Vec<Key> {
 }
 
 /// The objects of every kind that name this one among their owners.
-fn dependents<'a>(view: &'a View, row: &Row) -> impl Iterator<Item = (Resource, &'a Row)> {
+fn dependents<'a>(
+    view: &'a InformerCache,
+    row: &CachedObject,
+) -> impl Iterator<Item = (Resource, &'a CachedObject)> {
     view.everywhere(&BY_OWNER, &row.meta.uid)
 }
 
-fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let resource = key.resource;
     let Some(row) = view.get(resource, &key.object) else { return Plan::none() };
     match row.meta.deleting() {
@@ -106,7 +109,7 @@ enum State {
     Gone,
 }
 
-fn state(view: &View, row: &Row, owner: &Owner, ctx: &Ctx<'_>) -> State {
+fn state(view: &InformerCache, row: &CachedObject, owner: &Owner, ctx: &Ctx<'_>) -> State {
     let Some((resource, key)) = place(owner, &row.key.namespace, ctx) else {
         return State::Solid;
     };
@@ -123,7 +126,12 @@ fn state(view: &View, row: &Row, owner: &Owner, ctx: &Ctx<'_>) -> State {
 }
 
 /// Deletes an object none of whose owners stays; frees it of owners that go if another stays.
-fn follow_owners(view: &View, resource: Resource, row: &Row, ctx: &Ctx<'_>) -> Plan {
+fn follow_owners(
+    view: &InformerCache,
+    resource: Resource,
+    row: &CachedObject,
+    ctx: &Ctx<'_>,
+) -> Plan {
     let owners = &row.meta.owner_references;
     let states: Vec<State> = owners.iter().map(|owner| state(view, row, owner, ctx)).collect();
     let any = |wanted: State| states.contains(&wanted);
@@ -144,7 +152,7 @@ fn follow_owners(view: &View, resource: Resource, row: &Row, ctx: &Ctx<'_>) -> P
         return Plan::writes([write].into());
     }
     let depended_on = dependents(view, row).next().is_some();
-    let is_leaving = |row: &Row| row.meta.deleting() && row.meta.has_finalizer(FOREGROUND);
+    let is_leaving = |row: &CachedObject| row.meta.deleting() && row.meta.has_finalizer(FOREGROUND);
     let blocks = owners.iter().any(|owner| owner.block_owner_deletion);
     // Who depends on itself by way of others would wait for itself.
     if any(State::Waiting) && blocks && dependents(view, row).any(|(_, row)| is_leaving(row)) {
@@ -164,7 +172,7 @@ fn follow_owners(view: &View, resource: Resource, row: &Row, ctx: &Ctx<'_>) -> P
 }
 
 /// Deletes the version the view shows: somebody may just have given it another owner.
-fn delete(resource: Resource, row: &Row, policy: &str) -> Write {
+fn delete(resource: Resource, row: &CachedObject, policy: &str) -> Write {
     let version = alloc::format!("{}", row.revision);
     let preconditions = json!({"uid": row.meta.uid, "resourceVersion": version});
     let options = json!({"preconditions": preconditions, "propagationPolicy": policy});
@@ -172,7 +180,11 @@ fn delete(resource: Resource, row: &Row, policy: &str) -> Write {
 }
 
 /// Keeps only some of the owner references.
-fn keep_owners(resource: Resource, row: &Row, keep: impl Fn(usize, &Owner) -> bool) -> Write {
+fn keep_owners(
+    resource: Resource,
+    row: &CachedObject,
+    keep: impl Fn(usize, &Owner) -> bool,
+) -> Write {
     let owners = &row.meta.owner_references;
     change_owners(resource, row, |at, owner| keep(at, &owners[at]).then_some(owner))
 }
@@ -180,7 +192,7 @@ fn keep_owners(resource: Resource, row: &Row, keep: impl Fn(usize, &Owner) -> bo
 /// Changes or drops each of the owner references.
 fn change_owners(
     resource: Resource,
-    row: &Row,
+    row: &CachedObject,
     change: impl Fn(usize, Value) -> Option<Value>,
 ) -> Write {
     let tree = row.tree();
@@ -192,7 +204,7 @@ fn change_owners(
 }
 
 /// Lets go of what depends on the object, then of the object.
-fn orphan(view: &View, resource: Resource, row: &Row) -> Plan {
+fn orphan(view: &InformerCache, resource: Resource, row: &CachedObject) -> Plan {
     let writes = dependents(view, row).map(|(resource, dependent)| {
         keep_owners(resource, dependent, |_, owner| owner.uid != row.meta.uid)
     });
@@ -204,8 +216,8 @@ fn orphan(view: &View, resource: Resource, row: &Row) -> Plan {
 }
 
 /// Lets the object go once nothing is left that holds it.
-fn wait_for_dependents(view: &View, resource: Resource, row: &Row) -> Plan {
-    let holds = |dependent: &Row| {
+fn wait_for_dependents(view: &InformerCache, resource: Resource, row: &CachedObject) -> Plan {
+    let holds = |dependent: &CachedObject| {
         let mut owners = dependent.meta.owner_references.iter();
         owners.any(|owner| owner.uid == row.meta.uid && owner.block_owner_deletion)
     };
@@ -215,7 +227,7 @@ fn wait_for_dependents(view: &View, resource: Resource, row: &Row) -> Plan {
     }
 }
 
-fn drop_finalizer(resource: Resource, row: &Row, finalizer: &str) -> Write {
+fn drop_finalizer(resource: Resource, row: &CachedObject, finalizer: &str) -> Write {
     let kept: Vec<&String> = row.meta.finalizers.iter().filter(|f| *f != finalizer).collect();
     let list = if kept.is_empty() { Value::Null } else { json!(kept) };
     Write::patch_exact(resource, row, json!({"metadata": {"finalizers": list}}))

@@ -6,10 +6,10 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_reconcile::{Plan, Row, View, Write};
+use knarr_reconcile_core::{CachedObject, InformerCache, Plan, Write};
 use serde_json::{Value, json};
 
-use crate::claim::Owner;
+use crate::controller_ref::Owner;
 use crate::fields::{CONTROLLER_REVISIONS, fnv, int, safe_encode};
 
 /// Label of a revision and of the Pods that are of it.
@@ -19,7 +19,7 @@ const LONGEST_PREFIX: usize = 223;
 
 /// One template.
 pub(crate) struct Revision<'v> {
-    pub(crate) row: &'v Row,
+    pub(crate) row: &'v CachedObject,
     number: i64,
     /// The spec's part that it keeps.
     pub(crate) template: Value,
@@ -41,7 +41,7 @@ pub(crate) struct History<'v>(Vec<Revision<'v>>);
 
 impl<'v> History<'v> {
     /// Reads them, and gives the writes that adopt and release some first.
-    pub(crate) fn read(view: &'v View, owner: &Owner<'_>) -> (Self, Vec<Write>) {
+    pub(crate) fn read(view: &'v InformerCache, owner: &Owner<'_>) -> (Self, Vec<Write>) {
         let (rows, claims) = owner.claim(view, CONTROLLER_REVISIONS, |_| false);
         let mut revisions: Vec<Revision<'v>> = rows
             .into_iter()
@@ -152,6 +152,6 @@ fn is_same(a: &Value, b: &Value) -> bool {
 }
 
 /// The label by which a Pod names its revision.
-pub(crate) fn revision_of(pod: &Row) -> &str {
+pub(crate) fn revision_of(pod: &CachedObject) -> &str {
     pod.meta.labels.get(REVISION_HASH).map_or("", String::as_str)
 }

@@ -10,9 +10,10 @@ use alloc::vec::Vec;
 use core::cmp::Ordering;
 use core::time::Duration;
 
-use knarr_api::{LabelSelector, ObjectKey, Resource};
-use knarr_reconcile::{
-    Ask, Controller, Ctx, Event, EventKind, Key, Plan, Row, View, Wake, Watch, Write,
+use knarr_api_core::{LabelSelector, ObjectKey, Resource};
+use knarr_reconcile_core::{
+    Ask, CachedObject, Controller, Ctx, Event, EventKind, InformerCache, Key, Plan, Wake, Watch,
+    Write,
 };
 use serde_json::{Value, json};
 
@@ -44,7 +45,7 @@ pub fn controller() -> Controller {
     }
 }
 
-fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let row = view.get(AUTOSCALERS, &key.object).filter(|row| !row.meta.deleting());
     let Some(row) = row else { return Plan::none() };
     let history = History::of(row);
@@ -84,8 +85,8 @@ impl Target<'_> {
 }
 
 struct Look<'a> {
-    row: &'a Row,
-    view: &'a View,
+    row: &'a CachedObject,
+    view: &'a InformerCache,
     ctx: &'a Ctx<'a>,
     history: History,
     /// The autoscaler as it will be written.
@@ -267,7 +268,8 @@ impl<'a> Look<'a> {
         };
         self.history.selector = written.to_string();
         let namespace = &*self.row.key.namespace;
-        let pods: Vec<&Row> = selected(self.view, PODS, &BY_LABEL, namespace, &selector).collect();
+        let pods: Vec<&CachedObject> =
+            selected(self.view, PODS, &BY_LABEL, namespace, &selector).collect();
         let rivals = self.view.in_namespace(AUTOSCALERS, namespace).filter(|row| {
             let selector = LabelSelector::parse(&History::of(row).selector);
             let selector = selector.ok().filter(|selector| !selector.is_empty());

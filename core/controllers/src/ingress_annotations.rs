@@ -5,11 +5,13 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api::ObjectKey;
-use knarr_api::ingress_annotations::{INGRESS_CLASSES, INGRESSES, Review, class, missing_class};
-use knarr_api::names::GATEWAY_CONTROLLER;
-use knarr_reconcile::{
-    Controller, Ctx, Delta, Event, EventKind, Index, Key, Plan, View, Wake, Watch,
+use knarr_api_core::ObjectKey;
+use knarr_api_core::ingress_annotations::{
+    INGRESS_CLASSES, INGRESSES, Review, class, missing_class,
+};
+use knarr_api_core::names::GATEWAY_CONTROLLER;
+use knarr_reconcile_core::{
+    Controller, Ctx, Delta, Event, EventKind, Index, InformerCache, Key, Plan, Wake, Watch,
 };
 use serde_json::Value;
 
@@ -30,7 +32,7 @@ pub fn controller() -> Controller {
 }
 
 /// The Ingress, unless only its status changed.
-fn changed(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn changed(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let input = |tree: Value| (Review::of(&tree), class(&tree).to_string());
     match delta.differs(|row| (&row.meta.uid, input(row.tree()))) {
         true => Wake::Itself.keys(view, delta),
@@ -38,12 +40,12 @@ fn changed(view: &View, delta: &Delta<'_>) -> Vec<Key> {
     }
 }
 
-fn of_class(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn of_class(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let ingresses = view.by_index(INGRESSES, &BY_CLASS, &delta.latest().key.name);
     ingresses.map(|row| Key::new(INGRESSES, row.key.clone())).collect()
 }
 
-fn reconcile(view: &View, key: &Key, _: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, _: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(INGRESSES, &key.object) else { return Plan::none() };
     let events = warnings(view, &row.tree()).into_iter().map(|(reason, message)| {
         Event::about(row, INGRESSES.api_version, "Ingress", EventKind::Warning, reason, message)
@@ -51,7 +53,7 @@ fn reconcile(view: &View, key: &Key, _: &Ctx<'_>) -> Plan {
     events.fold(Plan::none(), Plan::with_event)
 }
 
-fn warnings(view: &View, ingress: &Value) -> Vec<(&'static str, String)> {
+fn warnings(view: &InformerCache, ingress: &Value) -> Vec<(&'static str, String)> {
     let name = class(ingress);
     let Some(class) = view.get(INGRESS_CLASSES, &ObjectKey::new("", name)) else {
         // Older controllers serve Ingresses without an IngressClass object.

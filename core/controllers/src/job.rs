@@ -15,13 +15,14 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
-use knarr_reconcile::{
-    Controller, Ctx, Delta, EventKind, Index, Key, Plan, Row, View, Wake, Watch, Write,
+use knarr_reconcile_core::{
+    CachedObject, Controller, Ctx, Delta, EventKind, Index, InformerCache, Key, Plan, Wake, Watch,
+    Write,
 };
 use serde_json::{Value, json};
 
-use crate::claim::{Owner, keys_of_pod};
 use crate::conditions;
+use crate::controller_ref::{Owner, keys_of_pod};
 use crate::facts::{BY_CONTROLLER, ORPHANS, Selects, Workload};
 use crate::fields::{JOBS, PODS, int, items, stamp, text, time};
 use indexes::Indexes;
@@ -62,7 +63,7 @@ pub fn controller() -> Controller {
     }
 }
 
-fn keys(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn keys(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let mut keys = keys_of_pod(JOBS, "Job", view, delta);
     let orphan = delta.new.filter(|pod| is_deleted_orphan(pod));
     keys.extend(orphan.map(|pod| Key::new(PODS, pod.key.clone())));
@@ -70,7 +71,7 @@ fn keys(view: &View, delta: &Delta<'_>) -> Vec<Key> {
 }
 
 /// Whether a Pod's deletion waits for the finalizer, though no Job will adopt or count it.
-fn is_deleted_orphan(pod: &Row) -> bool {
+fn is_deleted_orphan(pod: &CachedObject) -> bool {
     pod.meta.deleting() && pod.meta.controller().is_none() && pod.meta.has_finalizer(FINALIZER)
 }
 
@@ -82,7 +83,7 @@ pub(crate) fn is_finished(tree: &Value) -> bool {
     items(tree, "/status/conditions").any(ended)
 }
 
-fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     if key.resource == PODS {
         let orphan = view.get(PODS, &key.object).filter(|pod| is_deleted_orphan(pod));
         return Plan::writes(
@@ -93,7 +94,8 @@ fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
     // Nobody will count the Pods of a Job that is gone, though there may be another of its name.
     let left = view.by_index(PODS, &BY_JOB, &key.object.to_string());
     let left = left.filter(|pod| {
-        let is_of = |job: &Row| pod.meta.controller().is_some_and(|own| own.uid == job.meta.uid);
+        let is_of =
+            |job: &CachedObject| pod.meta.controller().is_some_and(|own| own.uid == job.meta.uid);
         !job.is_some_and(is_of)
     });
     let left: Vec<Write> = left.filter_map(|pod| release(&JobPod::new(pod))).collect();
@@ -145,7 +147,7 @@ impl End {
 
 /// One Job at one moment.
 struct Job<'a> {
-    row: &'a Row,
+    row: &'a CachedObject,
     tree: &'a Value,
     ctx: &'a Ctx<'a>,
     owner: Owner<'a>,
@@ -177,7 +179,7 @@ struct Tally {
 
 impl<'a> Job<'a> {
     fn new(
-        row: &'a Row,
+        row: &'a CachedObject,
         tree: &'a Value,
         ctx: &'a Ctx<'a>,
         owner: Owner<'a>,
@@ -436,7 +438,8 @@ impl<'a> Job<'a> {
         if plan.has_requests() {
             return plan;
         }
-        let active: Vec<&Row> = self.pods.iter().filter(|p| p.is_active()).map(|p| p.row).collect();
+        let active: Vec<&CachedObject> =
+            self.pods.iter().filter(|p| p.is_active()).map(|p| p.row).collect();
         if !active.is_empty() {
             return self.owner.delete_pods(plan, active);
         }

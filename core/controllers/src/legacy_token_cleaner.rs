@@ -11,8 +11,10 @@ use core::time::Duration;
 use jiff::civil::Date;
 use jiff::tz::Offset;
 use jiff::{SignedDuration, ToSpan};
-use knarr_api::ObjectKey;
-use knarr_reconcile::{Controller, Ctx, Key, Plan, Row, View, Wake, Watch, Write};
+use knarr_api_core::ObjectKey;
+use knarr_reconcile_core::{
+    CachedObject, Controller, Ctx, InformerCache, Key, Plan, Wake, Watch, Write,
+};
 use serde_json::{Value, json};
 
 use crate::fields::{CONFIG_MAPS, PODS, SERVICE_ACCOUNTS, items, text};
@@ -39,7 +41,7 @@ pub fn controller() -> Controller {
 }
 
 /// Looks at a token once a day.
-fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(SECRETS, &key.object).filter(|row| !row.meta.deleting()) else {
         return Plan::none();
     };
@@ -73,14 +75,14 @@ fn date(text: &str) -> Option<Date> {
 }
 
 /// Since when it is written down who uses such tokens.
-fn tracked_since(view: &View) -> Option<Date> {
+fn tracked_since(view: &InformerCache) -> Option<Date> {
     let [namespace, name] = TRACKING;
     let tracking = view.get(CONFIG_MAPS, &ObjectKey::new(namespace, name))?;
     date(text(&tracking.tree(), "/data/since"))
 }
 
 /// Whether its account lists it: one that people made is theirs.
-fn is_listed(view: &View, row: &Row, secret: &Value) -> bool {
+fn is_listed(view: &InformerCache, row: &CachedObject, secret: &Value) -> bool {
     let of = |name: &str| {
         let annotation = &secret["metadata"]["annotations"][name];
         annotation.as_str().unwrap_or_default()
@@ -95,7 +97,7 @@ fn is_listed(view: &View, row: &Row, secret: &Value) -> bool {
 }
 
 /// Whether a Pod has its name anywhere in its spec.
-fn is_mentioned(view: &View, row: &Row) -> bool {
+fn is_mentioned(view: &InformerCache, row: &CachedObject) -> bool {
     let mut pods = view.in_namespace(PODS, &row.key.namespace);
     pods.any(|pod| has_text(&pod.tree()["spec"], &row.key.name))
 }
@@ -110,7 +112,7 @@ fn has_text(tree: &Value, wanted: &str) -> bool {
 }
 
 /// Deletes the very version that the view shows: use is noted on it.
-fn delete(row: &Row) -> Write {
+fn delete(row: &CachedObject) -> Write {
     let revision = row.revision.to_string();
     let preconditions = json!({"uid": row.meta.uid, "resourceVersion": revision});
     let options = json!({"preconditions": preconditions});

@@ -6,14 +6,14 @@ extern crate alloc;
 pub mod attach_detach;
 pub mod certificate_cleaner;
 pub mod certificates;
-mod claim;
 pub mod cluster_network_policy;
 pub mod cluster_role_aggregation;
 mod conditions;
+mod controller_ref;
+pub mod crd_finalizer;
 pub mod cron_job;
 pub mod csi;
 pub mod daemon_set;
-pub mod definitions;
 pub mod deployment;
 pub mod device_taint_eviction;
 pub mod disruption;
@@ -43,11 +43,11 @@ pub mod replica_set;
 pub mod resource_claim;
 pub mod resource_quota;
 pub mod root_ca;
-mod selected;
 pub mod service_account;
 pub mod service_account_tokens;
 pub mod service_ip;
 pub mod service_load_balancer;
+mod service_selector;
 mod slices;
 pub mod stateful_set;
 pub mod taint_eviction;
@@ -62,7 +62,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_reconcile::{Config, Controller};
+use knarr_reconcile_core::{Config, Controller};
 
 /// Every controller. `config.kinds` says what the garbage collector and the namespace controller
 /// watch: each kind that can be watched and deleted, at one version.
@@ -83,7 +83,7 @@ pub fn all(config: &Config) -> Vec<Controller> {
         csi::provisioner::controller(),
         csi::resizer::controller(),
         daemon_set::controller(),
-        definitions::controller(),
+        crd_finalizer::controller(),
         deployment::controller(),
         device_taint_eviction::controller(),
         disruption::controller(),

@@ -12,14 +12,15 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api::ObjectKey;
-use knarr_api::storage::{
+use knarr_api_core::ObjectKey;
+use knarr_api_core::storage::{
     LOCAL_PATH_PROVISIONER as PROVISIONER, LOCAL_VOLUME_UNUSED as UNUSED,
     LOCAL_VOLUMES_DIR as VOLUMES_DIR, LOCAL_VOLUMES_RELEASED as RELEASED, PROVISIONED_BY,
     PersistentVolume, PersistentVolumeClaim, SELECTED_NODE, StorageClass,
 };
-use knarr_reconcile::{
-    Controller, Ctx, Delta, Event, EventKind, Key, Plan, Row, View, Wake, Watch, Write,
+use knarr_reconcile_core::{
+    CachedObject, Controller, Ctx, Delta, Event, EventKind, InformerCache, Key, Plan, Wake, Watch,
+    Write,
 };
 use serde_json::{Value, json};
 
@@ -50,7 +51,7 @@ pub fn controller() -> Controller {
 }
 
 /// The volumes that a node has been told to remove, when it has done something about them.
-fn keys_of_node(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn keys_of_node(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     if !delta.differs(released) {
         return Vec::new();
     }
@@ -65,7 +66,7 @@ fn keys_of_node(view: &View, delta: &Delta<'_>) -> Vec<Key> {
 }
 
 /// The claims of a Pod that has started.
-fn keys_of_pod(_: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn keys_of_pod(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let started = delta.new.filter(|pod| has_started(pod) && !delta.old.is_some_and(has_started));
     let keys = started.into_iter().flat_map(|pod| {
         let key = |name: &str| Key::new(CLAIMS, ObjectKey::new(&*pod.key.namespace, name));
@@ -75,7 +76,7 @@ fn keys_of_pod(_: &View, delta: &Delta<'_>) -> Vec<Key> {
 }
 
 /// Whether a Pod with claims has had a container, which needs all its volumes mounted.
-fn has_started(pod: &Row) -> bool {
+fn has_started(pod: &CachedObject) -> bool {
     let facts = Pod::of(pod);
     let has_container = || {
         let tree = pod.tree();
@@ -89,7 +90,7 @@ fn has_started(pod: &Row) -> bool {
 }
 
 /// Removes the [`UNUSED`] mark of a claim's volume once a Pod has run on it.
-fn mark_used(view: &View, claim: &Row, volume: &Row) -> Plan {
+fn mark_used(view: &InformerCache, claim: &CachedObject, volume: &CachedObject) -> Plan {
     let mut pods = view.by_index(PODS, &BY_VOLUME_CLAIM, &claim.key.to_string());
     if annotation(volume, UNUSED).is_empty() || !pods.any(has_started) {
         return Plan::none();
@@ -99,20 +100,20 @@ fn mark_used(view: &View, claim: &Row, volume: &Row) -> Plan {
     Plan::writes([Write::put_exact(VOLUMES, volume, "", tree)].into())
 }
 
-fn annotation(row: &Row, name: &str) -> String {
+fn annotation(row: &CachedObject, name: &str) -> String {
     row.tree()["metadata"]["annotations"][name].as_str().unwrap_or_default().to_owned()
 }
 
-fn released(node: &Row) -> Vec<String> {
+fn released(node: &CachedObject) -> Vec<String> {
     let names = annotation(node, RELEASED);
     names.split(',').filter(|name| !name.is_empty()).map(str::to_owned).collect()
 }
 
-fn is_ours(volume: &Row) -> bool {
+fn is_ours(volume: &CachedObject) -> bool {
     &*volume.facts::<PersistentVolume>().provisioned_by == PROVISIONER
 }
 
-fn reconcile(view: &View, key: &Key, _: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, _: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(key.resource, &key.object) else { return Plan::none() };
     match key.resource {
         VOLUMES => delete(view, row),
@@ -120,7 +121,7 @@ fn reconcile(view: &View, key: &Key, _: &Ctx<'_>) -> Plan {
     }
 }
 
-fn provision(view: &View, row: &Row) -> Plan {
+fn provision(view: &InformerCache, row: &CachedObject) -> Plan {
     let claim = row.facts::<PersistentVolumeClaim>();
     let name = format!("pvc-{}", row.meta.uid);
     if let Some(volume) = view.get(VOLUMES, &ObjectKey::new("", &*name)) {
@@ -175,12 +176,17 @@ fn provision(view: &View, row: &Row) -> Plan {
     }
 }
 
-fn has_data_source(claim: &Row) -> bool {
+fn has_data_source(claim: &CachedObject) -> bool {
     let spec = &claim.tree()["spec"];
     ["dataSource", "dataSourceRef"].iter().any(|field| spec[field].is_object())
 }
 
-fn volume(row: &Row, class: &Row, node: &Row, (name, dir): (&str, &str)) -> Value {
+fn volume(
+    row: &CachedObject,
+    class: &CachedObject,
+    node: &CachedObject,
+    (name, dir): (&str, &str),
+) -> Value {
     let (claim, class_tree) = (row.tree(), class.tree());
     let ObjectKey { namespace, name: claim_name } = &*row.key;
     let hostname = node.meta.labels.get(HOSTNAME).unwrap_or(&node.key.name);
@@ -201,7 +207,7 @@ fn volume(row: &Row, class: &Row, node: &Row, (name, dir): (&str, &str)) -> Valu
     }})
 }
 
-fn delete(view: &View, row: &Row) -> Plan {
+fn delete(view: &InformerCache, row: &CachedObject) -> Plan {
     let volume = row.facts::<PersistentVolume>();
     let is_over = &*volume.phase == "Released" && &*volume.reclaim_policy == "Delete";
     if !is_ours(row) || !is_over || row.meta.deleting() {
@@ -210,7 +216,8 @@ fn delete(view: &View, row: &Row) -> Plan {
     let tree = row.tree();
     let host = "/spec/nodeAffinity/required/nodeSelectorTerms/0/matchExpressions/0/values/0";
     let host = text(&tree, host);
-    let is_host = |node: &&Row| node.meta.labels.get(HOSTNAME).unwrap_or(&node.key.name) == host;
+    let is_host =
+        |node: &&CachedObject| node.meta.labels.get(HOSTNAME).unwrap_or(&node.key.name) == host;
     let gone = || Plan::writes([Write::delete(VOLUMES, row)].into());
     // What was on a node that is gone is gone, too.
     let Some(node) = view.all(NODES).find(is_host) else { return gone() };

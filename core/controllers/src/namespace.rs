@@ -7,9 +7,10 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api::Resource;
-use knarr_reconcile::{
-    Ask, CUSTOM_KINDS, Controller, Ctx, Delta, Key, Plan, Row, View, Wake, Watch, Write,
+use knarr_api_core::Resource;
+use knarr_reconcile_core::{
+    Ask, CUSTOM_KINDS, CachedObject, Controller, Ctx, Delta, InformerCache, Key, Plan, Wake, Watch,
+    Write,
 };
 use serde_json::{Value, json};
 
@@ -35,7 +36,7 @@ pub fn controller(resources: &[Resource]) -> Controller {
 
 /// A namespace on its way out goes on when something came late, and when the last object of a
 /// resource is gone; not with each one.
-fn of_leaving(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn of_leaving(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let key = namespace_of(delta.latest());
     let leaving = view.get(NAMESPACES, &key.object).is_some_and(|ns| ns.meta.deleting());
     let left = view.in_namespace(delta.resource, &key.object.name).next().is_some();
@@ -43,7 +44,7 @@ fn of_leaving(view: &View, delta: &Delta<'_>) -> Vec<Key> {
     if leaving && matters { Vec::from([key]) } else { Vec::new() }
 }
 
-fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(NAMESPACES, &key.object) else { return Plan::none() };
     if !row.meta.deleting() {
         return Plan::none();
@@ -56,7 +57,7 @@ fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
         .filter(|kind| kind.namespaced && view.watches(kind.resource))
         .map(|kind| kind.resource)
         .collect();
-    let left: Vec<(Resource, &Row)> = resources
+    let left: Vec<(Resource, &CachedObject)> = resources
         .iter()
         .flat_map(|resource| view.in_namespace(*resource, name).map(|row| (*resource, row)))
         .collect();
@@ -74,7 +75,7 @@ fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
 }
 
 /// Lets the namespace go, once the server has nothing in it either.
-fn finalize(row: &Row, resources: &[Resource], ctx: &Ctx<'_>) -> Plan {
+fn finalize(row: &CachedObject, resources: &[Resource], ctx: &Ctx<'_>) -> Plan {
     let mut tree = row.tree();
     let mine = |finalizer: &Value| finalizer == FINALIZER;
     let all: Vec<Value> = items(&tree, "/spec/finalizers").cloned().collect();
@@ -93,7 +94,7 @@ fn finalize(row: &Row, resources: &[Resource], ctx: &Ctx<'_>) -> Plan {
 }
 
 /// What keeps the namespace, as upstream words it.
-fn conditions(row: &Row, left: &[(Resource, &Row)], ctx: &Ctx<'_>) -> Vec<Value> {
+fn conditions(row: &CachedObject, left: &[(Resource, &CachedObject)], ctx: &Ctx<'_>) -> Vec<Value> {
     let (mut by_resource, mut by_finalizer) = (BTreeMap::new(), BTreeMap::new());
     for (resource, row) in left {
         let name = format!("{}.{}", resource.plural, resource.group());

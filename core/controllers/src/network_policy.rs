@@ -1,8 +1,8 @@
 //! Works out which Pods the peers of NetworkPolicies mean, and tells the nodes by EndpointSlices,
 //! since no node may read the Pods of others.
 //!
-//! A policy has slices for each of its peers (`knarr_api::network_policy`). Pods are grouped by the
-//! ports that they have names for, where rules of egress name ports.
+//! A policy has slices for each of its peers (`knarr_api_core::network_policy`). Pods are grouped
+//! by the ports that they have names for, where rules of egress name ports.
 
 mod gateway;
 
@@ -10,11 +10,14 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api::ip::Family;
-use knarr_api::network_policy::{NETWORK_POLICIES, NetworkPolicy, Numbers, PEERS, PodPeers, Port};
-use knarr_api::{LabelSelector, ObjectKey, Resource};
-use knarr_reconcile::{
-    Controller, Ctx, Delta, Event, EventKind, Index, Key, Plan, Row, View, Wake, Watch,
+use knarr_api_core::ip::Family;
+use knarr_api_core::network_policy::{
+    NETWORK_POLICIES, NetworkPolicy, Numbers, PEERS, PodPeers, Port,
+};
+use knarr_api_core::{LabelSelector, ObjectKey, Resource};
+use knarr_reconcile_core::{
+    CachedObject, Controller, Ctx, Delta, Event, EventKind, Index, InformerCache, Key, Plan, Wake,
+    Watch,
 };
 use serde_json::{Value, json};
 
@@ -78,7 +81,7 @@ pub fn controller() -> Controller {
 }
 
 /// The policies that may mean a Pod, before or after it changed.
-fn of_pod(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn of_pod(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     if !delta.differs(|row| (&row.meta.labels, addresses(row))) {
         return Vec::new();
     }
@@ -92,7 +95,7 @@ fn of_pod(view: &View, delta: &Delta<'_>) -> Vec<Key> {
 }
 
 /// The policies that select namespaces, when one's labels have changed.
-fn of_namespace(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn of_namespace(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     match delta.differs(|row| &row.meta.labels) {
         true => keys(view.by_index(NETWORK_POLICIES, &ACROSS, "")),
         false => Vec::new(),
@@ -100,30 +103,30 @@ fn of_namespace(view: &View, delta: &Delta<'_>) -> Vec<Key> {
 }
 
 /// The policies that may select the gateway, when its addresses may have changed.
-fn of_gateway(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn of_gateway(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     match gateway::may_move(delta) {
         true => keys(view.by_index(NETWORK_POLICIES, &gateway::MAY_SELECT, "")),
         false => Vec::new(),
     }
 }
 
-fn of_slice(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn of_slice(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let owner = Wake::Controller(NETWORK_POLICIES, "NetworkPolicy").keys(view, delta);
     [owner, of_gateway(view, delta)].concat()
 }
 
-fn keys<'a>(policies: impl Iterator<Item = &'a Row>) -> Vec<Key> {
+fn keys<'a>(policies: impl Iterator<Item = &'a CachedObject>) -> Vec<Key> {
     let keys: BTreeSet<_> = policies.map(|row| row.key.clone()).collect();
     keys.into_iter().map(|key| Key::new(NETWORK_POLICIES, key)).collect()
 }
 
 /// Where a Pod is met, if it has a network of its own.
-pub(crate) fn addresses(pod: &Row) -> &[core::net::IpAddr] {
+pub(crate) fn addresses(pod: &CachedObject) -> &[core::net::IpAddr] {
     let pod = Pod::of(pod);
     if pod.finished() || pod.host_network { &[] } else { &pod.addresses }
 }
 
-fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(NETWORK_POLICIES, &key.object) else { return Plan::none() };
     let policy = row.facts::<NetworkPolicy>();
     let peers: BTreeMap<&str, &PodPeers> =
@@ -168,7 +171,7 @@ pub(crate) fn has_names<'a>(mut ports: impl Iterator<Item = &'a Port>) -> bool {
 
 /// A policy whose peers nodes are told.
 pub(crate) struct Policy<'a> {
-    pub(crate) row: &'a Row,
+    pub(crate) row: &'a CachedObject,
     pub(crate) resource: Resource,
     pub(crate) kind: &'static str,
     /// Where its slices are.
@@ -180,12 +183,12 @@ impl Policy<'_> {
     /// peer keeps a slice of these families, be it an empty one.
     pub(crate) fn tell(
         &self,
-        view: &View,
+        view: &InformerCache,
         families: &[Family],
         wanted: BTreeMap<&str, Vec<Group>>,
         ctx: &Ctx<'_>,
     ) -> Plan {
-        let mut existing: BTreeMap<&str, Vec<&Row>> = BTreeMap::new();
+        let mut existing: BTreeMap<&str, Vec<&CachedObject>> = BTreeMap::new();
         for slice in controlled_by(view, ENDPOINT_SLICES, &self.row.meta.uid) {
             let id = slice.meta.labels.get(PEERS).map_or("", String::as_str);
             existing.entry(id).or_default().push(slice);
@@ -214,14 +217,19 @@ impl Policy<'_> {
     }
 }
 
-fn too_large(row: &Row) -> Event {
+fn too_large(row: &CachedObject) -> Event {
     let message = "the policy has too many peers that are Pods: some of them are allowed nothing";
     let (version, kind) = ("networking.k8s.io/v1", "NetworkPolicy");
     Event::about(row, version, kind, EventKind::Warning, "NetworkPolicyTooLarge", message)
 }
 
 /// The Pods that a peer means, as endpoints, and apart where they have other ports if those matter.
-pub(crate) fn groups(view: &View, own: &str, peers: &PodPeers, by_port: bool) -> Vec<Group> {
+pub(crate) fn groups(
+    view: &InformerCache,
+    own: &str,
+    peers: &PodPeers,
+    by_port: bool,
+) -> Vec<Group> {
     let mut groups: Vec<Group> = Vec::new();
     for namespace in namespaces(view, own, peers.namespaces.as_ref()) {
         let word = selector_word(&namespace, &peers.pods);
@@ -250,13 +258,13 @@ pub(crate) fn put(groups: &mut Vec<Group>, family: Family, ports: &Value, addres
     }
 }
 
-fn namespaces(view: &View, own: &str, selector: Option<&LabelSelector>) -> Vec<String> {
+fn namespaces(view: &InformerCache, own: &str, selector: Option<&LabelSelector>) -> Vec<String> {
     let Some(selector) = selector else { return [own.to_string()].into() };
     let all = view.all(NAMESPACES).filter(|row| selector.matches_map(&row.meta.labels));
     all.map(|row| row.key.name.clone()).collect()
 }
 
-fn named_ports(pod: &Row) -> Value {
+fn named_ports(pod: &CachedObject) -> Value {
     let ports = Pod::of(pod).ports.iter();
     let ports = ports
         .map(|port| json!({"name": &*port.name, "protocol": &*port.protocol, "port": port.number}));
@@ -265,7 +273,7 @@ fn named_ports(pod: &Row) -> Value {
 
 /// The cluster's DNS answers on each node, and is no Pod. To rules it is one with its Service's
 /// labels, as people know it (`k8s-app: kube-dns`).
-fn dns(view: &View, namespace: &str, pods: &LabelSelector) -> Vec<String> {
+fn dns(view: &InformerCache, namespace: &str, pods: &LabelSelector) -> Vec<String> {
     let service = view.get(SERVICES, &ObjectKey::new(namespace, "kube-dns"));
     let service = service.filter(|row| {
         namespace == "kube-system"

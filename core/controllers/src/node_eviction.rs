@@ -12,7 +12,7 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
-use knarr_reconcile::{Ctx, Index, Row, View};
+use knarr_reconcile_core::{CachedObject, Ctx, Index, InformerCache};
 
 use crate::facts::Node;
 use crate::fields::{NODES, timestamp};
@@ -60,7 +60,7 @@ pub(crate) enum Eviction {
 }
 
 /// Judges a node that is not ready.
-pub(crate) fn eviction(view: &View, node: &Row, ctx: &Ctx<'_>) -> Eviction {
+pub(crate) fn eviction(view: &InformerCache, node: &CachedObject, ctx: &Ctx<'_>) -> Eviction {
     let count = |value: &str| view.count(NODES, &BY_HEALTH, value);
     if count(READY) == 0 {
         return Eviction::Cancelled;
@@ -96,7 +96,7 @@ fn later(at: Timestamp, by: SignedDuration) -> Timestamp {
 }
 
 /// Region and zone.
-fn zone_of(node: &Row) -> String {
+fn zone_of(node: &CachedObject) -> String {
     let label = |name| node.meta.labels.get(name).map_or("", String::as_str);
     let region = label("topology.kubernetes.io/region");
     format!("{region}/{}", label("topology.kubernetes.io/zone"))

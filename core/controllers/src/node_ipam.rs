@@ -9,10 +9,10 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::iter;
 
-use knarr_api::ObjectKey;
-use knarr_api::ip::{Cidr, Family};
-use knarr_reconcile::{
-    Controller, Ctx, Delta, Event, EventKind, Index, Key, Plan, View, Wake, Watch, Write,
+use knarr_api_core::ObjectKey;
+use knarr_api_core::ip::{Cidr, Family};
+use knarr_reconcile_core::{
+    Controller, Ctx, Delta, Event, EventKind, Index, InformerCache, Key, Plan, Wake, Watch, Write,
 };
 use serde_json::json;
 
@@ -48,13 +48,13 @@ pub fn controller() -> Controller {
 }
 
 /// A node that has no range, or one that went and left its range to others.
-fn some_node_waits(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn some_node_waits(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let matters = delta.differs(|node| &Node::of(node).pod_cidrs);
     let wakes = matters && view.count(NODES, &BY_RANGE, "") > 0;
     if wakes { Vec::from([Key::new(NODES, ObjectKey::default())]) } else { Vec::new() }
 }
 
-fn reconcile(view: &View, _: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, _: &Key, ctx: &Ctx<'_>) -> Plan {
     let cidrs = ctx.config.cluster_cidrs.iter().filter_map(|text| text.parse().ok());
     let mut free: Vec<_> = cidrs.map(|cidr| free_in(view, cidr)).collect();
     let mut writes = Vec::new();
@@ -109,7 +109,7 @@ fn parts(range: Cidr, prefix: u8) -> impl Iterator<Item = Cidr> {
 }
 
 /// The ranges of a node's size that nobody has any of, the lowest first.
-fn free_in(view: &View, range: Cidr) -> Box<dyn Iterator<Item = Cidr> + '_> {
+fn free_in(view: &InformerCache, range: Cidr) -> Box<dyn Iterator<Item = Cidr> + '_> {
     let prefix = node_prefix(range.family());
     let Some(more) = prefix.checked_sub(range.prefix()) else { return Box::new(iter::empty()) };
     let (name, capacity) = (range.to_string(), 1_usize.checked_shl(more.into()));

@@ -6,9 +6,9 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use jiff::SignedDuration;
-use knarr_api::{ObjectKey, Resource};
-use knarr_reconcile::{
-    Controller, Ctx, Event, EventKind, Key, Plan, Row, View, Wake, Watch, Write,
+use knarr_api_core::{ObjectKey, Resource};
+use knarr_reconcile_core::{
+    CachedObject, Controller, Ctx, Event, EventKind, InformerCache, Key, Plan, Wake, Watch, Write,
 };
 use serde_json::{Value, json};
 
@@ -50,10 +50,10 @@ pub fn controller() -> Controller {
     }
 }
 
-fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(NODES, &key.object) else { return Plan::none() };
     let tree = row.tree();
-    let left = silent_in(view, row, &tree, ctx);
+    let left = time_until_unreachable(view, row, &tree, ctx);
     if !left.is_positive()
         && let Some(plan) = declare_unknown(view, row, &tree, ctx)
     {
@@ -81,7 +81,12 @@ fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
 
 /// How long until the node has been silent for too long. Its lease tells, or else its status, or
 /// else its age; and nobody listened before the controllers began.
-fn silent_in(view: &View, row: &Row, tree: &Value, ctx: &Ctx<'_>) -> SignedDuration {
+fn time_until_unreachable(
+    view: &InformerCache,
+    row: &CachedObject,
+    tree: &Value,
+    ctx: &Ctx<'_>,
+) -> SignedDuration {
     let lease = view.get(LEASES, &ObjectKey::new(LEASE_NAMESPACE, row.key.name.as_str()));
     let renewed = lease.and_then(|lease| time(text(&lease.tree(), "/spec/renewTime")));
     let beats = items(tree, "/status/conditions");
@@ -94,7 +99,12 @@ fn silent_in(view: &View, row: &Row, tree: &Value, ctx: &Ctx<'_>) -> SignedDurat
 }
 
 /// Says of a silent node that nothing is known of it; `None` when that is said already.
-fn declare_unknown(view: &View, row: &Row, tree: &Value, ctx: &Ctx<'_>) -> Option<Plan> {
+fn declare_unknown(
+    view: &InformerCache,
+    row: &CachedObject,
+    tree: &Value,
+    ctx: &Ctx<'_>,
+) -> Option<Plan> {
     let unknown = |kind: &str| {
         let old = items(tree, "/status/conditions").find(|condition| condition["type"] == kind);
         let (reason, message) = match old {
@@ -127,7 +137,7 @@ fn declare_unknown(view: &View, row: &Row, tree: &Value, ctx: &Ctx<'_>) -> Optio
 }
 
 /// Takes the Pods of a silent node for not ready, so that no Service leads to them.
-fn unready_pods(view: &View, node: &Row, ctx: &Ctx<'_>) -> Plan {
+fn unready_pods(view: &InformerCache, node: &CachedObject, ctx: &Ctx<'_>) -> Plan {
     let mut plan = Plan::none();
     let mut writes = Vec::new();
     let pods = view.by_index(PODS, &BY_NODE, &node.key.name);

@@ -8,13 +8,14 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api::ObjectKey;
-use knarr_api::storage::{
+use knarr_api_core::ObjectKey;
+use knarr_api_core::storage::{
     BIND_COMPLETED, BOUND_BY_CONTROLLER, PersistentVolume, PersistentVolumeClaim,
     STORAGE_PROVISIONER, StorageClass,
 };
-use knarr_reconcile::{
-    Ask, Controller, Ctx, Delta, Event, EventKind, Key, Plan, Row, View, Wake, Watch, Write,
+use knarr_reconcile_core::{
+    Ask, CachedObject, Controller, Ctx, Delta, Event, EventKind, InformerCache, Key, Plan, Wake,
+    Watch, Write,
 };
 use serde_json::{Value, json};
 
@@ -40,22 +41,22 @@ pub fn controller() -> Controller {
     }
 }
 
-fn facts(volume: &Row) -> &PersistentVolume {
+fn facts(volume: &CachedObject) -> &PersistentVolume {
     volume.facts()
 }
 
-fn unbound<'a>(view: &'a View, class: &str) -> impl Iterator<Item = Key> + use<'a> {
+fn unbound<'a>(view: &'a InformerCache, class: &str) -> impl Iterator<Item = Key> + use<'a> {
     view.by_index(CLAIMS, &UNBOUND, class).map(|row| Key::new(CLAIMS, row.key.clone()))
 }
 
 /// The volume itself, its claim, and the claims that wait for one like it.
-fn keys_of_volume(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn keys_of_volume(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let mut keys = Vec::from([Key::new(VOLUMES, delta.latest().key.clone())]);
-    for volume in delta.rows().map(Row::facts::<PersistentVolume>) {
+    for volume in delta.rows().map(CachedObject::facts::<PersistentVolume>) {
         keys.extend(volume.claim.as_ref().map(|claim| Key::new(CLAIMS, claim.key())));
     }
     if let Some(volume) =
-        delta.new.map(Row::facts::<PersistentVolume>).filter(|one| one.claim.is_none())
+        delta.new.map(CachedObject::facts::<PersistentVolume>).filter(|one| one.claim.is_none())
     {
         keys.extend(unbound(view, &volume.class));
     }
@@ -63,7 +64,7 @@ fn keys_of_volume(view: &View, delta: &Delta<'_>) -> Vec<Key> {
 }
 
 /// The claim itself, and the volumes that are for it.
-fn keys_of_claim(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn keys_of_claim(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let claim = &delta.latest().key;
     let own = format!("{}/{}", claim.namespace, claim.name);
     let volumes = view.by_index(VOLUMES, &BY_CLAIM, &own);
@@ -72,23 +73,23 @@ fn keys_of_claim(view: &View, delta: &Delta<'_>) -> Vec<Key> {
 }
 
 /// Claims that wait for the class, or for a default one.
-fn keys_of_class(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn keys_of_class(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     unbound(view, &delta.latest().key.name).chain(unbound(view, "")).collect()
 }
 
 /// The claims that a new Pod waits for: they tell people so.
-fn keys_of_pod(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn keys_of_pod(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let new = delta.new.filter(|pod| delta.old.is_none() && Pod::of(pod).node.is_empty());
     let claims = new.into_iter().flat_map(|pod| {
         let namespace = &*pod.key.namespace;
         Pod::of(pod).claims.iter().map(move |claim| ObjectKey::new(namespace, &**claim))
     });
-    let is_unbound = |claim: &Row| !claim.facts::<PersistentVolumeClaim>().is_bound;
+    let is_unbound = |claim: &CachedObject| !claim.facts::<PersistentVolumeClaim>().is_bound;
     let claims = claims.filter(|claim| view.get(CLAIMS, claim).is_some_and(is_unbound));
     claims.map(|claim| Key::new(CLAIMS, claim)).collect()
 }
 
-fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(key.resource, &key.object) else { return Plan::none() };
     match key.resource {
         VOLUMES => reconcile_volume(view, row, ctx),
@@ -98,8 +99,8 @@ fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
 
 /// A claim on the way to its volume.
 struct Binding<'a> {
-    view: &'a View,
-    row: &'a Row,
+    view: &'a InformerCache,
+    row: &'a CachedObject,
     claim: &'a PersistentVolumeClaim,
     ctx: &'a Ctx<'a>,
 }
@@ -143,7 +144,7 @@ impl<'a> Binding<'a> {
     }
 
     /// Whether the volume is kept for exactly this claim.
-    fn keeps(&self, volume: &Row) -> bool {
+    fn keeps(&self, volume: &CachedObject) -> bool {
         let claim = facts(volume).claim.as_ref();
         claim.is_some_and(|claim| claim.means(&self.row.key, &self.row.meta.uid))
     }
@@ -186,8 +187,8 @@ impl<'a> Binding<'a> {
     }
 
     /// The write that says how far the claim is, if it does not say so.
-    fn status(&self, phase: &str, volume: Option<&Row>) -> Option<Write> {
-        let volume = volume.map(Row::tree).unwrap_or_default();
+    fn status(&self, phase: &str, volume: Option<&CachedObject>) -> Option<Write> {
+        let volume = volume.map(CachedObject::tree).unwrap_or_default();
         let spec = &volume["spec"];
         let mut status = json!({"phase": phase, "accessModes": spec["accessModes"]});
         if *self.claim.phase != *phase {
@@ -200,7 +201,7 @@ impl<'a> Binding<'a> {
 
     fn class(&self) -> Option<&'a StorageClass> {
         let name = self.claim.class.as_deref().filter(|name| !name.is_empty())?;
-        self.view.get(STORAGE_CLASSES, &ObjectKey::new("", name)).map(Row::facts)
+        self.view.get(STORAGE_CLASSES, &ObjectKey::new("", name)).map(CachedObject::facts)
     }
 
     /// Finds a volume for a claim that takes any.
@@ -228,7 +229,7 @@ impl<'a> Binding<'a> {
     fn wait_for_consumer(&self) -> Plan {
         let claim = self.row.key.to_string();
         let pods = self.view.by_index(PODS, &BY_VOLUME_CLAIM, &claim);
-        let waits = |pod: &&Row| Pod::of(pod).node.is_empty() && !Pod::of(pod).finished();
+        let waits = |pod: &&CachedObject| Pod::of(pod).node.is_empty() && !Pod::of(pod).finished();
         let pods: Vec<&str> = pods.filter(waits).map(|pod| pod.key.name.as_str()).collect();
         let why = match pods.as_slice() {
             [] => {
@@ -243,7 +244,7 @@ impl<'a> Binding<'a> {
 
     /// The volume that is kept for this claim, or the smallest free one that will do. Which one a
     /// claim gets that waits for its first Pod, the scheduler decides.
-    fn best(&self, is_delayed: bool) -> Option<&'a Row> {
+    fn best(&self, is_delayed: bool) -> Option<&'a CachedObject> {
         let own = format!("{}/{}", self.row.key.namespace, self.row.key.name);
         let mut own = self.view.by_index(VOLUMES, &BY_CLAIM, &own);
         let own = own.find(|volume| self.keeps(volume) && self.claim.takes_own(facts(volume)));
@@ -261,8 +262,9 @@ impl<'a> Binding<'a> {
         if self.claim.class.is_some() {
             return None;
         }
-        let is_default =
-            |class: &&Row| class.tree()["metadata"]["annotations"][DEFAULT_CLASS] == "true";
+        let is_default = |class: &&CachedObject| {
+            class.tree()["metadata"]["annotations"][DEFAULT_CLASS] == "true"
+        };
         let classes = self.view.all(STORAGE_CLASSES).filter(is_default);
         // The newest counts, and of those made together the first by name.
         let newest = classes
@@ -298,7 +300,7 @@ impl<'a> Binding<'a> {
     }
 
     /// The next steps of a binding.
-    fn bind(&self, volume: &Row) -> Plan {
+    fn bind(&self, volume: &CachedObject) -> Plan {
         if let Some(write) = self.reserve(volume) {
             return Plan::writes([write].into());
         }
@@ -308,7 +310,7 @@ impl<'a> Binding<'a> {
     }
 
     /// Keeps the volume for the claim, if it is not yet.
-    fn reserve(&self, volume: &Row) -> Option<Write> {
+    fn reserve(&self, volume: &CachedObject) -> Option<Write> {
         if facts(volume).claim.as_ref().is_some_and(|claim| claim.uid == self.row.meta.uid) {
             return None;
         }
@@ -324,7 +326,7 @@ impl<'a> Binding<'a> {
     }
 
     /// Has the claim name its volume, if it does not yet.
-    fn name_volume(&self, volume: &Row) -> Option<Write> {
+    fn name_volume(&self, volume: &CachedObject) -> Option<Write> {
         let is_named = *self.claim.volume == *volume.key.name;
         if is_named && self.claim.is_bound {
             return None;
@@ -341,7 +343,7 @@ impl<'a> Binding<'a> {
 }
 
 /// The write that says how far a volume is, if it does not say so.
-fn phase(volume: &Row, phase: &str, message: &str) -> Option<Write> {
+fn phase(volume: &CachedObject, phase: &str, message: &str) -> Option<Write> {
     if *facts(volume).phase == *phase {
         return None;
     }
@@ -349,7 +351,7 @@ fn phase(volume: &Row, phase: &str, message: &str) -> Option<Write> {
     Write::status(VOLUMES, volume, &json!({"phase": phase, "message": message}))
 }
 
-fn reconcile_volume(view: &View, row: &Row, ctx: &Ctx<'_>) -> Plan {
+fn reconcile_volume(view: &InformerCache, row: &CachedObject, ctx: &Ctx<'_>) -> Plan {
     let volume = facts(row);
     let enter = |name| Plan::writes(phase(row, name, "").into_iter().collect());
     let Some(wanted) = volume.claim.as_ref().filter(|claim| !claim.uid.is_empty()) else {
@@ -380,7 +382,7 @@ fn reconcile_volume(view: &View, row: &Row, ctx: &Ctx<'_>) -> Plan {
 }
 
 /// Takes a volume back from a claim that has got another one.
-fn unbind(row: &Row, volume: &PersistentVolume) -> Write {
+fn unbind(row: &CachedObject, volume: &PersistentVolume) -> Write {
     let mut tree = row.tree();
     if volume.bound_by_controller {
         tree["spec"]["claimRef"] = Value::Null;
@@ -395,7 +397,7 @@ fn unbind(row: &Row, volume: &PersistentVolume) -> Write {
 
 /// What becomes of a volume whose claim is gone. Who provisioned it deletes it, too; those of CSI
 /// drivers their sidecars delete, whoever made them.
-fn reclaim(row: &Row, volume: &PersistentVolume) -> Plan {
+fn reclaim(row: &CachedObject, volume: &PersistentVolume) -> Plan {
     let (reason, why) = match &*volume.reclaim_policy {
         "Recycle" => ("VolumeFailedRecycle", "No recycler plugin found for the volume!".into()),
         "Delete" if volume.provisioned_by.is_empty() && volume.csi.is_none() => {

@@ -2,8 +2,10 @@
 
 use alloc::vec::Vec;
 
-use knarr_api::ObjectKey;
-use knarr_reconcile::{Ask, Controller, Ctx, Delta, Key, Plan, Row, View, Wake, Watch, Write};
+use knarr_api_core::ObjectKey;
+use knarr_reconcile_core::{
+    Ask, CachedObject, Controller, Ctx, Delta, InformerCache, Key, Plan, Wake, Watch, Write,
+};
 use serde_json::{Value, json};
 
 use crate::facts::{BY_NODE, Pod};
@@ -23,21 +25,21 @@ pub fn controller() -> Controller {
     }
 }
 
-fn node_of(pod: &Row) -> ObjectKey {
+fn node_of(pod: &CachedObject) -> ObjectKey {
     ObjectKey::new("", &*Pod::of(pod).node)
 }
 
-fn is_stranded(view: &View, pod: &Row) -> bool {
+fn is_stranded(view: &InformerCache, pod: &CachedObject) -> bool {
     let node = node_of(pod);
     !node.name.is_empty() && view.get(NODES, &node).is_none()
 }
 
-fn stranded(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn stranded(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let pod = delta.new.filter(|pod| is_stranded(view, pod));
     pod.map(|pod| Key::new(PODS, pod.key.clone())).into_iter().collect()
 }
 
-fn of_gone_node(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn of_gone_node(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     if delta.new.is_some() {
         return Vec::new();
     }
@@ -45,7 +47,7 @@ fn of_gone_node(view: &View, delta: &Delta<'_>) -> Vec<Key> {
     pods.map(|pod| Key::new(PODS, pod.key.clone())).collect()
 }
 
-fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let pod = view.get(PODS, &key.object).filter(|pod| is_stranded(view, pod));
     let Some(row) = pod else { return Plan::none() };
     // The watch of nodes may lag behind that of Pods.

@@ -4,10 +4,10 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_reconcile::{Ctx, Event, EventKind, Plan, Row, Write};
+use knarr_reconcile_core::{CachedObject, Ctx, Event, EventKind, Plan, Write};
 use serde_json::{Value, json};
 
-use crate::claim::Owner;
+use crate::controller_ref::Owner;
 use crate::fields::{PODS, suffix};
 
 /// At most so many Pods are created or deleted at a time.
@@ -81,7 +81,7 @@ impl Owner<'_> {
     pub(crate) fn delete_pods<'p>(
         &self,
         mut plan: Plan,
-        pods: impl IntoIterator<Item = &'p Row>,
+        pods: impl IntoIterator<Item = &'p CachedObject>,
     ) -> Plan {
         let mut writes = Vec::new();
         for pod in pods.into_iter().take(BURST) {

@@ -9,11 +9,13 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use jiff::SignedDuration;
-use knarr_api::{LabelSelector, Resource};
-use knarr_reconcile::{Controller, Ctx, Key, Plan, Row, View, Wake, Watch, Write};
+use knarr_api_core::{LabelSelector, Resource};
+use knarr_reconcile_core::{
+    CachedObject, Controller, Ctx, InformerCache, Key, Plan, Wake, Watch, Write,
+};
 use serde_json::{Value, json};
 
-use crate::claim::{Owner, keys_of_pod};
+use crate::controller_ref::{Owner, keys_of_pod};
 use crate::facts::{self, BY_CONTROLLER, ORPHANS, Selects, Workload, controlled_by};
 use crate::fields::{PODS, REPLICA_SETS, REPLICATION_CONTROLLERS, count, int, items, stamp};
 
@@ -68,12 +70,12 @@ pub fn replication_controller() -> Controller {
 /// A Pod as this controller sees it.
 #[derive(Clone, Copy)]
 struct Pod<'a> {
-    row: &'a Row,
+    row: &'a CachedObject,
     facts: &'a facts::Pod,
 }
 
 impl<'a> Pod<'a> {
-    fn new(row: &'a Row) -> Self {
+    fn new(row: &'a CachedObject) -> Self {
         Self { row, facts: facts::Pod::of(row) }
     }
 
@@ -96,7 +98,7 @@ impl<'a> Pod<'a> {
     }
 }
 
-fn reconcile(form: &Form, view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(form: &Form, view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(form.resource, &key.object) else { return Plan::none() };
     let Some(selector) = &Workload::of(row).selector else { return Plan::none() };
     let api_version = form.resource.api_version;
@@ -125,11 +127,11 @@ fn reconcile(form: &Form, view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
 /// One ReplicaSet at one moment.
 struct Set<'a> {
     form: &'a Form,
-    row: &'a Row,
+    row: &'a CachedObject,
     tree: Value,
     owner: Owner<'a>,
     pods: Vec<Pod<'a>>,
-    view: &'a View,
+    view: &'a InformerCache,
     ctx: &'a Ctx<'a>,
 }
 

@@ -5,10 +5,11 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api::ObjectKey;
-use knarr_dra::{ClaimName, FINALIZER, POD_CLAIM_ANNOTATION, claim_names};
-use knarr_reconcile::{
-    Ask, Controller, Ctx, Delta, Event, EventKind, Index, Key, Plan, Row, View, Wake, Watch, Write,
+use knarr_api_core::ObjectKey;
+use knarr_dra_core::{ClaimName, FINALIZER, POD_CLAIM_ANNOTATION, claim_names};
+use knarr_reconcile_core::{
+    Ask, CachedObject, Controller, Ctx, Delta, Event, EventKind, Index, InformerCache, Key, Plan,
+    Wake, Watch, Write,
 };
 use serde_json::{Value, json};
 
@@ -29,7 +30,7 @@ const BY_TEMPLATE: Index = Index {
     values: |row| qualified(row, &Pod::of(row).claim_templates),
 };
 
-fn qualified(row: &Row, names: &[alloc::boxed::Box<str>]) -> Vec<String> {
+fn qualified(row: &CachedObject, names: &[alloc::boxed::Box<str>]) -> Vec<String> {
     names.iter().map(|name| format!("{}/{name}", row.key.namespace)).collect()
 }
 
@@ -52,13 +53,13 @@ pub fn controller() -> Controller {
 }
 
 /// Whether a Pod will not run any more.
-fn is_done(row: &Row) -> bool {
+fn is_done(row: &CachedObject) -> bool {
     let pod = Pod::of(row);
     pod.finished() || row.meta.deleting() && pod.node.is_empty()
 }
 
 /// The Pod itself, and its claims when it needs them no longer.
-fn keys_of_pod(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn keys_of_pod(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let row = delta.latest();
     let pod = Pod::of(row);
     if pod.resource_claims.is_empty() && pod.claim_templates.is_empty() {
@@ -75,7 +76,7 @@ fn keys_of_pod(view: &View, delta: &Delta<'_>) -> Vec<Key> {
 }
 
 /// The claim itself, the Pod that it was made for, and those that use it.
-fn keys_of_claim(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn keys_of_claim(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let row = delta.latest();
     let ObjectKey { namespace, name } = &*row.key;
     let owner = row.meta.controller().map(|owner| ObjectKey::new(&**namespace, &*owner.name));
@@ -85,14 +86,14 @@ fn keys_of_claim(view: &View, delta: &Delta<'_>) -> Vec<Key> {
     [Key::new(CLAIMS, row.key.clone())].into_iter().chain(pods).collect()
 }
 
-fn keys_of_template(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn keys_of_template(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let ObjectKey { namespace, name } = &*delta.latest().key;
     let pods = view.by_index(PODS, &BY_TEMPLATE, &format!("{namespace}/{name}"));
     pods.map(|pod| Key::new(PODS, pod.key.clone())).collect()
 }
 
 /// Makes the claims of a Pod, and notes their names in its status.
-fn pod(view: &View, key: &Key) -> Plan {
+fn pod(view: &InformerCache, key: &Key) -> Plan {
     let Some(row) = view.get(PODS, &key.object).filter(|row| !row.meta.deleting()) else {
         return Plan::none();
     };
@@ -105,7 +106,8 @@ fn pod(view: &View, key: &Key) -> Plan {
         let reason = "FailedResourceClaimCreation";
         Event::about(row, "v1", "Pod", EventKind::Warning, reason, message)
     };
-    let is_own = |claim: &&Row| claim.meta.controller().is_some_and(|o| *o.uid == *row.meta.uid);
+    let is_own =
+        |claim: &&CachedObject| claim.meta.controller().is_some_and(|o| *o.uid == *row.meta.uid);
     let (mut writes, mut named, mut refusal) = (Vec::new(), Vec::new(), None);
     for (entry, name) in claim_names(&tree) {
         let found = match name {
@@ -117,7 +119,7 @@ fn pod(view: &View, key: &Key) -> Plan {
             continue;
         }
         // It may have been made, and its name not noted.
-        let own = |claim: &&Row| text(&claim.tree(), ANNOTATION) == entry;
+        let own = |claim: &&CachedObject| text(&claim.tree(), ANNOTATION) == entry;
         if let Some(claim) = controlled_by(view, CLAIMS, &row.meta.uid).find(own) {
             named.push(json!({"name": entry, "resourceClaimName": claim.key.name}));
             continue;
@@ -146,7 +148,7 @@ fn pod(view: &View, key: &Key) -> Plan {
 
 const ANNOTATION: &str = "/metadata/annotations/resource.kubernetes.io~1pod-claim-name";
 
-fn new_claim(pod: &Row, entry: &str, template: &Value) -> Write {
+fn new_claim(pod: &CachedObject, entry: &str, template: &Value) -> Write {
     let ObjectKey { namespace, name } = &*pod.key;
     let owner = json!({"apiVersion": "v1", "kind": "Pod", "name": name, "uid": pod.meta.uid,
         "controller": true});
@@ -175,7 +177,10 @@ fn base_name(pod: &str, entry: &str) -> String {
 }
 
 /// Reserves allocated claims for a Pod that came to its node without the scheduler.
-fn reservations<'a>(view: &'a View, pod: &'a Row) -> impl Iterator<Item = Write> + use<'a> {
+fn reservations<'a>(
+    view: &'a InformerCache,
+    pod: &'a CachedObject,
+) -> impl Iterator<Item = Write> + use<'a> {
     let facts = Pod::of(pod);
     let names = facts.resource_claims.iter().filter(|_| !facts.node.is_empty());
     names.filter_map(|name| {
@@ -194,7 +199,7 @@ fn reservations<'a>(view: &'a View, pod: &'a Row) -> impl Iterator<Item = Write>
 
 /// Takes a claim back from Pods that are done. Without users it is deallocated, and deleted if it
 /// was made for one of them.
-fn claim(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn claim(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(CLAIMS, &key.object) else { return Plan::none() };
     let (tree, namespace) = (row.tree(), &*row.key.namespace);
     let (mut users, mut asks, mut count) = (Vec::new(), Vec::new(), 0);

@@ -6,10 +6,11 @@
 
 use alloc::vec::Vec;
 
-use knarr_api::{GroupResource, Resource};
-use knarr_quota::{Evaluator, recount};
-use knarr_reconcile::{
-    CUSTOM_KINDS, Controller, Ctx, Delta, Key, Plan, Row, View, Wake, Watch, Write,
+use knarr_api_core::{GroupResource, Resource};
+use knarr_quota_core::{Evaluator, recount};
+use knarr_reconcile_core::{
+    CUSTOM_KINDS, CachedObject, Controller, Ctx, Delta, InformerCache, Key, Plan, Wake, Watch,
+    Write,
 };
 
 use crate::facts::{Phase, Pod};
@@ -34,7 +35,7 @@ fn group_resource(resource: Resource) -> GroupResource<'static> {
 }
 
 /// The quotas of a namespace, when something in it may use less than before.
-fn quotas_of(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn quotas_of(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let uses_less = match delta.resource {
         _ if delta.new.is_none() => true,
         PODS => delta.differs(|pod| {
@@ -46,11 +47,11 @@ fn quotas_of(view: &View, delta: &Delta<'_>) -> Vec<Key> {
                 || resource.plural == "services"
         }
     };
-    let quotas: Vec<&Row> =
+    let quotas: Vec<&CachedObject> =
         view.in_namespace(RESOURCE_QUOTAS, &delta.latest().key.namespace).collect();
     // A count may have missed what is created, though it was charged: when the quota was written
     // after that, or was not charged in the same transaction, as with several quotas.
-    let is_missed = |quota: &Row| {
+    let is_missed = |quota: &CachedObject| {
         let created = delta.new.filter(|_| delta.old.is_none());
         created.is_some_and(|new| quotas.len() > 1 || quota.revision > new.revision)
     };
@@ -58,7 +59,7 @@ fn quotas_of(view: &View, delta: &Delta<'_>) -> Vec<Key> {
     stale.map(|quota| Key::new(RESOURCE_QUOTAS, quota.key.clone())).collect()
 }
 
-fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(RESOURCE_QUOTAS, &key.object) else { return Plan::none() };
     if row.meta.deleting() {
         return Plan::none();

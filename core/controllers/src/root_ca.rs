@@ -2,8 +2,8 @@
 
 use alloc::vec::Vec;
 
-use knarr_api::ObjectKey;
-use knarr_reconcile::{Controller, Ctx, Key, Plan, View, Wake, Watch, Write};
+use knarr_api_core::ObjectKey;
+use knarr_reconcile_core::{Controller, Ctx, InformerCache, Key, Plan, Wake, Watch, Write};
 use serde_json::json;
 
 use crate::fields::{CONFIG_MAPS, NAMESPACES};
@@ -28,7 +28,7 @@ pub fn controller() -> Controller {
     }
 }
 
-fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     if !active(view, key) || ctx.config.root_ca.is_empty() {
         return Plan::none();
     }

@@ -2,8 +2,10 @@
 
 use alloc::vec::Vec;
 
-use knarr_api::ObjectKey;
-use knarr_reconcile::{Controller, Ctx, Delta, Key, Plan, Row, View, Wake, Watch, Write};
+use knarr_api_core::ObjectKey;
+use knarr_reconcile_core::{
+    CachedObject, Controller, Ctx, Delta, InformerCache, Key, Plan, Wake, Watch, Write,
+};
 use serde_json::json;
 
 use crate::fields::{NAMESPACES, SERVICE_ACCOUNTS, text};
@@ -24,7 +26,7 @@ pub fn controller() -> Controller {
 }
 
 /// The key of the namespace that an object is in.
-pub(crate) fn namespace_of(row: &Row) -> Key {
+pub(crate) fn namespace_of(row: &CachedObject) -> Key {
     Key::new(NAMESPACES, ObjectKey::new("", row.key.namespace.as_str()))
 }
 
@@ -35,14 +37,14 @@ pub(crate) fn named(delta: &Delta<'_>, name: &str) -> Vec<Key> {
 }
 
 /// Whether a namespace takes new objects.
-pub(crate) fn active(view: &View, key: &Key) -> bool {
+pub(crate) fn active(view: &InformerCache, key: &Key) -> bool {
     let row = view.get(NAMESPACES, &key.object);
     row.is_some_and(|row| {
         !row.meta.deleting() && text(&row.tree(), "/status/phase") != "Terminating"
     })
 }
 
-fn reconcile(view: &View, key: &Key, _: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, _: &Ctx<'_>) -> Plan {
     let namespace = &key.object.name;
     if !active(view, key) || view.get(SERVICE_ACCOUNTS, &ObjectKey::new(namespace, NAME)).is_some()
     {

@@ -9,8 +9,10 @@ use alloc::vec::Vec;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use knarr_api::{ObjectKey, Resource};
-use knarr_reconcile::{Ask, Controller, Ctx, Delta, Index, Key, Plan, View, Wake, Watch, Write};
+use knarr_api_core::{ObjectKey, Resource};
+use knarr_reconcile_core::{
+    Ask, Controller, Ctx, Delta, Index, InformerCache, Key, Plan, Wake, Watch, Write,
+};
 use serde_json::Value;
 
 use crate::fields::{SERVICE_ACCOUNTS, text};
@@ -49,13 +51,13 @@ fn is_token(secret: &Value) -> bool {
 }
 
 /// A Secret that is for a token.
-pub(crate) fn token(_: &View, delta: &Delta<'_>) -> Vec<Key> {
+pub(crate) fn token(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let token = delta.new.filter(|row| is_token(&row.tree()));
     token.map(|row| Key::new(SECRETS, row.key.clone())).into_iter().collect()
 }
 
 /// The tokens of an account that came or went.
-fn tokens_of(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn tokens_of(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let account = delta.latest();
     if delta.old.is_some() && delta.new.is_some() {
         return Vec::new();
@@ -64,7 +66,7 @@ fn tokens_of(view: &View, delta: &Delta<'_>) -> Vec<Key> {
     tokens.map(|row| Key::new(SECRETS, row.key.clone())).collect()
 }
 
-fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(SECRETS, &key.object).filter(|row| !row.meta.deleting()) else {
         return Plan::none();
     };

@@ -8,10 +8,10 @@ use core::net::IpAddr;
 use core::time::Duration;
 
 use jiff::SignedDuration;
-use knarr_api::ip::{Cidr, Family};
-use knarr_api::{ObjectKey, Resource};
-use knarr_reconcile::{
-    Ask, Controller, Ctx, Delta, Index, Key, Plan, Row, View, Wake, Watch, Write,
+use knarr_api_core::ip::{Cidr, Family};
+use knarr_api_core::{ObjectKey, Resource};
+use knarr_reconcile_core::{
+    Ask, CachedObject, Controller, Ctx, Delta, Index, InformerCache, Key, Plan, Wake, Watch, Write,
 };
 use serde_json::{Value, json};
 
@@ -56,12 +56,12 @@ fn number(address: IpAddr) -> String {
     format!("{:032x}", address.to_bits())
 }
 
-fn key_of_range(range: &Row) -> Key {
+fn key_of_range(range: &CachedObject) -> Key {
     Key::new(RANGES, range.key.clone())
 }
 
 /// The ranges that wait for this address to be gone.
-fn going(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn going(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let Ok(address) = delta.latest().key.name.parse::<IpAddr>() else { return Vec::new() };
     let waiting = view.all(RANGES).filter(|row| row.meta.deleting());
     let waiting = waiting.filter(|row| cidrs(&row.tree()).iter().any(|c| c.contains(address)));
@@ -73,7 +73,7 @@ fn cidrs(range: &Value) -> Vec<Cidr> {
     texts.filter_map(|text| text.parse().ok()).collect()
 }
 
-fn reconcile_range(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile_range(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(RANGES, &key.object) else { return Plan::none() };
     let tree = row.tree();
     let held = row.meta.finalizers.iter().any(|finalizer| finalizer == FINALIZER);
@@ -105,7 +105,7 @@ fn reconcile_range(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
 }
 
 /// Whether an address is of this range and of no other.
-fn in_use(view: &View, row: &Row, own: &[Cidr]) -> bool {
+fn in_use(view: &InformerCache, row: &CachedObject, own: &[Cidr]) -> bool {
     let others: Vec<Cidr> = view
         .all(RANGES)
         .filter(|other| other.key != row.key && !other.meta.deleting())
@@ -121,7 +121,7 @@ fn in_use(view: &View, row: &Row, own: &[Cidr]) -> bool {
     })
 }
 
-fn finalizers(row: &Row, list: &Value) -> Write {
+fn finalizers(row: &CachedObject, list: &Value) -> Write {
     Write::patch_exact(RANGES, row, json!({"metadata": {"finalizers": list}}))
 }
 
@@ -130,7 +130,7 @@ fn condition(ctx: &Ctx<'_>, status: &str, reason: &str, message: &str) -> Value 
         "lastTransitionTime": stamp(ctx)})
 }
 
-fn report(row: &Row, tree: &Value, ready: Value) -> Plan {
+fn report(row: &CachedObject, tree: &Value, ready: Value) -> Plan {
     let mut known = items(tree, "/status/conditions");
     if known.any(|c| c["type"] == "Ready" && c["status"] == ready["status"]) {
         return Plan::none();
@@ -153,14 +153,14 @@ pub fn repair_controller() -> Controller {
 }
 
 /// The addresses that a Service had, and those it has that are not known to be its own.
-fn addresses_of(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn addresses_of(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let row = delta.latest();
     let addresses = delta.rows().flat_map(|row| &Service::of(row).cluster_ips);
     let keys = addresses.map(|address| Key::new(ADDRESSES, ObjectKey::new("", &**address)));
     keys.filter(|key| delta.new.is_none() || !is_held(view, key, row)).collect()
 }
 
-fn is_held(view: &View, key: &Key, service: &Row) -> bool {
+fn is_held(view: &InformerCache, key: &Key, service: &CachedObject) -> bool {
     view.get(ADDRESSES, &key.object).is_some_and(|row| parent(&row.tree()) == *service.key)
 }
 
@@ -169,7 +169,7 @@ fn parent(address: &Value) -> ObjectKey {
     ObjectKey::new(word("/namespace"), word("/name"))
 }
 
-fn reconcile_address(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile_address(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     match view.get(ADDRESSES, &key.object) {
         Some(row) => orphaned(view, row, ctx),
         None => missing(view, key, ctx),
@@ -177,7 +177,7 @@ fn reconcile_address(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
 }
 
 /// An address that its Service does not have goes, once it is certain that it is on no way to one.
-fn orphaned(view: &View, row: &Row, ctx: &Ctx<'_>) -> Plan {
+fn orphaned(view: &InformerCache, row: &CachedObject, ctx: &Ctx<'_>) -> Plan {
     let tree = row.tree();
     if tree["spec"]["parentRef"]["resource"] != "services" {
         return Plan::none();
@@ -197,7 +197,7 @@ fn orphaned(view: &View, row: &Row, ctx: &Ctx<'_>) -> Plan {
 }
 
 /// A Service's address that has no object (data of an older cluster) gets one.
-fn missing(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn missing(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Ok(address) = key.object.name.parse::<IpAddr>() else { return Plan::none() };
     let mut services = view.by_index(SERVICES, &BY_ADDRESS, &key.object.name);
     let Some(owner) = services.find(|row| !row.meta.deleting()) else { return Plan::none() };

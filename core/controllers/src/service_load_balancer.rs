@@ -5,7 +5,7 @@
 //! Whoever has it keeps it ([`precedence`]): otherwise anybody with an old Service could take the
 //! traffic of others. Services with a `loadBalancerClass` are somebody else's.
 
-mod judgement;
+mod pool_status;
 mod pools;
 mod reserved;
 
@@ -14,11 +14,11 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api::ObjectKey;
-use knarr_api::ip_pool::{IP_POOLS, IpPool};
-use knarr_reconcile::{
-    CUSTOM_KINDS, Controller, Ctx, Delta, Event, EventKind, Index, Key, Plan, Row, View, Wake,
-    Watch, Write,
+use knarr_api_core::ObjectKey;
+use knarr_api_core::ip_pool::{IP_POOLS, IpPool};
+use knarr_reconcile_core::{
+    CUSTOM_KINDS, CachedObject, Controller, Ctx, Delta, Event, EventKind, Index, InformerCache,
+    Key, Plan, Wake, Watch, Write,
 };
 use serde_json::{Value, json};
 
@@ -80,7 +80,7 @@ pub fn controller() -> Controller {
     }
 }
 
-fn key(row: &Row) -> Key {
+fn key(row: &CachedObject) -> Key {
     Key::new(SERVICES, row.key.clone())
 }
 
@@ -89,13 +89,13 @@ fn assignment() -> Key {
     Key::new(IP_POOLS, ObjectKey::default())
 }
 
-fn all_pools(view: &View) -> Vec<Key> {
+fn all_pools(view: &InformerCache) -> Vec<Key> {
     view.all(IP_POOLS).map(|row| Key::new(IP_POOLS, row.key.clone())).collect()
 }
 
 /// A Service, those that want one of its ports or addresses, and who gives addresses, if one may
 /// have come free or be wanted.
-fn rivals(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn rivals(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let ports: BTreeSet<&str> = delta.rows().flat_map(|row| ports_at_nodes(view, row)).collect();
     let rivals = ports.iter().flat_map(|port| view.by_index(SERVICES, &BY_HOST_PORT, port));
     let mut keys: BTreeSet<_> = rivals.map(key).chain([key(delta.latest())]).collect();
@@ -114,7 +114,10 @@ fn rivals(view: &View, delta: &Delta<'_>) -> Vec<Key> {
 }
 
 /// The ports that a Service has or wants at the nodes' addresses.
-fn ports_at_nodes<'a>(view: &View, row: &'a Row) -> impl Iterator<Item = &'a str> + use<'a> {
+fn ports_at_nodes<'a>(
+    view: &InformerCache,
+    row: &'a CachedObject,
+) -> impl Iterator<Item = &'a str> + use<'a> {
     let service = Service::of(row);
     let elsewhere = matches!(Source::of(view, row), Source::Pools(_));
     let balanced = service.balanced_ports.iter().filter(move |_| !elsewhere);
@@ -123,8 +126,8 @@ fn ports_at_nodes<'a>(view: &View, row: &'a Row) -> impl Iterator<Item = &'a str
 
 /// Every pool, when one has changed: they must not overlap. Every Service, when another pool can be
 /// used.
-fn of_pool(view: &View, delta: &Delta<'_>) -> Vec<Key> {
-    if delta.resource != IP_POOLS || !delta.differs(Row::facts::<IpPool>) {
+fn of_pool(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    if delta.resource != IP_POOLS || !delta.differs(CachedObject::facts::<IpPool>) {
         return Vec::new();
     }
     let is_judged = delta.latest().facts::<IpPool>().ready.is_some();
@@ -137,8 +140,8 @@ fn of_pool(view: &View, delta: &Delta<'_>) -> Vec<Key> {
 }
 
 /// The Services of a namespace whose labels have changed, if a pool looks at those.
-fn of_namespace(view: &View, delta: &Delta<'_>) -> Vec<Key> {
-    let mut pools = view.all(IP_POOLS).map(Row::facts::<IpPool>);
+fn of_namespace(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let mut pools = view.all(IP_POOLS).map(CachedObject::facts::<IpPool>);
     if pools.all(|pool| pool.namespaces.is_empty()) || !delta.differs(|row| &row.meta.labels) {
         return Vec::new();
     }
@@ -148,7 +151,7 @@ fn of_namespace(view: &View, delta: &Delta<'_>) -> Vec<Key> {
 }
 
 /// The Service of a slice, if it matters on which nodes its endpoints are.
-fn service_of(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn service_of(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let slice = delta.latest();
     let Some(name) = slice.meta.labels.get("kubernetes.io/service-name") else { return Vec::new() };
     let key = ObjectKey::new(&*slice.key.namespace, &**name);
@@ -157,7 +160,7 @@ fn service_of(view: &View, delta: &Delta<'_>) -> Vec<Key> {
 }
 
 /// Every Service with such an address, when a node's have changed.
-fn balanced(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn balanced(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let seen = |row| (&Node::of(row).entry_addresses, Node::of(row).kubelet_port, is_entry(row));
     if delta.old.map(seen) == delta.new.map(seen) {
         return Vec::new();
@@ -166,19 +169,19 @@ fn balanced(view: &View, delta: &Delta<'_>) -> Vec<Key> {
 }
 
 /// Whether traffic may come in by a node.
-fn is_entry(node: &Row) -> bool {
+fn is_entry(node: &CachedObject) -> bool {
     Node::of(node).ready && is_meant_for_entry(node)
 }
 
 /// Whether it may when the node is ready.
-fn is_meant_for_entry(node: &Row) -> bool {
+fn is_meant_for_entry(node: &CachedObject) -> bool {
     !node.meta.deleting() && !node.meta.labels.contains_key(EXCLUDED)
 }
 
-fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     if key.resource == IP_POOLS {
         return match view.get(IP_POOLS, &key.object) {
-            Some(pool) => judgement::judge(view, pool, ctx),
+            Some(pool) => pool_status::judge(view, pool, ctx),
             None if key.object.name.is_empty() => pools::assign(view),
             None => Plan::none(),
         };
@@ -188,7 +191,7 @@ fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
 }
 
 /// Gives a Service its load balancer addresses, or takes them away.
-fn balance(view: &View, row: &Row) -> Plan {
+fn balance(view: &InformerCache, row: &CachedObject) -> Plan {
     let service = Service::of(row);
     // Those of others keep what they have; the gateway is told if a port of its own is taken.
     if service.has_other_balancer {
@@ -206,7 +209,7 @@ fn balance(view: &View, row: &Row) -> Plan {
 }
 
 /// Gives a Service the nodes' addresses, if it can have its ports there.
-fn at_nodes(view: &View, row: &Row) -> Plan {
+fn at_nodes(view: &InformerCache, row: &CachedObject) -> Plan {
     if let Some(why) = refusal(view, row) {
         let plan = Plan::writes(publish(row, &[]).into_iter().collect());
         return plan.with_event(failed(row, &why));
@@ -227,18 +230,18 @@ fn at_nodes(view: &View, row: &Row) -> Plan {
     }
 }
 
-fn event(row: &Row, kind: EventKind, reason: &'static str, text: String) -> Event {
+fn event(row: &CachedObject, kind: EventKind, reason: &'static str, text: String) -> Event {
     Event::about(row, "v1", "Service", kind, reason, text)
 }
 
 /// Tells people why a Service gets no address.
-fn failed(row: &Row, why: &str) -> Event {
+fn failed(row: &CachedObject, why: &str) -> Event {
     let why = format!("Error syncing load balancer: {why}");
     event(row, EventKind::Warning, "SyncLoadBalancerFailed", why)
 }
 
 /// Writes a Service's addresses, if they are others than it has.
-fn publish(row: &Row, addresses: &[String]) -> Option<Write> {
+fn publish(row: &CachedObject, addresses: &[String]) -> Option<Write> {
     let tree = row.tree();
     let current = items(&tree, "/status/loadBalancer/ingress").map(|one| text(one, "/ip"));
     if current.eq(addresses.iter().map(String::as_str)) {
@@ -253,7 +256,7 @@ fn publish(row: &Row, addresses: &[String]) -> Option<Write> {
 }
 
 /// Why a Service cannot have its ports at the nodes' addresses.
-fn refusal(view: &View, row: &Row) -> Option<String> {
+fn refusal(view: &InformerCache, row: &CachedObject) -> Option<String> {
     let reserved = reserved::ports(view, row);
     let own = precedence(view, row);
     Service::of(row).balanced_ports.iter().find_map(|port| {
@@ -285,7 +288,7 @@ enum Hold {
 }
 
 /// Who comes first keeps the ports that several ask for: whoever has them, then the oldest.
-fn precedence(view: &View, row: &Row) -> impl Ord + use<> {
+fn precedence(view: &InformerCache, row: &CachedObject) -> impl Ord + use<> {
     let service = Service::of(row);
     let hold = match service.has_other_balancer {
         true if !service.ingress.is_empty() => Hold::Some,
@@ -296,14 +299,14 @@ fn precedence(view: &View, row: &Row) -> impl Ord + use<> {
 }
 
 /// The addresses of nodes that a Service has.
-fn held(view: &View, row: &Row) -> Vec<String> {
+fn held(view: &InformerCache, row: &CachedObject) -> Vec<String> {
     let addresses = Service::of(row).ingress.iter().map(ToString::to_string);
     let is_held = |ip: &String| view.by_index(NODES, &NODE_ADDRESS, ip).any(is_meant_for_entry);
     addresses.filter(is_held).collect()
 }
 
 /// The addresses of the nodes where a Service can be reached, in its families.
-fn addresses(view: &View, row: &Row) -> Vec<String> {
+fn addresses(view: &InformerCache, row: &CachedObject) -> Vec<String> {
     let service = Service::of(row);
     let own = format!("{}/{}", row.key.namespace, row.key.name);
     let is_ready = |endpoint: &&Value| endpoint["conditions"]["ready"] != false;

@@ -9,9 +9,9 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api::Resource;
-use knarr_api::ip::Family;
-use knarr_reconcile::{Plan, Row, Write};
+use knarr_api_core::Resource;
+use knarr_api_core::ip::Family;
+use knarr_reconcile_core::{CachedObject, Plan, Write};
 use serde_json::{Value, json};
 
 use crate::fields::{ENDPOINT_SLICES, items, suffix, text};
@@ -28,7 +28,7 @@ pub(crate) struct Group {
 
 /// Whose slices these are.
 pub(crate) struct Owned<'a> {
-    pub(crate) owner: &'a Row,
+    pub(crate) owner: &'a CachedObject,
     /// Where they are.
     pub(crate) namespace: &'a str,
     pub(crate) resource: Resource,
@@ -41,7 +41,7 @@ pub(crate) struct Owned<'a> {
 
 /// A slice on its way to what it should be.
 struct Draft<'a> {
-    row: Option<&'a Row>,
+    row: Option<&'a CachedObject>,
     family: String,
     ports: Value,
     endpoints: Vec<Value>,
@@ -64,7 +64,7 @@ fn identity(endpoint: &Value) -> String {
 pub(crate) fn reconcile(
     owned: &Owned<'_>,
     families: &[Family],
-    existing: &[&Row],
+    existing: &[&CachedObject],
     mut wanted: Vec<Group>,
 ) -> Plan {
     wanted.retain(|group| !group.endpoints.is_empty());
@@ -80,7 +80,7 @@ pub(crate) fn reconcile(
             |draft: &Draft<'_>| draft.family == group.family.word() && draft.ports == group.ports;
         let own: Vec<usize> = (0..drafts.len()).filter(|at| fits(&drafts[*at])).collect();
         let own: Vec<Draft<'_>> = own.into_iter().rev().map(|at| drafts.remove(at)).collect();
-        let (used, free) = pour(own, group);
+        let (used, free) = pack_slices(own, group);
         kept.extend(used);
         drafts.extend(free);
     }
@@ -88,7 +88,7 @@ pub(crate) fn reconcile(
     writes(owned, kept, &drafts)
 }
 
-fn draft(row: &Row) -> Draft<'_> {
+fn draft(row: &CachedObject) -> Draft<'_> {
     let tree = row.tree();
     Draft {
         family: text(&tree, "/addressType").to_string(),
@@ -103,7 +103,7 @@ fn draft(row: &Row) -> Draft<'_> {
 }
 
 /// Brings a group's endpoints into its slices; gives those in use and those that are free now.
-fn pour<'a>(mut own: Vec<Draft<'a>>, group: Group) -> (Vec<Draft<'a>>, Vec<Draft<'a>>) {
+fn pack_slices<'a>(mut own: Vec<Draft<'a>>, group: Group) -> (Vec<Draft<'a>>, Vec<Draft<'a>>) {
     let empty = group.endpoints.is_empty();
     let mut rest: BTreeMap<String, Value> =
         group.endpoints.into_iter().map(|endpoint| (identity(&endpoint), endpoint)).collect();

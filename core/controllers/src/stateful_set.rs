@@ -10,13 +10,13 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use jiff::SignedDuration;
-use knarr_api::LabelSelector;
-use knarr_reconcile::{
-    Controller, Ctx, Event, EventKind, Key, Plan, Row, View, Wake, Watch, Write,
+use knarr_api_core::LabelSelector;
+use knarr_reconcile_core::{
+    CachedObject, Controller, Ctx, Event, EventKind, InformerCache, Key, Plan, Wake, Watch, Write,
 };
 use serde_json::{Value, json};
 
-use crate::claim::{Owner, keys_of_pod};
+use crate::controller_ref::{Owner, keys_of_pod};
 use crate::facts::{BY_CONTROLLER, ORPHANS, Phase, Pod, Selects, Workload};
 use crate::fields::{
     CONTROLLER_REVISIONS, PERSISTENT_VOLUME_CLAIMS, PODS, STATEFUL_SETS, int, text,
@@ -46,19 +46,19 @@ pub fn controller() -> Controller {
 }
 
 /// The set's name and the ordinal in a Pod's name.
-fn parts(pod: &Row) -> Option<(&str, i64)> {
+fn parts(pod: &CachedObject) -> Option<(&str, i64)> {
     let (set, ordinal) = pod.key.name.rsplit_once('-')?;
     let digits = !ordinal.is_empty() && ordinal.bytes().all(|byte| byte.is_ascii_digit());
     Some((set, ordinal.parse::<i32>().ok().filter(|_| digits)?.into()))
 }
 
-fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(STATEFUL_SETS, &key.object) else { return Plan::none() };
     let Some(selector) = Workload::of(row).selector.as_ref().filter(|s| !s.is_empty()) else {
         return Plan::none();
     };
     let owner = Owner { row, api_version: "apps/v1", kind: "StatefulSet", selector };
-    let is_stranger = |pod: &Row| parts(pod).is_none_or(|(set, _)| set != row.key.name);
+    let is_stranger = |pod: &CachedObject| parts(pod).is_none_or(|(set, _)| set != row.key.name);
     let (pods, mut claims) = owner.claim(view, PODS, is_stranger);
     let (history, more) = History::read(view, &owner);
     claims.extend(more);
@@ -94,7 +94,7 @@ fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
 /// A Pod with its place.
 #[derive(Clone, Copy)]
 struct Member<'v> {
-    row: &'v Row,
+    row: &'v CachedObject,
     ordinal: i64,
 }
 
@@ -111,9 +111,9 @@ impl Member<'_> {
 
 /// One StatefulSet at one moment.
 struct Set<'a> {
-    view: &'a View,
+    view: &'a InformerCache,
     ctx: &'a Ctx<'a>,
-    row: &'a Row,
+    row: &'a CachedObject,
     tree: &'a Value,
     owner: Owner<'a>,
     selector: &'a LabelSelector,

@@ -5,9 +5,10 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
-use knarr_api::ObjectKey;
-use knarr_reconcile::{
-    Controller, Ctx, Delta, Event, EventKind, Key, Plan, Row, View, Wake, Watch, Write,
+use knarr_api_core::ObjectKey;
+use knarr_reconcile_core::{
+    CachedObject, Controller, Ctx, Delta, Event, EventKind, InformerCache, Key, Plan, Wake, Watch,
+    Write,
 };
 use serde_json::{Value, json};
 
@@ -28,7 +29,7 @@ pub fn controller() -> Controller {
 }
 
 /// The Pods of a node whose NoExecute taints changed.
-fn on(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn on(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let node = delta.latest();
     if Node::of(node).no_execute.is_empty() || !delta.differs(|node| &Node::of(node).no_execute) {
         return Vec::new();
@@ -38,18 +39,18 @@ fn on(view: &View, delta: &Delta<'_>) -> Vec<Key> {
 }
 
 /// A Pod on a node with NoExecute taints.
-fn on_tainted(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn on_tainted(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let pod = delta.new.filter(|pod| !taints(view, pod).is_empty());
     pod.map(|pod| Key::new(PODS, pod.key.clone())).into_iter().collect()
 }
 
 /// The NoExecute taints of a Pod's node.
-fn taints<'a>(view: &'a View, pod: &Row) -> &'a [NoExecute] {
+fn taints<'a>(view: &'a InformerCache, pod: &CachedObject) -> &'a [NoExecute] {
     let node = view.get(NODES, &ObjectKey::new("", &*Pod::of(pod).node));
     node.map_or(&[], |node| &Node::of(node).no_execute)
 }
 
-fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(PODS, &key.object) else { return Plan::none() };
     let taints = taints(view, row);
     if taints.is_empty() || row.meta.deleting() {
@@ -91,7 +92,7 @@ fn tolerates(toleration: &Value, taint: &NoExecute) -> bool {
             || (!key.is_empty() && *word("/value") == *taint.value))
 }
 
-fn evict(row: &Row, pod: &Value, ctx: &Ctx<'_>) -> Plan {
+fn evict(row: &CachedObject, pod: &Value, ctx: &Ctx<'_>) -> Plan {
     let message = format!("Marking for deletion Pod {}", row.key);
     let kind = EventKind::Normal;
     let event = Event::about(row, "v1", "Pod", kind, "TaintManagerEviction", message);
@@ -103,7 +104,7 @@ fn evict(row: &Row, pod: &Value, ctx: &Ctx<'_>) -> Plan {
 
 /// Says on a Pod why it is being deleted.
 pub(crate) fn disruption(
-    row: &Row,
+    row: &CachedObject,
     pod: &Value,
     reason: &str,
     message: &str,

@@ -6,7 +6,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_reconcile::{Delta, Index, Key, Row, View};
+use knarr_reconcile_core::{CachedObject, Delta, Index, InformerCache, Key};
 use serde_json::{Value, json};
 
 use crate::facts::{Node, Service};
@@ -38,7 +38,7 @@ pub(crate) const BY_CAPACITY: Index =
     Index { name: "capacity", values: |row| capacity(row).map(index_value).into_iter().collect() };
 
 /// Zone and millicores of a node that counts.
-fn capacity(row: &Row) -> Option<(&str, i64)> {
+fn capacity(row: &CachedObject) -> Option<(&str, i64)> {
     let (node, labels) = (Node::of(row), &row.meta.labels);
     let counts = node.ready && !CONTROL_PLANE.iter().any(|label| labels.contains_key(*label));
     counts.then(|| (labels.get(ZONE).map_or("", String::as_str), node.allocatable_millicores))
@@ -49,7 +49,7 @@ fn index_value((zone, cpu): (&str, i64)) -> String {
 }
 
 /// The Services whose hints a change of a node concerns.
-pub(crate) fn concerned(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+pub(crate) fn concerned(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     if !delta.differs(capacity) {
         return Vec::new();
     }
@@ -58,7 +58,7 @@ pub(crate) fn concerned(view: &View, delta: &Delta<'_>) -> Vec<Key> {
 }
 
 /// `None` unless there are several zones, and all nodes say enough.
-fn cpu_by_zone(view: &View) -> Option<BTreeMap<&str, i128>> {
+fn cpu_by_zone(view: &InformerCache) -> Option<BTreeMap<&str, i128>> {
     let (mut zones, mut from) = (BTreeMap::new(), String::new());
     // No label has a character beyond `~`.
     while let Some(row) = view.by_index_range(NODES, &BY_CAPACITY, &*from..="~").next() {
@@ -110,7 +110,7 @@ impl<'a> Surplus<'a> {
 }
 
 /// Gives hints to all the ready endpoints of a Service in one family, or says why to none.
-pub(crate) fn add(view: &View, ready: Vec<&mut Value>) -> Result<(), String> {
+pub(crate) fn add(view: &InformerCache, ready: Vec<&mut Value>) -> Result<(), String> {
     let mut surplus = Surplus::of(cpu_by_zone(view).ok_or(NO_NODE_INFO)?, &ready)?;
     if ready.iter().any(|endpoint| endpoint["zone"].is_null()) {
         return Err(NO_ZONE.into());

@@ -5,7 +5,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::ops::RangeInclusive;
 
-use knarr_reconcile::{Controller, Ctx, Index, Key, Plan, View, Wake, Watch, Write};
+use knarr_reconcile_core::{Controller, Ctx, Index, InformerCache, Key, Plan, Wake, Watch, Write};
 use serde_json::json;
 
 use crate::fields::NODES;
@@ -35,7 +35,7 @@ pub fn controller() -> Controller {
     }
 }
 
-fn reconcile(view: &View, key: &Key, _: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, _: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(NODES, &key.object) else { return Plan::none() };
     let tree = row.tree();
     let current = tree["metadata"]["annotations"][TTL].as_str();

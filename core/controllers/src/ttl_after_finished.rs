@@ -4,7 +4,7 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use jiff::SignedDuration;
-use knarr_reconcile::{Controller, Ctx, Key, Plan, View, Wake, Watch, Write};
+use knarr_reconcile_core::{Controller, Ctx, InformerCache, Key, Plan, Wake, Watch, Write};
 use serde_json::json;
 
 use crate::facts::{BY_CONTROLLER, Selects, Workload};
@@ -22,7 +22,7 @@ pub fn controller() -> Controller {
     }
 }
 
-fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(JOBS, &key.object) else { return Plan::none() };
     let tree = row.tree();
     let Some(ttl) = int(&tree, "/spec/ttlSecondsAfterFinished") else { return Plan::none() };

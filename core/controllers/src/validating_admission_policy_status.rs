@@ -9,10 +9,10 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api::Resource;
-use knarr_cel::{Environment, PolicyEnvironment, Type};
-use knarr_reconcile::{Ask, Controller, Ctx, Key, Plan, View, Wake, Watch, Write};
-use knarr_schema::declare_kind;
+use knarr_api_core::Resource;
+use knarr_cel_core::{Environment, PolicyEnvironment, Type};
+use knarr_reconcile_core::{Ask, Controller, Ctx, InformerCache, Key, Plan, Wake, Watch, Write};
+use knarr_schema_core::declare_kind;
 use serde_json::{Value, json};
 
 use crate::fields::{int, items, text};
@@ -33,7 +33,7 @@ pub fn controller() -> Controller {
     }
 }
 
-fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(POLICIES, &key.object) else { return Plan::none() };
     let policy = row.tree();
     let generation = int(&policy, "/metadata/generation");

@@ -6,10 +6,11 @@
 
 use alloc::vec::Vec;
 
-use knarr_api::ObjectKey;
-use knarr_api::storage::{LOCAL_PATH_PROVISIONER, PersistentVolume, PersistentVolumeClaim};
-use knarr_reconcile::{
-    Controller, Ctx, Delta, Event, EventKind, Key, Plan, Row, View, Wake, Watch, Write,
+use knarr_api_core::ObjectKey;
+use knarr_api_core::storage::{LOCAL_PATH_PROVISIONER, PersistentVolume, PersistentVolumeClaim};
+use knarr_reconcile_core::{
+    CachedObject, Controller, Ctx, Delta, Event, EventKind, InformerCache, Key, Plan, Wake, Watch,
+    Write,
 };
 use serde_json::json;
 
@@ -29,8 +30,8 @@ pub fn controller() -> Controller {
 }
 
 /// A claim that asks for more than it has, when that or what it has is new.
-fn grown(_: &View, delta: &Delta<'_>) -> Vec<Key> {
-    let sizes = |row: &Row| {
+fn grown(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let sizes = |row: &CachedObject| {
         let claim = row.facts::<PersistentVolumeClaim>();
         (claim.terms.size, claim.capacity)
     };
@@ -38,7 +39,7 @@ fn grown(_: &View, delta: &Delta<'_>) -> Vec<Key> {
     wants.map(|row| Key::new(CLAIMS, row.key.clone())).into_iter().collect()
 }
 
-fn reconcile(view: &View, key: &Key, _: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, _: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(CLAIMS, &key.object) else { return Plan::none() };
     let claim = row.facts::<PersistentVolumeClaim>();
     let Some(volume) = view.get(VOLUMES, &ObjectKey::new("", &*claim.volume)) else {

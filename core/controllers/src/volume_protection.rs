@@ -3,10 +3,10 @@
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api::storage::{PersistentVolume, volume_claim};
-use knarr_api::{ObjectKey, Resource};
-use knarr_reconcile::{
-    Ask, Controller, Ctx, Delta, Index, Key, Plan, Row, View, Wake, Watch, Write,
+use knarr_api_core::storage::{PersistentVolume, volume_claim};
+use knarr_api_core::{ObjectKey, Resource};
+use knarr_reconcile_core::{
+    Ask, CachedObject, Controller, Ctx, Delta, Index, InformerCache, Key, Plan, Wake, Watch, Write,
 };
 use serde_json::Value;
 
@@ -60,7 +60,7 @@ pub fn attributes_classes() -> Controller {
 }
 
 /// The VolumeAttributesClasses that a volume or a claim has, had, or is to have.
-fn classes(row: &Row) -> Vec<String> {
+fn classes(row: &CachedObject) -> Vec<String> {
     const FIELDS: [&str; 3] = [
         "/spec/volumeAttributesClassName",
         "/status/currentVolumeAttributesClassName",
@@ -74,12 +74,12 @@ fn classes(row: &Row) -> Vec<String> {
     names
 }
 
-fn keys_of_classes(_: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn keys_of_classes(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let names = delta.rows().flat_map(classes);
     names.map(|name| Key::new(CLASSES, ObjectKey::new("", name))).collect()
 }
 
-fn reconcile_class(view: &View, key: &Key, _: &Ctx<'_>) -> Plan {
+fn reconcile_class(view: &InformerCache, key: &Key, _: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(CLASSES, &key.object) else { return Plan::none() };
     if !row.meta.deleting() {
         return protect(CLASSES, row, CLASS);
@@ -92,7 +92,7 @@ fn reconcile_class(view: &View, key: &Key, _: &Ctx<'_>) -> Plan {
 }
 
 /// The claims of a Pod that is gone, or as good as gone.
-fn keys_of_pod(_: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn keys_of_pod(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let has_ended = delta.new.is_none_or(|pod| pod.meta.deleting() && is_shut_down(&pod.tree()));
     let Some(pod) = delta.old.filter(|_| has_ended) else { return Vec::new() };
     let claims = Pod::of(pod).claims.iter();
@@ -115,7 +115,7 @@ fn keeps(pod: &Value, claim: &str) -> bool {
         && volumes.any(|volume| volume_claim(pod, volume).as_deref() == Some(claim))
 }
 
-fn reconcile_claim(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile_claim(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(CLAIMS, &key.object) else { return Plan::none() };
     if !row.meta.deleting() {
         return protect(CLAIMS, row, CLAIM);
@@ -126,7 +126,7 @@ fn reconcile_claim(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let ObjectKey { namespace, name } = &*row.key;
     let own = alloc::format!("{namespace}/{name}");
     // A node begins no Pod whose claim is on its way out.
-    let is_kept_by = |pod: &Row| {
+    let is_kept_by = |pod: &CachedObject| {
         !Pod::of(pod).node.is_empty() && (!pod.meta.deleting() || keeps(&pod.tree(), name))
     };
     if view.by_index(PODS, &BY_VOLUME_CLAIM, &own).any(is_kept_by) {
@@ -141,7 +141,7 @@ fn reconcile_claim(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
     }
 }
 
-fn reconcile_volume(view: &View, key: &Key, _: &Ctx<'_>) -> Plan {
+fn reconcile_volume(view: &InformerCache, key: &Key, _: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(VOLUMES, &key.object) else { return Plan::none() };
     match (row.meta.deleting(), &*row.facts::<PersistentVolume>().phase) {
         (false, _) => protect(VOLUMES, row, VOLUME),
@@ -151,7 +151,7 @@ fn reconcile_volume(view: &View, key: &Key, _: &Ctx<'_>) -> Plan {
 }
 
 /// Gives an object from before there was admission its finalizer.
-fn protect(resource: Resource, row: &Row, finalizer: &str) -> Plan {
+fn protect(resource: Resource, row: &CachedObject, finalizer: &str) -> Plan {
     if row.meta.has_finalizer(finalizer) {
         return Plan::none();
     }
@@ -159,7 +159,7 @@ fn protect(resource: Resource, row: &Row, finalizer: &str) -> Plan {
     put(resource, row, all.collect())
 }
 
-fn release(resource: Resource, row: &Row, finalizer: &str) -> Plan {
+fn release(resource: Resource, row: &CachedObject, finalizer: &str) -> Plan {
     if !row.meta.has_finalizer(finalizer) {
         return Plan::none();
     }
@@ -167,7 +167,7 @@ fn release(resource: Resource, row: &Row, finalizer: &str) -> Plan {
     put(resource, row, others.collect())
 }
 
-fn put(resource: Resource, row: &Row, finalizers: Vec<&str>) -> Plan {
+fn put(resource: Resource, row: &CachedObject, finalizers: Vec<&str>) -> Plan {
     let mut tree = row.tree();
     tree["metadata"]["finalizers"] = finalizers.iter().map(ToString::to_string).collect();
     Plan::writes([Write::put_exact(resource, row, "", tree)].into())

@@ -1,8 +1,8 @@
 //! No volume that only one node may have is attached to two, however many plans are on their way
 //! at once.
 
-use knarr_api::Resource;
-use knarr_reconcile::{Config, Controller, Job};
+use knarr_api_core::Resource;
+use knarr_reconcile_core::{Config, Controller, WorkItem};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
@@ -13,7 +13,7 @@ const PODS: Resource = Resource::new("v1", "pods");
 const NODES: usize = 3;
 
 fn controller() -> Vec<Controller> {
-    let mut all = knarr_controllers::all(&Config { kinds: sim::kinds(), ..Config::default() });
+    let mut all = knarr_controllers_core::all(&Config { kinds: sim::kinds(), ..Config::default() });
     all.retain(|row| row.name == "persistentvolume-attach-detach-controller");
     all
 }
@@ -50,7 +50,7 @@ fn pod(node: usize) -> Value {
 
 /// Carries out everything that is ready now, but looks for that before any of it is done.
 fn work(sim: &mut Sim) {
-    let jobs: Vec<Job> = std::iter::from_fn(|| sim.engine.poll(sim.now, 0)).collect();
+    let jobs: Vec<WorkItem> = std::iter::from_fn(|| sim.engine.poll(sim.now, 0)).collect();
     for job in jobs {
         let done = sim.carry_out(job);
         sim.engine.finish(&done.job, done.outcome, sim.now);

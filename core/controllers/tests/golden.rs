@@ -1,11 +1,11 @@
 //! Golden scripts: what each controller does about what.
 
-use knarr_reconcile::Controller;
+use knarr_reconcile_core::Controller;
 
 use crate::sim;
 
 fn named(name: &str) -> Vec<Controller> {
-    let mut all = knarr_controllers::all(&knarr_reconcile::Config {
+    let mut all = knarr_controllers_core::all(&knarr_reconcile_core::Config {
         kinds: sim::kinds(),
         ..Default::default()
     });

@@ -1,7 +1,7 @@
 //! What a change costs the controllers does not depend on how much else there is.
 
-use knarr_api::{ObjectKey, Resource};
-use knarr_reconcile::Config;
+use knarr_api_core::{ObjectKey, Resource};
+use knarr_reconcile_core::Config;
 use serde_json::{Value, json};
 
 use crate::sim;
@@ -68,7 +68,7 @@ fn bind(sim: &mut Sim, node: &str) {
 /// So many nodes, namespaces, and applications with a Service and a Pod.
 fn cluster(size: usize) -> Sim {
     let config = Config { kinds: sim::kinds(), ..Config::default() };
-    let mut sim = Sim::new(knarr_controllers::all(&config));
+    let mut sim = Sim::new(knarr_controllers_core::all(&config));
     sim.put(namespace("team"));
     sim.put(range("kubernetes", "10.96.0.0/16"));
     for at in 0..size {
@@ -142,7 +142,7 @@ fn no_change_costs_more_in_a_larger_cluster() {
 /// What it costs to give a load balancer address and to take one back, where so many are given.
 fn costs_of_addresses(given: usize) -> [u64; 2] {
     let config = Config { kinds: sim::kinds(), ..Config::default() };
-    let mut sim = Sim::new(knarr_controllers::all(&config));
+    let mut sim = Sim::new(knarr_controllers_core::all(&config));
     sim.put(json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
         "metadata": {"name": "ippools.network.knarr.io"},
         "spec": {"group": "network.knarr.io", "scope": "Cluster",

@@ -6,7 +6,7 @@ use crate::sim::Sim;
 
 #[test]
 fn a_policy_whose_peers_are_all_pods_over_and_over_is_cut_short() {
-    let mut controllers = knarr_controllers::all(&Default::default());
+    let mut controllers = knarr_controllers_core::all(&Default::default());
     controllers.retain(|row| row.name == "network-policy-controller");
     let mut sim = Sim::new(controllers);
     for at in 0..200 {

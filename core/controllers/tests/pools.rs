@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use knarr_api::{ObjectKey, Resource};
-use knarr_reconcile::{Change, Config, Controller, Engine, Job};
+use knarr_api_core::{ObjectKey, Resource};
+use knarr_reconcile_core::{Change, Config, Controller, Engine, WorkItem};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
@@ -16,7 +16,7 @@ const POOLS: Resource = Resource::new("network.knarr.io/v1", "ippools");
 const ADDRESSES: usize = 5;
 
 fn controller() -> Vec<Controller> {
-    let mut all = knarr_controllers::all(&Config { kinds: sim::kinds(), ..Config::default() });
+    let mut all = knarr_controllers_core::all(&Config { kinds: sim::kinds(), ..Config::default() });
     all.retain(|row| row.name == "service-lb-controller");
     all
 }
@@ -49,7 +49,7 @@ fn given(sim: &Sim) -> Vec<String> {
 }
 
 /// Everything that is ready now, before any of it is carried out.
-fn jobs(sim: &mut Sim) -> Vec<Job> {
+fn jobs(sim: &mut Sim) -> Vec<WorkItem> {
     std::iter::from_fn(|| sim.engine.poll(sim.now, 0)).collect()
 }
 
@@ -91,8 +91,8 @@ fn play(sim: &mut Sim, act: &Act) {
                 jobs.reverse();
             }
             for job in jobs {
-                let is_there = |write: &knarr_reconcile::Write| match write {
-                    knarr_reconcile::Write::Put { resource, object, .. } => {
+                let is_there = |write: &knarr_reconcile_core::Write| match write {
+                    knarr_reconcile_core::Write::Put { resource, object, .. } => {
                         sim.get(*resource, object).is_some()
                     }
                     _ => true,
@@ -101,7 +101,7 @@ fn play(sim: &mut Sim, act: &Act) {
                     let done = sim.carry_out(job);
                     sim.engine.finish(&done.job, done.outcome, sim.now);
                 } else {
-                    let outcome = knarr_reconcile::Outcome::Failed(Vec::new(), None);
+                    let outcome = knarr_reconcile_core::Outcome::Failed(Vec::new(), None);
                     sim.engine.finish(&job, outcome, sim.now);
                 }
             }

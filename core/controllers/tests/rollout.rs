@@ -1,7 +1,7 @@
 //! What a rolling update promises at every single write, over many sizes and bounds.
 
-use knarr_api::{ObjectKey, Resource};
-use knarr_reconcile::Config;
+use knarr_api_core::{ObjectKey, Resource};
+use knarr_reconcile_core::Config;
 use serde_json::{Value, json};
 
 use crate::sim;
@@ -22,7 +22,7 @@ fn deployment(replicas: i64, surge: &Value, unavailable: &Value, image: &str) ->
 
 fn cluster() -> Sim {
     let config = Config { kinds: sim::kinds(), ..Config::default() };
-    let mut rows = knarr_controllers::all(&config);
+    let mut rows = knarr_controllers_core::all(&config);
     rows.retain(|row| ["deployment-controller", "replicaset-controller"].contains(&row.name));
     Sim::new(rows)
 }

@@ -6,7 +6,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api::{LabelSelector, SelectorError};
+use knarr_api_core::{LabelSelector, SelectorError};
 use serde::Deserialize;
 
 use crate::{LifecycleMode, Volume, or_default};

@@ -6,7 +6,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api::quantity::Quantity;
+use knarr_api_core::quantity::Quantity;
 use serde_json::{Value, json};
 
 use crate::text;

@@ -1,6 +1,6 @@
 //! Volumes of CSI drivers: what a driver is told of them, what is written down, how they are named.
 //!
-//! `shell/csi` speaks with the drivers, `shell/node` with the API server; names and records are
+//! `shell/csi` speaks with the drivers, `shell/kubelet` with the API server; names and records are
 //! upstream's, so that drivers and their sidecars find what they look for. What is said to drivers'
 //! controllers, and written down of that, `controllers::csi` uses.
 #![no_std]

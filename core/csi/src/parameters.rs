@@ -6,8 +6,8 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
 use alloc::string::String;
 
-use knarr_api::ObjectKey;
-use knarr_api::names::{dns1123_label, dns1123_subdomain};
+use knarr_api_core::ObjectKey;
+use knarr_api_core::names::{dns1123_label, dns1123_subdomain};
 use serde_json::Value;
 
 use crate::text;

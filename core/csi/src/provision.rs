@@ -6,8 +6,8 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api::ObjectKey;
-use knarr_api::storage::PROVISIONED_BY;
+use knarr_api_core::ObjectKey;
+use knarr_api_core::storage::PROVISIONED_BY;
 use serde_json::{Value, json};
 
 use crate::access_mode::{AccessMode, volume_capability};

@@ -5,7 +5,7 @@ use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 
-use knarr_api::ObjectKey;
+use knarr_api_core::ObjectKey;
 use serde_json::{Value, json};
 
 use crate::access_mode::capability_of;

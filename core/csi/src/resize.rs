@@ -6,8 +6,8 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api::ObjectKey;
-use knarr_api::quantity::Quantity;
+use knarr_api_core::ObjectKey;
+use knarr_api_core::quantity::Quantity;
 use serde_json::{Value, json};
 
 use crate::access_mode::capability_of;

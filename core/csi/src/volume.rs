@@ -4,7 +4,7 @@ use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api::ObjectKey;
+use knarr_api_core::ObjectKey;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

@@ -4,7 +4,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_netplan::{Access, Connection, Direction, Protocol};
+use knarr_kube_proxy_core::{Access, Connection, Direction, Protocol};
 
 use crate::policies::{addresses, judge, pair, pod};
 use crate::snapshot::{Unknown, or_nothing};

@@ -5,7 +5,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api::ObjectKey;
+use knarr_api_core::ObjectKey;
 use serde_json::Value;
 
 use crate::{Finding, NODES, Object, PODS, Snapshot, text, volumes};

@@ -6,8 +6,8 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api::quantity::Quantity;
-use knarr_api::{ObjectKey, Resource};
+use knarr_api_core::quantity::Quantity;
+use knarr_api_core::{ObjectKey, Resource};
 use serde_json::Value;
 
 use crate::{Finding, Object, Snapshot, list, text};

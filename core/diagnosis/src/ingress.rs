@@ -2,9 +2,9 @@
 
 use alloc::format;
 
-use knarr_api::ObjectKey;
-use knarr_api::ingress_annotations::{CLASS, INGRESS_CLASSES, Review, class, missing_class};
-use knarr_api::names::GATEWAY_CONTROLLER;
+use knarr_api_core::ObjectKey;
+use knarr_api_core::ingress_annotations::{CLASS, INGRESS_CLASSES, Review, class, missing_class};
+use knarr_api_core::names::GATEWAY_CONTROLLER;
 
 use crate::{Answer, Finding, Object, Snapshot, text};
 

@@ -30,7 +30,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api::Resource;
+use knarr_api_core::Resource;
 use serde_json::Value;
 
 pub use connection::connection;

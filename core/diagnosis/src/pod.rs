@@ -4,7 +4,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api::{ObjectKey, Resource};
+use knarr_api_core::{ObjectKey, Resource};
 use serde_json::Value;
 
 use crate::{CONFIG_MAPS, Finding, NODES, Object, SECRETS, Snapshot, list, scheduling, text};

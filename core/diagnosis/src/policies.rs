@@ -6,12 +6,12 @@ use alloc::vec::Vec;
 use core::net::IpAddr;
 
 use bytes::Bytes;
-use knarr_api::cluster_network_policy::{CLUSTER_NETWORK_POLICIES, SLICES_IN};
-use knarr_api::network_policy::{NETWORK_POLICIES, PEERS};
-use knarr_api::{ObjectKey, Resource};
-use knarr_netplan::{Access, Connection, Direction, LocalPod, Policies, Services};
-use knarr_reconcile::Change;
-use knarr_typed::{Pod, Typed as _};
+use knarr_api_core::cluster_network_policy::{CLUSTER_NETWORK_POLICIES, SLICES_IN};
+use knarr_api_core::network_policy::{NETWORK_POLICIES, PEERS};
+use knarr_api_core::{ObjectKey, Resource};
+use knarr_kube_proxy_core::{Access, Connection, Direction, LocalPod, Policies, Services};
+use knarr_reconcile_core::Change;
+use knarr_typed_core::{Pod, Typed as _};
 use serde_json::Value;
 
 use crate::snapshot::Unknown;

@@ -5,7 +5,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_scheduler::{
+use knarr_scheduler_core::{
     Configuration, DEFAULT_SCHEDULER, Kind, NodeObjections, Objection, Scheduler,
 };
 use serde_json::Value;

@@ -6,7 +6,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::cell::RefCell;
 
-use knarr_api::{ObjectKey, Resource, encoded};
+use knarr_api_core::{ObjectKey, Resource, encoded};
 use serde_json::Value;
 
 use crate::{Object, list};

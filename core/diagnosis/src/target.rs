@@ -4,7 +4,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use core::fmt;
 
-use knarr_api::{Catalog, Resource, encoded};
+use knarr_api_core::{Catalog, Resource, encoded};
 use serde_json::Value;
 
 use crate::{Object, Snapshot};

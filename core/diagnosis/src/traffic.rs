@@ -4,9 +4,9 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api::reserved_ports::{self, ReservedPorts};
-use knarr_api::{LabelSelector, source_ranges};
-use knarr_netplan::Services;
+use knarr_api_core::reserved_ports::{self, ReservedPorts};
+use knarr_api_core::{LabelSelector, source_ranges};
+use knarr_kube_proxy_core::Services;
 use serde_json::Value;
 
 use crate::{Finding, Object, PODS, Snapshot, pod, text};

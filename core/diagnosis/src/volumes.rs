@@ -3,8 +3,8 @@
 use alloc::format;
 use alloc::vec::Vec;
 
-use knarr_api::storage::volume_claim;
-use knarr_api::{ObjectKey, Resource};
+use knarr_api_core::storage::volume_claim;
+use knarr_api_core::{ObjectKey, Resource};
 use serde_json::Value;
 
 use crate::{CLAIMS, Finding, Object, PODS, Snapshot, list, text};

@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::{env, fs};
 
-use knarr_api::cluster_network_policy::{ClusterNetworkPolicy, Peer, SLICES_IN};
-use knarr_api::network_policy::{NetworkPolicy, PEERS, PodPeers};
-use knarr_api::{Catalog, encoded};
-use knarr_diagnosis::{Answer, LOOKUP, Snapshot, Target, connection, denied, trace, why};
+use knarr_api_core::cluster_network_policy::{ClusterNetworkPolicy, Peer, SLICES_IN};
+use knarr_api_core::network_policy::{NetworkPolicy, PEERS, PodPeers};
+use knarr_api_core::{Catalog, encoded};
+use knarr_diagnosis_core::{Answer, LOOKUP, Snapshot, Target, connection, denied, trace, why};
 use serde_json::{Value, json};
 
 /// An API server of these objects, by path.

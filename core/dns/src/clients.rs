@@ -5,7 +5,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::net::IpAddr;
 
-use knarr_reconcile::Change;
+use knarr_reconcile_core::Change;
 use serde::Deserialize;
 
 #[derive(Deserialize)]

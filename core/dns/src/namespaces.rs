@@ -3,7 +3,7 @@
 use alloc::collections::BTreeSet;
 use alloc::string::String;
 
-use knarr_reconcile::Change;
+use knarr_reconcile_core::Change;
 use serde::Deserialize;
 
 #[derive(Deserialize)]

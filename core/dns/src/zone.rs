@@ -7,10 +7,10 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use knarr_api::Resource;
-use knarr_api::ip::Cidr;
-use knarr_netplan::{Endpoint, Key, Service, ServiceType, Services};
-use knarr_reconcile::Change;
+use knarr_api_core::Resource;
+use knarr_api_core::ip::Cidr;
+use knarr_kube_proxy_core::{Endpoint, Key, Service, ServiceType, Services};
+use knarr_reconcile_core::Change;
 
 use crate::lookup::{Found, Record};
 use crate::namespaces::Namespaces;
@@ -142,7 +142,7 @@ impl Zone {
     fn endpoints<'a>(
         &'a self,
         key: &'a Key,
-    ) -> impl Iterator<Item = (&'a Endpoint, &'a [knarr_netplan::EndpointPort])> {
+    ) -> impl Iterator<Item = (&'a Endpoint, &'a [knarr_kube_proxy_core::EndpointPort])> {
         let slices = self.services.slices(key);
         slices.flat_map(|(_, slice)| {
             let ready = slice.endpoints.iter().filter(|endpoint| endpoint.ready);

@@ -5,11 +5,11 @@ use std::net::IpAddr;
 use std::path::Path as File;
 
 use bytes::Bytes;
-use knarr_dns_zone::{
+use knarr_dns_core::{
     Code, Found, Query, Reply, Zone, addresses_in, kind, least_ttl, search_path, set_ttls,
 };
-use knarr_netplan::Services;
-use knarr_reconcile::Change;
+use knarr_kube_proxy_core::Services;
+use knarr_reconcile_core::Change;
 use proptest::prelude::*;
 use serde_json::Value;
 
@@ -18,7 +18,7 @@ fn zone() -> Zone {
     Zone::new("cluster.local.", ranges.iter().map(|range| range.parse().unwrap()).collect())
 }
 
-fn resource(kind: &str) -> knarr_api::Resource {
+fn resource(kind: &str) -> knarr_api_core::Resource {
     match kind {
         "Service" => Services::SERVICES,
         "Namespace" => Zone::NAMESPACES,

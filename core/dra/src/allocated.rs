@@ -4,7 +4,7 @@ use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-use knarr_api::quantity::Quantity;
+use knarr_api_core::quantity::Quantity;
 
 use crate::claim::Allocation;
 use crate::device::DeviceId;

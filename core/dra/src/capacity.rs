@@ -3,7 +3,7 @@
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 
-use knarr_api::quantity::Quantity;
+use knarr_api_core::quantity::Quantity;
 
 use crate::allocated::Capacities;
 use crate::device::{Device, DeviceCapacity, RequestPolicy, ValidRange};

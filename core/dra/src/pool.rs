@@ -4,7 +4,7 @@ use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
-use knarr_api::quantity::Quantity;
+use knarr_api_core::quantity::Quantity;
 
 use crate::allocated::AllocatedState;
 use crate::device::{Counters, Device, Node, NodeSelection, PoolId, ResourceSlice};

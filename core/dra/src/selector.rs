@@ -5,7 +5,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 
-use knarr_cel::{
+use knarr_cel_core::{
     Activation, Ast, Environment, Estimate, Extension, Key, Map, Program, Semver, Type, Value,
 };
 use serde::Deserialize;
@@ -213,7 +213,7 @@ fn value_of(attribute: &Attribute) -> Result<Value, String> {
 }
 
 impl Activation for DeviceVariable {
-    fn resolve(&self, name: &str) -> Option<Result<Value, knarr_cel::Error>> {
+    fn resolve(&self, name: &str) -> Option<Result<Value, knarr_cel_core::Error>> {
         (name == DEVICE).then(|| Ok(self.value.clone()))
     }
 

@@ -1,7 +1,7 @@
 //! What upstream's allocator of v1.36.2 makes of the cases of its own tests, with the features that
 //! are on by default: a case and its answer a line.
 
-use knarr_dra::{
+use knarr_dra_core::{
     AllocatedState, Allocation, AllocationError, Allocator, Classes, DeviceClass, Node,
     ResourceClaim, ResourceSlices,
 };

@@ -1,7 +1,7 @@
 //! What selectors may cost, and what is wrong with some: the expected values are those of
 //! upstream's own tests of v1.36.2 (`cel/compile_test.go`).
 
-use knarr_dra::{CheckError, Selector};
+use knarr_dra_core::{CheckError, Selector};
 
 const ATTRIBUTES: &str = r#"device.attributes["dra.example.com"]"#;
 const CAPACITY: &str = r#"device.capacity["dra.example.com"]"#;

@@ -3,7 +3,7 @@
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api::Catalog;
+use knarr_api_core::Catalog;
 
 /// What every encrypted value begins with.
 pub const MARK: &[u8] = b"k8s:enc:";

@@ -11,7 +11,7 @@ use alloc::vec::Vec;
 use core::fmt;
 
 use bytes::Bytes;
-use knarr_mvcc::{Change, KeyRange, RangeEnd, Settings};
+use knarr_mvcc_core::{Change, KeyRange, RangeEnd, Settings};
 use prost::Message;
 
 /// The user, and the role, that may do everything.
@@ -62,7 +62,7 @@ pub struct Role {
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Permission {
     /// Which one.
-    #[prost(enumeration = "Grade", tag = "1")]
+    #[prost(enumeration = "PermissionType", tag = "1")]
     pub grade: i32,
     /// First key.
     #[prost(bytes = "bytes", tag = "2")]
@@ -75,7 +75,7 @@ pub struct Permission {
 /// What a permission is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
-pub enum Grade {
+pub enum PermissionType {
     /// Reading.
     Read = 0,
     /// Writing.
@@ -453,9 +453,9 @@ impl User {
 impl Permission {
     fn grants(&self, right: Right) -> bool {
         match self.grade() {
-            Grade::ReadWrite => true,
-            Grade::Read => right == Right::Read,
-            Grade::Write => right == Right::Write,
+            PermissionType::ReadWrite => true,
+            PermissionType::Read => right == Right::Read,
+            PermissionType::Write => right == Right::Write,
         }
     }
 
@@ -465,7 +465,7 @@ impl Permission {
 
     fn makes_sense(&self) -> bool {
         let end = &self.range_end[..];
-        Grade::try_from(self.grade).is_ok()
+        PermissionType::try_from(self.grade).is_ok()
             && !self.key.is_empty()
             && (end.is_empty() || end == [0] || end > &self.key[..])
     }

@@ -5,7 +5,7 @@
 //! that its name begins with, as [`crate::auth`] has it.
 //!
 //! What etcd can read back begins with one number, its compaction, where we have two (see
-//! [`Keyspace::oldest_readable`](knarr_mvcc::Keyspace::oldest_readable)): the higher one is
+//! [`Keyspace::oldest_readable`](knarr_mvcc_core::Keyspace::oldest_readable)): the higher one is
 //! written, and what is read has both there. A watcher that wants more starts anew.
 
 mod read;
@@ -15,7 +15,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
 use bytes::Bytes;
-use knarr_mvcc::{Item, KeyValue, Meta, Revision};
+use knarr_mvcc_core::{Item, KeyValue, Meta, Revision};
 use prost::Message;
 
 use crate::bolt::{Source, Writer};

@@ -5,7 +5,7 @@
 //!
 //! * `auth` – users, roles and permissions, kept in the keyspace's settings.
 //! * `bolt` – the database file that etcd's library bbolt makes: pages, trees, buckets.
-//! * `image` – what etcd keeps in it, and how that is the items of a [`knarr_mvcc`] snapshot.
+//! * `image` – what etcd keeps in it, and how that is the items of a [`knarr_mvcc_core`] snapshot.
 #![no_std]
 
 extern crate alloc;

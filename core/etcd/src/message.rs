@@ -1,7 +1,7 @@
 //! The protobuf messages in etcd's database, but for those of `auth`.
 
 use bytes::Bytes;
-use knarr_mvcc::{Item, KeyValue, LeaseId, Revision};
+use knarr_mvcc_core::{Item, KeyValue, LeaseId, Revision};
 use prost::Message;
 
 /// `mvccpb.KeyValue`; of a key that was deleted, nothing but the key.

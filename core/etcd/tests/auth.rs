@@ -4,8 +4,8 @@
 use std::fmt::Write as _;
 
 use bytes::Bytes;
-use knarr_etcd_model::auth::{Auth, Edit, Grade, Need, Permission, Right, User, range};
-use knarr_mvcc::{Command, Keyspace};
+use knarr_etcd_core::auth::{Auth, Edit, Need, Permission, PermissionType, Right, User, range};
+use knarr_mvcc_core::{Command, Keyspace};
 
 #[test]
 fn auth_scripts() {
@@ -99,9 +99,9 @@ fn need(word: &str) -> Need {
 
 fn permission(words: &[&str]) -> Option<Permission> {
     let grade = match *words.first()? {
-        "read" => Grade::Read,
-        "write" => Grade::Write,
-        _ => Grade::ReadWrite,
+        "read" => PermissionType::Read,
+        "write" => PermissionType::Write,
+        _ => PermissionType::ReadWrite,
     };
     let (key, range_end) = ends(words[1]);
     Some(Permission { grade: grade.into(), key, range_end })

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use knarr_etcd_model::bolt::{Database, Element, Source, Writer};
+use knarr_etcd_core::bolt::{Database, Element, Source, Writer};
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
 
@@ -26,7 +26,7 @@ fn file(buckets: &Buckets) -> Vec<u8> {
 }
 
 fn read(bytes: &[u8]) -> Result<Buckets, String> {
-    let fault = |fault: knarr_etcd_model::bolt::Fault| fault.to_string();
+    let fault = |fault: knarr_etcd_core::bolt::Fault| fault.to_string();
     let mut buckets = Buckets::new();
     for element in Database::open(bytes).map_err(fault)?.root().elements() {
         let Element::Bucket(name, bucket) = element.map_err(fault)? else { continue };

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use knarr_etcd_model::bolt::{Database, Element, Source, Writer};
-use knarr_etcd_model::{Image, read};
-use knarr_mvcc::*;
+use knarr_etcd_core::bolt::{Database, Element, Source, Writer};
+use knarr_etcd_core::{Image, read};
+use knarr_mvcc_core::*;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
@@ -159,7 +159,7 @@ fn buckets_that_share_their_entries_are_refused() {
     let at = |name: &str| file.windows(name.len()).rposition(|w| w == name.as_bytes()).unwrap();
     let (users, roles) = (at("authUsers") + 9, at("authRoles") + 9);
     file.copy_within(users..users + 8, roles);
-    assert_eq!(read(&file), Err(knarr_etcd_model::ReadError::Twice));
+    assert_eq!(read(&file), Err(knarr_etcd_core::ReadError::Twice));
 }
 
 #[test]

@@ -6,7 +6,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_schema::Shape;
+use knarr_schema_core::Shape;
 use serde_json::{Value, json};
 
 use crate::compare::{fields_of, is_within, name_members};

@@ -30,7 +30,7 @@ use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_schema::{Schema, Shape, TypeId};
+use knarr_schema_core::{Schema, Shape, TypeId};
 use serde_json::{Map, Value, json};
 
 use compare::{Comparison, collapse_atomic, compare};

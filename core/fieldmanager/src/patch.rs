@@ -5,7 +5,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_schema::{Schema, Shape, TypeId};
+use knarr_schema_core::{Schema, Shape, TypeId};
 use serde_json::Value;
 
 use crate::merge::merge;

@@ -5,7 +5,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_schema::{Field, JsonKind, ListKind, Schema, Shape, TypeDef};
+use knarr_schema_core::{Field, JsonKind, ListKind, Schema, Shape, TypeDef};
 use serde_json::{Map, Value};
 
 use crate::set::{go_json, key_element};

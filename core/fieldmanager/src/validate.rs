@@ -7,7 +7,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_schema::{JsonKind, Shape};
+use knarr_schema_core::{JsonKind, Shape};
 use serde_json::Value;
 
 use crate::set::shown;

@@ -9,7 +9,7 @@ use std::fmt::Write as _;
 use std::path::Path;
 use std::{env, fs};
 
-use knarr_fieldmanager::Mode;
+use knarr_fieldmanager_core::Mode;
 use serde_json::Value;
 
 use crate::object::Object;

@@ -1,7 +1,7 @@
 //! Whatever was written before: applying twice changes nothing more, what is applied is there, and
 //! `managedFields` mean the same however their fields are written.
 
-use knarr_fieldmanager::Mode;
+use knarr_fieldmanager_core::Mode;
 use proptest::collection::{btree_map, btree_set, vec};
 use proptest::option;
 use proptest::prelude::*;

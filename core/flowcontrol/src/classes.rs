@@ -6,7 +6,7 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use knarr_api::{RequestAttributes, User};
+use knarr_api_core::{RequestAttributes, User};
 use serde::Deserialize;
 use serde_json::Value;
 

@@ -314,9 +314,9 @@ mod tests {
 
     #[test]
     fn the_defaults_share_all_seats() {
-        let root = knarr_api::User::new("admin", &["system:masters"]);
+        let root = knarr_api_core::User::new("admin", &["system:masters"]);
         let mut classes = Classes::mandatory();
-        let request = knarr_api::RequestAttributes {
+        let request = knarr_api_core::RequestAttributes {
             user: &root,
             verb: "create",
             path: None,
@@ -346,7 +346,7 @@ mod tests {
             "catch-all=13 exempt=0 global-default=49 leader-election=25 node-high=98 system=74 \
              workload-high=98 workload-low=245"
         );
-        let user = |name: &str, groups: &[&str]| knarr_api::User::new(name, groups);
+        let user = |name: &str, groups: &[&str]| knarr_api_core::User::new(name, groups);
         let node = user("system:node:n", &["system:nodes"]);
         let account = user("system:serviceaccount:kube-system:x", &["system:serviceaccounts"]);
         let other = user("system:serviceaccount:a:x", &["system:serviceaccounts"]);
@@ -364,7 +364,7 @@ mod tests {
             let words: Vec<&str> = request.split(' ').collect();
             let path = words[1].starts_with('/').then_some(words[1]);
             let (resource, subresource) = words[1].split_once('/').unwrap_or((words[1], ""));
-            let request = knarr_api::RequestAttributes {
+            let request = knarr_api_core::RequestAttributes {
                 user,
                 verb: words[0],
                 path,

@@ -4,7 +4,7 @@ use alloc::boxed::Box;
 use alloc::sync::Arc;
 use core::net::IpAddr;
 
-use knarr_api::ingress_annotations::{Review, SourceFilter};
+use knarr_api_core::ingress_annotations::{Review, SourceFilter};
 
 /// Which clients a rule serves.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -4,8 +4,8 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_netplan::Key;
-use knarr_reconcile::or_default;
+use knarr_kube_proxy_core::Key;
+use knarr_reconcile_core::or_default;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

@@ -7,7 +7,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::sync::Arc;
 
-use knarr_netplan::Key;
+use knarr_kube_proxy_core::Key;
 
 use crate::cluster::{Cluster, Id, Kind};
 use crate::facts::{ClientValidation, GROUP, Gateway, ObjectReference};

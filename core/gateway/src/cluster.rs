@@ -6,10 +6,10 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api::Resource;
-use knarr_api::names::GATEWAY_CONTROLLER;
-use knarr_netplan::{Key, Services};
-use knarr_reconcile::{Change, or_default};
+use knarr_api_core::Resource;
+use knarr_api_core::names::GATEWAY_CONTROLLER;
+use knarr_kube_proxy_core::{Key, Services};
+use knarr_reconcile_core::{Change, or_default};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 

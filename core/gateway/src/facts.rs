@@ -5,9 +5,9 @@ use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api::LabelSelector;
-use knarr_netplan::Key;
-use knarr_reconcile::or_default;
+use knarr_api_core::LabelSelector;
+use knarr_kube_proxy_core::Key;
+use knarr_reconcile_core::or_default;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 

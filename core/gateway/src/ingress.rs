@@ -7,9 +7,9 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use knarr_api::ingress_annotations::{CLASS, Review};
-use knarr_netplan::Key;
-use knarr_reconcile::or_default;
+use knarr_api_core::ingress_annotations::{CLASS, Review};
+use knarr_kube_proxy_core::Key;
+use knarr_reconcile_core::or_default;
 use serde::Deserialize;
 
 use crate::access::{Access, Guard};

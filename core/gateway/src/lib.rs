@@ -45,7 +45,7 @@ pub use clients::ClientTls;
 pub use cluster::Kind;
 pub use filters::{Cors, HeaderEdit, Headers, PathEdit, Place, Preflight, Redirect};
 pub use host::normalised;
-pub use knarr_netplan::GATEWAY_MARK;
+pub use knarr_kube_proxy_core::GATEWAY_MARK;
 pub use model::{Config, Model};
 pub use owners::RECORD;
 pub use path::normalised_path;

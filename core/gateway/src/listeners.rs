@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 use alloc::{format, vec};
 use core::net::IpAddr;
 
-use knarr_netplan::{Key, reserved_ports_key};
+use knarr_kube_proxy_core::{Key, reserved_ports_key};
 
 use crate::classes::invalid_parameters;
 use crate::clients::{self, ClientTls};

@@ -8,10 +8,10 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::net::{IpAddr, SocketAddr};
 
-use knarr_api::ip::Cidr;
-use knarr_api::{ApiRequest, ObjectKey};
-use knarr_netplan::{Key, Protocol as Transport, Services};
-use knarr_reconcile::Change;
+use knarr_api_core::ip::Cidr;
+use knarr_api_core::{ApiRequest, ObjectKey};
+use knarr_kube_proxy_core::{Key, Protocol as Transport, Services};
+use knarr_reconcile_core::Change;
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, Id, Kind};

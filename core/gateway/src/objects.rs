@@ -5,8 +5,8 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use knarr_netplan::Key;
-use knarr_reconcile::{Change, or_default};
+use knarr_kube_proxy_core::Key;
+use knarr_reconcile_core::{Change, or_default};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 

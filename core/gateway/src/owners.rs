@@ -12,9 +12,9 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use knarr_api::{ApiRequest, Method, ObjectKey, PatchType};
-use knarr_netplan::Key;
-use knarr_reconcile::Change;
+use knarr_api_core::{ApiRequest, Method, ObjectKey, PatchType};
+use knarr_kube_proxy_core::Key;
+use knarr_reconcile_core::Change;
 use serde_json::{Value, json};
 
 use crate::cluster::Kind;

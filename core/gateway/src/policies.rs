@@ -6,8 +6,8 @@ use alloc::string::String;
 use alloc::vec;
 use alloc::vec::Vec;
 
-use knarr_api::names::GATEWAY_CONTROLLER;
-use knarr_netplan::{Key, ServicePort};
+use knarr_api_core::names::GATEWAY_CONTROLLER;
+use knarr_kube_proxy_core::{Key, ServicePort};
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, Id, Kind};

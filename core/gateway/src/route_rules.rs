@@ -7,7 +7,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use knarr_netplan::Key;
+use knarr_kube_proxy_core::Key;
 
 use crate::access::Access;
 use crate::cluster::{Id, Kind};

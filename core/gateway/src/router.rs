@@ -6,7 +6,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::net::{IpAddr, SocketAddr};
 
-use knarr_api::ip::Cidr;
+use knarr_api_core::ip::Cidr;
 
 use crate::access::Denial;
 use crate::clients::ClientTls;

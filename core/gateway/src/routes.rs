@@ -5,8 +5,8 @@ use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api::names::GATEWAY_CONTROLLER;
-use knarr_netplan::Key;
+use knarr_api_core::names::GATEWAY_CONTROLLER;
+use knarr_kube_proxy_core::Key;
 use serde_json::{Map, Value, json};
 
 use crate::cluster::{Cluster, Id, Kind};

@@ -9,7 +9,7 @@ use core::cmp::Reverse;
 use core::net::IpAddr;
 use core::time::Duration;
 
-use knarr_netplan::Key;
+use knarr_kube_proxy_core::Key;
 
 use crate::access::{Access, Guard};
 use crate::expressions::Expression;

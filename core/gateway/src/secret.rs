@@ -5,7 +5,7 @@ use alloc::string::String;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use knarr_reconcile::or_default;
+use knarr_reconcile_core::or_default;
 use serde::Deserialize;
 
 /// Reads a certificate chain and its key, both PEM. The caller has the cryptography.

@@ -5,7 +5,7 @@
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 
-use knarr_netplan::Key;
+use knarr_kube_proxy_core::Key;
 
 use crate::rule::Origin;
 

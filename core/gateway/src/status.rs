@@ -5,8 +5,8 @@ use alloc::borrow::ToOwned;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api::names::GATEWAY_CONTROLLER;
-use knarr_api::{ApiRequest, ObjectKey, PatchType, Resource};
+use knarr_api_core::names::GATEWAY_CONTROLLER;
+use knarr_api_core::{ApiRequest, ObjectKey, PatchType, Resource};
 use serde_json::{Map, Value, json};
 
 /// Says that clients are let in whose certificates are nobody's.

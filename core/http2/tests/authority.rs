@@ -1,6 +1,6 @@
 //! Header blocks from RFC 7541, and generated connections with a fixed seed.
 
-use knarr_http2::{AuthorityRewriter, MAX_BUFFERED, PREFACE};
+use knarr_http2_core::{AuthorityRewriter, MAX_BUFFERED, PREFACE};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;

@@ -48,7 +48,7 @@ pub use keyspace::{Keyspace, ReadError};
 pub use lease::Lease;
 pub use model::*;
 pub use past::Undo;
-pub use revert::{Meaning, Revert};
+pub use revert::{Revert, RevertPolicy};
 pub use settings::{Change, Settings};
 pub use snapshot::{Item, Meta, Restore, RestoreError, Walk};
 pub use time::{Mark, Marks};

@@ -20,7 +20,7 @@ pub struct Revert {
 }
 
 /// What is special about keys and values.
-pub trait Meaning {
+pub trait RevertPolicy {
     /// Whether a key says something about the present, and stays as it is.
     fn stays(&self, key: &[u8]) -> bool;
     /// Whether two values of a key are of one object. If not, the first one is deleted before the
@@ -39,7 +39,7 @@ impl Keyspace {
     /// What takes this state back to another one, in transactions that are encoded in at most so
     /// many `bytes`, unless one value alone needs more. A key whose lease has ended since does not
     /// come back.
-    pub fn revert(&self, then: &Self, meaning: &impl Meaning, bytes: usize) -> Revert {
+    pub fn revert(&self, then: &Self, meaning: &impl RevertPolicy, bytes: usize) -> Revert {
         let (all, mut revert) = (KeyRange::prefix(""), Revert::default());
         let mut puts = Vec::new();
         for version in then.live(&all).filter(|version| !meaning.stays(version.key())) {
@@ -124,7 +124,7 @@ mod tests {
     /// Values are of one object if they begin with the same byte; `~` keys are about the present.
     struct FirstByte;
 
-    impl Meaning for FirstByte {
+    impl RevertPolicy for FirstByte {
         fn stays(&self, key: &[u8]) -> bool {
             key.starts_with(b"~")
         }

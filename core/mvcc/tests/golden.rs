@@ -5,7 +5,7 @@
 use std::fmt::Write as _;
 use std::path::Path;
 
-use knarr_mvcc::*;
+use knarr_mvcc_core::*;
 
 use crate::script::*;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use knarr_mvcc::*;
+use knarr_mvcc_core::*;
 use proptest::collection::vec;
 use proptest::prelude::*;
 

@@ -1,7 +1,7 @@
 //! A mirror shows what its original shows, however often it is told the same.
 
 use bytes::Bytes;
-use knarr_mvcc::*;
+use knarr_mvcc_core::*;
 
 use crate::script;
 

@@ -1,7 +1,7 @@
 //! The keyspace against the naive model, and the codec against itself and against garbage.
 
 use bytes::Bytes;
-use knarr_mvcc::*;
+use knarr_mvcc_core::*;
 use proptest::collection::vec;
 use proptest::prelude::*;
 

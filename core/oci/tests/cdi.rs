@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use knarr_oci::cdi::{Spec, edits};
-use knarr_oci::cri::{ContainerConfig, PodSandboxConfig};
-use knarr_oci::generate::{ContainerRequest, container_spec};
-use knarr_oci::image::ImageConfig;
-use knarr_oci::spec::{ContainerSpec, Hook, MountKind, Rootfs};
+use knarr_oci_core::cdi::{Spec, edits};
+use knarr_oci_core::cri::{ContainerConfig, PodSandboxConfig};
+use knarr_oci_core::generate::{ContainerRequest, container_spec};
+use knarr_oci_core::image::ImageConfig;
+use knarr_oci_core::spec::{ContainerSpec, Hook, MountKind, Rootfs};
 use serde_json::{Value, json};
 
 /// What a device of this file makes of a container.
@@ -99,7 +99,7 @@ fn annotations_name_devices_too() {
     let mut config = ContainerConfig { cdi_devices: vec!["a/b=1".into()], ..Default::default() };
     let annotations = [("cdi.k8s.io/plugin_7", "a/b=2,a/b=1"), ("nvidia.cdi.k8s.io/x", "a/b=3")];
     config.annotations = annotations.map(|(key, value)| (key.into(), value.into())).into();
-    assert_eq!(knarr_oci::cdi::requested(&config).unwrap(), ["a/b=1", "a/b=2"]);
+    assert_eq!(knarr_oci_core::cdi::requested(&config).unwrap(), ["a/b=1", "a/b=2"]);
     config.cdi_devices = (0..1025).map(|number| format!("a/b={number}")).collect();
-    assert!(knarr_oci::cdi::requested(&config).is_err());
+    assert!(knarr_oci_core::cdi::requested(&config).is_err());
 }

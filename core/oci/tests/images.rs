@@ -1,8 +1,8 @@
 //! Image documents are decoded as Go decodes them, and platforms chosen as containerd chooses.
 
-use knarr_oci::credentials::{ConfigForm, Keyring};
-use knarr_oci::go_json;
-use knarr_oci::image::{ExecutionConfig, ImageConfig, Index, Platform};
+use knarr_oci_core::credentials::{ConfigForm, Keyring};
+use knarr_oci_core::go_json;
+use knarr_oci_core::image::{ExecutionConfig, ImageConfig, Index, Platform};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use serde_json::json;

@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use knarr_oci::no_proxy::NoProxy;
+use knarr_oci_core::no_proxy::NoProxy;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 

@@ -1,7 +1,7 @@
 //! Pull secrets and challenges, read.
 
-use knarr_oci::challenge::Challenge;
-use knarr_oci::credentials::{ConfigForm, Keyring};
+use knarr_oci_core::challenge::Challenge;
+use knarr_oci_core::credentials::{ConfigForm, Keyring};
 
 fn keyring(keys: &[&str]) -> Keyring {
     let auths: serde_json::Map<String, serde_json::Value> = keys

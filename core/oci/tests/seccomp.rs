@@ -1,10 +1,10 @@
 //! The compiled filter against the profile read literally, on every call and many arguments.
 
-use knarr_oci::capability;
-use knarr_oci::cri::{ContainerConfig, SecurityProfile};
-use knarr_oci::generate::{ContainerRequest, container_spec};
-use knarr_oci::seccomp::{Action, Arch, Condition, Instruction, Operator, Profile, Rule};
-use knarr_oci::seccomp_default::runtime_default;
+use knarr_oci_core::capability;
+use knarr_oci_core::cri::{ContainerConfig, SecurityProfile};
+use knarr_oci_core::generate::{ContainerRequest, container_spec};
+use knarr_oci_core::seccomp::{Action, Arch, Condition, Instruction, Operator, Profile, Rule};
+use knarr_oci_core::seccomp_default::runtime_default;
 use proptest::prelude::*;
 
 /// The kernel's interpreter, as far as these programs need it.
@@ -37,7 +37,7 @@ const X86_64: u32 = 0xc000_003e;
 const X86: u32 = 0x4000_0003;
 
 fn default_for(extra: &[&str]) -> Vec<Instruction> {
-    let sets = knarr_oci::cri::Capability {
+    let sets = knarr_oci_core::cri::Capability {
         add_capabilities: extra.iter().map(|name| (*name).into()).collect(),
         ..Default::default()
     };

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use knarr_oci::cri::*;
-use knarr_oci::generate::{ContainerRequest, container_spec, sandbox_spec};
-use knarr_oci::image::ImageConfig;
-use knarr_oci::log::{LogStream, MAX_LINE, rfc3339_nanos};
-use knarr_oci::reference::Reference;
-use knarr_oci::spec::{IdRange, NetworkNs, Rootfs, UserSpec};
-use knarr_oci::{cgroup, signal, user};
+use knarr_oci_core::cri::*;
+use knarr_oci_core::generate::{ContainerRequest, container_spec, sandbox_spec};
+use knarr_oci_core::image::ImageConfig;
+use knarr_oci_core::log::{LogStream, MAX_LINE, rfc3339_nanos};
+use knarr_oci_core::reference::Reference;
+use knarr_oci_core::spec::{IdRange, NetworkNs, Rootfs, UserSpec};
+use knarr_oci_core::{cgroup, signal, user};
 
 /// Compares with a file, or writes it when `KNARR_BLESS` is set.
 fn golden(name: &str, actual: &str) {

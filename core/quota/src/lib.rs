@@ -18,9 +18,9 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use jiff::Timestamp;
-use knarr_api::quantity::Quantity;
-use knarr_api::resources::{ResourceList, add, resource_list};
-use knarr_api::{GroupResource, LabelSelector};
+use knarr_api_core::quantity::Quantity;
+use knarr_api_core::resources::{ResourceList, add, resource_list};
+use knarr_api_core::{GroupResource, LabelSelector};
 use serde_json::{Value, json};
 
 /// How objects of one resource are counted.

@@ -4,7 +4,7 @@ use alloc::borrow::ToOwned;
 use alloc::format;
 use alloc::vec::Vec;
 
-use knarr_api::resources::{ResourceList, raise, resource_list};
+use knarr_api_core::resources::{ResourceList, raise, resource_list};
 use serde_json::Value;
 
 use crate::{one, selects, text};

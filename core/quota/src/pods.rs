@@ -7,7 +7,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use jiff::{SignedDuration, Timestamp};
-use knarr_api::resources::{
+use knarr_api_core::resources::{
     Requirement, ResourceList, add, has_pod_level, resized_pod_total, resource_list,
 };
 use serde_json::Value;

@@ -3,8 +3,8 @@
 use alloc::collections::BTreeMap;
 use alloc::format;
 
-use knarr_api::quantity::Quantity;
-use knarr_api::resources::{ResourceList, add};
+use knarr_api_core::quantity::Quantity;
+use knarr_api_core::resources::{ResourceList, add};
 use serde_json::Value;
 
 use crate::text;

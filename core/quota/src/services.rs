@@ -2,8 +2,8 @@
 
 use alloc::borrow::ToOwned;
 
-use knarr_api::quantity::Quantity;
-use knarr_api::resources::ResourceList;
+use knarr_api_core::quantity::Quantity;
+use knarr_api_core::resources::ResourceList;
 use serde_json::Value;
 
 pub(crate) const NAMES: [&str; 3] = ["services", "services.nodeports", "services.loadbalancers"];

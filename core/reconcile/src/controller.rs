@@ -4,11 +4,11 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use knarr_api::{ObjectKey, Resource};
+use knarr_api_core::{ObjectKey, Resource};
 use serde_json::Value;
 
 use crate::plan::{Ask, Plan};
-use crate::view::{Delta, Index, View};
+use crate::view::{Delta, Index, InformerCache};
 
 /// What a controller works on: one object, or whatever its wake functions name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,12 +38,12 @@ pub enum Wake {
     /// The one key of a controller that works on everything at once.
     Everything(Resource),
     /// What this function says; it sees the view after the change.
-    With(fn(&View, &Delta<'_>) -> Vec<Key>),
+    With(fn(&InformerCache, &Delta<'_>) -> Vec<Key>),
 }
 
 impl Wake {
     /// The keys that a change wakes.
-    pub fn keys(&self, view: &View, delta: &Delta<'_>) -> Vec<Key> {
+    pub fn keys(&self, view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
         match self {
             Self::Nobody => Vec::new(),
             Self::Itself => [Key::new(delta.resource, delta.latest().key.clone())].into(),
@@ -99,7 +99,7 @@ pub struct Controller {
     /// What it watches.
     pub watches: Vec<Watch>,
     /// What it does about a key.
-    pub reconcile: fn(&View, &Key, &Ctx<'_>) -> Plan,
+    pub reconcile: fn(&InformerCache, &Key, &Ctx<'_>) -> Plan,
 }
 
 /// A kind that a controller meets by its name only (the garbage collector, the namespace

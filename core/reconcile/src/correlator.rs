@@ -8,7 +8,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use jiff::{SignedDuration, Timestamp};
-use knarr_api::{ApiRequest, Method, ObjectKey, PatchType, Resource, names};
+use knarr_api_core::{ApiRequest, Method, ObjectKey, PatchType, Resource, names};
 use serde_json::{Value, json};
 
 use crate::plan::Event;

@@ -4,11 +4,11 @@ use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 
-use knarr_api::{ObjectKey, Resource};
+use knarr_api_core::{ObjectKey, Resource};
 use serde_json::Value;
 
 use crate::controller::KindRow;
-use crate::object::Row;
+use crate::object::CachedObject;
 
 /// Where definitions are.
 pub const DEFINITIONS: Resource =
@@ -30,7 +30,7 @@ impl Definitions {
     pub(crate) fn put(
         &mut self,
         object: &ObjectKey,
-        definition: Option<&Row>,
+        definition: Option<&CachedObject>,
     ) -> (Option<KindRow>, Option<KindRow>) {
         let new = definition.and_then(|row| self.kind(&row.tree()));
         let old = match &new {

@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
-use knarr_api::Resource;
+use knarr_api_core::Resource;
 use serde_json::Value;
 
 use crate::controller::{Config, Controller, Ctx, Key, Wake};
@@ -14,7 +14,7 @@ use crate::definitions::{CUSTOM_KINDS, DEFINITIONS, Definitions};
 use crate::gate::{Gate, Written};
 use crate::plan::{Event, EventKind, Plan};
 use crate::queue::{Phase, Queue, State};
-use crate::view::{Change, Delta, Index, View};
+use crate::view::{Change, Delta, Index, InformerCache};
 
 /// A key that failed runs again after 5 ms, then 10, 20, … as upstream's queues do.
 const FIRST_RETRY: Duration = Duration::from_millis(5);
@@ -32,7 +32,7 @@ pub type Guard = fn(&mut dyn FnMut()) -> bool;
 
 /// A plan to be carried out.
 #[derive(Clone, Debug)]
-pub struct Job {
+pub struct WorkItem {
     /// Index of the controller.
     pub controller: usize,
     /// The key it is about.
@@ -64,7 +64,7 @@ pub struct Engine {
     wakes: BTreeMap<Resource, Vec<(usize, Wake)>>,
     /// Whether everything that a controller watches is synced.
     synced: Vec<bool>,
-    view: View,
+    view: InformerCache,
     config: Config,
     definitions: Definitions,
     /// The indexes of watches of custom kinds.
@@ -77,7 +77,7 @@ pub struct Engine {
 impl Engine {
     /// An engine for these rows; nothing runs before the resources it watches are synced.
     pub fn new(controllers: Vec<Controller>, config: Config) -> Self {
-        let mut view = View::default();
+        let mut view = InformerCache::default();
         let mut wakes = BTreeMap::<_, Vec<_>>::new();
         let mut custom_indexes = Vec::new();
         for (at, controller) in controllers.iter().enumerate() {
@@ -124,7 +124,7 @@ impl Engine {
     }
 
     /// The view as it is.
-    pub fn view(&self) -> &View {
+    pub fn view(&self) -> &InformerCache {
         &self.view
     }
 
@@ -203,7 +203,7 @@ impl Engine {
     }
 
     /// The next plan to carry out, if a key is ready.
-    pub fn poll(&mut self, now: Timestamp, seed: u64) -> Option<Job> {
+    pub fn poll(&mut self, now: Timestamp, seed: u64) -> Option<WorkItem> {
         self.queues.iter_mut().for_each(|queue| queue.wake_due(now, &self.view));
         for _ in 0..self.controllers.len() {
             self.turn = (self.turn + 1) % self.controllers.len();
@@ -216,7 +216,7 @@ impl Engine {
         None
     }
 
-    fn poll_controller(&mut self, at: usize, now: Timestamp, seed: u64) -> Option<Job> {
+    fn poll_controller(&mut self, at: usize, now: Timestamp, seed: u64) -> Option<WorkItem> {
         let (controller, queue) = (&self.controllers[at], &mut self.queues[at]);
         let since = *self.since.get_or_insert(now);
         while let Some(key) = queue.pop() {
@@ -241,14 +241,14 @@ impl Engine {
                 queue.rest(&key, plan.retry_after.map(|wait| later(now, wait)));
             }
             if plan.has_requests() || !plan.events.is_empty() {
-                return Some(Job { controller: at, key, plan });
+                return Some(WorkItem { controller: at, key, plan });
             }
         }
         None
     }
 
     /// Takes up how a job went; its key may run again once its gate is open.
-    pub fn finish(&mut self, job: &Job, outcome: Outcome, now: Timestamp) {
+    pub fn finish(&mut self, job: &WorkItem, outcome: Outcome, now: Timestamp) {
         if !job.plan.has_requests() {
             return;
         }
@@ -299,7 +299,7 @@ impl Engine {
 }
 
 /// Tells people that a key is left alone for a while. What the panic said may be secret.
-fn panicked(controller: &str, view: &View, key: &Key) -> Plan {
+fn panicked(controller: &str, view: &InformerCache, key: &Key) -> Plan {
     let Some(row) = view.get(key.resource, &key.object) else { return Plan::none() };
     let tree = row.tree();
     let word = |name: &str| tree[name].as_str().unwrap_or_default();

@@ -5,10 +5,10 @@ use alloc::collections::BTreeSet;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api::{ClientError, Reason};
+use knarr_api_core::{ClientError, Reason};
 use serde_json::Value;
 
-use crate::engine::{Job, Outcome};
+use crate::engine::{Outcome, WorkItem};
 use crate::gate::Written;
 use crate::plan::{Ask, Event, Write};
 
@@ -56,7 +56,7 @@ pub fn judge(write: &Write, error: &ClientError) -> Verdict {
 /// A job on its way.
 #[derive(Debug)]
 pub struct Execution {
-    job: Job,
+    job: WorkItem,
     stage: usize,
     written: Vec<Written>,
     outcome: Option<Outcome>,
@@ -66,7 +66,7 @@ pub struct Execution {
 #[derive(Debug)]
 pub struct Finished {
     /// The job.
-    pub job: Job,
+    pub job: WorkItem,
     /// For [`Engine::finish`](crate::Engine::finish).
     pub outcome: Outcome,
     /// The Events to record.
@@ -75,7 +75,7 @@ pub struct Finished {
 
 impl Execution {
     /// A job that has not begun.
-    pub fn new(job: Job) -> Self {
+    pub fn new(job: WorkItem) -> Self {
         Self { job, stage: 0, written: Vec::new(), outcome: None }
     }
 

@@ -3,9 +3,9 @@
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api::{ObjectKey, Resource};
+use knarr_api_core::{ObjectKey, Resource};
 
-use crate::view::View;
+use crate::view::InformerCache;
 
 /// What a write left behind that the view will come to show.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub(crate) struct Pending {
 }
 
 impl Written {
-    fn pending(&self, view: &View) -> Option<Pending> {
+    fn pending(&self, view: &InformerCache) -> Option<Pending> {
         let (pending, seen) = match self {
             Self::At(resource, revision) => (
                 Pending { resource: *resource, revision: *revision },
@@ -51,7 +51,7 @@ impl Gate {
     }
 
     /// Something that the view has not seen yet, if there is anything.
-    pub(crate) fn pending(&mut self, view: &View) -> Option<Pending> {
+    pub(crate) fn pending(&mut self, view: &InformerCache) -> Option<Pending> {
         while let Some(written) = self.0.last() {
             let pending = written.pending(view);
             if pending.is_some() {

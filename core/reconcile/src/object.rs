@@ -11,7 +11,7 @@ use core::any::Any;
 
 use bytes::Bytes;
 use jiff::Timestamp;
-use knarr_api::ObjectKey;
+use knarr_api_core::ObjectKey;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
@@ -82,7 +82,7 @@ impl<T: DeserializeOwned + Default + Any + Send + Sync> Facts for T {}
 
 /// One version of an object.
 #[derive(Debug)]
-pub struct Row {
+pub struct CachedObject {
     /// Which object.
     pub key: Arc<ObjectKey>,
     /// Its JSON; the resourceVersion may be missing from it.
@@ -94,7 +94,7 @@ pub struct Row {
     facts: Once<Box<dyn Any + Send + Sync>>,
 }
 
-impl Row {
+impl CachedObject {
     /// What is read of objects of this resource, decoded when first asked for.
     ///
     /// # Panics
@@ -205,7 +205,7 @@ impl Reader {
         bytes: &Bytes,
         revision: u64,
         known: impl Fn(&ObjectKey) -> Option<Arc<ObjectKey>>,
-    ) -> Option<Row> {
+    ) -> Option<CachedObject> {
         let Object { metadata } = serde_json::from_slice(bytes).ok()?;
         let key = ObjectKey { namespace: metadata.namespace, name: metadata.name };
         let meta = ObjectMeta {
@@ -217,6 +217,6 @@ impl Reader {
             deletion_timestamp: metadata.deletion_timestamp,
         };
         let key = known(&key).unwrap_or_else(|| Arc::new(key));
-        Some(Row { key, bytes: bytes.clone(), revision, meta, facts: Once::new() })
+        Some(CachedObject { key, bytes: bytes.clone(), revision, meta, facts: Once::new() })
     }
 }

@@ -5,10 +5,10 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use knarr_api::{ApiRequest, Method, ObjectKey, PatchType, Resource};
+use knarr_api_core::{ApiRequest, Method, ObjectKey, PatchType, Resource};
 use serde_json::{Value, json};
 
-use crate::object::Row;
+use crate::object::CachedObject;
 
 const REVIEWS: Resource = Resource::new("authorization.k8s.io/v1", "subjectaccessreviews");
 const ACCOUNTS: Resource = Resource::new("v1", "serviceaccounts");
@@ -198,7 +198,7 @@ impl Write {
     }
 
     /// Deletes exactly the object that the view shows, in the background.
-    pub fn delete(resource: Resource, row: &Row) -> Self {
+    pub fn delete(resource: Resource, row: &CachedObject) -> Self {
         let preconditions = json!({"uid": row.meta.uid});
         let options = json!({"preconditions": preconditions, "propagationPolicy": "Background"});
         Self::Delete { resource, object: (*row.key).clone(), options }
@@ -206,7 +206,7 @@ impl Write {
 
     /// Puts the status of the version the view shows, with `change` (RFC 7396) made to it. Most
     /// controllers may update a status but not patch it. `None` when that changes nothing.
-    pub fn status(resource: Resource, row: &Row, change: &Value) -> Option<Self> {
+    pub fn status(resource: Resource, row: &CachedObject, change: &Value) -> Option<Self> {
         let mut tree = row.tree();
         let before = tree["status"].take();
         tree["status"] = before.clone();
@@ -217,7 +217,7 @@ impl Write {
     /// Puts a changed tree of the object over the version the view shows.
     pub fn put_exact(
         resource: Resource,
-        row: &Row,
+        row: &CachedObject,
         subresource: &'static str,
         mut body: Value,
     ) -> Self {
@@ -226,7 +226,7 @@ impl Write {
     }
 
     /// A merge patch that holds only for the version the view shows.
-    pub fn patch_exact(resource: Resource, row: &Row, mut body: Value) -> Self {
+    pub fn patch_exact(resource: Resource, row: &CachedObject, mut body: Value) -> Self {
         body["metadata"]["uid"] = (*row.meta.uid).into();
         body["metadata"]["resourceVersion"] = alloc::format!("{}", row.revision).into();
         let (object, form) = ((*row.key).clone(), PatchType::Merge);
@@ -236,7 +236,7 @@ impl Write {
     /// A strategic merge patch of the object that the view shows, whatever its version is by now.
     pub fn patch(
         resource: Resource,
-        row: &Row,
+        row: &CachedObject,
         subresource: &'static str,
         mut body: Value,
     ) -> Self {
@@ -321,7 +321,7 @@ pub struct Event {
 impl Event {
     /// An event about the object in `row`.
     pub fn about(
-        row: &Row,
+        row: &CachedObject,
         api_version: &str,
         kind: &str,
         event: EventKind,

@@ -5,13 +5,13 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use jiff::Timestamp;
-use knarr_api::Resource;
+use knarr_api_core::Resource;
 use serde_json::Value;
 
 use crate::controller::Key;
 use crate::gate::{Gate, Pending};
 use crate::plan::Ask;
-use crate::view::View;
+use crate::view::InformerCache;
 
 /// What a key is doing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -56,7 +56,7 @@ pub(crate) struct Queue {
 
 impl Queue {
     /// Marks a key as having something to look at.
-    pub(crate) fn wake(&mut self, key: Key, view: &View) {
+    pub(crate) fn wake(&mut self, key: Key, view: &InformerCache) {
         let state = self.state(&key);
         match state.phase {
             Phase::Idle => self.run_when_seen(key, view),
@@ -66,7 +66,7 @@ impl Queue {
     }
 
     /// Runs a key as soon as the view has seen its own writes.
-    pub(crate) fn run_when_seen(&mut self, key: Key, view: &View) {
+    pub(crate) fn run_when_seen(&mut self, key: Key, view: &InformerCache) {
         let state = self.state(&key);
         match state.gate.pending(view) {
             None => {
@@ -81,7 +81,7 @@ impl Queue {
     }
 
     /// Looks again at the keys that waited for what this resource shows by now.
-    pub(crate) fn seen(&mut self, resource: Resource, view: &View) {
+    pub(crate) fn seen(&mut self, resource: Resource, view: &InformerCache) {
         let upto = if view.watches(resource) { view.revision(resource) } else { u64::MAX };
         let range = Pending { resource, revision: 0 }..=Pending { resource, revision: upto };
         let due: Vec<Pending> = self.gated.range(range).map(|(pending, _)| *pending).collect();
@@ -117,7 +117,7 @@ impl Queue {
     }
 
     /// Wakes the keys whose time has come.
-    pub(crate) fn wake_due(&mut self, now: Timestamp, view: &View) {
+    pub(crate) fn wake_due(&mut self, now: Timestamp, view: &InformerCache) {
         while self.timers.first().is_some_and(|(at, _)| *at <= now) {
             let Some((_, key)) = self.timers.pop_first() else { return };
             let state = self.state(&key);
@@ -138,7 +138,7 @@ impl Queue {
     }
 
     /// A key whose plan came to nothing: it runs again at that time, or when something wakes it.
-    pub(crate) fn retry(&mut self, key: &Key, at: Timestamp, view: &View) {
+    pub(crate) fn retry(&mut self, key: &Key, at: Timestamp, view: &InformerCache) {
         self.set_timer(key, Some(at));
         let state = self.state(key);
         (state.phase, state.rounds) = (Phase::Idle, 0);

@@ -11,9 +11,9 @@ use core::ops::Bound::Included;
 use core::ops::RangeInclusive;
 
 use bytes::Bytes;
-use knarr_api::{ObjectKey, Resource};
+use knarr_api_core::{ObjectKey, Resource};
 
-use crate::object::{Reader, Row, key_of};
+use crate::object::{CachedObject, Reader, key_of};
 
 /// What happened on a watch.
 #[derive(Clone, Debug)]
@@ -36,7 +36,7 @@ pub struct Index {
     /// Its name, unique for a resource.
     pub name: &'static str,
     /// The values that an object is found by.
-    pub values: fn(&Row) -> Vec<String>,
+    pub values: fn(&CachedObject) -> Vec<String>,
 }
 
 /// A change of an object: what it was and what it is. An object that takes the place of another one
@@ -46,31 +46,31 @@ pub struct Delta<'a> {
     /// Of which resource.
     pub resource: Resource,
     /// Before; `None` when it was not there.
-    pub old: Option<&'a Row>,
+    pub old: Option<&'a CachedObject>,
     /// Now; `None` when it is gone.
-    pub new: Option<&'a Row>,
+    pub new: Option<&'a CachedObject>,
 }
 
 impl<'a> Delta<'a> {
     /// Both versions, as far as there are two.
-    pub fn rows(&self) -> impl Iterator<Item = &'a Row> + use<'a> {
+    pub fn rows(&self) -> impl Iterator<Item = &'a CachedObject> + use<'a> {
         self.old.into_iter().chain(self.new)
     }
 
     /// The newest version, which may be the last there was.
-    pub fn latest(&self) -> &'a Row {
+    pub fn latest(&self) -> &'a CachedObject {
         self.new.or(self.old).expect("something changed")
     }
 
     /// Whether what `read` reads of the object is another now; it is when the object came or went.
-    pub fn differs<T: PartialEq>(&self, read: impl Fn(&'a Row) -> T) -> bool {
+    pub fn differs<T: PartialEq>(&self, read: impl Fn(&'a CachedObject) -> T) -> bool {
         self.old.map(&read) != self.new.map(&read)
     }
 }
 
 /// A row under its key.
 #[derive(Clone, Debug)]
-struct Entry(Arc<Row>);
+struct Entry(Arc<CachedObject>);
 
 impl Borrow<ObjectKey> for Entry {
     fn borrow(&self) -> &ObjectKey {
@@ -101,7 +101,7 @@ impl Ord for Entry {
 type Keys = BTreeSet<Arc<ObjectKey>>;
 
 /// The objects before and after a change.
-pub(crate) type Versions = (Option<Arc<Row>>, Option<Arc<Row>>);
+pub(crate) type Versions = (Option<Arc<CachedObject>>, Option<Arc<CachedObject>>);
 
 #[derive(Clone, Debug, Default)]
 struct Table {
@@ -116,7 +116,7 @@ struct Table {
 }
 
 impl Table {
-    fn put(&mut self, row: Arc<Row>) -> Option<Arc<Row>> {
+    fn put(&mut self, row: Arc<CachedObject>) -> Option<Arc<CachedObject>> {
         self.stale.remove(&row.key);
         self.revision = self.revision.max(row.revision);
         let old = self.rows.replace(Entry(row.clone())).map(|Entry(old)| old);
@@ -124,15 +124,15 @@ impl Table {
         old
     }
 
-    fn remove(&mut self, key: &ObjectKey) -> Option<Arc<Row>> {
+    fn remove(&mut self, key: &ObjectKey) -> Option<Arc<CachedObject>> {
         let Entry(old) = self.rows.take(key)?;
         self.reindex(Some(&old), None);
         Some(old)
     }
 
-    fn reindex(&mut self, old: Option<&Row>, new: Option<&Row>) {
+    fn reindex(&mut self, old: Option<&CachedObject>, new: Option<&CachedObject>) {
         for (index, found) in &mut self.indexes {
-            let values = |row: Option<&Row>| row.map(index.values).unwrap_or_default();
+            let values = |row: Option<&CachedObject>| row.map(index.values).unwrap_or_default();
             let (before, after) = (values(old), values(new));
             for value in before.iter().filter(|value| !after.contains(value)) {
                 let Some(keys) = found.get_mut(value) else { continue };
@@ -166,20 +166,20 @@ impl Table {
         &found.expect("a controller declares the indexes that it uses").1
     }
 
-    fn get(&self, key: &ObjectKey) -> Option<&Row> {
+    fn get(&self, key: &ObjectKey) -> Option<&CachedObject> {
         self.rows.get(key).map(|Entry(row)| &**row)
     }
 }
 
 /// The objects of every watched resource.
 #[derive(Clone, Debug, Default)]
-pub struct View {
+pub struct InformerCache {
     tables: BTreeMap<Resource, Table>,
     reader: Reader,
     visited: Cell<u64>,
 }
 
-impl View {
+impl InformerCache {
     /// Knows from now on that a resource is watched, and finds its objects by these indexes too.
     pub fn watch(&mut self, resource: Resource, indexes: &[Index]) {
         let table = self.tables.entry(resource).or_default();
@@ -212,13 +212,13 @@ impl View {
     }
 
     /// One object.
-    pub fn get(&self, resource: Resource, object: &ObjectKey) -> Option<&Row> {
+    pub fn get(&self, resource: Resource, object: &ObjectKey) -> Option<&CachedObject> {
         self.visit();
         self.tables.get(&resource)?.get(object)
     }
 
     /// The objects of a resource, in order of namespace and name.
-    pub fn all(&self, resource: Resource) -> impl Iterator<Item = &Row> {
+    pub fn all(&self, resource: Resource) -> impl Iterator<Item = &CachedObject> {
         let rows = self.tables.get(&resource).into_iter().flat_map(|table| &table.rows);
         rows.map(|Entry(row)| &**row).inspect(|_| self.visit())
     }
@@ -228,7 +228,7 @@ impl View {
         &'a self,
         resource: Resource,
         namespace: &'a str,
-    ) -> impl Iterator<Item = &'a Row> {
+    ) -> impl Iterator<Item = &'a CachedObject> {
         let first = ObjectKey::new(namespace, "");
         let table = self.tables.get(&resource).into_iter();
         let rows = table.flat_map(move |table| table.rows.range::<ObjectKey, _>(&first..));
@@ -245,7 +245,7 @@ impl View {
         resource: Resource,
         index: &Index,
         value: &str,
-    ) -> impl Iterator<Item = &'a Row> + use<'a> {
+    ) -> impl Iterator<Item = &'a CachedObject> + use<'a> {
         let table = self.tables.get(&resource);
         let found = table.and_then(|table| Some((table, table.index(index).get(value)?)));
         let rows =
@@ -254,7 +254,11 @@ impl View {
     }
 
     /// The objects that an index finds by a value, of all resources that have this index.
-    pub fn everywhere(&self, index: &Index, value: &str) -> impl Iterator<Item = (Resource, &Row)> {
+    pub fn everywhere(
+        &self,
+        index: &Index,
+        value: &str,
+    ) -> impl Iterator<Item = (Resource, &CachedObject)> {
         self.tables.iter().flat_map(move |(resource, table)| {
             let mut indexes = table.indexes.iter();
             let found = indexes.find(|(known, _)| known.name == index.name);
@@ -267,7 +271,7 @@ impl View {
     /// How many objects an index finds by a value.
     ///
     /// # Panics
-    /// As [`View::by_index`].
+    /// As [`InformerCache::by_index`].
     pub fn count(&self, resource: Resource, index: &Index, value: &str) -> usize {
         self.visit();
         let table = self.tables.get(&resource);
@@ -277,13 +281,13 @@ impl View {
     /// The objects that an index finds by the values of a range, in order of these.
     ///
     /// # Panics
-    /// As [`View::by_index`].
+    /// As [`InformerCache::by_index`].
     pub fn by_index_range<'a>(
         &'a self,
         resource: Resource,
         index: &Index,
         values: RangeInclusive<&str>,
-    ) -> impl DoubleEndedIterator<Item = &'a Row> + use<'a> {
+    ) -> impl DoubleEndedIterator<Item = &'a CachedObject> + use<'a> {
         let range = (Included(*values.start()), Included(*values.end()));
         let table = self.tables.get(&resource);
         let found = table.map(|table| (table, table.index(index).range::<str, _>(range)));

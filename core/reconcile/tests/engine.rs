@@ -1,10 +1,10 @@
 //! The engine's promises: the own-writes gate, back-off, timers.
 
 use jiff::{SignedDuration, Timestamp};
-use knarr_api::{ObjectKey, Resource};
-use knarr_reconcile::{
-    Ask, Change, Config, Controller, Ctx, Delta, Engine, Index, Job, Key, Outcome, Plan, Row, View,
-    Wake, Watch, Write, Written,
+use knarr_api_core::{ObjectKey, Resource};
+use knarr_reconcile_core::{
+    Ask, CachedObject, Change, Config, Controller, Ctx, Delta, Engine, Index, InformerCache, Key,
+    Outcome, Plan, Wake, Watch, WorkItem, Write, Written,
 };
 use serde_json::json;
 
@@ -12,7 +12,7 @@ const THINGS: Resource = Resource::new("v1", "configmaps");
 
 /// A row that counts up to three, one write at a time, in a label.
 fn counter() -> Controller {
-    fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         let Some(row) = view.get(THINGS, &key.object) else { return Plan::none() };
         let at: u64 = row.meta.labels["n"].parse().unwrap();
         match (at, ctx.refused) {
@@ -46,7 +46,7 @@ fn started() -> Engine {
     engine
 }
 
-fn next(engine: &mut Engine) -> Option<Job> {
+fn next(engine: &mut Engine) -> Option<WorkItem> {
     engine.poll(now(), 0)
 }
 
@@ -204,13 +204,14 @@ fn indexes_follow_their_objects() {
 /// Who wakes is told both versions, and one object in the place of another is two changes.
 #[test]
 fn wakes_see_what_was_and_what_is() {
-    fn told(_: &View, delta: &Delta<'_>) -> Vec<Key> {
-        let n = |row: Option<&Row>| row.map_or("-", |row| &row.meta.labels["n"]).to_owned();
+    fn told(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+        let n =
+            |row: Option<&CachedObject>| row.map_or("-", |row| &row.meta.labels["n"]).to_owned();
         let moved = delta.differs(|row| &row.meta.labels);
         let name = format!("{}>{} {moved}", n(delta.old), n(delta.new));
         vec![Key::new(THINGS, ObjectKey::new("", name))]
     }
-    fn reconcile(_: &View, key: &Key, _: &Ctx<'_>) -> Plan {
+    fn reconcile(_: &InformerCache, key: &Key, _: &Ctx<'_>) -> Plan {
         let review = key.object.name.as_str().into();
         Plan::ask(vec![Ask::Access(review)])
     }
@@ -234,7 +235,7 @@ fn wakes_see_what_was_and_what_is() {
 /// Answers are there for the next run and no longer; who asks without end has to wait.
 #[test]
 fn questions_are_answered_once() {
-    fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         let Some(row) = view.get(THINGS, &key.object) else { return Plan::none() };
         let ask = Ask::get(THINGS, ObjectKey::new("x", &*row.meta.labels["n"]));
         match ctx.answer(&ask) {
@@ -264,7 +265,7 @@ fn questions_are_answered_once() {
 #[test]
 fn what_comes_to_nothing_is_tried_again_later_each_time() {
     const FIRST: core::time::Duration = core::time::Duration::from_secs(1);
-    fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         let row = view.get(THINGS, &key.object).unwrap();
         let body = json!({"metadata": {"labels": {"n": ctx.setbacks.to_string()}}});
         match &*row.meta.labels["n"] {
@@ -307,7 +308,7 @@ fn what_comes_to_nothing_is_tried_again_later_each_time() {
 
 #[test]
 fn a_panic_is_told_and_only_its_key_waits() {
-    fn reconcile(_: &View, key: &Key, _: &Ctx<'_>) -> Plan {
+    fn reconcile(_: &InformerCache, key: &Key, _: &Ctx<'_>) -> Plan {
         assert_ne!(key.object.name, "a", "this one is broken");
         Plan::none().again_after(core::time::Duration::from_secs(1))
     }

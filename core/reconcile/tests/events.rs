@@ -1,8 +1,8 @@
 //! Which Events are written: counted, combined, or not at all.
 
 use jiff::{SignedDuration, Timestamp};
-use knarr_api::Method;
-use knarr_reconcile::{Event, EventCorrelator, EventKind, EventSource, Recording};
+use knarr_api_core::Method;
+use knarr_reconcile_core::{Event, EventCorrelator, EventKind, EventSource, Recording};
 use serde_json::json;
 
 struct Source {

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::time::{Instant, UNIX_EPOCH};
 
 use jiff::Timestamp;
-use knarr_scheduler::{Action, BindingOutcome, Configuration, Kind, Scheduler};
+use knarr_scheduler_core::{Action, BindingOutcome, Configuration, Kind, Scheduler};
 use serde_json::{Value, json};
 
 /// How many bindings are on their way at the same time.

@@ -10,7 +10,7 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use knarr_api::ObjectKey;
+use knarr_api_core::ObjectKey;
 use serde::Deserialize;
 
 use crate::cache::{Cache, CachedPod, NodeIndex};

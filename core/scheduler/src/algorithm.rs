@@ -13,7 +13,7 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use knarr_api::ObjectKey;
+use knarr_api_core::ObjectKey;
 
 use crate::cache::{Cache, NodeIndex};
 use crate::diagnosis::{FitError, histogram};

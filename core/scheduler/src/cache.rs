@@ -10,7 +10,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use jiff::Timestamp;
-use knarr_api::ObjectKey;
+use knarr_api_core::ObjectKey;
 
 use crate::extender::Extender;
 use crate::listers::Listers;

@@ -4,8 +4,8 @@ use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api::LabelSelector;
-use knarr_api::quantity::Quantity;
+use knarr_api_core::LabelSelector;
+use knarr_api_core::quantity::Quantity;
 use serde::Deserialize;
 use serde_json::Value;
 

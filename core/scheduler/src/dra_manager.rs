@@ -3,8 +3,8 @@
 
 use alloc::collections::{BTreeMap, BTreeSet};
 
-use knarr_api::ObjectKey;
-use knarr_dra::{
+use knarr_api_core::ObjectKey;
+use knarr_dra_core::{
     AllocatedState, Allocation, Allocator, Classes, ResourceClaim, ResourceSlices,
     class_of_resource, is_extended_resource,
 };

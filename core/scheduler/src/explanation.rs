@@ -7,7 +7,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api::quantity::Quantity;
+use knarr_api_core::quantity::Quantity;
 
 use crate::algorithm::{NamedNodes, pre_filter};
 use crate::framework::{CycleState, Plugin, Rejection};

@@ -14,7 +14,7 @@ use core::cell::RefCell;
 use core::time::Duration;
 
 use jiff::SignedDuration;
-use knarr_api::ObjectKey;
+use knarr_api_core::ObjectKey;
 use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 

@@ -11,7 +11,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::cell::Cell;
 
-use knarr_api::ObjectKey;
+use knarr_api_core::ObjectKey;
 
 use crate::cache::{Cache, NodeIndex};
 use crate::extender::Conversation;

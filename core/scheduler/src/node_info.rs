@@ -5,8 +5,8 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use knarr_api::ObjectKey;
-use knarr_api::storage::LOCAL_VOLUMES_AVAILABLE;
+use knarr_api_core::ObjectKey;
+use knarr_api_core::storage::LOCAL_VOLUMES_AVAILABLE;
 use serde::Deserialize;
 
 use crate::pod_info::{HostPort, PodInfo};

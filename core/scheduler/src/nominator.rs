@@ -5,7 +5,7 @@
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 
-use knarr_api::ObjectKey;
+use knarr_api_core::ObjectKey;
 
 use crate::cache::NodeIndex;
 use crate::pod_info::PodInfo;

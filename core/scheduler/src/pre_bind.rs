@@ -4,7 +4,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use jiff::{SignedDuration, Timestamp};
-use knarr_api::ObjectKey;
+use knarr_api_core::ObjectKey;
 use serde_json::Value;
 
 use crate::framework::ClusterEvent;

@@ -11,7 +11,7 @@ use alloc::sync::Arc;
 use core::cmp::Reverse;
 
 use jiff::{SignedDuration, Timestamp};
-use knarr_api::ObjectKey;
+use knarr_api_core::ObjectKey;
 
 use crate::configuration::Backoff;
 use crate::framework::{ClusterEvent, PluginSet, QueueingHint};

@@ -5,7 +5,7 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use knarr_api::quantity::Quantity;
+use knarr_api_core::quantity::Quantity;
 
 /// Which resource: its place in every [`Resources`].
 pub(crate) type ResourceId = usize;

@@ -8,7 +8,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use jiff::Timestamp;
-use knarr_api::ObjectKey;
+use knarr_api_core::ObjectKey;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

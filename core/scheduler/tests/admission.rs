@@ -1,7 +1,7 @@
 //! What a node says to Pods that were sent to it.
 
-use knarr_api::ObjectKey;
-use knarr_scheduler::NodeAdmission;
+use knarr_api_core::ObjectKey;
+use knarr_scheduler_core::NodeAdmission;
 use serde_json::{Value, json};
 
 fn admission() -> NodeAdmission {

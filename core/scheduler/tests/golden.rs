@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::path::Path;
 
-use knarr_api::ObjectKey;
-use knarr_scheduler::{
+use knarr_api_core::ObjectKey;
+use knarr_scheduler_core::{
     Action, BindingOutcome, Configuration, ExtenderCall, Kind, PodRef, PreBindRequest, Verb,
 };
 use serde_json::Value;

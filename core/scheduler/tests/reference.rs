@@ -1,8 +1,8 @@
 //! The scheduler against a naive implementation of filter and score, on random clusters: sharing
 //! results among Pods changes no decision.
 
-use knarr_api::ObjectKey;
-use knarr_scheduler::{Action, BindingOutcome, Kind};
+use knarr_api_core::ObjectKey;
+use knarr_scheduler_core::{Action, BindingOutcome, Kind};
 
 use crate::cluster::random::Random;
 use crate::cluster::{Cluster, naive};

@@ -7,8 +7,8 @@
 
 use std::fmt::Write;
 
-use knarr_api::ObjectKey;
-use knarr_scheduler::{Action, BindingOutcome, Kind, PodRef};
+use knarr_api_core::ObjectKey;
+use knarr_scheduler_core::{Action, BindingOutcome, Kind, PodRef};
 use serde_json::Value;
 
 use crate::cluster;

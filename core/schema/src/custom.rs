@@ -11,7 +11,7 @@ use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-use knarr_api::Cause;
+use knarr_api_core::Cause;
 use serde_json::Value;
 
 use crate::table::{

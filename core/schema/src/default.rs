@@ -1,7 +1,7 @@
 //! Default values: walks a tree by its type and applies the rules of every type it meets.
 use alloc::string::{String, ToString};
 
-use knarr_api::quantity::Quantity;
+use knarr_api_core::quantity::Quantity;
 use serde_json::{Map, Value};
 
 use crate::rules::{RESOURCE_LIST, inner_type};

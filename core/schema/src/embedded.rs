@@ -5,7 +5,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api::{Cause, names};
+use knarr_api_core::{Cause, names};
 use serde_json::Value;
 
 /// What is wrong with those in a value, which stands at `path`.

@@ -4,9 +4,9 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api::ip::{self, Cidr};
-use knarr_api::names;
-use knarr_cel::{go_regex, parse_duration};
+use knarr_api_core::ip::{self, Cidr};
+use knarr_api_core::names;
+use knarr_cel_core::{go_regex, parse_duration};
 use serde_json::Value;
 
 use crate::time::{Precision, moment};

@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 use base64::Engine as _;
 use base64::alphabet::STANDARD;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
-use knarr_api::quantity::Quantity;
+use knarr_api_core::quantity::Quantity;
 use serde_json::{Map, Value};
 
 use crate::table::Shape;

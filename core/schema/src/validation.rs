@@ -10,8 +10,8 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api::Cause;
-use knarr_cel::go_regex;
+use knarr_api_core::Cause;
+use knarr_cel_core::go_regex;
 use regex::Regex;
 use serde_json::Value;
 use spin::Once;

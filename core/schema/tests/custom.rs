@@ -1,6 +1,6 @@
 //! Laws of types declared at run time: any schema makes a type, its objects reach a fixpoint.
 
-use knarr_schema::{Schema, TypeId, encode};
+use knarr_schema_core::{Schema, TypeId, encode};
 use proptest::prelude::*;
 use serde_json::{Map, Value, json};
 

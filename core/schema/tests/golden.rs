@@ -1,7 +1,7 @@
 //! Golden scripts: each case names an operation, gives its inputs line by line and, after `=> `,
 //! what comes out. `KNARR_BLESS=1` rewrites the outputs.
 
-use knarr_schema::{
+use knarr_schema_core::{
     PatchError, Schema, TypeId, encode, json_patch, merge_patch, resource_version_offset,
     strict_error, with_resource_version,
 };

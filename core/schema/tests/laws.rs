@@ -1,7 +1,7 @@
 //! Laws: the table is consistent with itself, decoding and encoding reach a fixpoint, patches
 //! never panic, the OpenAPI documents refer to nothing they lack.
 
-use knarr_schema::{
+use knarr_schema_core::{
     ApiKind, ListKind, Presence, Scope, Shape, encode, json_patch, merge_patch,
     resource_version_offset, with_resource_version,
 };
@@ -77,7 +77,7 @@ fn kinds_have_metadata_or_are_options() {
 
 #[test]
 fn openapi_refers_to_nothing_it_lacks() {
-    let sub = |name: &str, gvk: (&str, &str, &str)| knarr_schema::ApiSubresource {
+    let sub = |name: &str, gvk: (&str, &str, &str)| knarr_schema_core::ApiSubresource {
         name: name.into(),
         gvk: (gvk.0.into(), gvk.1.into(), gvk.2.into()),
         verbs: vec!["get".into(), "update".into(), "patch".into()],
@@ -259,7 +259,7 @@ fn json_patches_have_limits() {
     assert!(json_patch(&json!({"a": 1}), &patch(10_000)).is_ok());
     let error = json_patch(&json!({"a": 1}), &patch(10_001)).unwrap_err();
     let text = "The allowed maximum operations in a JSON patch is 10000, got 10001";
-    assert_eq!(error, knarr_schema::PatchError::TooLarge(text.into()));
+    assert_eq!(error, knarr_schema_core::PatchError::TooLarge(text.into()));
     let copy = json!({"op": "copy", "from": "", "path": "/b"});
     assert!(json_patch(&json!({"a": 1}), &json!([copy])).is_err());
     let copies = vec![json!({"op": "copy", "from": "/a", "path": "/a/-"}); 40];

@@ -1,6 +1,6 @@
 //! Laws of the protobuf codec: what is written is read back, nothing makes it panic.
 
-use knarr_schema::{Envelope, ProtobufError, Schema, Shape, TypeId};
+use knarr_schema_core::{Envelope, ProtobufError, Schema, Shape, TypeId};
 use proptest::prelude::*;
 use serde_json::{Map, Value, json};
 

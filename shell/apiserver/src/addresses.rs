@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use knarr_mvcc::{KeyRange, LeaseId, Op, Revision, Txn};
-use knarr_registry::bootstrap::api_server_endpoints;
+use knarr_apiserver_core::bootstrap::api_server_endpoints;
+use knarr_mvcc_core::{KeyRange, LeaseId, Op, Revision, Txn};
 use knarr_store::StoreError;
 use tokio::sync::watch;
 use tokio::time::sleep;

@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use knarr_api::{GroupResource, Reason, Status};
-use knarr_mvcc::KeyRange;
-use knarr_pki::Authority;
-use knarr_registry::{
+use knarr_api_core::{GroupResource, Reason, Status};
+use knarr_apiserver_core::{
     Availability, Method, ProxyTarget, availability, discovery_check, openapi_request,
 };
+use knarr_mvcc_core::KeyRange;
+use knarr_pki::Authority;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};

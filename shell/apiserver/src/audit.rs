@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use knarr_audit::{Event, Origin, Policy, Trail};
+use knarr_audit_core::{Event, Origin, Policy, Trail};
 use knarr_pki::{Kubeconfig, PkiError};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -107,7 +107,7 @@ impl Audit {
 
     /// Begins the record of a request, which may bring an id of its own.
     pub(crate) fn trail(&self, id: &str, uri: String, agent: &str, from: Vec<IpAddr>) -> Trail {
-        let id = if id.is_empty() { knarr_registry::uid(random()) } else { id.to_owned() };
+        let id = if id.is_empty() { knarr_apiserver_core::uid(random()) } else { id.to_owned() };
         let source_ips = from.iter().map(IpAddr::to_string).collect();
         let user_agent = agent.to_owned();
         let origin = Origin { id, uri, user_agent, source_ips, received: now() };

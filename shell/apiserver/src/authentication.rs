@@ -10,15 +10,15 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::jwk::Jwk;
 use jsonwebtoken::{Algorithm, DecodingKey, Header, Validation};
-use knarr_access::{Authenticator, ClaimSource};
-use knarr_api::User;
+use knarr_api_core::User;
+use knarr_auth_core::{Authenticator, ClaimSource};
 use knarr_pki::{Kubeconfig, PkiError};
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tracing::{debug, warn};
 
-use crate::remembered::Remembered;
+use crate::ttl_cache::Remembered;
 use crate::webhooks::{ConfiguredWebhook, Webhooks};
 
 /// How long it is remembered whose a token is, as upstream has it.
@@ -60,7 +60,7 @@ struct Issuer {
 
 /// Who signs tokens.
 struct Signer {
-    issuer: knarr_access::Issuer,
+    issuer: knarr_auth_core::Issuer,
     algorithms: Vec<Algorithm>,
     client: Webhooks,
     /// Its keys, as far as it has told them.
@@ -216,7 +216,7 @@ impl Issuer {
 
 impl Signer {
     fn new(
-        issuer: knarr_access::Issuer,
+        issuer: knarr_auth_core::Issuer,
         algorithms: Vec<Algorithm>,
         keys: Arc<Vec<Jwk>>,
     ) -> Arc<Self> {
@@ -225,7 +225,7 @@ impl Signer {
     }
 
     /// Whether the keys of this one are those of another.
-    fn has_keys_of(&self, other: &knarr_access::Issuer) -> bool {
+    fn has_keys_of(&self, other: &knarr_auth_core::Issuer) -> bool {
         let own = &self.issuer;
         own.url == other.url
             && own.discovery_url == other.discovery_url

@@ -2,12 +2,12 @@
 
 use std::collections::HashMap;
 
-use knarr_access::{Authorizer, Webhook};
+use knarr_apiserver_core::{Question, Verdict};
+use knarr_auth_core::{Authorizer, Webhook};
 use knarr_pki::{Kubeconfig, PkiError};
-use knarr_registry::{Question, Verdict};
 use serde_json::Value;
 
-use crate::remembered::Remembered;
+use crate::ttl_cache::Remembered;
 use crate::webhooks::ConfiguredWebhook;
 
 /// The webhooks among a server's authorizers, by their names.

@@ -4,9 +4,9 @@
 use std::cmp::Reverse;
 
 use bytes::Bytes;
-use knarr_api::{Kind, Reason, Status};
-use knarr_registry::{Body, Content, Request, RequestInfo, Response};
-use knarr_schema::{Schema, event_to_cbor, from_cbor, to_cbor};
+use knarr_api_core::{Kind, Reason, Status};
+use knarr_apiserver_core::{Body, Content, Request, RequestInfo, Response};
+use knarr_schema_core::{Schema, event_to_cbor, from_cbor, to_cbor};
 use serde_json::Value;
 
 use crate::server::Server;

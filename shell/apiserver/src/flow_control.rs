@@ -4,10 +4,10 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use knarr_api::GroupResource;
-use knarr_flowcontrol::{Classes, Flow, Refusal, Seats, Ticket, Work};
-use knarr_mvcc::KeyRange;
-use knarr_registry::{Cost, FlowUpkeep, Method, flow_upkeep};
+use knarr_api_core::GroupResource;
+use knarr_apiserver_core::{Cost, FlowUpkeep, Method, flow_upkeep};
+use knarr_flowcontrol_core::{Classes, Flow, Refusal, Seats, Ticket, Work};
+use knarr_mvcc_core::KeyRange;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;

@@ -14,10 +14,10 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited, StreamBody};
 use hyper::body::{Frame, Incoming};
-use knarr_api::{Reason, Status};
-use knarr_audit::Trail;
-use knarr_registry::{Body, Content, Credential, Method, Request, Response};
-use knarr_schema::Schema;
+use knarr_api_core::{Reason, Status};
+use knarr_apiserver_core::{Body, Content, Credential, Method, Request, Response};
+use knarr_audit_core::Trail;
+use knarr_schema_core::Schema;
 use rustls::ServerConfig;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -282,7 +282,7 @@ async fn send(
             let is_cut_off = server.is_cut_off.subscribe();
             Events { watcher: server.watch(spec), drain, is_cut_off, encoding, schema }.body()
         }
-        Body::Proxy(target) => return nodes::carry(server, target, arrived).await,
+        Body::Proxy(target) => return nodes::dispatch(server, target, arrived).await,
         Body::Own(_) => whole(Vec::new()),
     };
     let mut out = http::Response::new(body);

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use knarr_apiserver_core::{Body, Credential, Request, User};
 use knarr_client::{
     Client, ClientError, EventSource, InProcess, Method, RawRequest, StreamItem, WatchError,
 };
-use knarr_registry::{Body, Credential, Request, User};
 
 use crate::{Next, Server, Watcher, WatcherEnd};
 

@@ -1,7 +1,7 @@
 //! TLS, HTTP and watch streams around the request pipeline.
 //!
-//! [`Server`] is the pump: it carries a request through [`knarr_registry::Call`], one step after
-//! the other, and does what the steps ask for. It decides nothing about objects. In-process
+//! [`Server`] is the pump: it carries a request through [`knarr_apiserver_core::Call`], one step
+//! after the other, and does what the steps ask for. It decides nothing about objects. In-process
 //! clients call [`Server::call`]; everybody else comes over TLS through [`serve`].
 
 mod addresses;
@@ -10,22 +10,22 @@ mod audit;
 mod audit_file;
 mod authentication;
 mod authorization;
-mod documents;
 mod encoding;
 mod encryption;
 mod flow_control;
 mod http;
 mod in_process;
-mod links;
 mod metrics;
 mod nodes;
+mod openapi;
 mod past;
+mod proxy_rewrite;
 mod quorum;
-mod remembered;
 mod resource_metrics;
 mod server;
 mod snapshot;
 mod tokens;
+mod ttl_cache;
 mod watcher;
 mod webhooks;
 mod yaml;

@@ -17,10 +17,10 @@ use http_body_util::{BodyExt, Empty, Full, Limited};
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use knarr_api::{Reason, Status};
-use knarr_audit::Trail;
+use knarr_api_core::{Reason, Status};
+use knarr_apiserver_core::{ProxyMode, ProxyTarget, Response, Transport};
+use knarr_audit_core::Trail;
 use knarr_pki::Trust;
-use knarr_registry::{ProxyMode, ProxyTarget, Response, Transport};
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncBufRead, AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -30,7 +30,7 @@ use tracing::{debug, warn};
 
 use crate::audit::Open;
 use crate::http::{IMPERSONATE, OutBody, whole};
-use crate::links::Links;
+use crate::proxy_rewrite::Links;
 use crate::server::{Server, now};
 
 /// Bytes on their way in each direction of an upgraded connection.
@@ -58,7 +58,11 @@ type Failure = Box<dyn std::error::Error + Send + Sync>;
 type Answer = http::Response<OutBody>;
 
 /// Carries a request there and its answer back.
-pub(crate) async fn carry(server: &Arc<Server>, target: ProxyTarget, arrived: Arrived) -> Answer {
+pub(crate) async fn dispatch(
+    server: &Arc<Server>,
+    target: ProxyTarget,
+    arrived: Arrived,
+) -> Answer {
     let trail = arrived.audit.clone();
     let takes_long = !matches!(target.mode, ProxyMode::Delegate(_));
     let answer = answer(server, target, arrived).await;
@@ -407,7 +411,7 @@ async fn refusal(response: http::Response<Incoming>) -> Result<Answer, Failure> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use knarr_api::names::node_server_name;
+    use knarr_api_core::names::node_server_name;
     use knarr_pki::{Authority, Clients, Identity, Usage, client_config, server_config};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
     use tokio_rustls::TlsAcceptor;

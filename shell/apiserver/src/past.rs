@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use jiff::Timestamp;
-use knarr_mvcc::KeyRange;
-use knarr_registry::{Moment, PastRange, PastRefusal};
+use knarr_apiserver_core::{Moment, PastRange, PastRefusal};
+use knarr_mvcc_core::KeyRange;
 use knarr_store::{Past, PastError, Store};
 
 use crate::encryption::Encryption;
@@ -38,7 +38,11 @@ pub(crate) async fn read(
     })
 }
 
-fn state(past: &Past, range: &KeyRange, at: knarr_mvcc::Revision) -> Result<PastRange, PastError> {
+fn state(
+    past: &Past,
+    range: &KeyRange,
+    at: knarr_mvcc_core::Revision,
+) -> Result<PastRange, PastError> {
     let state = past.state(range, at)?;
     let time = state.wall_ms.and_then(|ms| i64::try_from(ms).ok());
     let time = time.and_then(|ms| Timestamp::from_millisecond(ms).ok());

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use jiff::Timestamp;
-use knarr_api::ObjectKey;
-use knarr_registry::{ProxyTarget, ResourceMetrics, Usage};
+use knarr_api_core::ObjectKey;
+use knarr_apiserver_core::{ProxyTarget, ResourceMetrics, Usage};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;

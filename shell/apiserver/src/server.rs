@@ -12,15 +12,15 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
 use jiff::Timestamp;
-use knarr_api::{Kind, Reason, Status};
-use knarr_audit::Trail;
-use knarr_mvcc::{Event, KeyValue, Txn, TxnResponse};
-use knarr_pki::{Authority, PkiError, Signed, Trust};
-use knarr_registry::{
+use knarr_api_core::{Kind, Reason, Status};
+use knarr_apiserver_core::{
     Access, Answer, Ask, Body, Call, Config, Content, Credential, Method, OPENAPI_V2_PROTOBUF,
     Request, Response, Snapshot, Step, User, Verdicts, Views, WatchSpec, World, bootstrap,
 };
-use knarr_schema::Schema;
+use knarr_audit_core::Trail;
+use knarr_mvcc_core::{Event, KeyValue, Txn, TxnResponse};
+use knarr_pki::{Authority, PkiError, Signed, Trust};
+use knarr_schema_core::Schema;
 use knarr_store::{Store, StoreError};
 use rustls::ClientConfig;
 use tokio::sync::watch;
@@ -30,10 +30,10 @@ use crate::aggregation::authentication;
 use crate::audit::{Audit, AuditConfig};
 use crate::authentication::{Authentication, AuthenticationConfig};
 use crate::authorization::Authorization;
-use crate::documents::Documents;
 use crate::encryption::{Encryption, EncryptionConfig};
 use crate::flow_control::FlowControl;
 use crate::metrics::Metrics;
+use crate::openapi::Documents;
 use crate::past;
 use crate::resource_metrics::Meter;
 use crate::snapshot::snapshot;
@@ -451,7 +451,7 @@ impl Server {
         body: impl Future<Output = Result<Content, Status>>,
     ) -> Response {
         let trail = request.audit.clone();
-        let answer = guarded(self.carry(request, body)).await;
+        let answer = guarded(self.dispatch(request, body)).await;
         trail.responded(answer.as_ref().map_or(500, |response| response.code));
         match &answer {
             None => trail.panicked(now()),
@@ -478,7 +478,7 @@ impl Server {
         }
     }
 
-    async fn carry(
+    async fn dispatch(
         self: &Arc<Self>,
         request: Request,
         body: impl Future<Output = Result<Content, Status>>,
@@ -599,7 +599,7 @@ impl Server {
     }
 
     /// Decrypts a stored value. One that cannot be decrypted stays as it is. May block on a KMS.
-    pub fn decrypt_value(&self, kv: &mut knarr_mvcc::KeyValue) {
+    pub fn decrypt_value(&self, kv: &mut knarr_mvcc_core::KeyValue) {
         if let Some(encryption) = &self.encryption {
             encryption.open(kv);
         }

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use knarr_mvcc::{Compacted, Event, KeyRange, KeyValue, ReadError, Revision};
-use knarr_registry::{Snapshot, Storage};
+use knarr_apiserver_core::{Snapshot, Storage};
+use knarr_mvcc_core::{Compacted, Event, KeyRange, KeyValue, ReadError, Revision};
 use knarr_store::Store;
 
 use crate::encryption::Encryption;

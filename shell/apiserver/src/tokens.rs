@@ -1,8 +1,8 @@
 //! Service account tokens: JWTs signed with the cluster's ECDSA P-256 key (KEP-1205).
 
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
+use knarr_apiserver_core::Claims;
 use knarr_pki::{Authority, PkiError};
-use knarr_registry::Claims;
 use serde_json::{Value, json};
 
 /// Signs and checks tokens.

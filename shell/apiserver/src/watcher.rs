@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use knarr_api::Status;
-use knarr_mvcc::{Event, KeyValue, Revision};
-use knarr_registry::{Seen, WatchSpec, WatchStart};
+use knarr_api_core::Status;
+use knarr_apiserver_core::{Seen, WatchSpec, WatchStart};
+use knarr_mvcc_core::{Event, KeyValue, Revision};
 use knarr_store::{Watch, WatchError};
 use tokio::time::{Instant, sleep_until};
 use tracing::warn;

@@ -17,8 +17,8 @@ use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilde
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
+use knarr_apiserver_core::{WebhookRequest, WebhookResponse};
 use knarr_pki::{Kubeconfig, PkiError, Trust};
-use knarr_registry::{WebhookRequest, WebhookResponse};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 

@@ -4,8 +4,8 @@
 use std::cell::RefCell;
 use std::fmt;
 
-use knarr_api::Status;
-use knarr_registry::Content;
+use knarr_api_core::Status;
+use knarr_apiserver_core::Content;
 use serde::Deserializer;
 use serde::de::{DeserializeSeed, Error, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};

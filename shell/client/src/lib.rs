@@ -13,11 +13,11 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use knarr_api::{ApiRequest, ObjectKey, Resource};
+use knarr_api_core::{ApiRequest, ObjectKey, Resource};
 use knarr_pki::{Kubeconfig, PkiError};
 use serde_json::Value;
 
-pub use knarr_api::{ClientError, EventType, Method, PatchType};
+pub use knarr_api_core::{ClientError, EventType, Method, PatchType};
 pub use retry::{is_transient, retry};
 pub use stream::{EventSource, StreamItem, WatchError, WatchStream};
 

@@ -14,7 +14,7 @@ use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client as Pool;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
-use knarr_api::Method;
+use knarr_api_core::Method;
 use knarr_pki::{Kubeconfig, PkiError, Trust};
 use tower_service::Service;
 

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::time::Duration;
 
-use knarr_api::{ClientError, Reason};
+use knarr_api_core::{ClientError, Reason};
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
@@ -40,7 +40,7 @@ pub async fn retry<T, E: Display, F: Future<Output = Result<T, E>>>(
 
 #[cfg(test)]
 mod tests {
-    use knarr_api::Status;
+    use knarr_api_core::Status;
 
     use super::*;
 

@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use knarr_api::EventType;
+use knarr_api_core::EventType;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 

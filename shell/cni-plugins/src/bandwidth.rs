@@ -1,12 +1,12 @@
 //! `bandwidth`: a token bucket on the host's end of a container's link, and one on a link of its
 //! own (`ifb`) that packets from the container pass.
 
-use knarr_cni_plugin_model::{Call, Failure, Limit, Limits, Success, ifb_name};
+use knarr_cni_plugins_core::{Call, Failure, Limit, Limits, Success, ifb_name};
 use knarr_net::nfnetlink::{F_CREATE, F_EXCL, Messages};
 
 use crate::container::told;
+use crate::netns::{Space, during};
 use crate::route::{Link, link};
-use crate::space::{Space, during};
 use crate::{PLAIN, Plugin};
 
 pub(crate) const PLUGIN: Plugin = Plugin {

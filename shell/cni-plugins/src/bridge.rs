@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use knarr_cni_plugin_model::{
+use knarr_cni_plugins_core::{
     BridgeConfig, Call, Command, Failure, IpNet, PortVlan, Success, default_gateways,
 };
 use knarr_net::nfnetlink::{Messages, attributes};
@@ -10,8 +10,8 @@ use rustix::io::Errno;
 
 use crate::container::{self, Duplicates, configure, forward, make_veth, set_up_masquerade, told};
 use crate::ipam::Ipam;
+use crate::netns::{Space, during};
 use crate::route::{Link, link, read_mac};
-use crate::space::{Space, during};
 use crate::{PLAIN, Plugin, spoof_check};
 
 pub(crate) const PLUGIN: Plugin = Plugin {

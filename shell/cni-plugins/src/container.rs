@@ -3,16 +3,16 @@
 
 use std::time::{Duration, Instant};
 
-use knarr_api::ip::Family;
-use knarr_cni_plugin_model::{
+use knarr_api_core::ip::Family;
+use knarr_cni_plugins_core::{
     Call, Command, Failure, Interface, IpNet, Route, Success, masquerade, masquerade_chain,
 };
 use rustix::io::Errno;
 
 use crate::ipam::{self, Ipam};
 use crate::iptables::Iptables;
+use crate::netns::{Space, during};
 use crate::route::{Known, Link, link, read_mac};
-use crate::space::{Space, during};
 
 /// How long a link's addresses may take to be of use.
 const SETTLING: Duration = Duration::from_secs(5);

@@ -12,15 +12,15 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use knarr_cni_plugin_model::{
+use knarr_cni_plugins_core::{
     Asking, Call, Command, DhcpConfig, Failure, Heard, Lease, PAUSES, Success, client_id, hash,
 };
 use knarr_net::DhcpSocket;
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
+use crate::netns::{Space, during};
 use crate::route::{link, read_mac};
-use crate::space::{Space, during};
 use crate::{MAX_CONFIG, PLAIN, Plugin};
 
 pub(crate) const PLUGIN: Plugin = Plugin {

@@ -1,6 +1,6 @@
 //! `firewall`: lets packets to a container and from it through where the host forwards none.
 
-use knarr_cni_plugin_model::{Call, Failure, Success, firewall};
+use knarr_cni_plugins_core::{Call, Failure, Success, firewall};
 
 use crate::iptables::Iptables;
 use crate::{PLAIN, Plugin};

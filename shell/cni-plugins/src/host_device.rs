@@ -4,12 +4,12 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use knarr_cni_plugin_model::{Call, Command, DeviceConfig, Failure, Interface, Success};
+use knarr_cni_plugins_core::{Call, Command, DeviceConfig, Failure, Interface, Success};
 
 use crate::container::{self, Duplicates, configure, told};
 use crate::ipam::{self, Ipam};
+use crate::netns::{Space, during};
 use crate::route::{Link, link, read_mac};
-use crate::space::{Space, during};
 use crate::{PLAIN, Plugin};
 
 pub(crate) const PLUGIN: Plugin = Plugin {

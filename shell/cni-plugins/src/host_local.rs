@@ -7,10 +7,10 @@ use std::net::IpAddr;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use knarr_cni_plugin_model::{Addresses, Call, Dns, Failure, Ip, Offer, Success};
+use knarr_cni_plugins_core::{Addresses, Call, Dns, Failure, Ip, Offer, Success};
 use rustix::fs::{FlockOperation, flock};
 
-use crate::space::during;
+use crate::netns::during;
 use crate::{PLAIN, Plugin};
 
 pub(crate) const PLUGIN: Plugin = Plugin {

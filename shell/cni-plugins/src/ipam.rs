@@ -4,7 +4,7 @@ use std::io::Write;
 use std::path::Path;
 use std::process::{Command as Program, Stdio};
 
-use knarr_cni_plugin_model::{Call, Command, Failure, Success, parse};
+use knarr_cni_plugins_core::{Call, Command, Failure, Success, parse};
 use serde_json::Value;
 
 use crate::{Plugin, find};

@@ -6,15 +6,15 @@
 
 use std::net::IpAddr;
 
-use knarr_api::ip::Family;
-use knarr_cni_plugin_model::{Chain, Failure, IpNet, Match, Place, Rule, Sense, Table, Target};
+use knarr_api_core::ip::Family;
+use knarr_cni_plugins_core::{Chain, Failure, IpNet, Match, Place, Rule, Sense, Table, Target};
 use knarr_net::nfnetlink::{
     F_ACK, F_APPEND, F_CREATE, F_DUMP, Messages, NetfilterError, Socket, attributes,
 };
 use rustix::io::Errno;
 
+use crate::netns::during;
 use crate::route::octets;
-use crate::space::during;
 
 pub(crate) const SUBSYSTEM: u16 = 10;
 const BATCH_BEGIN: u16 = 0x10;
@@ -541,7 +541,7 @@ impl Expressions {
 
 /// The address of a family whose bits are all set.
 fn ones(like: IpAddr) -> IpAddr {
-    knarr_api::ip::address(Family::of(like), u128::MAX)
+    knarr_api_core::ip::address(Family::of(like), u128::MAX)
 }
 
 /// `struct xt_multiport_v1`: destination ports.

@@ -15,15 +15,15 @@ mod host_local;
 mod ipam;
 mod iptables;
 mod loopback;
+mod netns;
 mod portmap;
 mod ptp;
 mod route;
 mod sbr;
-mod space;
 mod spoof_check;
 mod static_addresses;
+mod subinterface;
 mod tuning;
-mod upper;
 mod vrf;
 
 use std::ffi::OsStr;
@@ -31,7 +31,7 @@ use std::io::{Read, Write};
 use std::path::Path;
 use std::process::ExitCode;
 
-use knarr_cni_plugin_model::{Call, Command, Failure, Success, VERSIONS};
+use knarr_cni_plugins_core::{Call, Command, Failure, Success, VERSIONS};
 
 /// The longest configuration that is read, in bytes.
 const MAX_CONFIG: u64 = 1 << 20;
@@ -73,15 +73,15 @@ pub static PLUGINS: &[Plugin] = &[
     firewall::PLUGIN,
     host_device::PLUGIN,
     host_local::PLUGIN,
-    upper::IPVLAN,
+    subinterface::IPVLAN,
     loopback::PLUGIN,
-    upper::MACVLAN,
+    subinterface::MACVLAN,
     portmap::PLUGIN,
     ptp::PLUGIN,
     sbr::PLUGIN,
     static_addresses::PLUGIN,
     tuning::PLUGIN,
-    upper::VLAN,
+    subinterface::VLAN,
     vrf::PLUGIN,
 ];
 
@@ -111,7 +111,7 @@ impl Plugin {
         let told = match &*variable("CNI_COMMAND") {
             // A person, who is told what this is.
             "" => {
-                let versions = knarr_cni_plugin_model::supported(self.since).join(", ");
+                let versions = knarr_cni_plugins_core::supported(self.since).join(", ");
                 let text =
                     format!("CNI {} plugin of knarr\nCNI protocol versions supported: ", self.name);
                 let _ = writeln!(std::io::stderr(), "{text}{versions}");
@@ -148,7 +148,7 @@ impl Plugin {
         let act = match call.command {
             Command::Version => return Ok(Some(Call::versions(self.since))),
             Command::Add => {
-                space::refuse_own(&call.netns)?;
+                netns::refuse_own(&call.netns)?;
                 return Ok(Some((self.add)(call)?.encode(&call.version)));
             }
             Command::Del => self.del,

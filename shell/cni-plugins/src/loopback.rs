@@ -1,9 +1,9 @@
 //! `loopback`: brings a container's own link to itself up.
 
-use knarr_cni_plugin_model::{Call, Failure, Interface, Ip, Success};
+use knarr_cni_plugins_core::{Call, Failure, Interface, Ip, Success};
 
+use crate::netns::Space;
 use crate::route::link;
-use crate::space::Space;
 use crate::{PLAIN, Plugin};
 
 pub(crate) const PLUGIN: Plugin =

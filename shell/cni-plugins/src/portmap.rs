@@ -1,10 +1,10 @@
 //! `portmap`: ports of the host lead to a container.
 
-use knarr_cni_plugin_model::{Call, Failure, Success, port_map, port_map_chains};
+use knarr_cni_plugins_core::{Call, Failure, Success, port_map, port_map_chains};
 use knarr_net::Conntrack;
 
 use crate::iptables::Iptables;
-use crate::space::{Space, during};
+use crate::netns::{Space, during};
 use crate::{PLAIN, Plugin};
 
 pub(crate) const PLUGIN: Plugin = Plugin {

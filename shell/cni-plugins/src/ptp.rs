@@ -1,10 +1,10 @@
 //! `ptp`: a container at the end of a link of its own; the host is its gateway.
 
-use knarr_cni_plugin_model::{Call, Command, Failure, IpNet, PtpConfig, Success};
+use knarr_cni_plugins_core::{Call, Command, Failure, IpNet, PtpConfig, Success};
 
 use crate::container::{self, Duplicates, configure, forward, make_veth, set_up_masquerade, told};
 use crate::ipam::Ipam;
-use crate::space::Space;
+use crate::netns::Space;
 use crate::{PLAIN, Plugin};
 
 pub(crate) const PLUGIN: Plugin = Plugin {

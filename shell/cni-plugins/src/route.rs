@@ -2,12 +2,12 @@
 
 use std::net::IpAddr;
 
-use knarr_api::ip::Family;
-use knarr_cni_plugin_model::{Failure, IpNet, PortVlan, Route};
+use knarr_api_core::ip::Family;
+use knarr_cni_plugins_core::{Failure, IpNet, PortVlan, Route};
 use knarr_net::nfnetlink::{F_CREATE, F_DUMP, F_EXCL, F_REPLACE, Messages, attributes};
 use rustix::io::Errno;
 
-use crate::space::{Space, during};
+use crate::netns::{Space, during};
 
 const NEW_LINK: u16 = 16;
 const DELETE_LINK: u16 = 17;
@@ -496,7 +496,7 @@ fn read_route(bytes: &[u8], of: Family) -> Option<Known> {
     let (header, rest) = bytes.split_first_chunk::<12>()?;
     let get = |kind| attributes(rest).find(|(k, _)| *k == kind).map(|(_, value)| value);
     let address = get(1).and_then(read_ip);
-    let address = address.unwrap_or_else(|| knarr_api::ip::address(of, 0));
+    let address = address.unwrap_or_else(|| knarr_api_core::ip::address(of, 0));
     let route = Route {
         gw: get(5).and_then(read_ip),
         priority: get(6).map(word),

@@ -3,12 +3,12 @@
 
 use std::fs::File;
 
-use knarr_api::ip::Family;
-use knarr_cni_plugin_model::{Call, Failure, Ip, IpNet, Route, SourceRoutingConfig, Success};
+use knarr_api_core::ip::Family;
+use knarr_cni_plugins_core::{Call, Failure, Ip, IpNet, Route, SourceRoutingConfig, Success};
 use rustix::fs::{FlockOperation, flock};
 
+use crate::netns::{Space, during};
 use crate::route::{BOOT, Known, Link, MAIN, SCOPE_LINK};
-use crate::space::{Space, during};
 use crate::{PLAIN, Plugin};
 
 pub(crate) const PLUGIN: Plugin = Plugin {

@@ -2,7 +2,7 @@
 //! dropped. By netlink, in the tables and by the names that the reference plugin has, which starts
 //! `nft` for it, so that each finds the other's rules.
 
-use knarr_cni_plugin_model::{Call, Failure, Sense};
+use knarr_cni_plugins_core::{Call, Failure, Sense};
 use knarr_net::nfnetlink::{
     F_APPEND, F_CREATE, F_DUMP, Messages, NetfilterError, Socket, attributes,
 };
@@ -11,8 +11,8 @@ use rustix::io::Errno;
 use crate::iptables::{
     DELETE_CHAIN, DELETE_RULE, Expressions, GET_RULE, NEW_CHAIN, NEW_RULE, NEW_TABLE, SUBSYSTEM,
 };
+use crate::netns::during;
 use crate::route::read_mac;
-use crate::space::during;
 
 /// `NFPROTO_BRIDGE`
 const BRIDGE: u8 = 7;

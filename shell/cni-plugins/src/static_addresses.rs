@@ -1,6 +1,6 @@
 //! `static`: addresses that the configuration or the caller names. Nothing is kept of them.
 
-use knarr_cni_plugin_model::{Call, Failure, static_addresses};
+use knarr_cni_plugins_core::{Call, Failure, static_addresses};
 
 use crate::{PLAIN, Plugin};
 

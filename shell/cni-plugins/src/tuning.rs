@@ -5,10 +5,10 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use knarr_cni_plugin_model::{Call, Failure, Success, Tuning, Wanted, is_allowed, sysctl_path};
+use knarr_cni_plugins_core::{Call, Failure, Success, Tuning, Wanted, is_allowed, sysctl_path};
 
+use crate::netns::{Space, during};
 use crate::route::{Link, link, read_mac};
-use crate::space::{Space, during};
 use crate::{PLAIN, Plugin};
 
 pub(crate) const PLUGIN: Plugin = Plugin {

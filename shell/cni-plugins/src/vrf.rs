@@ -1,11 +1,11 @@
 //! `vrf`: puts a container's link into a routing domain of its own.
 
-use knarr_api::ip::Family;
-use knarr_cni_plugin_model::{Call, Failure, Route, Success, VrfConfig};
+use knarr_api_core::ip::Family;
+use knarr_cni_plugins_core::{Call, Failure, Route, Success, VrfConfig};
 use knarr_net::nfnetlink::attributes;
 
+use crate::netns::{Space, during};
 use crate::route::{Link, SCOPE_LINK, link};
-use crate::space::{Space, during};
 use crate::{PLAIN, Plugin};
 
 pub(crate) const PLUGIN: Plugin = Plugin {

@@ -1,6 +1,6 @@
 //! Plugins for links that not every kernel has, beside the reference ones, on one that has them.
 
-use knarr_guest::Guest;
+use knarr_test_vm::Guest;
 
 #[test]
 fn links_that_not_every_kernel_has_are_those_of_the_reference_plugins() {

@@ -18,8 +18,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use knarr_cni_protocol::{Attachment, Plugin, Verb, addresses, result};
-pub use knarr_cni_protocol::{List, Wanted, port_mappings, status};
+use knarr_cni_core::{Attachment, Plugin, Verb, addresses, result};
+pub use knarr_cni_core::{List, Wanted, port_mappings, status};
 use serde_json::Value;
 
 use records::Records;

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use knarr_cni_protocol::failure;
+use knarr_cni_core::failure;
 use tokio::process::Command;
 
 /// Where plugins find iptables and the like.

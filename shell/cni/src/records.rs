@@ -5,7 +5,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use knarr_cni_protocol::{Attachment, Wanted};
+use knarr_cni_core::{Attachment, Wanted};
 
 use crate::CniError;
 

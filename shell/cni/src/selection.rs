@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use knarr_cni_protocol::{List, candidates, container_engine};
+use knarr_cni_core::{List, candidates, container_engine};
 use tracing::{info, warn};
 
 use crate::CniError;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use knarr_oci::credentials::AuthConfig;
-use knarr_oci::cri::{
+use knarr_oci_core::credentials::AuthConfig;
+use knarr_oci_core::cri::{
     AttachRequest, Container, ContainerConfig, ContainerEventResponse, ContainerFilter,
     ContainerStats, ContainerStatus, ExecRequest, ExecSyncResponse, FilesystemUsage, Image,
     ImageSpec, LinuxContainerResources, NamespaceOption, PodSandbox, PodSandboxConfig,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
-use knarr_oci::cri::{Image, ImageSpec};
+use knarr_oci_core::cri::{Image, ImageSpec};
 
 use crate::{Code, CriError};
 

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use knarr_mount::{beneath, unmount_below};
-use knarr_oci::cgroup_stats::CgroupStats;
-use knarr_oci::cri::{
+use knarr_oci_core::cgroup_stats::CgroupStats;
+use knarr_oci_core::cri::{
     ContainerConfig, LinuxContainerResources, MemoryUsage, Mount, PodSandboxConfig,
 };
 use rustix::fs::FileType;

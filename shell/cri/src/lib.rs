@@ -1,7 +1,7 @@
 //! The container runtime interface: all that a node asks of its container runtime.
 //!
 //! The traits are CRI v1's services, in the form that upstream's `cri-api` gives them; the messages
-//! are in [`knarr_oci::cri`]. What a node does not ask for yet is left out.
+//! are in [`knarr_oci_core::cri`]. What a node does not ask for yet is left out.
 //!
 //! [`RemoteRuntime`] is any runtime that serves CRI at a socket, [`serve`] serves one of ours so;
 //! both speak by `messages`, a table.
@@ -24,8 +24,8 @@ use std::fmt;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use knarr_oci::credentials::AuthConfig;
-use knarr_oci::cri::{
+use knarr_oci_core::credentials::AuthConfig;
+use knarr_oci_core::cri::{
     AttachRequest, Container, ContainerConfig, ContainerEventResponse, ContainerFilter,
     ContainerStats, ContainerStatus, ExecRequest, ExecSyncResponse, FilesystemUsage, Image,
     ImageSpec, LinuxContainerResources, PodSandbox, PodSandboxConfig, PodSandboxFilter,

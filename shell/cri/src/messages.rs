@@ -1,10 +1,10 @@
-//! CRI's messages as they go over the wire, from the words of [`knarr_oci::cri`] and back: a row
-//! per message, with the fields that both have under one name.
+//! CRI's messages as they go over the wire, from the words of [`knarr_oci_core::cri`] and back: a
+//! row per message, with the fields that both have under one name.
 
 use std::collections::BTreeMap;
 
-use knarr_oci::credentials::AuthConfig;
-use knarr_oci::cri;
+use knarr_oci_core::credentials::AuthConfig;
+use knarr_oci_core::cri;
 
 use crate::wire;
 

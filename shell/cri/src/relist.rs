@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use knarr_oci::cri::{
+use knarr_oci_core::cri::{
     Container, ContainerEventResponse, ContainerEventType, ContainerFilter, ContainerState,
     PodSandbox, PodSandboxFilter, PodSandboxState, PodSandboxStatus,
 };

@@ -11,8 +11,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use knarr_oci::credentials::AuthConfig;
-use knarr_oci::cri::{ContainerFilter, PodSandboxFilter};
+use knarr_oci_core::credentials::AuthConfig;
+use knarr_oci_core::cri::{ContainerFilter, PodSandboxFilter};
 use tokio::net::UnixListener;
 use tokio::sync::watch;
 use tokio_stream::wrappers::ReceiverStream;

@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use knarr_oci::cri::PodSandbox;
-use knarr_oci::spec::IdRange;
+use knarr_oci_core::cri::PodSandbox;
+use knarr_oci_core::spec::IdRange;
 
 use crate::wire;
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use knarr_dra::PreparedDevice;
+use knarr_dra_core::PreparedDevice;
 use serde::{Deserialize, Serialize};
 use tokio::fs;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use knarr_dra::PreparedDevice;
+use knarr_dra_core::PreparedDevice;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use knarr_csi_model::{Capabilities, DriverCapabilities, MountRequest, NodeInfo};
+use knarr_csi_core::{Capabilities, DriverCapabilities, MountRequest, NodeInfo};
 use serde_json::Value;
 use tokio::sync::watch;
 use tonic::transport::{Channel, Endpoint};

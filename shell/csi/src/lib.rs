@@ -2,7 +2,7 @@
 //! volumes and prepare devices for its Pods.
 //!
 //! [`plugins::run`] finds the drivers, [`Volumes`] has them mount and unmount, [`Claims`] has them
-//! prepare and unprepare. `knarr_csi_model` decides what CSI drivers are told and what is written
+//! prepare and unprepare. `knarr_csi_core` decides what CSI drivers are told and what is written
 //! down of it; who asks the API server is the node.
 
 mod claims;

@@ -9,7 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use knarr_csi_model::{
+use knarr_csi_core::{
     MountRequest, Volume, VolumeRecord, pod_volume_dir, pod_volumes_dir, staging_dir,
 };
 use knarr_mount::unmount_below;

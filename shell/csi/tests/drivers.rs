@@ -11,7 +11,7 @@ use knarr_csi::registration_wire::{
 use knarr_csi::wire::node_server::{Node, NodeServer};
 use knarr_csi::wire::*;
 use knarr_csi::{Announcement, Driver, Drivers, Mount, NotCalled, Plugins, Volumes, plugins};
-use knarr_csi_model::{MountRequest, Volume};
+use knarr_csi_core::{MountRequest, Volume};
 use tokio::net::UnixListener;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;

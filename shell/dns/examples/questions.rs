@@ -9,10 +9,10 @@ use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant};
 
 use knarr_dns::{Answerer, DnsConfig, Forwarder, Known, Resolvers, Threads};
-use knarr_dns_zone::{Clients, Query, Zone, addresses_in, kind};
-use knarr_netplan::Services;
+use knarr_dns_core::{Clients, Query, Zone, addresses_in, kind};
+use knarr_kube_proxy_core::Services;
 use knarr_pki::Trust;
-use knarr_reconcile::Change;
+use knarr_reconcile_core::Change;
 
 const SERVICES: usize = 1_000;
 /// Questions on their way at a time.

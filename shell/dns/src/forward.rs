@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use knarr_dns_zone::{Query, least_ttl, set_ttls};
+use knarr_dns_core::{Query, least_ttl, set_ttls};
 use knarr_pki::{PkiError, Trust, client_config};
 use tokio::net::UdpSocket;
 use tokio::sync::{OnceCell, Semaphore};

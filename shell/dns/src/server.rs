@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::thread::available_parallelism;
 
-use knarr_dns_zone::{
+use knarr_dns_core::{
     Code, Found, Malformed, Query, Record, Reply, addresses_in, kind, search_path,
 };
 use socket2::{Domain, Protocol, Socket, Type};

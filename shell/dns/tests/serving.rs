@@ -7,10 +7,10 @@ use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use knarr_dns::{Answerer, DnsConfig, Forwarder, Known, Resolvers, Server, StubDomain, Threads};
-use knarr_dns_zone::{Clients, Code, Query, Record, Reply, Zone, addresses_in, kind};
-use knarr_netplan::Services;
+use knarr_dns_core::{Clients, Code, Query, Record, Reply, Zone, addresses_in, kind};
+use knarr_kube_proxy_core::Services;
 use knarr_pki::{Authority, Clients as TlsClients, Identity, Trust, Usage, server_config};
-use knarr_reconcile::Change;
+use knarr_reconcile_core::Change;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinSet;

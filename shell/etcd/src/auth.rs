@@ -1,12 +1,12 @@
 //! The Auth service: users, roles, permissions, and logging in.
 
 use bytes::Bytes;
-use knarr_etcd_model::auth::{self, AuthError, Edit, ROOT};
+use knarr_etcd_core::auth::{self, AuthError, Edit, ROOT};
 use knarr_etcdpb::{authpb, etcdserverpb as pb};
 use pb::auth_server::Auth;
 use tonic::{Request, Response, Status};
 
-use crate::refusal::denied;
+use crate::errors::denied;
 use crate::server::{Caller, EtcdServer};
 
 impl EtcdServer {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use knarr_etcdpb::etcdserverpb as pb;
-use knarr_mvcc::{Change, Command, Keyspace, Refusal, Revision};
+use knarr_mvcc_core::{Change, Command, Keyspace, Refusal, Revision};
 use knarr_store::group::consensus::{Member, Role};
 use knarr_store::group::{
     GroupStatus, LEAVING, MEMBERS, VERSION, agreed, former_members, promoted_after, recorded_ids,
@@ -17,7 +17,7 @@ use prost::Message as _;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
-use crate::refusal::failed;
+use crate::errors::failed;
 use crate::server::{EtcdServer, Named};
 
 /// Before those that say where a member stands.

@@ -4,13 +4,13 @@
 
 use bytes::Bytes;
 use knarr_etcdpb::etcdserverpb as pb;
-use knarr_mvcc::{Change, Command, Refusal};
+use knarr_mvcc_core::{Change, Command, Refusal};
 use knarr_store::StoreError;
 use knarr_store::group::VERSION;
 use pb::downgrade_request::DowngradeAction;
 use tonic::Status;
 
-use crate::refusal::failed;
+use crate::errors::failed;
 use crate::server::EtcdServer;
 
 /// The setting that has the target of a downgrade job.

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
-use knarr_etcd_model::auth::{Need, Right};
+use knarr_etcd_core::auth::{Need, Right};
 use knarr_etcdpb::v3electionpb as pb;
-use knarr_mvcc::{
+use knarr_mvcc_core::{
     Compare, CompareOp, CompareTarget, KeyRange, KeyValue, LeaseId, Op, Order, OrderBy, Query,
     Revision, Txn,
 };
@@ -15,8 +15,8 @@ use knarr_store::Watch;
 use pb::election_server::Election;
 use tonic::{Request, Response, Status};
 
+use crate::errors::unreadable;
 use crate::lock::Waiting;
-use crate::refusal::unreadable;
 use crate::server::{Caller, EtcdServer};
 use crate::wire::{Asked, key_value, revision, signed};
 

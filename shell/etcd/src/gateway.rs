@@ -21,7 +21,7 @@ use prost_reflect::{
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-use crate::pages::Page;
+use crate::http_endpoints::Page;
 use crate::serve::Services;
 use crate::unary::{PREFIX, framed};
 

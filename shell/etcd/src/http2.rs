@@ -24,7 +24,7 @@ use tokio::task::unconstrained;
 use tonic::Status;
 use tonic::body::Body;
 
-use crate::alive::{Heard, Pulse};
+use crate::keepalive::{Heard, Pulse};
 use crate::metrics::{Calls, Meter};
 use crate::serve::{Broken, Services};
 use crate::server::PeerName;

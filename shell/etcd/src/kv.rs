@@ -1,14 +1,14 @@
 //! The KV service: range, put, delete, transactions, compaction.
 
-use knarr_etcd_model::auth::{Need, Right};
+use knarr_etcd_core::auth::{Need, Right};
 use knarr_etcdpb::etcdserverpb as pb;
-use knarr_mvcc::{Answer, Command, ReadError, TxnResponse};
+use knarr_mvcc_core::{Answer, Command, ReadError, TxnResponse};
 use pb::kv_server::Kv;
 use pb::request_op::Request as Operation;
 use pb::response_op::Response as Outcome;
 use tonic::{Request, Response, Status};
 
-use crate::refusal::{refused, unreadable, untold};
+use crate::errors::{refused, unreadable, untold};
 use crate::server::{Caller, EtcdServer};
 use crate::wire::{Asked, op_response, query, range_response, revision, txn_response};
 

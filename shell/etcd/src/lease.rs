@@ -2,14 +2,14 @@
 
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
-use knarr_etcd_model::auth::{Need, Right};
+use knarr_etcd_core::auth::{Need, Right};
 use knarr_etcdpb::etcdserverpb as pb;
-use knarr_mvcc::{Answer, Command, LeaseId};
+use knarr_mvcc_core::{Answer, Command, LeaseId};
 use pb::lease_server::Lease;
 use std::sync::Arc;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::refusal::failed;
+use crate::errors::failed;
 use crate::server::EtcdServer;
 use crate::wire::signed;
 
@@ -109,7 +109,7 @@ impl Lease for Leases {
     ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
         let caller = self.0.caller(&request)?;
         self.0.judge(&self.0.auth(), &caller, &[])?;
-        let status = |lease: &knarr_mvcc::Lease| pb::LeaseStatus { id: lease.id.0 };
+        let status = |lease: &knarr_mvcc_core::Lease| pb::LeaseStatus { id: lease.id.0 };
         let leases = self.0.store.read(|keyspace, _| keyspace.leases().map(status).collect());
         Ok(Response::new(pb::LeaseLeasesResponse { header: self.0.header_now(), leases }))
     }

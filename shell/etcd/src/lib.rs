@@ -12,21 +12,21 @@
 //! Invariants: no request reaches the store unjudged, and what was judged by users and roles as
 //! they were holds only if they still are so at its place in the log.
 
-mod alive;
 mod auth;
 mod cluster;
 mod downgrade;
 mod election;
+mod errors;
 mod gateway;
 mod http2;
+mod http_endpoints;
+mod keepalive;
 mod kv;
 mod lease;
 mod lock;
 mod maintenance;
 mod metrics;
-mod pages;
 mod process;
-mod refusal;
 mod serve;
 mod server;
 mod tls;
@@ -35,9 +35,9 @@ mod unary;
 mod watch;
 mod wire;
 
-pub use alive::Keepalive;
 pub use cluster::{Joiner, Placed};
-pub use pages::ETCD_VERSION;
+pub use http_endpoints::ETCD_VERSION;
+pub use keepalive::Keepalive;
 pub use serve::{Listener, serve, serve_pages};
 pub use server::{EtcdConfig, EtcdServer, Named};
 pub use tls::{TlsError, TlsFiles, TlsKeeper};

@@ -5,16 +5,16 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use knarr_etcd_model::auth::{Need, Right};
+use knarr_etcd_core::auth::{Need, Right};
 use knarr_etcdpb::v3lockpb as pb;
-use knarr_mvcc::{
+use knarr_mvcc_core::{
     Answer, Command, Compare, CompareOp, CompareTarget, KeyRange, KeyValue, LeaseId, Op,
     OpResponse, Order, OrderBy, Query, Revision, Txn,
 };
 use pb::lock_server::Lock;
 use tonic::{Request, Response, Status};
 
-use crate::refusal::unreadable;
+use crate::errors::unreadable;
 use crate::server::{Caller, EtcdServer};
 use crate::wire::Asked;
 

@@ -6,17 +6,17 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
-use knarr_etcd_model::Image;
+use knarr_etcd_core::Image;
 use knarr_etcdpb::etcdserverpb as pb;
-use knarr_mvcc::Revision;
+use knarr_mvcc_core::Revision;
 use pb::alarm_request::AlarmAction;
 use pb::maintenance_server::Maintenance;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use crate::pages::ETCD_VERSION;
-use crate::refusal::{failed, unreadable};
+use crate::errors::{failed, unreadable};
+use crate::http_endpoints::ETCD_VERSION;
 use crate::server::EtcdServer;
 use crate::wire::{revision, signed};
 

@@ -10,7 +10,7 @@ use knarr_store::Histogram;
 use tonic::Code;
 
 use crate::gateway::methods;
-use crate::pages::{ETCD_CLUSTER_VERSION, ETCD_VERSION};
+use crate::http_endpoints::{ETCD_CLUSTER_VERSION, ETCD_VERSION};
 use crate::process;
 use crate::server::EtcdServer;
 use crate::unary::PREFIX;

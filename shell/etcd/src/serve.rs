@@ -34,10 +34,10 @@ use tracing::{debug, warn};
 use v3electionpb::election_server::ElectionServer;
 use v3lockpb::lock_server::LockServer;
 
-use crate::alive;
 use crate::election::Elections;
 use crate::gateway;
 use crate::http2;
+use crate::keepalive;
 use crate::lease::Leases;
 use crate::lock::Locks;
 use crate::maintenance::Keeper;
@@ -121,7 +121,7 @@ async fn accept(listener: &Listener) -> std::io::Result<Accepted> {
         Listener::Tcp(listener, tls) => {
             let (stream, _) = listener.accept().await?;
             stream.set_nodelay(true)?;
-            alive::keep_tcp(&stream)?;
+            keepalive::keep_tcp(&stream)?;
             Ok(match tls {
                 Some(tls) => Accepted::Tls(stream, tls.clone()),
                 None => Accepted::Plain(stream),

@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use knarr_etcd_model::auth::{Auth, Edit, Need, Right};
+use knarr_etcd_core::auth::{Auth, Edit, Need, Right};
 use knarr_etcdpb::etcdserverpb::ResponseHeader;
-use knarr_mvcc::{Answer, Command, KeyRange, LeaseId, RangeEnd, Refusal, Revision};
+use knarr_mvcc_core::{Answer, Command, KeyRange, LeaseId, RangeEnd, Refusal, Revision};
 use knarr_store::{Store, StoreError};
 use tonic::{Request, Status};
 
-use crate::alive::Keepalive;
-use crate::pages::Metrics;
-use crate::refusal::{denied, failed};
+use crate::errors::{denied, failed};
+use crate::http_endpoints::Metrics;
+use crate::keepalive::Keepalive;
 use crate::tokens::{TokenError, TokenKind, Tokens};
 use crate::wire::signed;
 
@@ -280,7 +280,7 @@ fn starts_before_end(start: &Bytes, range: &KeyRange) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use knarr_etcd_model::auth::range;
+    use knarr_etcd_core::auth::range;
 
     #[test]
     fn ranges_meet_where_they_share_a_key() {

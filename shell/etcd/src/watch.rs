@@ -11,11 +11,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
-use knarr_etcd_model::auth::{Need, Right, range};
+use knarr_etcd_core::auth::{Need, Right, range};
 use knarr_etcdpb::etcdserverpb as pb;
 use knarr_etcdpb::mvccpb::{self, event::EventType};
-use knarr_mvcc::{Event, EventBatch, Revision};
-use knarr_store::{Bell, Watch, WatchError};
+use knarr_mvcc_core::{Event, EventBatch, Revision};
+use knarr_store::{Watch, WatchError, WatchNotifier};
 use pb::watch_create_request::FilterType;
 use pb::watch_request::RequestUnion;
 use pb::watch_server::Watch as Service;
@@ -74,7 +74,7 @@ struct Session {
     server: Arc<EtcdServer>,
     caller: Caller,
     out: mpsc::Sender<Result<pb::WatchResponse, Status>>,
-    bell: Arc<Bell>,
+    bell: Arc<WatchNotifier>,
     watches: BTreeMap<u64, Watched>,
     next_id: u64,
 }
@@ -369,7 +369,7 @@ fn pieces(events: Vec<mvccpb::Event>, limit: usize) -> Vec<Vec<mvccpb::Event>> {
 }
 
 /// What a request watches; without a key, everything.
-fn watched_range(request: &pb::WatchCreateRequest) -> knarr_mvcc::KeyRange {
+fn watched_range(request: &pb::WatchCreateRequest) -> knarr_mvcc_core::KeyRange {
     let key = match request.key.is_empty() {
         true => Bytes::from_static(&[0]),
         false => request.key.clone(),

@@ -2,17 +2,17 @@
 //! right to do is collected on the way.
 
 use bytes::Bytes;
-use knarr_etcd_model::auth::{Need, Right, range};
+use knarr_etcd_core::auth::{Need, Right, range};
 use knarr_etcdpb::etcdserverpb as pb;
 use knarr_etcdpb::mvccpb;
-use knarr_mvcc::{
+use knarr_mvcc_core::{
     Compare, CompareOp, CompareTarget, KeyValue, LeaseId, Op, OpResponse, Order, OrderBy, Part,
     Query, RangeResult, Revision, Txn, TxnResponse,
 };
 use pb::request_op::Request;
 use pb::response_op::Response;
 
-use crate::refusal::Malformed;
+use crate::errors::Malformed;
 
 /// A transaction and what its sender must be allowed.
 #[derive(Debug, Default)]

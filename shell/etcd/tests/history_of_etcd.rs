@@ -34,7 +34,7 @@ use knarr_etcd::{EtcdConfig, EtcdServer, Listener, serve};
 use knarr_etcdpb::authpb::{Permission, permission};
 use knarr_etcdpb::etcdserverpb as pb;
 use knarr_etcdpb::mvccpb::{self, event::EventType};
-use knarr_mvcc::{Command, KeyRange, LeaseId, Op, Query, Refusal, Revision, Txn};
+use knarr_mvcc_core::{Command, KeyRange, LeaseId, Op, Query, Refusal, Revision, Txn};
 use knarr_store::sim::{Pump, SimClock, SimDisk};
 use knarr_store::{ArchiveConfig, OpenError, Store, StoreConfig, StoreError};
 use pb::auth_client::AuthClient;

@@ -9,7 +9,7 @@ use h2::client::SendRequest;
 use http::{HeaderMap, Request};
 use knarr_etcd::{EtcdConfig, EtcdServer, Keepalive, Listener, serve};
 use knarr_etcdpb::etcdserverpb as pb;
-use knarr_mvcc::{KeyRange, Op, Revision, Txn};
+use knarr_mvcc_core::{KeyRange, Op, Revision, Txn};
 use knarr_store::sim::{SimClock, SimDisk};
 use knarr_store::{Store, StoreConfig};
 use prost::Message;

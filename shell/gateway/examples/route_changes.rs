@@ -13,7 +13,7 @@ use std::net::TcpStream;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use knarr_gateway_model::Kind;
+use knarr_gateway_core::Kind;
 use serde_json::json;
 use world::{Gateway, echo, read_answer};
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
-use knarr_gateway_model::{LocalPort, Protocol};
+use knarr_gateway_core::{LocalPort, Protocol};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, OwnedSemaphorePermit, watch};
@@ -19,8 +19,8 @@ use tracing::debug;
 use crate::dial::Target;
 use crate::headers::Forwarded;
 use crate::keys::Tls;
-use crate::opening::{Opening, Replayed};
 use crate::pool::Pool;
+use crate::preread::{Opening, Replayed};
 use crate::proxy::{Handshake, Proxy};
 use crate::{Current, drained};
 

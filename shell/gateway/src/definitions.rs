@@ -6,10 +6,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use knarr_api::names::GATEWAY_CONTROLLER;
-use knarr_api::{Method, Reason, Resource};
+use knarr_api_core::names::GATEWAY_CONTROLLER;
+use knarr_api_core::{Method, Reason, Resource};
 use knarr_client::{Client, ClientError};
-use knarr_gateway_model::Kind;
+use knarr_gateway_core::Kind;
 use serde_json::{Value, json};
 use tracing::warn;
 

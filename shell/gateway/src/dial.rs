@@ -10,7 +10,7 @@ use std::os::fd::AsFd;
 use std::sync::Once;
 use std::time::Duration;
 
-use knarr_gateway_model::GATEWAY_MARK;
+use knarr_gateway_core::GATEWAY_MARK;
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::{IpBindAddressNoPort, Mark};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
@@ -27,7 +27,7 @@ pub(crate) struct Target {
 }
 
 impl Target {
-    pub(crate) fn new(backend: &knarr_gateway_model::Backend, address: SocketAddr) -> Self {
+    pub(crate) fn new(backend: &knarr_gateway_core::Backend, address: SocketAddr) -> Self {
         Self { address, source: backend.source(address.ip()) }
     }
 

@@ -11,16 +11,16 @@ use http::uri::Scheme;
 use http::{Request, Response, StatusCode, Uri, Version};
 use http_body::Body;
 use http_body_util::BodyExt;
-use knarr_gateway_model::{Backend, Rule};
+use knarr_gateway_core::{Backend, Rule};
 use tokio::time::Instant;
 use tracing::debug;
 
+use crate::backend_tls::Trust;
 use crate::body::RequestBody;
 use crate::dial::Target;
 use crate::pool::{Answer, Endpoint, Pool};
 use crate::proxy::Refusal;
 use crate::sessions;
-use crate::trust::Trust;
 
 /// Endpoints that are tried for a request.
 const MAX_ENDPOINTS: usize = 5;

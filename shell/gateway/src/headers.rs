@@ -6,7 +6,7 @@ use http::header::{
     CONNECTION, CONTENT_LENGTH, COOKIE, EXPECT, FORWARDED, HOST, HeaderMap, HeaderName,
     HeaderValue, TE, TRAILER, TRANSFER_ENCODING, UPGRADE,
 };
-use knarr_gateway_model::HeaderEdit;
+use knarr_gateway_core::HeaderEdit;
 
 /// Those that are about one connection only, beside the ones that `Connection` names.
 const HOP_BY_HOP: [HeaderName; 10] = [

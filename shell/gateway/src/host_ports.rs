@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use knarr_api::names::GATEWAY_CONTROLLER;
-use knarr_api::{Method, ObjectKey, PatchType, Reason};
+use knarr_api_core::names::GATEWAY_CONTROLLER;
+use knarr_api_core::{Method, ObjectKey, PatchType, Reason};
 use knarr_client::{Client, ClientError};
-use knarr_gateway_model::{Kind, LocalPort, Protocol};
+use knarr_gateway_core::{Kind, LocalPort, Protocol};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tracing::warn;

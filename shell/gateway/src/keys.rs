@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use knarr_gateway_model::ClientTls;
+use knarr_gateway_core::ClientTls;
 use knarr_pki::{Roots, certified_key, verify_tls12_signature, verify_tls13_signature};
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::CryptoProvider;

@@ -4,6 +4,7 @@
 //! their own, each with its own connections to endpoints; they see the router of the moment, so
 //! that a change needs no reload and closes no connection.
 
+mod backend_tls;
 mod body;
 mod connection;
 mod datagrams;
@@ -11,38 +12,37 @@ mod definitions;
 mod dial;
 mod exchange;
 mod headers;
+mod host_claims;
 mod host_ports;
 mod keys;
-mod opening;
 mod pool;
+mod preread;
 mod proxy;
-mod record;
 mod sessions;
 mod sockets;
 mod statuses;
-mod trust;
 mod workers;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use knarr_api::Resource;
-use knarr_api::ip::Cidr;
+use knarr_api_core::Resource;
+use knarr_api_core::ip::Cidr;
 use knarr_client::Client;
-use knarr_driver::{Scope, reflect};
-use knarr_gateway_model::{Kind, Router};
-use knarr_reconcile::Change;
+use knarr_gateway_core::{Kind, Router};
+use knarr_informer::{Scope, reflect};
+use knarr_reconcile_core::Change;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tracing::warn;
 
 pub use definitions::install;
 pub use keys::{KeyPair, has_certificate, read as read_key_pair};
-pub use knarr_gateway_model::{Config, Model};
+pub use knarr_gateway_core::{Config, Model};
 pub use sockets::Sockets;
 
-use record::Recorder;
+use host_claims::Recorder;
 use statuses::Statuses;
 
 /// Watch items waiting for the gateway.

@@ -15,9 +15,9 @@ use hyper::client::conn::{TrySendError, http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 
+use crate::backend_tls::{Trust, Trusts};
 use crate::body::{Error, RequestBody, TimedBody};
 use crate::dial::{CONNECT, Target};
-use crate::trust::{Trust, Trusts};
 
 /// Shorter than endpoints usually wait themselves, so that none closes while it is asked.
 const IDLE: Duration = Duration::from_secs(20);

@@ -15,7 +15,7 @@ use http_body_util::{Either, Full};
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use knarr_gateway_model::{
+use knarr_gateway_core::{
     Backend, ClientTls, Decision, Denial, Filters, LocalPort, NoRoute, Place, Preflight,
     RequestHead, Router, Rule, WeightedBackend, normalised, normalised_path,
 };

@@ -5,7 +5,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use http::HeaderName;
 use http::header::{COOKIE, HeaderMap, HeaderValue, SET_COOKIE};
-use knarr_gateway_model::Session;
+use knarr_gateway_core::Session;
 
 /// An endpoint as clients see it: not its address, and the same on every gateway (FNV-1a).
 fn token(endpoint: SocketAddr) -> u64 {

@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use knarr_api::ip::Cidr;
-use knarr_gateway_model::{LocalPort, Port, Protocol};
+use knarr_api_core::ip::Cidr;
+use knarr_gateway_core::{LocalPort, Port, Protocol};
 use rustix::process::{Resource, getrlimit};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::{Semaphore, watch};

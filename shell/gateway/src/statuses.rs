@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use jiff::Timestamp;
-use knarr_api::Reason;
+use knarr_api_core::Reason;
 use knarr_client::{Client, ClientError};
-use knarr_gateway_model::StatusUpdate;
+use knarr_gateway_core::StatusUpdate;
 use tokio::task::{Id, JoinSet};
 use tracing::debug;
 

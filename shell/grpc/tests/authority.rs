@@ -36,7 +36,7 @@ impl Encoder {
 /// Each call has another `grpc-timeout`, so the authority is evicted and sent again.
 #[tokio::test]
 async fn every_call_of_a_connection_is_accepted() {
-    let mut sent = [knarr_http2::PREFACE, &[0, 0, 0, 4, 0, 0, 0, 0, 0]].concat();
+    let mut sent = [knarr_http2_core::PREFACE, &[0, 0, 0, 4, 0, 0, 0, 0, 0]].concat();
     let mut encoder = Encoder::default();
     for call in 0..CALLS {
         let mut block = vec![0x83, 0x86, 0x84];

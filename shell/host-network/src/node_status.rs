@@ -5,12 +5,12 @@ use std::convert::Infallible;
 use std::time::{Duration, UNIX_EPOCH};
 
 use jiff::Timestamp;
-use knarr_api::ObjectKey;
+use knarr_api_core::ObjectKey;
 use knarr_client::{Client, ClientError, PatchType};
-use knarr_driver::Recorder;
+use knarr_informer::Recorder;
+use knarr_kube_proxy_core::NodeTable;
 use knarr_net::{HostNetwork, Notice, PolicyTables};
-use knarr_netplan::NodeTable;
-use knarr_reconcile::{Event, EventKind, EventSource};
+use knarr_reconcile_core::{Event, EventKind, EventSource};
 use serde_json::json;
 use tokio::sync::broadcast;
 use tracing::{debug, warn};

@@ -4,8 +4,10 @@ use std::ffi::OsStr;
 use std::io::{self, Read};
 use std::path::{Component, Path};
 
-use knarr_oci::go_json;
-use knarr_oci::image::{Descriptor, DockerArchiveImage, ImageConfig, Index, Manifest, Platform};
+use knarr_oci_core::go_json;
+use knarr_oci_core::image::{
+    Descriptor, DockerArchiveImage, ImageConfig, Index, Manifest, Platform,
+};
 use serde::de::DeserializeOwned;
 
 use crate::blobs::{Blob, Blobs, decompressed};

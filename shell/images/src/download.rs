@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::Body;
-use knarr_oci::image::Descriptor;
+use knarr_oci_core::image::Descriptor;
 use rustix::fs::{FlockOperation, flock};
 use sha2::{Digest, Sha256};
 use tokio::task::{JoinHandle, spawn_blocking};

@@ -262,7 +262,7 @@ fn scheme_of(host: &str, scheme: Scheme) -> &'static str {
 
 fn is_loopback(host: &str) -> bool {
     let uri = format!("http://{host}").parse::<Uri>();
-    uri.is_ok_and(|uri| uri.host().is_some_and(knarr_oci::no_proxy::is_loopback))
+    uri.is_ok_and(|uri| uri.host().is_some_and(knarr_oci_core::no_proxy::is_loopback))
 }
 
 #[cfg(test)]

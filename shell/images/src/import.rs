@@ -6,7 +6,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use knarr_oci::cri::Image;
+use knarr_oci_core::cri::Image;
 
 use crate::archive::{self, Found};
 use crate::blobs::decompressed;

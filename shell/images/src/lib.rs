@@ -21,15 +21,15 @@
 
 mod archive;
 mod blobs;
+mod builtin_image;
 mod download;
 mod export;
 mod failures;
 mod hosts;
-mod implied;
+mod implicit_dirs;
 mod import;
-mod keyed;
+mod keyed_lock;
 mod lookup;
-mod own;
 mod pax;
 mod proxied;
 mod pull;
@@ -42,11 +42,11 @@ mod unpack;
 
 use std::io;
 
-use knarr_oci::image::ImageError;
-use knarr_oci::reference::ReferenceError;
+use knarr_oci_core::image::ImageError;
+use knarr_oci_core::reference::ReferenceError;
 
+pub use builtin_image::OWN_IMAGE;
 pub use hosts::Scheme;
-pub use own::OWN_IMAGE;
 pub use proxied::Connector;
 pub use pull::{PeerBody, Peers, Progress, PullOptions, Puller, Stage, Watcher};
 pub use registry::RegistryError;

@@ -63,8 +63,8 @@ fn is_opaque(folder: &Path) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use knarr_oci::image::ImageConfig;
-    use knarr_oci::spec::Rootfs;
+    use knarr_oci_core::image::ImageConfig;
+    use knarr_oci_core::spec::Rootfs;
     use rustix::fs::{CWD, FileType, Mode, XattrFlags};
 
     use super::*;

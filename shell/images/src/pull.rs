@@ -15,13 +15,13 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use http_body_util::combinators::UnsyncBoxBody;
 use knarr_mount::remove_dir_all;
-use knarr_oci::credentials::AuthConfig;
-use knarr_oci::cri::Image;
-use knarr_oci::go_json;
-use knarr_oci::image::{
+use knarr_oci_core::credentials::AuthConfig;
+use knarr_oci_core::cri::Image;
+use knarr_oci_core::go_json;
+use knarr_oci_core::image::{
     Descriptor, DocumentKind, ImageConfig, Index, Manifest, Platform, document_kind,
 };
-use knarr_oci::reference::{Reference, is_digest};
+use knarr_oci_core::reference::{Reference, is_digest};
 use tokio::sync::Semaphore;
 use tokio::task::{JoinSet, spawn_blocking};
 use tracing::warn;
@@ -30,7 +30,7 @@ use crate::blobs::{MAX_DOCUMENT, decompressed};
 use crate::download::{begin, download};
 use crate::failures::Failures;
 use crate::hosts::{Scheme, hosts};
-use crate::keyed::Keyed;
+use crate::keyed_lock::Keyed;
 use crate::registry::{Document, RegistryError, Repository};
 use crate::store::{Arrival, PullDir, Store, chains, folder_names, is_older, keep_blob, parse};
 use crate::{Error, io_error};

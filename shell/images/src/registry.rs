@@ -15,10 +15,10 @@ use http::header::{
 };
 use http::{Method, StatusCode};
 use hyper::body::Incoming;
-use knarr_oci::challenge::{Challenge, TokenAnswer};
-use knarr_oci::credentials::AuthConfig;
-use knarr_oci::go_json;
-use knarr_oci::image::MANIFEST_TYPES;
+use knarr_oci_core::challenge::{Challenge, TokenAnswer};
+use knarr_oci_core::credentials::AuthConfig;
+use knarr_oci_core::go_json;
+use knarr_oci_core::image::MANIFEST_TYPES;
 use tokio::sync::OnceCell;
 
 use crate::hosts::Host;
@@ -223,7 +223,7 @@ impl Repository {
         let answer = self.request(&Method::HEAD, &format!("manifests/{tag}"), &accept()).await?;
         let digest = answer.response.headers().get("docker-content-digest");
         let digest = digest.and_then(|value| value.to_str().ok());
-        Ok(digest.filter(|text| knarr_oci::reference::is_digest(text)).map(str::to_owned))
+        Ok(digest.filter(|text| knarr_oci_core::reference::is_digest(text)).map(str::to_owned))
     }
 
     /// A manifest or index by tag or digest; by digest, its bytes have that digest.

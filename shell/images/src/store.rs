@@ -9,17 +9,17 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use knarr_mount::remove_dir_all;
-use knarr_oci::cri::Image;
-use knarr_oci::go_json;
-use knarr_oci::image::{ImageConfig, Platform};
-use knarr_oci::reference::{Reference, is_digest};
-use knarr_oci::spec::Rootfs;
+use knarr_oci_core::cri::Image;
+use knarr_oci_core::go_json;
+use knarr_oci_core::image::{ImageConfig, Platform};
+use knarr_oci_core::reference::{Reference, is_digest};
+use knarr_oci_core::spec::Rootfs;
 use rustix::fs::{FlockOperation, Mode, OFlags, flock};
 use serde::{Deserialize, Serialize};
 
 use crate::blobs::{Hashing, digest_of};
 use crate::pull::MAX_LEFT_AGE;
-use crate::{Error, Limits, implied, io_error, unpack};
+use crate::{Error, Limits, implicit_dirs, io_error, unpack};
 
 /// What the names of layers end with that are kept as they came.
 const BLOB: &str = ".blob";
@@ -348,7 +348,7 @@ impl Store {
         };
         let layers: Vec<PathBuf> = chains.iter().map(place).collect();
         let mut each = layers.iter().enumerate();
-        each.try_for_each(|(at, layer)| implied::inherit(layer, &layers[..at]))
+        each.try_for_each(|(at, layer)| implicit_dirs::inherit(layer, &layers[..at]))
             .map_err(io_error("complete a layer"))
     }
 
@@ -368,7 +368,7 @@ impl Store {
         let refused = |error: io::Error| Error::Archive(format!("layer {diff_id}: {error}"));
         let mut stream = Hashing::new(stream);
         let unpacked = unpack::unpack(&mut stream, &fs_dir, self.limits).map_err(refused)?;
-        implied::note(dir, &unpacked.implied).map_err(refused)?;
+        implicit_dirs::note(dir, &unpacked.implied).map_err(refused)?;
         // The padding after the last entry belongs to the digest too.
         let padding = self.limits.bytes;
         let rest = io::copy(&mut stream.by_ref().take(padding), &mut io::sink());

@@ -16,7 +16,7 @@ use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
-use knarr_oci::no_proxy::is_loopback;
+use knarr_oci_core::no_proxy::is_loopback;
 use tower_service::Service;
 
 use crate::hosts::Host;

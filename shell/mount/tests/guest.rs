@@ -2,7 +2,7 @@
 
 #[test]
 fn folders_are_bounded_where_file_systems_can() {
-    let mut guest = knarr_guest::Guest::new();
+    let mut guest = knarr_test_vm::Guest::new();
     guest.program("/usr/sbin/mke2fs");
     guest.program("/usr/sbin/mkfs.xfs");
     guest.run_tests(&["quota --ignored"]);

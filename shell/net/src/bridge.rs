@@ -3,8 +3,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use knarr_api::ip::Cidr;
-use knarr_netplan::links::{LinkSpec, link_mtu};
+use knarr_api_core::ip::Cidr;
+use knarr_kube_proxy_core::links::{LinkSpec, link_mtu};
 use rtnetlink::{Handle, LinkBridgePort, RouteMessageBuilder};
 
 use crate::links::{KeptLink, random_mac, router_sysctls, write_sysctl};

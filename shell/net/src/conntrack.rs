@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use knarr_netplan::{Family, Flow};
+use knarr_kube_proxy_core::{Family, Flow};
 use rustix::io::Errno;
 
 use crate::nfnetlink::{F_ACK, F_DUMP, Messages, NetfilterError, Socket, attributes};

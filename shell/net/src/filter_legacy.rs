@@ -8,8 +8,8 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::process::{Command, Stdio};
 
-use knarr_netplan::Family;
-use knarr_netplan::host_firewall::{
+use knarr_kube_proxy_core::Family;
+use knarr_kube_proxy_core::host_firewall::{
     Accept, FilterChain, FilterEdit, Presence, parse_iptables_chain,
 };
 use nix::libc;

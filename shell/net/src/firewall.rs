@@ -1,13 +1,13 @@
 //! Lets Pods' packets through the host's `iptables` firewall (Docker, ufw), in both variants.
-//! [`knarr_netplan::host_firewall`] decides which rules go where.
+//! [`knarr_kube_proxy_core::host_firewall`] decides which rules go where.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use knarr_netplan::Family;
-use knarr_netplan::host_firewall::{FilterChain, Presence};
-use knarr_netplan::nft::Hook;
+use knarr_kube_proxy_core::Family;
+use knarr_kube_proxy_core::host_firewall::{FilterChain, Presence};
+use knarr_kube_proxy_core::nft::Hook;
 use tracing::info;
 
 use crate::host::HostNetwork;

@@ -9,7 +9,7 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use knarr_netplan::sets::TableKind;
+use knarr_kube_proxy_core::sets::TableKind;
 use tokio::sync::{broadcast, watch};
 use tracing::warn;
 

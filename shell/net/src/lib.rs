@@ -9,15 +9,15 @@
 //! reconciled by [`Network::reconcile_links`]; the owner of a table waits on its [`TableWatch`],
 //! and the owner of routes on a [`RouteWatch`]. Repairs are reported through [`HostNetwork`].
 
-mod anchor;
 mod bridge;
 mod conntrack;
+mod dummy_link;
 mod filter_legacy;
 mod filter_nft;
 mod firewall;
 mod host;
 mod ipam;
-mod lent;
+mod leased_address;
 mod links;
 mod monitor;
 mod namespace;
@@ -29,8 +29,8 @@ mod probe;
 mod routes;
 mod ruleset;
 mod service_route;
-mod signature;
 mod table_watch;
+mod tcp_md5;
 mod tunnel;
 mod veth;
 mod wireguard;
@@ -48,6 +48,6 @@ pub use nss::use_builtin_nss;
 pub use packet::{DhcpSocket, EthernetLink, NearSocket, Resolution, ResolutionSocket};
 pub use probe::Scratch;
 pub use routes::{RouteWatch, RoutesChanged};
-pub use signature::sign_segments;
 pub use table_watch::TableWatch;
+pub use tcp_md5::sign_segments;
 pub use veth::{Attachment, NetError, Network};

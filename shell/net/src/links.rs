@@ -1,12 +1,12 @@
 //! Keeps the links that knarr configured as it configured them: their state, addresses, neighbour
-//! entries, host routes and sysctls. [`knarr_netplan::links`] decides what to change.
+//! entries, host routes and sysctls. [`knarr_kube_proxy_core::links`] decides what to change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::net::IpAddr;
 
 use futures_util::TryStreamExt;
-use knarr_netplan::links::{LinkChange, LinkSpec, LinkState, Mac, Sysctl, local_mac};
+use knarr_kube_proxy_core::links::{LinkChange, LinkSpec, LinkState, Mac, Sysctl, local_mac};
 use netlink_packet_route::address::AddressAttribute;
 use netlink_packet_route::link::{LinkAttribute, LinkFlags, LinkMessage};
 use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourState};

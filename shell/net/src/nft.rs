@@ -1,10 +1,10 @@
-//! A table of `core/netplan` into the kernel: one transaction per change, without any process.
+//! A table of `core/kube-proxy` into the kernel: one transaction per change, without any process.
 
-use knarr_netplan::nft::{
+use knarr_kube_proxy_core::nft::{
     Chain, Element, Field, Load, Rule, Sense, Side, Statement, Value, Verdict,
 };
-use knarr_netplan::sets::{Set, Shape, TableKind};
-use knarr_netplan::{Cidr, Delta, Family};
+use knarr_kube_proxy_core::sets::{Set, Shape, TableKind};
+use knarr_kube_proxy_core::{Cidr, Delta, Family};
 
 use crate::nfnetlink::{F_APPEND, F_CREATE, Messages, NetfilterError, Socket};
 use crate::table_watch::{TableWatch, Transaction};

@@ -8,8 +8,8 @@ use std::os::fd::AsRawFd;
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
-use knarr_api::ip::Cidr;
-use knarr_netplan::links::Sysctl;
+use knarr_api_core::ip::Cidr;
+use knarr_kube_proxy_core::links::Sysctl;
 use netlink_packet_route::address::AddressAttribute;
 use netlink_packet_route::link::{LinkAttribute, LinkLayerType};
 use nix::libc;

@@ -3,9 +3,9 @@
 use std::fs::File;
 
 use futures_util::TryStreamExt;
-use knarr_api::ip::Cidr;
-use knarr_netplan::sets::TableKind;
-use knarr_netplan::{Config, Rules};
+use knarr_api_core::ip::Cidr;
+use knarr_kube_proxy_core::sets::TableKind;
+use knarr_kube_proxy_core::{Config, Rules};
 use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteProtocol};
 use nix::net::if_::if_indextoname;
 use nix::sched::{CloneFlags, unshare};

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use futures_util::TryStreamExt;
-use knarr_api::ip::Cidr;
-use knarr_netplan::{PodRoute, RoutePlan, Way};
+use knarr_api_core::ip::Cidr;
+use knarr_kube_proxy_core::{PodRoute, RoutePlan, Way};
 use netlink_packet_route::address::AddressAttribute;
 use netlink_packet_route::route::{
     RouteAddress, RouteAttribute, RouteIp6Tunnel, RouteIp6TunnelFlags, RouteIpTunnel,

@@ -1,7 +1,7 @@
 //! Reads the nftables ruleset back from the kernel.
 
-use knarr_netplan::drift::TableSummary;
-use knarr_netplan::sets::{Shape, TableKind};
+use knarr_kube_proxy_core::drift::TableSummary;
+use knarr_kube_proxy_core::sets::{Shape, TableKind};
 use rustix::io::Errno;
 
 use crate::nfnetlink::{F_ACK, F_DUMP, Messages, NetfilterError, Socket, attributes};

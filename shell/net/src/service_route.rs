@@ -5,7 +5,7 @@
 
 use std::net::IpAddr;
 
-use knarr_api::ip::Cidr;
+use knarr_api_core::ip::Cidr;
 use rtnetlink::RouteMessageBuilder;
 
 use crate::veth::{NetError, Network, during, find, lost};

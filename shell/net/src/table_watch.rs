@@ -1,11 +1,11 @@
 //! Tells the owner of an nftables table when another program has changed it, and reports the
-//! repair. [`knarr_netplan::drift`] explains why this costs nothing while nobody does.
+//! repair. [`knarr_kube_proxy_core::drift`] explains why this costs nothing while nobody does.
 
 use std::sync::{Arc, Mutex};
 
-use knarr_netplan::Delta;
-use knarr_netplan::drift::{TableSummary, VerifiedGeneration};
-use knarr_netplan::sets::TableKind;
+use knarr_kube_proxy_core::Delta;
+use knarr_kube_proxy_core::drift::{TableSummary, VerifiedGeneration};
+use knarr_kube_proxy_core::sets::TableKind;
 use tokio::time::Instant;
 use tracing::warn;
 

@@ -4,10 +4,10 @@
 
 use std::net::IpAddr;
 
-use knarr_api::ip::Cidr;
-use knarr_netplan::links::{DEFAULT_MTU, LinkSpec};
-use knarr_netplan::sets::TableKind;
-use knarr_netplan::{RoutePlan, TUNNEL_PORT, tunnel_rules};
+use knarr_api_core::ip::Cidr;
+use knarr_kube_proxy_core::links::{DEFAULT_MTU, LinkSpec};
+use knarr_kube_proxy_core::sets::TableKind;
+use knarr_kube_proxy_core::{RoutePlan, TUNNEL_PORT, tunnel_rules};
 use rtnetlink::LinkVxlan;
 
 use crate::host::lock;

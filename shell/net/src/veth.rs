@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use futures_util::TryStreamExt;
-use knarr_netplan::links::{DEFAULT_MTU, LinkSpec, LinkState, Mac, Sysctl, link_mtu};
+use knarr_kube_proxy_core::links::{DEFAULT_MTU, LinkSpec, LinkState, Mac, Sysctl, link_mtu};
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::address::AddressHeaderFlags;
 use netlink_packet_route::link::{InfoData, InfoVeth, LinkAttribute};
@@ -276,8 +276,8 @@ pub(crate) fn lost(link: &str) -> NetError {
     during::<Source>(format!("find link {link}"))("it is gone".into())
 }
 
-/// A second line of defence for the time when the table of [`knarr_netplan::source_rules`] is gone.
-/// It is not reconciled: systemd overwrites it on every new link.
+/// A second line of defence for the time when the table of [`knarr_kube_proxy_core::source_rules`]
+/// is gone. It is not reconciled: systemd overwrites it on every new link.
 fn strict_reverse_path(link: &str) -> Result<(), NetError> {
     let path = format!("/proc/sys/net/ipv4/conf/{link}/rp_filter");
     std::fs::write(&path, "1").map_err(during(format!("write {path}")))

@@ -3,8 +3,8 @@
 
 use std::net::IpAddr;
 
-use knarr_api::ip::Cidr;
-use knarr_netplan::{Peer, PublicKey, RoutePlan, WIREGUARD_PORT};
+use knarr_api_core::ip::Cidr;
+use knarr_kube_proxy_core::{Peer, PublicKey, RoutePlan, WIREGUARD_PORT};
 use rtnetlink::LinkWireguard;
 use rustix::io::Errno;
 

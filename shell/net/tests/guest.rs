@@ -1,6 +1,6 @@
 //! What not every kernel has, on one that has it.
 
-use knarr_guest::Guest;
+use knarr_test_vm::Guest;
 
 #[test]
 fn wireguard_encrypts_between_nodes() {

@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod guest;
-#[path = "../../proxy/tests/namespaces/mod.rs"]
+#[path = "../../kube-proxy/tests/namespaces/mod.rs"]
 mod namespaces;
 mod near;
 mod nft;

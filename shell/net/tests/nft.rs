@@ -4,13 +4,13 @@ use std::path::Path;
 use std::process::Command;
 
 use bytes::Bytes;
-use knarr_api::network_policy::NETWORK_POLICIES;
-use knarr_net::Table;
-use knarr_netplan::sets::TableKind;
-use knarr_netplan::{
-    Config, HostPorts, Key, LocalPod, Nodes, Place, Policies, Rules, Services, host_ports,
+use knarr_api_core::network_policy::NETWORK_POLICIES;
+use knarr_kube_proxy_core::sets::TableKind;
+use knarr_kube_proxy_core::{
+    Config, HostPorts, Key, LocalPod, NodeTopology, Nodes, Policies, Rules, Services, host_ports,
 };
-use knarr_reconcile::Change;
+use knarr_net::Table;
+use knarr_reconcile_core::Change;
 use rustix::thread::UnshareFlags;
 
 /// Runs a job in a new network namespace, which is gone afterwards.
@@ -39,7 +39,7 @@ fn sorted(listed: &str) -> String {
     parts.join("\n") + "\n"
 }
 
-fn put(services: &mut Services, resource: knarr_api::Resource, text: &str) {
+fn put(services: &mut Services, resource: knarr_api_core::Resource, text: &str) {
     let change = Change::Put(Bytes::copy_from_slice(text.as_bytes()), 1);
     services.apply(resource, &change).expect("it is well formed");
 }
@@ -85,7 +85,7 @@ fn rules() -> (Rules, Services) {
     let cidrs = ["10.0.0.0/16", "fd01::/64"].map(|cidr| cidr.parse().expect("a range"));
     let mut rules =
         Rules::new(Config { cluster_cidrs: cidrs.to_vec(), node_port_addresses: Vec::new() });
-    let place = Place { node: "n1".to_owned(), zone: String::new() };
+    let place = NodeTopology { node: "n1".to_owned(), zone: String::new() };
     let own = "192.0.2.7".parse().expect("an address");
     let nodes = Nodes { place, own: [own].into(), all: [own].into(), ..Nodes::default() };
     rules.set_nodes(nodes, &services);

@@ -6,9 +6,9 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::process::Command;
 use std::time::Duration;
 
-use knarr_api::ip::Cidr;
+use knarr_api_core::ip::Cidr;
+use knarr_kube_proxy_core::{PodRoute, RoutePlan, Way};
 use knarr_net::{Namespace, Network, RoutesChanged};
-use knarr_netplan::{PodRoute, RoutePlan, Way};
 
 use crate::namespaces;
 

@@ -5,9 +5,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use knarr_kube_proxy_core::sets::TableKind;
+use knarr_kube_proxy_core::{Delta, RoutePlan, tunnel_rules};
 use knarr_net::{HostNetwork, Table, TableWatch};
-use knarr_netplan::sets::TableKind;
-use knarr_netplan::{Delta, RoutePlan, tunnel_rules};
 
 use crate::namespaces::{Namespace, block_on};
 

@@ -7,9 +7,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use bytes::Bytes;
+use knarr_kube_proxy_core::{NodeTable, PublicKey, WIREGUARD_KEY};
 use knarr_net::Network;
-use knarr_netplan::{NodeTable, PublicKey, WIREGUARD_KEY};
-use knarr_reconcile::Change;
+use knarr_reconcile_core::Change;
 use socket2::{Domain, Protocol, Socket, Type};
 
 /// `ETH_P_ALL`: frames of every kind.

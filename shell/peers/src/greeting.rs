@@ -21,7 +21,7 @@ use std::io;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 use crate::{
-    Admitted, Caller, Member, MemberId, Membership, Newcomer, Own, Refusal, Role, Versions,
+    Admitted, Caller, LocalMember, Member, MemberId, Membership, Newcomer, Refusal, Role, Versions,
 };
 
 const PROTOCOL: &[u8; 8] = b"knarrgp2";
@@ -43,7 +43,7 @@ pub(crate) enum Reply {
 /// What one is told who asks.
 #[derive(Debug)]
 pub(crate) struct Introduced {
-    pub(crate) own: Own,
+    pub(crate) own: LocalMember,
     /// It has taken part in the group before.
     pub(crate) has_begun: bool,
     pub(crate) answers: MemberId,
@@ -56,7 +56,7 @@ const LONGEST: u32 = 16 << 10;
 /// Who calls whom.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Greeting {
-    pub(crate) from: Own,
+    pub(crate) from: LocalMember,
     pub(crate) to: MemberId,
     pub(crate) caller: Caller,
 }
@@ -88,7 +88,7 @@ impl Greeting {
         caller: Caller,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     ) -> io::Result<Introduced> {
-        let from = Own { cluster: 0, member: 0 };
+        let from = LocalMember { cluster: 0, member: 0 };
         Self { from, to: 0, caller }.say(stream).await?;
         stream.flush().await?;
         Introduced::hear(stream).await
@@ -96,7 +96,7 @@ impl Greeting {
 
     /// Whether the caller wants to know who it is.
     pub(crate) fn asks(&self) -> bool {
-        self.from == Own { cluster: 0, member: 0 } && self.to == 0
+        self.from == LocalMember { cluster: 0, member: 0 } && self.to == 0
     }
 
     /// Whether the caller says what it is to be in the group.
@@ -118,7 +118,7 @@ impl Greeting {
         let (oldest, newest) = (stream.read_u32_le().await?, stream.read_u32_le().await?);
         let urls = text(stream).await?.lines().map(str::to_owned).collect();
         let caller = Caller { versions: Versions { oldest, newest }, urls };
-        Ok(Self { from: Own { cluster, member }, to, caller })
+        Ok(Self { from: LocalMember { cluster, member }, to, caller })
     }
 }
 
@@ -131,7 +131,7 @@ impl Introduced {
         for _ in 0..stream.read_u32_le().await? {
             others.push((stream.read_u64_le().await?, text(stream).await?));
         }
-        Ok(Self { own: Own { cluster, member }, has_begun, answers, others })
+        Ok(Self { own: LocalMember { cluster, member }, has_begun, answers, others })
     }
 }
 

@@ -15,7 +15,7 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::greeting::{Greeting, Reply, say_text};
 use crate::outgoing::lines;
-use crate::{Address, Caller, MemberId, Newcomer, Outsider, Own, Peers, Refusal, TakenIn};
+use crate::{Address, Caller, LocalMember, MemberId, Newcomer, Outsider, Peers, Refusal, TakenIn};
 
 /// A caller who has not said who it is by then is let go.
 const GREETING: Duration = Duration::from_secs(5);
@@ -105,7 +105,7 @@ async fn greeted(
         return introduced.map_err(|_| io::ErrorKind::TimedOut)?;
     }
     let Greeting { from, to, caller } = greeting;
-    let is_meant = (Own { member: to, ..from }) == peers.own;
+    let is_meant = (LocalMember { member: to, ..from }) == peers.own;
     let refused = match is_meant {
         false => Reply::WrongNumber,
         true => match peers.take_in(from.member, &caller) {
@@ -128,7 +128,7 @@ async fn greeted(
         peers.note_outsider(Outsider { urls: caller.urls, is_foreign });
     }
     refused.say(&mut stream).await?;
-    let Own { cluster, member } = from;
+    let LocalMember { cluster, member } = from;
     Err(io::Error::other(format!("member {member:x} of {cluster:x} called {to:x}: {refused:?}")))
 }
 

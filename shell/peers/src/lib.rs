@@ -56,7 +56,7 @@ pub trait Tls: fmt::Debug + Send + Sync + 'static {
 
 /// Who this is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Own {
+pub struct LocalMember {
     /// The group.
     pub cluster: u64,
     /// The member.
@@ -76,7 +76,7 @@ pub struct Caller {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Newcomer {
     /// Who it is; the group is 0 until it belongs to one.
-    pub own: Own,
+    pub own: LocalMember,
     /// Its versions, and where the others reach it.
     pub caller: Caller,
     /// What it is for.
@@ -147,7 +147,7 @@ pub struct Outsider {
 /// The way to the other members.
 #[derive(Debug)]
 pub struct Peers {
-    own: Own,
+    own: LocalMember,
     caller: Caller,
     tls: Arc<dyn Tls>,
     known: Mutex<Known>,
@@ -209,7 +209,7 @@ struct TakenIn {
 
 impl Peers {
     /// Knows nobody yet.
-    pub fn new(own: Own, caller: Caller, tls: Arc<dyn Tls>) -> Arc<Self> {
+    pub fn new(own: LocalMember, caller: Caller, tls: Arc<dyn Tls>) -> Arc<Self> {
         let (known, joining, met) = (Mutex::default(), Mutex::default(), Notify::new());
         let versions = watch::Sender::new(BTreeMap::from([(own.member, caller.versions)]));
         Arc::new(Self { own, caller, tls, known, hints: Hints::default(), versions, joining, met })
@@ -517,7 +517,8 @@ mod tests {
     #[tokio::test]
     async fn the_end_of_an_old_connection_leaves_the_new_one() {
         let caller = Caller { versions: Versions::OWN, urls: Vec::new() };
-        let peers = Peers::new(Own { cluster: 7, member: 1 }, caller.clone(), Arc::new(Open));
+        let peers =
+            Peers::new(LocalMember { cluster: 7, member: 1 }, caller.clone(), Arc::new(Open));
         let address = "http://127.0.0.1:1".parse().expect("an address");
         peers.set(BTreeMap::from([(2, vec![address])]), []);
         let old = peers.take_in(2, &caller).expect("it is a member");

@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
 use crate::greeting::{Greeting, Introduced};
-use crate::{Address, Admitted, Caller, MemberId, Newcomer, Own, Refusal, Tls};
+use crate::{Address, Admitted, Caller, LocalMember, MemberId, Newcomer, Refusal, Tls};
 
 /// Frames that wait to be written.
 const WAITING: usize = 4096;
@@ -166,7 +166,7 @@ async fn dial(address: &Address, tls: &dyn Tls) -> io::Result<Box<dyn Stream>> {
 #[derive(Clone, Debug)]
 pub struct Introduction {
     /// Who it is.
-    pub own: Own,
+    pub own: LocalMember,
     /// It has taken part in the group before.
     pub has_begun: bool,
     /// The others, with their URLs.

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use knarr_peers::{Address, Caller, Inbox, MemberId, Own, Peers, Tls, Versions, introduce, serve};
+use knarr_peers::{
+    Address, Caller, Inbox, LocalMember, MemberId, Peers, Tls, Versions, introduce, serve,
+};
 use knarr_store::group::Network as _;
 use rustls::{ClientConfig, ServerConfig};
 use tokio::net::TcpListener;
@@ -44,7 +46,7 @@ async fn member(
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let caller = Caller { versions, urls: vec![url.clone()] };
-    let peers = Peers::new(Own { cluster: 7, member }, caller, Arc::new(Open));
+    let peers = Peers::new(LocalMember { cluster: 7, member }, caller, Arc::new(Open));
     let (send, heard) = mpsc::unbounded_channel();
     tokio::spawn(serve(peers.clone(), Heard(send), listener, false));
     (peers, url.parse().unwrap(), heard)

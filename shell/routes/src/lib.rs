@@ -1,4 +1,4 @@
-//! The way to other nodes' Pods: Nodes in, routes out, as `core/netplan` plans them.
+//! The way to other nodes' Pods: Nodes in, routes out, as `core/kube-proxy` plans them.
 //!
 //! Routes that the kernel or another program removes are restored. When this ends the routes stay:
 //! packets go on without it.
@@ -8,12 +8,14 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use knarr_api::ObjectKey;
-use knarr_api::ip::Cidr;
+use knarr_api_core::ObjectKey;
+use knarr_api_core::ip::Cidr;
 use knarr_client::{Client, ClientError, PatchType};
-use knarr_driver::{Scope, reflect};
+use knarr_informer::{Scope, reflect};
+use knarr_kube_proxy_core::{
+    LINKS, NodeTable, POD_ROUTERS, PodRoute, PublicKey, RoutePlan, WIREGUARD_KEY,
+};
 use knarr_net::{HostNetwork, NetError, Network, RouteWatch};
-use knarr_netplan::{LINKS, NodeTable, POD_ROUTERS, PodRoute, PublicKey, RoutePlan, WIREGUARD_KEY};
 use serde_json::{Value, json};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;

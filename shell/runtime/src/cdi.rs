@@ -6,8 +6,8 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use knarr_cri::{Code, CriError};
-use knarr_oci::cdi::{self, ContainerEdits, Spec};
-use knarr_oci::cri::ContainerConfig;
+use knarr_oci_core::cdi::{self, ContainerEdits, Spec};
+use knarr_oci_core::cri::ContainerConfig;
 use tracing::warn;
 
 const MAX_FILES: usize = 256;

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use knarr_oci::cri::{ContainerEventResponse, ContainerEventType, ContainerState};
+use knarr_oci_core::cri::{ContainerEventResponse, ContainerEventType, ContainerState};
 use knarr_sandbox::Event;
 use tokio::sync::{mpsc, watch};
 

@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use async_trait::async_trait;
 use knarr_cri::{CriError, ImageExtensions, ImageService, PullProgress};
 use knarr_images::{Progress, PullOptions, Stage, Watcher};
-use knarr_oci::credentials::AuthConfig;
-use knarr_oci::cri::{FilesystemIdentifier, FilesystemUsage, Image, ImageSpec};
+use knarr_oci_core::credentials::AuthConfig;
+use knarr_oci_core::cri::{FilesystemIdentifier, FilesystemUsage, Image, ImageSpec};
 
 use crate::{Runtime, unknown};
 

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use knarr_cri::{Code, CriError};
 use knarr_images::{Peers, Puller, Store};
-use knarr_netplan::ReservedPorts;
+use knarr_kube_proxy_core::ReservedPorts;
 use tokio::task::JoinSet;
 use tracing::warn;
 

@@ -9,10 +9,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use knarr_cni::{Cni, List, Wanted};
+use knarr_kube_proxy_core::sets::TableKind;
+use knarr_kube_proxy_core::source_rules;
 use knarr_net::{Attachment, NetfilterError, Network, Pool, PoolError, Subnet, Table, TableWatch};
-use knarr_netplan::sets::TableKind;
-use knarr_netplan::source_rules;
-use knarr_oci::cri::{
+use knarr_oci_core::cri::{
     NETWORK_READY, PodSandboxConfig, PodSandboxNetworkStatus, PodSandboxState, RuntimeCondition,
 };
 use serde_json::{Value, json};
@@ -78,7 +78,7 @@ impl PodNetwork {
     pub(crate) async fn open(
         config: &Config,
         sandboxes: &knarr_sandbox::Runtime,
-        reserved: knarr_netplan::ReservedPorts,
+        reserved: knarr_kube_proxy_core::ReservedPorts,
     ) -> Result<Self, Why> {
         let addresses_dir = config.state_dir.join("addresses");
         // Nothing is given out before the node's ranges are known.

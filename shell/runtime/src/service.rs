@@ -5,7 +5,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use knarr_cri::{Code, CriError, RuntimeService};
 use knarr_images::Unpacked;
-use knarr_oci::cri::{
+use knarr_oci_core::cri::{
     AttachRequest, Container, ContainerAttributes, ContainerConfig, ContainerEventResponse,
     ContainerEventType, ContainerFilter, ContainerState, ContainerStats, ContainerStatus,
     EMBEDDED_RUNTIME, ExecRequest, ExecSyncResponse, FilesystemIdentifier, FilesystemUsage, Image,
@@ -14,8 +14,8 @@ use knarr_oci::cri::{
     PortForwardRequest, RUNTIME_READY, RuntimeCondition, RuntimeConfig, RuntimeFeatures,
     RuntimeHandler, RuntimeHandlerFeatures, StatusResponse, VersionResponse,
 };
-use knarr_oci::reference::Reference;
-use knarr_oci::spec::NetworkNs;
+use knarr_oci_core::reference::Reference;
+use knarr_oci_core::spec::NetworkNs;
 use knarr_sandbox::{CreateContainer, Error};
 use tokio::sync::mpsc;
 

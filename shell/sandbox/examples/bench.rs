@@ -10,11 +10,11 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use knarr_oci::cri::{
+use knarr_oci_core::cri::{
     ContainerConfig, LinuxPodSandboxConfig, NamespaceMode, PodSandboxConfig, SecurityProfile,
 };
-use knarr_oci::image::ImageConfig;
-use knarr_oci::spec::{NetworkNs, Rootfs};
+use knarr_oci_core::image::ImageConfig;
+use knarr_oci_core::spec::{NetworkNs, Rootfs};
 use knarr_sandbox::{Config, CreateContainer, Event, Runtime};
 
 type Outcome<T> = Result<T, Box<dyn Error>>;

@@ -11,11 +11,11 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use knarr_oci::cgroup::{self as settings, Setting};
-use knarr_oci::cgroup_stats::{self, CgroupStats};
-use knarr_oci::cri::{CpuUsage, LinuxContainerResources, MemoryUsage};
-use knarr_oci::device_filter;
-use knarr_oci::spec::DeviceRule;
+use knarr_oci_core::cgroup::{self as settings, Setting};
+use knarr_oci_core::cgroup_stats::{self, CgroupStats};
+use knarr_oci_core::cri::{CpuUsage, LinuxContainerResources, MemoryUsage};
+use knarr_oci_core::device_filter;
+use knarr_oci_core::spec::DeviceRule;
 
 use crate::{named, sys};
 
@@ -422,7 +422,7 @@ fn remove_tree(dir: &Path) -> io::Result<()> {
 mod tests {
     use std::process::Command;
 
-    use knarr_oci::spec::DeviceKind;
+    use knarr_oci_core::spec::DeviceKind;
 
     use super::*;
 

@@ -15,7 +15,7 @@
 //! program must call [`shim_main`] before it starts a thread when it is run as `pod-shim`.
 //! Refused alternative: one shim per container, whose memory a node pays per container.
 //!
-//! [`NetworkNs::Path`]: knarr_oci::spec::NetworkNs::Path
+//! [`NetworkNs::Path`]: knarr_oci_core::spec::NetworkNs::Path
 
 mod apparmor;
 mod cgroup;

@@ -21,14 +21,14 @@ use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use knarr_oci::cdi::ContainerEdits;
-use knarr_oci::cri::{
+use knarr_oci_core::cdi::ContainerEdits;
+use knarr_oci_core::cri::{
     self, ContainerState, NamespaceMode, PodSandboxState, SecurityProfile, UserNamespace,
 };
-use knarr_oci::generate::{self, ContainerRequest};
-use knarr_oci::image::ImageConfig;
-use knarr_oci::selinux::ContainerContexts;
-use knarr_oci::spec::{IdRange, NetworkNs, Process, Rootfs, Stdio};
+use knarr_oci_core::generate::{self, ContainerRequest};
+use knarr_oci_core::image::ImageConfig;
+use knarr_oci_core::selinux::ContainerContexts;
+use knarr_oci_core::spec::{IdRange, NetworkNs, Process, Rootfs, Stdio};
 
 use crate::apparmor::AppArmor;
 use crate::cgroup::Hierarchies;
@@ -237,7 +237,7 @@ impl Runtime {
             .map_err(|error| Error::Invalid(error.to_string()))
             .and_then(|mut spec| {
                 spec.mount_label = self.inner.shared_label(&id, config);
-                let (version, config) = (knarr_oci::record::VERSION, config.clone());
+                let (version, config) = (knarr_oci_core::record::VERSION, config.clone());
                 let record = SandboxRecord { version, config, spec, created_at: state::now() };
                 self.start_sandbox(&id, record)
             });

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use knarr_oci::cdi::ContainerEdits;
-use knarr_oci::cri::SecurityProfile;
-use knarr_oci::image::ImageConfig;
-use knarr_oci::spec::Rootfs;
+use knarr_oci_core::cdi::ContainerEdits;
+use knarr_oci_core::cri::SecurityProfile;
+use knarr_oci_core::image::ImageConfig;
+use knarr_oci_core::spec::Rootfs;
 use knarr_sandbox::CreateContainer;
 use rustix::process::Pid;
 

@@ -3,8 +3,8 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use knarr_oci::cri::*;
-use knarr_oci::spec::{NetworkNs, Rootfs};
+use knarr_oci_core::cri::*;
+use knarr_oci_core::spec::{NetworkNs, Rootfs};
 use knarr_sandbox::{CreateContainer, Error, Hierarchies, Session, StreamOptions};
 
 use crate::support::{ExecSync, World, output, probe};
@@ -407,7 +407,7 @@ fn volumes_and_folders_of_an_image_are_there() {
     let sandbox = world.sandbox();
     fs::create_dir_all(world.layer().join("data/sub")).unwrap();
     fs::write(world.layer().join("data/file"), "of the image\n").unwrap();
-    let mut image = knarr_oci::image::ImageConfig::default();
+    let mut image = knarr_oci_core::image::ImageConfig::default();
     image.config.env.push("PATH=/bin".into());
     image.config.working_dir = "/opt/app".into();
     let paths = ["/data", "/new", "/../../../../../../../../../etc/volume"];

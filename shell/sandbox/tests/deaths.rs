@@ -3,8 +3,8 @@
 use std::fs;
 use std::time::Duration;
 
-use knarr_oci::cri::*;
-use knarr_oci::spec::NetworkNs;
+use knarr_oci_core::cri::*;
+use knarr_oci_core::spec::NetworkNs;
 use knarr_sandbox::{Error, Event, cleanup};
 
 use crate::support::{ExecSync, World, probe};

@@ -2,7 +2,7 @@
 //! groups are version 2 alone, and which has AppArmor. Machines that run these tests may have
 //! neither.
 
-use knarr_guest::Guest;
+use knarr_test_vm::Guest;
 
 use crate::support;
 

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use knarr_oci::cri::ContainerState;
-use knarr_oci::spec::NetworkNs;
+use knarr_oci_core::cri::ContainerState;
+use knarr_oci_core::spec::NetworkNs;
 use knarr_sandbox::Error;
 
 use crate::support::{Folder, World, probe};

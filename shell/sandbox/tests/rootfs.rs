@@ -4,10 +4,10 @@ use std::fs;
 use std::os::unix::fs::{chown, symlink};
 use std::path::Path;
 
-use knarr_oci::cdi::{self, ContainerEdits};
-use knarr_oci::cri::{ContainerConfig, Device, Mount, UserNamespace};
-use knarr_oci::image::ImageConfig;
-use knarr_oci::spec::{NetworkNs, Rootfs};
+use knarr_oci_core::cdi::{self, ContainerEdits};
+use knarr_oci_core::cri::{ContainerConfig, Device, Mount, UserNamespace};
+use knarr_oci_core::image::ImageConfig;
+use knarr_oci_core::spec::{NetworkNs, Rootfs};
 use knarr_sandbox::CreateContainer;
 use rustix::fs::{CWD, FileType, Mode};
 use serde_json::json;

@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use knarr_oci::cri::{Mount, SeLinuxOption};
+use knarr_oci_core::cri::{Mount, SeLinuxOption};
 use rustix::mount::MountFlags;
 
 use crate::support::{World, probe};

@@ -11,15 +11,15 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Instant;
 
-use knarr_mvcc::{Event, EventBatch, Item, KeyRange, Keyspace, Mark, Marks, Piece, Revision};
+use knarr_mvcc_core::{Event, EventBatch, Item, KeyRange, Keyspace, Mark, Marks, Piece, Revision};
 
 use crate::append::Appender;
 use crate::checkpoint::{read_items, write_item};
 use crate::config::{ArchiveConfig, Identity};
 use crate::disk::{Disk, DiskFile};
 use crate::error::PastError;
+use crate::io_throttle::{Pace, SYNC_EVERY};
 use crate::log::{TEMPORARY, parse_indexed};
-use crate::pace::{Pace, SYNC_EVERY};
 use crate::record::{FILE_HEADER, FileHeader, Magic, RECORD_HEADER, Record};
 use crate::store::read_lock;
 

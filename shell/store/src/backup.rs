@@ -4,18 +4,18 @@ use std::io;
 use std::sync::{Arc, RwLock};
 
 use bytes::Bytes;
-use knarr_etcd_model::Image;
-use knarr_etcd_model::bolt::Writer;
-use knarr_mvcc::{Item, Keyspace, Restore};
+use knarr_etcd_core::Image;
+use knarr_etcd_core::bolt::Writer;
+use knarr_mvcc_core::{Item, Keyspace, Restore};
 use sha2::{Digest, Sha256};
 
 use crate::checkpoint::CheckpointJob;
 use crate::config::StoreConfig;
 use crate::disk::Disk;
 use crate::error::{BackupError, RestoreError};
+use crate::io_throttle::{Pace, Tempo};
 use crate::items::Items;
 use crate::log::Log;
-use crate::pace::{Pace, Tempo};
 use crate::record::{FileHeader, Magic};
 use crate::recovery::recover;
 use crate::store::read_lock;
@@ -87,7 +87,7 @@ pub fn read_etcd_snapshot(file: &[u8], check: HashCheck) -> Result<Vec<Item>, Ba
         _ if check == HashCheck::Required => return Err(BackupError::NoSum),
         _ => file,
     };
-    knarr_etcd_model::read(database).map_err(BackupError::Content)
+    knarr_etcd_core::read(database).map_err(BackupError::Content)
 }
 
 /// Makes a new store of the items of a snapshot, durable; gives the state as it was read back. Its

@@ -11,16 +11,16 @@ use std::io;
 use std::sync::Arc;
 use std::time::Instant;
 
-use knarr_mvcc::{Item, Keyspace, Restore};
+use knarr_mvcc_core::{Item, Keyspace, Restore};
 
-use crate::ahead::Ahead;
 use crate::append::Appender;
 use crate::config::{Identity, StoreConfig};
 use crate::disk::{Disk, DiskFile};
 use crate::error::OpenError;
+use crate::io_throttle::{Pace, SYNC_EVERY};
 use crate::items::Items;
 use crate::log::{TEMPORARY, parse_indexed};
-use crate::pace::{Pace, SYNC_EVERY};
+use crate::read_ahead::Ahead;
 use crate::record::{FILE_HEADER, FileHeader, Magic, RECORD_HEADER, Record};
 
 const CHECKPOINT: &str = "checkpoint-";

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-pub use knarr_mvcc::AutoCompaction;
+pub use knarr_mvcc_core::AutoCompaction;
 
 use crate::memory;
 

@@ -6,17 +6,17 @@ mod hash;
 use std::io;
 use std::sync::{Arc, OnceLock, RwLock, Weak};
 
-use knarr_consensus::{HashReport, Position};
-use knarr_mvcc::{Command, Keyspace, Outcome, Refusal, Revision};
+use knarr_mvcc_core::{Command, Keyspace, Outcome, Refusal, Revision};
+use knarr_raft_core::{HashReport, Position};
 
 use crate::archive::{Archive, ArchiveJob};
 use crate::checkpoint::{CheckpointJob, checkpoint_name, parse_checkpoint};
 use crate::config::{Identity, StoreConfig};
 use crate::disk::Disk;
 use crate::error::{OpenError, StoreError};
+use crate::io_throttle::{Pace, Tempo};
 use crate::items::Items;
 use crate::log::{Log, Segment, SegmentJob};
-use crate::pace::{Pace, Tempo};
 use crate::past::Past;
 use crate::record::{FILE_HEADER, Magic, Record};
 use crate::recovery::{Recovered, recover};

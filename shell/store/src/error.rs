@@ -5,7 +5,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use knarr_mvcc::{Compacted, Refusal, Revision};
+use knarr_mvcc_core::{Compacted, Refusal, Revision};
 
 /// Why a store cannot be opened. Nothing on disk was changed.
 #[derive(Debug)]
@@ -92,7 +92,7 @@ pub enum BackupError {
     /// Its sha256 is another.
     Sum,
     /// Its content is damaged, or not etcd's.
-    Content(knarr_etcd_model::ReadError),
+    Content(knarr_etcd_core::ReadError),
 }
 
 /// Why no store could be made of a snapshot.
@@ -101,7 +101,7 @@ pub enum RestoreError {
     /// There are files already; none was touched.
     NotEmpty,
     /// The items are no snapshot.
-    Items(knarr_mvcc::RestoreError),
+    Items(knarr_mvcc_core::RestoreError),
     /// The disk failed.
     Io(io::Error),
     /// What was written cannot be opened.

@@ -4,7 +4,7 @@
 use std::sync::{Arc, RwLock};
 use std::vec;
 
-use knarr_mvcc::{Item, Keyspace, Meta, Walk};
+use knarr_mvcc_core::{Item, Keyspace, Meta, Walk};
 
 use crate::store::{read_lock, write_lock};
 

@@ -27,7 +27,6 @@
 //!
 //! Invariants: only this crate touches the data directory. Nothing here looks into a value.
 
-mod ahead;
 mod append;
 mod archive;
 mod backup;
@@ -39,14 +38,15 @@ mod engine;
 mod error;
 pub mod external;
 pub mod group;
+mod io_throttle;
 mod items;
 mod log;
 mod measure;
 mod memory;
-mod pace;
 mod past;
 mod purge;
 mod queue;
+mod read_ahead;
 mod record;
 mod recovery;
 pub mod sim;
@@ -65,12 +65,12 @@ pub use disk::{Disk, DiskFile, ReadDisk, RealDisk};
 pub use engine::{Engine, Entry};
 pub use error::{BackupError, OpenError, PastError, RestoreError, StoreError, WatchError};
 pub use items::Items;
-pub use knarr_etcd_model as etcd;
-pub use knarr_mvcc as mvcc;
+pub use knarr_etcd_core as etcd;
+pub use knarr_mvcc_core as mvcc;
 pub use log::{Segment, SegmentJob};
 pub use measure::{Counter, Histogram, Measures};
 pub use past::{Past, PastState};
 pub use purge::purge_history;
 pub use store::Store;
 pub use usage::Weights;
-pub use watch::{Bell, Watch};
+pub use watch::{Watch, WatchNotifier};

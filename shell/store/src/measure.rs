@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use knarr_mvcc::{Answer, OpResponse, TxnResponse};
+use knarr_mvcc_core::{Answer, OpResponse, TxnResponse};
 
 use crate::disk::{Disk, DiskFile};
 use crate::error::StoreError;

@@ -8,7 +8,7 @@ use std::io;
 use std::ops::ControlFlow;
 use std::sync::{Arc, RwLock};
 
-use knarr_mvcc::{
+use knarr_mvcc_core::{
     Event, EventBatch, Item, KeyRange, KeyValue, Keyspace, Mark, Meta, Restore, Revision, Undo,
     Version,
 };

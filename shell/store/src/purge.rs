@@ -8,16 +8,16 @@
 use std::io;
 use std::sync::{Arc, RwLock};
 
-use knarr_mvcc::{Item, Keyspace, Meta, Restore, Revision};
+use knarr_mvcc_core::{Item, Keyspace, Meta, Restore, Revision};
 
 use crate::checkpoint::{CheckpointJob, checkpoint_name};
 use crate::config::{ArchiveConfig, StoreConfig};
 use crate::disk::Disk;
 use crate::error::OpenError;
 use crate::group::{self, Owner};
+use crate::io_throttle::{Pace, Tempo};
 use crate::items::Items;
 use crate::log::{Log, segment_name};
-use crate::pace::{Pace, Tempo};
 use crate::record::FileHeader;
 use crate::recovery::{Recovered, io_error, recover, survey};
 

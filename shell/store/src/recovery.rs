@@ -8,15 +8,15 @@
 use std::io;
 use std::sync::Arc;
 
-use knarr_mvcc::{Command, Keyspace, Revision};
+use knarr_mvcc_core::{Command, Keyspace, Revision};
 
-use crate::ahead::Ahead;
 use crate::archive::{Access, Archive, parse_volume};
 use crate::checkpoint::{Loaded, load, parse_checkpoint};
 use crate::config::{Identity, StoreConfig};
 use crate::disk::Disk;
 use crate::error::OpenError;
 use crate::log::{Log, Segment, Spare, TEMPORARY, parse_segment, segment_name};
+use crate::read_ahead::Ahead;
 use crate::record::{FILE_HEADER, FileHeader, HeaderError, Magic, Record};
 
 /// What a start begins with.

@@ -5,11 +5,11 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGua
 use std::thread;
 
 use bytes::Bytes;
-use knarr_consensus::{Alarm, CheckStatus, Member};
-use knarr_mvcc::{
+use knarr_mvcc_core::{
     Answer, Command, Compacted, Compactor, EventBatch, KeyRange, Keyspace, Lease, LeaseId, Query,
     RangeResult, ReadError, Revision, Txn, TxnResponse,
 };
+use knarr_raft_core::{Alarm, CheckStatus, Member};
 use tokio::sync::{Semaphore, oneshot, watch};
 
 use crate::archive::Archive;
@@ -20,14 +20,14 @@ use crate::disk::Disk;
 use crate::engine::{Engine, Failure};
 use crate::error::{OpenError, PastError, StoreError, WatchError};
 use crate::external::{External, ExternalConfig};
-use crate::group::{self, Asker, GroupConfig, GroupStatus, Question, Standing, Told};
+use crate::group::{self, Asker, ClusterStatus, GroupConfig, GroupStatus, Question, Told};
 use crate::items::Items;
 use crate::measure::{MeasuredDisk, Measures};
 use crate::past::Past;
 use crate::queue::Queue;
 use crate::spawn::{Spawn, Threads};
 use crate::usage::Usage;
-use crate::watch::{Bell, Hub, Watch};
+use crate::watch::{Hub, Watch, WatchNotifier};
 use crate::writer::{Desk, Job, Message, Writer};
 
 /// A handle to the store; clones share it.
@@ -299,12 +299,12 @@ impl Store {
     ///
     /// # Errors
     /// As [`Store::move_leader`].
-    pub async fn standing(&self, sets: Vec<Vec<u64>>) -> Result<Standing, StoreError> {
+    pub async fn standing(&self, sets: Vec<Vec<u64>>) -> Result<ClusterStatus, StoreError> {
         match &self.shared.backend {
             Backend::Log(log) if log.group.is_some() => {
-                let question = Question::Standing(sets);
+                let question = Question::ClusterStatus(sets);
                 match log.ask(|asker| group::Input::Ask(question, asker)).await? {
-                    Told::Standing(standing) => Ok(standing),
+                    Told::ClusterStatus(standing) => Ok(standing),
                     other => unreachable!("a question about the group was answered {other:?}"),
                 }
             }
@@ -505,7 +505,7 @@ impl Store {
         &self,
         range: KeyRange,
         after: Revision,
-        bell: &Arc<Bell>,
+        bell: &Arc<WatchNotifier>,
         token: u64,
     ) -> Watch {
         Watch::new(self.clone(), range, after, bell.clone(), token)

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use knarr_mvcc::{EventBatch, KeyRange, Keyspace, RangeEnd, Revision};
+use knarr_mvcc_core::{EventBatch, KeyRange, Keyspace, RangeEnd, Revision};
 use tokio::sync::{Notify, watch};
 
 use crate::error::WatchError;
@@ -17,7 +17,7 @@ use crate::store::Store;
 
 /// Tells whoever holds it which of their watches have news. One bell may serve many watches.
 #[derive(Debug, Default)]
-pub struct Bell {
+pub struct WatchNotifier {
     rung: Mutex<Rung>,
     notify: Notify,
 }
@@ -29,7 +29,7 @@ struct Rung {
     closed: bool,
 }
 
-impl Bell {
+impl WatchNotifier {
     /// Waits until a watch has news, or the store is closed; the tokens of those that have.
     /// They stay rung until they are read.
     pub async fn wait(&self) -> Vec<u64> {
@@ -81,7 +81,7 @@ struct Watched {
 
 #[derive(Debug)]
 struct Listener {
-    bell: Arc<Bell>,
+    bell: Arc<WatchNotifier>,
     token: u64,
 }
 
@@ -90,13 +90,13 @@ impl Listener {
         self.bell.ring(self.token, revision);
     }
 
-    fn is(&self, bell: &Arc<Bell>, token: u64) -> bool {
+    fn is(&self, bell: &Arc<WatchNotifier>, token: u64) -> bool {
         self.token == token && Arc::ptr_eq(&self.bell, bell)
     }
 }
 
 impl Hub {
-    fn join(&self, range: &KeyRange, bell: &Arc<Bell>, token: u64) {
+    fn join(&self, range: &KeyRange, bell: &Arc<WatchNotifier>, token: u64) {
         let mut watched = lock(&self.watched);
         if watched.closed {
             bell.close();
@@ -110,7 +110,7 @@ impl Hub {
         }
     }
 
-    fn leave(&self, range: &KeyRange, bell: &Arc<Bell>, token: u64) {
+    fn leave(&self, range: &KeyRange, bell: &Arc<WatchNotifier>, token: u64) {
         let watched = &mut *lock(&self.watched);
         let without = |listeners: &mut Vec<Listener>| {
             listeners.retain(|listener| !listener.is(bell, token));
@@ -213,7 +213,7 @@ pub struct Watch {
     cursor: Revision,
     /// Everything up to the cursor has been handed out, and what touches the range later rings.
     level: bool,
-    bell: Arc<Bell>,
+    bell: Arc<WatchNotifier>,
     token: u64,
 }
 
@@ -222,7 +222,7 @@ impl Watch {
         store: Store,
         range: KeyRange,
         after: Revision,
-        bell: Arc<Bell>,
+        bell: Arc<WatchNotifier>,
         token: u64,
     ) -> Self {
         store.hub().join(&range, &bell, token);

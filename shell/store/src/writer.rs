@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use knarr_mvcc::{Command, Compactor, Outcome, Revision};
+use knarr_mvcc_core::{Command, Compactor, Outcome, Revision};
 use tokio::sync::{Semaphore, oneshot, watch};
 
 use crate::clock::Clock;
@@ -196,7 +196,7 @@ impl Writer {
         self.untidy = true;
         self.probe();
         if self.group.is_some() {
-            self.take_part();
+            self.step_raft();
             self.begin();
             return self.leave();
         }

@@ -3,7 +3,7 @@
 use alloc::string::String;
 use alloc::sync::Arc;
 
-use knarr_api::names;
+use knarr_api_core::names;
 
 use super::{Outcome, Row, Run, unsupported};
 use crate::Activation;

@@ -9,8 +9,8 @@ use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use knarr_api::names;
-use knarr_api::quantity::Quantity;
+use knarr_api_core::names;
+use knarr_api_core::quantity::Quantity;
 
 use super::standard::map_of;
 use super::{Outcome, Row, Run, unsupported};

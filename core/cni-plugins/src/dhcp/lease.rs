@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 use core::net::{IpAddr, Ipv4Addr};
 use core::time::Duration;
 
-use knarr_api::ip::Family;
+use knarr_api_core::ip::Family;
 use serde::{Deserialize, Serialize};
 
 use super::config::DhcpConfig;

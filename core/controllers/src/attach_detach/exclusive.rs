@@ -7,10 +7,10 @@
 use alloc::string::ToString;
 use alloc::vec::Vec;
 
-use knarr_api::ObjectKey;
-use knarr_api::storage::{CsiSource, PersistentVolume};
-use knarr_csi_model::attachment_name;
-use knarr_reconcile::{Key, Plan, Row, View};
+use knarr_api_core::ObjectKey;
+use knarr_api_core::storage::{CsiSource, PersistentVolume};
+use knarr_csi_core::attachment_name;
+use knarr_reconcile_core::{CachedObject, InformerCache, Key, Plan};
 
 use super::{Attachment, volume_name, volume_to_attach};
 use crate::facts::{ATTACHMENTS_OF, BY_HANDLE, BY_VOLUME_CLAIM, Node, Pod, VolumeAttachment};
@@ -19,41 +19,44 @@ use crate::fields::{
 };
 
 /// Whether only one node may have a volume. Of one that does not say, its driver decides.
-pub(super) fn is_exclusive(volume: &Row) -> bool {
+pub(super) fn is_exclusive(volume: &CachedObject) -> bool {
     let modes = &volume.facts::<PersistentVolume>().terms.access_modes;
     let mut modes = modes.iter().map(|mode| &**mode).peekable();
     modes.peek().is_some() && !modes.any(|mode| matches!(mode, "ReadWriteMany" | "ReadOnlyMany"))
 }
 
 /// The key of a volume, if only one node may have it.
-pub(super) fn key_of_volume(volume: &Row) -> Option<Key> {
+pub(super) fn key_of_volume(volume: &CachedObject) -> Option<Key> {
     let csi = volume.facts::<PersistentVolume>().csi.as_ref().filter(|_| is_exclusive(volume))?;
     Some(Key::new(VOLUMES, ObjectKey::new("", volume_name(csi))))
 }
 
 /// The key of a claim's volume.
-pub(super) fn key_of_claim(view: &View, claim: &ObjectKey) -> Option<Key> {
+pub(super) fn key_of_claim(view: &InformerCache, claim: &ObjectKey) -> Option<Key> {
     volume_to_attach(view, claim).and_then(|(volume, _)| key_of_volume(volume))
 }
 
 /// The keys of a Pod's volumes.
-pub(super) fn keys_of_pod<'a>(view: &'a View, pod: &'a Row) -> impl Iterator<Item = Key> + 'a {
+pub(super) fn keys_of_pod<'a>(
+    view: &'a InformerCache,
+    pod: &'a CachedObject,
+) -> impl Iterator<Item = Key> + 'a {
     let claims = Pod::of(pod).claims.iter();
     let claims = claims.map(|claim| ObjectKey::new(&*pod.key.namespace, &**claim));
     claims.filter_map(|claim| key_of_claim(view, &claim))
 }
 
 /// The attachments of a volume, whoever made them and for whichever PersistentVolume.
-pub(super) fn attachments<'a>(view: &'a View, volume: &str) -> Vec<&'a Row> {
+pub(super) fn attachments<'a>(view: &'a InformerCache, volume: &str) -> Vec<&'a CachedObject> {
     let volumes = view.by_index(VOLUMES, &BY_HANDLE, volume);
-    let of = |volume: &Row| view.by_index(ATTACHMENTS, &ATTACHMENTS_OF, &volume.key.name);
+    let of = |volume: &CachedObject| view.by_index(ATTACHMENTS, &ATTACHMENTS_OF, &volume.key.name);
     volumes.flat_map(of).collect()
 }
 
 /// A Pod that uses a volume, and by which PersistentVolume.
 struct User<'a> {
-    pod: &'a Row,
-    volume: &'a Row,
+    pod: &'a CachedObject,
+    volume: &'a CachedObject,
     csi: &'a CsiSource,
 }
 
@@ -64,7 +67,7 @@ impl User<'_> {
 }
 
 /// The Pods that use a volume on nodes that have it attached.
-fn users<'a>(view: &'a View, volume: &str) -> Vec<User<'a>> {
+fn users<'a>(view: &'a InformerCache, volume: &str) -> Vec<User<'a>> {
     let is_managed = |node: &str| {
         let node = view.get(NODES, &ObjectKey::new("", node));
         node.is_some_and(|node| Node::of(node).managed_attach)
@@ -81,7 +84,7 @@ fn users<'a>(view: &'a View, volume: &str) -> Vec<User<'a>> {
 }
 
 /// Has a volume attached to the node of the oldest Pod that uses it, if no other node has it.
-pub(super) fn attach(view: &View, volume: &str) -> Plan {
+pub(super) fn attach(view: &InformerCache, volume: &str) -> Plan {
     let attachments = attachments(view, volume);
     let may_have = |user: &User<'_>| {
         attachments.iter().all(|row| &*VolumeAttachment::of(row).node == user.node())
@@ -98,8 +101,8 @@ pub(super) fn attach(view: &View, volume: &str) -> Plan {
 
 /// Whether another node has more right to a volume: it has been told that it may mount it, or its
 /// attachment is older.
-pub(super) fn has_rival(view: &View, own: &Attachment<'_>) -> bool {
-    let age = |row: &Row| (row.meta.creation_timestamp, row.key.clone());
+pub(super) fn has_rival(view: &InformerCache, own: &Attachment<'_>) -> bool {
+    let age = |row: &CachedObject| (row.meta.creation_timestamp, row.key.clone());
     let is_told = |node: &str| {
         let node = view.get(NODES, &ObjectKey::new("", node));
         let mut told = node.into_iter().flat_map(|node| Node::of(node).volumes_attached.iter());

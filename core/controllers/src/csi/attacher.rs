@@ -5,14 +5,15 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api::ObjectKey;
-use knarr_api::storage::PersistentVolume;
-use knarr_csi_model::{
+use knarr_api_core::ObjectKey;
+use knarr_api_core::storage::PersistentVolume;
+use knarr_csi_core::{
     CallError, NODE_ID, attached, attacher_finalizer, node_id, publish_request, publish_secret,
     unpublish_request, volume_error,
 };
-use knarr_reconcile::{
-    Controller as ControllerRow, Ctx, Delta, Index, Key, Plan, Row, View, Wake, Watch, Write,
+use knarr_reconcile_core::{
+    CachedObject, Controller as ControllerRow, Ctx, Delta, Index, InformerCache, Key, Plan, Wake,
+    Watch, Write,
 };
 use serde_json::{Value, json};
 
@@ -53,7 +54,7 @@ pub fn controller() -> ControllerRow {
 }
 
 /// The attachment itself, unless only its errors are new; and the volume of one that is gone.
-fn of_attachment(_: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn of_attachment(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let is_new = delta.differs(|row| (VolumeAttachment::of(row).is_attached, row.meta.deleting()));
     let own = delta.latest();
     let mut keys: Vec<Key> =
@@ -64,25 +65,25 @@ fn of_attachment(_: &View, delta: &Delta<'_>) -> Vec<Key> {
     keys
 }
 
-fn of_volume(_: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn of_volume(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let is_new = delta.differs(|row| row.meta.deleting());
     is_new.then(|| Key::new(VOLUMES, delta.latest().key.clone())).into_iter().collect()
 }
 
-fn waiting(view: &View, driver: &str) -> Vec<Key> {
+fn waiting(view: &InformerCache, driver: &str) -> Vec<Key> {
     let waiting = view.by_index(ATTACHMENTS, &WAITING, driver);
     waiting.map(|row| Key::new(ATTACHMENTS, row.key.clone())).collect()
 }
 
-fn of_driver(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn of_driver(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     waiting(view, &delta.latest().key.name)
 }
 
-fn of_csi_node(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn of_csi_node(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     changed_drivers(delta).iter().flat_map(|driver| waiting(view, driver)).collect()
 }
 
-fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(key.resource, &key.object) else { return Plan::none() };
     if key.resource == VOLUMES {
         return release(view, row);
@@ -105,7 +106,7 @@ fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
 }
 
 /// Lets a volume go that is deleted, and attached nowhere.
-fn release(view: &View, row: &Row) -> Plan {
+fn release(view: &InformerCache, row: &CachedObject) -> Plan {
     let Some(csi) = &row.facts::<PersistentVolume>().csi else { return Plan::none() };
     let finalizer = attacher_finalizer(&csi.driver);
     let is_attached =
@@ -119,15 +120,15 @@ fn release(view: &View, row: &Row) -> Plan {
 
 /// A VolumeAttachment that is not as it is to be.
 struct Attachment<'a> {
-    view: &'a View,
-    row: &'a Row,
+    view: &'a InformerCache,
+    row: &'a CachedObject,
     own: &'a VolumeAttachment,
     finalizer: String,
     ctx: &'a Ctx<'a>,
 }
 
 impl Attachment<'_> {
-    fn volume(&self) -> Result<&Row, String> {
+    fn volume(&self) -> Result<&CachedObject, String> {
         let name = &self.own.volume;
         let found = self.view.get(VOLUMES, &ObjectKey::new("", &**name));
         found.ok_or_else(|| format!("persistentvolume {name:?} not found"))
@@ -137,7 +138,7 @@ impl Attachment<'_> {
     fn node_id(&self) -> Result<String, String> {
         let (node, driver) = (&self.own.node, &self.own.attacher);
         let csi_node = self.view.get(CSI_NODES, &ObjectKey::new("", &**node));
-        let csi_node = csi_node.map(Row::facts::<Value>);
+        let csi_node = csi_node.map(CachedObject::facts::<Value>);
         if let Some(id) = csi_node.and_then(|csi_node| node_id(csi_node, driver)) {
             return Ok(id.to_string());
         }
@@ -180,7 +181,7 @@ impl Attachment<'_> {
     }
 
     /// The writes that note that the volume may be attached, and to which node.
-    fn note(&self, volume: &Row, node_id: &str) -> Vec<Write> {
+    fn note(&self, volume: &CachedObject, node_id: &str) -> Vec<Write> {
         let is_noted = self.row.meta.has_finalizer(&self.finalizer)
             && self.row.tree()["metadata"]["annotations"][NODE_ID] == node_id;
         let own = || {

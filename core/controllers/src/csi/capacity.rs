@@ -6,13 +6,14 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use knarr_api::storage::StorageClass;
-use knarr_api::{ObjectKey, Resource};
-use knarr_csi_model::{
+use knarr_api_core::storage::StorageClass;
+use knarr_api_core::{ObjectKey, Resource};
+use knarr_csi_core::{
     CallError, CsiDriver, Segments, capacity_name, place, size_of, topology_keys,
 };
-use knarr_reconcile::{
-    Ask, Controller as ControllerRow, Ctx, Delta, Index, Key, Plan, Row, View, Wake, Watch, Write,
+use knarr_reconcile_core::{
+    Ask, CachedObject, Controller as ControllerRow, Ctx, Delta, Index, InformerCache, Key, Plan,
+    Wake, Watch, Write,
 };
 use serde_json::{Value, json};
 
@@ -54,22 +55,22 @@ pub fn controller() -> ControllerRow {
     }
 }
 
-fn classes(view: &View, driver: &str) -> Vec<Key> {
-    let own = |row: &&Row| &*row.facts::<StorageClass>().provisioner == driver;
+fn classes(view: &InformerCache, driver: &str) -> Vec<Key> {
+    let own = |row: &&CachedObject| &*row.facts::<StorageClass>().provisioner == driver;
     let own = view.all(STORAGE_CLASSES).filter(own);
     own.map(|row| Key::new(STORAGE_CLASSES, row.key.clone())).collect()
 }
 
-fn of_driver(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn of_driver(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     classes(view, &delta.latest().key.name)
 }
 
-fn of_csi_node(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn of_csi_node(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     changed_drivers(delta).iter().flat_map(|driver| classes(view, driver)).collect()
 }
 
-fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
-    let old: Vec<&Row> = view.by_index(CAPACITIES, &BY_CLASS, &key.object.name).collect();
+fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    let old: Vec<&CachedObject> = view.by_index(CAPACITIES, &BY_CLASS, &key.object.name).collect();
     let class = view.get(STORAGE_CLASSES, &key.object);
     let wanted = class.map(|class| questions(view, class)).unwrap_or_default();
     if wanted.is_empty() {
@@ -100,7 +101,7 @@ fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
 }
 
 /// What drivers are asked for a class: a question for each place where volumes may be.
-fn questions(view: &View, class: &Row) -> Vec<(Segments, Ask)> {
+fn questions(view: &InformerCache, class: &CachedObject) -> Vec<(Segments, Ask)> {
     let facts = class.facts::<StorageClass>();
     let driver = view.get(CSI_DRIVERS, &ObjectKey::new("", &*facts.provisioner));
     let is_wanted = driver.is_some_and(|row| row.facts::<CsiDriver>().has_storage_capacity());
@@ -134,7 +135,7 @@ fn places(driver: &Controller<'_>) -> Vec<(Segments, String)> {
     found
 }
 
-fn capacity(class: Option<&Row>, place: &Segments, (name, room): (&str, &Value)) -> Value {
+fn capacity(class: Option<&CachedObject>, place: &Segments, (name, room): (&str, &Value)) -> Value {
     let size = |size: &Value| size.as_i64().map(size_of);
     let driver = class.map(|class| &*class.facts::<StorageClass>().provisioner);
     json!({"apiVersion": "storage.k8s.io/v1", "kind": "CSIStorageCapacity",
@@ -147,7 +148,7 @@ fn capacity(class: Option<&Row>, place: &Segments, (name, room): (&str, &Value))
 }
 
 /// The write that has an object say how much room there is, if it does not.
-fn write(known: Option<&Row>, object: Value) -> Option<Write> {
+fn write(known: Option<&CachedObject>, object: Value) -> Option<Write> {
     let Some(row) = known else { return Some(Write::create(CAPACITIES, NAMESPACE, object)) };
     let mut tree = row.tree();
     let fields = ["capacity", "maximumVolumeSize"];

@@ -18,12 +18,12 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use knarr_api::storage::PersistentVolume;
-use knarr_api::{LabelSelector, ObjectKey, Resource};
-use knarr_csi_model::{
+use knarr_api_core::storage::PersistentVolume;
+use knarr_api_core::{LabelSelector, ObjectKey, Resource};
+use knarr_csi_core::{
     CallError, ControllerMode, CsiDriver, DriverCapabilities, call_path, capabilities, credentials,
 };
-use knarr_reconcile::{Ask, Ctx, Delta, Index, Row, View};
+use knarr_reconcile_core::{Ask, CachedObject, Ctx, Delta, Index, InformerCache};
 use serde_json::Value;
 
 use crate::facts::Node;
@@ -40,13 +40,14 @@ const HOPELESS: Duration = Duration::from_secs(300);
 /// Finds CSINodes by their drivers.
 const BY_DRIVER: Index = Index { name: "driver", values: drivers };
 
-fn drivers(csi_node: &Row) -> Vec<String> {
+fn drivers(csi_node: &CachedObject) -> Vec<String> {
     capabilities(csi_node.facts::<Value>()).into_keys().collect()
 }
 
 /// The drivers of a CSINode that can do something else now.
 fn changed_drivers(delta: &Delta<'_>) -> Vec<String> {
-    let of = |row: Option<&Row>| row.map(|row| capabilities(row.facts())).unwrap_or_default();
+    let of =
+        |row: Option<&CachedObject>| row.map(|row| capabilities(row.facts())).unwrap_or_default();
     let (old, new): (BTreeMap<String, DriverCapabilities>, BTreeMap<_, _>) =
         (of(delta.old), of(delta.new));
     new.into_iter().filter(|(name, own)| old.get(name) != Some(own)).map(|(name, _)| name).collect()
@@ -54,7 +55,7 @@ fn changed_drivers(delta: &Delta<'_>) -> Vec<String> {
 
 /// A driver whose Controller service is called from here.
 struct Controller<'a> {
-    view: &'a View,
+    view: &'a InformerCache,
     driver: &'a str,
     mode: ControllerMode,
     nodes: LabelSelector,
@@ -63,14 +64,14 @@ struct Controller<'a> {
 /// A driver on a node, whose Controller service is called.
 struct Callee<'a> {
     driver: &'a str,
-    node: &'a Row,
+    node: &'a CachedObject,
     csi_node: &'a Value,
     capabilities: DriverCapabilities,
 }
 
 impl<'a> Controller<'a> {
     /// `None`: somebody else does what there is to do for it.
-    fn of(view: &'a View, driver: &'a str) -> Option<Result<Self, String>> {
+    fn of(view: &'a InformerCache, driver: &'a str) -> Option<Result<Self, String>> {
         let row = view.get(CSI_DRIVERS, &ObjectKey::new("", driver))?;
         let said = row.facts::<CsiDriver>().controller()?;
         Some(said.map(|(mode, nodes)| Self { view, driver, mode, nodes }))
@@ -114,9 +115,9 @@ impl<'a> Controller<'a> {
     }
 
     /// Whom to call for a PersistentVolume.
-    fn of_volume(&self, volume: &Row) -> Result<Callee<'a>, String> {
+    fn of_volume(&self, volume: &CachedObject) -> Result<Callee<'a>, String> {
         let affinity = &volume.facts::<PersistentVolume>().node_affinity;
-        let reaches = |node: &Row| {
+        let reaches = |node: &CachedObject| {
             let label = |name: &str| node.meta.labels.get(name).map(String::as_str);
             affinity.matches(&node.key.name, label)
         };
@@ -163,7 +164,7 @@ fn read_secret(ctx: &Ctx<'_>, key: Option<&ObjectKey>) -> Result<BTreeMap<String
 }
 
 /// An object with one more finalizer.
-fn with_finalizer(row: &Row, finalizer: &str) -> Value {
+fn with_finalizer(row: &CachedObject, finalizer: &str) -> Value {
     let mut tree = row.tree();
     let all = row.meta.finalizers.iter().map(|own| &**own).chain([finalizer]);
     tree["metadata"]["finalizers"] = all.collect();
@@ -171,7 +172,7 @@ fn with_finalizer(row: &Row, finalizer: &str) -> Value {
 }
 
 /// An object without a finalizer.
-fn without_finalizer(row: &Row, finalizer: &str) -> Value {
+fn without_finalizer(row: &CachedObject, finalizer: &str) -> Value {
     let mut tree = row.tree();
     let others = row.meta.finalizers.iter().map(|own| &**own).filter(|own| *own != finalizer);
     tree["metadata"]["finalizers"] = others.collect();

@@ -4,12 +4,12 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api::ObjectKey;
-use knarr_api::storage::{PersistentVolume, PersistentVolumeClaim};
-use knarr_csi_model::{CallError, Modify};
-use knarr_reconcile::{
-    Controller as ControllerRow, Ctx, Delta, Event, EventKind, Index, Key, Plan, Row, View, Wake,
-    Watch, Write,
+use knarr_api_core::ObjectKey;
+use knarr_api_core::storage::{PersistentVolume, PersistentVolumeClaim};
+use knarr_csi_core::{CallError, Modify};
+use knarr_reconcile_core::{
+    CachedObject, Controller as ControllerRow, Ctx, Delta, Event, EventKind, Index, InformerCache,
+    Key, Plan, Wake, Watch, Write,
 };
 use serde_json::{Value, json};
 
@@ -47,7 +47,7 @@ pub fn controller() -> ControllerRow {
     }
 }
 
-fn of_claim(_: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn of_claim(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let is_new = delta.differs(|row| {
         let claim = row.facts::<PersistentVolumeClaim>();
         (&claim.terms.attributes_class, &claim.phase)
@@ -57,13 +57,13 @@ fn of_claim(_: &View, delta: &Delta<'_>) -> Vec<Key> {
 }
 
 /// The claims that wait for a new class.
-fn of_class(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn of_class(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let new = delta.new.filter(|_| delta.old.is_none()).into_iter();
     let claims = new.flat_map(|class| view.by_index(CLAIMS, &ASKING, &class.key.name));
     claims.map(|row| Key::new(CLAIMS, row.key.clone())).collect()
 }
 
-fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(CLAIMS, &key.object) else { return Plan::none() };
     let claim = row.facts::<PersistentVolumeClaim>();
     let Some(volume) = view.get(VOLUMES, &ObjectKey::new("", &*claim.volume)) else {
@@ -83,8 +83,8 @@ fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
 
 /// A volume that is to have another VolumeAttributesClass.
 struct AttributesChange<'a> {
-    row: &'a Row,
-    volume: &'a Row,
+    row: &'a CachedObject,
+    volume: &'a CachedObject,
     modify: Modify<'a>,
     class: String,
     ctx: &'a Ctx<'a>,

@@ -8,16 +8,18 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api::storage::{PersistentVolume, PersistentVolumeClaim, SELECTED_NODE, StorageClass};
-use knarr_api::{ObjectKey, Resource};
-use knarr_csi_model::{
+use knarr_api_core::storage::{
+    PersistentVolume, PersistentVolumeClaim, SELECTED_NODE, StorageClass,
+};
+use knarr_api_core::{ObjectKey, Resource};
+use knarr_csi_core::{
     CallError, ControllerMode, DataSource, PROVISIONER_FINALIZER, Places, Provision,
     ProvisionInputs, Segments, Strictness, clone_source, deletion_secret, place, provisioned_name,
     snapshot_source, topology_keys,
 };
-use knarr_reconcile::{
-    Ask, Controller as ControllerRow, Ctx, Delta, Event, EventKind, Index, Key, Plan, Row, View,
-    Wake, Watch, Write,
+use knarr_reconcile_core::{
+    Ask, CachedObject, Controller as ControllerRow, Ctx, Delta, Event, EventKind, Index,
+    InformerCache, Key, Plan, Wake, Watch, Write,
 };
 use serde_json::{Value, json};
 
@@ -88,8 +90,8 @@ pub fn controller() -> ControllerRow {
 }
 
 /// The claim itself, if more is new than its finalizers; and what it is a clone of.
-fn of_claim(view: &View, delta: &Delta<'_>) -> Vec<Key> {
-    let key = |row: &Row| Key::new(CLAIMS, row.key.clone());
+fn of_claim(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let key = |row: &CachedObject| Key::new(CLAIMS, row.key.clone());
     let is_new = delta.differs(|row| {
         let claim = row.facts::<PersistentVolumeClaim>();
         let names = [&claim.provisioner, &claim.selected_node, &claim.volume, &claim.phase];
@@ -105,7 +107,7 @@ fn of_claim(view: &View, delta: &Delta<'_>) -> Vec<Key> {
     keys
 }
 
-fn of_volume(_: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn of_volume(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let is_new = delta.differs(|row| {
         let volume = row.facts::<PersistentVolume>();
         (&volume.phase, &volume.reclaim_policy, volume.is_deleting)
@@ -114,29 +116,29 @@ fn of_volume(_: &View, delta: &Delta<'_>) -> Vec<Key> {
 }
 
 /// The volume of an attachment that is gone.
-fn of_attachment(_: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn of_attachment(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let gone = delta.old.filter(|_| delta.new.is_none()).map(VolumeAttachment::of);
     let key = |own: &VolumeAttachment| Key::new(VOLUMES, ObjectKey::new("", &*own.volume));
     gone.map(key).into_iter().collect()
 }
 
 /// What a driver is waited for with.
-fn waiting(view: &View, driver: &str) -> Vec<Key> {
+fn waiting(view: &InformerCache, driver: &str) -> Vec<Key> {
     let claims = view.by_index(CLAIMS, &WAITING, driver);
     let volumes = view.by_index(VOLUMES, &RELEASED, driver);
     let claims = claims.map(|row| Key::new(CLAIMS, row.key.clone()));
     claims.chain(volumes.map(|row| Key::new(VOLUMES, row.key.clone()))).collect()
 }
 
-fn of_driver(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn of_driver(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     waiting(view, &delta.latest().key.name)
 }
 
-fn of_csi_node(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn of_csi_node(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     changed_drivers(delta).iter().flat_map(|driver| waiting(view, driver)).collect()
 }
 
-fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(key.resource, &key.object) else { return Plan::none() };
     match key.resource {
         VOLUMES => reclaim(view, row, ctx),
@@ -148,12 +150,12 @@ fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
 }
 
 /// Whether a claim can be deleted that was being cloned.
-fn is_cloned_no_more(view: &View, row: &Row) -> bool {
+fn is_cloned_no_more(view: &InformerCache, row: &CachedObject) -> bool {
     let clones = || view.by_index(CLAIMS, &CLONES, &row.key.to_string());
     row.meta.deleting() && row.meta.has_finalizer(CLONING) && clones().next().is_none()
 }
 
-fn provision(view: &View, row: &Row, ctx: &Ctx<'_>) -> Plan {
+fn provision(view: &InformerCache, row: &CachedObject, ctx: &Ctx<'_>) -> Plan {
     let claim = row.facts::<PersistentVolumeClaim>();
     let is_begun = row.meta.has_finalizer(PROVISIONING);
     let made = ObjectKey::new("", provisioned_name(&row.meta.uid));
@@ -180,12 +182,17 @@ fn provision(view: &View, row: &Row, ctx: &Ctx<'_>) -> Plan {
     plan.unwrap_or_else(|why| refused(row, &why))
 }
 
-fn event(row: &Row, kind: EventKind, reason: &'static str, message: impl Into<String>) -> Event {
+fn event(
+    row: &CachedObject,
+    kind: EventKind,
+    reason: &'static str,
+    message: impl Into<String>,
+) -> Event {
     Event::about(row, "v1", "PersistentVolumeClaim", kind, reason, message)
 }
 
 /// Notes that no volume is being made for a claim, after what a plan writes.
-fn forget(row: &Row, plan: Plan) -> Plan {
+fn forget(row: &CachedObject, plan: Plan) -> Plan {
     let is_noted = row.meta.has_finalizer(PROVISIONING);
     let tree = || without_finalizer(row, PROVISIONING);
     plan.then(is_noted.then(|| Write::put_exact(CLAIMS, row, "", tree())).into_iter().collect())
@@ -193,7 +200,7 @@ fn forget(row: &Row, plan: Plan) -> Plan {
 
 /// Says why a driver cannot be asked for a volume. A claim that is deleted does not wait for that:
 /// what is missing may be gone for good.
-fn refused(row: &Row, why: &str) -> Plan {
+fn refused(row: &CachedObject, why: &str) -> Plan {
     let plan = Plan::none().with_event(event(row, EventKind::Warning, "ProvisioningFailed", why));
     match row.meta.deleting() {
         true => forget(row, plan),
@@ -203,7 +210,7 @@ fn refused(row: &Row, why: &str) -> Plan {
 
 /// A claim whose volume a driver is to make.
 struct ClaimContext<'a> {
-    row: &'a Row,
+    row: &'a CachedObject,
     claim: &'a PersistentVolumeClaim,
     tree: &'a Value,
     class: &'a Value,
@@ -276,7 +283,7 @@ impl<'a> ClaimContext<'a> {
         Plan::none().with_event(event).back_off(FIRST_RETRY)
     }
 
-    fn view(&self) -> &'a View {
+    fn view(&self) -> &'a InformerCache {
         self.driver.view
     }
 
@@ -315,7 +322,7 @@ impl<'a> ClaimContext<'a> {
     }
 
     fn attributes(&self, name: &str) -> Option<Value> {
-        self.view().get(ATTRIBUTES_CLASSES, &ObjectKey::new("", name)).map(Row::tree)
+        self.view().get(ATTRIBUTES_CLASSES, &ObjectKey::new("", name)).map(CachedObject::tree)
     }
 
     fn clone_source(&self, name: &str) -> Result<Value, String> {
@@ -323,7 +330,8 @@ impl<'a> ClaimContext<'a> {
         let source = self.view().get(CLAIMS, &source);
         let volume = source.map(|row| row.facts::<PersistentVolumeClaim>().volume.clone());
         let volume = volume.and_then(|name| self.view().get(VOLUMES, &ObjectKey::new("", &*name)));
-        let [source, volume] = [source, volume].map(|row| row.map(Row::tree).unwrap_or_default());
+        let [source, volume] =
+            [source, volume].map(|row| row.map(CachedObject::tree).unwrap_or_default());
         clone_source(self.tree, name, (&source, &volume), self.driver.driver)
     }
 
@@ -351,7 +359,7 @@ impl<'a> ClaimContext<'a> {
 
     /// Where the volume may be.
     fn places(&self, callee: &Callee<'_>) -> Places {
-        let of = |csi_node: &Value, node: &Row| -> Option<Segments> {
+        let of = |csi_node: &Value, node: &CachedObject| -> Option<Segments> {
             let keys = topology_keys(csi_node, self.driver.driver);
             place(&node.meta.labels, keys.into_iter()).filter(|place| !place.is_empty())
         };
@@ -441,7 +449,7 @@ impl<'a> ClaimContext<'a> {
 }
 
 /// Deletes a volume whose claim is gone, first where it is and then its object.
-fn reclaim(view: &View, row: &Row, ctx: &Ctx<'_>) -> Plan {
+fn reclaim(view: &InformerCache, row: &CachedObject, ctx: &Ctx<'_>) -> Plan {
     let volume = row.facts::<PersistentVolume>();
     let Some(csi) = &volume.csi else { return Plan::none() };
     let by = &volume.provisioned_by;
@@ -471,7 +479,7 @@ fn reclaim(view: &View, row: &Row, ctx: &Ctx<'_>) -> Plan {
     }
 }
 
-fn delete(driver: &Controller<'_>, row: &Row, ctx: &Ctx<'_>) -> Result<Plan, String> {
+fn delete(driver: &Controller<'_>, row: &CachedObject, ctx: &Ctx<'_>) -> Result<Plan, String> {
     if let Some((_, answer)) = answered(ctx, "DeleteVolume") {
         answer.map_err(|error| error.to_string())?;
         let tree = without_finalizer(row, PROVISIONER_FINALIZER);
@@ -486,7 +494,8 @@ fn delete(driver: &Controller<'_>, row: &Row, ctx: &Ctx<'_>) -> Result<Plan, Str
     let (tree, volume) = (row.tree(), row.facts::<PersistentVolume>());
     let callee = driver.of_volume(row)?;
     callee.capabilities.require("CREATE_DELETE_VOLUME", "dynamic provisioning")?;
-    let class = view.get(STORAGE_CLASSES, &ObjectKey::new("", &*volume.class)).map(Row::tree);
+    let class =
+        view.get(STORAGE_CLASSES, &ObjectKey::new("", &*volume.class)).map(CachedObject::tree);
     let key = deletion_secret(&tree, class.as_ref());
     if let Some(ask) = key.as_ref().map(secret).filter(|ask| ctx.answer(ask).is_none()) {
         return Ok(Plan::ask([ask].into()));

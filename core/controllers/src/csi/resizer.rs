@@ -4,12 +4,12 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api::ObjectKey;
-use knarr_api::storage::{PersistentVolume, PersistentVolumeClaim};
-use knarr_csi_model::{CallError, Resize, bytes_of, size_of};
-use knarr_reconcile::{
-    Controller as ControllerRow, Ctx, Delta, Event, EventKind, Index, Key, Plan, Row, View, Wake,
-    Watch, Write,
+use knarr_api_core::ObjectKey;
+use knarr_api_core::storage::{PersistentVolume, PersistentVolumeClaim};
+use knarr_csi_core::{CallError, Resize, bytes_of, size_of};
+use knarr_reconcile_core::{
+    CachedObject, Controller as ControllerRow, Ctx, Delta, Event, EventKind, Index, InformerCache,
+    Key, Plan, Wake, Watch, Write,
 };
 use serde_json::{Value, json};
 
@@ -48,7 +48,7 @@ fn wants_more(claim: &PersistentVolumeClaim) -> bool {
 }
 
 /// A claim that asks for more than it has, when that is new or its node cannot do its part.
-fn of_claim(_: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn of_claim(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let is_new = delta.differs(|row| {
         let claim = row.facts::<PersistentVolumeClaim>();
         (claim.terms.size, claim.capacity, &claim.phase, claim.is_infeasible_on_node)
@@ -58,15 +58,15 @@ fn of_claim(_: &View, delta: &Delta<'_>) -> Vec<Key> {
 }
 
 /// All that wait for some driver: there are few.
-fn of_driver(view: &View, _: &Delta<'_>) -> Vec<Key> {
+fn of_driver(view: &InformerCache, _: &Delta<'_>) -> Vec<Key> {
     view.by_index(CLAIMS, &GROWING, "").map(|row| Key::new(CLAIMS, row.key.clone())).collect()
 }
 
-fn of_csi_node(view: &View, delta: &Delta<'_>) -> Vec<Key> {
+fn of_csi_node(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     if changed_drivers(delta).is_empty() { Vec::new() } else { of_driver(view, delta) }
 }
 
-fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
+fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(CLAIMS, &key.object) else { return Plan::none() };
     let claim = row.facts::<PersistentVolumeClaim>();
     let Some(volume) = view.get(VOLUMES, &ObjectKey::new("", &*claim.volume)) else {
@@ -86,8 +86,8 @@ fn reconcile(view: &View, key: &Key, ctx: &Ctx<'_>) -> Plan {
 
 /// A volume that is to become larger.
 struct Growth<'a> {
-    row: &'a Row,
-    volume: &'a Row,
+    row: &'a CachedObject,
+    volume: &'a CachedObject,
     resize: Resize<'a>,
     ctx: &'a Ctx<'a>,
 }

@@ -4,19 +4,19 @@
 
 use alloc::vec::Vec;
 
-use knarr_reconcile::{Plan, Row};
+use knarr_reconcile_core::{CachedObject, Plan};
 
 use super::{Fit, Set};
 use crate::facts::Pod;
 use crate::fields::{NODES, scaled_up, text};
 
 /// The Pod of the new template on a node and that of an old one.
-type Pair<'a> = (Option<&'a Row>, Option<&'a Row>);
+type Pair<'a> = (Option<&'a CachedObject>, Option<&'a CachedObject>);
 
 impl<'a> Set<'a> {
     fn bound(&self, field: &str, default: i64) -> i64 {
         let bound = &self.tree["spec"]["updateStrategy"]["rollingUpdate"][field];
-        let fits = |node: &&Row| self.placement.fit(node) == Fit::Runs;
+        let fits = |node: &&CachedObject| self.placement.fit(node) == Fit::Runs;
         if bound.is_null() {
             return default;
         }
@@ -29,12 +29,13 @@ impl<'a> Set<'a> {
     }
 
     /// The Pods of a node that are too many; `pods` are in order of age.
-    pub(super) fn too_many(&self, pods: &[&'a Row]) -> Vec<&'a Row> {
+    pub(super) fn too_many(&self, pods: &[&'a CachedObject]) -> Vec<&'a CachedObject> {
         if !self.surges() {
             return pods.iter().skip(1).copied().collect();
         }
-        let (new, old): (Vec<&Row>, Vec<&Row>) = pods.iter().partition(|pod| self.is_updated(pod));
-        let mut surplus: Vec<&Row> =
+        let (new, old): (Vec<&CachedObject>, Vec<&CachedObject>) =
+            pods.iter().partition(|pod| self.is_updated(pod));
+        let mut surplus: Vec<&CachedObject> =
             new.iter().skip(1).chain(old.iter().skip(1)).copied().collect();
         if let (Some(new), Some(old)) = (new.first(), old.first())
             && (Pod::of(old).ready.is_none() || self.is_available(new))
@@ -53,7 +54,8 @@ impl<'a> Set<'a> {
         });
         nodes.map(|node| {
             let alive = self.alive_on(&node.key.name);
-            let (new, old): (Vec<&Row>, Vec<&Row>) = alive.partition(|pod| self.is_updated(pod));
+            let (new, old): (Vec<&CachedObject>, Vec<&CachedObject>) =
+                alive.partition(|pod| self.is_updated(pod));
             let pair = (new.first().copied(), old.first().copied());
             (node.key.name.as_str(), (new.len() < 2 && old.len() < 2).then_some(pair))
         })

@@ -5,7 +5,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use jiff::Timestamp;
-use knarr_reconcile::{Ctx, Event, EventKind, Plan, Row, Write};
+use knarr_reconcile_core::{CachedObject, Ctx, Event, EventKind, Plan, Write};
 use serde_json::Value;
 
 use crate::fields::{REPLICA_SETS, int, scaled_up, text};
@@ -18,7 +18,7 @@ pub(super) const MAX: &str = "deployment.kubernetes.io/max-replicas";
 const NEVER: i64 = i32::MAX as i64;
 
 pub(super) struct Deployment<'a> {
-    pub(super) row: &'a Row,
+    pub(super) row: &'a CachedObject,
     pub(super) ctx: &'a Ctx<'a>,
     pub(super) tree: Value,
     pub(super) replicas: i64,
@@ -33,7 +33,7 @@ pub(super) struct Deployment<'a> {
 }
 
 impl<'a> Deployment<'a> {
-    pub(super) fn read(row: &'a Row, ctx: &'a Ctx<'a>) -> Self {
+    pub(super) fn read(row: &'a CachedObject, ctx: &'a Ctx<'a>) -> Self {
         let tree = row.tree();
         let replicas = int(&tree, "/spec/replicas").unwrap_or(1);
         let rolling = text(&tree, "/spec/strategy/type") != "Recreate";
@@ -95,14 +95,14 @@ fn scaled(bound: &Value, total: i64, round: Round) -> i64 {
 
 /// A ReplicaSet; changes are made to the tree and written once at the end.
 pub(super) struct Set<'a> {
-    pub(super) row: &'a Row,
+    pub(super) row: &'a CachedObject,
     pub(super) tree: Value,
     pub(super) replicas: i64,
     pub(super) changed: bool,
 }
 
 impl<'a> Set<'a> {
-    fn read(row: &'a Row) -> Self {
+    fn read(row: &'a CachedObject) -> Self {
         let tree = row.tree();
         let replicas = int(&tree, "/spec/replicas").unwrap_or(1);
         Self { row, tree, replicas, changed: false }
@@ -158,7 +158,11 @@ pub(super) struct Rollout<'a> {
 }
 
 impl<'a> Rollout<'a> {
-    pub(super) fn new(deployment: Deployment<'a>, rows: Vec<&'a Row>, owner: Value) -> Self {
+    pub(super) fn new(
+        deployment: Deployment<'a>,
+        rows: Vec<&'a CachedObject>,
+        owner: Value,
+    ) -> Self {
         let mut old: Vec<Set<'a>> = rows.into_iter().map(Set::read).collect();
         old.sort_by(|a, b| a.age().cmp(&b.age()));
         let template = plain(&deployment.tree["spec"]["template"]);

@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use jiff::SignedDuration;
-use knarr_reconcile::{Plan, Write};
+use knarr_reconcile_core::{Plan, Write};
 use serde_json::{Value, json};
 
 use super::model::Rollout;

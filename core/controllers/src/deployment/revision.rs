@@ -5,8 +5,8 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api::ObjectKey;
-use knarr_reconcile::{EventKind, Plan, View, Write};
+use knarr_api_core::ObjectKey;
+use knarr_reconcile_core::{EventKind, InformerCache, Plan, Write};
 use serde_json::{Value, json};
 
 use super::model::{DESIRED, HASH, MAX, REVISION, Rollout, Set};
@@ -90,7 +90,7 @@ impl Rollout<'_> {
     }
 
     /// Makes the set for a template that has none yet.
-    pub(super) fn create(&self, view: &View) -> Plan {
+    pub(super) fn create(&self, view: &InformerCache) -> Plan {
         let deployment = &self.deployment;
         let template = &deployment.tree["spec"]["template"];
         let collisions = deployment.tree["status"]["collisionCount"].as_i64();

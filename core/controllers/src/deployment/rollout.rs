@@ -2,7 +2,7 @@
 
 use alloc::vec::Vec;
 
-use knarr_reconcile::{Plan, View, Write};
+use knarr_reconcile_core::{InformerCache, Plan, Write};
 use serde_json::Value;
 
 use super::model::{DESIRED, MAX, Rollout, Set};
@@ -11,7 +11,7 @@ use crate::fields::{PODS, REPLICA_SETS, int};
 
 impl<'a> Rollout<'a> {
     /// Old Pods give way to new ones step by step.
-    pub(super) fn roll(mut self, view: &View) -> Plan {
+    pub(super) fn roll(mut self, view: &InformerCache) -> Plan {
         let Some(new) = &self.new else { return self.create(view) };
         let size = match new.replicas {
             size if size >= self.deployment.replicas => self.deployment.replicas,
@@ -26,7 +26,7 @@ impl<'a> Rollout<'a> {
     }
 
     /// All old Pods go before the first new one comes.
-    pub(super) fn recreate(mut self, view: &View) -> Plan {
+    pub(super) fn recreate(mut self, view: &InformerCache) -> Plan {
         for at in 0..self.old.len() {
             if self.old[at].replicas > 0 {
                 self.resize_old(at, 0);
@@ -45,7 +45,7 @@ impl<'a> Rollout<'a> {
         self.changes().unwrap_or_else(|| self.finish())
     }
 
-    fn old_pods_run(&self, view: &View) -> bool {
+    fn old_pods_run(&self, view: &InformerCache) -> bool {
         let counted = self.old.iter().any(|set| set.status("replicas") > 0);
         let mut pods = self.old.iter().flat_map(|set| controlled_by(view, PODS, &set.row.meta.uid));
         counted || pods.any(|pod| !Pod::of(pod).finished())

@@ -5,7 +5,7 @@ use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
 
 use jiff::Timestamp;
-use knarr_reconcile::{Index, Row, or_default};
+use knarr_reconcile_core::{CachedObject, Index, or_default};
 use serde::Deserialize;
 
 use crate::fields::time;
@@ -30,7 +30,7 @@ pub(crate) struct VolumeAttachment {
 }
 
 impl VolumeAttachment {
-    pub(crate) fn of(row: &Row) -> &Self {
+    pub(crate) fn of(row: &CachedObject) -> &Self {
         row.facts()
     }
 }

@@ -24,8 +24,8 @@ pub(crate) use workload::Workload;
 use alloc::string::ToString;
 use alloc::vec::Vec;
 
-use knarr_api::Resource;
-use knarr_reconcile::{Index, Row, View};
+use knarr_api_core::Resource;
+use knarr_reconcile_core::{CachedObject, Index, InformerCache};
 
 /// Finds what an object controls, by its uid.
 pub(crate) const BY_CONTROLLER: Index = Index {
@@ -57,9 +57,9 @@ pub(crate) const BY_VOLUME_CLAIM: Index = Index {
 
 /// The objects whose controller has this uid.
 pub(crate) fn controlled_by<'a>(
-    view: &'a View,
+    view: &'a InformerCache,
     resource: Resource,
     uid: &str,
-) -> impl Iterator<Item = &'a Row> + use<'a> {
+) -> impl Iterator<Item = &'a CachedObject> + use<'a> {
     view.by_index(resource, &BY_CONTROLLER, uid)
 }

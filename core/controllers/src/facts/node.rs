@@ -7,9 +7,9 @@ use alloc::vec::Vec;
 use core::net::IpAddr;
 
 use jiff::Timestamp;
-use knarr_api::quantity::Quantity;
-use knarr_csi_model::MANAGED_ATTACH;
-use knarr_reconcile::{Row, or_default, timestamp};
+use knarr_api_core::quantity::Quantity;
+use knarr_csi_core::MANAGED_ATTACH;
+use knarr_reconcile_core::{CachedObject, or_default, timestamp};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -50,7 +50,7 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    pub(crate) fn of(row: &Row) -> &Self {
+    pub(crate) fn of(row: &CachedObject) -> &Self {
         row.facts()
     }
 

@@ -7,8 +7,8 @@ use alloc::vec::Vec;
 use core::net::IpAddr;
 
 use jiff::Timestamp;
-use knarr_api::storage::ephemeral_claim;
-use knarr_reconcile::{Row, or_default, timestamp};
+use knarr_api_core::storage::ephemeral_claim;
+use knarr_reconcile_core::{CachedObject, or_default, timestamp};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
@@ -66,7 +66,7 @@ pub(crate) struct Pod {
 }
 
 impl Pod {
-    pub(crate) fn of(row: &Row) -> &Self {
+    pub(crate) fn of(row: &CachedObject) -> &Self {
         row.facts()
     }
 

@@ -8,8 +8,8 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api::{LabelSelector, Resource};
-use knarr_reconcile::{Facts, Index, Key, Row, View};
+use knarr_api_core::{LabelSelector, Resource};
+use knarr_reconcile_core::{CachedObject, Facts, Index, InformerCache, Key};
 
 /// Finds objects of a namespace by each of their labels.
 pub(crate) const BY_LABEL: Index =
@@ -33,14 +33,18 @@ pub(crate) trait Selects: Facts {
 
     fn selector(&self) -> Option<&LabelSelector>;
 
-    fn selects(&self, row: &Row) -> bool {
+    fn selects(&self, row: &CachedObject) -> bool {
         let selector = self.selector().filter(|selector| !selector.is_empty());
         selector.is_some_and(|selector| selector.matches_map(&row.meta.labels))
     }
 }
 
 /// The objects of a resource that select this one.
-pub(crate) fn selecting<T: Selects>(view: &View, resource: Resource, row: &Row) -> Vec<Key> {
+pub(crate) fn selecting<T: Selects>(
+    view: &InformerCache,
+    resource: Resource,
+    row: &CachedObject,
+) -> Vec<Key> {
     let mut keys = Vec::new();
     for word in label_words(&row.key.namespace, row) {
         let found = view.by_index(resource, &T::BY_SELECTOR, &word);
@@ -52,12 +56,12 @@ pub(crate) fn selecting<T: Selects>(view: &View, resource: Resource, row: &Row) 
 
 /// The objects of a namespace that a selector selects, by [`BY_LABEL`] or [`ORPHANS`].
 pub(crate) fn selected<'a>(
-    view: &'a View,
+    view: &'a InformerCache,
     resource: Resource,
     index: &Index,
     namespace: &str,
     selector: &LabelSelector,
-) -> impl Iterator<Item = &'a Row> {
+) -> impl Iterator<Item = &'a CachedObject> {
     let found = view.by_index(resource, index, &selector_word(namespace, selector));
     found.filter(|row| !selector.is_empty() && selector.matches_map(&row.meta.labels))
 }
@@ -68,7 +72,7 @@ fn label_word(namespace: &str, key: &str, value: &str) -> String {
 
 /// The words by which selectors for a namespace may find an object, with one for selectors that
 /// want no particular value.
-pub(crate) fn label_words(namespace: &str, row: &Row) -> Vec<String> {
+pub(crate) fn label_words(namespace: &str, row: &CachedObject) -> Vec<String> {
     let words = row.meta.labels.iter().map(|(key, value)| label_word(namespace, key, value));
     words.chain([format!("{namespace}/")]).collect()
 }
@@ -81,7 +85,7 @@ pub(crate) fn selector_word(namespace: &str, selector: &LabelSelector) -> String
     }
 }
 
-fn selector_words<T: Selects>(row: &Row) -> Vec<String> {
+fn selector_words<T: Selects>(row: &CachedObject) -> Vec<String> {
     let selector = row.facts::<T>().selector().filter(|selector| !selector.is_empty());
     selector.map(|selector| selector_word(&row.key.namespace, selector)).into_iter().collect()
 }

@@ -6,10 +6,10 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::net::IpAddr;
 
-use knarr_api::LabelSelector;
-use knarr_api::ip::Family;
-use knarr_api::names::GATEWAY_CONTROLLER;
-use knarr_reconcile::{Row, or_default};
+use knarr_api_core::LabelSelector;
+use knarr_api_core::ip::Family;
+use knarr_api_core::names::GATEWAY_CONTROLLER;
+use knarr_reconcile_core::{CachedObject, or_default};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -44,7 +44,7 @@ pub(crate) struct Service {
 }
 
 impl Service {
-    pub(crate) fn of(row: &Row) -> &Self {
+    pub(crate) fn of(row: &CachedObject) -> &Self {
         row.facts()
     }
 

@@ -4,9 +4,9 @@ use alloc::format;
 use alloc::string::ToString;
 use alloc::vec::Vec;
 
-use knarr_api::storage::{PersistentVolume, PersistentVolumeClaim};
-use knarr_csi_model::unique_name;
-use knarr_reconcile::Index;
+use knarr_api_core::storage::{PersistentVolume, PersistentVolumeClaim};
+use knarr_csi_core::unique_name;
+use knarr_reconcile_core::Index;
 
 /// Finds PersistentVolumes by the claim that they are for, `NAMESPACE/NAME`.
 pub(crate) const BY_CLAIM: Index = Index {

@@ -2,8 +2,8 @@
 
 use alloc::string::String;
 
-use knarr_api::LabelSelector;
-use knarr_reconcile::{Row, or_default};
+use knarr_api_core::LabelSelector;
+use knarr_reconcile_core::{CachedObject, or_default};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -19,7 +19,7 @@ pub(crate) struct Workload {
 }
 
 impl Workload {
-    pub(crate) fn of(row: &Row) -> &Self {
+    pub(crate) fn of(row: &CachedObject) -> &Self {
         row.facts()
     }
 }

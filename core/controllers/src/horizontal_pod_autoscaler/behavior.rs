@@ -4,7 +4,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use jiff::Timestamp;
-use knarr_reconcile::Row;
+use knarr_reconcile_core::CachedObject;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -46,7 +46,7 @@ fn window(behavior: &Value, direction: &str, default: i64) -> i64 {
 }
 
 impl History {
-    pub(super) fn of(row: &Row) -> Self {
+    pub(super) fn of(row: &CachedObject) -> Self {
         let tree = row.tree();
         let written = tree["metadata"]["annotations"][ANNOTATION].as_str();
         written.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()

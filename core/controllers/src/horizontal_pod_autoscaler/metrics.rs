@@ -5,9 +5,9 @@ use alloc::format;
 use alloc::string::{String, ToString};
 
 use jiff::{SignedDuration, Timestamp};
-use knarr_api::quantity::Quantity;
-use knarr_api::{LabelSelector, encoded};
-use knarr_reconcile::Config;
+use knarr_api_core::quantity::Quantity;
+use knarr_api_core::{LabelSelector, encoded};
+use knarr_reconcile_core::Config;
 use serde_json::{Value, json};
 
 use super::replicas::{Calculator, Goal, Proposal, Sample, Samples, Usage};

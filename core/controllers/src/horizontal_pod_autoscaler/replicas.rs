@@ -6,9 +6,9 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use jiff::{SignedDuration, Timestamp};
-use knarr_api::quantity::Quantity;
-use knarr_api::resources::{Requirement, add, pod_level, pod_total, resource_list};
-use knarr_reconcile::Row;
+use knarr_api_core::quantity::Quantity;
+use knarr_api_core::resources::{Requirement, add, pod_level, pod_total, resource_list};
+use knarr_reconcile_core::CachedObject;
 use serde_json::Value;
 
 use crate::facts::{Phase, Pod as PodFacts};
@@ -94,7 +94,7 @@ impl Goal {
 
 /// A Pod of the target.
 pub(super) struct Pod<'a> {
-    row: &'a Row,
+    row: &'a CachedObject,
     tree: Value,
 }
 
@@ -109,7 +109,7 @@ enum Standing {
 }
 
 impl<'a> Pod<'a> {
-    pub(super) fn of(row: &'a Row) -> Self {
+    pub(super) fn of(row: &'a CachedObject) -> Self {
         Self { row, tree: row.tree() }
     }
 

@@ -5,7 +5,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use jiff::{SignedDuration, Timestamp};
-use knarr_reconcile::Row;
+use knarr_reconcile_core::CachedObject;
 use serde_json::Value;
 
 use super::{FINALIZER, IGNORED_FAILURES, INDEX, INDEX_FAILURES};
@@ -27,12 +27,12 @@ pub(super) enum Failure {
 
 #[derive(Clone, Copy)]
 pub(super) struct JobPod<'a> {
-    pub(super) row: &'a Row,
+    pub(super) row: &'a CachedObject,
     pub(super) facts: &'a Pod,
 }
 
 impl<'a> JobPod<'a> {
-    pub(super) fn new(row: &'a Row) -> Self {
+    pub(super) fn new(row: &'a CachedObject) -> Self {
         Self { row, facts: Pod::of(row) }
     }
 

@@ -9,10 +9,10 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::net::IpAddr;
 
-use knarr_api::ObjectKey;
-use knarr_api::ip::Family;
-use knarr_api::network_policy::{NetworkPolicy, Peer, PodPeers};
-use knarr_reconcile::{Delta, Index, Row, View};
+use knarr_api_core::ObjectKey;
+use knarr_api_core::ip::Family;
+use knarr_api_core::network_policy::{NetworkPolicy, Peer, PodPeers};
+use knarr_reconcile_core::{CachedObject, Delta, Index, InformerCache};
 use serde_json::json;
 
 use super::put;
@@ -38,7 +38,7 @@ pub(super) const HOSTS: Index = Index {
     },
 };
 
-fn candidates(policy: &Row) -> impl Iterator<Item = &PodPeers> {
+fn candidates(policy: &CachedObject) -> impl Iterator<Item = &PodPeers> {
     let rules = policy.facts::<NetworkPolicy>().ingress.iter().flatten();
     let label = |key: &str| (key == LABEL.0).then_some(LABEL.1);
     rules.flat_map(|rule| &rule.peers).filter_map(move |peer| match peer {
@@ -48,7 +48,10 @@ fn candidates(policy: &Row) -> impl Iterator<Item = &PodPeers> {
 }
 
 /// The ingress peers of a policy that select the gateway.
-pub(super) fn peers<'a>(view: &'a View, policy: &'a Row) -> impl Iterator<Item = &'a PodPeers> {
+pub(super) fn peers<'a>(
+    view: &'a InformerCache,
+    policy: &'a CachedObject,
+) -> impl Iterator<Item = &'a PodPeers> {
     let namespace = view.get(NAMESPACES, &ObjectKey::new("", NAMESPACE));
     candidates(policy).filter(move |peers| match &peers.namespaces {
         None => &*policy.key.namespace == NAMESPACE,
@@ -58,8 +61,8 @@ pub(super) fn peers<'a>(view: &'a View, policy: &'a Row) -> impl Iterator<Item =
 
 /// The addresses that gateways connect from: those of the API servers, and all addresses of the
 /// nodes that run a server or a gateway.
-pub(super) fn groups(view: &View) -> Vec<Group> {
-    let slice = view.get(ENDPOINT_SLICES, &servers()).map(Row::tree).unwrap_or_default();
+pub(super) fn groups(view: &InformerCache) -> Vec<Group> {
+    let slice = view.get(ENDPOINT_SLICES, &servers()).map(CachedObject::tree).unwrap_or_default();
     let servers = items(&slice, "/endpoints").map(|endpoint| text(endpoint, "/addresses/0"));
     let mut addresses: BTreeSet<IpAddr> = servers.filter_map(|ip| ip.parse().ok()).collect();
     let published = view.get(SERVICES, &service()).into_iter();

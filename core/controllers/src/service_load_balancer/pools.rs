@@ -10,10 +10,10 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::net::IpAddr;
 
-use knarr_api::ObjectKey;
-use knarr_api::ip::Family;
-use knarr_api::ip_pool::{AddressRange, IP_POOLS, IpPool};
-use knarr_reconcile::{EventKind, Index, Plan, Row, View};
+use knarr_api_core::ObjectKey;
+use knarr_api_core::ip::Family;
+use knarr_api_core::ip_pool::{AddressRange, IP_POOLS, IpPool};
+use knarr_reconcile_core::{CachedObject, EventKind, Index, InformerCache, Plan};
 
 use super::{event, publish};
 use crate::facts::{Node, Service};
@@ -51,12 +51,12 @@ pub(super) enum Source<'a> {
     /// From the nodes: no pool is for it.
     Nodes,
     /// From the first of these that has one.
-    Pools(Vec<&'a Row>),
+    Pools(Vec<&'a CachedObject>),
 }
 
 impl<'a> Source<'a> {
     /// Of a Service.
-    pub(super) fn of(view: &'a View, row: &Row) -> Self {
+    pub(super) fn of(view: &'a InformerCache, row: &CachedObject) -> Self {
         if view.watches(IP_POOLS) && !view.synced(IP_POOLS) {
             return Self::Unknown;
         }
@@ -89,7 +89,7 @@ impl<'a> Source<'a> {
 }
 
 /// Whether a pool's selectors select a Service.
-fn is_for(view: &View, pool: &IpPool, row: &Row) -> bool {
+fn is_for(view: &InformerCache, pool: &IpPool, row: &CachedObject) -> bool {
     let in_namespace = || {
         let namespace = view.get(NAMESPACES, &ObjectKey::new("", &*row.key.namespace));
         namespace.is_some_and(|namespace| pool.namespaces.matches_map(&namespace.meta.labels))
@@ -97,13 +97,13 @@ fn is_for(view: &View, pool: &IpPool, row: &Row) -> bool {
     pool.services.matches_map(&row.meta.labels) && (pool.namespaces.is_empty() || in_namespace())
 }
 
-fn is_nodes(view: &View, address: &str) -> bool {
+fn is_nodes(view: &InformerCache, address: &str) -> bool {
     view.by_index(NODES, &NODE_ADDRESS, address).next().is_some()
 }
 
 /// Gives addresses to Services that lack some. Those for whom there is none are told so by
 /// [`settle`].
-pub(super) fn assign(view: &View) -> Plan {
+pub(super) fn assign(view: &InformerCache) -> Plan {
     let mut assignment = Assignment::new(view);
     let mut writes = Vec::new();
     let mut events = Vec::new();
@@ -127,7 +127,7 @@ pub(super) fn assign(view: &View) -> Plan {
 }
 
 /// Takes away the addresses that a Service may not keep, and says why it gets none.
-pub(super) fn settle(view: &View, row: &Row, pools: &[&Row]) -> Plan {
+pub(super) fn settle(view: &InformerCache, row: &CachedObject, pools: &[&CachedObject]) -> Plan {
     let service = Service::of(row);
     let kept = service.ingress.iter().filter(|address| may_keep(view, row, pools, **address));
     let kept: Vec<String> = kept.map(ToString::to_string).collect();
@@ -142,13 +142,18 @@ pub(super) fn settle(view: &View, row: &Row, pools: &[&Row]) -> Plan {
 }
 
 /// Whether an address that a Service has is still what it asks for, and nobody older has it.
-fn may_keep(view: &View, row: &Row, pools: &[&Row], address: IpAddr) -> bool {
+fn may_keep(
+    view: &InformerCache,
+    row: &CachedObject,
+    pools: &[&CachedObject],
+    address: IpAddr,
+) -> bool {
     let service = Service::of(row);
     let wanted = service
         .wish
         .as_ref()
         .is_some_and(|wish| wish.addresses.is_empty() || wish.addresses.contains(&address));
-    let age = |row: &Row| (row.meta.creation_timestamp, row.key.clone());
+    let age = |row: &CachedObject| (row.meta.creation_timestamp, row.key.clone());
     let text = address.to_string();
     let mut older =
         view.by_index(SERVICES, &BY_ADDRESS, &text).filter(|other| age(other) < age(row));
@@ -161,26 +166,26 @@ fn may_keep(view: &View, row: &Row, pools: &[&Row], address: IpAddr) -> bool {
 
 /// Whether two Services may have the same address. The sharing key is a word that anybody can
 /// write, so it says nothing about Services of other namespaces.
-fn may_share(one: &Row, other: &Row) -> bool {
+fn may_share(one: &CachedObject, other: &CachedObject) -> bool {
     one.key.namespace == other.key.namespace && Service::of(one).shares_with(Service::of(other))
 }
 
 /// The addresses that one plan gives.
 struct Assignment<'a> {
-    view: &'a View,
+    view: &'a InformerCache,
     /// Those given so far, and to whom.
-    given: BTreeMap<IpAddr, Vec<&'a Row>>,
+    given: BTreeMap<IpAddr, Vec<&'a CachedObject>>,
     /// Pools that have no free address of a family: nobody searches them again.
     full: BTreeSet<(&'a str, Family)>,
 }
 
 impl<'a> Assignment<'a> {
-    fn new(view: &'a View) -> Self {
+    fn new(view: &'a InformerCache) -> Self {
         Self { view, given: BTreeMap::new(), full: BTreeSet::new() }
     }
 
     /// Whether a Service may have an address beside those who have it.
-    fn is_free(&self, row: &Row, address: IpAddr) -> bool {
+    fn is_free(&self, row: &CachedObject, address: IpAddr) -> bool {
         let text = address.to_string();
         let mut others = self
             .view
@@ -192,7 +197,11 @@ impl<'a> Assignment<'a> {
 
     /// The addresses for a Service, one of each of its families: those it has, those it asks for,
     /// or free ones.
-    fn choose(&mut self, row: &Row, pools: &[&'a Row]) -> Result<Vec<IpAddr>, String> {
+    fn choose(
+        &mut self,
+        row: &CachedObject,
+        pools: &[&'a CachedObject],
+    ) -> Result<Vec<IpAddr>, String> {
         let service = Service::of(row);
         let wish = service.wish.as_ref().ok_or("it is no load balancer's")?;
         if let Some(word) = &wish.unreadable {
@@ -226,7 +235,12 @@ impl<'a> Assignment<'a> {
     }
 
     /// An address that a Service asks for, if it can have that.
-    fn check(&self, row: &Row, pools: &[&Row], address: IpAddr) -> Result<IpAddr, String> {
+    fn check(
+        &self,
+        row: &CachedObject,
+        pools: &[&CachedObject],
+        address: IpAddr,
+    ) -> Result<IpAddr, String> {
         if !pools.iter().any(|pool| pool.facts::<IpPool>().contains(address)) {
             return Err(format!("{address} is in no IPPool for this Service"));
         }
@@ -241,7 +255,12 @@ impl<'a> Assignment<'a> {
     }
 
     /// A free address of a family.
-    fn find(&mut self, row: &Row, pools: &[&'a Row], family: Family) -> Result<IpAddr, String> {
+    fn find(
+        &mut self,
+        row: &CachedObject,
+        pools: &[&'a CachedObject],
+        family: Family,
+    ) -> Result<IpAddr, String> {
         let shares = Service::of(row).wish.as_ref().is_some_and(|wish| wish.sharing_key.is_some());
         for pool in pools {
             let name = &*pool.key.name;
@@ -266,7 +285,7 @@ impl<'a> Assignment<'a> {
     /// The search begins at a place that depends on the Service's name, so that one which is made
     /// again gets the address it had, if that is still free; or on its sharing key, so that those
     /// who share meet.
-    fn find_in(&self, row: &Row, pool: &IpPool, family: Family) -> Option<IpAddr> {
+    fn find_in(&self, row: &CachedObject, pool: &IpPool, family: Family) -> Option<IpAddr> {
         let key = Service::of(row).wish.as_ref().and_then(|wish| wish.sharing_key.as_deref());
         let start = u128::from(key.map_or_else(|| fnv(&row.key.to_string()), fnv));
         let ranges: Vec<_> = pool.ranges.iter().filter(|range| range.family() == family).collect();

@@ -3,9 +3,9 @@
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_api::reserved_ports::{self, REASON, ReservedPorts};
-use knarr_api::source_ranges;
-use knarr_reconcile::{Delta, Event, EventKind, Index, Row, View};
+use knarr_api_core::reserved_ports::{self, REASON, ReservedPorts};
+use knarr_api_core::source_ranges;
+use knarr_reconcile_core::{CachedObject, Delta, Event, EventKind, Index, InformerCache};
 
 use super::pools::NODE_ADDRESS;
 use super::{BY_HOST_PORT, event};
@@ -22,8 +22,8 @@ pub(super) const BY_KUBELET_PORT: Index =
     Index { name: "kubelet port", values: |row| [Node::of(row).kubelet_port.to_string()].into() };
 
 /// The reserved ports, including those kubelet ports that a Service asks for.
-pub(super) fn ports(view: &View, row: &Row) -> ReservedPorts {
-    let listed = view.get(SERVICES, &reserved_ports::key()).map(Row::tree);
+pub(super) fn ports(view: &InformerCache, row: &CachedObject) -> ReservedPorts {
+    let listed = view.get(SERVICES, &reserved_ports::key()).map(CachedObject::tree);
     let mut reserved = ReservedPorts::of_service(&listed.unwrap_or_default());
     for (_, port) in exposed(Service::of(row)).filter_map(parse) {
         if view.count(NODES, &BY_KUBELET_PORT, &port.to_string()) > 0 {
@@ -40,7 +40,7 @@ pub(super) fn refusal(reserved: &ReservedPorts, port: &str) -> Option<String> {
 }
 
 /// Warnings about what a Service asks for and the proxies do not forward.
-pub(super) fn events(view: &View, row: &Row) -> Vec<Event> {
+pub(super) fn events(view: &InformerCache, row: &CachedObject) -> Vec<Event> {
     if exposed(Service::of(row)).next().is_none() {
         return Vec::new();
     }
@@ -52,7 +52,7 @@ pub(super) fn events(view: &View, row: &Row) -> Vec<Event> {
 }
 
 /// The Services that expose a port of the list of reserved ports, if that list changed.
-pub(super) fn affected<'a>(view: &'a View, delta: &Delta<'_>) -> Vec<&'a Row> {
+pub(super) fn affected<'a>(view: &'a InformerCache, delta: &Delta<'_>) -> Vec<&'a CachedObject> {
     let mut rows = Vec::new();
     for list in delta.rows().filter(|row| *row.key == reserved_ports::key()) {
         for (protocol, port) in ReservedPorts::of_service(&list.tree()).iter() {

@@ -5,8 +5,8 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api::ObjectKey;
-use knarr_reconcile::{EventKind, Plan, Row, Write};
+use knarr_api_core::ObjectKey;
+use knarr_reconcile_core::{CachedObject, EventKind, Plan, Write};
 use serde_json::{Value, json};
 
 use super::Set;
@@ -14,9 +14,9 @@ use crate::fields::{PERSISTENT_VOLUME_CLAIMS, items, text};
 
 /// Who may own a claim, and whether it is to: the set, and the Pod.
 struct Owners<'a> {
-    set: &'a Row,
+    set: &'a CachedObject,
     set_owns: bool,
-    pod: Option<&'a Row>,
+    pod: Option<&'a CachedObject>,
     pod_owns: bool,
 }
 
@@ -29,7 +29,7 @@ impl Set<'_> {
         format!("{}-{}-{ordinal}", text(template, "/metadata/name"), self.row.key.name)
     }
 
-    fn claim(&self, template: &Value, ordinal: i64) -> Option<&Row> {
+    fn claim(&self, template: &Value, ordinal: i64) -> Option<&CachedObject> {
         let name = self.claim_name(template, ordinal);
         self.view.get(PERSISTENT_VOLUME_CLAIMS, &ObjectKey::new(&*self.row.key.namespace, name))
     }
@@ -85,7 +85,7 @@ impl Set<'_> {
 
     /// Whether a claim still belongs to a Pod of this name that is gone, and goes with it.
     pub(super) fn has_stale_claim(&self, ordinal: i64, pod: &str) -> bool {
-        let of_pod = |claim: &Row| {
+        let of_pod = |claim: &CachedObject| {
             let mut owners = claim.meta.owner_references.iter();
             owners.any(|owner| *owner.kind == *"Pod" && *owner.name == *pod)
         };
@@ -94,7 +94,7 @@ impl Set<'_> {
     }
 
     /// Brings the owners of a Pod's claims in line with the retention policy.
-    pub(super) fn retain_claims(&self, ordinal: i64, pod: Option<&Row>) -> Vec<Write> {
+    pub(super) fn retain_claims(&self, ordinal: i64, pod: Option<&CachedObject>) -> Vec<Write> {
         let is_kept = self.ordinals().contains(&ordinal);
         let (scaled, deleted) = (self.deletes("whenScaled"), self.deletes("whenDeleted"));
         let owners = Owners {
@@ -111,7 +111,7 @@ impl Set<'_> {
 impl Owners<'_> {
     /// The write that gives a claim the owners that it should have. What somebody else controls, or
     /// an earlier set or Pod of the same name left behind, is not touched.
-    fn update(&self, claim: &Row) -> Option<Write> {
+    fn update(&self, claim: &CachedObject) -> Option<Write> {
         let ours = [
             ("apps/v1", "StatefulSet", Some(self.set), self.set_owns),
             ("v1", "Pod", self.pod, self.pod_owns),

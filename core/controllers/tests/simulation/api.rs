@@ -2,10 +2,10 @@
 
 use std::collections::VecDeque;
 
-use knarr_api::{ApiRequest, ClientError, Method, Resource};
-use knarr_mvcc::Revision;
-use knarr_reconcile::{Change, Cursor, WatchItem};
-use knarr_registry::{Body, EventType, Seen, WatchSpec, WatchStart};
+use knarr_api_core::{ApiRequest, ClientError, Method, Resource};
+use knarr_apiserver_core::{Body, EventType, Seen, WatchSpec, WatchStart};
+use knarr_mvcc_core::Revision;
+use knarr_reconcile_core::{Change, Cursor, WatchItem};
 use serde_json::Value;
 
 use super::world::{Cluster, Sent};

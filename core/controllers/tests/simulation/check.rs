@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use knarr_api::{LabelSelector, Resource};
+use knarr_api_core::{LabelSelector, Resource};
 use serde_json::Value;
 
 use super::api::list;

@@ -15,21 +15,21 @@ mod random;
 mod ring;
 mod scheduling;
 #[allow(dead_code, reason = "the registry's own tests use the rest")]
-#[path = "../../../registry/tests/world/mod.rs"]
+#[path = "../../../apiserver/tests/world/mod.rs"]
 mod world;
 
 use std::fmt::Display;
 
 use bytes::Bytes;
 use jiff::SignedDuration;
-use knarr_api::{ApiRequest, Method, PatchType, Resource};
-use knarr_mvcc::{KeyRange, Revision};
-use knarr_reconcile::{Config, KindRow};
+use knarr_api_core::{ApiRequest, Method, PatchType, Resource};
+use knarr_mvcc_core::{KeyRange, Revision};
+use knarr_reconcile_core::{Config, KindRow};
 use serde_json::{Value, json};
 
 use machine::{Machine, NODES, key_of};
 use random::Random;
-use ring::Ring;
+use ring::ControllerManager;
 use scheduling::Scheduling;
 use world::Cluster;
 
@@ -86,7 +86,7 @@ impl Log {
 struct Simulation {
     random: Random,
     cluster: Cluster,
-    ring: Ring,
+    ring: ControllerManager,
     scheduling: Scheduling,
     machines: Vec<Machine>,
     /// Whether anything goes wrong.
@@ -102,7 +102,7 @@ impl Simulation {
         Self {
             random,
             cluster: Cluster::new(),
-            ring: Ring::new(&config()),
+            ring: ControllerManager::new(&config()),
             scheduling: Scheduling::new(seed),
             machines,
             calm: false,

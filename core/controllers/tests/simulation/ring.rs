@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
-use knarr_api::{ApiRequest, ClientError, Resource};
-use knarr_reconcile::{Config, Engine, Execution, Finished, Job, Outcome, Step};
+use knarr_api_core::{ApiRequest, ClientError, Resource};
+use knarr_reconcile_core::{Config, Engine, Execution, Finished, Outcome, Step, WorkItem};
 use serde_json::Value;
 
 use super::Log;
@@ -27,7 +27,7 @@ struct Flight {
 }
 
 impl Flight {
-    fn new(user: String, job: Job) -> Self {
+    fn new(user: String, job: WorkItem) -> Self {
         let mut flight = Self {
             user,
             execution: Execution::new(job),
@@ -51,7 +51,7 @@ impl Flight {
     }
 }
 
-pub struct Ring {
+pub struct ControllerManager {
     engine: Engine,
     reflectors: BTreeMap<Resource, Reflector>,
     flights: Vec<Flight>,
@@ -59,9 +59,9 @@ pub struct Ring {
     pub stray: Vec<(String, ApiRequest)>,
 }
 
-impl Ring {
+impl ControllerManager {
     pub fn new(config: &Config) -> Self {
-        let engine = Engine::new(knarr_controllers::all(config), config.clone());
+        let engine = Engine::new(knarr_controllers_core::all(config), config.clone());
         let reflector = |resource| (resource, Reflector::new(resource, MANAGER, ""));
         let reflectors = engine.resources().into_iter().map(reflector).collect();
         Self { engine, reflectors, flights: Vec::new(), stray: Vec::new() }

@@ -1,9 +1,11 @@
 //! The scheduler, and its requests on the way to the API server.
 
 use jiff::Timestamp;
-use knarr_api::{ApiRequest, ClientError, Method, PatchType, Reason};
-use knarr_reconcile::Change;
-use knarr_scheduler::{Action, BindingOutcome, Configuration, Kind, PreBindRequest, Scheduler};
+use knarr_api_core::{ApiRequest, ClientError, Method, PatchType, Reason};
+use knarr_reconcile_core::Change;
+use knarr_scheduler_core::{
+    Action, BindingOutcome, Configuration, Kind, PreBindRequest, Scheduler,
+};
 use serde_json::json;
 
 use super::Log;

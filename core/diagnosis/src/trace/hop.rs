@@ -6,9 +6,9 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::net::IpAddr;
 
-use knarr_api::ip::Cidr;
-use knarr_api::{ObjectKey, encoded};
-use knarr_netplan::{
+use knarr_api_core::ip::Cidr;
+use knarr_api_core::{ObjectKey, encoded};
+use knarr_kube_proxy_core::{
     Access, Connection, Direction, LINKS, NodeTable, TUNNEL_PORT, WIREGUARD_PORT, Way,
 };
 use serde_json::Value;

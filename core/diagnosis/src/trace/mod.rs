@@ -14,9 +14,9 @@ use alloc::vec::Vec;
 use core::fmt;
 use core::net::IpAddr;
 
-use knarr_api::ObjectKey;
-use knarr_dns_zone::Zone;
-use knarr_netplan::{Key, NodeTable, Protocol, Services};
+use knarr_api_core::ObjectKey;
+use knarr_dns_core::Zone;
+use knarr_kube_proxy_core::{Key, NodeTable, Protocol, Services};
 use serde_json::{Value, json};
 
 use crate::policies::{addresses, put};

@@ -6,9 +6,9 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::net::IpAddr;
 
-use knarr_dns_zone::{Found, Record, Zone};
-use knarr_netplan::{Access, Connection, Direction, Key, Protocol};
-use knarr_podlife::naming::{ClusterDns, resolv_conf};
+use knarr_dns_core::{Found, Record, Zone};
+use knarr_kube_proxy_core::{Access, Connection, Direction, Key, Protocol};
+use knarr_kubelet_core::dns_config::{ClusterDns, resolv_conf};
 use serde_json::Value;
 
 use super::{Client, Step};

@@ -5,8 +5,8 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::net::IpAddr;
 
-use knarr_api::ip::Family;
-use knarr_netplan::{Endpoint, Key, Policy, Service, ServicePort, Services};
+use knarr_api_core::ip::Family;
+use knarr_kube_proxy_core::{Endpoint, Key, Policy, Service, ServicePort, Services};
 
 use super::{Client, Step, names};
 use crate::snapshot::Unknown;

@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 use core::fmt;
 
 use bytes::Bytes;
-use knarr_mvcc::{Item, KeyValue, Meta, Revision};
+use knarr_mvcc_core::{Item, KeyValue, Meta, Revision};
 use prost::Message;
 
 use super::{FINISHED, INDEX, KEY, LEASE, META, SCHEDULED, TOMBSTONE};
@@ -90,7 +90,7 @@ fn versions(
             let revision = at.revision;
             changes.push((revision, Item::Change { revision, key, new }));
         } else if let Some(kv) = new {
-            base.insert(key, Item::Base(knarr_mvcc::Version::of(&kv)));
+            base.insert(key, Item::Base(knarr_mvcc_core::Version::of(&kv)));
         } else {
             base.remove(&key);
         }

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use knarr_fieldmanager::{FieldManager, Mode, Refusal, ResetFields, Versions};
-use knarr_schema::{Schema, TypeId};
+use knarr_fieldmanager_core::{FieldManager, Mode, Refusal, ResetFields, Versions};
+use knarr_schema_core::{Schema, TypeId};
 use serde_json::{Value, json};
 
 const GROUP: &str = "example.com";

@@ -6,10 +6,10 @@ use std::fmt::Write as _;
 use std::net::IpAddr;
 
 use bytes::Bytes;
-use knarr_gateway_model::{
+use knarr_gateway_core::{
     Config, Denial, Kind, Model, NoRoute, Protocol, RequestHead, Router, StatusUpdate, normalised,
 };
-use knarr_reconcile::Change;
+use knarr_reconcile_core::Change;
 use serde_json::{Value, json};
 
 const KINDS: [(&str, Kind); 18] = [

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use knarr_mvcc::*;
+use knarr_mvcc_core::*;
 
 /// The key-values at one revision.
 pub type State = BTreeMap<Bytes, KeyValue>;

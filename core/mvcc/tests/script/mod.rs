@@ -5,7 +5,7 @@
 use std::fmt::Write as _;
 
 use bytes::Bytes;
-use knarr_mvcc::*;
+use knarr_mvcc_core::*;
 
 /// What is left of a line.
 pub type Words<'a> = std::iter::Peekable<std::vec::IntoIter<&'a str>>;

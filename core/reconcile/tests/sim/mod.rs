@@ -11,12 +11,12 @@ use std::fmt::Write as _;
 use std::path::Path;
 
 use jiff::{SignedDuration, Timestamp};
-use knarr_api::{
+use knarr_api_core::{
     ClientError, GroupResource, LabelSelector, ObjectKey, PatchType, Reason, Resource, Status,
 };
-use knarr_reconcile::{
-    Ask, Change, Config, Controller, Engine, Execution, Finished, Job, KindRow, Outcome, Plan,
-    Step, Write,
+use knarr_reconcile_core::{
+    Ask, Change, Config, Controller, Engine, Execution, Finished, KindRow, Outcome, Plan, Step,
+    WorkItem, Write,
 };
 use serde_json::{Value, json};
 
@@ -381,7 +381,7 @@ impl Sim {
     }
 
     /// Carries out a plan.
-    pub fn carry_out(&mut self, job: Job) -> Finished {
+    pub fn carry_out(&mut self, job: WorkItem) -> Finished {
         let mut execution = Execution::new(job);
         while let Some(step) = execution.next() {
             let answers = match step {
@@ -401,7 +401,7 @@ impl Sim {
     }
 
     /// Runs one job, if one is ready.
-    pub fn step(&mut self) -> Option<Job> {
+    pub fn step(&mut self) -> Option<WorkItem> {
         self.seed += 1000;
         let job = self.engine.poll(self.now, self.seed)?;
         let name = self.engine.controllers()[job.controller].name;

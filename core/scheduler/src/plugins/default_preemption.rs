@@ -10,7 +10,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::cmp::Reverse;
 
-use knarr_api::ObjectKey;
+use knarr_api_core::ObjectKey;
 
 use crate::cache::{CachedPod, NodeIndex};
 use crate::diagnosis::histogram;

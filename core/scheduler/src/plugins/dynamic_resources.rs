@@ -4,8 +4,8 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api::ObjectKey;
-use knarr_dra::{Allocation, AllocationError, ConsumerReference, FINALIZER, ResourceClaim};
+use knarr_api_core::ObjectKey;
+use knarr_dra_core::{Allocation, AllocationError, ConsumerReference, FINALIZER, ResourceClaim};
 use serde_json::{Value, json};
 
 use crate::cache::NodeIndex;
@@ -52,7 +52,7 @@ fn claims<'a>(
         }
         if entry.is_own() {
             let pod = (&*key.namespace, &*key.name, &*entry.pod_uid);
-            knarr_dra::is_for_pod(pod, (name, claim.controller.as_deref()))?;
+            knarr_dra_core::is_for_pod(pod, (name, claim.controller.as_deref()))?;
         }
         claims.push((claim_key, claim));
     }
@@ -93,14 +93,14 @@ fn allocate(
         return Ok(Vec::new());
     }
     let label = |key: &str| node.label(key);
-    let node = knarr_dra::Node { name: &node.name, label: &label };
+    let node = knarr_dra_core::Node { name: &node.name, label: &label };
     let allocations = devices.allocator().allocate(&node, &open, steps, share_id)?;
     Ok(keys.into_iter().zip(allocations).collect())
 }
 
 fn is_there(claim: &ResourceClaim, node: &Node) -> bool {
     let label = |key: &str| node.label(key);
-    let node = knarr_dra::Node { name: &node.name, label: &label };
+    let node = knarr_dra_core::Node { name: &node.name, label: &label };
     let selector = claim.allocation.iter().filter_map(|one| one.node_selector.as_ref());
     selector.into_iter().all(|selector| selector.matches(&node))
 }
@@ -283,9 +283,9 @@ pub(crate) fn progress(
             return Progress::Unasked;
         };
         match claim.readiness() {
-            knarr_dra::Readiness::Ready => {}
-            knarr_dra::Readiness::Waiting => progress = Progress::Asked,
-            knarr_dra::Readiness::Failed(why) => return Progress::Failed(why),
+            knarr_dra_core::Readiness::Ready => {}
+            knarr_dra_core::Readiness::Waiting => progress = Progress::Asked,
+            knarr_dra_core::Readiness::Failed(why) => return Progress::Failed(why),
         }
     }
     progress
@@ -302,7 +302,7 @@ pub(crate) fn give_up(
     let claims = pod.resource_claim_keys().filter_map(|key| {
         let claim = devices.claims.get(&key)?;
         let is_alone = claim.reserved_for.iter().all(|user| *user.uid == *uid);
-        let is_late = claim.readiness() != knarr_dra::Readiness::Ready;
+        let is_late = claim.readiness() != knarr_dra_core::Readiness::Ready;
         (is_alone && is_late).then(|| deallocate(key, claim))
     });
     claims.chain(new).collect()

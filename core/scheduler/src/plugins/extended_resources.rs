@@ -7,8 +7,8 @@ use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api::ObjectKey;
-use knarr_dra::{
+use knarr_api_core::ObjectKey;
+use knarr_dra_core::{
     EXTENDED_CLAIM_ANNOTATION, ExtendedClaim, FINALIZER, ResourceClaim, class_of_resource,
 };
 use serde_json::json;

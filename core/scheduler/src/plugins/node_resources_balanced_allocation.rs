@@ -60,7 +60,7 @@ fn square_root(x: f64) -> f64 {
 mod tests {
     use alloc::string::ToString;
 
-    use knarr_api::ObjectKey;
+    use knarr_api_core::ObjectKey;
     use serde_json::{Value, json};
 
     use super::*;

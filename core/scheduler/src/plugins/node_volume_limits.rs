@@ -3,7 +3,7 @@
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::{String, ToString};
 
-use knarr_api::ObjectKey;
+use knarr_api_core::ObjectKey;
 
 use crate::framework::{ClusterEvent, CycleState, Plugin, QueueingHint, Status};
 use crate::listers::Listers;

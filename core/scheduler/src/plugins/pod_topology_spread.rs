@@ -10,7 +10,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_api::LabelSelector;
+use knarr_api_core::LabelSelector;
 use serde_json::Value;
 
 use crate::cache::{Cache, NodeIndex};

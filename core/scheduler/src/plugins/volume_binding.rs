@@ -7,8 +7,8 @@ use alloc::borrow::Cow;
 use alloc::format;
 use alloc::vec::Vec;
 
-use knarr_api::ObjectKey;
-use knarr_api::storage::{
+use knarr_api_core::ObjectKey;
+use knarr_api_core::storage::{
     BOUND_BY_CONTROLLER, LOCAL_PATH_PROVISIONER, NO_PROVISIONER, PersistentVolume,
     PersistentVolumeClaim, SELECTED_NODE, StorageClass,
 };

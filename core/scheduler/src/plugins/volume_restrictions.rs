@@ -6,7 +6,7 @@
 use alloc::collections::BTreeSet;
 use alloc::format;
 
-use knarr_api::ObjectKey;
+use knarr_api_core::ObjectKey;
 
 use crate::cache::Cache;
 use crate::framework::{ClusterEvent, CycleState, Plugin, QueueingHint, Status};

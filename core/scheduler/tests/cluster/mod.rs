@@ -7,8 +7,8 @@ pub mod random;
 use std::collections::{BTreeMap, VecDeque};
 
 use jiff::{SignedDuration, Timestamp};
-use knarr_api::ObjectKey;
-use knarr_scheduler::{Configuration, Kind, PodRef, PreBindRequest, Scheduler, Verb};
+use knarr_api_core::ObjectKey;
+use knarr_scheduler_core::{Configuration, Kind, PodRef, PreBindRequest, Scheduler, Verb};
 use serde_json::{Value, json};
 
 /// What a watch has to tell.

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use knarr_api::quantity::Quantity;
+use knarr_api_core::quantity::Quantity;
 use serde_json::Value;
 
 const WEIGHT_TAINTS: i64 = 3;

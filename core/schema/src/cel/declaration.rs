@@ -12,7 +12,7 @@ use core::mem;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use knarr_cel::{Environment, Estimate, Key, List, Map, Merge, Type, Value, parse_timestamp};
+use knarr_cel_core::{Environment, Estimate, Key, List, Map, Merge, Type, Value, parse_timestamp};
 use serde_json::{Value as Json, json};
 use spin::Once;
 
@@ -211,7 +211,7 @@ fn merge(schema: &Json) -> Merge {
 
 /// A field's name in expressions. It begins with NUL if they have none for it.
 pub(super) fn field_key(name: &str) -> Arc<str> {
-    knarr_cel::escape(name).unwrap_or_else(|| format!("\0{name}")).into()
+    knarr_cel_core::escape(name).unwrap_or_else(|| format!("\0{name}")).into()
 }
 
 /// The properties of a schema. A resource has `apiVersion`, `kind`, `metadata.name` and

@@ -6,7 +6,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::cmp::Reverse;
 
-use knarr_api::Cause;
+use knarr_api_core::Cause;
 use serde_json::{Value as Json, json};
 
 use super::declaration::{Declaration, Inner, field_key};

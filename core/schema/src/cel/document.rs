@@ -5,7 +5,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use knarr_cel::{Environment, Type};
+use knarr_cel_core::{Environment, Type};
 use serde_json::{Map, Value as Json, json};
 
 use super::declaration::Declaration;

@@ -7,8 +7,8 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::ops::ControlFlow;
 
-use knarr_api::Cause;
-use knarr_cel::{Error, Key, Value};
+use knarr_api_core::Cause;
+use knarr_cel_core::{Error, Key, Value};
 use serde_json::Value as Json;
 
 use super::declaration::{Declaration, Inner};

@@ -14,7 +14,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::mem;
 
-use knarr_cel::{Environment, Program, Type};
+use knarr_cel_core::{Environment, Program, Type};
 use serde_json::Value as Json;
 
 use declaration::{Declaration, Inner};

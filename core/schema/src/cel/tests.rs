@@ -3,7 +3,7 @@
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_cel::Environment;
+use knarr_cel_core::Environment;
 use serde_json::{Value as Json, json};
 
 use super::{Rules, declare_kind};

@@ -1,7 +1,7 @@
 //! Defaults that need code: image tags, sums over containers, names derived from names.
 use alloc::string::{String, ToString};
 
-use knarr_api::resources::{Requirement, containers_total};
+use knarr_api_core::resources::{Requirement, containers_total};
 use serde_json::{Map, Value, json};
 
 type Object = Map<String, Value>;

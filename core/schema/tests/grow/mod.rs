@@ -1,6 +1,6 @@
 //! Trees that fit the types of the table, grown from random choices.
 
-use knarr_schema::{Schema, Shape, TypeId};
+use knarr_schema_core::{Schema, Shape, TypeId};
 use proptest::prelude::*;
 use serde_json::{Map, Value, json};
 use std::sync::LazyLock;

@@ -12,7 +12,7 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use hyper_util::rt::TokioIo;
-use knarr_encryption::Kms;
+use knarr_encryption_core::Kms;
 use prost::Message;
 use tokio::net::UnixStream;
 use tokio::runtime::{Builder, Runtime};
@@ -310,7 +310,7 @@ impl Client {
 }
 
 fn uid() -> String {
-    knarr_registry::uid(crate::server::random())
+    knarr_apiserver_core::uid(crate::server::random())
 }
 
 #[cfg(test)]

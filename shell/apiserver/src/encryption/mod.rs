@@ -14,10 +14,10 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use knarr_api::Catalog;
-use knarr_encryption::{Configuration, Key, Kms, MARK, Provider, StorageKeys};
-use knarr_mvcc::{Event, KeyValue, Op, OpResponse, Txn, TxnResponse};
-use knarr_schema::Schema;
+use knarr_api_core::Catalog;
+use knarr_encryption_core::{Configuration, Key, Kms, MARK, Provider, StorageKeys};
+use knarr_mvcc_core::{Event, KeyValue, Op, OpResponse, Txn, TxnResponse};
+use knarr_schema_core::Schema;
 use tracing::{info, warn};
 
 use self::ciphers::{AesCbc, AesGcm, Cipher, Secretbox};
@@ -175,7 +175,7 @@ impl Encryption {
         // Upstream's servers store protobuf.
         let (catalog, schema) = &self.builtin;
         let stored =
-            knarr_registry::canonical(catalog, schema, &String::from_utf8_lossy(key), &text);
+            knarr_apiserver_core::canonical(catalog, schema, &String::from_utf8_lossy(key), &text);
         stored.map(|stored| stored.value).map_err(|why| why.to_string())
     }
 
@@ -249,7 +249,7 @@ async fn follow(encryption: std::sync::Weak<Encryption>, file: PathBuf) {
 mod tests {
     use base64::Engine as _;
     use base64::engine::general_purpose::STANDARD;
-    use knarr_mvcc::{LeaseId, Revision};
+    use knarr_mvcc_core::{LeaseId, Revision};
 
     use super::*;
 

@@ -1,6 +1,6 @@
 //! What memory has let go: reads and watches go on below it, from disk.
 
-use knarr_mvcc::{LeaseId, Op, Revision, Txn};
+use knarr_mvcc_core::{LeaseId, Op, Revision, Txn};
 use knarr_store::StoreConfig;
 use serde_json::json;
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use knarr_mvcc::{KeyRange, LeaseId, Op, Revision, Txn};
+use knarr_mvcc_core::{KeyRange, LeaseId, Op, Revision, Txn};
 use knarr_store::{Store, StoreConfig};
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;

@@ -6,9 +6,9 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 
 use knarr_etcd::{EtcdConfig, EtcdServer, TokenKind};
-use knarr_etcd_model::auth::{Auth, Edit};
+use knarr_etcd_core::auth::{Auth, Edit};
 use knarr_etcdpb::etcdserverpb as pb;
-use knarr_mvcc::{Command, Revision};
+use knarr_mvcc_core::{Command, Revision};
 use knarr_store::{Store, StoreConfig};
 use pb::auth_client::AuthClient;
 use pb::kv_client::KvClient;

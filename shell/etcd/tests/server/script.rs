@@ -18,7 +18,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use knarr_etcd::EtcdConfig;
-use knarr_mvcc::{LeaseId, Op, Revision, Txn};
+use knarr_mvcc_core::{LeaseId, Op, Revision, Txn};
 use knarr_store::sim::{SimClock, SimDisk};
 use knarr_store::{Store, StoreConfig};
 use serde_json::Value;

@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::mpsc;
 
-use knarr_gateway_model::Kind;
+use knarr_gateway_core::Kind;
 
 use super::{TO_ECHO, route};
 use crate::world::{Gateway, PATIENCE, echo, endpoint, grpc, read_head};

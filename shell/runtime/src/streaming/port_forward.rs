@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::stream::{SplitSink, SplitStream};
 use futures_util::{SinkExt, StreamExt};
 use hyper::body::Incoming;
-use knarr_oci::cri::PortForwardRequest;
+use knarr_oci_core::cri::PortForwardRequest;
 use knarr_wsstream::{Socket, pair, upgrade};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

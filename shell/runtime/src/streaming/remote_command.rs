@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::stream::{SplitSink, SplitStream};
 use futures_util::{SinkExt, StreamExt};
 use hyper::body::Incoming;
-use knarr_oci::cri::{AttachRequest, ExecRequest};
+use knarr_oci_core::cri::{AttachRequest, ExecRequest};
 use knarr_sandbox::{Error, Runtime, Session, StreamOptions};
 use knarr_wsstream::{Encoding, Socket, close, pair, upgrade};
 use rustix::termios::{Winsize, tcsetwinsize};

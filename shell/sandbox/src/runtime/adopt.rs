@@ -2,8 +2,8 @@
 
 use std::io;
 
-use knarr_oci::cri::PodSandboxState;
-use knarr_oci::spec::NetworkNs;
+use knarr_oci_core::cri::PodSandboxState;
+use knarr_oci_core::spec::NetworkNs;
 
 use super::{Container, Inner, Sandbox, io_error};
 use crate::protocol::{Exit, Running};
@@ -109,9 +109,9 @@ fn read(dir: &SandboxDir) -> io::Result<Option<Records>> {
 mod tests {
     use std::collections::BTreeMap;
 
-    use knarr_oci::cri::{ContainerConfig, PodSandboxConfig};
-    use knarr_oci::image::ImageConfig;
-    use knarr_oci::spec::{MountKind, Rootfs};
+    use knarr_oci_core::cri::{ContainerConfig, PodSandboxConfig};
+    use knarr_oci_core::image::ImageConfig;
+    use knarr_oci_core::spec::{MountKind, Rootfs};
     use rustix::event::{PollFd, PollFlags, poll};
 
     use super::*;
@@ -126,7 +126,7 @@ mod tests {
         let mut config = PodSandboxConfig::default();
         config.linux.cgroup_parent = "/old".into();
         let spec =
-            knarr_oci::generate::sandbox_spec(&config, "old", NetworkNs::Node, None).unwrap();
+            knarr_oci_core::generate::sandbox_spec(&config, "old", NetworkNs::Node, None).unwrap();
         state::write(&dir.record(), &SandboxRecord { version: 1, config, spec, created_at: 0 })
             .unwrap();
         let listener = protocol::listen(&dir.0).unwrap();

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use knarr_mount::relabel_all;
-use knarr_oci::cri::{ContainerConfig, PodSandboxConfig};
-use knarr_oci::selinux::unused_level;
-use knarr_oci::spec::ContainerSpec;
+use knarr_oci_core::cri::{ContainerConfig, PodSandboxConfig};
+use knarr_oci_core::selinux::unused_level;
+use knarr_oci_core::spec::ContainerSpec;
 
 use super::{Inner, io_error};
 use crate::Error;

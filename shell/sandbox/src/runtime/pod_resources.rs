@@ -4,8 +4,8 @@
 //! it. So a Pod's group has what its containers may take together, if each of them has a limit, and
 //! never less than it had: which is what a kubelet makes of the Pod's definition.
 
-use knarr_oci::cri::{ContainerState, LinuxContainerResources};
-use knarr_oci::generate::updated;
+use knarr_oci_core::cri::{ContainerState, LinuxContainerResources};
+use knarr_oci_core::generate::updated;
 
 use super::{Inner, Runtime, io_error, not_found};
 use crate::{Error, state};

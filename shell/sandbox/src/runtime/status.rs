@@ -1,6 +1,6 @@
 //! What CRI shows of sandboxes and containers.
 
-use knarr_oci::cri;
+use knarr_oci_core::cri;
 
 use super::{Container, Sandbox};
 use crate::state::ContainerRecord;

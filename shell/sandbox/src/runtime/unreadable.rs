@@ -7,8 +7,8 @@
 
 use std::{fs, io};
 
-use knarr_oci::cri::{self, PodSandboxConfig};
-use knarr_oci::record::SandboxRecord;
+use knarr_oci_core::cri::{self, PodSandboxConfig};
+use knarr_oci_core::record::SandboxRecord;
 use serde_json::Value;
 
 use super::Inner;

@@ -1,6 +1,6 @@
 //! What containers and Pods use.
 
-use knarr_oci::cri;
+use knarr_oci_core::cri;
 
 use super::{Runtime, io_error, not_found};
 use crate::Error;

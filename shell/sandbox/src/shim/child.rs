@@ -14,9 +14,9 @@ use std::io::Read;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use knarr_mount::beneath;
-use knarr_oci::seccomp::Arch;
-use knarr_oci::spec::{ContainerSpec, IdRange, MountKind, Process, Stdio};
-use knarr_oci::user::{self, Identity};
+use knarr_oci_core::seccomp::Arch;
+use knarr_oci_core::spec::{ContainerSpec, IdRange, MountKind, Process, Stdio};
+use knarr_oci_core::user::{self, Identity};
 use rustix::fs::{CWD, FileType, OFlags, ResolveFlags, Uid};
 use rustix::io::Errno;
 use rustix::process::{chdir, getcwd};

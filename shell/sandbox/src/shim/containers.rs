@@ -5,8 +5,8 @@ use std::io::ErrorKind;
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant};
 
-use knarr_oci::cri::NamespaceMode;
-use knarr_oci::spec::{ContainerSpec, Process, Stdio};
+use knarr_oci_core::cri::NamespaceMode;
+use knarr_oci_core::spec::{ContainerSpec, Process, Stdio};
 use rustix::pipe::{PipeFlags, pipe_with};
 
 use super::child::{self, ChildMessage, InitType, Processes, Streams, Task, Users};
@@ -570,8 +570,10 @@ pub(super) fn kill_session(pid: i32) {
 }
 
 /// The rule that lets a container use a device of the node.
-fn grant(node: &knarr_oci::spec::DeviceNode) -> Result<knarr_oci::spec::DeviceRule, Failure> {
-    use knarr_oci::spec::{DeviceKind, DeviceRule};
+fn grant(
+    node: &knarr_oci_core::spec::DeviceNode,
+) -> Result<knarr_oci_core::spec::DeviceRule, Failure> {
+    use knarr_oci_core::spec::{DeviceKind, DeviceRule};
     let rootfs::HostDevice { kind, number, .. } = rootfs::HostDevice::of(node)?;
     let is_block = kind == rustix::fs::FileType::BlockDevice;
     Ok(DeviceRule {
@@ -588,8 +590,8 @@ mod tests {
     use std::sync::mpsc::{Sender, channel};
     use std::thread::JoinHandle;
 
-    use knarr_oci::cri::PodSandboxConfig;
-    use knarr_oci::{generate, spec::NetworkNs};
+    use knarr_oci_core::cri::PodSandboxConfig;
+    use knarr_oci_core::{generate, spec::NetworkNs};
 
     use super::*;
     use crate::state::{SandboxDir, SandboxRecord};

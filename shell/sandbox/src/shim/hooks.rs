@@ -12,7 +12,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use knarr_oci::spec::Hook;
+use knarr_oci_core::spec::Hook;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::rootfs::{Doing, Failure};

@@ -8,9 +8,9 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 
 use knarr_mount::beneath;
-use knarr_oci::cri::NamespaceMode;
-use knarr_oci::seccomp_default::runtime_default;
-use knarr_oci::spec::{IdRange, NetworkNs, SandboxSpec, TimeOffsets};
+use knarr_oci_core::cri::NamespaceMode;
+use knarr_oci_core::seccomp_default::runtime_default;
+use knarr_oci_core::spec::{IdRange, NetworkNs, SandboxSpec, TimeOffsets};
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 
 use super::child::{ARCH, drop_bounds};

@@ -18,8 +18,8 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 
 use knarr_mount::beneath;
-use knarr_oci::cri::MountPropagation;
-use knarr_oci::spec::{ContainerSpec, MountFlag, MountKind, MountSpec, Rootfs};
+use knarr_oci_core::cri::MountPropagation;
+use knarr_oci_core::spec::{ContainerSpec, MountFlag, MountKind, MountSpec, Rootfs};
 use rustix::fs::{
     AtFlags, CWD, FileType, Gid, Mode, OFlags, ResolveFlags, StatxFlags, Uid, XattrFlags,
 };

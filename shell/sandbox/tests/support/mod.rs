@@ -7,9 +7,9 @@ use std::process::Command;
 use std::sync::mpsc::RecvTimeoutError;
 use std::time::Duration;
 
-use knarr_oci::cri::*;
-use knarr_oci::image::ImageConfig;
-use knarr_oci::spec::{NetworkNs, Rootfs};
+use knarr_oci_core::cri::*;
+use knarr_oci_core::image::ImageConfig;
+use knarr_oci_core::spec::{NetworkNs, Rootfs};
 use knarr_sandbox::{
     Config, CreateContainer, Error, Event, Events, Hierarchies, Runtime, Session, StreamOptions,
 };
@@ -364,9 +364,9 @@ pub(crate) fn probe(commands: &[&str]) -> ContainerConfig {
     config.linux.security_context.namespace_options = own_processes();
     config.linux.security_context.seccomp = SecurityProfile::RuntimeDefault;
     config.linux.security_context.masked_paths =
-        knarr_oci::generate::DEFAULT_MASKED_PATHS.map(Into::into).into();
+        knarr_oci_core::generate::DEFAULT_MASKED_PATHS.map(Into::into).into();
     config.linux.security_context.readonly_paths =
-        knarr_oci::generate::DEFAULT_READONLY_PATHS.map(Into::into).into();
+        knarr_oci_core::generate::DEFAULT_READONLY_PATHS.map(Into::into).into();
     // Logs of several containers of one test must not meet.
     static NEXT: std::sync::atomic::AtomicU32 = std::sync::atomic::AtomicU32::new(0);
     let number = NEXT.fetch_add(1, std::sync::atomic::Ordering::Relaxed);

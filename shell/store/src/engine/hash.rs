@@ -16,8 +16,8 @@
 
 use std::sync::{Arc, RwLock};
 
-use knarr_consensus::{HashReport, Position};
-use knarr_mvcc::{Item, Keyspace, Meta};
+use knarr_mvcc_core::{Item, Keyspace, Meta};
+use knarr_raft_core::{HashReport, Position};
 use sha2::{Digest as _, Sha256};
 
 use crate::items::Items;
@@ -72,7 +72,7 @@ fn add(sum: &mut Sha256, tag: u64, strings: &[&[u8]], numbers: &[u64]) {
 
 #[cfg(test)]
 mod tests {
-    use knarr_mvcc::{Change, Command, LeaseId, Op, Revision, Txn};
+    use knarr_mvcc_core::{Change, Command, LeaseId, Op, Revision, Txn};
 
     use super::*;
     use crate::store::write_lock;

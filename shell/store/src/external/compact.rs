@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use knarr_mvcc::{
+use knarr_mvcc_core::{
     Compare, CompareOp, CompareTarget, KeyRange, LeaseId, Op, OpResponse, Query, Revision, Txn,
     TxnResponse,
 };
@@ -80,7 +80,7 @@ async fn take(link: &Link, turn: &mut Turn) -> Result<(), StoreError> {
 
 #[cfg(test)]
 mod tests {
-    use knarr_mvcc::{Answer, Command, Keyspace};
+    use knarr_mvcc_core::{Answer, Command, Keyspace};
 
     use super::*;
 

@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::sync::Arc;
 
-use knarr_mvcc::{Refusal, Revision};
+use knarr_mvcc_core::{Refusal, Revision};
 use tonic::{Code, ConnectError, Status};
 
 use crate::error::StoreError;

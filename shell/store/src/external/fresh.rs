@@ -7,7 +7,7 @@
 
 use std::sync::{Arc, RwLock};
 
-use knarr_mvcc::{Command, Keyspace, Refusal, Revision};
+use knarr_mvcc_core::{Command, Keyspace, Refusal, Revision};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::error::StoreError;

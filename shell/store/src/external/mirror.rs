@@ -19,7 +19,9 @@ use knarr_etcdpb::etcdserverpb::kv_client::KvClient;
 use knarr_etcdpb::etcdserverpb::watch_client::WatchClient;
 use knarr_etcdpb::etcdserverpb::watch_request::RequestUnion;
 use knarr_etcdpb::{etcdserverpb as pb, mvccpb};
-use knarr_mvcc::{Item, KeyRange, KeyValue, Keyspace, Meta, Refusal, Restore, Revision, Version};
+use knarr_mvcc_core::{
+    Item, KeyRange, KeyValue, Keyspace, Meta, Refusal, Restore, Revision, Version,
+};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tonic::metadata::MetadataValue;

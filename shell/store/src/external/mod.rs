@@ -26,7 +26,7 @@ use futures_util::stream;
 use knarr_etcdpb::etcdserverpb as pb;
 use knarr_etcdpb::etcdserverpb::kv_client::KvClient;
 use knarr_etcdpb::etcdserverpb::lease_client::LeaseClient;
-use knarr_mvcc::{Answer, Command, Keyspace, LeaseId, Revision, Txn, TxnResponse};
+use knarr_mvcc_core::{Answer, Command, Keyspace, LeaseId, Revision, Txn, TxnResponse};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};

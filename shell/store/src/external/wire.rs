@@ -10,7 +10,7 @@ use knarr_etcdpb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use knarr_etcdpb::etcdserverpb::request_op::Request;
 use knarr_etcdpb::etcdserverpb::response_op::Response;
 use knarr_etcdpb::{etcdserverpb as pb, mvccpb};
-use knarr_mvcc::{
+use knarr_mvcc_core::{
     Compare, CompareOp, CompareTarget, KeyRange, KeyValue, LeaseId, Op, OpResponse, OrderBy, Part,
     Query, RangeEnd, RangeResult, Revision, Txn, TxnResponse, Version,
 };

@@ -2,7 +2,7 @@
 //! endian, and byte strings and lists with their length before them.
 
 use bytes::{Buf as _, Bytes};
-use knarr_consensus::{Entry, Membership, Payload, Position, Snapshot, Term};
+use knarr_raft_core::{Entry, Membership, Payload, Position, Snapshot, Term};
 
 /// Bytes on their way out.
 #[derive(Debug, Default)]

@@ -6,8 +6,8 @@
 //! What is left to do is read from the state, so a crash at any point only delays it.
 
 use bytes::Bytes;
-use knarr_consensus::{EpochStart, MemberId, Members};
-use knarr_mvcc::{Change, Command, Keyspace, Revision};
+use knarr_mvcc_core::{Change, Command, Keyspace, Revision};
+use knarr_raft_core::{EpochStart, MemberId, Members};
 
 /// How far revisions go on after a state that somebody may have seen the rest of: as many as etcd's
 /// `--bump-revision` is told in its own documentation.

@@ -2,13 +2,13 @@
 //! do for the others.
 
 use bytes::Bytes;
-use knarr_consensus::{
+use knarr_mvcc_core::LeaseId;
+use knarr_raft_core::{
     Beat, Body, Campaign, EpochStart, HashReport, Loss, MemberId, MemberStatus, Membership,
     Message, Role, Snapshot, SnapshotPiece, Term,
 };
-use knarr_mvcc::LeaseId;
 
-use crate::group::Standing;
+use crate::group::ClusterStatus;
 use crate::group::codec::{Input, Output};
 use crate::group::waiting::{Proposal, Question, Told};
 
@@ -96,7 +96,7 @@ fn put_question(out: &mut Output, question: &Question) {
             let members = member.iter().map(|member| (*id, *member)).collect();
             out.numbers(&[2, *id]).string(&Membership::new(members).encode())
         }
-        Question::Standing(sets) => out.numbers(&[3]).list(sets, |out, set| {
+        Question::ClusterStatus(sets) => out.numbers(&[3]).list(sets, |out, set| {
             out.list(set, |out, id| _ = out.numbers(&[*id]));
         }),
     };
@@ -110,7 +110,7 @@ fn take_question(input: &mut Input) -> Option<Question> {
             let id = input.number()?;
             Question::Member(id, input.membership()?.members.remove(&id))
         }
-        3 => Question::Standing(input.list(|input| input.list(Input::number))?),
+        3 => Question::ClusterStatus(input.list(|input| input.list(Input::number))?),
         _ => return None,
     })
 }
@@ -121,7 +121,7 @@ fn put_told(out: &mut Output, told: &Told) {
         Told::Lease(Some((millis, granted))) => out.numbers(&[1, *millis, *granted as u64]),
         Told::Done => out.numbers(&[2]),
         Told::Refused(why) => out.numbers(&[3]).string(why.as_bytes()),
-        Told::Standing(Standing { leader, commit, members, losses }) => out
+        Told::ClusterStatus(ClusterStatus { leader, commit, members, losses }) => out
             .numbers(&[4, *leader, *commit])
             .list(members, |out, member| {
                 let MemberStatus { id, role, match_index, lag, is_late } = *member;
@@ -144,7 +144,7 @@ fn take_told(input: &mut Input) -> Option<Told> {
         1 => Told::Lease(Some((input.number()?, input.number()? as i64))),
         2 => Told::Done,
         3 => Told::Refused(String::from_utf8_lossy(&input.string()?).into_owned()),
-        4 => Told::Standing(Standing {
+        4 => Told::ClusterStatus(ClusterStatus {
             leader: input.number()?,
             commit: input.number()?,
             members: input.list(take_status)?,
@@ -273,7 +273,7 @@ fn take_campaign(input: &mut Input) -> Option<Campaign> {
 
 #[cfg(test)]
 mod tests {
-    use knarr_consensus::{Entry, Member, Payload, Position};
+    use knarr_raft_core::{Entry, Member, Payload, Position};
 
     use super::*;
     use crate::sim::Rng;
@@ -343,7 +343,7 @@ mod tests {
         }
     }
 
-    fn standing(rng: &mut Rng) -> Standing {
+    fn standing(rng: &mut Rng) -> ClusterStatus {
         let status = |rng: &mut Rng| MemberStatus {
             id: rng.draw(),
             role: [Role::Voter, Role::Witness, Role::Learner][rng.below(3) as usize],
@@ -353,7 +353,7 @@ mod tests {
         };
         let members = (0..rng.below(4)).map(|_| status(rng)).collect();
         let losses = vec![Loss::None, Loss::Availability, Loss::Entries { after: rng.draw() }];
-        Standing { leader: rng.draw(), commit: rng.draw(), members, losses }
+        ClusterStatus { leader: rng.draw(), commit: rng.draw(), members, losses }
     }
 
     fn frame(rng: &mut Rng) -> Frame {
@@ -365,9 +365,9 @@ mod tests {
             }
             10 => {
                 let sets = vec![vec![rng.draw(), rng.draw()]; rng.below(3) as usize];
-                Frame::Ask(rng.draw(), Question::Standing(sets))
+                Frame::Ask(rng.draw(), Question::ClusterStatus(sets))
             }
-            11 => Frame::Tell(rng.draw(), Told::Standing(standing(rng))),
+            11 => Frame::Tell(rng.draw(), Told::ClusterStatus(standing(rng))),
             0 => {
                 let commands = (0..3).map(|_| bytes(rng)).collect();
                 let (term, session, done) = (Term(rng.draw()), rng.draw(), rng.draw());

@@ -10,11 +10,11 @@ use std::mem;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use knarr_consensus::{
+use knarr_mvcc_core::{Command, LeaseId, Outcome, Revision};
+use knarr_raft_core::{
     Alarm, Body, Config, CorruptionCheck, Entry, HardState, MemberId, Membership, Message, Payload,
     Position, Raft, Ready, ReceivedPiece, Restored, Role, Snapshot, State, Term, Versions,
 };
-use knarr_mvcc::{Command, LeaseId, Outcome, Revision};
 use tokio::sync::watch;
 
 use crate::checkpoint::load;

@@ -2,7 +2,7 @@
 //!
 //! The log of such a store has records of consensus instead of commands ([`record`]); checkpoints,
 //! history and everything else are as in a store of its own. Its writer's thread drives the core of
-//! `knarr_consensus`: it takes what callers and other members sent, makes durable what the core
+//! `knarr_raft_core`: it takes what callers and other members sent, makes durable what the core
 //! wants written, applies what is committed, and answers. Every member takes writes, and hands them
 //! to the leader.
 //!
@@ -21,8 +21,8 @@ mod epoch;
 mod frame;
 mod marker;
 mod member;
-mod pump;
 mod purge;
+mod raft_loop;
 mod record;
 mod rejoin;
 mod restore;
@@ -35,16 +35,16 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use bytes::Bytes;
-pub use knarr_consensus as consensus;
-use knarr_consensus::{EpochStart, Loss, MemberId, MemberStatus, Members, ReadMode, Versions};
+pub use knarr_raft_core as consensus;
+use knarr_raft_core::{EpochStart, Loss, MemberId, MemberStatus, Members, ReadMode, Versions};
 
 pub use epoch::{
     BUMP, KNOWS_ADVANCE, KNOWS_HASHES, LEAVING, MEMBERS, VERSION, agreed, former_members,
     promoted_after, recorded_ids,
 };
 pub(crate) use member::Member;
-pub(crate) use pump::Input;
 pub(crate) use purge::committed;
+pub(crate) use raft_loop::Input;
 pub use rejoin::{Kept, keep_shared};
 pub(crate) use restore::read;
 pub use restore::{Owner, owner};
@@ -120,7 +120,7 @@ impl GroupStatus {
 
 /// How a group stands, as its leader knows.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Standing {
+pub struct ClusterStatus {
     /// Who leads.
     pub leader: MemberId,
     /// The last committed entry.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use knarr_consensus::{Config, Membership, Raft, Snapshot, Versions};
+use knarr_raft_core::{Config, Membership, Raft, Snapshot, Versions};
 
 use crate::config::StoreConfig;
 use crate::disk::Disk;

@@ -2,7 +2,7 @@
 //! of all after it.
 
 use bytes::Bytes;
-use knarr_consensus::{Entry, HardState, Snapshot, Term};
+use knarr_raft_core::{Entry, HardState, Snapshot, Term};
 
 use crate::group::codec::{Input, Output};
 

@@ -3,10 +3,10 @@
 
 use std::sync::{Arc, RwLock};
 
-use knarr_consensus::{
+use knarr_mvcc_core::Revision;
+use knarr_raft_core::{
     Beat, Body, Config, Entry, EpochStart, Fence, Message, Payload, Position, Raft, Restored,
 };
-use knarr_mvcc::Revision;
 
 use crate::checkpoint::{CheckpointJob, checkpoint_name};
 use crate::config::StoreConfig;
@@ -16,9 +16,9 @@ use crate::group::marker::Marker;
 use crate::group::record::Record;
 use crate::group::restore::{journal, state};
 use crate::group::waiting;
+use crate::io_throttle::{Pace, Tempo};
 use crate::items::Items;
 use crate::log::Log;
-use crate::pace::{Pace, Tempo};
 use crate::record::{FileHeader, Magic};
 use crate::recovery::{io_error, survey};
 

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use knarr_consensus::{Entry, HardState, Membership, Payload, Restored, Snapshot, Versions};
-use knarr_mvcc::{Command, Keyspace, Revision};
+use knarr_mvcc_core::{Command, Keyspace, Revision};
+use knarr_raft_core::{Entry, HardState, Membership, Payload, Restored, Snapshot, Versions};
 
 use crate::archive::{Access, Archive};
 use crate::checkpoint::load;
@@ -247,7 +247,7 @@ pub(crate) fn recover(
 
 #[cfg(test)]
 mod tests {
-    use knarr_consensus::{Position, Term};
+    use knarr_raft_core::{Position, Term};
 
     use super::*;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use knarr_consensus::{MemberId, ReceivedPiece, SnapshotPiece};
+use knarr_raft_core::{MemberId, ReceivedPiece, SnapshotPiece};
 
 use crate::checkpoint::checkpoint_name;
 use crate::disk::{Disk, DiskFile};

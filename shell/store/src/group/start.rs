@@ -3,11 +3,11 @@
 
 use std::sync::{Arc, RwLock};
 
-use knarr_consensus::{
+use knarr_mvcc_core::Keyspace;
+use knarr_raft_core::{
     DataDir, HardState, Member, MemberId, Members, Membership, Position, Role, Snapshot, Start,
     StartOptions, Term, Versions,
 };
-use knarr_mvcc::Keyspace;
 
 use crate::checkpoint::CheckpointJob;
 use crate::config::StoreConfig;
@@ -17,9 +17,9 @@ use crate::group::epoch::former_members;
 use crate::group::marker::Marker;
 use crate::group::record::Record;
 use crate::group::restore::{self, Owner, owner};
+use crate::io_throttle::{Pace, Tempo};
 use crate::items::Items;
 use crate::log::Log;
-use crate::pace::{Pace, Tempo};
 use crate::record::{FileHeader, Magic};
 use crate::recovery::{self, Recovered, io_error};
 
@@ -30,7 +30,7 @@ pub struct ForcePreview {
     /// never committed: a member alone cannot tell.
     pub state: Keyspace,
     /// The last entry of the log. The member with the highest term, then index, loses least.
-    pub last: knarr_consensus::Position,
+    pub last: knarr_raft_core::Position,
     /// The members that it leaves behind, and that could go on beside it. They must be off.
     pub rivals: Vec<MemberId>,
     /// Whether a majority has found its state corrupt.

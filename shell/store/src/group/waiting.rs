@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;
 
 use bytes::Bytes;
-use knarr_consensus::{Entry, Member, MemberId, Payload, ReadState, Term};
-use knarr_mvcc::{Command, LeaseId};
+use knarr_mvcc_core::{Command, LeaseId};
+use knarr_raft_core::{Entry, Member, MemberId, Payload, ReadState, Term};
 use tokio::sync::oneshot;
 
 use crate::error::StoreError;
-use crate::group::Standing;
+use crate::group::ClusterStatus;
 use crate::writer::{Job, Reply};
 
 /// How long a leader is waited for, in milliseconds: longer than an election takes.
@@ -371,7 +371,7 @@ pub(crate) enum Question {
     /// A member is to belong to the group in this way, or not any more.
     Member(MemberId, Option<Member>),
     /// How the group stands, and what the loss of each of these sets of members would cost.
-    Standing(Vec<Vec<MemberId>>),
+    ClusterStatus(Vec<Vec<MemberId>>),
 }
 
 /// What it says.
@@ -380,7 +380,7 @@ pub(crate) enum Told {
     /// Milliseconds that the lease lives on, and the seconds that it was granted.
     Lease(Option<(u64, i64)>),
     /// How the group stands.
-    Standing(Standing),
+    ClusterStatus(ClusterStatus),
     /// It is so.
     Done,
     /// It cannot be.

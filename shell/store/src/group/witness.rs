@@ -12,7 +12,7 @@ use std::sync::mpsc::{self, SyncSender, TrySendError};
 use std::thread;
 
 use bytes::Bytes;
-use knarr_consensus::{MemberId, Term, Witness, WitnessState};
+use knarr_raft_core::{MemberId, Term, Witness, WitnessState};
 use tokio::sync::oneshot;
 
 use crate::clock::Clock;
@@ -198,7 +198,7 @@ fn decode(bytes: Bytes) -> Option<WitnessState> {
 
 #[cfg(test)]
 mod tests {
-    use knarr_consensus::{Body, Campaign, Message, Position};
+    use knarr_raft_core::{Body, Campaign, Message, Position};
 
     use super::*;
     use crate::sim::SimDisk;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use knarr_etcd::{EtcdConfig, EtcdServer, Listener, serve};
-use knarr_mvcc::{Event, LeaseId, Op, OpResponse, RangeResult, Revision, Txn};
+use knarr_mvcc_core::{Event, LeaseId, Op, OpResponse, RangeResult, Revision, Txn};
 use knarr_store::external::wire::Scope;
 use knarr_store::external::{ExternalConfig, Tls};
 use knarr_store::sim::{SimClock, SimDisk};

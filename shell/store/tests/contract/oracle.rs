@@ -7,7 +7,7 @@ use knarr_etcdpb::etcdserverpb::lease_client::LeaseClient;
 use knarr_etcdpb::etcdserverpb::watch_client::WatchClient;
 use knarr_etcdpb::etcdserverpb::watch_request::RequestUnion;
 use knarr_etcdpb::mvccpb;
-use knarr_mvcc::{Event, KeyRange, LeaseId, Query, RangeResult, Revision, Txn, TxnResponse};
+use knarr_mvcc_core::{Event, KeyRange, LeaseId, Query, RangeResult, Revision, Txn, TxnResponse};
 use knarr_store::external::wire::{Scope, named, revision, signed};
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};

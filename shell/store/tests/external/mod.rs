@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use knarr_mvcc::*;
+use knarr_mvcc_core::*;
 use knarr_store::external::wire::Scope;
 use knarr_store::external::{ExternalConfig, Tls};
 use knarr_store::{Store, StoreConfig, StoreError, WatchError};

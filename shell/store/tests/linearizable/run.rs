@@ -11,8 +11,8 @@ use std::time::Duration;
 use knarr_store::mvcc::*;
 use knarr_store::sim::{Fault, Pump, Rng, SimClock, SimDisk};
 use knarr_store::{
-    ArchiveConfig, AutoCompaction, Bell, Clock as _, OpenError, PastError, Store, StoreConfig,
-    StoreError, Watch, WatchError,
+    ArchiveConfig, AutoCompaction, Clock as _, OpenError, PastError, Store, StoreConfig,
+    StoreError, Watch, WatchError, WatchNotifier,
 };
 
 use tokio::runtime::{Builder, Runtime};
@@ -52,7 +52,7 @@ pub struct Run {
     clients: Vec<Option<(usize, Answering)>>,
     /// Where memory began when they asked.
     floors: [Revision; CLIENTS],
-    bells: Vec<Arc<Bell>>,
+    bells: Vec<Arc<WatchNotifier>>,
     watchers: Vec<Watcher>,
     /// Where watches of a process that is gone want to go on.
     resume: Vec<(KeyRange, Revision)>,

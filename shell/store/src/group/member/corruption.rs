@@ -7,10 +7,10 @@
 
 use std::collections::BTreeMap;
 
-use knarr_consensus::{
+use knarr_mvcc_core::Command;
+use knarr_raft_core::{
     Alarm, CheckStatus, CorruptionCheck, Entry, HashReport, MemberId, Members, Payload, Role,
 };
-use knarr_mvcc::Command;
 use tokio::sync::watch;
 
 use super::Member;

@@ -1,7 +1,7 @@
 //! A member's part in a new epoch: beginning it, skipping the lost revisions, and fencing the
 //! members that it has left behind.
 
-use knarr_mvcc::{Command, Revision};
+use knarr_mvcc_core::{Command, Revision};
 
 use super::Member;
 use crate::engine::Engine;

@@ -1,11 +1,11 @@
 //! What only the leader can tell or see to: how it is asked, and when it answers.
 
-use knarr_consensus::ProposeError;
-use knarr_mvcc::LeaseId;
+use knarr_mvcc_core::LeaseId;
+use knarr_raft_core::ProposeError;
 
 use super::{Done, Member};
 use crate::engine::Engine;
-use crate::group::Standing;
+use crate::group::ClusterStatus;
 use crate::group::frame::Frame;
 use crate::group::waiting::{Question, Reader, Request, Told};
 use crate::store::{read_lock, write_lock};
@@ -75,11 +75,16 @@ impl Member {
             Question::Lease { id, renew } => {
                 Some(Told::Lease(look_at_lease(now, engine, id, renew)))
             }
-            Question::Standing(sets) => {
+            Question::ClusterStatus(sets) => {
                 let losses = sets.iter().map(|lost| self.raft.loss_of(lost)).collect::<Option<_>>();
                 let (leader, commit) = (self.raft.id(), self.raft.commit());
                 let members = self.raft.members();
-                Some(Told::Standing(Standing { leader, commit, members, losses: losses? }))
+                Some(Told::ClusterStatus(ClusterStatus {
+                    leader,
+                    commit,
+                    members,
+                    losses: losses?,
+                }))
             }
             Question::MoveLeader(to) if to == self.raft.id() => Some(Told::Done),
             Question::MoveLeader(to)

@@ -1,0 +1,49 @@
+//! PersistentVolumeClaimResize: a claim grows only where its class can make volumes grow.
+
+use alloc::string::String;
+
+use knarr_api_core::quantity::Quantity;
+use knarr_api_core::{GroupResource, ObjectKey, Status};
+use serde_json::Value;
+
+use super::{Attributes, Operation};
+use crate::call::World;
+use crate::object::text;
+
+pub(super) fn validate(
+    world: &World,
+    attributes: &Attributes<'_>,
+    claim: &Value,
+) -> Result<(), Status> {
+    let changed = (attributes.operation, attributes.target())
+        == (Operation::Update, ("", "persistentvolumeclaims", ""));
+    let Some(old) = attributes.old.filter(|_| changed) else { return Ok(()) };
+    let size = |claim: &Value| -> Quantity {
+        text(claim, "/spec/resources/requests/storage").parse().unwrap_or_default()
+    };
+    if size(claim) <= size(old) {
+        return Ok(());
+    }
+    if text(old, "/status/phase") != "Bound" {
+        let why = "Only bound persistent volume claims can be expanded";
+        return Err(attributes.forbidden(claim, why));
+    }
+    if class(claim) == class(old) && can_grow(world, &class(claim)) {
+        return Ok(());
+    }
+    let why = "only dynamically provisioned pvc can be resized and the storageclass that \
+               provisions the pvc must support resize";
+    Err(attributes.forbidden(claim, why))
+}
+
+fn class(claim: &Value) -> String {
+    let old = &claim["metadata"]["annotations"]["volume.beta.kubernetes.io/storage-class"];
+    old.as_str().unwrap_or(text(claim, "/spec/storageClassName")).into()
+}
+
+fn can_grow(world: &World, class: &str) -> bool {
+    let classes = GroupResource { group: "storage.k8s.io", resource: "storageclasses" };
+    let kind = world.catalog().preferred(classes);
+    let class = kind.and_then(|kind| world.snapshot.tree(kind, &ObjectKey::new("", class)));
+    class.is_some_and(|class| class["allowVolumeExpansion"] == true)
+}

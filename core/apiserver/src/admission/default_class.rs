@@ -1,0 +1,67 @@
+//! DefaultStorageClass and DefaultIngressClass: claims and Ingresses that name no class get the one
+//! that is marked as the default, the newest should there be several.
+
+use core::cmp::Reverse;
+
+use alloc::string::String;
+
+use knarr_api_core::{GroupResource, Status};
+use serde_json::Value;
+
+use super::{Attributes, Operation};
+use crate::call::World;
+use crate::object::{set, text, tree};
+
+pub(super) fn storage(
+    world: &World,
+    attributes: &Attributes<'_>,
+    claim: &mut Value,
+) -> Result<(), Status> {
+    let new = (attributes.operation, attributes.target())
+        == (Operation::Create, ("", "persistentvolumeclaims", ""));
+    let old = claim["metadata"]["annotations"].get("volume.beta.kubernetes.io/storage-class");
+    if new && old.is_none() && claim["spec"]["storageClassName"].is_null() {
+        let classes = GroupResource { group: "storage.k8s.io", resource: "storageclasses" };
+        let marks = [
+            "storageclass.kubernetes.io/is-default-class",
+            "storageclass.beta.kubernetes.io/is-default-class",
+        ];
+        if let Some(name) = default(world, classes, &marks) {
+            set(claim, &["spec", "storageClassName"], name.into());
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn ingress(
+    world: &World,
+    attributes: &Attributes<'_>,
+    ingress: &mut Value,
+) -> Result<(), Status> {
+    const GROUP: &str = "networking.k8s.io";
+    let new = (attributes.operation, attributes.target())
+        == (Operation::Create, (GROUP, "ingresses", ""));
+    let old = ingress["metadata"]["annotations"].get("kubernetes.io/ingress.class");
+    if new && old.is_none() && ingress["spec"]["ingressClassName"].is_null() {
+        let classes = GroupResource { group: GROUP, resource: "ingressclasses" };
+        let mark = "ingressclass.kubernetes.io/is-default-class";
+        if let Some(name) = default(world, classes, &[mark]) {
+            set(ingress, &["spec", "ingressClassName"], name.into());
+        }
+    }
+    Ok(())
+}
+
+/// The name of the class that one of these annotations marks.
+fn default(world: &World, classes: GroupResource<'_>, marks: &[&str]) -> Option<String> {
+    let kind = world.catalog().preferred(classes)?;
+    let all = world.snapshot.prefix(&kind.prefix());
+    let marked =
+        |class: &Value| marks.iter().any(|mark| class["metadata"]["annotations"][*mark] == "true");
+    let defaults = all.iter().filter_map(|kv| tree(&kv.value).ok()).filter(marked);
+    let word = |class: &Value, field| -> String { text(class, field).into() };
+    let rank = |class: &Value| {
+        (Reverse(word(class, "/metadata/creationTimestamp")), word(class, "/metadata/name"))
+    };
+    defaults.min_by_key(rank).map(|class| word(&class, "/metadata/name"))
+}

@@ -1,0 +1,33 @@
+//! DenyServiceExternalIPs: whoever may write Services could take others' traffic by naming their
+//! addresses. What a Service has already it may keep.
+
+use knarr_api_core::Status;
+use serde_json::Value;
+
+use super::{Attributes, Operation};
+use crate::call::World;
+use crate::references::items;
+
+const ADDRESSES: &str = "externalIPs";
+
+pub(super) fn validate(
+    _: &World,
+    attributes: &Attributes<'_>,
+    service: &Value,
+) -> Result<(), Status> {
+    let written = matches!(attributes.operation, Operation::Create | Operation::Update);
+    if !written || attributes.target() != ("", "services", "") {
+        return Ok(());
+    }
+    let is_old = |address| {
+        let old = attributes.old.map(|old| &old["spec"]);
+        old.is_some_and(|old| items(old, ADDRESSES).any(|known| known == address))
+    };
+    match items(&service["spec"], ADDRESSES).all(is_old) {
+        true => Ok(()),
+        false => {
+            let why = "Use of external IPs is denied by admission control";
+            Err(attributes.forbidden(service, why))
+        }
+    }
+}

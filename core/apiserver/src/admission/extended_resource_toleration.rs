@@ -1,0 +1,35 @@
+//! ExtendedResourceToleration: nodes with devices are tainted by the name of their resource, and
+//! whoever asks for it may go there.
+
+use alloc::collections::BTreeSet;
+
+use knarr_api_core::Status;
+use serde_json::{Value, json};
+
+use super::{Attributes, Operation};
+use crate::call::World;
+use crate::kinds::is_extended;
+use crate::object::set;
+use crate::references::containers;
+
+pub(super) fn admit(_: &World, attributes: &Attributes<'_>, pod: &mut Value) -> Result<(), Status> {
+    let written = matches!(attributes.operation, Operation::Create | Operation::Update);
+    if !written || attributes.target() != ("", "pods", "") {
+        return Ok(());
+    }
+    let requests = |container: &Value| container["resources"]["requests"].as_object().cloned();
+    let names = containers(pod).filter_map(requests).flatten().map(|(name, _)| name);
+    let names: BTreeSet<_> = names.filter(|name| is_extended(name)).collect();
+    let mut tolerations = pod["spec"]["tolerations"].as_array().cloned().unwrap_or_default();
+    let before = tolerations.len();
+    for name in names {
+        let wanted = json!({"key": name, "operator": "Exists", "effect": "NoSchedule"});
+        if !tolerations.contains(&wanted) {
+            tolerations.push(wanted);
+        }
+    }
+    if tolerations.len() > before {
+        set(pod, &["spec", "tolerations"], tolerations.into());
+    }
+    Ok(())
+}

@@ -1,0 +1,105 @@
+//! ExternalIPRanger (OpenShift's name; upstream has no such plugin): every node sends a Service the
+//! packets for its `externalIPs`, whoever they were meant for (CVE-2020-8554). So it gets none that
+//! are the cluster's own, and only allowed ones where an administrator names such. What a Service
+//! has already it may keep.
+
+use alloc::collections::BTreeSet;
+use alloc::format;
+use alloc::vec::Vec;
+use core::net::IpAddr;
+
+use knarr_api_core::ip::Cidr;
+use knarr_api_core::ip_pool::AddressRange;
+use knarr_api_core::{GroupResource, Status};
+use serde_json::Value;
+
+use super::{Attributes, Operation, find};
+use crate::call::World;
+use crate::object::{strings, tree};
+use crate::references::items;
+
+/// What the plugin is told.
+#[derive(Clone, Debug, Default)]
+pub struct ExternalIps {
+    /// Where `externalIPs` have to be; empty for anywhere outside the cluster.
+    pub allowed: Vec<Cidr>,
+    /// Where Pods get their addresses from.
+    pub cluster_cidrs: Vec<Cidr>,
+    /// The address that all API servers share.
+    pub virtual_ip: Option<IpAddr>,
+}
+
+pub(super) fn validate(
+    world: &World,
+    attributes: &Attributes<'_>,
+    service: &Value,
+) -> Result<(), Status> {
+    let written = matches!(attributes.operation, Operation::Create | Operation::Update);
+    if !written || attributes.target() != ("", "services", "") {
+        return Ok(());
+    }
+    let new = &external_ips(service) - &attributes.old.map(external_ips).unwrap_or_default();
+    if new.is_empty() {
+        return Ok(());
+    }
+    match refusal(world, &new) {
+        None => Ok(()),
+        Some((ip, why)) => Err(attributes.forbidden(service, &format!("external IP {ip} {why}"))),
+    }
+}
+
+fn refusal(world: &World, new: &BTreeSet<IpAddr>) -> Option<(IpAddr, &'static str)> {
+    let first =
+        |why, is_so: &dyn Fn(IpAddr) -> bool| Some((*new.iter().find(|ip| is_so(**ip))?, why));
+    let ExternalIps { allowed, cluster_cidrs, .. } = &world.config.external_ips;
+    let mut inner = ranges(world, "networking.k8s.io", "servicecidrs", "/spec/cidrs");
+    inner.extend(cluster_cidrs.iter().copied().map(AddressRange::from));
+    let is_inner = |ip| inner.iter().any(|range| range.contains(ip));
+    if let Some(refusal) = first("is in a range of Pods or of cluster IPs", &is_inner) {
+        return Some(refusal);
+    }
+    if !allowed.is_empty() {
+        let is_outside = |ip| !allowed.iter().any(|range| range.contains(ip));
+        return first("is not in --service-external-ip-range", &is_outside);
+    }
+    let machines = machines(world);
+    let pools = ranges(world, "network.knarr.io", "ippools", "/spec/addresses");
+    let why = "is that of a node, an API server or an IPPool: see --service-external-ip-range";
+    first(why, &|ip| machines.contains(&ip) || pools.iter().any(|range| range.contains(ip)))
+}
+
+fn external_ips(service: &Value) -> BTreeSet<IpAddr> {
+    items(&service["spec"], "externalIPs").filter_map(address).collect()
+}
+
+fn address(text: &Value) -> Option<IpAddr> {
+    text.as_str()?.trim().parse().ok()
+}
+
+/// The addresses of nodes and API servers.
+fn machines(world: &World) -> BTreeSet<IpAddr> {
+    let mut all = BTreeSet::from_iter(world.config.external_ips.virtual_ip);
+    for node in list(world, "", "nodes") {
+        all.extend(items(&node["status"], "addresses").filter_map(|it| address(&it["address"])));
+    }
+    let servers = find(world, "endpoints", "default", "kubernetes").unwrap_or_default();
+    all.extend(items(&servers["subsets"][0], "addresses").filter_map(|it| address(&it["ip"])));
+    all
+}
+
+/// The ranges that the objects of a resource name.
+fn ranges(world: &World, group: &str, resource: &str, pointer: &str) -> Vec<AddressRange> {
+    let mut all = Vec::new();
+    for object in list(world, group, resource) {
+        all.extend(
+            strings(&object, pointer).iter().filter_map(|range| range.parse::<AddressRange>().ok()),
+        );
+    }
+    all
+}
+
+fn list(world: &World, group: &str, resource: &str) -> impl Iterator<Item = Value> + use<> {
+    let kind = world.catalog().preferred(GroupResource { group, resource });
+    let stored = kind.map(|kind| world.snapshot.prefix(&kind.prefix()));
+    stored.into_iter().flatten().filter_map(|kv| tree(&kv.value).ok())
+}

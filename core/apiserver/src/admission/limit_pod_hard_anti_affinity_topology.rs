@@ -1,0 +1,33 @@
+//! LimitPodHardAntiAffinityTopology: no Pod keeps others out of more than its node.
+
+use alloc::format;
+
+use knarr_api_core::Status;
+use serde_json::Value;
+
+use super::{Attributes, Operation};
+use crate::call::World;
+use crate::object::text;
+use crate::references::items;
+
+const HOSTNAME: &str = "kubernetes.io/hostname";
+
+pub(super) fn validate(_: &World, attributes: &Attributes<'_>, pod: &Value) -> Result<(), Status> {
+    let written = matches!(attributes.operation, Operation::Create | Operation::Update);
+    if !written || attributes.target() != ("", "pods", "") {
+        return Ok(());
+    }
+    let rules = &pod["spec"]["affinity"]["podAntiAffinity"];
+    let terms = items(rules, "requiredDuringSchedulingIgnoredDuringExecution");
+    let mut keys = terms.map(|term| text(term, "/topologyKey"));
+    match keys.find(|key| *key != HOSTNAME) {
+        Some(key) => {
+            let why = format!(
+                "affinity.PodAntiAffinity.RequiredDuringScheduling has TopologyKey {key} but only \
+                 key {HOSTNAME} is allowed"
+            );
+            Err(attributes.forbidden(pod, &why))
+        }
+        None => Ok(()),
+    }
+}

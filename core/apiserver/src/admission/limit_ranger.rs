@@ -1,0 +1,230 @@
+//! LimitRanger: LimitRanges say what containers get that ask for nothing, and what nobody in their
+//! namespace may go below or beyond.
+
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_api_core::Status;
+use knarr_api_core::quantity::Quantity;
+use knarr_api_core::resources::{
+    Requirement, ResourceList, containers_total, pod_level, resource_list,
+};
+use serde_json::Value;
+
+use super::{Attributes, Operation, core};
+use crate::call::World;
+use crate::object::{set, text, tree};
+
+const ANNOTATION: &str = "kubernetes.io/limit-ranger";
+
+/// The limits that hold for a request, of all LimitRanges of its namespace; none for Pods that are
+/// there already, unless they are resized.
+fn limits(world: &World, attributes: &Attributes<'_>) -> Vec<Value> {
+    let concerns = match attributes.target() {
+        ("", "pods", "") => attributes.operation == Operation::Create,
+        ("", "pods", "resize") => attributes.operation == Operation::Update,
+        ("", "persistentvolumeclaims", "") => {
+            matches!(attributes.operation, Operation::Create | Operation::Update)
+        }
+        _ => false,
+    };
+    let deleted = |old: &Value| !text(old, "/metadata/deletionTimestamp").is_empty();
+    let Some(kind) = core(world, "limitranges") else { return Vec::new() };
+    if !concerns || attributes.old.is_some_and(deleted) {
+        return Vec::new();
+    }
+    let ranges = world.snapshot.prefix(&kind.namespace_prefix(attributes.namespace));
+    let ranges = ranges.iter().filter_map(|kv| tree(&kv.value).ok());
+    ranges
+        .flat_map(|range| range["spec"]["limits"].as_array().cloned().unwrap_or_default())
+        .collect()
+}
+
+/// Fills in what containers do not ask for.
+pub(super) fn admit(
+    world: &World,
+    attributes: &Attributes<'_>,
+    object: &mut Value,
+) -> Result<(), Status> {
+    if attributes.resource.resource != "pods" {
+        return Ok(());
+    }
+    let limits = limits(world, attributes);
+    let of_containers = || limits.iter().filter(|limit| limit["type"] == "Container");
+    let defaults = |field: &str| -> BTreeMap<&String, &Value> {
+        of_containers().filter_map(|limit| limit[field].as_object()).flatten().collect()
+    };
+    let filled = [
+        (Requirement::Requests, "request", defaults("defaultRequest")),
+        (Requirement::Limits, "limit", defaults("default")),
+    ];
+    let mut notes = Vec::new();
+    for (list, word) in
+        [("/spec/containers", "container"), ("/spec/initContainers", "init container")]
+    {
+        for container in
+            object.pointer_mut(list).and_then(Value::as_array_mut).into_iter().flatten()
+        {
+            for (requirement, what, defaults) in &filled {
+                let names = fill(container, *requirement, defaults);
+                if !names.is_empty() {
+                    let name = text(container, "/name");
+                    notes.push(format!("{} {what} for {word} {name}", names.join(", ")));
+                }
+            }
+        }
+    }
+    if !notes.is_empty() {
+        let note = format!("LimitRanger plugin set: {}", notes.join("; "));
+        set(object, &["metadata", "annotations", ANNOTATION], note.into());
+    }
+    Ok(())
+}
+
+/// Gives a container amounts that it has none of; which.
+fn fill<'a>(
+    container: &mut Value,
+    requirement: Requirement,
+    defaults: &BTreeMap<&'a String, &Value>,
+) -> Vec<&'a str> {
+    let own = &container["resources"][requirement.field()];
+    let missing: Vec<(&String, &Value)> = defaults
+        .iter()
+        .filter(|(name, _)| own.get(name).is_none())
+        .map(|(n, v)| (*n, *v))
+        .collect();
+    for (name, amount) in &missing {
+        set(container, &["resources", requirement.field(), name], (*amount).clone());
+    }
+    missing.into_iter().map(|(name, _)| name.as_str()).collect()
+}
+
+/// Names every limit that is not kept.
+pub(super) fn validate(
+    world: &World,
+    attributes: &Attributes<'_>,
+    object: &Value,
+) -> Result<(), Status> {
+    let mut broken: Vec<String> = Vec::new();
+    for limit in limits(world, attributes) {
+        let kind = text(&limit, "/type");
+        let spec = &object["spec"];
+        let [requests, limits] = [Requirement::Requests, Requirement::Limits];
+        match (attributes.resource.resource, kind) {
+            ("persistentvolumeclaims", "PersistentVolumeClaim") => {
+                let usage =
+                    Usage { requests: resource_list(&spec["resources"]["requests"]), limits: None };
+                usage.check(&limit, &mut broken);
+            }
+            ("pods", "Pod") => {
+                // Upstream does not count huge pages of the Pod as a whole here.
+                let total = |which: Requirement| {
+                    let mut total = containers_total(spec, which);
+                    let whole = pod_level(spec, which).into_iter();
+                    total.extend(whole.filter(|(name, _)| !name.starts_with("hugepages-")));
+                    total
+                };
+                let limits = Some(total(limits));
+                Usage { requests: total(requests), limits }.check(&limit, &mut broken);
+            }
+            ("pods", "Container") => {
+                let containers = ["containers", "initContainers"];
+                let containers = containers.iter().filter_map(|list| spec[*list].as_array());
+                for container in containers.flatten() {
+                    let list =
+                        |which: Requirement| resource_list(&container["resources"][which.field()]);
+                    let limits = Some(list(limits));
+                    Usage { requests: list(requests), limits }.check(&limit, &mut broken);
+                }
+            }
+            _ => {}
+        }
+    }
+    // As upstream's aggregate of errors: each text once.
+    let mut seen = Vec::new();
+    broken.retain(|why| {
+        !seen.contains(why) && {
+            seen.push(why.clone());
+            true
+        }
+    });
+    match &broken[..] {
+        [] => Ok(()),
+        [why] => Err(attributes.forbidden(object, why)),
+        many => Err(attributes.forbidden(object, &format!("[{}]", many.join(", ")))),
+    }
+}
+
+/// What somebody asks for.
+struct Usage {
+    requests: ResourceList,
+    /// `None` where there is no such thing: claims.
+    limits: Option<ResourceList>,
+}
+
+impl Usage {
+    fn check(&self, limit: &Value, broken: &mut Vec<String>) {
+        let kind = text(limit, "/type");
+        for (name, least) in resource_list(&limit["min"]) {
+            broken.extend(self.below(
+                &name,
+                &least,
+                &format!("minimum {name} usage per {kind} is {least}"),
+            ));
+        }
+        for (name, most) in resource_list(&limit["max"]) {
+            broken.extend(self.above(
+                &name,
+                &most,
+                &format!("maximum {name} usage per {kind} is {most}"),
+            ));
+        }
+        for (name, ratio) in resource_list(&limit["maxLimitRequestRatio"]) {
+            let rule = format!("{name} max limit to request ratio per {kind} is {ratio}");
+            broken.extend(self.stretched(&name, &ratio, &rule));
+        }
+    }
+
+    fn limit(&self, name: &str) -> Option<&Quantity> {
+        self.limits.as_ref()?.get(name)
+    }
+
+    fn below(&self, name: &str, least: &Quantity, rule: &str) -> Option<String> {
+        match (self.requests.get(name), self.limit(name)) {
+            (None, _) => Some(format!("{rule}.  No request is specified")),
+            (Some(request), _) if request < least => {
+                Some(format!("{rule}, but request is {request}"))
+            }
+            (_, Some(limit)) if limit < least => Some(format!("{rule}, but limit is {limit}")),
+            _ => None,
+        }
+    }
+
+    fn above(&self, name: &str, most: &Quantity, rule: &str) -> Option<String> {
+        let request = self.requests.get(name);
+        match (&self.limits, self.limit(name), request) {
+            (Some(_), None, _) => Some(format!("{rule}.  No limit is specified")),
+            (None, _, None) => Some(format!("{rule}.  No request is specified")),
+            (_, Some(limit), _) if limit > most => Some(format!("{rule}, but limit is {limit}")),
+            (_, _, Some(request)) if request > most => {
+                Some(format!("{rule}, but request is {request}"))
+            }
+            _ => None,
+        }
+    }
+
+    fn stretched(&self, name: &str, ratio: &Quantity, rule: &str) -> Option<String> {
+        let given = |amount: Option<&Quantity>| amount.filter(|amount| !amount.is_zero()).cloned();
+        let Some(request) = given(self.requests.get(name)) else {
+            return Some(format!("{rule}, but no request is specified or request is 0"));
+        };
+        let Some(limit) = given(self.limit(name)) else {
+            return Some(format!("{rule}, but no limit is specified or limit is 0"));
+        };
+        let provided = limit.milli_value() as f64 / request.milli_value() as f64;
+        let most = ratio.milli_value() as f64 / 1000.0;
+        (provided > most).then(|| format!("{rule}, but provided ratio is {provided:.6}"))
+    }
+}

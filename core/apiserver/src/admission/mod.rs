@@ -1,0 +1,244 @@
+//! Admission: the plugins that a default server has on, after authorization and before the store.
+//!
+//! A plugin is a file named as upstream's, and a row in [`plugins`]. `admit` may change the object
+//! and comes before validation of its fields; `validate` sees it as it will be stored. Both see
+//! every write, and what connects to a Pod or a node, and pick out what concerns them by
+//! [`Attributes`]. A refusal is [`Attributes::forbidden`].
+//!
+//! To add one: the file, its row at upstream's place (`AllOrderedPlugins` in
+//! `pkg/kubeapiserver/options/plugins.go`), a golden script in `tests/golden`.
+
+mod always_pull_images;
+mod certificates;
+mod claim_resize;
+mod default_class;
+mod default_toleration_seconds;
+mod deny_service_external_ips;
+pub(crate) mod expression;
+mod extended_resource_toleration;
+pub(crate) mod external_ip_ranger;
+mod limit_pod_hard_anti_affinity_topology;
+mod limit_ranger;
+pub(crate) mod match_conditions;
+mod matching;
+pub(crate) mod mutating_admission_policy;
+mod namespace_lifecycle;
+pub(crate) mod node_restriction;
+mod node_taint;
+mod plugins;
+mod pod_resize;
+pub(crate) mod pod_security;
+mod pod_topology_labels;
+pub(crate) mod policy;
+mod priority;
+mod reinvocation;
+pub(crate) mod resource_quota;
+mod runtime_class;
+mod service_account;
+mod storage_object_in_use_protection;
+pub(crate) mod traffic_warnings;
+pub(crate) mod validating_admission_policy;
+mod versions;
+pub(crate) mod webhook;
+
+use alloc::format;
+use alloc::string::String;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::sync::atomic::Ordering;
+
+use knarr_api_core::{GroupResource, Kind, ObjectKey, Status};
+use serde_json::Value;
+use spin::Mutex;
+
+pub(crate) use certificates::certificate_request;
+pub(crate) use namespace_lifecycle::{namespace_key, namespace_missing};
+pub use plugins::Plugins;
+
+use crate::call::World;
+use crate::exchange::Exchange;
+use crate::kinds::{Strategy, warnings};
+use crate::object::text;
+use crate::request::User;
+use crate::unimplemented_fields;
+use crate::views::ADMISSION;
+use reinvocation::Round;
+
+/// How many bytes of warnings a client gets (upstream's limit).
+const MAX_WARNINGS: usize = 4096;
+
+/// What is to be done with an object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Operation {
+    Create,
+    /// Updates and patches.
+    Update,
+    /// Each object of a collection by itself.
+    Delete,
+    /// `exec`, `attach`, `portforward`, `proxy`.
+    Connect,
+}
+
+/// What a plugin knows of a request besides the object (upstream's `admission.Attributes`).
+pub(crate) struct Attributes<'a> {
+    pub(crate) operation: Operation,
+    /// The kind, in the version of the request.
+    pub(crate) kind: &'a Arc<Kind>,
+    pub(crate) resource: GroupResource<'a>,
+    /// `status`, `binding`, …; empty for the object itself.
+    pub(crate) subresource: &'a str,
+    pub(crate) namespace: &'a str,
+    /// Empty while the name is still to be generated.
+    pub(crate) name: &'a str,
+    /// The object before an update or a delete.
+    pub(crate) old: Option<&'a Value>,
+    pub(crate) user: &'a User,
+    /// CreateOptions and its kin (meta.k8s.io/v1); `Null` for a connection.
+    pub(crate) options: &'a Value,
+    warnings: Mutex<Vec<String>>,
+}
+
+impl<'a> Attributes<'a> {
+    pub(crate) fn new(
+        operation: Operation,
+        (kind, subresource): (&'a Arc<Kind>, &'a str),
+        object: &'a ObjectKey,
+        old: Option<&'a Value>,
+        (user, options): (&'a User, &'a Value),
+    ) -> Self {
+        let ObjectKey { namespace, name } = object;
+        let (resource, warnings) = (kind.group_resource(), Mutex::default());
+        Self {
+            operation,
+            kind,
+            resource,
+            subresource,
+            namespace,
+            name,
+            old,
+            user,
+            options,
+            warnings,
+        }
+    }
+
+    pub(crate) fn is_dry_run(&self) -> bool {
+        self.options["dryRun"].is_array()
+    }
+
+    /// `apiVersion` and kind of what goes through the subresource, for an object of this kind.
+    pub(crate) fn shown_as(&self, kind: &Kind) -> (String, String) {
+        match kind.subresource(self.subresource) {
+            Some(sub) => (sub.api_version.clone(), sub.kind.clone()),
+            None => (kind.api_version(), kind.kind.clone()),
+        }
+    }
+
+    /// Group, resource and subresource, to match on.
+    pub(crate) fn target(&self) -> (&'a str, &'a str, &'a str) {
+        (self.resource.group, self.resource.resource, self.subresource)
+    }
+
+    /// The refusal of `object`, which is named as far as its name is settled.
+    pub(crate) fn forbidden(&self, object: &Value, why: &str) -> Status {
+        let generated = text(object, "/metadata/generateName");
+        let name = match (self.name, generated) {
+            ("", "") => "Unknown",
+            ("", generated) => generated,
+            (name, _) => name,
+        };
+        Status::forbidden(self.resource, name, why)
+    }
+
+    /// Tells the client something, whatever becomes of the request.
+    pub(crate) fn warn(&self, text: String) {
+        let mut warnings = self.warnings.lock();
+        let length = warnings.iter().map(String::len).sum::<usize>() + text.len();
+        if length <= MAX_WARNINGS && !warnings.contains(&text) {
+            warnings.push(text);
+        }
+    }
+
+    pub(crate) fn into_warnings(self) -> Vec<String> {
+        self.warnings.into_inner()
+    }
+}
+
+/// Lets every plugin change the object or refuse it, then policies, then webhooks. What these two
+/// changed goes through all of them once more.
+pub(crate) async fn admit(
+    exchange: &Exchange,
+    attributes: &Attributes<'_>,
+    object: &mut Value,
+) -> Result<(), Status> {
+    service_account::await_default(exchange, attributes, object).await;
+    let mut policies = mutating_admission_policy::Mutating::new(&exchange.world());
+    let mut webhooks = webhook::Mutating::new(&exchange.world(), attributes);
+    for round in [Round::First, Round::Reinvocation] {
+        let mut plugins = exchange.world().config.plugins.admit();
+        plugins.try_for_each(|admit| admit(&exchange.world(), attributes, object))?;
+        let patched = policies.dispatch(exchange, attributes, object, round).await?;
+        if !webhooks.dispatch(exchange, attributes, object, round).await? && !patched {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Lets every plugin, policy and webhook judge the object as it will be stored; a generated name is
+/// known by now.
+pub(crate) async fn validate<'a>(
+    exchange: &Exchange,
+    attributes: &mut Attributes<'a>,
+    object: &'a Value,
+) -> Result<(), Status> {
+    if attributes.name.is_empty() {
+        attributes.name = text(object, "/metadata/name");
+    }
+    let mut judges = exchange.world().config.plugins.validate();
+    judges.try_for_each(|judge| judge(&exchange.world(), attributes, object))?;
+    validating_admission_policy::validate(exchange, attributes, object).await?;
+    webhook::validate(exchange, attributes, object).await?;
+    unimplemented_fields::warn(attributes, object);
+    warnings::warn(attributes, object);
+    traffic_warnings::warn(&exchange.world(), attributes, object);
+    all_was_readable(&exchange.world(), attributes)
+}
+
+/// Refuses what nobody knows to be allowed: policies or limits that cannot be decrypted may have a
+/// say. The administrator may still remove them.
+fn all_was_readable(world: &World, attributes: &Attributes<'_>) -> Result<(), Status> {
+    let has_policies = world.views.has_all_policies() || attributes.resource.group == ADMISSION;
+    match has_policies && !world.snapshot.unreadable.load(Ordering::Relaxed) {
+        true => Ok(()),
+        false => Err(Status::internal("a stored object that may forbid this cannot be decrypted")),
+    }
+}
+
+/// The template of a workload's Pods, and where it has it.
+pub(crate) fn pod_template<'a>(
+    attributes: &Attributes<'_>,
+    object: &'a Value,
+) -> Option<(&'static str, &'a Value)> {
+    let (group, resource, subresource) = attributes.target();
+    let at = Strategy::named(group, resource).pod_template.filter(|_| subresource.is_empty())?;
+    Some((at, object.pointer(&format!("/{}", at.replace('.', "/")))?))
+}
+
+/// Both at once, for what is not stored: subresources, connections, and deletes (`Null`).
+pub(crate) async fn review<'a>(
+    exchange: &Exchange,
+    attributes: &mut Attributes<'a>,
+    object: &'a mut Value,
+) -> Result<(), Status> {
+    admit(exchange, attributes, object).await?;
+    validate(exchange, attributes, object).await
+}
+
+fn core<'a>(world: &'a World, resource: &str) -> Option<&'a Kind> {
+    world.catalog().preferred(GroupResource { group: "", resource }).map(|kind| &**kind)
+}
+
+fn find(world: &World, resource: &str, namespace: &str, name: &str) -> Option<Value> {
+    world.snapshot.tree(core(world, resource)?, &ObjectKey::new(namespace, name))
+}

@@ -1,0 +1,331 @@
+//! MutatingAdmissionPolicy: changes that users write as expressions (upstream's
+//! `plugin/policy/mutating`).
+
+use alloc::borrow::ToOwned;
+use alloc::format;
+use alloc::string::String;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use knarr_api_core::{Reason, Status};
+use knarr_cel_core::{PolicyEnvironment, Type};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::expression::{Expression, Variables};
+use super::matching::FailurePolicy;
+use super::policy::{BUDGET, Invocation, Policies, Rules, Uses, policy_variables};
+use super::reinvocation::{Reinvocation, ReinvocationPolicy, Round};
+use super::versions::{in_version, read, type_of};
+use super::{Attributes, Operation};
+use crate::call::World;
+use crate::exchange::Exchange;
+use crate::managed_fields;
+
+/// The types that expressions of patches have.
+pub(crate) fn patch_type(name: &str) -> Option<Type> {
+    match name {
+        "ApplyConfiguration" => Some(Type::object("Object")),
+        "JSONPatch" => Some(Type::list(Type::object("JSONPatch"))),
+        _ => None,
+    }
+}
+
+/// `spec.mutations`, and when they are evaluated again.
+#[derive(Clone)]
+pub(crate) struct Mutations {
+    mutations: Vec<Mutation>,
+    reinvocation: ReinvocationPolicy,
+}
+
+#[derive(Clone)]
+enum Mutation {
+    ApplyConfiguration(Expression),
+    JsonPatch(Expression),
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct MutationsSpec {
+    mutations: Vec<MutationSpec>,
+    reinvocation_policy: ReinvocationPolicy,
+}
+
+/// A tagged union by `patchType`.
+#[derive(Deserialize)]
+#[serde(tag = "patchType")]
+enum MutationSpec {
+    ApplyConfiguration {
+        #[serde(rename = "applyConfiguration")]
+        patch: PatchSpec,
+    },
+    #[serde(rename = "JSONPatch")]
+    JsonPatch {
+        #[serde(rename = "jsonPatch")]
+        patch: PatchSpec,
+    },
+}
+
+#[derive(Deserialize)]
+struct PatchSpec {
+    expression: String,
+}
+
+impl Rules for Mutations {
+    fn read(spec: &Value, environment: PolicyEnvironment) -> Option<Self> {
+        let spec = MutationsSpec::deserialize(spec).ok()?;
+        let environment = environment.rules.patch_types();
+        let compiled = |patch: PatchSpec, ty: &str| {
+            Expression::new(&environment, patch.expression, patch_type(ty).as_slice())
+        };
+        let mutation = |mutation| match mutation {
+            MutationSpec::ApplyConfiguration { patch } => {
+                Mutation::ApplyConfiguration(compiled(patch, "ApplyConfiguration"))
+            }
+            MutationSpec::JsonPatch { patch } => Mutation::JsonPatch(compiled(patch, "JSONPatch")),
+        };
+        let mutations = spec.mutations.into_iter().map(mutation).collect();
+        Some(Self { mutations, reinvocation: spec.reinvocation_policy })
+    }
+}
+
+/// Why a mutation does not change the object.
+enum Failure {
+    /// The failure policy decides.
+    Policy(String, Reason),
+    Status(Status),
+}
+
+impl From<String> for Failure {
+    fn from(why: String) -> Self {
+        Self::Policy(why, Reason::Invalid)
+    }
+}
+
+impl Mutation {
+    /// What it makes of the object.
+    fn patched(
+        &self,
+        (world, attributes, uses): (&World, &Attributes<'_>, &Uses),
+        variables: &Variables<'_>,
+        budget: &mut u64,
+        object: &Value,
+    ) -> Result<Value, Failure> {
+        let (Self::ApplyConfiguration(expression) | Self::JsonPatch(expression)) = self;
+        let value = expression.evaluate(variables, budget)??;
+        let id = type_of(world, attributes, &uses.kind).map_err(|_| {
+            let (api_version, kind) = attributes.shown_as(&uses.kind);
+            Failure::Status(Status::new(Reason::ServiceUnavailable, format!(
+                "Resource kind {api_version}, Kind={kind} not found. There can be a delay between \
+                 when CustomResourceDefinitions are created and when they are available."
+            )))
+        })?;
+        if let Self::ApplyConfiguration(_) = self {
+            let mut configuration = to_json(&value)?;
+            for key in ["apiVersion", "kind"] {
+                configuration[key] = object[key].clone();
+            }
+            let schema = world.schema();
+            let merged = knarr_fieldmanager_core::merge_patch(schema, id, object, &configuration);
+            let merged = merged.map_err(|why| format!("error applying patch: {why}"))?;
+            return Ok(read(world, id, &merged)?.tree);
+        }
+        let patched = match knarr_schema_core::json_patch(object, &operations(&value)?) {
+            Err(why) if why.is_failed_test() => return Ok(object.clone()),
+            patched => patched.map_err(|why| format!("JSON Patch: {why}"))?,
+        };
+        let internal = |why| Failure::Status(Status::internal(why));
+        let decoded = read(world, id, &patched).map_err(internal)?;
+        match &decoded.issues[..] {
+            [_, ..] if !uses.kind.custom => {
+                let issues: Vec<String> = decoded.issues.iter().map(|i| format!("{i}")).collect();
+                Err(internal(format!("strict decoding error: {}", issues.join(", "))))
+            }
+            _ => Ok(decoded.tree),
+        }
+    }
+}
+
+fn to_json(value: &knarr_cel_core::Value) -> Result<Value, String> {
+    if let knarr_cel_core::Value::Object(object) = value {
+        object.check_types().map_err(|why| format!("type mismatch: {why}"))?;
+    }
+    value.to_json()
+}
+
+/// A list of `JSONPatch{}` as operations.
+fn operations(patches: &knarr_cel_core::Value) -> Result<Value, String> {
+    let knarr_cel_core::Value::List(patches) = patches else { return Ok(Value::Null) };
+    let operation = |patch: &knarr_cel_core::Value| {
+        let knarr_cel_core::Value::Object(patch) = patch else { return Ok(Value::Null) };
+        let field = |(name, value)| {
+            let name = format!("{}", knarr_cel_core::Value::from(name));
+            to_json(value).map(|value| (name, value))
+        };
+        Ok(Value::Object(patch.fields.iter().map(field).collect::<Result<_, _>>()?))
+    };
+    patches.items.iter().map(operation).collect::<Result<Vec<_>, String>>().map(Value::Array)
+}
+
+/// A policy, its binding, and namespace and name of the parameter.
+type Key = [String; 4];
+
+/// The mutating policies during one request.
+pub(super) struct Mutating {
+    policies: Arc<Policies<Mutations>>,
+    reinvocation: Reinvocation<Key>,
+}
+
+/// What one round came to.
+#[derive(Default)]
+struct Outcome {
+    /// Whether anything was patched, if only by what was there.
+    patched: bool,
+    refusals: Vec<(String, Reason)>,
+}
+
+impl Outcome {
+    /// Takes note of what went wrong, unless the policy ignores that.
+    ///
+    /// # Errors
+    /// When no policy decides.
+    fn failed(
+        &mut self,
+        invocation: &Invocation<Mutations>,
+        failure: Failure,
+    ) -> Result<(), Status> {
+        match failure {
+            Failure::Status(status) => return Err(status),
+            Failure::Policy(why, reason) => {
+                if invocation.policy.failure_policy == FailurePolicy::Fail {
+                    let message = format!("{} denied request: {why}", invocation.by());
+                    self.refusals.push((message, reason));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Mutating {
+    pub(super) fn new(world: &World) -> Self {
+        let policies = world.views.mutating_policies.clone();
+        Self { policies, reinvocation: Reinvocation::default() }
+    }
+
+    /// Evaluates one policy after the other; whether the object was patched.
+    pub(super) async fn dispatch(
+        &mut self,
+        exchange: &Exchange,
+        attributes: &Attributes<'_>,
+        object: &mut Value,
+        round: Round,
+    ) -> Result<bool, Status> {
+        if attributes.operation == Operation::Delete {
+            return Ok(false);
+        }
+        let invocations = self.policies.invocations(exchange, attributes, object).await;
+        if invocations.is_empty() {
+            return Ok(false);
+        }
+        self.reinvocation.begin(round, object);
+        let mut outcome = Outcome::default();
+        for invocation in &invocations {
+            let context = (invocation, round);
+            let invoked = self.invoke(exchange, attributes, object, context, &mut outcome).await;
+            invoked.or_else(|failure| outcome.failed(invocation, failure))?;
+        }
+        if outcome.patched {
+            self.reinvocation.require();
+        }
+        self.reinvocation.end(object);
+        match outcome.refusals.is_empty() {
+            true => Ok(outcome.patched),
+            false => Err(refused(attributes, object, &outcome.refusals)),
+        }
+    }
+
+    async fn invoke(
+        &mut self,
+        exchange: &Exchange,
+        attributes: &Attributes<'_>,
+        object: &mut Value,
+        (invocation, round): (&Invocation<Mutations>, Round),
+        outcome: &mut Outcome,
+    ) -> Result<(), Failure> {
+        let policy = &invocation.policy;
+        let configuring = |why: String| Failure::Policy(why, Reason::Forbidden);
+        let uses = invocation.uses.as_ref().map_err(|why| configuring(why.clone()))?;
+        let (own, kind) = (attributes.kind, &uses.kind);
+        let trees = [object.clone(), attributes.old.cloned().unwrap_or_default()];
+        let trees = in_version(exchange, attributes, (own, kind), trees).await;
+        let mut trees = trees.map_err(|status| configuring(status.message))?;
+        let key = invocation.key(&uses.params);
+        let before = trees[0].clone();
+        {
+            let world = exchange.world();
+            let variables = policy_variables(&world, attributes, uses, &trees);
+            let mut variables = variables.map_err(Failure::Status)?;
+            if !policy.conditions.hold(&variables).map_err(Failure::from)?
+                || !self.reinvocation.asks(round, &key)
+            {
+                return Ok(());
+            }
+            for mutation in policy.rules.mutations.iter().filter(|_| before.is_object()) {
+                let mut budget = BUDGET;
+                variables.set("object", &trees[0]);
+                let defined = policy.define(&mut variables, &mut budget).map_err(Failure::from);
+                let context = (&world, attributes, uses);
+                let patched = defined
+                    .and_then(|()| mutation.patched(context, &variables, &mut budget, &trees[0]));
+                match patched {
+                    Ok(tree) => {
+                        outcome.patched = true;
+                        trees[0] = tree;
+                    }
+                    Err(failure) => {
+                        outcome.failed(invocation, failure).map_err(Failure::Status)?;
+                    }
+                }
+            }
+        }
+        let [patched, _] = trees;
+        if patched != before {
+            self.reinvocation.require();
+            let own = in_version(exchange, attributes, (kind, own), [patched]).await;
+            let [mut tree] = own.map_err(Failure::Status)?;
+            managed_fields::keep_readable(attributes, object, &mut tree);
+            *object = tree;
+        }
+        self.reinvocation.asked(key, policy.rules.reinvocation);
+        Ok(())
+    }
+}
+
+impl Invocation<Mutations> {
+    fn key(&self, params: &Value) -> Key {
+        let binding = self.binding.as_ref().map_or("", |(name, _)| name);
+        let [namespace, name] = ["namespace", "name"].map(|f| params["metadata"][f].as_str());
+        [Some(&*self.name), Some(binding), namespace, name]
+            .map(|n| n.unwrap_or_default().to_owned())
+    }
+
+    fn by(&self) -> String {
+        match &self.binding {
+            Some((binding, _)) => format!("policy '{}' with binding '{binding}'", self.name),
+            None => format!("policy {:?}", self.name),
+        }
+    }
+}
+
+fn refused(attributes: &Attributes<'_>, object: &Value, refusals: &[(String, Reason)]) -> Status {
+    let mut status = attributes.forbidden(object, "");
+    if let Some((message, reason)) = refusals.first() {
+        (status.message, status.reason) = (message.clone(), *reason);
+    }
+    if let Some(details) = &mut status.details {
+        let causes = refusals.iter().map(|(message, _)| json!({ "message": message }));
+        details["causes"] = causes.collect();
+    }
+    status
+}

@@ -1,0 +1,60 @@
+//! NamespaceLifecycle: nothing is made in a namespace that is not there or on its way out, and some
+//! namespaces stay.
+
+use alloc::format;
+
+use knarr_api_core::{GroupResource, ObjectKey, Status};
+use knarr_mvcc_core::KeyRange;
+use serde_json::{Value, json};
+
+use super::{Attributes, Operation, core, find};
+use crate::call::World;
+use crate::object::text;
+
+/// Namespaces that may not be deleted.
+const IMMORTAL: [&str; 3] = ["default", "kube-system", "kube-public"];
+
+/// The key of a namespace, to guard creations inside it.
+pub(crate) fn namespace_key(world: &World, namespace: &str) -> Option<KeyRange> {
+    let key = core(world, "namespaces")?.key(&ObjectKey::new("", namespace));
+    Some(KeyRange::single(key.into_bytes()))
+}
+
+/// The namespace is not there.
+pub(crate) fn namespace_missing(namespace: &str) -> Status {
+    Status::not_found(GroupResource { group: "", resource: "namespaces" }, namespace)
+}
+
+pub(super) fn admit(
+    world: &World,
+    attributes: &Attributes<'_>,
+    object: &mut Value,
+) -> Result<(), Status> {
+    let (group, resource, _) = attributes.target();
+    let name = attributes.namespace;
+    match (attributes.operation, group, resource) {
+        (Operation::Delete, "", "namespaces") if IMMORTAL.contains(&attributes.name) => {
+            let why = "this namespace may not be deleted";
+            return Err(Status::forbidden(attributes.resource, attributes.name, why));
+        }
+        (_, "", "namespaces") | (Operation::Delete | Operation::Connect, ..) => return Ok(()),
+        // Whether a namespace is there is not told to who may only ask for their rights.
+        (_, "authorization.k8s.io", "localsubjectaccessreviews") => return Ok(()),
+        _ if name.is_empty() => return Ok(()),
+        _ => {}
+    }
+    let namespace = find(world, "namespaces", "", name).ok_or_else(|| namespace_missing(name))?;
+    if attributes.operation != Operation::Create
+        || text(&namespace, "/status/phase") != "Terminating"
+    {
+        return Ok(());
+    }
+    let why =
+        format!("unable to create new content in namespace {name} because it is being terminated");
+    let mut status = attributes.forbidden(object, &why);
+    if let Some(details) = &mut status.details {
+        details["causes"] = json!([{"reason": "NamespaceTerminating", "field": "metadata.namespace",
+            "message": format!("namespace {name} is being terminated")}]);
+    }
+    Err(status)
+}

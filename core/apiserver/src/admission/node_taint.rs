@@ -1,0 +1,25 @@
+//! TaintNodesByCondition: a new node takes no Pods before it is ready.
+
+use knarr_api_core::Status;
+use serde_json::{Value, json};
+
+use super::{Attributes, Operation};
+use crate::call::World;
+use crate::object::set;
+
+pub(super) fn admit(
+    _: &World,
+    attributes: &Attributes<'_>,
+    node: &mut Value,
+) -> Result<(), Status> {
+    if (attributes.operation, attributes.target()) != (Operation::Create, ("", "nodes", "")) {
+        return Ok(());
+    }
+    let taint = json!({"key": "node.kubernetes.io/not-ready", "effect": "NoSchedule"});
+    let mut taints = node["spec"]["taints"].as_array().cloned().unwrap_or_default();
+    if !taints.iter().any(|t| t["key"] == taint["key"] && t["effect"] == taint["effect"]) {
+        taints.push(taint);
+    }
+    set(node, &["spec", "taints"], taints.into());
+    Ok(())
+}

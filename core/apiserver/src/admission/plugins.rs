@@ -1,0 +1,127 @@
+//! Which plugins are on: those that upstream's server has on by default, and what an administrator
+//! chose (`--enable-admission-plugins`, `--disable-admission-plugins`).
+
+use alloc::format;
+use alloc::string::String;
+
+use knarr_api_core::Status;
+use serde_json::Value;
+
+use super::{
+    Attributes, always_pull_images, certificates, claim_resize, default_class,
+    default_toleration_seconds, deny_service_external_ips, extended_resource_toleration,
+    external_ip_ranger, limit_pod_hard_anti_affinity_topology, limit_ranger, namespace_lifecycle,
+    node_restriction, node_taint, pod_resize, pod_security, pod_topology_labels, priority,
+    runtime_class, service_account, storage_object_in_use_protection,
+};
+use crate::call::World;
+
+pub(super) type Admit = fn(&World, &Attributes<'_>, &mut Value) -> Result<(), Status>;
+pub(super) type Validate = fn(&World, &Attributes<'_>, &Value) -> Result<(), Status>;
+
+/// Whether a plugin is on where nobody says otherwise.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ByDefault {
+    On,
+    Off,
+}
+use ByDefault::{Off, On};
+
+/// Name, what it is by default, what changes objects, what judges them.
+type Plugin = (&'static str, ByDefault, Option<Admit>, Option<Validate>);
+
+/// Every plugin that can be switched, in upstream's order.
+const PLUGINS: &[Plugin] = &[
+    ("NamespaceLifecycle", On, Some(namespace_lifecycle::admit), None),
+    (
+        "LimitPodHardAntiAffinityTopology",
+        Off,
+        None,
+        Some(limit_pod_hard_anti_affinity_topology::validate),
+    ),
+    ("LimitRanger", On, Some(limit_ranger::admit), Some(limit_ranger::validate)),
+    ("ServiceAccount", On, Some(service_account::admit), Some(service_account::validate)),
+    ("NodeRestriction", On, Some(node_restriction::admit), None),
+    ("TaintNodesByCondition", On, Some(node_taint::admit), None),
+    ("AlwaysPullImages", Off, Some(always_pull_images::admit), Some(always_pull_images::validate)),
+    ("PodSecurity", On, None, Some(pod_security::validate)),
+    ("Priority", On, Some(priority::admit), Some(priority::validate)),
+    ("DefaultTolerationSeconds", On, Some(default_toleration_seconds::admit), None),
+    ("ExtendedResourceToleration", Off, Some(extended_resource_toleration::admit), None),
+    ("DefaultStorageClass", On, Some(default_class::storage), None),
+    ("StorageObjectInUseProtection", On, Some(storage_object_in_use_protection::admit), None),
+    ("PersistentVolumeClaimResize", On, None, Some(claim_resize::validate)),
+    ("RuntimeClass", On, Some(runtime_class::admit), Some(runtime_class::validate)),
+    ("CertificateApproval", On, None, Some(certificates::approval)),
+    ("CertificateSigning", On, None, Some(certificates::signing)),
+    ("CertificateSubjectRestriction", On, None, Some(certificates::subject)),
+    ("DefaultIngressClass", On, Some(default_class::ingress), None),
+    ("DenyServiceExternalIPs", Off, None, Some(deny_service_external_ips::validate)),
+    ("ExternalIPRanger", On, None, Some(external_ip_ranger::validate)),
+    ("PodTopologyLabels", On, Some(pod_topology_labels::admit), None),
+    ("PodResizeValidator", On, None, Some(pod_resize::validate)),
+];
+
+/// What comes after them is always on.
+const ALWAYS: [&str; 5] = [
+    "MutatingAdmissionPolicy",
+    "MutatingAdmissionWebhook",
+    "ValidatingAdmissionPolicy",
+    "ValidatingAdmissionWebhook",
+    "ResourceQuota",
+];
+
+/// The plugins that are on, a bit each in the order of their rows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Plugins(u32);
+
+impl Default for Plugins {
+    fn default() -> Self {
+        let on = PLUGINS.iter().enumerate().filter(|(_, plugin)| plugin.1 == On);
+        Self(on.map(|(at, _)| 1 << at).sum())
+    }
+}
+
+impl Plugins {
+    /// The default ones, with and without some by name.
+    ///
+    /// # Errors
+    /// A name that is unknown or in both lists, or a plugin that is always on.
+    pub fn choose(enabled: &[String], disabled: &[String]) -> Result<Self, String> {
+        let mut on = Self::default();
+        for name in enabled {
+            if disabled.contains(name) {
+                return Err(format!("{name} is both enabled and disabled"));
+            }
+            on.0 |= bit(name)?;
+        }
+        for name in disabled {
+            match bit(name)? {
+                0 => return Err(format!("admission plugin {name:?} is always on")),
+                bit => on.0 &= !bit,
+            }
+        }
+        Ok(on)
+    }
+
+    pub(super) fn admit(self) -> impl Iterator<Item = Admit> {
+        self.on().filter_map(|(_, _, admit, _)| *admit)
+    }
+
+    pub(super) fn validate(self) -> impl Iterator<Item = Validate> {
+        self.on().filter_map(|(.., validate)| *validate)
+    }
+
+    fn on(self) -> impl Iterator<Item = &'static Plugin> {
+        PLUGINS.iter().enumerate().filter(move |(at, _)| self.0 & 1 << at != 0).map(|(_, row)| row)
+    }
+}
+
+/// None of them for a plugin that is always on.
+fn bit(name: &str) -> Result<u32, String> {
+    match PLUGINS.iter().position(|plugin| plugin.0 == name) {
+        Some(at) => Ok(1 << at),
+        None if ALWAYS.contains(&name) => Ok(0),
+        None => Err(format!("admission plugin {name:?} is unknown")),
+    }
+}

@@ -1,0 +1,36 @@
+//! PodTopologyLabels: a Pod says in which zone and region its node is.
+
+use knarr_api_core::Status;
+use serde_json::Value;
+
+use super::{Attributes, Operation, find};
+use crate::call::World;
+use crate::object::{set, text};
+
+const LABELS: [&str; 2] = ["topology.kubernetes.io/zone", "topology.kubernetes.io/region"];
+
+pub(super) fn admit(
+    world: &World,
+    attributes: &Attributes<'_>,
+    object: &mut Value,
+) -> Result<(), Status> {
+    let new = attributes.operation == Operation::Create;
+    let node = match attributes.target() {
+        ("", "pods", "") if new => text(object, "/spec/nodeName"),
+        // The labels of a Binding become the Pod's.
+        ("", "pods", "binding") if text(object, "/target/kind") == "Node" => {
+            text(object, "/target/name")
+        }
+        _ => "",
+    };
+    if node.is_empty() {
+        return Ok(());
+    }
+    let node = find(world, "nodes", "", node).unwrap_or_default();
+    for label in LABELS {
+        if let Some(value) = node["metadata"]["labels"].get(label) {
+            set(object, &["metadata", "labels", label], value.clone());
+        }
+    }
+    Ok(())
+}

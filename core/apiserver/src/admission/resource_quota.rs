@@ -1,0 +1,45 @@
+//! ResourceQuota: nobody gets more than the quotas of their namespace leave.
+//!
+//! What an object uses is added to `status.used` in the object's own transaction, which succeeds
+//! only if the quota is still as it was judged: no two writers can take the same rest.
+
+use alloc::vec::Vec;
+
+use knarr_api_core::{ObjectKey, Status};
+use knarr_quota_core::{Evaluator, shown};
+use serde_json::Value;
+
+use super::{Attributes, core};
+use crate::call::World;
+use crate::ip_port_allocation::Charge;
+use crate::object::{key_of, tree};
+use crate::stored;
+
+/// What the quotas of the namespace are charged when the object is written.
+///
+/// # Errors
+/// One of them does not leave enough.
+pub(crate) fn charges(
+    world: &World,
+    attributes: &Attributes<'_>,
+    object: &Value,
+) -> Result<Vec<Charge>, Status> {
+    let evaluator = Evaluator::of(attributes.resource);
+    let kind = core(world, "resourcequotas").filter(|_| !attributes.namespace.is_empty());
+    let Some(kind) =
+        kind.filter(|_| evaluator.handles(attributes.subresource, object, attributes.old))
+    else {
+        return Ok(Vec::new());
+    };
+    let mut charges = Vec::new();
+    for kv in world.snapshot.prefix(&kind.namespace_prefix(attributes.namespace)) {
+        let Ok(mut quota) = tree(&kv.value) else { continue };
+        let ObjectKey { name, .. } = key_of(kind, &kv.key);
+        let used = evaluator.charge(&quota, object, attributes.old, world.now);
+        let Some(used) = used.map_err(|why| attributes.forbidden(object, &why))? else { continue };
+        quota["status"]["used"] = shown(&used);
+        let value = stored::encode(kind, &mut quota);
+        charges.push(Charge { name, key: kv.key, revision: kv.mod_revision, value });
+    }
+    Ok(charges)
+}

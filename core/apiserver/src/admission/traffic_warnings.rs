@@ -1,0 +1,69 @@
+//! Warns of Ingress annotations that the gateway does not implement, and of ports that are not
+//! forwarded because the cluster needs them. The objects are stored; the data plane enforces both.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_api_core::ingress_annotations::{Review, class, missing_class};
+use knarr_api_core::names::GATEWAY_CONTROLLER;
+use knarr_api_core::reserved_ports::{NAME, NAMESPACE, ReservedPorts};
+use knarr_api_core::{GroupResource, ObjectKey};
+use serde_json::Value;
+
+use super::{Attributes, Operation, find, pod_template};
+use crate::call::World;
+use crate::references::items;
+
+const NETWORKING: &str = "networking.k8s.io";
+
+pub(super) fn warn(world: &World, attributes: &Attributes<'_>, object: &Value) {
+    if !matches!(attributes.operation, Operation::Create | Operation::Update) {
+        return;
+    }
+    let warnings = match (attributes.target(), pod_template(attributes, object)) {
+        ((NETWORKING, "ingresses", ""), _) => ingress(world, object),
+        (("", "services", ""), _) => service(world, object),
+        (("", "pods", ""), _) => host_ports(world, &object["spec"]),
+        (_, Some((_, template))) => host_ports(world, &template["spec"]),
+        _ => return,
+    };
+    warnings.into_iter().for_each(|text| attributes.warn(text));
+}
+
+/// The ports that the cluster itself needs, apart from those that only Nodes report.
+pub(crate) fn reserved_ports(world: &World) -> ReservedPorts {
+    ReservedPorts::of_service(&find(world, "services", NAMESPACE, NAME).unwrap_or_default())
+}
+
+fn ingress(world: &World, ingress: &Value) -> Vec<String> {
+    let review = Review::of(ingress);
+    let refusal = review.refusal().map(|why| format!("the Ingress is not served: {why}"));
+    let warnings: Vec<String> = refusal.into_iter().chain(review.warning()).collect();
+    let name = class(ingress);
+    let classes = GroupResource { group: NETWORKING, resource: "ingressclasses" };
+    let kind = world.catalog().preferred(classes);
+    match kind.and_then(|kind| world.snapshot.tree(kind, &ObjectKey::new("", name))) {
+        Some(class) if class["spec"]["controller"] == GATEWAY_CONTROLLER => warnings,
+        None if !warnings.is_empty() => {
+            [format!("knarr does not serve the Ingress: {}", missing_class(name))].into()
+        }
+        _ => Vec::new(),
+    }
+}
+
+fn service(world: &World, service: &Value) -> Vec<String> {
+    if service["spec"]["externalIPs"][0].is_null() {
+        return Vec::new();
+    }
+    reserved_ports(world).service_problems(service, |_| false).collect()
+}
+
+fn host_ports(world: &World, spec: &Value) -> Vec<String> {
+    let mut ports = items(spec, "containers").flat_map(|container| items(container, "ports"));
+    // Most Pods have none, and are spared the lookup.
+    if ports.all(|port| port["hostPort"].is_null()) {
+        return Vec::new();
+    }
+    reserved_ports(world).host_port_problems(spec).collect()
+}

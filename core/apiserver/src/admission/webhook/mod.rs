@@ -1,0 +1,270 @@
+//! MutatingAdmissionWebhook and ValidatingAdmissionWebhook: servers outside that change objects or
+//! judge them.
+
+mod configuration;
+mod review;
+
+use alloc::format;
+use alloc::string::String;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use knarr_api_core::{Kind, Status};
+use serde_json::Value;
+
+use super::Attributes;
+use super::expression::Variables;
+use super::matching::FailurePolicy;
+use super::reinvocation::{Reinvocation, Round};
+use super::versions::{Trees, Versions, in_version, read, type_of};
+use crate::call::World;
+use crate::exchange::Exchange;
+use crate::webhook::{WebhookRequest, post};
+use crate::{managed_fields, meta};
+
+use configuration::Webhook;
+pub(crate) use configuration::{Webhooks, is_exempt};
+use review::AdmissionResponse;
+
+/// Why a webhook does not let a request pass.
+enum Failure {
+    /// It could not be asked, or what it said is no answer; its failure policy decides.
+    Calling(String),
+    Refused(Status),
+}
+
+impl Failure {
+    /// What becomes of the request.
+    fn judge(self, webhook: &Webhook) -> Result<(), Status> {
+        match self {
+            Self::Calling(_) if webhook.failure_policy == FailurePolicy::Ignore => Ok(()),
+            Self::Calling(why) => {
+                let name = &webhook.name;
+                Err(Status::internal(format!("failed calling webhook {name:?}: {why}")))
+            }
+            Self::Refused(status) => Err(status),
+        }
+    }
+}
+
+/// What a webhook is about to be asked.
+struct Invocation {
+    webhook: Arc<Webhook>,
+    /// The version of the object that it sees.
+    kind: Arc<Kind>,
+    /// The AdmissionReview.
+    review: Value,
+}
+
+impl Invocation {
+    fn new(
+        webhook: &Arc<Webhook>,
+        (kind, trees): (Arc<Kind>, Trees),
+        attributes: &Attributes<'_>,
+        uid: &str,
+    ) -> Result<Self, Failure> {
+        if attributes.is_dry_run() && !["None", "NoneOnDryRun"].contains(&&*webhook.side_effects) {
+            let name = &webhook.name;
+            let why = format!("admission webhook {name:?} does not support dry run");
+            return Err(Failure::Refused(Status::bad_request(why)));
+        }
+        let review = review::request(webhook, attributes, &kind, uid, trees.each_ref());
+        let review = review.map_err(Failure::Calling)?;
+        Ok(Self { webhook: webhook.clone(), kind, review })
+    }
+
+    fn request(&self, world: &World) -> Result<WebhookRequest, String> {
+        let timeout = Duration::from_secs(self.webhook.timeout_seconds);
+        self.webhook.client_config.request(world, timeout, &self.review)
+    }
+
+    /// What the webhook says; its warnings are passed on.
+    fn answer(
+        &self,
+        answer: Result<Value, String>,
+        mutating: bool,
+        attributes: &Attributes<'_>,
+    ) -> Result<AdmissionResponse, Failure> {
+        let calling = |why: &str| Failure::Calling(format!("failed to call webhook: {why}"));
+        let answer = answer.map_err(|why| calling(&why))?;
+        let mut response = AdmissionResponse::read(&answer, &self.review, mutating)
+            .map_err(|why| Failure::Calling(format!("received invalid webhook response: {why}")))?;
+        response.warnings.drain(..).for_each(|warning| attributes.warn(warning));
+        match response.allowed {
+            true => Ok(response),
+            false => Err(Failure::Refused(response.refusal(&self.webhook.name))),
+        }
+    }
+
+    /// The object as the webhook's patch leaves it; `None` when it changes nothing.
+    fn patched(
+        &self,
+        response: &AdmissionResponse,
+        attributes: &Attributes<'_>,
+        world: &World,
+    ) -> Result<Option<Value>, Failure> {
+        let Some(patch) = response.json_patch().map_err(Failure::Calling)? else { return Ok(None) };
+        let before = &self.review["request"]["object"];
+        if before.is_null() {
+            let name = &self.webhook.name;
+            return Err(Failure::Refused(Status::internal(format!(
+                "admission webhook {name:?} attempted to modify the object, which is not supported \
+                 for this operation"
+            ))));
+        }
+        let internal = |why: String| Failure::Refused(Status::internal(why));
+        let patched = knarr_schema_core::json_patch(before, &patch)
+            .map_err(|error| internal(format!("{error}")))?;
+        let id = type_of(world, attributes, &self.kind).map_err(internal)?;
+        let tree = read(world, id, &patched).map_err(internal)?.tree;
+        Ok((tree != *before).then_some(tree))
+    }
+}
+
+/// How a webhook wants to see the object, unless it is not asked at all.
+async fn matches(
+    exchange: &Exchange,
+    versions: &mut Versions<'_>,
+    webhook: &Webhook,
+    attributes: &Attributes<'_>,
+    object: &Value,
+) -> Result<Option<(Arc<Kind>, Trees)>, Status> {
+    let world = exchange.world();
+    let kind = webhook.matching.matching_kind(&world, attributes, object)?;
+    let Some(kind) = kind else { return Ok(None) };
+    let trees = versions.get(&kind).await.map_err(|status| Status::internal(status.message))?;
+    if webhook.match_conditions.is_empty() {
+        return Ok(Some((kind, trees)));
+    }
+    let variables = variables(&world, attributes, &kind, &trees);
+    match webhook.match_conditions.hold(&variables) {
+        Ok(hold) => Ok(hold.then_some((kind, trees))),
+        Err(_) if webhook.failure_policy == FailurePolicy::Ignore => Ok(None),
+        Err(why) => Err(Status::forbidden(attributes.resource, attributes.name, &why)),
+    }
+}
+
+/// What expressions see of a request, in some version of the object.
+pub(super) fn variables<'a>(
+    world: &'a World,
+    attributes: &'a Attributes<'_>,
+    kind: &Kind,
+    trees: &[Value; 2],
+) -> Variables<'a> {
+    let request = review::admission_request(attributes, kind, "");
+    Variables::new((world, attributes), request, trees.each_ref())
+}
+
+/// The mutating webhooks during one request. When one changes the object, those before it that want
+/// to be are asked again, once.
+#[derive(Default)]
+pub(super) struct Mutating {
+    webhooks: Vec<Arc<Webhook>>,
+    reinvocation: Reinvocation<usize>,
+}
+
+impl Mutating {
+    pub(super) fn new(world: &World, attributes: &Attributes<'_>) -> Self {
+        if is_exempt(attributes.kind) {
+            return Self::default();
+        }
+        Self {
+            webhooks: world.views.mutating_webhooks.iter().cloned().collect(),
+            ..Self::default()
+        }
+    }
+
+    /// Asks one webhook after the other; whether the object was changed.
+    pub(super) async fn dispatch(
+        &mut self,
+        exchange: &Exchange,
+        attributes: &Attributes<'_>,
+        object: &mut Value,
+        round: Round,
+    ) -> Result<bool, Status> {
+        if self.webhooks.is_empty() {
+            return Ok(false);
+        }
+        self.reinvocation.begin(round, object);
+        let mut changed = false;
+        for (at, webhook) in self.webhooks.iter().enumerate() {
+            if !self.reinvocation.asks(round, &at) {
+                continue;
+            }
+            let mut versions = Versions::new(exchange, attributes, object);
+            let matched = matches(exchange, &mut versions, webhook, attributes, object).await?;
+            let Some(seen) = matched else { continue };
+            match mutate(exchange, attributes, webhook, seen).await {
+                Ok(Some(mut tree)) => {
+                    managed_fields::keep_readable(attributes, object, &mut tree);
+                    *object = tree;
+                    changed = true;
+                    self.reinvocation.require();
+                }
+                Ok(None) => {}
+                Err(failure) => failure.judge(webhook)?,
+            }
+            self.reinvocation.asked(at, webhook.reinvocation_policy);
+        }
+        self.reinvocation.end(object);
+        Ok(changed)
+    }
+}
+
+/// The uid of a review; objects have theirs of the same randomness.
+fn uid(world: &World, at: usize) -> String {
+    meta::uid(!world.seed ^ at as u128)
+}
+
+/// What a webhook makes of the object, if anything.
+async fn mutate(
+    exchange: &Exchange,
+    attributes: &Attributes<'_>,
+    webhook: &Arc<Webhook>,
+    seen: (Arc<Kind>, Trees),
+) -> Result<Option<Value>, Failure> {
+    let world = exchange.world();
+    let invocation = Invocation::new(webhook, seen, attributes, &uid(&world, 0))?;
+    let request = invocation.request(&world);
+    drop(world);
+    let answer = post(exchange, [request].into()).await.remove(0);
+    let response = invocation.answer(answer, true, attributes)?;
+    let patched = invocation.patched(&response, attributes, &exchange.world())?;
+    let Some(tree) = patched else { return Ok(None) };
+    let kinds = (&*invocation.kind, &**attributes.kind);
+    let own = in_version(exchange, attributes, kinds, [tree]).await;
+    own.map(|[tree]| Some(tree)).map_err(Failure::Refused)
+}
+
+/// Asks all validating webhooks at once; the first refusal counts.
+pub(super) async fn validate(
+    exchange: &Exchange,
+    attributes: &Attributes<'_>,
+    object: &Value,
+) -> Result<(), Status> {
+    if is_exempt(attributes.kind) {
+        return Ok(());
+    }
+    let world = exchange.world();
+    let mut versions = Versions::new(exchange, attributes, object);
+    let mut invocations = Vec::new();
+    for webhook in world.views.validating_webhooks.iter() {
+        let matched = matches(exchange, &mut versions, webhook, attributes, object).await?;
+        let Some(seen) = matched else { continue };
+        let uid = uid(&world, invocations.len());
+        match Invocation::new(webhook, seen, attributes, &uid) {
+            Ok(invocation) => invocations.push(invocation),
+            Err(failure) => failure.judge(webhook)?,
+        }
+    }
+    let requests = invocations.iter().map(|invocation| invocation.request(&world)).collect();
+    drop(world);
+    let answers = post(exchange, requests).await;
+    for (invocation, answer) in invocations.iter().zip(answers) {
+        if let Err(failure) = invocation.answer(answer, false, attributes) {
+            failure.judge(&invocation.webhook)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,94 @@
+//! What the audit log is told of a request, at the places in its life where it becomes known.
+
+use alloc::borrow::ToOwned;
+use alloc::string::String;
+
+use bytes::Bytes;
+use knarr_audit_core::{Level, MAX_OBJECT};
+use serde_json::Value;
+
+use crate::call::World;
+use crate::rbac;
+use crate::request::{RequestInfo, User};
+use crate::response::{Body, Response};
+
+/// Whom the request is carried out as, which one of these verbs allowed.
+pub(crate) fn impersonated(world: &World, user: &User, verb: &str) {
+    let constraint = if verb == "impersonate" { "" } else { verb };
+    world.audit.note(Level::Metadata, |record| record.impersonated(user.clone(), constraint));
+}
+
+/// What the authorizers said, and why if they refuse.
+pub(crate) fn authorized(
+    world: &World,
+    user: &User,
+    wanted: &rbac::Attributes,
+    refusal: Option<&String>,
+) {
+    let word = if refusal.is_none() { "allow" } else { "forbid" };
+    world.audit.annotate("authorization.k8s.io/decision", || word.to_owned());
+    world.audit.annotate("authorization.k8s.io/reason", || match refusal {
+        None if user.in_group("system:masters") => String::new(),
+        None => world.views.rbac.grant(user, wanted).unwrap_or_default(),
+        Some(why) => why.clone(),
+    });
+}
+
+/// The body of a write: objects as they are understood, patches as they are.
+pub(crate) fn sent(world: &World, info: &RequestInfo, body: &[u8]) {
+    let object = || {
+        let kind = info.kind.as_ref().filter(|_| ["create", "update"].contains(&info.verb))?;
+        let schema = world.schema();
+        let id = schema.kind_type(&kind.group, &kind.version, &kind.kind)?;
+        let mut tree = schema.decode(id, body).ok()?.tree;
+        schema.default(id, &mut tree);
+        tree["kind"] = kind.kind.as_str().into();
+        tree["apiVersion"] = kind.api_version().into();
+        Some(tree)
+    };
+    let plain = || serde_json::from_slice(body).ok();
+    let options = || {
+        let mut options = plain().filter(Value::is_object)?;
+        options["kind"] = "DeleteOptions".into();
+        options["apiVersion"] = "meta.k8s.io/__internal".into();
+        Some(options)
+    };
+    if info.verb == "patch" {
+        world.audit.note(Level::Request, |record| record.request_patch(plain()));
+    } else if !body.is_empty() {
+        request_object(world, || object().or_else(options));
+    }
+}
+
+/// The object that was sent.
+pub(crate) fn request_object(world: &World, object: impl FnOnce() -> Option<Value>) {
+    world.audit.note(Level::Metadata, |record| {
+        if let Some(object) = object() {
+            record.request_object(object);
+        }
+    });
+}
+
+/// What is answered.
+pub(crate) fn answered(world: &World, response: &Response) {
+    let Body::Chunks(chunks) = &response.body else { return };
+    let size: usize = chunks.iter().map(Bytes::len).sum();
+    let body = || serde_json::from_slice::<Value>(&response.bytes()?).ok();
+    let says_status =
+        |chunk: &Bytes| str::from_utf8(chunk).is_ok_and(|text| text.contains(r#""kind":"Status""#));
+    world.audit.note(Level::Metadata, |record| {
+        // What is stored comes in pieces, a Status in one.
+        let status = matches!(&chunks[..], [chunk] if says_status(chunk)).then(body).flatten();
+        if let Some(status) = status.filter(|status| status["kind"] == "Status") {
+            let status = serde_json::from_value(status);
+            record.response_status(status.unwrap_or_default());
+        }
+    });
+    world.audit.note(Level::RequestResponse, |record| {
+        if size > MAX_OBJECT {
+            record.response_object(None);
+        } else if let Some(object) = body().filter(|body| body["kind"].is_string()) {
+            record.response_object(Some(object));
+        }
+    });
+}

@@ -1,0 +1,329 @@
+//! Who is asking, and whether they may: authentication and authorization.
+
+use alloc::borrow::ToOwned;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use jiff::{SignedDuration, Timestamp};
+use knarr_api_core::{GroupResource, ObjectKey, Reason, Status};
+use knarr_auth_core::Authorizer;
+use serde_json::Value;
+use subtle::ConstantTimeEq;
+
+use crate::authz_webhook::Verdict;
+use crate::call::{Access, World};
+use crate::exchange::Exchange;
+use crate::object::text;
+use crate::rbac::Attributes;
+use crate::request::{Request, RequestInfo, User};
+use crate::views::Views;
+use crate::{audit, node_authorizer};
+
+/// What was to be gone so long ago is gone.
+const LEEWAY: SignedDuration = SignedDuration::from_secs(60);
+
+/// What a request brought to show who sends it. Signatures are checked by the shell; whether the
+/// bearer still exists is checked here.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Credential {
+    /// Nothing.
+    None,
+    /// A client certificate that the cluster's CA signed.
+    Certificate {
+        /// The subject's common name: the user.
+        name: String,
+        /// The subject's organizations: the groups.
+        groups: Vec<String>,
+    },
+    /// A bearer token that is not one of ours by its form or signature.
+    Token(String),
+    /// A service account token whose signature, audience and lifetime are right.
+    ServiceAccount(Claims),
+    /// Somebody whom the shell knows: a component of this process, or the bearer of a token that
+    /// others answer for.
+    Component(User),
+}
+
+/// The private claims of a service account token (`kubernetes.io`).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Claims {
+    /// Namespace of the account.
+    pub namespace: String,
+    /// Name of the account.
+    pub name: String,
+    /// Uid of the account; a later account of the same name is somebody else.
+    pub uid: String,
+    /// Name and uid of the Pod the token is bound to.
+    pub pod: Option<(String, String)>,
+    /// Name and uid of the Secret the token is bound to.
+    pub secret: Option<(String, String)>,
+    /// Name and uid of the node that the Pod runs on, or that the token is bound to.
+    pub node: Option<(String, String)>,
+    /// The token's own id.
+    pub id: String,
+}
+
+/// Finds out who sends a request, if need be by others' word.
+pub(crate) async fn identify(exchange: &Exchange, request: &Request) -> Result<User, Status> {
+    let world = &exchange.world();
+    let Access { anonymous, has_other_tokens, .. } = &world.config.access;
+    match (&request.credential, authenticate(world, &request.credential)) {
+        (Credential::None, _) if !anonymous.takes(&request.path) => Err(unauthorized()),
+        (Credential::Token(token), Err(refusal)) if *has_other_tokens => {
+            let whose = exchange.verify_token(token.clone(), Vec::new()).await;
+            authenticate(&exchange.world(), &whose.ok_or(refusal)?.0)
+        }
+        (_, user) => user,
+    }
+}
+
+/// Finds out whose a credential is.
+pub(crate) fn authenticate(world: &World, credential: &Credential) -> Result<User, Status> {
+    match credential {
+        Credential::None => Ok(User::anonymous()),
+        Credential::Component(user) => Ok(user.clone()),
+        Credential::Certificate { name, groups } => {
+            let groups: Vec<&str> = groups.iter().map(String::as_str).collect();
+            Ok(User::new(name, &groups))
+        }
+        Credential::ServiceAccount(claims) => service_account(world, claims),
+        Credential::Token(token) => bootstrap_token(world, token),
+    }
+}
+
+fn unauthorized() -> Status {
+    Status::new(Reason::Unauthorized, "Unauthorized")
+}
+
+/// A service account that still exists, and so does what its token is bound to.
+fn service_account(world: &World, claims: &Claims) -> Result<User, Status> {
+    let lives = |resource: &str, namespace: &str, name: &str, uid: &str| {
+        let kind = world.catalog().preferred(GroupResource { group: "", resource })?;
+        let object = world.snapshot.tree(kind, &ObjectKey::new(namespace, name))?;
+        let deleted = text(&object, "/metadata/deletionTimestamp").parse::<Timestamp>();
+        let gone = deleted.is_ok_and(|at| at < world.now - LEEWAY);
+        (text(&object, "/metadata/uid") == uid && !gone).then_some(())
+    };
+    let space = claims.namespace.as_str();
+    let account = Some((claims.name.clone(), claims.uid.clone()));
+    // The node of a Pod may go before the Pod does.
+    let node = claims.node.as_ref().filter(|_| claims.pod.is_none());
+    for (resource, namespace, bound) in [
+        ("serviceaccounts", space, account.as_ref()),
+        ("secrets", space, claims.secret.as_ref()),
+        ("pods", space, claims.pod.as_ref()),
+        ("nodes", "", node),
+    ] {
+        if let Some((name, uid)) = bound {
+            lives(resource, namespace, name, uid).ok_or_else(unauthorized)?;
+        }
+    }
+    let namespace = &claims.namespace;
+    let groups = ["system:serviceaccounts", &format!("system:serviceaccounts:{namespace}")];
+    let mut user = User::new(format!("system:serviceaccount:{namespace}:{}", claims.name), &groups);
+    user.uid = claims.uid.clone();
+    let mut extra = |key: &str, value: &str| {
+        let key = format!("authentication.kubernetes.io/{key}");
+        user.extra.insert(key, [value.to_owned()].into());
+    };
+    extra("credential-id", &format!("JTI={}", claims.id));
+    for (what, bound) in [("pod", &claims.pod), ("node", &claims.node)] {
+        if let Some((name, uid)) = bound {
+            extra(&format!("{what}-name"), name);
+            extra(&format!("{what}-uid"), uid);
+        }
+    }
+    Ok(user)
+}
+
+/// A bootstrap token: a Secret `bootstrap-token-ID` in kube-system that is not expired.
+fn bootstrap_token(world: &World, token: &str) -> Result<User, Status> {
+    let (id, secret) = token.split_once('.').ok_or_else(unauthorized)?;
+    let plain = |word: &str, length: usize| {
+        word.len() == length && word.bytes().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit())
+    };
+    if !plain(id, 6) || !plain(secret, 16) {
+        return Err(unauthorized());
+    }
+    let secrets = GroupResource { group: "", resource: "secrets" };
+    let kind = world.catalog().preferred(secrets).ok_or_else(unauthorized)?;
+    let name = format!("bootstrap-token-{id}");
+    let object = world.snapshot.tree(kind, &ObjectKey::new("kube-system", name));
+    let object = object.ok_or_else(unauthorized)?;
+    let data = |key: &str| secret_data(&object, key).unwrap_or_default();
+    let same = data("token-secret").as_bytes().ct_eq(secret.as_bytes());
+    // As upstream, an expiration that cannot be parsed counts as expired.
+    let end = data("expiration");
+    let expired = !end.is_empty() && !end.parse::<Timestamp>().is_ok_and(|at| at > world.now);
+    let usable = text(&object, "/type") == "bootstrap.kubernetes.io/token"
+        && data("usage-bootstrap-authentication") == "true"
+        && text(&object, "/metadata/deletionTimestamp").is_empty();
+    if !bool::from(same) || expired || !usable {
+        return Err(unauthorized());
+    }
+    let extra = data("auth-extra-groups");
+    let extra = extra.split(',').filter(|group| group.starts_with("system:bootstrappers:"));
+    let groups: Vec<&str> = ["system:bootstrappers"].into_iter().chain(extra).collect();
+    Ok(User::new(format!("system:bootstrap:{id}"), &groups))
+}
+
+fn secret_data(secret: &Value, key: &str) -> Option<String> {
+    let text = secret.get("data")?.get(key)?.as_str()?;
+    String::from_utf8(STANDARD.decode(text).ok()?).ok()
+}
+
+/// Asks the authorizers about a request.
+pub(crate) fn authorize(world: &World, user: &User, info: &RequestInfo) -> Result<(), Status> {
+    let wanted = Attributes::of(info);
+    let decision = decide(world, user, &wanted);
+    world.verdicts.settled()?;
+    audit::authorized(world, user, &wanted, decision.as_ref().err());
+    decision.map_err(|reason| wanted.forbidden(user, &reason))
+}
+
+/// Asks the authorizers; a refusal is worded as upstream's.
+pub(crate) fn check(world: &World, user: &User, wanted: &Attributes) -> Result<(), Status> {
+    decide(world, user, wanted).map_err(|reason| wanted.forbidden(user, &reason))
+}
+
+pub(crate) fn allowed(world: &World, user: &User, wanted: &Attributes) -> bool {
+    decide(world, user, wanted).is_ok()
+}
+
+/// Asks one authorizer after the other; the first that allows or denies it counts. Otherwise says
+/// why none allows it.
+pub(crate) fn decide(world: &World, user: &User, wanted: &Attributes) -> Result<(), String> {
+    if user.in_group("system:masters") {
+        return Ok(());
+    }
+    let mut reasons = Vec::new();
+    for authorizer in &world.config.access.authorizers {
+        match verdict(world, authorizer, user, wanted) {
+            Verdict::Allow => return Ok(()),
+            Verdict::Deny(reason) => return Err(reason),
+            Verdict::NoOpinion(reason) if reason.is_empty() => {}
+            Verdict::NoOpinion(reason) => reasons.push(reason),
+        }
+    }
+    Err(reasons.join("\n"))
+}
+
+fn verdict(world: &World, authorizer: &Authorizer, user: &User, wanted: &Attributes) -> Verdict {
+    let allows = |allows: bool, why: &dyn Fn() -> String| match allows {
+        true => Verdict::Allow,
+        false => Verdict::NoOpinion(why()),
+    };
+    match authorizer {
+        Authorizer::AlwaysAllow => Verdict::Allow,
+        Authorizer::AlwaysDeny => Verdict::NoOpinion("Everything is forbidden.".to_owned()),
+        Authorizer::Node => match node_of(user) {
+            None => Verdict::NoOpinion(String::new()),
+            Some(node) => {
+                let answer = node_authorizer::authorize(world, node, wanted);
+                allows(answer.is_ok(), &|| answer.clone().err().unwrap_or_default())
+            }
+        },
+        Authorizer::Rbac => {
+            let Views { rbac, .. } = &*world.views;
+            allows(rbac.allows(user, wanted), &|| rbac.faults(user, &wanted.namespace))
+        }
+        Authorizer::Webhook(webhook) => world.verdicts.of(webhook, user, wanted),
+    }
+}
+
+/// The node that a user is, when it is one; it may be without a name.
+pub(crate) fn node_of(user: &User) -> Option<&str> {
+    user.name.strip_prefix("system:node:").filter(|_| user.in_group("system:nodes"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::call::Config;
+    use crate::object::Snapshot;
+    use alloc::string::ToString;
+    use alloc::sync::Arc;
+    use knarr_mvcc_core::{Command, Keyspace, LeaseId, Op, Txn};
+    use knarr_schema_core::Schema;
+    use serde_json::json;
+
+    fn put(keyspace: &mut Keyspace, key: &str, object: &Value) {
+        let (key, value) = (key.as_bytes().to_vec().into(), object.to_string().into());
+        let success = Vec::from([Op::Put { key, value, lease: LeaseId(0) }]);
+        let index = keyspace.index() + 1;
+        keyspace.apply(index, &Command::Txn(Txn { success, ..Txn::default() })).expect("applied");
+    }
+
+    /// Runs a check in a world with these objects, at 2026-01-01.
+    fn in_world<R>(objects: &[(&str, Value)], check: impl FnOnce(&World) -> R) -> R {
+        let mut keyspace = Keyspace::new();
+        objects.iter().for_each(|(key, object)| put(&mut keyspace, key, object));
+        let revision = keyspace.revision();
+        let snapshot = Snapshot::new(Arc::new(keyspace), revision);
+        let mut views = Views::new(Schema::builtin());
+        views.advance(&snapshot);
+        let word = || "x".to_owned();
+        let config = Config {
+            version: word(),
+            issuer: word(),
+            advertise: word(),
+            service_cidrs: Vec::new(),
+            node_ports: 30_000..=32_767,
+            plugins: crate::Plugins::default(),
+            external_ips: Default::default(),
+            pod_security: crate::PodSecurity::default(),
+            access: Access::default(),
+        };
+        let now = "2026-01-01T00:00:00Z".parse().expect("a time");
+        let (views, config) = (Arc::new(views), Arc::new(config));
+        check(&World {
+            snapshot,
+            views,
+            config,
+            now,
+            seed: 1,
+            object_seed: 1,
+            audit: <_>::default(),
+            verdicts: <_>::default(),
+        })
+    }
+
+    fn token_secret(change: impl FnOnce(&mut Value)) -> Value {
+        let mut data = json!({"token-id": "abcdef", "token-secret": "0123456789abcdef",
+            "usage-bootstrap-authentication": "true"});
+        change(&mut data);
+        for (_, value) in data.as_object_mut().into_iter().flatten() {
+            *value = STANDARD.encode(value.as_str().unwrap_or_default()).into();
+        }
+        json!({"metadata": {"name": "bootstrap-token-abcdef", "namespace": "kube-system"},
+            "type": "bootstrap.kubernetes.io/token", "data": data})
+    }
+
+    #[test]
+    fn a_bootstrap_token_is_taken_only_whole_alive_and_for_this_use() {
+        let good = "abcdef.0123456789abcdef";
+        type Change = fn(&mut Value);
+        let cases: [(&str, Change, bool); 7] = [
+            (good, |_| {}, true),
+            ("abcdef.0123456789abcdee", |_| {}, false),
+            ("abcdee.0123456789abcdef", |_| {}, false),
+            (good, |data| data["expiration"] = "2025-12-31T23:59:59Z".into(), false),
+            (good, |data| data["expiration"] = "2026-01-01T00:00:01Z".into(), true),
+            (good, |data| data["expiration"] = "tomorrow".into(), false),
+            (good, |data| data["usage-bootstrap-authentication"] = "false".into(), false),
+        ];
+        for (token, change, expected) in cases {
+            let key = "/registry/secrets/kube-system/bootstrap-token-abcdef";
+            let user = in_world(&[(key, token_secret(change))], |world| {
+                authenticate(world, &Credential::Token(token.to_owned()))
+            });
+            assert_eq!(user.is_ok(), expected, "{token}");
+            if let Ok(user) = user {
+                assert!(user.in_group("system:bootstrappers"));
+            }
+        }
+    }
+}

@@ -1,0 +1,246 @@
+//! Requests that are not plain reads and writes of objects: bindings, evictions, reviews of tokens;
+//! other reviews are in `reviews`, new tokens in `token_request`, what only a node or a Pod can
+//! answer in `streams`.
+
+use alloc::borrow::ToOwned;
+use alloc::format;
+use alloc::string::String;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use knarr_api_core::{GroupResource, Kind, ObjectKey, Status};
+use serde_json::{Value, json};
+
+use crate::admission::{self, Attributes};
+use crate::auth;
+use crate::call::World;
+use crate::delete::DeleteOptions;
+use crate::exchange::Exchange;
+use crate::meta::seconds;
+use crate::object::{remove, set, strings, text};
+use crate::options::{dry_run, options};
+use crate::request::{Request, RequestInfo, User};
+use crate::response::Response;
+use crate::subresource::Subresource;
+use crate::write::{Operation, Write};
+use crate::{audit, reviews, streams, token_request};
+
+/// Serves the request if it is a special one.
+pub(crate) async fn serve(
+    exchange: &Exchange,
+    request: &Request,
+    info: &RequestInfo,
+    kind: &Arc<Kind>,
+    user: &User,
+) -> Result<Option<Response>, Status> {
+    let connects = || review(exchange, info, kind, user, streams::connect_options(info));
+    let body = || body(exchange, request, info, kind, user);
+    let answer = match (info.group.as_str(), info.resource.as_str(), info.subresource.as_str()) {
+        ("authorization.k8s.io", "selfsubjectrulesreviews", _) => {
+            reviews::rules(&exchange.world(), body().await?, user)?
+        }
+        ("authorization.k8s.io", ..) => {
+            reviews::access(&exchange.world(), info, body().await?, user)?
+        }
+        ("authentication.k8s.io", "selfsubjectreviews", _) => {
+            let mut review = body().await?;
+            set(&mut review, &["status", "userInfo"], user_info(user));
+            Response::json(201, &review)
+        }
+        ("authentication.k8s.io", "tokenreviews", _) => {
+            token_review(exchange, body().await?).await?
+        }
+        ("", "serviceaccounts", "token") => {
+            token_request::serve(exchange, info, body().await?).await?
+        }
+        ("", "pods", "binding") => {
+            let binding = body().await?;
+            bind(exchange, kind.clone(), info.object.clone(), &binding, info, user).await?
+        }
+        ("", "bindings", _) => {
+            let binding = body().await?;
+            let name = text(&binding, "/metadata/name");
+            let pod = ObjectKey::new(&info.object.namespace, name);
+            let pods = GroupResource { group: "", resource: "pods" };
+            let kind = exchange.world().catalog().preferred(pods).cloned();
+            let kind = kind.ok_or_else(Status::no_such_path)?;
+            bind(exchange, kind, pod, &binding, info, user).await?
+        }
+        ("", "pods", "eviction") => evict(exchange, kind, info, &body().await?, user).await?,
+        ("", "pods", "log") => streams::log(&exchange.world(), kind, info, &request.query)?,
+        ("", "pods", "exec" | "attach" | "portforward") => {
+            connects().await?;
+            streams::session(&exchange.world(), kind, info, user)?
+        }
+        ("", "componentstatuses", _) => Response::json(
+            200,
+            &json!({
+            "kind": "ComponentStatusList", "apiVersion": "v1", "metadata": {}, "items": []}),
+        ),
+        ("", _, "proxy") => {
+            connects().await?;
+            streams::proxy(&exchange.world(), kind, info, request)?
+        }
+        _ => return Ok(None),
+    };
+    Ok(Some(answer))
+}
+
+/// Admission of what is not stored.
+async fn review(
+    exchange: &Exchange,
+    info: &RequestInfo,
+    kind: &Arc<Kind>,
+    user: &User,
+    mut object: Value,
+) -> Result<Value, Status> {
+    let (operation, options) = match info.subresource.as_str() {
+        "exec" | "attach" | "portforward" | "proxy" => (admission::Operation::Connect, Value::Null),
+        _ => (admission::Operation::Create, options(info, None)),
+    };
+    let place = (kind, info.subresource.as_str());
+    let mut attributes = Attributes::new(operation, place, &info.object, None, (user, &options));
+    admission::review(exchange, &mut attributes, &mut object).await?;
+    Ok(object)
+}
+
+/// The object in the request's body, admitted.
+async fn body(
+    exchange: &Exchange,
+    request: &Request,
+    info: &RequestInfo,
+    kind: &Arc<Kind>,
+    user: &User,
+) -> Result<Value, Status> {
+    let body = exchange.body(request).await?;
+    let object = serde_json::from_slice(&body.json)
+        .map_err(|error| Status::bad_request(format!("{error}")))?;
+    let object = typed(object, kind, &info.subresource)?;
+    audit::request_object(&exchange.world(), || Some(object.clone()));
+    review(exchange, info, kind, user, object).await
+}
+
+/// Names the kind, which what comes back is to say too.
+fn typed(mut tree: Value, kind: &Kind, subresource: &str) -> Result<Value, Status> {
+    if !tree.is_object() {
+        return Err(Status::bad_request("the body is not an object"));
+    }
+    let sub = kind.subresource(subresource);
+    let own = (kind.api_version(), kind.kind.clone());
+    let (api_version, name) = sub.map_or(own, |s| (s.api_version.clone(), s.kind.clone()));
+    tree["apiVersion"] = api_version.into();
+    tree["kind"] = name.into();
+    Ok(tree)
+}
+
+/// A user as objects tell of them (authentication.k8s.io/v1 UserInfo).
+pub(crate) fn user_info(user: &User) -> Value {
+    serde_json::to_value(user).expect("plain words have a JSON form")
+}
+
+async fn token_review(exchange: &Exchange, mut review: Value) -> Result<Response, Status> {
+    let token = text(&review, "/spec/token").to_owned();
+    if token.is_empty() {
+        return Err(Status::bad_request("token is required for TokenReview in authentication"));
+    }
+    let audiences = strings(&review, "/spec/audiences");
+    let whose = exchange.verify_token(token, audiences).await;
+    let user =
+        |(whose, audiences)| Some((auth::authenticate(&exchange.world(), &whose).ok()?, audiences));
+    match whose.and_then(user) {
+        Some((user, audiences)) => {
+            set(&mut review, &["status", "authenticated"], true.into());
+            set(&mut review, &["status", "user"], user_info(&user));
+            set(&mut review, &["status", "audiences"], audiences.into());
+        }
+        None => {
+            let status = json!({"error": "invalid bearer token", "user": {}});
+            set(&mut review, &["status"], status);
+        }
+    }
+    Ok(Response::json(201, &review))
+}
+
+/// Binds a Pod to a node: only once, and only while it waits.
+async fn bind(
+    exchange: &Exchange,
+    kind: Arc<Kind>,
+    pod: ObjectKey,
+    binding: &Value,
+    info: &RequestInfo,
+    user: &User,
+) -> Result<Response, Status> {
+    if text(binding, "/target/name").is_empty() {
+        return Err(Status::bad_request("Binding is invalid: target.name: Required value"));
+    }
+    let operation = Operation::Bind(binding.clone());
+    let write = Write::bare(kind, Subresource::Whole, user.clone(), operation, pod);
+    write.answering_status(dry_run(info)?).run(exchange).await
+}
+
+/// The object that a binding makes of a Pod.
+pub(crate) fn bound(
+    kind: &Kind,
+    pod: &Value,
+    binding: &Value,
+    world: &World,
+) -> Result<Value, Status> {
+    let name = text(pod, "/metadata/name");
+    let uid = text(binding, "/metadata/uid");
+    let conflict = |why: String| Status::conflict(kind.group_resource(), name, &why);
+    let found = text(pod, "/metadata/uid");
+    if !uid.is_empty() && uid != found {
+        return Err(conflict(format!(
+            "Precondition failed: UID in precondition: {uid}, UID in object meta: {found}"
+        )));
+    }
+    if !text(pod, "/metadata/deletionTimestamp").is_empty() {
+        return Err(conflict(format!("pod {name} is being deleted, cannot be assigned to a host")));
+    }
+    match text(pod, "/spec/nodeName") {
+        "" => {}
+        other => {
+            return Err(conflict(format!("pod {name} is already assigned to node {other:?}")));
+        }
+    }
+    if pod["spec"]["schedulingGates"].as_array().is_some_and(|gates| !gates.is_empty()) {
+        return Err(conflict(format!("pod {name} has non-empty .spec.schedulingGates")));
+    }
+    let mut pod = pod.clone();
+    set(&mut pod, &["spec", "nodeName"], binding["target"]["name"].clone());
+    remove(&mut pod, &["status", "nominatedNodeName"]);
+    for words in ["labels", "annotations"] {
+        for (key, value) in binding["metadata"][words].as_object().into_iter().flatten() {
+            set(&mut pod, &["metadata", words, key], value.clone());
+        }
+    }
+    let mut conditions = pod["status"]["conditions"].as_array().cloned().unwrap_or_default();
+    conditions.retain(|condition| condition["type"] != "PodScheduled");
+    conditions.push(json!({"type": "PodScheduled", "status": "True", "lastProbeTime": null,
+        "lastTransitionTime": seconds(world.now)}));
+    set(&mut pod, &["status", "conditions"], conditions.into());
+    Ok(pod)
+}
+
+/// An eviction is a delete that a disruption budget may refuse (`eviction`).
+async fn evict(
+    exchange: &Exchange,
+    kind: &Arc<Kind>,
+    info: &RequestInfo,
+    eviction: &Value,
+    user: &User,
+) -> Result<Response, Status> {
+    let options = serde_json::to_vec(&eviction["deleteOptions"]).unwrap_or_default();
+    let options = if eviction["deleteOptions"].is_object() { options } else { Vec::new() };
+    let options = DeleteOptions::parse(&options, info)?;
+    let dry = dry_run(info)? || options.dry_run;
+    let operation = Operation::Evict(options);
+    let write = Write::bare(
+        kind.clone(),
+        Subresource::Object,
+        user.clone(),
+        operation,
+        info.object.clone(),
+    );
+    write.answering_status(dry).run(exchange).await
+}

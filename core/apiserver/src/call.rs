@@ -1,0 +1,238 @@
+//! The life of a request, top to bottom, in upstream's order.
+
+use alloc::string::String;
+use core::ops::RangeInclusive;
+
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use jiff::Timestamp;
+use knarr_api_core::ip::Cidr;
+use knarr_api_core::{Catalog, Kind, Reason, Status};
+use knarr_audit_core::Trail;
+use knarr_auth_core::{Anonymous, Authorizer};
+use knarr_schema_core::Schema;
+
+use crate::admission::Plugins;
+use crate::admission::external_ip_ranger::ExternalIps;
+use crate::admission::pod_security::PodSecurity;
+use crate::authz_webhook::Verdicts;
+use crate::exchange::Exchange;
+use crate::object::Snapshot;
+use crate::rbac::Attributes;
+use crate::read::Rendering;
+use crate::request::{Request, RequestInfo, User};
+use crate::response::Response;
+use crate::views::Views;
+use crate::{
+    aggregation, audit, auth, bindings, custom, discovery, flow, impersonation, past, read,
+    resource_metrics, write,
+};
+
+/// What an administrator chose.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// `gitVersion` of `/version`.
+    pub version: String,
+    /// Issuer of service account tokens.
+    pub issuer: String,
+    /// The address that `/api` names for clients.
+    pub advertise: String,
+    /// Where Services get their cluster IPs from, one range per family, the cluster's own first.
+    pub service_cidrs: Vec<Cidr>,
+    /// Where Services get their node ports from.
+    pub node_ports: RangeInclusive<u16>,
+    /// Which `externalIPs` Services may have.
+    pub external_ips: ExternalIps,
+    /// Which admission plugins are on.
+    pub plugins: Plugins,
+    /// What PodSecurity admission exempts, and what holds without labels.
+    pub pod_security: PodSecurity,
+    /// Who is let in, and who decides what they may do.
+    pub access: Access,
+}
+
+/// Who is let in, and who decides what they may do.
+#[derive(Clone, Debug)]
+pub struct Access {
+    /// Where nobody in particular is.
+    pub anonymous: Anonymous,
+    /// Whether somebody else knows tokens, too.
+    pub has_other_tokens: bool,
+    /// Who is asked about a request, one after the other.
+    pub authorizers: Vec<Authorizer>,
+}
+
+/// As a server is without a word about it.
+impl Default for Access {
+    fn default() -> Self {
+        Self {
+            anonymous: Anonymous::everywhere(true),
+            has_other_tokens: false,
+            authorizers: [Authorizer::Node, Authorizer::Rbac].into(),
+        }
+    }
+}
+
+/// Everything a request may look at, as of one moment.
+#[derive(Clone)]
+pub struct World {
+    /// The objects.
+    pub snapshot: Snapshot,
+    /// What is derived from them, at the same revision.
+    pub views: Arc<Views>,
+    /// What the administrator chose.
+    pub config: Arc<Config>,
+    /// The time.
+    pub now: Timestamp,
+    /// Fresh randomness for this step.
+    pub seed: u128,
+    /// Randomness for the object that is created: the same until a transaction was decided, so
+    /// that what begins again with the answers to its questions asks no others. A call puts its
+    /// own here.
+    pub object_seed: u128,
+    /// Where the request's audit record is; a call puts its own here.
+    pub audit: Trail,
+    /// What webhooks say of what it may do; a call puts its own here.
+    pub verdicts: Verdicts,
+}
+
+impl World {
+    pub(crate) fn catalog(&self) -> &Catalog {
+        &self.views.catalog
+    }
+
+    pub(crate) fn schema(&self) -> &Schema {
+        &self.views.schema
+    }
+}
+
+/// How often a request begins again at most, with answers of webhooks that authorize.
+const MAX_ROUNDS: usize = 32;
+
+/// Carries a request from its head to its answer. Nothing of the body is read before the sender is
+/// known to be allowed.
+pub(crate) async fn serve(exchange: Exchange, mut request: Request) -> Response {
+    request.take_moment();
+    let mut flow = None;
+    let answer = async {
+        let (info, user) = identified(&exchange, &request).await?;
+        let seated;
+        (flow, seated) = flow::seat(&exchange, &info, &user).await;
+        if let Err(refusal) = seated {
+            return Ok(refusal);
+        }
+        for _ in 0..MAX_ROUNDS {
+            let answer = authorized(&exchange, &request, info.clone(), &user).await;
+            if !exchange.settle().await {
+                return answer;
+            }
+        }
+        Err(Status::internal("what is asked of authorizers is never the same"))
+    };
+    let mut response = answer.await.unwrap_or_else(Response::from);
+    response.flow = flow;
+    audit::answered(&exchange.world(), &response);
+    response
+}
+
+/// Who asks for what.
+async fn identified(exchange: &Exchange, request: &Request) -> Result<(RequestInfo, User), Status> {
+    let world = &exchange.world();
+    let info = RequestInfo::parse(request, world.catalog());
+    let user = auth::identify(exchange, request).await;
+    world.audit.identify(&info.attributes(user.as_ref().unwrap_or(&User::default())));
+    let (user, wanted) = (user?, Attributes::of(&info));
+    loop {
+        let headers = &request.impersonate;
+        let other = impersonation::impersonate(&exchange.world(), &user, headers, &wanted);
+        if !exchange.settle().await {
+            return Ok((info, other?.unwrap_or(user)));
+        }
+    }
+}
+
+/// Carries a request out if it may be.
+async fn authorized(
+    exchange: &Exchange,
+    request: &Request,
+    info: RequestInfo,
+    user: &User,
+) -> Result<Response, Status> {
+    auth::authorize(&exchange.world(), user, &info)?;
+    dispatch(exchange, request, info, user).await
+}
+
+/// Leads a request to what serves it.
+async fn dispatch(
+    exchange: &Exchange,
+    request: &Request,
+    info: RequestInfo,
+    user: &User,
+) -> Result<Response, Status> {
+    if !request.at.is_empty() {
+        return past::serve(exchange, request, info).await;
+    }
+    if let Some(response) = aggregation::proxy(&exchange.world(), request, user) {
+        return Ok(response);
+    }
+    if info.group == resource_metrics::GROUP {
+        return resource_metrics::serve(exchange, &info).await;
+    }
+    if !info.is_resource() {
+        return discovery::serve(&exchange.world(), request, &info);
+    }
+    let kind = info.kind.clone().ok_or_else(Status::no_such_path)?;
+    if !serves(&kind, &info) {
+        return Err(unserved(&kind, &info));
+    }
+    let is_table = !kind.serves("get") && Rendering::of(&request.accept) != Rendering::Object;
+    if is_table || !flow::is_session(&info) && !Rendering::is_known(&request.accept) {
+        let why = "only the following media types are accepted: application/json, \
+                   application/yaml, application/vnd.kubernetes.protobuf";
+        return Err(Status::new(Reason::NotAcceptable, why));
+    }
+    if let Some(response) = bindings::serve(exchange, request, &info, &kind, user).await? {
+        return Ok(response);
+    }
+    let answer = match info.verb {
+        "get" | "watch" => match custom::prepared(exchange, exchange.world(), &info, &kind).await {
+            Ok((world, kind)) => read::serve(exchange, &world, request, &info, &kind).await,
+            Err(status) => Err(status),
+        },
+        "list" => past::list(exchange, request, info, &kind).await,
+        _ => write::serve(exchange, request, &info, user).await,
+    };
+    let mut response = answer.unwrap_or_else(Response::from);
+    response.warnings.extend(kind.definition.deprecation_warning.clone());
+    Ok(response)
+}
+
+/// The refusal of what [`serves`] does not have: there is no such path, or no such method on it.
+pub(crate) fn unserved(kind: &Kind, info: &RequestInfo) -> Status {
+    let sub = info.subresource.as_str();
+    if !sub.is_empty() && kind.subresource(sub).is_none() {
+        return Status::no_such_path();
+    }
+    let text = "the server does not allow this method on the requested resource";
+    let mut status = Status::new(Reason::MethodNotAllowed, text);
+    status.details = Some(serde_json::json!({}));
+    status
+}
+
+pub(crate) fn serves(kind: &Kind, info: &RequestInfo) -> bool {
+    if info.verb == "options" {
+        return info.subresource == "proxy";
+    }
+    // Only a collection is posted to, only an object of a name is written.
+    let named = !info.object.name.is_empty();
+    let fits = match info.verb {
+        "create" => !named,
+        "update" | "patch" => named,
+        _ => true,
+    };
+    let among = |verbs: &[String]| verbs.iter().any(|verb| verb == info.verb);
+    match info.subresource.as_str() {
+        "" => fits && kind.serves(info.verb),
+        name => kind.subresource(name).is_some_and(|sub| among(&sub.verbs)),
+    }
+}

@@ -1,0 +1,244 @@
+//! Objects of custom kinds on their way between the store and the versions that are served.
+//!
+//! They are stored in the storage version of their time, in the form that its schema had then. What
+//! is read is pruned and defaulted by the schema of today, then converted: by a webhook, or else by
+//! its name alone. Nothing is parsed of objects that were written in the version that is asked for
+//! since the schemas are as they are. The rest of the pipeline sees custom objects as served.
+
+use alloc::borrow::ToOwned;
+use alloc::format;
+use alloc::string::ToString;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use bytes::Bytes;
+use knarr_api_core::{DefinitionVersion, GroupResource, Kind, ObjectKey, Status};
+use knarr_mvcc_core::{Compare, CompareOp, CompareTarget, KeyRange, KeyValue, Revision};
+use knarr_schema_core::Schema;
+use serde_json::Value;
+
+use crate::call::World;
+use crate::conversion_webhook::convert;
+use crate::exchange::Exchange;
+use crate::object::{Snapshot, text, tree, tree_at};
+use crate::past::{self, PastRange};
+use crate::read;
+use crate::request::RequestInfo;
+
+const DEFINITIONS: GroupResource<'_> =
+    GroupResource { group: "apiextensions.k8s.io", resource: "customresourcedefinitions" };
+
+/// What can be told of a stored object without asking anybody.
+enum Found {
+    Served(Bytes),
+    /// To be converted by a webhook.
+    InOtherVersion(Value),
+}
+
+/// Whether missing fields get their default values.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Defaults {
+    Add,
+    Leave,
+}
+
+/// Brings an object into the form of the schema of a version.
+fn coerce(schema: &Schema, api_version: &str, object: &mut Value, defaults: Defaults) {
+    let (group, version) = api_version.split_once('/').unwrap_or_default();
+    let id = schema.kind_type(group, version, text(object, "/kind"));
+    // What cannot be decoded any more is shown as it is.
+    let Some((id, decoded)) = id.and_then(|id| Some((id, schema.decode_value(id, object).ok()?)))
+    else {
+        return;
+    };
+    *object = decoded.tree;
+    if defaults == Defaults::Add {
+        schema.default(id, object);
+    }
+    schema.normalize(id, object);
+}
+
+fn encode(kind: &Kind, api_version: &str, object: &Value) -> Bytes {
+    knarr_schema_core::encode(&kind.kind, api_version, object).into()
+}
+
+fn find(schema: &Schema, kind: &Kind, kv: &KeyValue) -> Found {
+    let wanted = kind.api_version();
+    let head = format!("{{\"kind\":\"{}\",\"apiVersion\":\"{wanted}\",", kind.kind);
+    let is_wanted = kv.value.starts_with(head.as_bytes());
+    if is_wanted && kv.mod_revision.0 > kind.definition.since {
+        return Found::Served(kv.value.clone());
+    }
+    let Ok(mut object) = tree(&kv.value) else { return Found::Served(kv.value.clone()) };
+    let stored = text(&object, "/apiVersion").to_owned();
+    coerce(schema, &stored, &mut object, Defaults::Add);
+    if !is_wanted {
+        if kind.definition.has_webhook {
+            return Found::InOtherVersion(object);
+        }
+        coerce(schema, &wanted, &mut object, Defaults::Leave);
+    }
+    Found::Served(encode(kind, &wanted, &object))
+}
+
+/// A stored object as it is served, unless that takes a webhook.
+pub(crate) fn shown(schema: &Schema, kind: &Kind, kv: &KeyValue) -> Bytes {
+    match find(schema, kind, kv) {
+        Found::Served(value) => value,
+        Found::InOtherVersion(object) => encode(kind, &kind.api_version(), &object),
+    }
+}
+
+/// Stored objects as they are served.
+async fn served(
+    exchange: &Exchange,
+    world: &World,
+    kind: &Kind,
+    mut found: Vec<KeyValue>,
+) -> Result<Vec<KeyValue>, Status> {
+    let (mut places, mut others) = (Vec::new(), Vec::new());
+    for (at, kv) in found.iter_mut().enumerate() {
+        match find(world.schema(), kind, kv) {
+            Found::Served(value) => kv.value = value,
+            Found::InOtherVersion(object) => {
+                places.push(at);
+                others.push(object);
+            }
+        }
+    }
+    let wanted = kind.api_version();
+    let converted = convert(exchange, kind, &wanted, others).await?;
+    for (at, mut object) in places.into_iter().zip(converted) {
+        coerce(world.schema(), &wanted, &mut object, Defaults::Leave);
+        found[at].value = encode(kind, &wanted, &object);
+    }
+    Ok(found)
+}
+
+/// What a read looks at: for a kind with a conversion webhook, a world where all is converted.
+pub(crate) async fn prepared(
+    exchange: &Exchange,
+    world: World,
+    info: &RequestInfo,
+    kind: &Arc<Kind>,
+) -> Result<(World, Arc<Kind>), Status> {
+    if !kind.definition.has_webhook || info.verb == "watch" {
+        return Ok((world, kind.clone()));
+    }
+    let range = match info.object.name.as_str() {
+        "" => KeyRange::prefix(kind.namespace_prefix(&info.object.namespace).into_bytes()),
+        _ => KeyRange::single(kind.key(&info.object).into_bytes()),
+    };
+    let revision = match info.verb {
+        "list" => read::list_revision(&world, info)?,
+        _ => world.snapshot.revision(),
+    };
+    let pieces: Result<Vec<_>, _> = world.snapshot.pieces(&range, revision).collect();
+    let found = pieces.map_err(|error| read::gone(&error, info))?.concat();
+    let kvs = served(exchange, &world, kind, found).await?;
+    let keyspace = past::keyspace(PastRange { revision, time: None, kvs });
+    let keyspace = Arc::new(keyspace.map_err(Status::internal)?);
+    let world = World { snapshot: Snapshot::new(keyspace, revision), ..world };
+    // Whatever is there has the form that is wanted.
+    let definition = DefinitionVersion { since: 0, ..(*kind.definition).clone() };
+    Ok((world, Arc::new(Kind { definition: Arc::new(definition), ..(**kind).clone() })))
+}
+
+/// The live object that a write looks at.
+pub(crate) async fn live(
+    exchange: &Exchange,
+    kind: &Kind,
+    found: Option<&KeyValue>,
+) -> Result<Option<KeyValue>, Status> {
+    match found.cloned() {
+        Some(kv) if kind.custom => {
+            Ok(served(exchange, &exchange.world(), kind, [kv].into()).await?.pop())
+        }
+        found => Ok(found),
+    }
+}
+
+/// Stored objects of any kind as trees, as they are served.
+pub(crate) async fn trees(
+    exchange: &Exchange,
+    kind: &Kind,
+    mut found: Vec<KeyValue>,
+) -> Result<Vec<Value>, Status> {
+    if kind.custom {
+        found = served(exchange, &exchange.world(), kind, found).await?;
+    }
+    found.iter().map(|kv| tree_at(kind, kv)).collect()
+}
+
+/// Objects in the version of `kind`, converted by the webhook that it has.
+pub(crate) async fn converted(
+    exchange: &Exchange,
+    kind: &Kind,
+    objects: Vec<Value>,
+) -> Result<Vec<Value>, Status> {
+    let wanted = kind.api_version();
+    let mut objects = convert(exchange, kind, &wanted, objects).await?;
+    let world = exchange.world();
+    objects.iter_mut().for_each(|o| coerce(world.schema(), &wanted, o, Defaults::Leave));
+    Ok(objects)
+}
+
+/// Brings an object that is to be stored from the version of its request into the storage version,
+/// and gives it as it will be read; `None` when that is one version.
+pub(crate) async fn store(
+    exchange: &Exchange,
+    kind: &Kind,
+    stored: Option<&mut Bytes>,
+) -> Result<Option<Bytes>, Status> {
+    let storage = &kind.definition.storage_version;
+    let Some(stored) = stored.filter(|_| kind.custom && *storage != kind.api_version()) else {
+        return Ok(None);
+    };
+    let mut object = tree(stored)?;
+    if kind.definition.has_webhook {
+        let converted = convert(exchange, kind, storage, [object].into()).await?;
+        object = converted.into_iter().next().unwrap_or_default();
+    }
+    let world = exchange.world();
+    coerce(world.schema(), storage, &mut object, Defaults::Leave);
+    *stored = encode(kind, storage, &object);
+    let kv = KeyValue { value: stored.clone(), mod_revision: Revision(u64::MAX), ..nothing() };
+    let shown = served(exchange, &world, kind, [kv].into()).await?;
+    Ok(shown.into_iter().next().map(|kv| kv.value))
+}
+
+fn nothing() -> KeyValue {
+    KeyValue {
+        key: Bytes::new(),
+        value: Bytes::new(),
+        create_revision: Revision(0),
+        mod_revision: Revision(0),
+        version: 0,
+        lease: knarr_mvcc_core::LeaseId(0),
+    }
+}
+
+/// Stored objects as a watcher of the kind sees them.
+///
+/// # Errors
+/// When the kind is no longer served, or a webhook does not convert them.
+pub(crate) async fn watched(
+    exchange: Exchange,
+    kind: Arc<Kind>,
+    found: Vec<KeyValue>,
+) -> Result<Vec<KeyValue>, Status> {
+    let world = exchange.world();
+    // Its definition may have changed since the watch began.
+    let Kind { group, version, plural, .. } = &*kind;
+    let kind = world.catalog().resource(group, version, plural).ok_or_else(Status::no_such_path)?;
+    served(&exchange, &world, kind, found).await
+}
+
+/// Guards a write of a custom object: its definition is still the one that it was decided by.
+pub(crate) fn by_same_definition(world: &World, kind: &Kind) -> Option<Compare> {
+    let name = kind.group_resource().to_string();
+    let definition = world.views.definitions.get(&name).filter(|_| kind.custom)?;
+    let key = world.catalog().preferred(DEFINITIONS)?.key(&ObjectKey::new("", name));
+    let target = CompareTarget::Mod(definition.revision);
+    Some(Compare { range: KeyRange::single(key.into_bytes()), op: CompareOp::Equal, target })
+}

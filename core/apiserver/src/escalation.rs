@@ -1,0 +1,159 @@
+//! Nobody gives what they do not have: who writes a Role or binds one holds its rules already, or
+//! has the verb `escalate` on roles, or `bind` on that role.
+
+use alloc::borrow::ToOwned;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use core::fmt;
+
+use knarr_api_core::{GroupResource, ObjectKey, Status};
+use serde_json::Value;
+
+use crate::admission::{Attributes, Operation};
+use crate::auth;
+use crate::call::World;
+use crate::object::{remove, text};
+use crate::rbac::{self, GROUP, Rule};
+use crate::request::User;
+
+/// Metadata that the garbage collector has to change whoever may grant what.
+const COLLECTORS: [&str; 4] = ["ownerReferences", "finalizers", "selfLink", "managedFields"];
+
+/// A role of a few lines can have a billion parts; so many are compared.
+const MAX_PARTS: usize = 20_000;
+
+/// Judges a role or a binding that is to be written.
+pub(crate) fn check(
+    world: &World,
+    attributes: &Attributes<'_>,
+    object: &Value,
+) -> Result<(), Status> {
+    let user = attributes.user;
+    if user.in_group("system:masters")
+        || attributes.old.is_some_and(|old| only_collected(object, old))
+    {
+        return Ok(());
+    }
+    let why = match attributes.resource.resource {
+        "roles" | "clusterroles" => role(world, attributes, object),
+        _ => binding(world, attributes, object)?,
+    };
+    why.map_or(Ok(()), |why| Err(attributes.forbidden(object, &why)))
+}
+
+/// Whether nothing differs but what the garbage collector changes.
+fn only_collected(new: &Value, old: &Value) -> bool {
+    let rest = |object: &Value| {
+        let mut object = object.clone();
+        COLLECTORS.iter().for_each(|field| drop(remove(&mut object, &["metadata", field])));
+        object
+    };
+    rest(new) == rest(old)
+}
+
+fn role(world: &World, attributes: &Attributes<'_>, object: &Value) -> Option<String> {
+    let Attributes { operation, resource, namespace, user, .. } = attributes;
+    // The name of a new role is not known yet.
+    let name = if *operation == Operation::Create { "" } else { attributes.name };
+    if may(world, user, "escalate", namespace, (resource.resource, name)) {
+        return None;
+    }
+    let rules = object["rules"].as_array().into_iter().flatten().map(Rule::of);
+    let lacks = |rules: &[Rule]| missing(world, user, namespace, rules);
+    lacks(&rules.collect::<Vec<_>>()).or_else(|| {
+        let aggregates = |role: &Value| {
+            let selectors = role.pointer("/aggregationRule/clusterRoleSelectors");
+            selectors.and_then(Value::as_array).is_some_and(|list| !list.is_empty())
+        };
+        // What it gathers may be anything.
+        let gathers = aggregates(object) || attributes.old.is_some_and(aggregates);
+        (gathers && lacks(&Rule::everything()).is_some())
+            .then(|| "must have cluster-admin privileges to use the aggregationRule".to_owned())
+    })
+}
+
+fn binding(
+    world: &World,
+    attributes: &Attributes<'_>,
+    object: &Value,
+) -> Result<Option<String>, Status> {
+    let Attributes { namespace, user, .. } = attributes;
+    let name = text(object, "/roleRef/name");
+    let (resource, home) = match text(object, "/roleRef/kind") {
+        "ClusterRole" => ("clusterroles", ""),
+        "Role" => ("roles", *namespace),
+        // Validation has the better words.
+        _ => return Ok(None),
+    };
+    if may(world, user, "bind", namespace, (resource, name)) {
+        return Ok(None);
+    }
+    let missing_role = || Status::not_found(GroupResource { group: GROUP, resource }, name);
+    let rules = world.views.rbac.role(home, name).ok_or_else(missing_role)?;
+    Ok(missing(world, user, namespace, rules))
+}
+
+fn may(
+    world: &World,
+    user: &User,
+    verb: &str,
+    namespace: &str,
+    (resource, name): (&str, &str),
+) -> bool {
+    let place = (GroupResource { group: GROUP, resource }, "");
+    auth::allowed(world, user, &rbac::Attributes::on(verb, place, &ObjectKey::new(namespace, name)))
+}
+
+/// What of these rules a user does not hold, in upstream's words.
+fn missing(world: &World, user: &User, namespace: &str, rules: &[Rule]) -> Option<String> {
+    let own: Vec<&Rule> = world.views.rbac.rules_for(user, namespace).collect();
+    let held = |part: &Rule| own.iter().any(|rule| rule.covers(part));
+    let rules: Vec<&Rule> = rules.iter().filter(|rule| !held(rule)).collect();
+    if rules.iter().fold(0, |sum: usize, rule| sum.saturating_add(rule.count())) > MAX_PARTS {
+        return Some("the rules give too much to be compared with those currently held".to_owned());
+    }
+    // Those that differ only by their verb are told as one, but for paths.
+    let mut lacking: BTreeMap<Rule, Vec<String>> = BTreeMap::new();
+    for mut part in rules.into_iter().flat_map(Rule::parts).filter(|part| !held(part)) {
+        let resource = part.paths.is_empty();
+        let verbs = if resource { core::mem::take(&mut part.verbs) } else { Vec::new() };
+        lacking.entry(part).or_default().extend(verbs);
+    }
+    let told = lacking.into_iter().map(|(mut part, verbs)| {
+        part.verbs.extend(verbs);
+        part.to_string()
+    });
+    let lines: Vec<String> = told.collect::<BTreeSet<_>>().into_iter().collect();
+    (!lines.is_empty()).then(|| {
+        format!(
+            "user {:?} (groups={}) is attempting to grant RBAC permissions not currently held:\n{}",
+            user.name,
+            quoted(&user.groups),
+            lines.join("\n")
+        )
+    })
+}
+
+/// `["a" "b"]`
+fn quoted(words: &[String]) -> String {
+    let words: Vec<String> = words.iter().map(|word| format!("{word:?}")).collect();
+    format!("[{}]", words.join(" "))
+}
+
+impl fmt::Display for Rule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let parts = [
+            ("APIGroups", &self.groups),
+            ("Resources", &self.resources),
+            ("NonResourceURLs", &self.paths),
+            ("ResourceNames", &self.names),
+            ("Verbs", &self.verbs),
+        ];
+        let parts = parts.into_iter().filter(|(_, words)| !words.is_empty());
+        let parts: Vec<String> =
+            parts.map(|(name, words)| format!("{name}:{}", quoted(words))).collect();
+        write!(f, "{{{}}}", parts.join(", "))
+    }
+}

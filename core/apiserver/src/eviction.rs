@@ -1,0 +1,137 @@
+//! Evictions: deletions that a PodDisruptionBudget may refuse.
+//!
+//! A disruption is taken off the budget in the transaction that deletes the Pod, so that no two
+//! evictions can use up the same one.
+
+use alloc::format;
+use alloc::vec::Vec;
+
+use jiff::Timestamp;
+use knarr_api_core::{GroupResource, Kind, LabelSelector, Reason, Status};
+use serde_json::{Value, json};
+
+use crate::call::World;
+use crate::ip_port_allocation::Charge;
+use crate::meta::seconds;
+use crate::object::{key_of, set, text, tree};
+use crate::stored;
+
+const BUDGETS: GroupResource<'_> =
+    GroupResource { group: "policy", resource: "poddisruptionbudgets" };
+const VIOLATES: &str = "Cannot evict pod as it would violate the pod's disruption budget.";
+/// More evictions than these are not let through before the controller has seen some.
+const MAX_DISRUPTED: usize = 2000;
+
+fn number(budget: &Value, field: &str) -> i64 {
+    budget["status"][field].as_i64().unwrap_or(0)
+}
+
+/// What an eviction takes off the Pod's budget, if it has one and it counts.
+///
+/// # Errors
+/// The budget does not allow it now.
+pub(crate) fn disrupt(world: &World, pod: &Value) -> Result<Option<Charge>, Status> {
+    let gone = !text(pod, "/metadata/deletionTimestamp").is_empty();
+    if gone || matches!(text(pod, "/status/phase"), "Succeeded" | "Failed" | "Pending") {
+        return Ok(None);
+    }
+    let Some(kind) = world.catalog().preferred(BUDGETS) else { return Ok(None) };
+    let namespace = text(pod, "/metadata/namespace");
+    let selects = |budget: &Value| {
+        let selector = LabelSelector::from_object(&budget["spec"]["selector"]);
+        selector.is_some_and(|selector| selector.matches(&pod["metadata"]["labels"]))
+    };
+    let all = world.snapshot.prefix(&kind.namespace_prefix(namespace));
+    let all = all.into_iter().filter_map(|kv| Some((tree(&kv.value).ok()?, kv)));
+    let mut ours = all.filter(|(budget, _)| selects(budget));
+    let Some((mut budget, kv)) = ours.next() else { return Ok(None) };
+    if ours.next().is_some() {
+        let why = "This pod has more than one PodDisruptionBudget, which the eviction subresource \
+                   does not support.";
+        return Err(Status::new(Reason::Unknown, why));
+    }
+    if !is_ready(pod) && lets_unhealthy_go(&budget) {
+        return Ok(None);
+    }
+    let name = key_of(kind, &kv.key).name;
+    allow(kind, &name, &budget)?;
+    take_one(&mut budget, text(pod, "/metadata/name"), world.now);
+    let value = stored::encode(kind, &mut budget);
+    Ok(Some(Charge { name, key: kv.key, revision: kv.mod_revision, value }))
+}
+
+fn is_ready(pod: &Value) -> bool {
+    let mut conditions = pod["status"]["conditions"].as_array().into_iter().flatten();
+    conditions.any(|one| one["type"] == "Ready" && one["status"] == "True")
+}
+
+/// Whether a Pod that is not healthy may go whatever the budget has left.
+fn lets_unhealthy_go(budget: &Value) -> bool {
+    let (healthy, desired) = (number(budget, "currentHealthy"), number(budget, "desiredHealthy"));
+    budget["spec"]["unhealthyPodEvictionPolicy"] == "AlwaysAllow"
+        || healthy >= desired && desired > 0
+}
+
+fn allow(kind: &Kind, name: &str, budget: &Value) -> Result<(), Status> {
+    let generation = budget["metadata"]["generation"].as_i64().unwrap_or(0);
+    if number(budget, "observedGeneration") < generation {
+        let why = format!("The disruption budget {name} is still being processed by the server.");
+        return Err(too_many(&why, Some(10)));
+    }
+    let noted = budget["status"]["disruptedPods"].as_object().map_or(0, serde_json::Map::len);
+    if noted > MAX_DISRUPTED {
+        let why = "DisruptedPods map too big - too many evictions not confirmed by PDB controller";
+        return Err(Status::forbidden(kind.group_resource(), name, why));
+    }
+    if number(budget, "disruptionsAllowed") > 0 {
+        return Ok(());
+    }
+    let conditions = budget["status"]["conditions"].as_array().into_iter().flatten();
+    let said: Vec<&Value> = conditions.filter(|one| one["type"] == "DisruptionAllowed").collect();
+    let failed = said.iter().find(|one| one["reason"] == "SyncFailed");
+    let (healthy, desired) = (number(budget, "currentHealthy"), number(budget, "desiredHealthy"));
+    let why = match failed {
+        Some(failed) => format!(
+            "The disruption budget {name} does not allow evicting pods currently because it failed \
+             sync: {}",
+            text(failed, "/message")
+        ),
+        None if healthy <= desired => format!(
+            "The disruption budget {name} needs {desired} healthy pods and has {healthy} currently"
+        ),
+        None => format!("The disruption budget {name} does not allow evicting pods currently"),
+    };
+    Err(too_many(&why, None))
+}
+
+fn too_many(why: &str, retry_after: Option<i64>) -> Status {
+    let mut status = Status::new(Reason::TooManyRequests, VIOLATES);
+    let mut details = json!({"causes": [{"reason": "DisruptionBudget", "message": why}]});
+    if let Some(seconds) = retry_after {
+        details["retryAfterSeconds"] = seconds.into();
+    }
+    status.details = Some(details);
+    status
+}
+
+fn take_one(budget: &mut Value, pod: &str, now: Timestamp) {
+    let left = number(budget, "disruptionsAllowed") - 1;
+    set(budget, &["status", "disruptionsAllowed"], left.into());
+    set(budget, &["status", "disruptedPods", pod], seconds(now).into());
+    let conditions = budget["status"]["conditions"].as_array_mut().into_iter().flatten();
+    for condition in conditions.filter(|one| left == 0 && one["type"] == "DisruptionAllowed") {
+        condition["status"] = "False".into();
+        condition["reason"] = "InsufficientPods".into();
+        condition["lastTransitionTime"] = seconds(now).into();
+    }
+}
+
+/// Says of a Pod that goes that it was evicted.
+pub(crate) fn mark(pod: &mut Value, now: Timestamp) {
+    let mut conditions = pod["status"]["conditions"].as_array().cloned().unwrap_or_default();
+    conditions.retain(|condition| condition["type"] != "DisruptionTarget");
+    conditions.push(json!({"type": "DisruptionTarget", "status": "True",
+        "lastProbeTime": null, "lastTransitionTime": seconds(now),
+        "reason": "EvictionByEvictionAPI", "message": "Eviction API: evicting"}));
+    set(pod, &["status", "conditions"], conditions.into());
+}

@@ -1,0 +1,320 @@
+//! How the life of a request, an `async fn` without IO, speaks with the shell that carries it.
+//!
+//! A [`Call`] is polled only when the shell has an answer to what it last asked. So there is no
+//! waker, and the same answers in the same order give the same requests and the same response.
+
+use alloc::boxed::Box;
+use alloc::string::String;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::future::poll_fn;
+use core::pin::Pin;
+use core::sync::atomic::AtomicBool;
+use core::task::{Context, Poll, Waker};
+
+use bytes::Bytes;
+use knarr_api_core::{Kind, Status};
+use knarr_audit_core::Trail;
+use knarr_flowcontrol_core::Flow;
+use knarr_mvcc_core::{KeyRange, KeyValue, Txn, TxnResponse};
+use spin::Mutex;
+
+use crate::auth::{Claims, Credential};
+use crate::authz_webhook::{Question, Verdict, Verdicts};
+use crate::call::{self, World};
+use crate::custom;
+use crate::flow::Cost;
+use crate::past::{Moment, PastRange, PastRefusal};
+use crate::request::Request;
+use crate::resource_metrics::ResourceMetrics;
+use crate::response::{ProxyTarget, Response};
+use crate::webhook::{WebhookRequest, WebhookResponse};
+
+/// What only the shell can do.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Ask {
+    /// Read the request's body, as JSON.
+    Body,
+    /// Wait for seats; they are given back when the call is over.
+    Seat(Flow, Cost),
+    /// Commit a transaction.
+    Commit(Txn),
+    /// Sign a service account token.
+    SignToken {
+        /// For whom.
+        claims: Claims,
+        /// For which audiences; empty means the API server's own.
+        audiences: Vec<String>,
+        /// For how long, in seconds.
+        seconds: i64,
+    },
+    /// Find out whose a token is.
+    VerifyToken {
+        /// The token.
+        token: String,
+        /// For which audiences; empty means the API server's own.
+        audiences: Vec<String>,
+    },
+    /// Ask webhooks who may do what.
+    Authorize(Vec<Question>),
+    /// Send requests to webhooks, all at once.
+    Webhooks(Vec<WebhookRequest>),
+    /// Ask nodes, by their names, what they use.
+    ResourceMetrics(Vec<(String, ProxyTarget)>),
+    /// Wait a moment, for others to write something.
+    Pause,
+    /// Let others go first: this one takes long.
+    Yield,
+    /// Read what was.
+    Past {
+        /// Which keys.
+        range: KeyRange,
+        /// When.
+        at: Moment,
+        /// Whether what was compacted away may be told, if it is still on disk.
+        compacted: bool,
+    },
+}
+
+/// What a request's body holds.
+#[derive(Clone, Debug, Default)]
+pub struct Content {
+    /// As JSON.
+    pub json: Bytes,
+    /// Keys that stand twice in the YAML that it was, in upstream's words; the last value counts.
+    pub duplicates: Vec<String>,
+}
+
+impl From<Bytes> for Content {
+    fn from(json: Bytes) -> Self {
+        Self { json, duplicates: Vec::new() }
+    }
+}
+
+/// The answer to an [`Ask`].
+#[derive(Clone, Debug)]
+pub enum Answer {
+    /// The body, or what is wrong with it.
+    Body(Result<Content, Status>),
+    /// There are seats, or there were none in time.
+    Seat(Result<(), ()>),
+    /// The transaction was decided and is durable.
+    Committed(TxnResponse),
+    /// The token that was signed.
+    Signed(String),
+    /// Whose the token is, if anybody knows, and for which of the audiences it is.
+    Verified(Option<(Credential, Vec<String>)>),
+    /// What the webhooks say, in the same order.
+    Authorized(Vec<Verdict>),
+    /// What the nodes use that have answered.
+    ResourceMetrics(Arc<ResourceMetrics>),
+    /// What each webhook answered, or why it did not.
+    Webhooks(Vec<Result<WebhookResponse, String>>),
+    /// The moment is over, or others have had their turn.
+    Paused,
+    /// What was, or why nobody knows.
+    Past(Result<PastRange, PastRefusal>),
+}
+
+/// What a call wants next.
+#[derive(Clone, Debug)]
+pub enum Step<T = Response> {
+    /// An answer that only the shell can give.
+    Ask(Ask),
+    /// To be done.
+    Reply(T),
+}
+
+/// What lies between a request and its shell.
+#[derive(Default)]
+struct Slots {
+    /// Read once, however often the request begins again.
+    body: Option<Result<Content, Status>>,
+    world: Option<World>,
+    asked: Option<Ask>,
+    answer: Option<Answer>,
+}
+
+/// A request's side of the exchange.
+#[derive(Clone, Default)]
+pub(crate) struct Exchange(Arc<Mutex<Slots>>);
+
+impl Exchange {
+    /// The world as it is now. What holds it across an `await` looks at what was.
+    pub(crate) fn world(&self) -> World {
+        self.0.lock().world.clone().expect("a call is polled with a world")
+    }
+
+    async fn ask(&self, ask: Ask) -> Answer {
+        self.0.lock().asked = Some(ask);
+        poll_fn(|_| self.0.lock().answer.take().map_or(Poll::Pending, Poll::Ready)).await
+    }
+
+    /// The request's body; the shell reads it only now, unless it came with the request.
+    pub(crate) async fn body(&self, request: &Request) -> Result<Content, Status> {
+        if let Some(body) = &request.body {
+            return Ok(body.clone().into());
+        }
+        if self.0.lock().body.is_none() {
+            let Answer::Body(body) = self.ask(Ask::Body).await else { misanswered() };
+            self.0.lock().body = Some(body);
+        }
+        self.0.lock().body.clone().expect("it was read")
+    }
+
+    pub(crate) async fn seat(&self, flow: Flow, cost: Cost) -> Result<(), ()> {
+        let Answer::Seat(seat) = self.ask(Ask::Seat(flow, cost)).await else { misanswered() };
+        seat
+    }
+
+    pub(crate) async fn commit(&self, txn: Txn) -> TxnResponse {
+        let Answer::Committed(response) = self.ask(Ask::Commit(txn)).await else { misanswered() };
+        response
+    }
+
+    pub(crate) async fn sign_token(
+        &self,
+        claims: Claims,
+        audiences: Vec<String>,
+        seconds: i64,
+    ) -> String {
+        let ask = Ask::SignToken { claims, audiences, seconds };
+        let Answer::Signed(token) = self.ask(ask).await else { misanswered() };
+        token
+    }
+
+    pub(crate) async fn verify_token(
+        &self,
+        token: String,
+        audiences: Vec<String>,
+    ) -> Option<(Credential, Vec<String>)> {
+        let ask = Ask::VerifyToken { token, audiences };
+        let Answer::Verified(whose) = self.ask(ask).await else { misanswered() };
+        whose
+    }
+
+    /// Asks webhooks what was left open; whether there was anything, so that what was decided
+    /// without them has to be decided again.
+    pub(crate) async fn settle(&self) -> bool {
+        let verdicts = self.world().verdicts;
+        let open = verdicts.take_open();
+        if open.is_empty() {
+            return false;
+        }
+        let asked = self.ask(Ask::Authorize(open.clone())).await;
+        let Answer::Authorized(answers) = asked else { misanswered() };
+        verdicts.learn(open.into_iter().zip(answers));
+        true
+    }
+
+    pub(crate) async fn webhooks(
+        &self,
+        requests: Vec<WebhookRequest>,
+    ) -> Vec<Result<WebhookResponse, String>> {
+        let Answer::Webhooks(answers) = self.ask(Ask::Webhooks(requests)).await else {
+            misanswered()
+        };
+        answers
+    }
+
+    pub(crate) async fn resource_metrics(
+        &self,
+        nodes: Vec<(String, ProxyTarget)>,
+    ) -> Arc<ResourceMetrics> {
+        let asked = self.ask(Ask::ResourceMetrics(nodes)).await;
+        let Answer::ResourceMetrics(metrics) = asked else { misanswered() };
+        metrics
+    }
+
+    pub(crate) async fn pause(&self) {
+        let Answer::Paused = self.ask(Ask::Pause).await else { misanswered() };
+    }
+
+    pub(crate) async fn yield_now(&self) {
+        let Answer::Paused = self.ask(Ask::Yield).await else { misanswered() };
+    }
+
+    pub(crate) async fn past(
+        &self,
+        range: KeyRange,
+        at: Moment,
+        compacted: bool,
+    ) -> Result<PastRange, PastRefusal> {
+        let ask = Ask::Past { range, at, compacted };
+        let Answer::Past(found) = self.ask(ask).await else { misanswered() };
+        found
+    }
+}
+
+fn misanswered() -> ! {
+    panic!("the shell answered something else than it was asked")
+}
+
+/// One request on its way.
+pub struct Call<T = Response> {
+    life: Pin<Box<dyn Future<Output = T> + Send>>,
+    exchange: Exchange,
+    audit: Trail,
+    verdicts: Verdicts,
+    object_seed: u128,
+    unreadable: Arc<AtomicBool>,
+}
+
+impl Call {
+    /// A call that has not begun.
+    pub fn new(request: Request) -> Self {
+        let exchange = Exchange::default();
+        let audit = request.audit.clone();
+        let life = call::serve(exchange.clone(), request);
+        Self::begin(life, exchange, audit)
+    }
+}
+
+impl Call<Result<Vec<KeyValue>, Status>> {
+    /// What brings stored objects of a custom kind into the form in which it is served, for a
+    /// watcher. It refuses when there is no such kind any more.
+    pub fn served(kind: Arc<Kind>, stored: Vec<KeyValue>) -> Self {
+        let exchange = Exchange::default();
+        let life = custom::watched(exchange.clone(), kind, stored);
+        Self::begin(life, exchange, Trail::default())
+    }
+}
+
+impl<T> Call<T> {
+    fn begin(
+        life: impl Future<Output = T> + Send + 'static,
+        exchange: Exchange,
+        audit: Trail,
+    ) -> Self {
+        let (verdicts, unreadable) = Default::default();
+        Self { life: Box::pin(life), exchange, audit, verdicts, object_seed: 0, unreadable }
+    }
+
+    /// What an audit log will be told.
+    pub fn audit(&self) -> &Trail {
+        &self.audit
+    }
+
+    /// Goes on as far as it can; `answer` is the one to what it last asked.
+    pub fn step(&mut self, world: World, answer: Option<Answer>) -> Step<T> {
+        let (audit, verdicts) = (self.audit.clone(), self.verdicts.clone());
+        if matches!(answer, None | Some(Answer::Committed(_))) {
+            self.object_seed = world.seed;
+        }
+        let mut world = World { audit, verdicts, object_seed: self.object_seed, ..world };
+        world.snapshot.unreadable = self.unreadable.clone();
+        let world = Some(world);
+        let body = self.exchange.0.lock().body.take();
+        *self.exchange.0.lock() = Slots { body, world, asked: None, answer };
+        let polled = self.life.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+        let asked = {
+            let mut slots = self.exchange.0.lock();
+            slots.world = None;
+            slots.asked.take()
+        };
+        match polled {
+            Poll::Ready(response) => Step::Reply(response),
+            Poll::Pending => Step::Ask(asked.expect("a request waits for the shell only")),
+        }
+    }
+}

@@ -1,0 +1,192 @@
+//! Which objects of a kind a list or watch is about.
+//!
+//! Only what selectors name is read of an object: most have far more, and a watcher looks at each
+//! that changes, before and after.
+
+use alloc::borrow::{Cow, ToOwned};
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::fmt;
+
+use knarr_api_core::{FieldSelector, Kind, LabelSelector, ObjectKey, Status};
+use knarr_mvcc_core::KeyRange;
+use serde::de::{DeserializeSeed, Deserializer as _, IgnoredAny, MapAccess, Visitor};
+use serde_json::{Map, Value};
+
+use crate::object::tree;
+use crate::request::RequestInfo;
+
+/// Which objects of a kind are wanted.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Filter {
+    labels: LabelSelector,
+    fields: FieldSelector,
+    name: Option<String>,
+    /// The fields that all this is about.
+    read: Fields,
+}
+
+impl Filter {
+    pub(crate) fn parse(info: &RequestInfo, kind: &Kind) -> Result<Self, Status> {
+        let bad = |error: knarr_api_core::SelectorError| Status::bad_request(error.0);
+        let labels = LabelSelector::parse(info.query.get("labelSelector")).map_err(bad)?;
+        let fields = FieldSelector::parse(info.query.get("fieldSelector")).map_err(bad)?;
+        let known = |path: &str| {
+            path == "metadata.name"
+                || path == "metadata.namespace" && kind.namespaced()
+                || kind.selectable.iter().any(|known| known == path)
+        };
+        if let Some(path) = fields.paths().find(|path| !known(path)) {
+            return Err(Status::bad_request(format!(
+                "Unable to find {:?} that match label selector {:?}, field selector {:?}: field \
+                 label not supported: {path}",
+                format!("{}, Resource={}", kind.api_version(), kind.plural),
+                info.query.get("labelSelector"),
+                info.query.get("fieldSelector"),
+            )));
+        }
+        let name = (!info.object.name.is_empty()).then(|| info.object.name.clone());
+        let mut read = Fields::default();
+        ["metadata.name", "metadata.labels"].iter().for_each(|path| read.add(path));
+        fields.places().for_each(|path| read.add(path));
+        Ok(Self { labels, fields, name, read })
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.labels.is_empty() && self.fields.is_empty() && self.name.is_none()
+    }
+
+    /// What a field has to be.
+    pub(crate) fn exact(&self, path: &str) -> Option<&str> {
+        self.fields.exact(path).filter(|value| !value.is_empty())
+    }
+
+    /// The name of the only object that fits; empty for any.
+    pub(crate) fn name(&self) -> &str {
+        self.name.as_deref().or(self.exact("metadata.name")).unwrap_or_default()
+    }
+
+    /// The keys of all that can fit: a single one if it is told which object that is.
+    pub(crate) fn range(&self, kind: &Kind, namespace: &str) -> KeyRange {
+        let name = self.name();
+        if name.is_empty() || kind.namespaced() && namespace.is_empty() {
+            return KeyRange::prefix(kind.namespace_prefix(namespace).into_bytes());
+        }
+        KeyRange::single(kind.key(&ObjectKey::new(namespace, name)).into_bytes())
+    }
+
+    pub(crate) fn matches(&self, value: &[u8]) -> bool {
+        if self.is_empty() {
+            return true;
+        }
+        let Some(object) = self.read.of(value).or_else(|| tree(value).ok()) else { return false };
+        let named = self.name.as_ref().is_none_or(|name| object["metadata"]["name"] == **name);
+        named && self.labels.matches(&object["metadata"]["labels"]) && self.fields.matches(&object)
+    }
+}
+
+/// Fields of an object, each with those of its own that are meant; none are all.
+#[derive(Clone, Debug, Default)]
+struct Fields(Vec<(String, Fields)>);
+
+impl Fields {
+    /// Adds one by its dotted path.
+    fn add(&mut self, path: &str) {
+        let (first, rest) = path.split_once('.').unwrap_or((path, ""));
+        let at = self.0.iter().position(|(name, _)| name == first).unwrap_or_else(|| {
+            self.0.push((first.to_owned(), Self::default()));
+            self.0.len() - 1
+        });
+        if !rest.is_empty() {
+            self.0[at].1.add(rest);
+        }
+    }
+
+    /// These of an object, and nothing else of it. What stands behind the last of them is not even
+    /// looked at. `None` if a field has no others.
+    fn of(&self, object: &[u8]) -> Option<Value> {
+        let mut found = Map::new();
+        let reader = Reader { fields: self, found: &mut found, reads_on: false };
+        let outcome = serde_json::Deserializer::from_slice(object).deserialize_map(reader);
+        // Who stops early is told that there is more.
+        let is_whole = outcome.is_ok() || found.len() == self.0.len();
+        is_whole.then_some(Value::Object(found))
+    }
+}
+
+/// Takes fields out of one object.
+struct Reader<'a> {
+    fields: &'a Fields,
+    found: &'a mut Map<String, Value>,
+    /// Whether something behind this object is wanted, too.
+    reads_on: bool,
+}
+
+impl<'de> Visitor<'de> for Reader<'_> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
+        while self.reads_on || self.found.len() < self.fields.0.len() {
+            let Some(key) = map.next_key::<Cow<'_, str>>()? else { break };
+            let Some((name, inner)) = self.fields.0.iter().find(|(name, _)| *name == key) else {
+                map.next_value::<IgnoredAny>()?;
+                continue;
+            };
+            let value = match inner.0.is_empty() {
+                true => map.next_value()?,
+                false => {
+                    let mut found = Map::new();
+                    map.next_value_seed(Reader {
+                        fields: inner,
+                        found: &mut found,
+                        reads_on: true,
+                    })?;
+                    Value::Object(found)
+                }
+            };
+            self.found.insert(name.clone(), value);
+        }
+        Ok(())
+    }
+}
+
+impl<'de> DeserializeSeed<'de> for Reader<'_> {
+    type Value = ();
+
+    fn deserialize<D: serde::Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
+        deserializer.deserialize_map(self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn read(paths: &[&str], object: &str) -> Option<Value> {
+        let mut fields = Fields::default();
+        paths.iter().for_each(|path| fields.add(path));
+        fields.of(object.as_bytes())
+    }
+
+    #[test]
+    fn only_named_fields_are_read_and_nothing_behind_them() {
+        let pod = r#"{"kind":"Pod","metadata":{"name":"a","labels":{"x":"y"},"uid":"1"},
+            "spec":{"containers":[{"name":"c"}],"nodeName":"n"},"status":{}}"#;
+        let paths = ["metadata.name", "metadata.labels", "spec.nodeName"];
+        let found =
+            json!({"metadata": {"name": "a", "labels": {"x": "y"}}, "spec": {"nodeName": "n"}});
+        assert_eq!(read(&paths, pod), Some(found));
+        // What is broken behind them is not seen; what is missing is looked for to the end.
+        assert_eq!(read(&["kind"], r#"{"kind":"Pod","spec"#), Some(json!({"kind": "Pod"})));
+        assert_eq!(read(&["kind", "type"], r#"{"kind":"Pod"}"#), Some(json!({"kind": "Pod"})));
+        assert_eq!(read(&["kind", "type"], r#"{"kind":"Pod","spec"#), None);
+        assert_eq!(read(&["spec.color"], r#"{"spec":"none"}"#), None);
+    }
+}

@@ -1,0 +1,140 @@
+//! Flow control of a request: which flow it is of, how many seats it takes, and what comes of it.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_api_core::{GroupResource, ObjectKey, User};
+use knarr_flowcontrol_core::Flow;
+use knarr_mvcc_core::KeyRange;
+use serde_json::{Value, json};
+
+use crate::call::World;
+use crate::exchange::Exchange;
+use crate::meta::seconds;
+use crate::object::text;
+use crate::request::RequestInfo;
+use crate::response::Response;
+
+const GROUP: &str = "flowcontrol.apiserver.k8s.io";
+const SCHEMAS: &str = "flowschemas";
+const LEVELS: &str = "prioritylevelconfigurations";
+/// Upstream's: what a list may load for each of its seats, and what it holds at most at a time.
+const BYTES_PER_SEAT: usize = 100_000;
+const MAX_LOADED: usize = 1_000_000;
+/// Parts of objects whose requests go on for as long as the client likes.
+const SESSIONS: [&str; 5] = ["attach", "exec", "log", "portforward", "proxy"];
+
+pub(crate) fn is_session(info: &RequestInfo) -> bool {
+    SESSIONS.contains(&info.subresource.as_str())
+}
+
+/// Gives the request its seats, or the answer that there are none.
+pub(crate) async fn seat(
+    exchange: &Exchange,
+    info: &RequestInfo,
+    user: &User,
+) -> (Option<Flow>, Result<(), Response>) {
+    if is_session(info) {
+        return (None, Ok(()));
+    }
+    let world = exchange.world();
+    let flow = world.views.flow.flow(&info.attributes(user));
+    let seated = exchange.seat(flow.clone(), cost(&world, info)).await;
+    let refused = |()| {
+        let text = "Too many requests, please try again later.\n";
+        Response { retry_after: Some(1), ..Response::text(429, text) }
+    };
+    (Some(flow), seated.map_err(refused))
+}
+
+/// What a request costs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Cost {
+    /// So many seats.
+    Seats(u32),
+    /// Whoever watches one of these places hears of it (see [`WatchSpec::place`]).
+    ///
+    /// [`WatchSpec::place`]: crate::WatchSpec::place
+    Watched(Vec<String>),
+}
+
+fn cost(world: &World, info: &RequestInfo) -> Cost {
+    let Some(kind) = &info.kind else { return Cost::Seats(1) };
+    let begins = matches!(info.query.get("resourceVersion"), "" | "0");
+    match info.verb {
+        "list" => Cost::Seats(list_seats(world, info)),
+        // It begins with what a list would tell.
+        "watch" if begins || info.query.get("sendInitialEvents") == "true" => {
+            Cost::Seats(list_seats(world, info))
+        }
+        // Nobody hears of a token.
+        "create" | "update" | "patch" | "delete" if info.subresource != "token" => {
+            let ObjectKey { namespace, name } = &info.object;
+            let mut places = Vec::from([kind.prefix()]);
+            if !namespace.is_empty() {
+                places.push(kind.namespace_prefix(namespace));
+            }
+            if !name.is_empty() {
+                places.push(kind.key(&info.object));
+            }
+            Cost::Watched(places)
+        }
+        _ => Cost::Seats(1),
+    }
+}
+
+/// A list takes more of them the more it loads; how large objects are is taken from the first.
+fn list_seats(world: &World, info: &RequestInfo) -> u32 {
+    let is_named = !info.attributes(&User::default()).name.is_empty();
+    let Some(kind) = info.kind.as_ref().filter(|_| !is_named) else { return 1 };
+    let range = KeyRange::prefix(kind.namespace_prefix(&info.object.namespace).into_bytes());
+    let count = world.snapshot.count(&range, world.snapshot.revision()).unwrap_or_default();
+    let limit = info.query.get("limit").parse().ok().filter(|limit| *limit > 0);
+    let size = world.snapshot.first(&range).map_or(0, |kv| kv.value.len());
+    let loaded = count.min(limit.unwrap_or(count)).saturating_mul(size).min(MAX_LOADED);
+    loaded.div_ceil(BYTES_PER_SEAT).max(1) as u32
+}
+
+/// What is to be written of flow control's own objects.
+#[derive(Clone, Debug, PartialEq)]
+pub enum FlowUpkeep {
+    /// An object that every cluster has as it is here.
+    Object(Value),
+    /// A patch of the status of the FlowSchema of this name.
+    Status(String, Value),
+}
+
+/// What is to be written so that the mandatory objects are what they are to be, and every
+/// FlowSchema says whether its priority level is there.
+pub fn flow_upkeep(world: &World) -> Vec<FlowUpkeep> {
+    let kind = |resource| world.catalog().preferred(GroupResource { group: GROUP, resource });
+    let (Some(schemas), Some(levels)) = (kind(SCHEMAS), kind(LEVELS)) else { return Vec::new() };
+    let due = knarr_flowcontrol_core::due(|kind, name| {
+        let of = if kind == "FlowSchema" { schemas } else { levels };
+        world.snapshot.tree(of, &ObjectKey::new("", name))
+    });
+    let stored = world.snapshot.prefix(&schemas.prefix());
+    let stale = stored.iter().filter_map(|kv| {
+        let schema: Value = serde_json::from_slice(&kv.value).ok()?;
+        let level = text(&schema, "/spec/priorityLevelConfiguration/name");
+        let is_there = world.snapshot.get(levels, &ObjectKey::new("", level)).is_some();
+        let (status, reason, what) = match is_there {
+            true => ("False", "Found", "and it exists"),
+            false => ("True", "NotFound", "but there is no such object"),
+        };
+        let message = format!(
+            "This FlowSchema references the PriorityLevelConfiguration object named {level:?} \
+             {what}"
+        );
+        let mut told = schema["status"]["conditions"].as_array().into_iter().flatten();
+        if told.any(|told| told["type"] == "Dangling" && told["message"] == *message) {
+            return None;
+        }
+        let condition = json!({"type": "Dangling", "status": status, "reason": reason,
+            "message": message, "lastTransitionTime": seconds(world.now)});
+        let patch = json!({"status": {"conditions": [condition]}});
+        Some(FlowUpkeep::Status(text(&schema, "/metadata/name").into(), patch))
+    });
+    due.into_iter().map(FlowUpkeep::Object).chain(stale).collect()
+}

@@ -1,0 +1,296 @@
+//! Acting as somebody else: the headers `Impersonate-User`, `-Group`, `-Uid`, `-Extra-…`.
+//!
+//! There are several ways to be allowed to (KEP-5284). The constrained ones grant somebody's name
+//! by the verb `impersonate:MODE` and what may be done under it by `impersonate-on:MODE:VERB`; the
+//! old way, `impersonate`, grants both at once. The first that allows it counts; when none does,
+//! the refusal is the first one's.
+
+use alloc::borrow::ToOwned;
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_api_core::{Status, names};
+
+use crate::call::World;
+use crate::rbac::Attributes;
+use crate::request::{Plus, User, percent_decode};
+use crate::{audit, auth};
+
+const GROUP: &str = "authentication.k8s.io";
+const EXTRA: &str = "impersonate-extra-";
+const NODE: &str = "authentication.kubernetes.io/node-name";
+const AUTHENTICATED: &str = "system:authenticated";
+const UNAUTHENTICATED: &str = "system:unauthenticated";
+/// From so many on, a right to all of a kind is asked for first.
+const MANY: usize = 4;
+
+/// A way to be allowed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Mode {
+    /// A service account acts as the node that its Pod runs on.
+    AssociatedNode,
+    ArbitraryNode,
+    ServiceAccount,
+    /// Whoever is neither a node nor a service account.
+    UserInfo,
+    /// Before there were constraints.
+    Legacy,
+}
+
+const MODES: [Mode; 5] =
+    [Mode::AssociatedNode, Mode::ArbitraryNode, Mode::ServiceAccount, Mode::UserInfo, Mode::Legacy];
+
+/// Who a request wants to be, as its headers say; `None` when it is content with itself.
+fn wanted(headers: &[(String, String)]) -> Result<Option<User>, Status> {
+    let mut wanted = User::default();
+    for (name, value) in headers {
+        match name.as_str() {
+            "impersonate-user" if wanted.name.is_empty() => wanted.name.clone_from(value),
+            "impersonate-uid" if wanted.uid.is_empty() => wanted.uid.clone_from(value),
+            "impersonate-group" => wanted.groups.push(value.clone()),
+            name => {
+                let Some(key) = name.strip_prefix(EXTRA) else { continue };
+                let key = percent_decode(key, Plus::Itself);
+                wanted.extra.entry(key).or_default().push(value.clone());
+            }
+        }
+    }
+    if !wanted.name.is_empty() {
+        return Ok(Some(wanted));
+    }
+    if wanted == User::default() {
+        return Ok(None);
+    }
+    let text = format!("requested {} without impersonating a user name", in_go(&wanted));
+    Err(Status::bad_request(text))
+}
+
+/// As Go prints the value, which is what upstream answers.
+fn in_go(user: &User) -> String {
+    let list = |words: &[String]| {
+        let words: Vec<String> = words.iter().map(|word| format!("{word:?}")).collect();
+        format!("[]string{{{}}}", words.join(", "))
+    };
+    let groups = if user.groups.is_empty() { "[]string(nil)".into() } else { list(&user.groups) };
+    let pairs = |extra: &BTreeMap<String, Vec<String>>| {
+        let pairs: Vec<String> =
+            extra.iter().map(|(key, values)| format!("{key:?}:{}", list(values))).collect();
+        format!("map[string][]string{{{}}}", pairs.join(", "))
+    };
+    let none = "map[string][]string(nil)".to_owned();
+    let extra = if user.extra.is_empty() { none } else { pairs(&user.extra) };
+    format!("&user.DefaultInfo{{Name:\"\", UID:{:?}, Groups:{groups}, Extra:{extra}}}", user.uid)
+}
+
+/// The user that a request is carried out as.
+pub(crate) fn impersonate(
+    world: &World,
+    requestor: &User,
+    headers: &[(String, String)],
+    request: &Attributes,
+) -> Result<Option<User>, Status> {
+    let Some(wanted) = wanted(headers)? else { return Ok(None) };
+    let mut refusal = None;
+    for mode in MODES.into_iter().filter(|mode| mode.fits(&wanted, requestor)) {
+        let check = Check { world, requestor, mode };
+        match check.on_request(request).and_then(|()| check.user(&wanted)) {
+            Ok(user) => {
+                audit::impersonated(world, &user, &check.attributes("", "").verb);
+                return Ok(Some(user));
+            }
+            Err(status) => refusal = refusal.or(Some(status)),
+        }
+    }
+    Err(refusal.unwrap_or_else(|| Status::internal("all impersonation modes failed")))
+}
+
+fn service_account(name: &str) -> Option<(&str, &str)> {
+    let (namespace, name) = name.strip_prefix("system:serviceaccount:")?.split_once(':')?;
+    let valid = names::dns1123_label(namespace).is_ok() && names::dns1123_subdomain(name).is_ok();
+    valid.then_some((namespace, name))
+}
+
+fn node(name: &str) -> Option<&str> {
+    let node = name.strip_prefix("system:node:")?;
+    names::dns1123_subdomain(node).is_ok().then_some(node)
+}
+
+impl Mode {
+    fn word(self) -> &'static str {
+        match self {
+            Self::AssociatedNode => "associated-node",
+            Self::ArbitraryNode => "arbitrary-node",
+            Self::ServiceAccount => "serviceaccount",
+            Self::UserInfo => "user-info",
+            Self::Legacy => "",
+        }
+    }
+
+    /// Whether this is a way to become that user at all.
+    fn fits(self, wanted: &User, requestor: &User) -> bool {
+        let User { name, uid, groups, extra } = wanted;
+        let only_name = uid.is_empty() && groups.is_empty() && extra.is_empty();
+        let own_node = requestor.extra.get(NODE).and_then(|nodes| match &nodes[..] {
+            [node] => Some(node.as_str()),
+            _ => None,
+        });
+        match self {
+            Self::AssociatedNode => {
+                only_name
+                    && service_account(&requestor.name).is_some()
+                    && node(name).is_some_and(|node| own_node == Some(node))
+            }
+            Self::ArbitraryNode => only_name && node(name).is_some(),
+            Self::ServiceAccount => only_name && service_account(name).is_some(),
+            Self::UserInfo => node(name).is_none() && service_account(name).is_none(),
+            Self::Legacy => true,
+        }
+    }
+}
+
+/// One way, tried by somebody.
+struct Check<'a> {
+    world: &'a World,
+    requestor: &'a User,
+    mode: Mode,
+}
+
+impl Check<'_> {
+    fn constrained(&self) -> bool {
+        self.mode != Mode::Legacy
+    }
+
+    fn allowed(&self, wanted: &Attributes) -> Result<(), Status> {
+        auth::check(self.world, self.requestor, wanted)
+    }
+
+    /// Whether this may be done in somebody else's name.
+    fn on_request(&self, request: &Attributes) -> Result<(), Status> {
+        if !self.constrained() {
+            return Ok(());
+        }
+        let verb = format!("impersonate-on:{}:{}", self.mode.word(), request.verb);
+        self.allowed(&Attributes { verb, ..request.clone() })
+    }
+
+    fn attributes(&self, resource: &str, name: &str) -> Attributes {
+        let old = !self.constrained() && ["users", "groups", "serviceaccounts"].contains(&resource);
+        Attributes {
+            verb: match self.mode {
+                Mode::Legacy => "impersonate".to_owned(),
+                mode => format!("impersonate:{}", mode.word()),
+            },
+            group: if old { String::new() } else { GROUP.to_owned() },
+            resource: resource.to_owned(),
+            name: name.to_owned(),
+            ..Attributes::default()
+        }
+    }
+
+    /// The user, if everything about them may be taken on.
+    fn user(&self, wanted: &User) -> Result<User, Status> {
+        let mut user = wanted.clone();
+        self.name(&mut user)?;
+        if !wanted.uid.is_empty() {
+            self.allowed(&self.attributes("uids", &wanted.uid))?;
+        }
+        self.groups(&wanted.groups)?;
+        self.extra(&wanted.extra)?;
+        let group = match user.name.as_str() {
+            "system:anonymous" => UNAUTHENTICATED,
+            _ if user.in_group(UNAUTHENTICATED) => UNAUTHENTICATED,
+            _ => AUTHENTICATED,
+        };
+        if !user.in_group(group) {
+            user.groups.push(group.to_owned());
+        }
+        Ok(user)
+    }
+
+    /// Nodes and service accounts have groups of their own.
+    fn name(&self, user: &mut User) -> Result<(), Status> {
+        let mut wanted = self.attributes("users", &user.name);
+        if let Some(node) = node(&user.name).filter(|_| self.constrained()) {
+            let any = self.mode == Mode::AssociatedNode;
+            wanted = self.attributes("nodes", if any { "*" } else { node });
+            user.groups = ["system:nodes".to_owned()].into();
+        } else if let Some((namespace, name)) = service_account(&user.name) {
+            wanted = self.attributes("serviceaccounts", name);
+            wanted.namespace = namespace.to_owned();
+            if user.groups.is_empty() {
+                let own = format!("system:serviceaccounts:{namespace}");
+                user.groups = ["system:serviceaccounts".to_owned(), own].into();
+            }
+        }
+        self.allowed(&wanted)
+    }
+
+    fn groups(&self, groups: &[String]) -> Result<(), Status> {
+        if self.constrained() {
+            let refused = |name: &str, why: &str| {
+                Err(self.attributes("groups", name).forbidden(self.requestor, why))
+            };
+            if groups.iter().any(String::is_empty) {
+                return refused("", "impersonating the empty string group is not allowed");
+            }
+            if groups.iter().any(|group| group == "system:masters") {
+                let why = "impersonating the system:masters group is not allowed";
+                return refused("system:masters", why);
+            }
+            let all = self.attributes("groups", "*");
+            if groups.len() >= MANY && self.allowed(&all).is_ok() {
+                return Ok(());
+            }
+        }
+        groups.iter().try_for_each(|group| self.allowed(&self.attributes("groups", group)))
+    }
+
+    fn extra(&self, extra: &BTreeMap<String, Vec<String>>) -> Result<(), Status> {
+        let one = |key: &str, value: &str| {
+            self.allowed(&self.attributes(&format!("userextras/{key}"), value))
+        };
+        if self.constrained() {
+            if let Some(why) = extra.iter().find_map(|(key, values)| extra_fault(key, values)) {
+                return Err(self.attributes("userextras", "").forbidden(self.requestor, &why));
+            }
+            let many = extra.values().map(Vec::len).sum::<usize>() >= MANY;
+            if many && one("*", "*").is_ok() {
+                return Ok(());
+            }
+        }
+        let mut pairs =
+            extra.iter().flat_map(|(key, all)| all.iter().map(move |value| (key, value)));
+        pairs.try_for_each(|(key, value)| one(key, value))
+    }
+}
+
+/// What is wrong with an extra that the constrained ways take.
+fn extra_fault(key: &str, values: &[String]) -> Option<String> {
+    if key.is_empty() {
+        return Some("impersonating the empty string key in extra is not allowed".to_owned());
+    }
+    let invalid = |value: &str, why: &str| {
+        Some(format!(
+            "impersonating an invalid key in extra is not allowed: extra.key: Invalid value: \
+             {value:?}: {why}"
+        ))
+    };
+    match key.split_once('/').filter(|(domain, path)| !domain.is_empty() && !path.is_empty()) {
+        None => {
+            return invalid(key, "must be a domain-prefixed path (such as \"acme.io/foo\")");
+        }
+        Some((domain, _)) => {
+            if let Err(why) = names::dns1123_subdomain(domain) {
+                return invalid(domain, &why);
+            }
+        }
+    }
+    if key.chars().any(char::is_uppercase) {
+        let why = "impersonating a non-lowercase key in extra is not allowed";
+        return Some(format!("{why}: {key:?}"));
+    }
+    let empty = values.iter().any(String::is_empty);
+    empty.then(|| "impersonating the empty string value in extra is not allowed".to_owned())
+}

@@ -1,0 +1,207 @@
+//! The status of a CustomResourceDefinition: which names it has, and what follows from that
+//! (upstream's controllers for naming, establishing, non-structural schemas and API approval).
+
+use alloc::borrow::ToOwned;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+
+use jiff::Timestamp;
+use knarr_api_core::Cause;
+use serde_json::{Value, json};
+
+use super::definition::{Approval, approval_state};
+use super::part::Part;
+use super::structural;
+use crate::meta::seconds;
+use crate::object::{set, strings, text};
+use crate::views::Definition;
+
+/// Whether a condition holds.
+pub(super) fn is_true(crd: &Value, kind: &str) -> bool {
+    condition(crd, kind).is_some_and(|condition| condition["status"] == "True")
+}
+
+fn conditions(crd: &Value) -> impl Iterator<Item = &Value> {
+    crd["status"]["conditions"].as_array().into_iter().flatten()
+}
+
+fn condition<'c>(crd: &'c Value, kind: &str) -> Option<&'c Value> {
+    conditions(crd).find(|condition| condition["type"] == kind)
+}
+
+/// Puts a condition in the place of the one of its type, whose time stays while its status does.
+pub(super) fn set_condition(crd: &mut Value, mut new: Value, now: Timestamp) {
+    let mut all: Vec<Value> = conditions(crd).cloned().collect();
+    let old = all.iter_mut().find(|old| old["type"] == new["type"]);
+    new["lastTransitionTime"] = match &old {
+        Some(old) if old["status"] == new["status"] && old["lastTransitionTime"].is_string() => {
+            old["lastTransitionTime"].clone()
+        }
+        _ => seconds(now).into(),
+    };
+    match old {
+        Some(old) => *old = new,
+        None => all.push(new),
+    }
+    set(crd, &["status", "conditions"], all.into());
+}
+
+/// Accepts the names that are free, and says what that means for the kind.
+pub(super) fn update(crd: &mut Value, others: &BTreeMap<String, Definition>, now: Timestamp) {
+    if crd["spec"]["names"] != crd["status"]["acceptedNames"] || !is_true(crd, "NamesAccepted") {
+        let taken = Taken::in_group(text(crd, "/spec/group"), others);
+        let accepted = crd["status"]["acceptedNames"].clone();
+        let (names, conflict) = accept(&crd["spec"]["names"], accepted, &taken);
+        set(crd, &["status", "acceptedNames"], names);
+        let (status, reason, message) = match conflict {
+            Some((reason, message)) => ("False", reason, message),
+            None => ("True", "NoConflicts", "no conflicts found".to_owned()),
+        };
+        let condition = json!({"type": "NamesAccepted", "status": status, "reason": reason,
+            "message": message});
+        set_condition(crd, condition, now);
+    }
+    if !is_true(crd, "Established") {
+        let (status, reason, message) = match is_true(crd, "NamesAccepted") {
+            true => ("True", "InitialNamesAccepted", "the initial names have been accepted"),
+            false => ("False", "NotAccepted", "not all names are accepted"),
+        };
+        let condition = json!({"type": "Established", "status": status, "reason": reason,
+            "message": message});
+        set_condition(crd, condition, now);
+    }
+    schema(crd, now);
+    approval(crd, now);
+}
+
+/// Only definitions of older clusters have schemas that are not structural.
+fn schema(crd: &mut Value, now: Timestamp) {
+    let mut causes = Vec::new();
+    let spec = Part::root(crd).get("spec");
+    if spec.value["preserveUnknownFields"] == true {
+        spec.get("preserveUnknownFields").invalid("must be false", &mut causes);
+    }
+    for version in spec.get("versions").items() {
+        let schema = version.get("schema").get("openAPIV3Schema");
+        if schema.is_set() {
+            structural::validate(&schema, &mut causes);
+        }
+    }
+    if causes.is_empty() {
+        let others = conditions(crd).filter(|one| one["type"] != "NonStructuralSchema").cloned();
+        let others: Vec<Value> = others.collect();
+        return set(crd, &["status", "conditions"], others.into());
+    }
+    let condition = json!({"type": "NonStructuralSchema", "status": "True", "reason": "Violations",
+        "message": aggregated(causes.iter().map(Cause::to_string).collect())});
+    set_condition(crd, condition, now);
+}
+
+fn approval(crd: &mut Value, now: Timestamp) {
+    let Some((state, message)) = approval_state(crd) else { return };
+    let (status, reason) = match state {
+        Approval::Approved => ("True", "ApprovedAnnotation"),
+        Approval::Bypassed => ("False", "UnapprovedAnnotation"),
+        Approval::Missing => ("False", "MissingAnnotation"),
+        Approval::Invalid => ("False", "InvalidAnnotation"),
+    };
+    let condition = json!({"type": "KubernetesAPIApprovalPolicyConformant", "status": status,
+        "reason": reason, "message": message});
+    set_condition(crd, condition, now);
+}
+
+/// What definitions of a group have taken: names of resources, and of kinds.
+#[derive(Default)]
+struct Taken {
+    resources: BTreeSet<String>,
+    kinds: BTreeSet<String>,
+}
+
+impl Taken {
+    fn in_group(group: &str, definitions: &BTreeMap<String, Definition>) -> Self {
+        let mut taken = Self::default();
+        let trees = definitions.values().map(|definition| &definition.tree);
+        for crd in trees.filter(|crd| text(crd, "/spec/group") == group) {
+            let names = &crd["status"]["acceptedNames"];
+            let word = |name: &str| names[name].as_str().map(str::to_owned);
+            taken.resources.extend(["plural", "singular"].into_iter().filter_map(word));
+            taken.resources.extend(strings(names, "/shortNames"));
+            taken.kinds.extend(["kind", "listKind"].into_iter().filter_map(word));
+        }
+        taken
+    }
+}
+
+/// The names that a definition has by now, and why these are not all that it wants: the last
+/// conflict counts.
+fn accept(
+    wanted: &Value,
+    accepted: Value,
+    taken: &Taken,
+) -> (Value, Option<(&'static str, String)>) {
+    let mut names = if accepted.is_object() { accepted.clone() } else { json!({}) };
+    let mut conflict = None;
+    let in_use = |name: &Value| format!("{name} is already in use");
+    let mut take = |field: &str, reason: &'static str, problem: Option<String>| match problem {
+        Some(message) => conflict = Some((reason, message)),
+        None => match wanted.get(field) {
+            Some(value) => names[field] = value.clone(),
+            None => drop(names.as_object_mut().and_then(|names| names.remove(field))),
+        },
+    };
+    let problem = |field: &str, taken: &BTreeSet<String>| {
+        let name = &wanted[field];
+        let is_taken =
+            *name != accepted[field] && taken.contains(text(wanted, &format!("/{field}")));
+        is_taken.then(|| in_use(name))
+    };
+    take("plural", "PluralConflict", problem("plural", &taken.resources));
+    take("singular", "SingularConflict", problem("singular", &taken.resources));
+    let own = strings(&accepted, "/shortNames");
+    let short = strings(wanted, "/shortNames").into_iter();
+    let short = short.filter(|name| !own.contains(name) && taken.resources.contains(name));
+    let short: Vec<String> = short.map(|name| in_use(&name.into())).collect();
+    take("shortNames", "ShortNamesConflict", (!short.is_empty()).then(|| aggregated(short)));
+    take("kind", "KindConflict", problem("kind", &taken.kinds));
+    take("listKind", "ListKindConflict", problem("listKind", &taken.kinds));
+    take("categories", "", None);
+    (names, conflict)
+}
+
+/// Several errors as one, in the form of apimachinery's `Aggregate`.
+fn aggregated(mut errors: Vec<String>) -> String {
+    let mut seen = BTreeSet::new();
+    errors.retain(|error| seen.insert(error.clone()));
+    match &errors[..] {
+        [one] => one.clone(),
+        many => format!("[{}]", many.join(", ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_schema_of_older_days_is_named_in_a_condition() {
+        let versions = |schema: Value| {
+            let schema = json!({"openAPIV3Schema": schema});
+            json!([{"name": "v1", "storage": true, "schema": schema}])
+        };
+        let mut crd = json!({"spec": {"group": "example.com", "names": {"plural": "a"},
+            "versions": versions(json!({"properties": {"a": {}}}))}});
+        update(&mut crd, &BTreeMap::new(), Timestamp::UNIX_EPOCH);
+        let found = condition(&crd, "NonStructuralSchema").expect("it violates the rules");
+        let at = "spec.versions[0].schema.openAPIV3Schema";
+        let message = format!(
+            "[{at}.properties[a].type: Required value: must not be empty for specified object \
+             fields, {at}.type: Required value: must not be empty at the root]"
+        );
+        assert_eq!(found["message"], message);
+        crd["spec"]["versions"] = versions(json!({"type": "object"}));
+        update(&mut crd, &BTreeMap::new(), Timestamp::UNIX_EPOCH);
+        assert!(condition(&crd, "NonStructuralSchema").is_none());
+    }
+}

@@ -1,0 +1,586 @@
+//! What is special about some resources: a row of [`STRATEGIES`] each, as upstream's registry has a
+//! strategy for each. A resource without a row is served by the engine alone.
+//!
+//! To add one: the row, and beside it a file with its functions and a golden script.
+
+use alloc::borrow::ToOwned;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use bytes::Bytes;
+use jiff::Timestamp;
+use knarr_api_core::{Cause, Kind, Status, names};
+use serde_json::{Value, json};
+
+use crate::admission::Attributes;
+use crate::call::World;
+use crate::ip_port_allocation::Claims;
+use crate::object::{set, strings, text};
+use crate::{convert, escalation, rbac};
+
+mod access;
+mod api_service;
+mod autoscaler;
+mod batch;
+mod certificate;
+mod cluster;
+mod config;
+mod container;
+mod crd;
+mod custom;
+mod definition;
+mod definition_status;
+mod device_claim;
+mod disruption_budget;
+mod event;
+mod flow_control;
+mod formats;
+mod ingress;
+mod job_status;
+mod limit_range;
+mod networking;
+mod open_api;
+mod param_access;
+mod part;
+mod persistent_volume;
+mod placement;
+mod pod;
+mod pod_resize;
+mod pod_resources;
+mod pod_spec;
+mod pod_update;
+mod policy;
+mod resource_claim_status;
+mod resource_quota;
+mod resource_slice;
+mod runtime_class;
+mod security;
+mod service;
+mod storage;
+mod structural;
+mod volume;
+pub(crate) mod warnings;
+mod webhook;
+mod workload;
+
+use part::Part;
+
+pub(crate) use batch::prepare as select_job_pods;
+pub(crate) use crd::{Declared, declared_by};
+pub(crate) use custom::value_at;
+pub(crate) use formats::is_extended;
+
+type Causes = Vec<Cause>;
+
+/// What the registry does for one resource beyond what it does for all.
+#[derive(Clone, Copy)]
+pub(crate) struct Strategy {
+    group: &'static str,
+    resource: &'static str,
+    /// Which rule names follow.
+    pub(crate) name: fn(&str) -> names::Verdict,
+    /// PUT makes an object that is not there.
+    pub(crate) creates_on_update: bool,
+    /// `metadata.generation` counts changes of anything but metadata and status.
+    pub(crate) counts_generation: bool,
+    /// Who creates it says what its status is, too.
+    pub(crate) created_with_status: bool,
+    /// A deletion that does not say what becomes of dependents leaves them, and warns so, unless
+    /// this is empty.
+    pub(crate) orphans: Option<&'static str>,
+    /// A deletion answers with the object.
+    pub(crate) returns_deleted: bool,
+    /// Where the template of its Pods is, if it has one.
+    pub(crate) pod_template: Option<&'static str>,
+    /// Marks an object that is deleted for the first time, where that is done in another way than
+    /// with others.
+    pub(crate) mark_deleted: Option<fn(&mut Value, Timestamp)>,
+    /// Fills in what the server decides.
+    pub(crate) prepare: fn(&World, &Attributes<'_>, &mut Value),
+    /// Whether the user may write this object of all those that their rights let them write.
+    pub(crate) authorize: fn(&World, &Attributes<'_>, &Value) -> Result<(), Status>,
+    /// What is wrong with the object, metadata aside.
+    validate: fn(&Attributes<'_>, &Value, &mut Causes),
+    /// Whether that is asked, too, when only the status changes.
+    judges_status: bool,
+    /// What the object takes out of a pool.
+    pool: Option<Pool>,
+    /// How long whoever keeps the object may take to end it, in seconds, when so much is asked for.
+    pub(crate) grace: fn(&Value, Option<i64>) -> i64,
+}
+
+/// What an object has beside its own key: cluster IPs, node ports.
+#[derive(Clone, Copy)]
+struct Pool {
+    /// Fills them in, and says what that takes and gives back.
+    allocate: fn(&World, &Kind, &mut Value, Option<&Value>) -> Result<Claims, Status>,
+    /// What an object that goes gives back.
+    release: fn(&World, &Value) -> Result<Claims, Status>,
+    /// Keys that stand for what an object holds and that no controller makes anew.
+    held: fn(&Value) -> Vec<(String, Bytes)>,
+}
+
+/// A row with nothing special in it.
+const fn row(group: &'static str, resource: &'static str) -> Strategy {
+    Strategy {
+        group,
+        resource,
+        name: names::dns1123_subdomain,
+        creates_on_update: false,
+        counts_generation: false,
+        created_with_status: false,
+        orphans: None,
+        returns_deleted: false,
+        pod_template: None,
+        mark_deleted: None,
+        prepare: |_, _, _| {},
+        authorize: |_, _, _| Ok(()),
+        validate: |_, _, _| {},
+        judges_status: false,
+        pool: None,
+        grace: |_, _| 0,
+    }
+}
+
+/// A row of a resource whose generations are counted.
+const fn counted(group: &'static str, resource: &'static str) -> Strategy {
+    Strategy { counts_generation: true, ..row(group, resource) }
+}
+
+/// A row of a resource that makes Pods.
+const fn workload(group: &'static str, resource: &'static str) -> Strategy {
+    Strategy {
+        pod_template: Some("spec.template"),
+        validate: |_, tree, out| {
+            workload::pod_template(&Part::root(tree).get("spec").get("template"), out);
+        },
+        ..counted(group, resource)
+    }
+}
+
+/// A row of a resource that grants rights.
+const fn rights(resource: &'static str) -> Strategy {
+    Strategy {
+        name: names::path_segment,
+        creates_on_update: true,
+        authorize: escalation::check,
+        ..row(rbac::GROUP, resource)
+    }
+}
+
+/// A row of a resource that configures webhooks.
+const fn webhooks(resource: &'static str) -> Strategy {
+    Strategy {
+        validate: |_, tree, out| webhook::configuration(tree, out),
+        ..counted(ADMISSION, resource)
+    }
+}
+
+const CUSTOM: Strategy = Strategy {
+    authorize: custom::authorize,
+    validate: custom::validate,
+    judges_status: true,
+    ..counted("", "")
+};
+const PLAIN: Strategy = row("", "");
+const ADMISSION: &str = "admissionregistration.k8s.io";
+const FLOW_CONTROL: &str = "flowcontrol.apiserver.k8s.io";
+const NETWORKING: &str = "networking.k8s.io";
+const RESOURCE: &str = "resource.k8s.io";
+const STORAGE: &str = "storage.k8s.io";
+
+static STRATEGIES: &[Strategy] = &[
+    Strategy {
+        returns_deleted: true,
+        judges_status: true,
+        prepare: |_, attributes, tree| pod::prepare(attributes, tree),
+        validate: pod::validate,
+        grace: pod::grace,
+        ..counted("", "pods")
+    },
+    Strategy {
+        created_with_status: true,
+        validate: |attributes, tree, out| cluster::node(tree, attributes.old, out),
+        ..row("", "nodes")
+    },
+    Strategy {
+        name: names::dns1123_label,
+        prepare: |_, attributes, tree| namespace(tree, attributes.old),
+        validate: |_, tree, out| namespace_finalizers(tree, out),
+        ..row("", "namespaces")
+    },
+    Strategy {
+        validate: |attributes, tree, out| config::config_map(tree, attributes.old, out),
+        ..row("", "configmaps")
+    },
+    Strategy {
+        prepare: |_, _, tree| secret(tree),
+        validate: |attributes, tree, out| config::secret(tree, attributes.old, out),
+        ..row("", "secrets")
+    },
+    Strategy {
+        name: names::dns1123_label,
+        creates_on_update: true,
+        returns_deleted: true,
+        prepare: |_, attributes, tree| service::prepare(tree, attributes.old),
+        validate: |attributes, tree, out| service::service(tree, attributes.old, out),
+        pool: Some(Pool {
+            allocate: service::allocate,
+            release: service::release,
+            held: service::port_claims,
+        }),
+        ..row("", "services")
+    },
+    Strategy {
+        creates_on_update: true,
+        validate: |_, tree, out| networking::endpoints(tree, out),
+        ..row("", "endpoints")
+    },
+    Strategy {
+        creates_on_update: true,
+        validate: |_, tree, out| event::older(tree, out),
+        ..row("", "events")
+    },
+    Strategy {
+        creates_on_update: true,
+        prepare: |_, _, tree| limit_range::prepare(tree),
+        validate: |_, tree, out| limit_range::limit_range(tree, out),
+        ..row("", "limitranges")
+    },
+    Strategy {
+        returns_deleted: true,
+        validate: |attributes, tree, out| resource_quota::quota(tree, attributes.old, out),
+        judges_status: true,
+        ..row("", "resourcequotas")
+    },
+    Strategy { returns_deleted: true, ..row("", "serviceaccounts") },
+    Strategy {
+        returns_deleted: true,
+        prepare: pending,
+        validate: |attributes, tree, out| persistent_volume::volume(tree, attributes.old, out),
+        ..row("", "persistentvolumes")
+    },
+    Strategy {
+        returns_deleted: true,
+        prepare: |world, attributes, tree| {
+            pending(world, attributes, tree);
+            persistent_volume::prepare_claim(tree, attributes.old);
+        },
+        validate: |attributes, tree, out| persistent_volume::claim(tree, attributes.old, out),
+        ..row("", "persistentvolumeclaims")
+    },
+    Strategy {
+        returns_deleted: true,
+        pod_template: Some("template"),
+        validate: |_, tree, out| workload::pod_template(&Part::root(tree).get("template"), out),
+        ..row("", "podtemplates")
+    },
+    Strategy {
+        orphans: Some(""),
+        validate: |_, tree, out| workload::replication_controller(tree, out),
+        ..workload("", "replicationcontrollers")
+    },
+    Strategy {
+        validate: |attributes, tree, out| workload::deployment(tree, attributes.old, out),
+        ..workload("apps", "deployments")
+    },
+    Strategy {
+        validate: |attributes, tree, out| workload::replica_set(tree, attributes.old, out),
+        ..workload("apps", "replicasets")
+    },
+    Strategy {
+        name: names::dns1123_label,
+        validate: workload::stateful_set,
+        ..workload("apps", "statefulsets")
+    },
+    Strategy {
+        prepare: |_, attributes, tree| workload::count_templates(tree, attributes.old),
+        validate: |attributes, tree, out| workload::daemon_set(tree, attributes.old, out),
+        ..workload("apps", "daemonsets")
+    },
+    Strategy {
+        orphans: Some(batch::ORPHANS_PODS),
+        prepare: |_, attributes, tree| {
+            if attributes.old.is_none() {
+                batch::prepare(tree);
+            }
+        },
+        judges_status: true,
+        validate: |attributes, tree, out| match attributes.old {
+            Some(live) if attributes.subresource == "status" => {
+                job_status::validate(tree, live, out);
+            }
+            // What was right stays right, here too.
+            Some(live) if live["spec"] == tree["spec"] => {}
+            live => batch::job(tree, live, out),
+        },
+        ..workload("batch", "jobs")
+    },
+    Strategy {
+        pod_template: Some("spec.jobTemplate.spec.template"),
+        validate: |attributes, tree, out| batch::cron_job(tree, attributes.old, out),
+        ..counted("batch", "cronjobs")
+    },
+    Strategy {
+        validate: |attributes, tree, out| autoscaler::validate(tree, attributes.old, out),
+        ..row("autoscaling", "horizontalpodautoscalers")
+    },
+    Strategy {
+        validate: |attributes, tree, out| {
+            workload::controller_revision(tree, attributes.old, out);
+        },
+        ..row("apps", "controllerrevisions")
+    },
+    Strategy {
+        validate: |_, tree, out| disruption_budget::validate(tree, out),
+        ..counted("policy", "poddisruptionbudgets")
+    },
+    Strategy {
+        validate: |attributes, tree, out| networking::endpoint_slice(tree, attributes.old, out),
+        ..counted("discovery.k8s.io", "endpointslices")
+    },
+    Strategy {
+        validate: |attributes, tree, out| ingress::ingress(tree, attributes.old, out),
+        ..counted(NETWORKING, "ingresses")
+    },
+    Strategy {
+        validate: |attributes, tree, out| ingress::class(tree, attributes.old, out),
+        ..counted(NETWORKING, "ingressclasses")
+    },
+    Strategy {
+        validate: |_, tree, out| networking::network_policy(tree, out),
+        ..counted(NETWORKING, "networkpolicies")
+    },
+    Strategy {
+        validate: |attributes, tree, out| networking::service_cidr(tree, attributes.old, out),
+        ..row(NETWORKING, "servicecidrs")
+    },
+    Strategy {
+        name: |name| knarr_api_core::ip::parse(name).map(|_| ()),
+        validate: |attributes, tree, out| networking::ip_address(tree, attributes.old, out),
+        ..row(NETWORKING, "ipaddresses")
+    },
+    Strategy {
+        mark_deleted: Some(crd::mark_deleted),
+        prepare: |world, _, tree| crd::prepare(world, tree),
+        validate: |attributes, tree, out| {
+            definition::warn(attributes, tree);
+            definition::definition(tree, attributes.old, out);
+        },
+        ..counted("apiextensions.k8s.io", "customresourcedefinitions")
+    },
+    Strategy {
+        name: names::path_segment,
+        prepare: |world, attributes, tree| {
+            if attributes.old.is_none() {
+                api_service::prepare(tree, world.now);
+            }
+        },
+        validate: |_, tree, out| api_service::validate(tree, out),
+        ..row("apiregistration.k8s.io", "apiservices")
+    },
+    Strategy {
+        prepare: |world, attributes, tree| certificate::prepare(attributes, tree, world.now),
+        validate: certificate::validate,
+        judges_status: true,
+        ..row("certificates.k8s.io", "certificatesigningrequests")
+    },
+    Strategy {
+        creates_on_update: true,
+        validate: |_, tree, out| service::lease(tree, out),
+        ..row("coordination.k8s.io", "leases")
+    },
+    Strategy { creates_on_update: true, ..row("coordination.k8s.io", "leasecandidates") },
+    Strategy {
+        creates_on_update: true,
+        validate: |attributes, tree, out| event::newer(tree, attributes.old, out),
+        ..row("events.k8s.io", "events")
+    },
+    Strategy {
+        creates_on_update: true,
+        validate: |attributes, tree, out| runtime_class::validate(tree, attributes.old, out),
+        ..counted("node.k8s.io", "runtimeclasses")
+    },
+    Strategy { validate: |_, tree, out| access::role(tree, true, out), ..rights("roles") },
+    Strategy { validate: |_, tree, out| access::role(tree, false, out), ..rights("clusterroles") },
+    Strategy {
+        validate: |attributes, tree, out| access::binding(tree, attributes.old, true, out),
+        ..rights("rolebindings")
+    },
+    Strategy {
+        validate: |attributes, tree, out| access::binding(tree, attributes.old, false, out),
+        ..rights("clusterrolebindings")
+    },
+    Strategy {
+        validate: |attributes, tree, out| access::priority_class(tree, attributes.old, out),
+        ..row("scheduling.k8s.io", "priorityclasses")
+    },
+    Strategy {
+        validate: |_, tree, out| device_claim::class(tree, out),
+        ..counted(RESOURCE, "deviceclasses")
+    },
+    Strategy {
+        prepare: |_, attributes, tree| resource_claim_status::prepare(tree, attributes.old),
+        authorize: resource_claim_status::authorize,
+        validate: resource_claim_status::claim,
+        judges_status: true,
+        ..row(RESOURCE, "resourceclaims")
+    },
+    Strategy {
+        authorize: resource_claim_status::authorize,
+        validate: |attributes, tree, out| device_claim::template(tree, attributes.old, out),
+        ..row(RESOURCE, "resourceclaimtemplates")
+    },
+    Strategy {
+        prepare: |world, _, tree| resource_slice::prepare(tree, world.now),
+        validate: |attributes, tree, out| {
+            resource_slice::warn(attributes, tree);
+            resource_slice::slice(tree, attributes.old, out);
+        },
+        ..counted(RESOURCE, "resourceslices")
+    },
+    Strategy {
+        validate: |attributes, tree, out| storage::class(tree, attributes.old, out),
+        ..row(STORAGE, "storageclasses")
+    },
+    Strategy {
+        validate: |attributes, tree, out| storage::attributes_class(tree, attributes.old, out),
+        ..row(STORAGE, "volumeattributesclasses")
+    },
+    Strategy {
+        validate: |attributes, tree, out| storage::driver(tree, attributes.old, out),
+        ..row(STORAGE, "csidrivers")
+    },
+    Strategy { validate: |_, tree, out| storage::node(tree, out), ..row(STORAGE, "csinodes") },
+    Strategy {
+        validate: |attributes, tree, out| storage::attachment(tree, attributes.old, out),
+        ..row(STORAGE, "volumeattachments")
+    },
+    Strategy {
+        validate: |attributes, tree, out| storage::capacity(tree, attributes.old, out),
+        ..row(STORAGE, "csistoragecapacities")
+    },
+    Strategy {
+        validate: |_, tree, out| flow_control::schema(tree, out),
+        ..counted(FLOW_CONTROL, "flowschemas")
+    },
+    Strategy {
+        validate: |_, tree, out| flow_control::priority_level(tree, out),
+        ..counted(FLOW_CONTROL, "prioritylevelconfigurations")
+    },
+    Strategy {
+        authorize: param_access::policy,
+        validate: |_, tree, out| policy::mutating(tree, out),
+        ..counted(ADMISSION, "mutatingadmissionpolicies")
+    },
+    Strategy {
+        authorize: param_access::binding,
+        validate: |_, tree, out| policy::mutating_binding(tree, out),
+        ..counted(ADMISSION, "mutatingadmissionpolicybindings")
+    },
+    Strategy {
+        authorize: param_access::policy,
+        validate: |_, tree, out| policy::validating(tree, out),
+        ..counted(ADMISSION, "validatingadmissionpolicies")
+    },
+    Strategy {
+        authorize: param_access::binding,
+        validate: |_, tree, out| policy::validating_binding(tree, out),
+        ..counted(ADMISSION, "validatingadmissionpolicybindings")
+    },
+    webhooks("mutatingwebhookconfigurations"),
+    webhooks("validatingwebhookconfigurations"),
+];
+
+impl Strategy {
+    /// The row of a kind's resource.
+    pub(crate) fn of(kind: &Kind) -> &'static Self {
+        if kind.custom { &CUSTOM } else { Self::named(&kind.group, &kind.plural) }
+    }
+
+    /// The row of a built-in resource.
+    pub(crate) fn named(group: &str, resource: &str) -> &'static Self {
+        let found = STRATEGIES.iter().find(|row| row.resource == resource && row.group == group);
+        found.unwrap_or(&PLAIN)
+    }
+
+    /// Fills in what is given out of a pool, and says what the write takes and gives back.
+    pub(crate) fn allocate(
+        &self,
+        world: &World,
+        kind: &Kind,
+        tree: &mut Value,
+        live: Option<&Value>,
+    ) -> Result<Claims, Status> {
+        match &self.pool {
+            Some(pool) if live.is_none_or(|live| live["spec"] != tree["spec"]) => {
+                (pool.allocate)(world, kind, tree, live)
+            }
+            _ => Ok(Claims::default()),
+        }
+    }
+
+    /// What an object that goes gives back.
+    pub(crate) fn release(&self, world: &World, tree: &Value) -> Result<Claims, Status> {
+        self.pool.map_or(Ok(Claims::default()), |pool| (pool.release)(world, tree))
+    }
+
+    /// Keys that stand for what an object holds.
+    pub(crate) fn held(&self, tree: &Value) -> Vec<(String, Bytes)> {
+        self.pool.map_or(Vec::new(), |pool| (pool.held)(tree))
+    }
+
+    /// Everything that is wrong with an object, metadata aside.
+    pub(crate) fn validate(&self, attributes: &Attributes<'_>, tree: &Value) -> Causes {
+        let mut causes = Vec::new();
+        let judged = |tree| convert::judged(attributes.kind, tree);
+        let tree = judged(tree);
+        let same = |live| tree.get("spec").is_some() && judged(live)["spec"] == tree["spec"];
+        // What was right stays right.
+        if self.judges_status || !attributes.old.is_some_and(same) {
+            (self.validate)(attributes, &tree, &mut causes);
+        }
+        causes
+    }
+}
+
+fn pending(_: &World, attributes: &Attributes<'_>, tree: &mut Value) {
+    if attributes.old.is_none() {
+        set(tree, &["status", "phase"], "Pending".into());
+    }
+}
+
+fn namespace(tree: &mut Value, live: Option<&Value>) {
+    let name = text(tree, "/metadata/name").to_owned();
+    set(tree, &["metadata", "labels", "kubernetes.io/metadata.name"], name.into());
+    if live.is_none() {
+        let mut finalizers = strings(tree, "/spec/finalizers");
+        if !finalizers.iter().any(|name| name == "kubernetes") {
+            finalizers.push("kubernetes".to_owned());
+        }
+        set(tree, &["spec", "finalizers"], json!(finalizers));
+        set(tree, &["status", "phase"], "Active".into());
+    }
+}
+
+fn namespace_finalizers(tree: &Value, out: &mut Causes) {
+    let list = Part::root(tree).get("spec").get("finalizers");
+    for name in list.items().map(|name| name.shown_at(list.path())) {
+        name.follows(names::qualified_name, out);
+        if !name.text().contains('/') && !custom::STANDARD_FINALIZERS.contains(&name.text()) {
+            let why = "name is neither a standard finalizer name nor is it fully qualified";
+            name.invalid(why, out);
+        }
+    }
+}
+
+/// `stringData` is a convenience for writers: it becomes `data`.
+fn secret(tree: &mut Value) {
+    use base64::Engine;
+    let Some(plain) = crate::object::remove(tree, &["stringData"]) else { return };
+    for (key, value) in plain.as_object().into_iter().flatten() {
+        let encoded = base64::engine::general_purpose::STANDARD
+            .encode(value.as_str().unwrap_or_default().as_bytes());
+        set(tree, &["data", key], encoded.into());
+    }
+}

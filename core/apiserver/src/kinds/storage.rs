@@ -1,0 +1,207 @@
+//! storage.k8s.io: classes, and what CSI drivers say of themselves, of nodes and of volumes.
+
+use alloc::collections::BTreeSet;
+use alloc::format;
+use alloc::vec::Vec;
+
+use knarr_api_core::{Cause, names};
+use serde_json::Value;
+
+use super::formats;
+use super::part::Part;
+
+const MAX_PARAMETERS: usize = 512;
+const MAX_PARAMETERS_SIZE: usize = 256 * 1024;
+const MAX_DRIVER_NAME: usize = 63;
+const MIN_TOKEN_SECONDS: i64 = 600;
+const MAX_TOKEN_SECONDS: i64 = 1 << 32;
+
+pub(super) fn class(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+    let root = Part::root(tree);
+    if let Some(live) = live {
+        for field in ["parameters", "provisioner", "reclaimPolicy", "volumeBindingMode"] {
+            root.get(field).immutable(&live[field], out);
+        }
+        return;
+    }
+    provisioner(&root.get("provisioner"), out);
+    parameters(&root.get("parameters"), out);
+    for (field, known) in [
+        ("reclaimPolicy", ["Delete", "Retain"]),
+        ("volumeBindingMode", ["Immediate", "WaitForFirstConsumer"]),
+    ] {
+        let part = root.get(field);
+        if part.is_set() && !known.contains(&part.text()) {
+            part.not_supported(&known, out);
+        }
+    }
+    root.get("allowedTopologies").items().for_each(|term| topology(&term, out));
+}
+
+/// The name of who makes volumes; its letters may be large.
+fn provisioner(part: &Part<'_>, out: &mut Vec<Cause>) {
+    if part.must_be(out)
+        && let Err(why) = names::qualified_name(&part.text().to_ascii_lowercase())
+    {
+        part.invalid(&why, out);
+    }
+}
+
+fn parameters(part: &Part<'_>, out: &mut Vec<Cause>) {
+    if part.entries().count() > MAX_PARAMETERS {
+        return part.too_long(MAX_PARAMETERS, out);
+    }
+    if part.entries().any(|(key, _)| key.is_empty()) {
+        part.invalid_as(&"".into(), "field can not be empty.", out);
+    }
+    let size = part.entries().map(|(key, value)| key.len() + value.text().len()).sum::<usize>();
+    if size > MAX_PARAMETERS_SIZE {
+        part.too_long(MAX_PARAMETERS_SIZE, out);
+    }
+}
+
+fn topology(term: &Part<'_>, out: &mut Vec<Cause>) {
+    let expressions = term.get("matchLabelExpressions");
+    if expressions.is_empty() {
+        expressions.duplicate(&"".into(), out);
+    }
+    let mut keys = BTreeSet::new();
+    for expression in expressions.items() {
+        let (key, values) = (expression.get("key"), expression.get("values"));
+        values.must_be(out);
+        let mut seen = BTreeSet::new();
+        for value in values.items().filter(|value| !seen.insert(value.text())) {
+            value.duplicate(value.value, out);
+        }
+        key.follows(names::qualified_name, out);
+        if !keys.insert(key.text()) {
+            key.duplicate(key.value, out);
+        }
+    }
+}
+
+pub(super) fn attributes_class(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+    let root = Part::root(tree);
+    for field in ["driverName", "parameters"] {
+        if live.is_some_and(|live| live[field] != tree[field]) {
+            root.get(field).forbidden(&format!("updates to {field} are forbidden."), out);
+        }
+    }
+    provisioner(&root.get("driverName"), out);
+    parameters(&root.get("parameters"), out);
+    if root.get("parameters").is_empty() {
+        root.get("parameters").required("must contain at least one key/value pair", out);
+    }
+}
+
+pub(super) fn driver(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+    let spec = Part::root(tree).get("spec");
+    let policy = spec.get("fsGroupPolicy");
+    let policies = ["File", "None", "ReadWriteOnceWithFSType"];
+    if policy.is_set() && !policies.contains(&policy.text()) {
+        policy.not_supported(&policies, out);
+    }
+    let mut audiences = BTreeSet::new();
+    for request in spec.get("tokenRequests").items() {
+        let (audience, seconds) = (request.get("audience"), request.get("expirationSeconds"));
+        if !audiences.insert(audience.text()) {
+            audience.duplicate(&audience.text().into(), out);
+            continue;
+        }
+        match seconds.int() {
+            Some(..MIN_TOKEN_SECONDS) => {
+                seconds.invalid("may not specify a duration less than 10 minutes", out);
+            }
+            Some(count) if count > MAX_TOKEN_SECONDS => {
+                seconds.invalid("may not specify a duration larger than 2^32 seconds", out);
+            }
+            _ => {}
+        }
+    }
+    let (modes, known) = (spec.get("volumeLifecycleModes"), ["Persistent", "Ephemeral"]);
+    for mode in modes.items().filter(|mode| !known.contains(&mode.text())) {
+        mode.shown_at(modes.path()).not_supported(&known, out);
+    }
+    let period = spec.get("nodeAllocatableUpdatePeriodSeconds");
+    if period.int().is_some_and(|seconds| seconds < 10) {
+        period.invalid("must be greater than or equal to 10 seconds", out);
+    }
+    if let Some(live) = live {
+        let attach = spec.get("attachRequired").shown_at("spec.attachedRequired".into());
+        attach.immutable(&live["spec"]["attachRequired"], out);
+        modes.immutable(&live["spec"]["volumeLifecycleModes"], out);
+    }
+}
+
+pub(super) fn node(tree: &Value, out: &mut Vec<Cause>) {
+    let mut names = BTreeSet::new();
+    for driver in Part::root(tree).get("spec").get("drivers").items() {
+        let name = driver.get("name");
+        driver_name(&name, out);
+        driver.get("nodeID").must_be(out);
+        driver.get("allocatable").get("count").nonnegative(out);
+        if !names.insert(name.text()) {
+            name.duplicate(name.value, out);
+        }
+        let mut keys = BTreeSet::new();
+        for key in driver.get("topologyKeys").items().map(|key| key.shown_at(driver.path())) {
+            if !keys.insert(key.text()) {
+                key.duplicate(key.value, out);
+            }
+            key.follows(names::qualified_name, out);
+        }
+    }
+}
+
+fn driver_name(part: &Part<'_>, out: &mut Vec<Cause>) {
+    if part.must_be(out) {
+        if part.text().len() > MAX_DRIVER_NAME {
+            part.too_long(MAX_DRIVER_NAME, out);
+        }
+        if let Err(why) = names::dns1123_subdomain(&part.text().to_ascii_lowercase()) {
+            part.invalid(&why, out);
+        }
+    }
+}
+
+pub(super) fn attachment(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+    let spec = Part::root(tree).get("spec");
+    driver_name(&spec.get("attacher"), out);
+    let source = spec.get("source");
+    let (inline, volume) = (source.get("inlineVolumeSpec"), source.get("persistentVolumeName"));
+    let why = "must specify exactly one of inlineVolumeSpec and persistentVolumeName";
+    match (inline.is_set(), volume.is_set()) {
+        (false, false) => source.required(why, out),
+        (true, true) => source.forbidden(why, out),
+        (false, true) if volume.is_empty() => {
+            volume.required("must specify non empty persistentVolumeName", out);
+        }
+        _ => {}
+    }
+    spec.get("nodeName").follows(names::dns1123_subdomain, out);
+    if live.is_some_and(|live| live["spec"] != *spec.value) {
+        let source = source.go_struct(&[
+            ("PersistentVolumeName", "persistentVolumeName"),
+            ("InlineVolumeSpec", "inlineVolumeSpec"),
+        ]);
+        let [attacher, node] = ["attacher", "nodeName"].map(|name| spec.get(name).value);
+        let shown = format!("{{\"Attacher\":{attacher},\"Source\":{source},\"NodeName\":{node}}}");
+        spec.invalid_struct(&shown, "field is immutable", out);
+    }
+}
+
+pub(super) fn capacity(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
+    let root = Part::root(tree);
+    if let Some(live) = live {
+        for field in ["nodeTopology", "storageClassName"] {
+            root.get(field).immutable(&live[field], out);
+        }
+        return;
+    }
+    root.get("nodeTopology").label_selector(out);
+    root.get("storageClassName").follows(names::dns1123_subdomain, out);
+    let capacity = root.get("capacity");
+    if formats::quantity(capacity.value).is_some_and(|amount| amount.signum() < 0) {
+        capacity.invalid("must be greater than or equal to 0", out);
+    }
+}

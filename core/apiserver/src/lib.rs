@@ -1,0 +1,86 @@
+//! The life of one request, without IO: the only door to the state.
+//!
+//! `call.rs` reads as one page, top to bottom: request info, authenticate, impersonate, authorize,
+//! body, decode and default, and then per attempt: apply to the live object, admit, prepare,
+//! validate, admit as it is, commit. A lost compare starts a new attempt. It is an `async fn` that
+//! may wait at any point for what only the outside can do ([`Ask`]); [`Call::step`] hands it the
+//! answer and the [`World`] as it is by then.
+//!
+//! The caller's duties: step again with the answer to every `Ask`, and show a revision to nobody
+//! before the store called it durable.
+#![no_std]
+
+extern crate alloc;
+
+mod admission;
+mod aggregation;
+mod audit;
+mod auth;
+mod authz_webhook;
+mod bindings;
+pub mod bootstrap;
+mod bootstrap_update;
+mod call;
+mod conversion_webhook;
+mod convert;
+mod custom;
+mod delete;
+mod discovery;
+mod escalation;
+mod eviction;
+mod exchange;
+mod filter;
+mod flow;
+mod impersonation;
+mod ip_port_allocation;
+mod kinds;
+mod managed_fields;
+mod meta;
+mod node_authorizer;
+mod object;
+mod options;
+mod past;
+mod patch;
+mod rbac;
+mod read;
+mod references;
+mod request;
+mod resource_metrics;
+mod response;
+mod reviews;
+mod stored;
+mod streams;
+mod subresource;
+mod table;
+mod takeover;
+mod token_request;
+mod unimplemented_fields;
+mod views;
+mod watch;
+mod webhook;
+mod write;
+
+pub use admission::Plugins;
+pub use admission::external_ip_ranger::ExternalIps;
+pub use admission::node_restriction::is_label_for_others;
+pub use admission::pod_security::{Level, LevelVersion, PodSecurity, Policy, Version};
+pub use aggregation::{Availability, availability, discovery_check, openapi_request};
+pub use auth::{Claims, Credential};
+pub use authz_webhook::{Question, Verdict, Verdicts};
+pub use call::{Access, Config, World};
+pub use discovery::{OPENAPI_V2_PROTOBUF, openapi_document};
+pub use exchange::{Answer, Ask, Call, Content, Step};
+pub use flow::{Cost, FlowUpkeep, flow_upkeep};
+pub use knarr_api_core::EventType;
+pub use knarr_api_core::Method;
+pub use meta::uid;
+pub use object::{Snapshot, Storage, pieces};
+pub use past::{Moment, PastRange, PastRefusal};
+pub use request::{Request, RequestInfo, User};
+pub use resource_metrics::{ResourceMetrics, Usage};
+pub use response::{Body, ProxyMode, ProxyTarget, Response, Transport};
+pub use stored::{Stored, Unreadable, canonical, note_of_a_server};
+pub use takeover::{Report, Takeover, Tally, everything};
+pub use views::Views;
+pub use watch::{Seen, WatchSpec, WatchStart};
+pub use webhook::{WebhookRequest, WebhookResponse};

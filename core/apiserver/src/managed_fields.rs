@@ -1,0 +1,339 @@
+//! Who owns which fields, in the pipeline: what a write tells its [`FieldManager`], and what
+//! clients hear when that refuses.
+
+use alloc::borrow::{Cow, ToOwned};
+use alloc::format;
+use alloc::string::String;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use knarr_api_core::{Cause, Kind, Reason, Status};
+use knarr_fieldmanager_core::{
+    self as fieldmanager, FieldManager, Mode, Refusal, ResetFields, Versions,
+};
+use knarr_schema_core::TypeId;
+use serde_json::{Value, json};
+use spin::Mutex;
+
+use crate::admission::Attributes;
+use crate::call::World;
+use crate::convert::convert;
+use crate::custom;
+use crate::exchange::Exchange;
+use crate::meta;
+use crate::object::{remove, set};
+use crate::request::{Request, RequestInfo};
+use crate::subresource::Subresource;
+
+const MANAGED_FIELDS: [&str; 2] = ["metadata", "managedFields"];
+/// A manager's name is at most so long, in bytes.
+const MAX_NAME: usize = 128;
+const FLOW_CONTROL: &str = "flowcontrol.apiserver.k8s.io";
+
+/// Resources whose strategies keep other fields from being written than most: `status` through the
+/// object, `spec` through its status (upstream's `GetResetFields`).
+static RESET_FIELDS: &[(&str, &str, &str, ResetFields)] = &[
+    ("certificates.k8s.io", "certificatesigningrequests", "", except(&["spec", "status"])),
+    (
+        "certificates.k8s.io",
+        "certificatesigningrequests",
+        "status",
+        except(&["spec", "status.conditions"]),
+    ),
+    (
+        "certificates.k8s.io",
+        "certificatesigningrequests",
+        "approval",
+        except(&["spec", "status.certificate"]),
+    ),
+    ("", "namespaces", "finalize", except(&["status"])),
+    (
+        "",
+        "pods",
+        "status",
+        except(&["spec", "metadata.deletionTimestamp", "metadata.ownerReferences"]),
+    ),
+    ("", "pods", "ephemeralcontainers", ResetFields::Only(&["spec.ephemeralContainers"])),
+    (
+        "",
+        "pods",
+        "resize",
+        ResetFields::Only(&[
+            "spec.containers.*.resources",
+            "spec.containers.*.resizePolicy",
+            "spec.initContainers.*.resources",
+            "spec.initContainers.*.resizePolicy",
+        ]),
+    ),
+    ("apps", "deployments", "status", except(&["spec", "metadata.labels"])),
+    ("admissionregistration.k8s.io", "validatingadmissionpolicies", "status", STATUS_ALONE),
+    ("apiregistration.k8s.io", "apiservices", "status", STATUS_ALONE),
+    (FLOW_CONTROL, "flowschemas", "status", STATUS_ALONE),
+    (FLOW_CONTROL, "prioritylevelconfigurations", "status", STATUS_ALONE),
+    ("networking.k8s.io", "servicecidrs", "status", STATUS_ALONE),
+    ("resource.k8s.io", "resourceclaims", "status", STATUS_ALONE),
+    ("storage.k8s.io", "volumeattachments", "status", STATUS_ALONE),
+];
+const STATUS_ALONE: ResetFields = except(&["spec", "metadata"]);
+
+const fn except(paths: &'static [&'static str]) -> ResetFields {
+    ResetFields::Except(paths)
+}
+
+fn reset_fields(kind: &Kind, subresource: Subresource) -> ResetFields {
+    let place = (kind.group.as_str(), kind.plural.as_str(), subresource.name());
+    let special = RESET_FIELDS.iter().filter(|_| !kind.custom);
+    let special =
+        special.into_iter().find(|(group, plural, sub, _)| (*group, *plural, *sub) == place);
+    match (special, subresource) {
+        (Some((.., fields)), _) => *fields,
+        (None, Subresource::Object) if kind.has_status() => except(&["status"]),
+        (None, Subresource::Status) if kind.custom => STATUS_ALONE,
+        (None, Subresource::Status) => except(&["spec"]),
+        _ => except(&[]),
+    }
+}
+
+/// Who sends a request: `fieldManager`, or else what comes before the `/` in `User-Agent`.
+pub(crate) fn manager(request: &Request, info: &RequestInfo) -> String {
+    let named = info.query.get("fieldManager");
+    if !named.is_empty() {
+        return named.to_owned();
+    }
+    let agent = request.user_agent.split('/').next().unwrap_or_default();
+    let mut name: String = agent.chars().filter(|letter| is_print(*letter)).collect();
+    name.truncate(name.floor_char_boundary(MAX_NAME));
+    name
+}
+
+/// What is wrong with `fieldManager` and `force` of a write.
+pub(crate) fn check_options(info: &RequestInfo, applies: bool) -> Vec<Cause> {
+    let name = info.query.get("fieldManager");
+    let mut causes = Vec::new();
+    if applies && name.is_empty() {
+        causes.push(Cause::required("fieldManager", "is required for apply patch"));
+    }
+    if !applies && info.verb == "patch" && info.query.has("force") {
+        causes.push(Cause::forbidden("force", "may not be specified for non-apply patch"));
+    }
+    if name.len() > MAX_NAME {
+        causes.push(Cause::too_long("fieldManager", MAX_NAME));
+    }
+    for (at, letter) in name.char_indices().filter(|(_, letter)| !is_print(*letter)) {
+        let why = format!("invalid character U+{:04X} (at position {at})", u32::from(letter));
+        causes.push(Cause::invalid("fieldManager", &name.into(), &why));
+    }
+    causes
+}
+
+/// Go's `unicode.IsPrint`, near enough: of the spaces only the plain one.
+fn is_print(letter: char) -> bool {
+    letter == ' ' || !(letter.is_control() || letter.is_whitespace())
+}
+
+/// Objects that a conversion webhook has converted for the field manager, which cannot wait for
+/// one: what it lacks is converted, and then it does its work again.
+#[derive(Default)]
+pub(crate) struct Conversions {
+    /// Objects, what they were converted to, and what came of it.
+    known: Vec<(Value, String, Value)>,
+    missing: Mutex<Option<(Value, Arc<Kind>)>>,
+    /// The webhook does not answer: managers are lost.
+    failed: bool,
+}
+
+impl Conversions {
+    fn convert(&self, object: &Value, to: &Arc<Kind>) -> Value {
+        let version = to.api_version();
+        let known = self.known.iter().find(|(from, at, _)| *at == version && from == object);
+        if let Some((.., converted)) = known {
+            return converted.clone();
+        }
+        self.missing.lock().get_or_insert_with(|| (object.clone(), to.clone()));
+        object.clone()
+    }
+
+    /// Converts what was found missing; whether there is something new.
+    ///
+    /// # Errors
+    /// When the webhook fails and the request cannot do without.
+    pub(crate) async fn complete(
+        &mut self,
+        exchange: &Exchange,
+        applies: bool,
+    ) -> Result<bool, Status> {
+        let missing = self.missing.get_mut().take().filter(|_| !self.failed);
+        let Some((object, kind)) = missing else { return Ok(false) };
+        match custom::converted(exchange, &kind, [object.clone()].into()).await {
+            Ok(mut converted) => {
+                let converted = converted.pop().unwrap_or_default();
+                self.known.push((object, kind.api_version(), converted));
+            }
+            Err(status) if applies => return Err(status),
+            Err(_) => self.failed = true,
+        }
+        Ok(true)
+    }
+}
+
+/// Who owns the fields of an object that is written.
+pub(crate) struct ManagedFields<'a> {
+    pub(crate) world: &'a World,
+    pub(crate) kind: &'a Arc<Kind>,
+    pub(crate) subresource: Subresource,
+    /// Who writes.
+    pub(crate) manager: &'a str,
+    pub(crate) conversions: &'a Conversions,
+}
+
+impl ManagedFields<'_> {
+    fn with<T>(&self, act: impl FnOnce(&FieldManager<'_>) -> T) -> T {
+        let (api_version, kind) = self.subresource.shows(self.kind);
+        act(&FieldManager {
+            schema: self.world.schema(),
+            versions: &self.served(self.subresource),
+            api_version: &api_version,
+            kind: &kind,
+            subresource: self.subresource.name(),
+            reset: reset_fields(self.kind, self.subresource),
+            now: &meta::seconds(self.world.now),
+        })
+    }
+
+    fn served(&self, of: Subresource) -> Served<'_> {
+        let Self { world, kind, conversions, .. } = *self;
+        Served { world, kind, of, conversions }
+    }
+
+    fn scale<T>(&self, act: impl FnOnce(&fieldmanager::Scale<'_>) -> T) -> T {
+        let versions = &self.served(Subresource::Object);
+        act(&fieldmanager::Scale { versions, api_version: &self.kind.api_version() })
+    }
+
+    /// What the subresource shows of an object to who writes it.
+    pub(crate) fn shown<'v>(&self, object: &'v Value) -> Cow<'v, Value> {
+        if !self.subresource.projects() {
+            return Cow::Borrowed(object);
+        }
+        let mut shown = self.subresource.read(self.kind, object);
+        let managed = self.scale(|scale| scale.of_object(&object["metadata"]["managedFields"]));
+        set(&mut shown, &MANAGED_FIELDS, managed);
+        Cow::Owned(shown)
+    }
+
+    /// Notes in `new` who owns what is written; `given` is what the client says of it.
+    pub(crate) fn update(&self, live: Option<&Value>, new: &mut Value, given: Option<Value>) {
+        self.with(|fields| fields.update(live, new, given, self.manager));
+        if self.conversions.failed {
+            take(new);
+        }
+    }
+
+    /// The object that an applied configuration makes of the live one.
+    pub(crate) fn apply(
+        &self,
+        live: Option<&Value>,
+        config: &Value,
+        mode: Mode,
+    ) -> Result<Value, Status> {
+        self.with(|fields| fields.apply(live, config, self.manager, mode)).map_err(refused)
+    }
+
+    /// Gives the object the owners that what was `sent` to its subresource has.
+    pub(crate) fn carry(&self, live: &Value, sent: Option<Value>, object: &mut Value) {
+        let of_object = &live["metadata"]["managedFields"];
+        let sent = match sent {
+            Some(sent) if self.subresource.projects() => {
+                Some(self.scale(|scale| scale.to_object(of_object, &sent)))
+            }
+            sent => sent,
+        };
+        match sent.filter(|list| list.as_array().is_some_and(|list| !list.is_empty())) {
+            Some(list) => set(object, &MANAGED_FIELDS, list),
+            None => drop(take(object)),
+        }
+    }
+}
+
+/// Takes `metadata.managedFields` out of an object.
+pub(crate) fn take(object: &mut Value) -> Option<Value> {
+    remove(object, &MANAGED_FIELDS)
+}
+
+/// Puts back what a webhook has made unreadable, and says so.
+pub(crate) fn keep_readable(attributes: &Attributes<'_>, before: &Value, after: &mut Value) {
+    let (old, new) = (&before["metadata"]["managedFields"], &after["metadata"]["managedFields"]);
+    if old == new {
+        return;
+    }
+    let Err(why) = fieldmanager::validate(new) else { return };
+    attributes.warn(format!(
+        ".metadata.managedFields was in an invalid state after admission; this could be caused by \
+         an outdated mutating admission controller; please fix your requests: {why}"
+    ));
+    match old {
+        Value::Null => drop(take(after)),
+        old => set(after, &MANAGED_FIELDS, old.clone()),
+    }
+}
+
+fn refused(refusal: Refusal) -> Status {
+    let message = refusal.message();
+    match refusal {
+        Refusal::BadRequest(_) => Status::bad_request(message),
+        Refusal::Internal(_) => Status::new(Reason::Unknown, message),
+        Refusal::Conflicts(conflicts) => {
+            let causes = conflicts.iter().map(|conflict| {
+                json!({"reason": "FieldManagerConflict", "field": conflict.field,
+                    "message": format!("conflict with {}", conflict.manager)})
+            });
+            let mut status = Status::new(Reason::Conflict, message);
+            status.details = Some(json!({"causes": causes.collect::<Vec<_>>()}));
+            status
+        }
+    }
+}
+
+/// The versions in which a kind is served.
+struct Served<'a> {
+    world: &'a World,
+    kind: &'a Arc<Kind>,
+    of: Subresource,
+    conversions: &'a Conversions,
+}
+
+impl Served<'_> {
+    /// The same objects in another version.
+    fn kind_in(&self, api_version: &str) -> Option<&Arc<Kind>> {
+        let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
+        if self.kind.group == group && self.kind.version == version {
+            return Some(self.kind);
+        }
+        let kind = self.world.catalog().kind(api_version, &self.kind.kind)?;
+        (kind.prefix() == self.kind.prefix()).then_some(kind)
+    }
+}
+
+impl Versions for Served<'_> {
+    fn kind_type(&self, api_version: &str) -> Option<TypeId> {
+        let schema = self.world.schema();
+        if self.of.projects() {
+            let (shown, kind) = self.of.shows(self.kind);
+            let (group, version) = shown.split_once('/')?;
+            return schema.kind_type(group, version, &kind).filter(|_| shown == api_version);
+        }
+        let kind = self.kind_in(api_version)?;
+        schema.kind_type(&kind.group, &kind.version, &kind.kind)
+    }
+
+    fn convert(&self, object: &Value, from: &str, to: &str) -> Value {
+        let mut object = object.clone();
+        if let (Some(from), Some(to)) = (self.kind_in(from), self.kind_in(to)) {
+            if to.definition.has_webhook && from != to {
+                return self.conversions.convert(&object, to);
+            }
+            convert(from, to, &mut object);
+        }
+        object
+    }
+}

@@ -1,0 +1,374 @@
+//! The Node authorizer: a node reads what the Pods it runs refer to, and writes about itself.
+//!
+//! What a write may contain is judged by the admission plugin NodeRestriction. Which Pods run where
+//! and what they refer to is a view; what lies behind a claim is looked up when it is asked for.
+
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::String;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use knarr_api_core::bgp_peer::PASSWORDS;
+use knarr_api_core::storage::volume_claim;
+use knarr_api_core::{GroupResource, ObjectKey};
+use serde_json::Value;
+
+use crate::call::World;
+use crate::object::text;
+use crate::rbac::Attributes;
+use crate::references::{self, items};
+
+const LEASES: &str = "kube-node-lease";
+
+/// Why something is refused; upstream's words, often none.
+type Refusal = String;
+type Verdict = Result<(), Refusal>;
+
+/// What a Pod may lead to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Target {
+    Secret,
+    ConfigMap,
+    ServiceAccount,
+    VolumeClaim,
+    ResourceClaim,
+}
+
+/// What a Pod refers to, in its namespace.
+type References = Vec<(Target, String)>;
+
+/// The Pods of each node.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Placement(BTreeMap<Arc<str>, Arc<BTreeMap<ObjectKey, References>>>);
+
+fn references(pod: &Value) -> References {
+    // A node makes these itself: they must not open anything to it.
+    if pod["metadata"]["annotations"].get("kubernetes.io/config.mirror").is_some() {
+        return Vec::new();
+    }
+    let all = |target: Target, names: Vec<&str>| -> References {
+        names.into_iter().map(|name| (target, name.into())).collect()
+    };
+    let account = Vec::from([text(pod, "/spec/serviceAccountName")]);
+    let mut found = all(Target::Secret, references::secrets(pod));
+    found.extend(all(Target::ConfigMap, references::config_maps(pod)));
+    found.extend(all(Target::ServiceAccount, account));
+    let volumes = items(&pod["spec"], "volumes");
+    let claims = volumes.filter_map(|volume| volume_claim(pod, volume));
+    found.extend(claims.map(|claim| (Target::VolumeClaim, claim)));
+    // Claims by their own name, those made for the Pod, and the one for extended resources.
+    let given =
+        items(&pod["spec"], "resourceClaims").chain(items(&pod["status"], "resourceClaimStatuses"));
+    let names = given.map(|claim| text(claim, "/resourceClaimName"));
+    let extended = text(pod, "/status/extendedResourceClaimStatus/resourceClaimName");
+    found.extend(all(Target::ResourceClaim, names.chain([extended]).collect()));
+    found.retain(|(_, name)| !name.is_empty());
+    found
+}
+
+impl Placement {
+    /// Takes up a changed Pod; `None` when it was deleted.
+    pub(crate) fn put(
+        this: &mut Arc<Self>,
+        key: ObjectKey,
+        old: Option<&Value>,
+        pod: Option<&Value>,
+    ) {
+        let Some(pod) = pod else {
+            // Unless the old version says where it was, it may have been anywhere.
+            let was = old.map(|old| text(old, "/spec/nodeName"));
+            let nodes = this.0.iter().filter(|(node, _)| was.is_none_or(|was| was == &***node));
+            let held: Vec<_> = nodes.filter(|(_, pods)| pods.contains_key(&key)).collect();
+            for node in held.into_iter().map(|(node, _)| node.clone()).collect::<Vec<_>>() {
+                Arc::make_mut(this).remove(&node, &key);
+            }
+            return;
+        };
+        let (node, references) = (text(pod, "/spec/nodeName"), references(pod));
+        let known = this.0.get(node).and_then(|pods| pods.get(&key));
+        if !node.is_empty() && known != Some(&references) {
+            let pods = Arc::make_mut(this).0.entry(node.into()).or_default();
+            Arc::make_mut(pods).insert(key, references);
+        }
+    }
+
+    fn remove(&mut self, node: &str, key: &ObjectKey) {
+        let Some(pods) = self.0.get_mut(node) else { return };
+        Arc::make_mut(pods).remove(key);
+        if pods.is_empty() {
+            self.0.remove(node);
+        }
+    }
+
+    fn runs(&self, node: &str, pod: &ObjectKey) -> bool {
+        self.0.get(node).is_some_and(|pods| pods.contains_key(pod))
+    }
+
+    /// What the Pods of a node refer to: namespace, kind, name.
+    fn of(&self, node: &str) -> impl Iterator<Item = (&str, Target, &str)> {
+        let pods = self.0.get(node).into_iter().flat_map(|pods| pods.iter());
+        pods.flat_map(|(pod, references)| {
+            references.iter().map(|(target, name)| (&*pod.namespace, *target, name.as_str()))
+        })
+    }
+}
+
+/// A node's question.
+struct Question<'a> {
+    world: &'a World,
+    node: &'a str,
+    wanted: &'a Attributes,
+}
+
+/// Whether a node may do that; otherwise why not, if upstream says so.
+pub(crate) fn authorize(world: &World, node: &str, wanted: &Attributes) -> Verdict {
+    if node.is_empty() {
+        return Err("unknown node for user \"system:node:\"".into());
+    }
+    Question { world, node, wanted }.answer()
+}
+
+fn allow_if(allowed: bool, otherwise: &str) -> Verdict {
+    if allowed { Ok(()) } else { Err(otherwise.into()) }
+}
+
+impl Question<'_> {
+    fn answer(&self) -> Verdict {
+        let wanted = self.wanted;
+        let (resource, sub) = wanted.resource.split_once('/').unwrap_or((&wanted.resource, ""));
+        let verb = wanted.verb.as_str();
+        match (wanted.group.as_str(), resource) {
+            _ if wanted.path.is_some() => self.by_rules(),
+            // What else a Pod of the node does with it goes by the rule for all Secrets.
+            ("", "secrets") if verb == "get" && self.is_of_routers() => self.get(sub, || true),
+            ("", "secrets") => self.read(Target::Secret, sub),
+            ("", "configmaps") => self.read(Target::ConfigMap, sub),
+            ("", "persistentvolumeclaims") if sub == "status" => {
+                allow_if(
+                    ["update", "patch"].contains(&verb),
+                    "can only get/update/patch this type",
+                )?;
+                self.related(self.refers(Target::VolumeClaim))
+            }
+            ("", "persistentvolumeclaims") => self.get(sub, || self.refers(Target::VolumeClaim)),
+            ("", "persistentvolumes") => self.get(sub, || self.volume_claimed()),
+            ("resource.k8s.io", "resourceclaims") => {
+                self.get(sub, || self.refers(Target::ResourceClaim))
+            }
+            ("storage.k8s.io", "volumeattachments") => self.get(sub, || self.names_node()),
+            ("", "serviceaccounts") if verb == "get" && sub.is_empty() => {
+                self.read(Target::ServiceAccount, sub)
+            }
+            ("", "serviceaccounts") => self.token(sub),
+            ("coordination.k8s.io", "leases") => {
+                let why = "can only get, create, update, patch, or delete a node lease";
+                self.own_verb(why)?;
+                let why = format!("can only access leases in the {LEASES:?} system namespace");
+                allow_if(wanted.namespace == LEASES, &why)?;
+                self.own_name(
+                    "can only access node lease with the same name as the requesting node",
+                )
+            }
+            ("storage.k8s.io", "csinodes") => {
+                self.own_verb("can only get, create, update, patch, or delete a CSINode")?;
+                allow_if(sub.is_empty(), "cannot authorize CSINode subresources")?;
+                self.own_name("can only access CSINode with the same name as the requesting node")
+            }
+            ("resource.k8s.io", "resourceslices") => self.resource_slice(sub),
+            ("", "nodes") => self.node(sub),
+            ("", "pods") => self.pod(sub),
+            // Not on by default, and then nothing of it is.
+            ("certificates.k8s.io", "podcertificaterequests") => Err(Refusal::new()),
+            _ => self.by_rules(),
+        }
+    }
+
+    /// What every node may do alike.
+    fn by_rules(&self) -> Verdict {
+        let rules = &self.world.views.node_rules;
+        allow_if(rules.iter().any(|rule| rule.allows(self.wanted)), "")
+    }
+
+    fn related(&self, related: bool) -> Verdict {
+        allow_if(!self.wanted.name.is_empty(), "No Object name found")?;
+        let why = format!("no relationship found between node '{}' and this object", self.node);
+        allow_if(related, &why)
+    }
+
+    /// One object, related to the node.
+    fn get(&self, sub: &str, related: impl Fn() -> bool) -> Verdict {
+        let why = "can only get individual resources of this type";
+        allow_if(self.wanted.verb == "get", why)?;
+        allow_if(sub.is_empty(), "cannot get subresource")?;
+        self.related(related())
+    }
+
+    /// One object of a namespace, or the collection narrowed to it.
+    fn read(&self, target: Target, sub: &str) -> Verdict {
+        let reads = ["get", "list", "watch"].contains(&self.wanted.verb.as_str());
+        allow_if(reads, "can only read resources of this type")?;
+        allow_if(sub.is_empty(), "cannot read subresource")?;
+        let why = "can only read namespaced object of this type";
+        allow_if(!self.wanted.namespace.is_empty(), why)?;
+        self.related(self.refers(target) || target == Target::Secret && self.volume_secret())
+    }
+
+    /// Whether it is the Secret with which nodes speak to routers.
+    fn is_of_routers(&self) -> bool {
+        self.wanted.namespace == "kube-system" && self.wanted.name == PASSWORDS
+    }
+
+    /// Whether a Pod of the node refers to the object that is asked for.
+    fn refers(&self, target: Target) -> bool {
+        let wanted = (self.wanted.namespace.as_str(), target, self.wanted.name.as_str());
+        self.world.views.placement.of(self.node).any(|found| found == wanted)
+    }
+
+    fn find(&self, resource: GroupResource<'_>, key: &ObjectKey) -> Option<Value> {
+        self.world.snapshot.tree(self.world.catalog().preferred(resource)?, key)
+    }
+
+    fn volume(&self, name: &str) -> Option<Value> {
+        let resource = GroupResource { group: "", resource: "persistentvolumes" };
+        self.find(resource, &ObjectKey::new("", name))
+    }
+
+    /// Whether the volume that is asked for belongs to a claim of the node's Pods.
+    fn volume_claimed(&self) -> bool {
+        self.volume(&self.wanted.name).is_some_and(|volume| {
+            let claim = &volume["spec"]["claimRef"];
+            let claim = (text(claim, "/namespace"), Target::VolumeClaim, text(claim, "/name"));
+            self.world.views.placement.of(self.node).any(|found| found == claim)
+        })
+    }
+
+    /// Whether a volume behind a claim of the node's Pods names the Secret that is asked for.
+    fn volume_secret(&self) -> bool {
+        let claims = GroupResource { group: "", resource: "persistentvolumeclaims" };
+        let placed = self.world.views.placement.of(self.node);
+        let mut claimed = placed.filter(|(_, target, _)| *target == Target::VolumeClaim);
+        claimed.any(|(namespace, _, name)| {
+            let claim = self.find(claims, &ObjectKey::new(namespace, name)).unwrap_or_default();
+            let volume = self.volume(text(&claim, "/spec/volumeName")).unwrap_or_default();
+            let bound = &volume["spec"]["claimRef"];
+            (text(bound, "/namespace"), text(bound, "/name")) == (namespace, name)
+                && references::volume_secrets(&volume)
+                    .any(|secret| secret == (&*self.wanted.namespace, &*self.wanted.name))
+        })
+    }
+
+    /// Whether the object that is asked for is of this node, as its spec says.
+    fn names_node(&self) -> bool {
+        let Attributes { group, resource, name, .. } = self.wanted;
+        let resource = GroupResource { group, resource };
+        let object = self.find(resource, &ObjectKey::new("", name));
+        object.is_some_and(|object| text(&object, "/spec/nodeName") == self.node)
+    }
+
+    fn token(&self, sub: &str) -> Verdict {
+        let one = self.wanted.verb == "create" && !self.wanted.name.is_empty();
+        allow_if(one, "can only create tokens for individual service accounts")?;
+        allow_if(sub == "token", "can only create token subresource of serviceaccount")?;
+        self.related(self.refers(Target::ServiceAccount))
+    }
+
+    fn own_verb(&self, why: &str) -> Verdict {
+        let verbs = ["get", "create", "update", "patch", "delete"];
+        allow_if(verbs.contains(&self.wanted.verb.as_str()), why)
+    }
+
+    /// The name of what is created is not known yet; NodeRestriction looks at it.
+    fn own_name(&self, why: &str) -> Verdict {
+        allow_if(self.wanted.verb == "create" || self.wanted.name == self.node, why)
+    }
+
+    fn selects_node(&self) -> bool {
+        self.wanted.fields.exact("spec.nodeName") == Some(self.node)
+    }
+
+    fn resource_slice(&self, sub: &str) -> Verdict {
+        allow_if(sub.is_empty(), "cannot authorize ResourceSlice subresources")?;
+        match self.wanted.verb.as_str() {
+            "create" => Ok(()),
+            "get" | "update" | "patch" | "delete" => self.related(self.names_node()),
+            "watch" | "list" | "deletecollection" => allow_if(
+                self.selects_node(),
+                "can only list/watch/deletecollection resourceslices with nodeName field selector",
+            ),
+            _ => {
+                Err("only the following verbs are allowed for a ResourceSlice: get, watch, list, \
+                      create, update, patch, delete, deletecollection"
+                    .into())
+            }
+        }
+    }
+
+    fn node(&self, sub: &str) -> Verdict {
+        match (sub, self.wanted.verb.as_str(), self.wanted.name.as_str()) {
+            ("", "create" | "update" | "patch", _) | ("status", "update" | "patch", _) => Ok(()),
+            ("", "get" | "list" | "watch", name) if name == self.node => Ok(()),
+            ("", "get" | "list" | "watch", name) => {
+                let what = if name.is_empty() { "all nodes".into() } else { format!("'{name}'") };
+                Err(format!("node '{}' cannot read {what}, only its own Node object", self.node))
+            }
+            _ => Err(Refusal::new()),
+        }
+    }
+
+    fn pod(&self, sub: &str) -> Verdict {
+        let runs = || {
+            let pod = ObjectKey::new(&*self.wanted.namespace, &*self.wanted.name);
+            self.world.views.placement.runs(self.node, &pod)
+        };
+        match (sub, self.wanted.verb.as_str()) {
+            ("", "get") => self.get(sub, runs),
+            ("", "list" | "watch") if self.selects_node() => Ok(()),
+            ("", "list" | "watch") if !self.wanted.name.is_empty() => self.related(runs()),
+            ("", "list" | "watch") => {
+                Err("can only list/watch pods with spec.nodeName field selector".into())
+            }
+            ("", "create" | "delete") | ("status", "update" | "patch") | ("eviction", "create") => {
+                Ok(())
+            }
+            _ => Err(Refusal::new()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use alloc::borrow::ToOwned;
+    use serde_json::json;
+
+    fn pod(node: &str, secret: &str, phase: &str) -> Value {
+        json!({"spec": {"nodeName": node, "serviceAccountName": "default",
+            "volumes": [{"name": "v", "secret": {"secretName": secret}}]},
+            "status": {"phase": phase}})
+    }
+
+    /// Statuses change all the time; only what Pods refer to may cost anything, and then for the
+    /// Pods of one node.
+    #[test]
+    fn a_view_that_others_look_at_is_copied_only_where_it_changes() {
+        let mut view = Arc::new(Placement::default());
+        let key = |name: &str| ObjectKey::new("default", name);
+        for at in 0..10_000 {
+            let node = format!("node-{}", at % 100);
+            Placement::put(&mut view, key(&format!("p{at}")), None, Some(&pod(&node, "s", "")));
+        }
+        let before = view.clone();
+        Placement::put(&mut view, key("p7"), None, Some(&pod("node-7", "s", "Running")));
+        assert!(Arc::ptr_eq(&before, &view), "a status changed the view");
+        let old = pod("node-7", "s", "Running");
+        Placement::put(&mut view, key("p7"), Some(&old), None);
+        let copied = view.0.iter().filter(|(node, pods)| !Arc::ptr_eq(pods, &before.0[*node]));
+        let copied: Vec<String> = copied.map(|(node, _)| (**node).to_owned()).collect();
+        assert_eq!(copied, ["node-7"]);
+        assert!(before.runs("node-7", &key("p7")) && !view.runs("node-7", &key("p7")));
+        // A deletion whose old version nobody knows any more.
+        Placement::put(&mut view, key("p8"), None, None);
+        assert!(!view.runs("node-8", &key("p8")));
+    }
+}

@@ -1,0 +1,213 @@
+//! Reading the cluster as it was: which requests may, what they ask of the shell, and what its
+//! answer means.
+//!
+//! A request says when by a header or a prefix of its path (`/at/WHEN/api/v1/…`). Only plain reads
+//! of stored objects can be answered; who may read is judged by the rules of now, so that nobody
+//! sees through an old role what is closed to them today, or the other way round. A list at an
+//! older revision takes the same way: what the shell found becomes a keyspace of its own for one
+//! answer.
+
+use alloc::borrow::ToOwned;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use jiff::{SignedDuration, Timestamp};
+use knarr_api_core::{Kind, Reason, Status};
+use knarr_mvcc_core::{Item, KeyRange, KeyValue, Keyspace, Meta, Restore, Revision, Version};
+
+use crate::call::{World, serves, unserved};
+use crate::exchange::Exchange;
+use crate::object::Snapshot;
+use crate::read;
+use crate::request::{Request, RequestInfo};
+use crate::response::Response;
+use crate::subresource::Subresource;
+use crate::{custom, discovery};
+
+/// When the cluster is to be looked at.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Moment {
+    /// As of a revision.
+    Revision(Revision),
+    /// As of the newest revision made before.
+    Time(Timestamp),
+}
+
+const UNITS: [(&str, i64); 5] =
+    [("ms", 1), ("s", 1000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
+
+impl Moment {
+    /// Reads a revision (`1234`), a time (`2026-11-28T12:00:00Z`), or how long ago (`-10m`,
+    /// `1h30m ago`).
+    ///
+    /// # Errors
+    /// What is wrong with it.
+    pub fn parse(text: &str, now: Timestamp) -> Result<Self, String> {
+        let text = text.trim();
+        if let Ok(revision) = text.parse() {
+            return Ok(Self::Revision(Revision(revision)));
+        }
+        let ago = text.strip_prefix('-').or_else(|| text.strip_suffix("ago"));
+        let time = match ago {
+            Some(ago) => duration(ago.trim()).and_then(|ago| now.checked_sub(ago).ok()),
+            None => text.parse().ok(),
+        };
+        time.map(Self::Time).ok_or_else(|| {
+            format!(
+                "{text:?} is no moment: give a revision, a time such as 2026-11-28T12:00:00Z, or \
+                 how long ago, such as -10m or \"10m ago\""
+            )
+        })
+    }
+}
+
+/// Numbers with units, `1h30m`.
+fn duration(mut text: &str) -> Option<SignedDuration> {
+    let mut sum = None;
+    while !text.is_empty() {
+        let (number, rest) = text.split_at(text.find(|c: char| !c.is_ascii_digit())?);
+        let found = |(unit, ms): &(&str, i64)| Some((*ms, rest.strip_prefix(unit)?));
+        let (ms, rest) = UNITS.iter().find_map(found)?;
+        let part = number.parse::<i64>().ok()?.checked_mul(ms)?;
+        sum = Some(sum.unwrap_or(0i64).checked_add(part)?);
+        text = rest;
+    }
+    sum.map(SignedDuration::from_millis)
+}
+
+/// A range as it was.
+#[derive(Clone, Debug)]
+pub struct PastRange {
+    /// Of which revision.
+    pub revision: Revision,
+    /// When that was made, if it is known.
+    pub time: Option<Timestamp>,
+    /// In key order.
+    pub kvs: Vec<KeyValue>,
+}
+
+/// Why a range cannot be told.
+#[derive(Clone, Debug)]
+pub enum PastRefusal {
+    /// The past does not go back so far; where it begins.
+    Gone(String),
+    /// It has not happened yet; the newest revision.
+    Future(Revision),
+    /// Files cannot be read.
+    Failed(String),
+}
+
+/// Serves a request that says when.
+pub(crate) async fn serve(
+    exchange: &Exchange,
+    request: &Request,
+    info: RequestInfo,
+) -> Result<Response, Status> {
+    let now = exchange.world().now;
+    let moment = Moment::parse(&request.at, now).map_err(Status::bad_request)?;
+    if !["get", "list", "head"].contains(&info.verb) {
+        return Err(only_reads(match info.verb {
+            "watch" => "the past does not change: it cannot be watched",
+            _ => "the past cannot be changed: only get and list are served",
+        }));
+    }
+    if !info.is_resource() {
+        return discovery::serve(&exchange.world(), request, &info);
+    }
+    let kind = info.kind.clone().ok_or_else(Status::no_such_path)?;
+    if !serves(&kind, &info) {
+        return Err(unserved(&kind, &info));
+    }
+    if Subresource::of(&kind, &info.subresource).is_none() {
+        return Err(only_reads("only stored objects can be read as they were"));
+    }
+    // A later page goes on where the first one was.
+    let moment = read::continued(&info)?.map_or(moment, Moment::Revision);
+    let found =
+        look(exchange, &info, &kind, moment, true).await.map_err(|refusal| match refusal {
+            PastRefusal::Gone(why) => Status::expired(why),
+            other => refused(other, &info),
+        })?;
+    let now = found.time.unwrap_or(now);
+    let world = World { now, ..exchange.world() };
+    answer(exchange, world, request, &info, &kind, found).await
+}
+
+/// Serves a list; one at a revision that memory no longer has is read from the past.
+pub(crate) async fn list(
+    exchange: &Exchange,
+    request: &Request,
+    info: RequestInfo,
+    kind: &Arc<Kind>,
+) -> Result<Response, Status> {
+    let at = {
+        let world = exchange.world();
+        let at = read::list_revision(&world, &info)?;
+        if at >= world.snapshot.oldest_readable() {
+            let (world, kind) = custom::prepared(exchange, world, &info, kind).await?;
+            return read::serve(exchange, &world, request, &info, &kind).await;
+        }
+        at
+    };
+    let found = look(exchange, &info, kind, Moment::Revision(at), false).await;
+    let found = found.map_err(|refusal| refused(refusal, &info))?;
+    answer(exchange, exchange.world(), request, &info, kind, found).await
+}
+
+fn refused(refusal: PastRefusal, info: &RequestInfo) -> Status {
+    match refusal {
+        PastRefusal::Gone(_) => read::gone_list(info),
+        PastRefusal::Future(newest) => {
+            Status::bad_request(format!("that is yet to come: the newest revision is {}", newest.0))
+        }
+        PastRefusal::Failed(why) => Status::internal(why),
+    }
+}
+
+async fn look(
+    exchange: &Exchange,
+    info: &RequestInfo,
+    kind: &Kind,
+    at: Moment,
+    compacted: bool,
+) -> Result<PastRange, PastRefusal> {
+    let range = match info.object.name.as_str() {
+        "" => KeyRange::prefix(kind.namespace_prefix(&info.object.namespace).into_bytes()),
+        _ => KeyRange::single(kind.key(&info.object).into_bytes()),
+    };
+    exchange.past(range, at, compacted).await
+}
+
+/// Answers a read from what was found.
+async fn answer(
+    exchange: &Exchange,
+    world: World,
+    request: &Request,
+    info: &RequestInfo,
+    kind: &Arc<Kind>,
+    found: PastRange,
+) -> Result<Response, Status> {
+    let revision = found.revision;
+    let keyspace = Arc::new(keyspace(found).map_err(Status::internal)?);
+    let world = World { snapshot: Snapshot::new(keyspace, revision), ..world };
+    let (world, kind) = custom::prepared(exchange, world, info, kind).await?;
+    read::serve(exchange, &world, request, info, &kind).await
+}
+
+/// A keyspace that holds just this.
+pub(crate) fn keyspace(found: PastRange) -> Result<Keyspace, String> {
+    let (revision, floor) = (found.revision, found.revision);
+    let meta = Item::Meta(Meta { revision, floor, ..Meta::default() });
+    let mut restore = Restore::new();
+    let base = found.kvs.iter().map(|kv| Item::Base(Version::of(kv)));
+    for item in core::iter::once(meta).chain(base) {
+        restore.push(item).map_err(|error| error.to_string())?;
+    }
+    restore.finish().map_err(|error| error.to_string())
+}
+
+fn only_reads(why: &str) -> Status {
+    Status::new(Reason::MethodNotAllowed, why.to_owned())
+}

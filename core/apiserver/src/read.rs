@@ -1,0 +1,478 @@
+//! Reads: get, list, watch. What is stored is what is sent; nothing is parsed unless a selector,
+//! a table or another version asks for it.
+
+use alloc::borrow::ToOwned;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use base64::Engine;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
+use jiff::{SignedDuration, Timestamp};
+use knarr_api_core::{Cause, Kind, Status};
+use knarr_mvcc_core::{KeyRange, KeyValue, ReadError, Revision};
+use serde_json::{Value, json};
+
+use crate::call::World;
+use crate::convert::served;
+use crate::exchange::Exchange;
+use crate::filter::Filter;
+use crate::object::{pieces, served_tree, set_revision, tree};
+use crate::request::{Query, Request, RequestInfo};
+use crate::response::{Body, JSON, Response};
+use crate::stored::readable;
+use crate::subresource::Subresource;
+use crate::table;
+use crate::watch::{WatchSpec, WatchStart};
+
+/// How objects are shown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Rendering {
+    Object,
+    Table,
+    Metadata,
+}
+
+/// The media types that mean JSON. The shell puts it in place of others that it can write.
+const MEDIA: [&str; 3] = ["*/*", "application/*", JSON];
+
+impl Rendering {
+    /// Whether `Accept` names a media type that can be served.
+    pub(crate) fn is_known(accept: &str) -> bool {
+        let mut types = accept.split(',').map(|media| media.split(';').next().unwrap_or_default());
+        accept.trim().is_empty() || types.any(|media| MEDIA.contains(&media.trim()))
+    }
+
+    /// The first media type of `Accept` that we have.
+    pub(crate) fn of(accept: &str) -> Self {
+        for media in accept.split(',') {
+            let has = |word: &str| media.split(';').any(|part| part.trim() == word);
+            if has("g=meta.k8s.io") && has("v=v1") {
+                if has("as=Table") {
+                    return Self::Table;
+                }
+                if has("as=PartialObjectMetadata") || has("as=PartialObjectMetadataList") {
+                    return Self::Metadata;
+                }
+            }
+            if media.split(';').next().is_some_and(|kind| kind.trim() == "application/json")
+                && !media.contains("as=")
+            {
+                return Self::Object;
+            }
+        }
+        Self::Object
+    }
+}
+
+/// Answers a read.
+pub(crate) async fn serve(
+    exchange: &Exchange,
+    world: &World,
+    request: &Request,
+    info: &RequestInfo,
+    kind: &Arc<Kind>,
+) -> Result<Response, Status> {
+    let rendering = Rendering::of(&request.accept);
+    match info.verb {
+        "get" => get(world, info, kind, rendering),
+        "watch" => watch(world, info, kind, rendering),
+        _ => list(exchange, world, info, kind, rendering).await,
+    }
+}
+
+fn get(
+    world: &World,
+    info: &RequestInfo,
+    kind: &Arc<Kind>,
+    rendering: Rendering,
+) -> Result<Response, Status> {
+    let found = world.snapshot.get(kind, &info.object);
+    let kv = found.ok_or_else(|| Status::not_found(kind.group_resource(), &info.object.name))?;
+    readable(&kv)?;
+    if let Some(subresource) =
+        Subresource::of(kind, &info.subresource).filter(|subresource| subresource.projects())
+    {
+        let object = served_tree(world.schema(), kind, &kv)?;
+        subresource.check_read(kind, &object)?;
+        return Ok(Response::json(200, &subresource.read(kind, &object)));
+    }
+    let value = served(world.schema(), kind, &kv);
+    Ok(object_response(200, kind, rendering, &value, kv.mod_revision, world.now))
+}
+
+/// One object, as it is served, as an answer.
+pub(crate) fn object_response(
+    code: u16,
+    kind: &Kind,
+    rendering: Rendering,
+    value: &Bytes,
+    revision: Revision,
+    now: Timestamp,
+) -> Response {
+    if rendering == Rendering::Object {
+        let mut chunks = Vec::with_capacity(4);
+        pieces(value, revision, &mut chunks);
+        chunks.push(Bytes::from_static(b"\n"));
+        return Response::chunks(code, chunks);
+    }
+    Response::chunks(code, [render(kind, rendering, value, revision, now).into()].into())
+}
+
+/// One object in another form.
+pub(crate) fn render(
+    kind: &Kind,
+    rendering: Rendering,
+    value: &[u8],
+    revision: Revision,
+    now: Timestamp,
+) -> Vec<u8> {
+    let mut object = tree(value).unwrap_or_default();
+    set_revision(&mut object, revision);
+    let shown = match rendering {
+        Rendering::Table => {
+            let metadata = json!({"resourceVersion": revision.0.to_string()});
+            table::table(kind, &[object], metadata, now)
+        }
+        Rendering::Metadata => partial(object),
+        Rendering::Object => object,
+    };
+    serde_json::to_vec(&shown).expect("a tree always has a JSON form")
+}
+
+fn partial(mut object: Value) -> Value {
+    let metadata = object["metadata"].take();
+    json!({"kind": "PartialObjectMetadata", "apiVersion": "meta.k8s.io/v1", "metadata": metadata})
+}
+
+/// What a list asks for.
+struct Page {
+    at: Revision,
+    range: KeyRange,
+    limit: usize,
+    /// When the first page was asked for.
+    since: i64,
+}
+
+/// How long a list may take to be read: with its defaults, upstream's server forgets after this
+/// time what there was when it began, and clients rely on being told so.
+const LIST_LIFETIME: SignedDuration = SignedDuration::from_mins(5);
+
+/// What a continue token holds.
+struct ContinueToken {
+    /// The revision of the first page; `None`: the newest, whatever the pages before it showed.
+    at: Option<Revision>,
+    /// The last key before this page.
+    after: String,
+    /// When the first page was asked for, in seconds since 1970.
+    since: i64,
+}
+
+impl ContinueToken {
+    fn encode(&self) -> String {
+        let at = self.at.map_or(json!(-1), |at| at.0.into());
+        let token =
+            json!({"v": "meta.k8s.io/v1", "rv": at, "start": self.after, "since": self.since});
+        URL_SAFE_NO_PAD.encode(token.to_string())
+    }
+
+    /// The one of a request, if it has one.
+    fn of(query: &Query) -> Result<Option<Self>, Status> {
+        let token = query.get("continue");
+        if token.is_empty() {
+            return Ok(None);
+        }
+        let json = URL_SAFE_NO_PAD.decode(token).map_err(|_| bad_token())?;
+        let token: Value = serde_json::from_slice(&json).map_err(|_| bad_token())?;
+        let at = match token["rv"].as_i64() {
+            Some(-1) => None,
+            _ => Some(Revision(token["rv"].as_u64().filter(|rv| *rv > 0).ok_or_else(bad_token)?)),
+        };
+        let after = token["start"].as_str().ok_or_else(bad_token)?.to_owned();
+        Ok(Some(Self { at, after, since: token["since"].as_i64().unwrap_or(i64::MAX) }))
+    }
+
+    /// The refusal of a list whose beginning is forgotten, with a token to go on all the same.
+    fn expired(self) -> Status {
+        let token = Self { at: None, ..self }.encode();
+        let message = format!(
+            "{TOO_OLD}, or use the continue token in this response to retrieve the remainder of \
+             the results. Continuing with the provided token results in an inconsistent list - \
+             objects that were created, modified, or deleted between the time the first chunk was \
+             returned and now may show up in the list."
+        );
+        Status { continue_token: Some(token), ..Status::expired(message) }
+    }
+}
+
+const TOO_OLD: &str = "The provided continue parameter is too old to display a consistent list \
+                       result. You can start a new list without the continue parameter";
+
+/// What is wrong with the options of a list or watch.
+fn check_options(query: &Query, watch: bool) -> Result<(), Status> {
+    const MATCH: &str = "resourceVersionMatch";
+    let (wanted, initial) = (query.get(MATCH), query.has("sendInitialEvents"));
+    let mut causes = Vec::new();
+    let mut forbid = |holds: bool, why: &str| {
+        if holds {
+            causes.push(Cause::forbidden(MATCH, why));
+        }
+    };
+    let given = !wanted.is_empty();
+    let continued = given && !query.get("continue").is_empty();
+    let text = "sendInitialEvents requires setting resourceVersionMatch to NotOlderThan";
+    forbid(watch && initial && wanted != "NotOlderThan", text);
+    let text = "resourceVersionMatch is forbidden for watch unless sendInitialEvents is provided";
+    forbid(watch && given && !initial, text);
+    let text = "resourceVersionMatch is forbidden unless resourceVersion is provided";
+    forbid(!watch && given && query.get("resourceVersion").is_empty(), text);
+    forbid(continued, "resourceVersionMatch is forbidden when continue is provided");
+    let exact = !watch && wanted == "Exact";
+    let text = "resourceVersionMatch \"exact\" is forbidden for resourceVersion \"0\"";
+    forbid(exact && query.get("resourceVersion") == "0", text);
+    if given && wanted != "NotOlderThan" && !exact {
+        let allowed: &[&str] =
+            if watch { &["NotOlderThan"] } else { &["Exact", "NotOlderThan", ""] };
+        causes.push(Cause::not_supported(MATCH, &wanted.into(), allowed));
+    }
+    if initial && !watch {
+        let why = "sendInitialEvents is forbidden for list";
+        causes.push(Cause::forbidden("sendInitialEvents", why));
+    }
+    match causes.is_empty() {
+        true => Ok(()),
+        false => Err(Status::invalid_options("ListOptions.meta.k8s.io", &causes)),
+    }
+}
+
+fn page(world: &World, info: &RequestInfo, range: KeyRange) -> Result<Page, Status> {
+    let query = &info.query;
+    let limit = match query.get("limit") {
+        "" => 0,
+        text => text.parse().map_err(|_| {
+            let why = format!("strconv.ParseInt: parsing {text:?}: invalid syntax");
+            Status::bad_request(why)
+        })?,
+    };
+    let at = list_revision(world, info)?;
+    let Some(token) = ContinueToken::of(query)? else {
+        return Ok(Page { at, range, limit, since: world.now.as_second() });
+    };
+    if !range.contains(token.after.as_bytes()) {
+        return Err(bad_token());
+    }
+    let start = Bytes::from([token.after.as_bytes(), b"\0"].concat());
+    // From here on the list is one of now.
+    let since = token.at.map_or(world.now.as_second(), |_| token.since);
+    Ok(Page { at, range: KeyRange { start, ..range }, limit, since })
+}
+
+fn bad_token() -> Status {
+    Status::bad_request("continue key is not valid")
+}
+
+/// The revision of the first page, when this is a later one.
+pub(crate) fn continued(info: &RequestInfo) -> Result<Option<Revision>, Status> {
+    Ok(ContinueToken::of(&info.query)?.and_then(|token| token.at))
+}
+
+/// The revision that a list is to show.
+pub(crate) fn list_revision(world: &World, info: &RequestInfo) -> Result<Revision, Status> {
+    check_options(&info.query, false)?;
+    let current = world.snapshot.revision();
+    if let Some(token) = ContinueToken::of(&info.query)? {
+        let age = world.now.as_second().saturating_sub(token.since);
+        let is_over = token.at.is_some() && age > LIST_LIFETIME.as_secs();
+        return if is_over { Err(token.expired()) } else { Ok(token.at.unwrap_or(current)) };
+    }
+    let wanted = revision_of(info.query.get("resourceVersion"))?;
+    if wanted > current {
+        return Err(too_large(wanted, current));
+    }
+    let exact = info.query.get("resourceVersionMatch") == "Exact";
+    Ok(if exact { wanted } else { current })
+}
+
+fn too_large(wanted: Revision, current: Revision) -> Status {
+    let text = format!("Too large resource version: {}, current: {}", wanted.0, current.0);
+    let mut status = Status::new(knarr_api_core::Reason::ServerTimeout, format!("Timeout: {text}"));
+    status.code = 504;
+    let cause =
+        json!({"reason": "ResourceVersionTooLarge", "message": "Too large resource version"});
+    status.details = Some(json!({"causes": [cause], "retryAfterSeconds": 1}));
+    status
+}
+
+/// Reads a resourceVersion; absent is 0.
+pub(crate) fn revision_of(text: &str) -> Result<Revision, Status> {
+    match text {
+        "" => Ok(Revision(0)),
+        text => text.parse().map(Revision).map_err(|_| {
+            Status::bad_request(format!("Invalid value: {text:?}: invalid resource version"))
+        }),
+    }
+}
+
+/// The refusal of a revision that is not held.
+pub(crate) fn gone(error: &ReadError, info: &RequestInfo) -> Status {
+    match error {
+        ReadError::FutureRevision(current) => too_large(Revision(u64::MAX), *current),
+        ReadError::Compacted(_) => gone_list(info),
+    }
+}
+
+/// The refusal of a list at a revision that nobody knows any more.
+pub(crate) fn gone_list(info: &RequestInfo) -> Status {
+    match ContinueToken::of(&info.query) {
+        Ok(Some(token)) => token.expired(),
+        _ => Status::expired("The resourceVersion for the provided list is too old."),
+    }
+}
+
+async fn list(
+    exchange: &Exchange,
+    world: &World,
+    info: &RequestInfo,
+    kind: &Arc<Kind>,
+    rendering: Rendering,
+) -> Result<Response, Status> {
+    let filter = Filter::parse(info, kind)?;
+    let page = page(world, info, filter.range(kind, &info.object.namespace))?;
+    let limit = if page.limit == 0 { usize::MAX } else { page.limit };
+    let (mut objects, mut has_more) = (Vec::<KeyValue>::new(), false);
+    let mut pieces = world.snapshot.pieces(&page.range, page.at);
+    while !has_more && let Some(piece) = pieces.next() {
+        for kv in piece.map_err(|error| gone(&error, info))? {
+            readable(&kv)?;
+            let value = served(world.schema(), kind, &kv);
+            if !filter.matches(&value) {
+                continue;
+            }
+            has_more = objects.len() == limit;
+            if has_more {
+                break;
+            }
+            objects.push(KeyValue { value, ..kv });
+        }
+        if pieces.has_more() && !has_more {
+            exchange.yield_now().await;
+        }
+    }
+    let mut metadata = json!({"resourceVersion": page.at.0.to_string()});
+    if let Some(last) = objects.last().filter(|_| has_more) {
+        let after = String::from_utf8_lossy(&last.key).into_owned();
+        let token = ContinueToken { at: Some(page.at), after, since: page.since };
+        metadata["continue"] = token.encode().into();
+        if filter.is_empty() {
+            let all =
+                world.snapshot.count(&page.range, page.at).map_err(|error| gone(&error, info))?;
+            metadata["remainingItemCount"] = (all - objects.len()).into();
+        }
+    }
+    Ok(list_response(kind, rendering, &objects, metadata, world.now))
+}
+
+fn list_response(
+    kind: &Kind,
+    rendering: Rendering,
+    objects: &[KeyValue],
+    metadata: Value,
+    now: Timestamp,
+) -> Response {
+    if rendering != Rendering::Object {
+        let trees = objects.iter().map(|kv| {
+            let mut object = tree(&kv.value).unwrap_or_default();
+            set_revision(&mut object, kv.mod_revision);
+            object
+        });
+        let trees: Vec<Value> = trees.collect();
+        return Response::json(
+            200,
+            &match rendering {
+                Rendering::Table => table::table(kind, &trees, metadata, now),
+                _ => json!({
+                    "kind": "PartialObjectMetadataList", "apiVersion": "meta.k8s.io/v1",
+                    "metadata": metadata,
+                    "items": trees.into_iter().map(partial).collect::<Vec<_>>(),
+                }),
+            },
+        );
+    }
+    let head = format!(
+        "{{\"kind\":\"{}\",\"apiVersion\":\"{}\",\"metadata\":{metadata},\"items\":[",
+        kind.list_kind,
+        kind.api_version(),
+    );
+    let skip = item_skip(kind);
+    let mut chunks = Vec::with_capacity(objects.len() * 5 + 2);
+    chunks.push(Bytes::from(head));
+    for (at, kv) in objects.iter().enumerate() {
+        chunks.push(Bytes::from_static(if at == 0 { b"{" } else { b",{" }));
+        let first = chunks.len();
+        pieces(&kv.value, kv.mod_revision, &mut chunks);
+        let skip = skip.min(chunks[first].len());
+        chunks[first] = chunks[first].slice(skip..);
+    }
+    chunks.push(Bytes::from_static(b"]}\n"));
+    Response::chunks(200, chunks)
+}
+
+/// Items of a list of a built-in kind do not repeat kind and apiVersion; those of a custom kind do.
+fn item_skip(kind: &Kind) -> usize {
+    if kind.custom {
+        return 1;
+    }
+    format!("{{\"kind\":\"{}\",\"apiVersion\":\"{}\",", kind.kind, kind.api_version()).len()
+}
+
+fn watch(
+    world: &World,
+    info: &RequestInfo,
+    kind: &Arc<Kind>,
+    rendering: Rendering,
+) -> Result<Response, Status> {
+    let query = &info.query;
+    let filter = Filter::parse(info, kind)?;
+    let wanted = revision_of(query.get("resourceVersion"))?;
+    let send_initial = query.flag("sendInitialEvents");
+    check_options(query, true)?;
+    let unset = wanted == Revision(0) && (send_initial || !query.has("sendInitialEvents"));
+    let start = match send_initial || unset {
+        true => WatchStart::Initial,
+        false if wanted == Revision(0) => WatchStart::After(world.snapshot.revision()),
+        false => WatchStart::After(wanted),
+    };
+    let spec = WatchSpec {
+        range: filter.range(kind, &info.object.namespace),
+        start,
+        bookmarks: query.flag("allowWatchBookmarks"),
+        mark_initial: send_initial,
+        timeout: query.get("timeoutSeconds").parse().ok(),
+        audit: world.audit.clone(),
+        kind: kind.clone(),
+        filter,
+        rendering,
+    };
+    let mut response = Response::chunks(200, Vec::new());
+    response.body = Body::Watch(spec);
+    Ok(response)
+}
+
+/// The names of the objects that a collection request means.
+pub(crate) fn selected(
+    world: &World,
+    info: &RequestInfo,
+    kind: &Kind,
+) -> Result<Vec<KeyValue>, Status> {
+    let filter = Filter::parse(info, kind)?;
+    let all = world.snapshot.all(&filter.range(kind, &info.object.namespace));
+    let is_meant = |kv: &KeyValue| filter.matches(&served(world.schema(), kind, kv));
+    Ok(all.into_iter().filter(is_meant).collect())
+}
+
+/// A list's `metadata.resourceVersion`, for callers that made the list themselves.
+pub(crate) fn list_metadata(revision: Revision) -> Value {
+    json!({"resourceVersion": revision.0.to_string().to_owned()})
+}

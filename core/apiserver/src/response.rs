@@ -1,0 +1,156 @@
+//! What goes out.
+
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use bytes::Bytes;
+use knarr_api_core::Status;
+use knarr_flowcontrol_core::Flow;
+use serde_json::Value;
+
+use crate::watch::WatchSpec;
+
+/// JSON, the media type of nearly every answer.
+pub(crate) const JSON: &str = "application/json";
+
+/// A request that somebody else answers, a node or a Pod; the shell carries it there.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ProxyTarget {
+    /// Where to, `host:port`.
+    pub host: String,
+    /// Path and query there.
+    pub target: String,
+    /// How to get there.
+    pub transport: Transport,
+    /// What is passed on.
+    pub mode: ProxyMode,
+}
+
+/// How the server behind an [`ProxyTarget`] is reached.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Transport {
+    /// A node's own server, with the name that its certificate has to say; TLS with the cluster's
+    /// certificates on both sides.
+    Node(String),
+    /// Plain HTTP.
+    Http,
+    /// TLS without a look at the certificate: nobody vouches for a Pod's.
+    Https,
+    /// TLS to an aggregated API server, with the front-proxy certificate.
+    Aggregated {
+        /// The name that its certificate has to say.
+        name: String,
+        /// Who signed that, in PEM; empty: whom the system trusts.
+        ca_bundle: Bytes,
+        /// Whether its certificate does not matter.
+        insecure: bool,
+    },
+}
+
+/// What an [`ProxyTarget`] passes on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ProxyMode {
+    /// A GET; the answer streams back, a refusal becomes a Status.
+    Stream,
+    /// An upgraded connection and nothing else.
+    Upgrade,
+    /// Method, headers and body, the answer, and an upgrade if one is asked for. Links in the
+    /// answer lead through the proxy again.
+    Http {
+        /// The path of the proxy itself.
+        prefix: String,
+    },
+    /// The same as it is, with headers that say who asks.
+    Delegate(Vec<(String, String)>),
+}
+
+/// The body of an answer.
+#[derive(Clone, Debug)]
+pub enum Body {
+    /// Pieces, to be sent one after the other; objects are not copied into them.
+    Chunks(Vec<Bytes>),
+    /// A stream of watch events.
+    Watch(WatchSpec),
+    /// What somebody else answers.
+    Proxy(ProxyTarget),
+    /// A page that the server process makes: health, metrics, token keys, OpenAPI documents. Its
+    /// path.
+    Own(String),
+}
+
+/// An answer.
+#[derive(Clone, Debug)]
+pub struct Response {
+    /// HTTP status code.
+    pub code: u16,
+    /// `Content-Type`.
+    pub content_type: &'static str,
+    /// Texts for `Warning` headers.
+    pub warnings: Vec<String>,
+    /// `Location`, if it leads elsewhere.
+    pub location: Option<String>,
+    /// After how many seconds the client may ask again.
+    pub retry_after: Option<u64>,
+    /// Of which flow the request was.
+    pub flow: Option<Flow>,
+    /// The body.
+    pub body: Body,
+}
+
+impl Response {
+    /// An answer made of pieces.
+    pub fn chunks(code: u16, chunks: Vec<Bytes>) -> Self {
+        let body = Body::Chunks(chunks);
+        Self {
+            code,
+            content_type: JSON,
+            warnings: Vec::new(),
+            location: None,
+            retry_after: None,
+            flow: None,
+            body,
+        }
+    }
+
+    /// A tree as JSON.
+    pub fn json(code: u16, tree: &Value) -> Self {
+        let text = serde_json::to_vec(tree).expect("a tree always has a JSON form");
+        Self::chunks(code, [Bytes::from(text)].into())
+    }
+
+    /// Plain text.
+    pub fn text(code: u16, text: impl Into<String>) -> Self {
+        let mut response = Self::chunks(code, [Bytes::from(text.into())].into());
+        response.content_type = "text/plain; charset=utf-8";
+        response
+    }
+
+    /// Sends the client to another address for good.
+    pub fn moved_permanently(location: String) -> Self {
+        let mut response = Self::chunks(301, Vec::new());
+        response.location = Some(location);
+        response
+    }
+
+    /// A refusal.
+    pub fn status(status: &Status) -> Self {
+        let retry_after = status.details.as_ref();
+        let retry_after = retry_after.and_then(|details| details["retryAfterSeconds"].as_u64());
+        Self { retry_after, ..Self::json(status.code, &status.to_json()) }
+    }
+
+    /// The whole body, when it is one of bytes.
+    pub fn bytes(&self) -> Option<Bytes> {
+        match &self.body {
+            Body::Chunks(chunks) if chunks.len() == 1 => Some(chunks[0].clone()),
+            Body::Chunks(chunks) => Some(chunks.concat().into()),
+            Body::Watch(_) | Body::Proxy(_) | Body::Own(_) => None,
+        }
+    }
+}
+
+impl From<Status> for Response {
+    fn from(status: Status) -> Self {
+        Self::status(&status)
+    }
+}

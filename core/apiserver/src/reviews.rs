@@ -1,0 +1,182 @@
+//! Reviews: what somebody may do, asked of the authorizers without doing it.
+
+use alloc::borrow::ToOwned;
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_api_core::{Cause, FieldSelector, LabelSelector, Status};
+use serde_json::{Value, json};
+
+use crate::auth;
+use crate::call::World;
+use crate::object::{strings, text};
+use crate::rbac::Attributes;
+use crate::references::items;
+use crate::request::{RequestInfo, User};
+use crate::response::Response;
+
+/// SubjectAccessReview and its two kin.
+pub(crate) fn access(
+    world: &World,
+    info: &RequestInfo,
+    mut review: Value,
+    asker: &User,
+) -> Result<Response, Status> {
+    let causes = faults(info, &review);
+    if !causes.is_empty() {
+        // Upstream forgets the kind.
+        return Err(Status::invalid_options(".authorization.k8s.io", &causes));
+    }
+    let spec = &review["spec"];
+    let own = info.resource == "selfsubjectaccessreviews";
+    let subject = if own { asker.clone() } else { subject(spec) };
+    let wanted = attributes(spec);
+    let (allowed, reason) = match auth::decide(world, &subject, &wanted) {
+        Ok(()) => (true, world.views.rbac.grant(&subject, &wanted).unwrap_or_default()),
+        Err(reason) => (false, reason),
+    };
+    let mut status = json!({"allowed": allowed});
+    if !reason.is_empty() {
+        status["reason"] = reason.into();
+    }
+    review["status"] = status;
+    Ok(Response::json(201, &review))
+}
+
+fn faults(info: &RequestInfo, review: &Value) -> Vec<Cause> {
+    let mut causes = Vec::new();
+    let spec = &review["spec"];
+    let [resource, path] = ["resourceAttributes", "nonResourceAttributes"].map(|name| &spec[name]);
+    if resource.is_object() && path.is_object() {
+        let why = "cannot be specified in combination with resourceAttributes";
+        causes.push(Cause::invalid("spec.nonResourceAttributes", path, why));
+    }
+    if !resource.is_object() && !path.is_object() {
+        let why = "exactly one of nonResourceAttributes or resourceAttributes must be specified";
+        causes.push(Cause::invalid("spec.resourceAttributes", &Value::Null, why));
+    }
+    let own = info.resource == "selfsubjectaccessreviews";
+    if !own && text(spec, "/user").is_empty() && strings(spec, "/groups").is_empty() {
+        let why = "at least one of user or group must be specified";
+        causes.push(Cause::invalid("spec.user", &"".into(), why));
+    }
+    for name in ["fieldSelector", "labelSelector"] {
+        causes.extend(selector_fault(&resource[name], &format!("spec.resourceAttributes.{name}")));
+    }
+    if info.resource != "localsubjectaccessreviews" {
+        return causes;
+    }
+    let namespace = text(resource, "/namespace");
+    if resource.is_object() && namespace != info.object.namespace {
+        let why = "must match metadata.namespace";
+        causes.push(Cause::invalid("spec.resourceAttributes.namespace", &namespace.into(), why));
+    }
+    if path.is_object() {
+        let why = "disallowed on this kind of request";
+        causes.push(Cause::invalid("spec.nonResourceAttributes", path, why));
+    }
+    causes
+}
+
+fn selector_fault(selector: &Value, at: &str) -> Option<Cause> {
+    let raw = text(selector, "/rawSelector");
+    match (raw.is_empty(), items(selector, "requirements").next().is_none()) {
+        _ if !selector.is_object() => None,
+        (false, false) => {
+            let why = "may not specified at the same time as requirements";
+            Some(Cause::invalid(format!("{at}.rawSelector"), &raw.into(), why))
+        }
+        (true, true) => {
+            let why = format!("when {at} is specified, requirements or rawSelector is required");
+            Some(Cause::required(format!("{at}.requirements"), &why))
+        }
+        _ => None,
+    }
+}
+
+fn attributes(spec: &Value) -> Attributes {
+    let resource = &spec["resourceAttributes"];
+    let plain = spec.get("nonResourceAttributes").filter(|plain| plain.is_object());
+    let word = |key: &str| text(resource, &format!("/{key}")).to_owned();
+    Attributes {
+        verb: plain.map_or_else(|| word("verb"), |plain| text(plain, "/verb").to_owned()),
+        group: word("group"),
+        version: word("version"),
+        resource: match text(resource, "/subresource") {
+            "" => word("resource"),
+            sub => format!("{}/{sub}", word("resource")),
+        },
+        namespace: word("namespace"),
+        name: word("name"),
+        path: plain.map(|plain| text(plain, "/path").to_owned()),
+        fields: fields(&resource["fieldSelector"]),
+        labels: labels(&resource["labelSelector"]),
+    }
+}
+
+/// What a review's label selector asks for.
+fn labels(selector: &Value) -> LabelSelector {
+    match text(selector, "/rawSelector") {
+        "" => {
+            let requirements = json!({"matchExpressions": selector["requirements"]});
+            LabelSelector::from_object(&requirements).unwrap_or_default()
+        }
+        raw => LabelSelector::parse(raw).unwrap_or_default(),
+    }
+}
+
+/// What a review's field selector asks for; terms that nobody understands only make it wider.
+fn fields(selector: &Value) -> FieldSelector {
+    let raw = text(selector, "/rawSelector");
+    let terms = items(selector, "requirements").filter_map(|term| {
+        let sign = match text(term, "/operator") {
+            "In" => "=",
+            "NotIn" => "!=",
+            _ => return None,
+        };
+        match &strings(term, "/values")[..] {
+            [value] => Some(format!("{}{sign}{value}", text(term, "/key"))),
+            _ => None,
+        }
+    });
+    let terms: Vec<String> = terms.chain([raw.to_owned()]).filter(|t| !t.is_empty()).collect();
+    FieldSelector::parse(&terms.join(",")).unwrap_or_default()
+}
+
+fn subject(spec: &Value) -> User {
+    let extra = spec["extra"].as_object().into_iter().flatten();
+    let extra: BTreeMap<String, Vec<String>> =
+        extra.map(|(key, list)| (key.clone(), strings(list, ""))).collect();
+    User {
+        name: text(spec, "/user").to_owned(),
+        uid: text(spec, "/uid").to_owned(),
+        groups: strings(spec, "/groups"),
+        extra,
+    }
+}
+
+/// SelfSubjectRulesReview.
+pub(crate) fn rules(world: &World, mut review: Value, user: &User) -> Result<Response, Status> {
+    let namespace = text(&review, "/spec/namespace").to_owned();
+    if namespace.is_empty() {
+        return Err(Status::bad_request("no namespace on request"));
+    }
+    let (mut rules, mut paths) = (Vec::new(), Vec::new());
+    if user.in_group("system:masters") {
+        rules.push(json!({"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}));
+        paths.push(json!({"verbs": ["*"], "nonResourceURLs": ["*"]}));
+    }
+    for rule in world.views.rbac.rules_for(user, &namespace) {
+        rule.list_into(&mut rules, &mut paths);
+    }
+    let node = auth::node_of(user).is_some();
+    review["status"] =
+        json!({"resourceRules": rules, "nonResourceRules": paths, "incomplete": node});
+    if node {
+        let why = "node authorizer does not support user rule resolution";
+        review["status"]["evaluationError"] = why.into();
+    }
+    Ok(Response::json(201, &review))
+}

@@ -1,0 +1,374 @@
+//! Requests that a node or a Pod answers: logs, sessions with containers, proxies. Where they go.
+
+use alloc::borrow::ToOwned;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+
+use knarr_api_core::ip::Class;
+use knarr_api_core::names::node_server_name;
+use knarr_api_core::{Cause, GroupResource, Kind, ObjectKey, Reason, Status, encoded};
+use serde_json::{Value, json};
+
+use crate::auth;
+use crate::call::World;
+use crate::object::text;
+use crate::request::{Query, Request, RequestInfo, User};
+use crate::response::{Body, ProxyMode, ProxyTarget, Response, Transport};
+
+const KUBELET_PORT: &str = "10250";
+const SERVICE_NAME: &str = "kubernetes.io/service-name";
+
+pub(crate) fn proxied(target: ProxyTarget) -> Response {
+    let mut response = Response::chunks(200, Vec::new());
+    response.content_type = "text/plain";
+    response.body = Body::Proxy(target);
+    response
+}
+
+/// A container's log.
+pub(crate) fn log(
+    world: &World,
+    kind: &Kind,
+    info: &RequestInfo,
+    query: &str,
+) -> Result<Response, Status> {
+    let wrong = wrong_log_options(&info.query);
+    if !wrong.is_empty() {
+        return Err(Status::invalid_options("PodLogOptions", &wrong));
+    }
+    let pod = pod(world, kind, info)?;
+    let container = container_of(&pod, info)?;
+    if text(&pod, "/spec/nodeName").is_empty() {
+        // As upstream: nothing has been said yet.
+        return Ok(Response::text(200, ""));
+    }
+    let ObjectKey { namespace, name } = &info.object;
+    let target = format!("/containerLogs/{namespace}/{name}/{container}?{query}");
+    let (host, transport) = node_of(world, &pod)?;
+    Ok(proxied(ProxyTarget { host, target, transport, mode: ProxyMode::Stream }))
+}
+
+/// What is wrong with PodLogOptions.
+fn wrong_log_options(query: &Query) -> Vec<Cause> {
+    let numbers = [
+        ("tailLines", 0, "must be greater than or equal to 0"),
+        ("limitBytes", 1, "must be greater than 0"),
+        ("sinceSeconds", 1, "must be greater than 0"),
+    ];
+    let mut wrong: Vec<Cause> = Vec::new();
+    for (name, least, rule) in numbers {
+        let number = query.get(name).parse::<i64>().ok().filter(|number| *number < least);
+        wrong.extend(number.map(|number| Cause::invalid(name, &number.into(), rule)));
+    }
+    if query.has("sinceSeconds") && query.has("sinceTime") {
+        let rule = "at most one of `sinceTime` or `sinceSeconds` may be specified";
+        wrong.push(Cause::forbidden("", rule));
+    }
+    let streams = ["All", "Stderr", "Stdout"];
+    match query.get("stream") {
+        "" | "All" => {}
+        stream if !streams.contains(&stream) => {
+            wrong.push(Cause::not_supported("stream", &stream.into(), &streams));
+        }
+        _ if query.has("tailLines") => {
+            let rule = "`tailLines` and specific `stream` are mutually exclusive for now";
+            wrong.push(Cause::forbidden("", rule));
+        }
+        _ => {}
+    }
+    wrong
+}
+
+/// A session with a container or with a Pod's ports; whoever opens one needs to be allowed to
+/// create it, by whatever method it comes.
+pub(crate) fn session(
+    world: &World,
+    kind: &Kind,
+    info: &RequestInfo,
+    user: &User,
+) -> Result<Response, Status> {
+    auth::authorize(world, user, &RequestInfo { verb: "create", ..info.clone() })?;
+    let pod = pod(world, kind, info)?;
+    let ObjectKey { namespace, name } = &info.object;
+    // Another Pod of this name may still end on the node.
+    let uid = text(&pod, "/metadata/uid");
+    let target = match info.subresource.as_str() {
+        "portforward" => {
+            let ports = info.query.all("ports").collect::<Vec<_>>().join(",");
+            format!("/portForward/{namespace}/{name}/{uid}?port={}", encoded(&ports))
+        }
+        verb => {
+            let container = container_of(&pod, info)?;
+            format!("/{verb}/{namespace}/{name}/{uid}/{container}?{}", options(info)?)
+        }
+    };
+    let (host, transport) = node_of(world, &pod)?;
+    Ok(proxied(ProxyTarget { host, target, transport, mode: ProxyMode::Upgrade }))
+}
+
+/// What a connection is asked for, as an object for admission (PodExecOptions and its kin).
+pub(crate) fn connect_options(info: &RequestInfo) -> Value {
+    let sub = info.kind.as_ref().and_then(|kind| kind.subresource(&info.subresource));
+    let mut options = json!({
+        "kind": sub.map(|sub| sub.kind.as_str()),
+        "apiVersion": sub.map(|sub| sub.api_version.as_str()),
+    });
+    for name in ["stdin", "stdout", "stderr", "tty"].into_iter().filter(|n| info.query.flag(n)) {
+        options[name] = true.into();
+    }
+    if info.query.has("command") {
+        options["command"] = info.query.all("command").collect();
+    }
+    if info.query.has("container") {
+        options["container"] = info.query.get("container").into();
+    }
+    options
+}
+
+/// PodExecOptions and PodAttachOptions as a node reads them.
+fn options(info: &RequestInfo) -> Result<String, Status> {
+    let names = [("stdin", "input"), ("stdout", "output"), ("stderr", "error")];
+    let wanted = names.iter().filter(|(name, _)| info.query.flag(name));
+    let streams: Vec<&str> = wanted.map(|(_, there)| *there).collect();
+    if streams.is_empty() {
+        return Err(Status::bad_request("you must specify at least 1 of stdin, stdout, stderr"));
+    }
+    let terminal = info.query.flag("tty").then_some("tty");
+    let flags = streams.into_iter().chain(terminal).map(|name| format!("{name}=1"));
+    let commands: Vec<String> =
+        info.query.all("command").map(|word| format!("command={}", encoded(word))).collect();
+    if info.subresource == "exec" && commands.is_empty() {
+        let text = "you must specify at least one command for the container";
+        return Err(Status::bad_request(text));
+    }
+    Ok(flags.chain(commands).collect::<Vec<_>>().join("&"))
+}
+
+/// HTTP to a node, a Pod or a Service.
+pub(crate) fn proxy(
+    world: &World,
+    kind: &Kind,
+    info: &RequestInfo,
+    request: &Request,
+) -> Result<Response, Status> {
+    let query =
+        if request.query.is_empty() { String::new() } else { format!("?{}", request.query) };
+    // Relative links of a page need the slash.
+    if request.path.ends_with("/proxy") && info.verb == "get" {
+        return Ok(Response::moved_permanently(format!("{}/{query}", request.path)));
+    }
+    let wanted = Wanted::parse(&info.object.name).ok_or_else(|| {
+        let what = kind.singular.as_str();
+        Status::bad_request(format!("invalid {what} request {:?}", info.object.name))
+    })?;
+    let key = ObjectKey::new(&info.object.namespace, wanted.name);
+    let missing = || Status::not_found(kind.group_resource(), wanted.name);
+    let object = world.snapshot.tree(kind, &key).ok_or_else(missing)?;
+    let transport = if wanted.scheme == "https" { Transport::Https } else { Transport::Http };
+    let (host, transport) = match info.resource.as_str() {
+        "nodes" if wanted.port.is_empty() => server_of(world, wanted.name)?,
+        "nodes" => {
+            let address = internal_address(&object, wanted.name);
+            (joined(proxyable(&address)?, wanted.port), transport)
+        }
+        "pods" => (pod_host(&object, wanted.port)?, transport),
+        _ => (service_host(world, &object, &key, wanted.port)?, transport),
+    };
+    let path = rest(&request.path);
+    let prefix = request.path.strip_suffix(path).unwrap_or_default().trim_end_matches('/').into();
+    let (target, mode) = (format!("/{path}{query}"), ProxyMode::Http { prefix });
+    Ok(proxied(ProxyTarget { host, target, transport, mode }))
+}
+
+/// Whether a path belongs to a proxy: its body is not the API's to read.
+pub(crate) fn is_proxy(path: &str) -> bool {
+    matches!(
+        path.split('/').collect::<Vec<_>>()[..],
+        ["", "api", _, "nodes", _, "proxy", ..]
+            | ["", "api", _, "namespaces", _, "pods" | "services", _, "proxy", ..]
+    )
+}
+
+/// What follows `/proxy/` in a path, as it was written.
+fn rest(path: &str) -> &str {
+    let namespaced = path.split('/').nth(3) == Some("namespaces");
+    path.splitn(if namespaced { 9 } else { 7 }, '/')
+        .nth(if namespaced { 8 } else { 6 })
+        .unwrap_or("")
+}
+
+/// `NAME`, `NAME:PORT` or `SCHEME:NAME:PORT`.
+struct Wanted<'a> {
+    scheme: &'a str,
+    name: &'a str,
+    port: &'a str,
+}
+
+impl<'a> Wanted<'a> {
+    fn parse(id: &'a str) -> Option<Self> {
+        let (scheme, name, port) = match id.split(':').collect::<Vec<_>>()[..] {
+            [name] => ("", name, ""),
+            [name, port] => ("", name, port),
+            [scheme @ ("" | "http" | "https"), name, port] => (scheme, name, port),
+            _ => return None,
+        };
+        (!name.is_empty()).then_some(Self { scheme, name, port })
+    }
+}
+
+fn joined(host: &str, port: &str) -> String {
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
+
+fn pod_host(pod: &Value, port: &str) -> Result<String, Status> {
+    let containers = pod.pointer("/spec/containers").and_then(Value::as_array);
+    let mut ports = containers.into_iter().flatten().filter_map(|c| c.pointer("/ports/0"));
+    let first = ports.next().map(|port| port["containerPort"].to_string());
+    let port = if port.is_empty() { first.unwrap_or("80".to_owned()) } else { port.to_owned() };
+    Ok(joined(proxyable(text(pod, "/status/podIP"))?, &port))
+}
+
+/// An address that a node or Pod says it has, unless it means the API server's own machine or link
+/// (loopback, link-local, multicast). That nobody else has the address is not known.
+fn proxyable(address: &str) -> Result<&str, Status> {
+    use Class::{Broadcast, LinkLocal, LocalMulticast, Loopback, Multicast, Unspecified};
+    let class = address.parse().map_or(Unspecified, Class::of);
+    let forbidden = [Unspecified, Loopback, LinkLocal, LocalMulticast, Multicast, Broadcast];
+    if forbidden.contains(&class) {
+        return Err(Status::bad_request("address not allowed"));
+    }
+    Ok(address)
+}
+
+/// A ready endpoint of a Service, behind the port of this name or number.
+pub(crate) fn service_host(
+    world: &World,
+    service: &Value,
+    key: &ObjectKey,
+    wanted: &str,
+) -> Result<String, Status> {
+    let name = &key.name;
+    let unavailable = |why: String| Status::new(Reason::ServiceUnavailable, why);
+    let ports = service.pointer("/spec/ports").and_then(Value::as_array);
+    let ports: Vec<&Value> = ports.into_iter().flatten().collect();
+    let number = wanted.parse::<u64>().ok();
+    let meant = |port: &&&Value| {
+        text(port, "/name") == wanted || number.is_some() && port["port"].as_u64() == number
+    };
+    let port = match (&ports[..], wanted) {
+        ([only], "") => only,
+        _ => ports.iter().find(meant).ok_or_else(|| {
+            unavailable(format!("no service port {wanted:?} found for service {name:?}"))
+        })?,
+    };
+    let pods = GroupResource { group: "", resource: "pods" };
+    let pods = world.catalog().preferred(pods).ok_or_else(Status::no_such_path)?;
+    // Anybody may write a slice: only what a Pod of this namespace really has is an endpoint.
+    let is_pods = |endpoint: &Value| {
+        let pod = ObjectKey::new(&*key.namespace, text(endpoint, "/targetRef/name"));
+        let pod = world.snapshot.tree(pods, &pod).unwrap_or_default();
+        let addresses = pod["status"]["podIPs"].as_array().into_iter().flatten();
+        let mut addresses = addresses.map(|address| &address["ip"]);
+        text(endpoint, "/targetRef/namespace") == key.namespace
+            && addresses.any(|address| *address == endpoint["addresses"][0])
+    };
+    let hosts: Vec<String> = slices_of(world, key)
+        .iter()
+        .flat_map(|slice| ready(slice, text(port, "/name"), is_pods))
+        .collect();
+    let at = usize::try_from(world.seed % (hosts.len().max(1) as u128)).unwrap_or_default();
+    let none = || unavailable(format!("no endpoints available for service {name:?}"));
+    hosts.into_iter().nth(at).ok_or_else(none)
+}
+
+/// The EndpointSlices of a Service.
+pub(crate) fn slices_of(world: &World, service: &ObjectKey) -> Vec<Value> {
+    let slices = GroupResource { group: "discovery.k8s.io", resource: "endpointslices" };
+    let Some(kind) = world.catalog().preferred(slices) else { return Vec::new() };
+    let slices = world.snapshot.prefix(&kind.namespace_prefix(&service.namespace));
+    let slices = slices.iter().filter_map(|kv| crate::object::tree(&kv.value).ok());
+    slices.filter(|slice| slice["metadata"]["labels"][SERVICE_NAME] == *service.name).collect()
+}
+
+/// Where the ready endpoints of a slice have a port of a name.
+fn ready(slice: &Value, port: &str, counts: impl Fn(&Value) -> bool) -> Vec<String> {
+    let list = |name: &str| slice[name].as_array().cloned().unwrap_or_default();
+    let port = list("ports").into_iter().find(|p| text(p, "/name") == port);
+    let Some(port) = port.map(|port| port["port"].to_string()) else { return Vec::new() };
+    let ready =
+        |endpoint: &Value| endpoint.pointer("/conditions/ready") != Some(&Value::Bool(false));
+    let endpoints = list("endpoints").into_iter().filter(ready).filter(counts);
+    endpoints.map(|endpoint| joined(text(&endpoint, "/addresses/0"), &port)).collect()
+}
+
+fn pod(world: &World, kind: &Kind, info: &RequestInfo) -> Result<Value, Status> {
+    let missing = || Status::not_found(kind.group_resource(), &info.object.name);
+    world.snapshot.tree(kind, &info.object).ok_or_else(missing)
+}
+
+/// How the server of a Pod's node is reached.
+fn node_of(world: &World, pod: &Value) -> Result<(String, Transport), Status> {
+    match text(pod, "/spec/nodeName") {
+        "" => {
+            let name = text(pod, "/metadata/name");
+            Err(Status::bad_request(format!("pod {name} does not have a host assigned")))
+        }
+        node => server_of(world, node),
+    }
+}
+
+/// Where the node's own server listens, `host:port`, and how to know it: by the node's name, since
+/// a node reports its addresses itself.
+pub(crate) fn server_of(world: &World, node: &str) -> Result<(String, Transport), Status> {
+    let nodes = GroupResource { group: "", resource: "nodes" };
+    let kind = world.catalog().preferred(nodes).ok_or_else(Status::no_such_path)?;
+    let missing = || Status::not_found(nodes, node);
+    let object = world.snapshot.tree(kind, &ObjectKey::new("", node)).ok_or_else(missing)?;
+    let port = object.pointer("/status/daemonEndpoints/kubeletEndpoint/Port");
+    let port = port.map_or(KUBELET_PORT.to_owned(), ToString::to_string);
+    let host = joined(&internal_address(&object, node), &port);
+    Ok((host, Transport::Node(node_server_name(node))))
+}
+
+fn internal_address(node: &Value, name: &str) -> String {
+    let addresses = node.pointer("/status/addresses").and_then(Value::as_array);
+    let internal = addresses.into_iter().flatten().find(|a| text(a, "/type") == "InternalIP");
+    internal.map_or(name, |address| text(address, "/address")).to_owned()
+}
+
+/// The container that is meant: the named one, or the only one.
+fn container_of(pod: &Value, info: &RequestInfo) -> Result<String, Status> {
+    let (name, wanted) = (&info.object.name, info.query.get("container"));
+    let names = |list: &str| -> Vec<&str> {
+        let list = pod["spec"][list].as_array().into_iter().flatten();
+        list.map(|container| text(container, "/name")).collect()
+    };
+    let all = ["initContainers", "containers", "ephemeralContainers"].map(names).concat();
+    match (wanted, &names("containers")[..]) {
+        ("", [only]) => Ok((*only).to_owned()),
+        ("", _) => Err(Status::bad_request(format!(
+            "a container name must be specified for pod {name}, choose one of: [{}]",
+            all.join(" ")
+        ))),
+        (wanted, _) if all.contains(&wanted) => Ok(wanted.to_owned()),
+        (wanted, _) => {
+            Err(Status::bad_request(format!("container {wanted} is not valid for pod {name}")))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_proxied_path_is_passed_on_as_it_was_written() {
+        assert_eq!(rest("/api/v1/nodes/n/proxy/a%2Fb/"), "a%2Fb/");
+        assert_eq!(rest("/api/v1/nodes/n/proxy"), "");
+        assert_eq!(rest("/api/v1/namespaces/x/pods/p:80/proxy/a/b"), "a/b");
+        assert!(is_proxy("/api/v1/namespaces/x/services/https:s:web/proxy/"));
+        assert!(!is_proxy("/api/v1/namespaces/x/pods/proxy"));
+        assert!(!is_proxy("/api/v1/namespaces/proxy/pods/x"));
+    }
+}

@@ -1,0 +1,241 @@
+//! Subresources that are a part of an object: what they show of it and what they may change.
+
+use alloc::borrow::ToOwned;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+
+use knarr_api_core::{Kind, LabelSelector, Status};
+use serde_json::{Map, Value, json};
+
+use crate::kinds::value_at;
+use crate::object::{copy, set};
+
+/// Replicas that nobody has set, as upstream marks them.
+const UNSET: i64 = i32::MIN as i64;
+
+/// Which part of an object a write may change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Subresource {
+    /// The object itself; its status, where it has a status endpoint, stays.
+    Object,
+    /// Everything, status included: what a Binding makes of a Pod.
+    Whole,
+    /// `status` and metadata.
+    Status,
+    /// `spec.replicas`, shown as an autoscaling/v1 Scale.
+    Scale,
+    /// `spec.finalizers` of a Namespace.
+    Finalize,
+    /// `status.conditions` of a CertificateSigningRequest, and metadata.
+    Approval,
+    /// `spec.ephemeralContainers` of a Pod.
+    EphemeralContainers,
+    /// The resources of a Pod and its containers, and their `resizePolicy`.
+    Resize,
+}
+
+/// Those that a request names.
+const NAMED: [Subresource; 7] = [
+    Subresource::Object,
+    Subresource::Status,
+    Subresource::Scale,
+    Subresource::Finalize,
+    Subresource::Approval,
+    Subresource::EphemeralContainers,
+    Subresource::Resize,
+];
+
+impl Subresource {
+    /// The one of a name; `None` when `kind` has none, or it is not part of the object.
+    pub(crate) fn of(kind: &Kind, name: &str) -> Option<Self> {
+        let served = name.is_empty() || kind.subresource(name).is_some();
+        NAMED.into_iter().find(|subresource| served && subresource.name() == name)
+    }
+
+    /// Its name in paths; empty for the object itself.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Object => "",
+            Self::Whole => "binding",
+            Self::Status => "status",
+            Self::Scale => "scale",
+            Self::Finalize => "finalize",
+            Self::Approval => "approval",
+            Self::EphemeralContainers => "ephemeralcontainers",
+            Self::Resize => "resize",
+        }
+    }
+
+    /// Whether it shows another kind than the object's own.
+    pub(crate) fn projects(self) -> bool {
+        self == Self::Scale
+    }
+
+    /// `apiVersion` and kind of what it shows.
+    pub(crate) fn shows(self, kind: &Kind) -> (String, String) {
+        match self {
+            Self::Scale => ("autoscaling/v1".to_owned(), "Scale".to_owned()),
+            _ => (kind.api_version(), kind.kind.clone()),
+        }
+    }
+
+    /// What it shows of an object.
+    pub(crate) fn read(self, kind: &Kind, object: &Value) -> Value {
+        if self != Self::Scale {
+            return object.clone();
+        }
+        let mut metadata = Map::new();
+        for key in ["name", "namespace", "uid", "resourceVersion", "creationTimestamp"] {
+            if let Some(value) = object["metadata"].get(key) {
+                metadata.insert(key.to_owned(), value.clone());
+            }
+        }
+        let mut scale = json!({"kind": "Scale", "apiVersion": "autoscaling/v1",
+            "metadata": metadata});
+        if let Some(paths) = &kind.definition.scale {
+            let count = |path| value_at(object, path).and_then(Value::as_i64);
+            let selector = value_at(object, &paths.label_selector).and_then(Value::as_str);
+            scale["spec"] = json!({"replicas": count(&paths.spec_replicas).unwrap_or(UNSET)});
+            scale["status"] = json!({"replicas": count(&paths.status_replicas).unwrap_or(0)});
+            if let Some(selector) = selector.filter(|selector| !selector.is_empty()) {
+                scale["status"]["selector"] = selector.into();
+            }
+            return scale;
+        }
+        let count = |pointer: &str| object.pointer(pointer).and_then(Value::as_i64).unwrap_or(0);
+        scale["spec"] = json!({"replicas": count("/spec/replicas")});
+        scale["status"] =
+            json!({"replicas": count("/status/replicas"), "selector": selector_text(object)});
+        scale
+    }
+
+    /// Refuses to show replicas where a custom object has none.
+    pub(crate) fn check_read(self, kind: &Kind, object: &Value) -> Result<(), Status> {
+        match &kind.definition.scale {
+            Some(paths) if self == Self::Scale => {
+                let at = &paths.spec_replicas;
+                let found = value_at(object, at).map(drop);
+                let why =
+                    || format!("the spec replicas field \".{}\" does not exist", at.join("."));
+                found.ok_or_else(|| Status::internal(why()))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Refuses what says nothing of replicas where a custom object has none yet.
+    pub(crate) fn check_sent(self, kind: &Kind, sent: &Value) -> Result<(), Status> {
+        match &kind.definition.scale {
+            Some(paths) if self == Self::Scale && sent["spec"]["replicas"] == UNSET => {
+                let at = paths.spec_replicas.join(".");
+                let why = format!("the spec replicas field \".{at}\" cannot be empty");
+                Err(Status::bad_request(why))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The object with what was `sent` to this subresource.
+    pub(crate) fn write(self, kind: &Kind, live: &Value, mut sent: Value) -> Value {
+        let take = |path: &[&str]| {
+            let mut object = live.clone();
+            let pointer = path.iter().fold(String::new(), |p, step| p + "/" + step);
+            set(&mut object, path, sent.pointer(&pointer).cloned().unwrap_or_default());
+            object
+        };
+        match self {
+            Self::Object => {
+                if kind.has_status() {
+                    copy(live, &mut sent, "status");
+                }
+                // All there is in it are finalizers, which only `/finalize` changes.
+                if (&*kind.group, &*kind.plural) == ("", "namespaces") {
+                    copy(live, &mut sent, "spec");
+                }
+                sent
+            }
+            Self::Whole => sent,
+            Self::Status => {
+                let mut object = live.clone();
+                copy(&sent, &mut object, "status");
+                copy(&sent, &mut object, "metadata");
+                object
+            }
+            Self::Scale => {
+                let paths = kind.definition.scale.as_ref().map(|paths| &paths.spec_replicas);
+                let path = paths.map(|path| path.iter().map(|name| &**name).collect::<Vec<_>>());
+                // A Scale's zero is left out when it is encoded.
+                let replicas = sent["spec"]["replicas"].as_i64().unwrap_or(0);
+                let mut object = live.clone();
+                set(&mut object, &path.unwrap_or(["spec", "replicas"].into()), replicas.into());
+                object
+            }
+            Self::Finalize => take(&["spec", "finalizers"]),
+            Self::Approval => {
+                let mut object = take(&["status", "conditions"]);
+                copy(&sent, &mut object, "metadata");
+                object
+            }
+            Self::EphemeralContainers => take(&["spec", "ephemeralContainers"]),
+            Self::Resize => resized(live, &sent),
+        }
+    }
+}
+
+/// Other containers than there are are taken as they are, for validation to refuse them.
+fn resized(live: &Value, sent: &Value) -> Value {
+    const LISTS: [&str; 2] = ["containers", "initContainers"];
+    let of =
+        |object: &Value, list: &str| object["spec"][list].as_array().cloned().unwrap_or_default();
+    let names = |object: &Value| {
+        LISTS.map(|list| of(object, list).iter().map(|c| c["name"].clone()).collect::<Value>())
+    };
+    let mut object = live.clone();
+    if names(live) != names(sent) {
+        object["spec"] = sent["spec"].clone();
+        return object;
+    }
+    copy(&sent["spec"], &mut object["spec"], "resources");
+    for list in LISTS {
+        let own = object["spec"].get_mut(list).and_then(Value::as_array_mut);
+        for (own, sent) in own.into_iter().flatten().zip(of(sent, list)) {
+            ["resources", "resizePolicy"].iter().for_each(|field| copy(&sent, own, field));
+        }
+    }
+    object
+}
+
+/// `spec.selector` in the form of a query, for autoscalers.
+fn selector_text(object: &Value) -> String {
+    let selector = &object["spec"]["selector"];
+    let is_structured =
+        ["matchLabels", "matchExpressions"].iter().any(|f| selector.get(f).is_some());
+    match is_structured {
+        true => LabelSelector::from_object(selector).unwrap_or_default().to_string(),
+        false => LabelSelector::from_map(selector).to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use knarr_api_core::Catalog;
+
+    #[test]
+    fn a_lens_changes_only_its_part() {
+        let catalog = Catalog::builtin();
+        let kind = catalog.kind("apps/v1", "Deployment").expect("served");
+        let live = json!({"metadata": {"name": "a"}, "spec": {"replicas": 1, "paused": true},
+            "status": {"replicas": 1}});
+        let sent = json!({"metadata": {"name": "a", "labels": {"x": "y"}}, "spec": {"replicas": 3},
+            "status": {"replicas": 9}});
+        let by = |subresource: Subresource| subresource.write(kind, &live, sent.clone());
+        assert_eq!(by(Subresource::Object)["status"]["replicas"], 1);
+        assert_eq!(by(Subresource::Object)["spec"], json!({"replicas": 3}));
+        assert_eq!(by(Subresource::Status)["spec"], live["spec"]);
+        assert_eq!(by(Subresource::Status)["status"]["replicas"], 9);
+        assert_eq!(by(Subresource::Scale)["spec"], json!({"replicas": 3, "paused": true}));
+        assert_eq!(by(Subresource::Scale)["metadata"], live["metadata"]);
+    }
+}

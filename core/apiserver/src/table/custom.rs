@@ -1,0 +1,74 @@
+//! Tables of custom kinds: `additionalPrinterColumns` of their definitions.
+
+use alloc::borrow::ToOwned;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+
+use jiff::Timestamp;
+use knarr_api_core::{Kind, PrinterColumn};
+use serde_json::{Value, json};
+
+use super::json_path::JsonPath;
+use super::since;
+
+/// The definitions of columns, and the cells of each object.
+pub(super) fn columns_and_cells(
+    kind: &Kind,
+    objects: &[Value],
+    now: Timestamp,
+) -> (Vec<Value>, Vec<Vec<Value>>) {
+    let name = json!({"name": "Name", "type": "string", "format": "name", "description": "",
+        "priority": 0});
+    let columns = &kind.definition.columns;
+    // With one that cannot be read, upstream ends.
+    let columns: Vec<(&PrinterColumn, JsonPath)> =
+        columns.iter().map_while(|one| Some((one, JsonPath::parse(&one.json_path)?))).collect();
+    let definitions = columns.iter().map(|(column, _)| definition(column));
+    let definitions = core::iter::once(name).chain(definitions).collect();
+    let cells = objects.iter().map(|object| {
+        let own = columns.iter().map(|(column, path)| cell(column, path, object, now));
+        core::iter::once(object["metadata"]["name"].clone()).chain(own).collect()
+    });
+    (definitions, cells.collect())
+}
+
+fn definition(column: &PrinterColumn) -> Value {
+    let PrinterColumn { name, column_type, format, description, priority, json_path } = column;
+    let own = format!("Custom resource definition column (in JSONPath format): {json_path}");
+    let description = if description.is_empty() { &own } else { description };
+    json!({"name": name, "type": column_type, "format": format, "description": description,
+        "priority": priority})
+}
+
+fn cell(column: &PrinterColumn, path: &JsonPath, object: &Value, now: Timestamp) -> Value {
+    let Some(value) = path.find(object).and_then(|found| found.first().copied()) else {
+        return Value::Null;
+    };
+    match (column.column_type.as_str(), value) {
+        ("string", value) => printed(value).into(),
+        ("integer", Value::Number(number)) => {
+            number.as_i64().or_else(|| number.as_f64().map(|number| number as i64)).into()
+        }
+        ("number", Value::Number(_)) | ("boolean", Value::Bool(_)) => value.clone(),
+        ("date", Value::String(text)) if text.is_empty() => "<unknown>".into(),
+        ("date", Value::String(text)) => match text.parse::<Timestamp>() {
+            Ok(_) => since(text, now).into(),
+            Err(_) => "<invalid>".into(),
+        },
+        _ => Value::Null,
+    }
+}
+
+/// A value as client-go prints it: JSON of what has something inside.
+fn printed(value: &Value) -> String {
+    match value {
+        Value::Null => "<no value>".to_owned(),
+        Value::String(text) => text.clone(),
+        Value::Array(_) | Value::Object(_) => {
+            let text = value.to_string().replace('<', "\\u003c").replace('>', "\\u003e");
+            text.replace('&', "\\u0026")
+        }
+        other => other.to_string(),
+    }
+}

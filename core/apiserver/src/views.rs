@@ -1,0 +1,305 @@
+//! What the pipeline keeps derived from the keyspace: RBAC and what the Pods of each node refer to,
+//! ready to be asked; the Catalog with custom kinds. A view is a cursor over the history, so it is
+//! as fresh as the snapshot it is advanced to: a binding just acknowledged counts in the next
+//! request. Requests may hold one for long: what changes meanwhile is copied, the rest is shared.
+//!
+//! To add one: a field, and a row of [`SOURCES`] for each resource that it is made of.
+
+use alloc::collections::BTreeMap;
+use alloc::string::String;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use bytes::Bytes;
+use knarr_api_core::{Catalog, GroupResource, Kind, ObjectKey};
+use knarr_encryption_core::MARK;
+use knarr_flowcontrol_core::Classes;
+use knarr_mvcc_core::{Event, KeyRange, Revision};
+use knarr_schema_core::Schema;
+use serde_json::Value;
+
+use crate::admission::mutating_admission_policy::Mutations;
+use crate::admission::policy::Policies;
+use crate::admission::validating_admission_policy::Validations;
+use crate::admission::webhook::Webhooks;
+use crate::aggregation::ApiServices;
+use crate::bootstrap;
+use crate::kinds::{Declared, declared_by};
+use crate::node_authorizer::Placement;
+use crate::object::{Snapshot, key_of, tree};
+use crate::rbac::{self, Rbac, Rule};
+
+pub(crate) const ADMISSION: &str = "admissionregistration.k8s.io";
+const FLOW_CONTROL: &str = "flowcontrol.apiserver.k8s.io";
+
+/// How a view takes up a change of an object.
+type Put = fn(&mut Views, &Kind, ObjectKey, &Change);
+
+/// What views are made of.
+const SOURCES: &[(GroupResource<'_>, Put)] = &[
+    (GroupResource { group: rbac::GROUP, resource: "roles" }, Views::put_rights),
+    (GroupResource { group: rbac::GROUP, resource: "clusterroles" }, Views::put_rights),
+    (GroupResource { group: rbac::GROUP, resource: "rolebindings" }, Views::put_rights),
+    (GroupResource { group: rbac::GROUP, resource: "clusterrolebindings" }, Views::put_rights),
+    (
+        GroupResource { group: "apiextensions.k8s.io", resource: "customresourcedefinitions" },
+        Views::put_definition,
+    ),
+    (GroupResource { group: "", resource: "pods" }, Views::put_pod),
+    (
+        GroupResource { group: "apiregistration.k8s.io", resource: "apiservices" },
+        |views, _, object, change| {
+            Arc::make_mut(&mut views.api_services).put(object.name, change.new_tree());
+        },
+    ),
+    (
+        GroupResource { group: ADMISSION, resource: "mutatingwebhookconfigurations" },
+        |views, _, object, change| {
+            Arc::make_mut(&mut views.mutating_webhooks).put(object.name, change.new_tree());
+        },
+    ),
+    (
+        GroupResource { group: ADMISSION, resource: "validatingwebhookconfigurations" },
+        |views, _, object, change| {
+            Arc::make_mut(&mut views.validating_webhooks).put(object.name, change.new_tree());
+        },
+    ),
+    (GroupResource { group: FLOW_CONTROL, resource: "flowschemas" }, |views, _, object, change| {
+        Arc::make_mut(&mut views.flow).put_schema(&object.name, change.new_tree().as_ref());
+    }),
+    (
+        GroupResource { group: FLOW_CONTROL, resource: "prioritylevelconfigurations" },
+        |views, _, object, change| {
+            Arc::make_mut(&mut views.flow).put_level(&object.name, change.new_tree().as_ref());
+        },
+    ),
+    (
+        GroupResource { group: ADMISSION, resource: "validatingadmissionpolicies" },
+        |views, _, object, change| {
+            Arc::make_mut(&mut views.validating_policies)
+                .put_policy(object.name, change.new_tree());
+        },
+    ),
+    (
+        GroupResource { group: ADMISSION, resource: "mutatingadmissionpolicies" },
+        |views, _, object, change| {
+            Arc::make_mut(&mut views.mutating_policies).put_policy(object.name, change.new_tree());
+        },
+    ),
+    (
+        GroupResource { group: ADMISSION, resource: "mutatingadmissionpolicybindings" },
+        |views, _, object, change| {
+            Arc::make_mut(&mut views.mutating_policies).put_binding(object.name, change.new_tree());
+        },
+    ),
+    (
+        GroupResource { group: ADMISSION, resource: "validatingadmissionpolicybindings" },
+        |views, _, object, change| {
+            Arc::make_mut(&mut views.validating_policies)
+                .put_binding(object.name, change.new_tree());
+        },
+    ),
+];
+
+/// An object before and after a change, as far as that is known.
+struct Change {
+    old: Option<Bytes>,
+    new: Option<Bytes>,
+    revision: Revision,
+}
+
+impl Change {
+    fn new_tree(&self) -> Option<Value> {
+        tree(self.new.as_ref()?).ok()
+    }
+
+    fn old_tree(&self) -> Option<Value> {
+        tree(self.old.as_ref()?).ok()
+    }
+}
+
+/// A CustomResourceDefinition.
+#[derive(Clone, Debug)]
+pub(crate) struct Definition {
+    /// All but its versions, whose schemas are most of it.
+    pub(crate) tree: Value,
+    stored: Bytes,
+    /// The revision of this version of it.
+    pub(crate) revision: Revision,
+    /// Since when its versions are as they are.
+    since: Revision,
+}
+
+impl Definition {
+    fn whole(&self) -> Value {
+        tree(&self.stored).expect("it was read before")
+    }
+}
+
+/// Derived state at one revision.
+#[derive(Clone)]
+pub struct Views {
+    revision: Revision,
+    sources: Arc<[(Arc<Kind>, Put)]>,
+    builtin: Arc<Catalog>,
+    builtin_schema: Arc<Schema>,
+    /// By their names.
+    pub(crate) definitions: Arc<BTreeMap<String, Definition>>,
+    /// Whether there are others than those in the Catalog.
+    undeclared: bool,
+    /// Whether a webhook or policy could not be decrypted.
+    lacks_policies: bool,
+    /// Built-in and custom kinds.
+    pub catalog: Arc<Catalog>,
+    /// The types behind them.
+    pub schema: Arc<Schema>,
+    pub(crate) rbac: Arc<Rbac>,
+    /// Which Pods each node runs, and what they refer to.
+    pub(crate) placement: Arc<Placement>,
+    /// What every node may do alike.
+    pub(crate) node_rules: Arc<[Rule]>,
+    pub(crate) mutating_webhooks: Arc<Webhooks>,
+    pub(crate) validating_webhooks: Arc<Webhooks>,
+    pub(crate) mutating_policies: Arc<Policies<Mutations>>,
+    pub(crate) validating_policies: Arc<Policies<Validations>>,
+    pub(crate) api_services: Arc<ApiServices>,
+    /// How requests are told apart by priority and flow.
+    pub flow: Arc<Classes>,
+}
+
+impl Views {
+    /// Views of an empty keyspace.
+    pub fn new(schema: Schema) -> Self {
+        let catalog = Arc::new(Catalog::builtin());
+        let sources = SOURCES.iter();
+        let sources = sources
+            .filter_map(|(resource, put)| Some((catalog.preferred(*resource)?.clone(), *put)))
+            .collect();
+        let schema = Arc::new(schema);
+        Self {
+            revision: Revision(0),
+            sources,
+            builtin: catalog.clone(),
+            builtin_schema: schema.clone(),
+            definitions: Arc::default(),
+            undeclared: false,
+            lacks_policies: false,
+            catalog,
+            schema,
+            rbac: Arc::default(),
+            placement: Arc::default(),
+            node_rules: bootstrap::node_rules().into(),
+            mutating_webhooks: Arc::default(),
+            validating_webhooks: Arc::default(),
+            mutating_policies: Arc::default(),
+            validating_policies: Arc::default(),
+            api_services: Arc::default(),
+            flow: Classes::mandatory().into(),
+        }
+    }
+
+    /// The revision these views show.
+    pub fn revision(&self) -> Revision {
+        self.revision
+    }
+
+    /// Whether all webhooks and policies are known that decide about writes; if not, they are after
+    /// [`Self::begin_anew`], once they can be decrypted.
+    pub fn has_all_policies(&self) -> bool {
+        !self.lacks_policies
+    }
+
+    /// Brings the views to the snapshot's revision; reads everything anew when the history in
+    /// between is gone.
+    pub fn advance(&mut self, snapshot: &Snapshot) {
+        for (kind, put) in &*self.sources.clone() {
+            let range = KeyRange::prefix(kind.prefix().into_bytes());
+            let known = self.revision != Revision(0);
+            match snapshot.changes(&range, self.revision).filter(|_| known) {
+                Some(events) => {
+                    for Event { key, old, new, revision, .. } in events {
+                        let [old, new] = [old, new].map(|kv| kv.map(|kv| kv.value));
+                        self.look_for_policy(kind, new.as_deref());
+                        put(self, kind, key_of(kind, &key), &Change { old, new, revision });
+                    }
+                }
+                None if known => return self.begin_anew(snapshot),
+                None => {
+                    for kv in snapshot.all(&range) {
+                        let revision = kv.mod_revision;
+                        self.look_for_policy(kind, Some(&kv.value));
+                        let change = Change { old: None, new: Some(kv.value), revision };
+                        put(self, kind, key_of(kind, &kv.key), &change);
+                    }
+                }
+            }
+        }
+        if core::mem::take(&mut self.undeclared) {
+            self.declare();
+        }
+        self.revision = snapshot.revision();
+    }
+
+    fn look_for_policy(&mut self, kind: &Kind, stored: Option<&[u8]>) {
+        let is_unreadable = stored.is_some_and(|stored| stored.starts_with(MARK));
+        self.lacks_policies |= kind.group == ADMISSION && is_unreadable;
+    }
+
+    /// Reads everything: what was deleted since leaves no trace here.
+    pub fn begin_anew(&mut self, snapshot: &Snapshot) {
+        self.revision = Revision(0);
+        self.lacks_policies = false;
+        self.rbac = Arc::default();
+        self.placement = Arc::default();
+        self.definitions = Arc::default();
+        self.mutating_webhooks = Arc::default();
+        self.validating_webhooks = Arc::default();
+        self.mutating_policies = Arc::default();
+        self.validating_policies = Arc::default();
+        self.api_services = Arc::default();
+        self.flow = Classes::mandatory().into();
+        self.undeclared = true;
+        self.advance(snapshot);
+    }
+
+    fn put_rights(&mut self, kind: &Kind, object: ObjectKey, change: &Change) {
+        let key = (object.namespace, object.name);
+        Arc::make_mut(&mut self.rbac).put(&kind.plural, key, change.new_tree().as_ref());
+    }
+
+    fn put_definition(&mut self, _: &Kind, object: ObjectKey, change: &Change) {
+        let definitions = Arc::make_mut(&mut self.definitions);
+        let Some((mut tree, stored)) = change.new_tree().zip(change.new.clone()) else {
+            self.undeclared |= definitions.remove(&object.name).is_some();
+            return;
+        };
+        let (revision, old) = (change.revision, definitions.get(&object.name));
+        let versions = tree["spec"]["versions"].take();
+        let same = old.filter(|old| old.whole()["spec"]["versions"] == versions);
+        let since = same.map_or(revision, |old| old.since);
+        self.undeclared = true;
+        definitions.insert(object.name, Definition { tree, stored, revision, since });
+    }
+
+    fn put_pod(&mut self, _: &Kind, object: ObjectKey, change: &Change) {
+        let new = change.new_tree();
+        let old = if new.is_none() { change.old_tree() } else { None };
+        Placement::put(&mut self.placement, object, old.as_ref(), new.as_ref());
+    }
+
+    /// Makes the Catalog anew from the built-in kinds and the definitions there are.
+    fn declare(&mut self) {
+        let definitions = self.definitions.values();
+        let declared =
+            definitions.flat_map(|definition| declared_by(&definition.whole(), definition.since.0));
+        let declared: Vec<Declared> = declared.collect();
+        let schema = (*self.builtin_schema).clone();
+        let schema = declared.iter().fold(schema, |schema, Declared { kind, schema: own, .. }| {
+            schema.with_custom(&kind.group, &kind.version, &kind.kind, own)
+        });
+        self.schema = Arc::new(schema.with_compiled(&self.schema));
+        let served = declared.into_iter().filter(|declared| declared.is_served);
+        let kinds = served.map(|declared| declared.kind);
+        self.catalog = Arc::new((*self.builtin).clone().with(kinds));
+    }
+}

@@ -1,0 +1,182 @@
+//! Watches: which changes a watcher sees, and how.
+//!
+//! A watch is a cursor. The shell pumps events from the store through [`WatchSpec::encode`]; an
+//! object that stops matching the selector is shown as deleted.
+
+use alloc::borrow::ToOwned;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use bytes::Bytes;
+use jiff::Timestamp;
+use knarr_api_core::{EventType, Kind, Reason, Status};
+use knarr_audit_core::Trail;
+use knarr_mvcc_core::{Event, KeyRange, KeyValue, RangeEnd, Revision};
+use serde_json::{Value, json};
+
+use crate::convert::served_builtin;
+use crate::filter::Filter;
+use crate::object::{Snapshot, pieces};
+use crate::read::{Rendering, render};
+
+/// Where a watch begins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WatchStart {
+    /// With what changed after this revision.
+    After(Revision),
+    /// With everything there is, as ADDED events, then what changes.
+    Initial,
+}
+
+/// One thing a watcher sees.
+#[derive(Clone, Debug)]
+pub struct Seen {
+    /// What happened.
+    pub event: EventType,
+    /// The object as it is served, without resourceVersion; of a deleted one the last state.
+    pub value: Bytes,
+    /// The revision at which it happened.
+    pub revision: Revision,
+}
+
+impl Seen {
+    fn new(event: EventType, value: Bytes, revision: Revision) -> Self {
+        Self { event, value, revision }
+    }
+}
+
+/// A watch, as decided by the pipeline.
+#[derive(Clone, Debug)]
+pub struct WatchSpec {
+    /// Which keys.
+    pub range: KeyRange,
+    /// Where to begin.
+    pub start: WatchStart,
+    /// Whether to send bookmarks.
+    pub bookmarks: bool,
+    /// Whether to close the initial events with an annotated bookmark (`sendInitialEvents`).
+    pub mark_initial: bool,
+    /// For how long, in seconds; `None` leaves it to the server.
+    pub timeout: Option<u64>,
+    /// What an audit log will be told when it is over.
+    pub audit: Trail,
+    pub(crate) kind: Arc<Kind>,
+    pub(crate) filter: Filter,
+    pub(crate) rendering: Rendering,
+}
+
+impl WatchSpec {
+    /// The kind that is watched.
+    pub fn kind(&self) -> &Arc<Kind> {
+        &self.kind
+    }
+
+    /// The start of the keys that it hears of, by which watches are counted. `None` if it hears of
+    /// the Pods of one node only: as upstream, those are found without asking every watch.
+    pub fn place(&self) -> Option<String> {
+        let by_node = self.kind.plural == "pods" && self.filter.exact("spec.nodeName").is_some();
+        let place = String::from_utf8_lossy(&self.range.start);
+        let name = if self.range.end == RangeEnd::Single { "" } else { self.filter.name() };
+        (!by_node).then(|| [&*place, name].concat())
+    }
+
+    /// What stands for what there is now.
+    pub fn initial(&self, snapshot: &Snapshot) -> Vec<Seen> {
+        self.select(self.stored(snapshot))
+    }
+
+    /// The objects of its range as they are stored.
+    pub fn stored(&self, snapshot: &Snapshot) -> Vec<KeyValue> {
+        snapshot.all(&self.range)
+    }
+
+    /// What of that it begins with; custom objects have to be as they are served
+    /// ([`Call::served`](crate::Call::served)).
+    pub fn select(&self, found: Vec<KeyValue>) -> Vec<Seen> {
+        let seen =
+            |kv: &KeyValue| Some(Seen::new(EventType::Added, self.selected(kv)?, kv.mod_revision));
+        found.iter().filter_map(seen).collect()
+    }
+
+    /// An object as it is served, if the selector matches it.
+    fn selected(&self, kv: &KeyValue) -> Option<Bytes> {
+        Some(served_builtin(&self.kind, &kv.value)).filter(|value| self.filter.matches(value))
+    }
+
+    /// The objects of events that a watcher of a custom kind looks at; [`WatchSpec::put_back`]
+    /// takes them as they are served.
+    pub fn take_out(&self, events: &mut [Event]) -> Vec<KeyValue> {
+        events.iter_mut().flat_map(|event| self.looked_at(event)).map(|kv| kv.clone()).collect()
+    }
+
+    /// Puts the objects of events in the place of what [`WatchSpec::take_out`] gave.
+    pub fn put_back(&self, events: &mut [Event], objects: Vec<KeyValue>) {
+        let places = events.iter_mut().flat_map(|event| self.looked_at(event));
+        places.zip(objects).for_each(|(place, object)| *place = object);
+    }
+
+    /// Without a selector, it does not matter what an object was before a change.
+    fn looked_at<'e>(
+        &self,
+        event: &'e mut Event,
+    ) -> impl Iterator<Item = &'e mut KeyValue> + use<'e> {
+        let Event { old, new, .. } = event;
+        let is_old_seen = new.is_none() || !self.filter.is_empty();
+        old.as_mut().filter(|_| is_old_seen).into_iter().chain(new.as_mut())
+    }
+
+    /// One change as its watcher sees it; nothing when it does not concern the selector. An object
+    /// that stops matching is deleted, as far as this watcher goes.
+    pub fn see(&self, event: &Event) -> Option<Seen> {
+        let selected = |kv: &Option<KeyValue>| self.selected(kv.as_ref()?);
+        let (kind, value) = match (selected(&event.old), selected(&event.new)) {
+            (Some(_), Some(new)) => (EventType::Modified, new),
+            (None, Some(new)) => (EventType::Added, new),
+            (Some(old), None) => (EventType::Deleted, old),
+            (None, None) => return None,
+        };
+        Some(Seen::new(kind, value, event.revision))
+    }
+
+    /// What was seen, as it goes over the wire.
+    pub fn encode(&self, seen: &Seen, now: Timestamp, out: &mut Vec<Bytes>) {
+        let what = seen.event.name();
+        let value = &seen.value;
+        out.push(format!("{{\"type\":\"{what}\",\"object\":").into());
+        match self.rendering {
+            Rendering::Object => pieces(value, seen.revision, out),
+            other => out.push(render(&self.kind, other, value, seen.revision, now).into()),
+        }
+        out.push(Bytes::from_static(b"}\n"));
+    }
+
+    /// A bookmark: everything up to `at` has been sent.
+    pub fn bookmark(&self, at: Revision, initial_end: bool, out: &mut Vec<Bytes>) {
+        let mut metadata = json!({"resourceVersion": at.0.to_string(), "creationTimestamp": null});
+        if initial_end {
+            metadata["annotations"] = json!({"k8s.io/initial-events-end": "true"});
+        }
+        let (kind, api_version) = match self.rendering {
+            Rendering::Object => (self.kind.kind.clone(), self.kind.api_version()),
+            Rendering::Table => ("Table".to_owned(), "meta.k8s.io/v1".to_owned()),
+            Rendering::Metadata => {
+                ("PartialObjectMetadata".to_owned(), "meta.k8s.io/v1".to_owned())
+            }
+        };
+        let object = json!({"kind": kind, "apiVersion": api_version, "metadata": metadata});
+        out.push(event_line("BOOKMARK", &object));
+    }
+
+    /// The end of a watch whose cursor fell out of the history.
+    pub fn expired(&self, after: Revision, oldest: Revision) -> Bytes {
+        let text = format!("too old resource version: {} ({})", after.0, oldest.0);
+        event_line("ERROR", &Status::new(Reason::Expired, text).to_json())
+    }
+}
+
+fn event_line(what: &str, object: &Value) -> Bytes {
+    let line: String = format!("{}\n", json!({"type": what, "object": object}));
+    line.into()
+}

@@ -1,0 +1,800 @@
+//! Writes: create, update, patch, delete, deletecollection; on objects and on their parts.
+//!
+//! One engine for all: decide on the live object, commit if it is still live, else decide anew.
+
+use alloc::borrow::ToOwned;
+use alloc::collections::BTreeSet;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use bytes::Bytes;
+use jiff::Timestamp;
+use knarr_api_core::{Cause, Kind, ObjectKey, Reason, Status};
+use knarr_fieldmanager_core::{Mode, keep_times};
+use knarr_mvcc_core::{
+    Compare, CompareOp, CompareTarget, KeyRange, KeyValue, LeaseId, Op, OpResponse, Query,
+    Revision, Txn, TxnResponse,
+};
+use knarr_schema_core::{FieldIssue, TypeId};
+use serde_json::{Value, json};
+
+use crate::admission::{self, Attributes, resource_quota};
+use crate::call::World;
+use crate::convert::served_builtin;
+use crate::delete::{self, DeleteOptions, Fate};
+use crate::exchange::{Content, Exchange};
+use crate::ip_port_allocation::{Charge, Claims};
+use crate::kinds::Strategy;
+use crate::managed_fields::{Conversions, ManagedFields};
+use crate::object::{defaulted_tree, set, set_revision, text, tree_at};
+use crate::options::{self, FieldValidation, dry_run, options};
+use crate::patch::Patch;
+use crate::read::{Rendering, list_metadata, object_response, selected};
+use crate::request::{Request, RequestInfo, User};
+use crate::response::Response;
+use crate::subresource::Subresource;
+use crate::{audit, auth, bindings, custom, eviction, managed_fields, meta, patch, rbac, stored};
+
+/// A generated name that is taken is made anew this often.
+const NAME_ATTEMPTS: u32 = 8;
+/// A write that loses this many races in a row is given up.
+const MAX_ATTEMPTS: u32 = 100;
+
+/// What is to be done.
+#[derive(Clone, Debug)]
+pub(crate) enum Operation {
+    Create(Value),
+    Update(Value),
+    Patch(Patch),
+    /// A configuration for server-side apply.
+    Apply(Value, Mode),
+    Delete(DeleteOptions),
+    /// A delete that answers as one through the eviction endpoint.
+    Evict(DeleteOptions),
+    /// Puts a Pod on a node, as a Binding says.
+    Bind(Value),
+}
+
+/// One object's write, between decision and commit.
+struct Decided {
+    /// What will be stored; `None` deletes the key.
+    stored: Option<Bytes>,
+    /// What is answered; the revision is added.
+    shown: Bytes,
+    /// HTTP status code of success.
+    code: u16,
+    key: String,
+    claims: Claims,
+}
+
+/// Serves a request that writes.
+pub(crate) async fn serve(
+    exchange: &Exchange,
+    request: &Request,
+    info: &RequestInfo,
+    user: &User,
+) -> Result<Response, Status> {
+    if let ("patch", Some(kind)) = (info.verb, &info.kind) {
+        patch::check_type(kind, &request.content_type)?;
+    }
+    let body = exchange.body(request).await?;
+    audit::sent(&exchange.world(), info, &body.json);
+    let write = Write::new(&exchange.world(), request, &body, info, user)?;
+    match info.verb {
+        "deletecollection" => write.run_on_all(exchange, info).await,
+        _ => write.run(exchange).await,
+    }
+}
+
+/// A write of one object.
+pub(crate) struct Write {
+    kind: Arc<Kind>,
+    subresource: Subresource,
+    user: User,
+    /// Who will own what is written.
+    manager: String,
+    operation: Operation,
+    /// CreateOptions and its kin, for admission.
+    options: Value,
+    target: ObjectKey,
+    dry_run: bool,
+    validation: FieldValidation,
+    rendering: Rendering,
+    warnings: Vec<String>,
+    /// What strict decoding finds in the body before it is an object of the kind.
+    body_issues: Vec<String>,
+    /// What admission had to say in the last attempt.
+    admission_warnings: Vec<String>,
+    names_tried: u32,
+    /// Names of ResourceQuotas that were charged before the object is written.
+    charged: BTreeSet<String>,
+    conversions: Conversions,
+    answer: Answer,
+}
+
+/// What a write answers with.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Answer {
+    Object,
+    Status,
+}
+
+impl Write {
+    /// Reads the request.
+    fn new(
+        world: &World,
+        request: &Request,
+        Content { json: body, duplicates }: &Content,
+        info: &RequestInfo,
+        user: &User,
+    ) -> Result<Self, Status> {
+        let kind = info.kind.clone().ok_or_else(Status::no_such_path)?;
+        let subresource =
+            Subresource::of(&kind, &info.subresource).ok_or_else(Status::no_such_path)?;
+        let operation = match info.verb {
+            "create" => Operation::Create(Value::Null),
+            "update" => Operation::Update(Value::Null),
+            "patch" if patch::applies(&request.content_type) => {
+                let mode = if info.query.flag("force") { Mode::Force } else { Mode::Fail };
+                Operation::Apply(patch::configuration(body)?, mode)
+            }
+            "patch" => Operation::Patch(Patch::parse(&request.content_type, body)?),
+            _ => Operation::Delete(DeleteOptions::parse(body, info)?),
+        };
+        let mut write = Self::bare(kind, subresource, user.clone(), operation, info.object.clone());
+        write.manager = managed_fields::manager(request, info);
+        write.rendering = Rendering::of(&request.accept);
+        let applies = matches!(write.operation, Operation::Apply(..));
+        write.validation = options::check(info, applies)?;
+        write.dry_run = dry_run(info)?;
+        write.options = match &write.operation {
+            Operation::Delete(deletion) => options(info, Some(deletion)),
+            _ => options(info, None),
+        };
+        if let (Operation::Patch(_), FieldValidation::Warn | FieldValidation::Strict) =
+            (&write.operation, write.validation)
+        {
+            write.body_issues = patch::issues(world.schema(), &request.content_type, body);
+        }
+        write.body_issues.extend(write.validation.of_yaml(applies, duplicates)?);
+        if let Operation::Create(_) | Operation::Update(_) = write.operation {
+            let tree = write.decode(world, body)?;
+            match &mut write.operation {
+                Operation::Create(into) | Operation::Update(into) => *into = tree,
+                _ => {}
+            }
+        }
+        if let Operation::Delete(options) = &write.operation {
+            write.dry_run |= options.dry_run;
+            write.answer = Answer::Status;
+        }
+        Ok(write)
+    }
+
+    /// A write that the server itself makes for a request.
+    pub(crate) fn bare(
+        kind: Arc<Kind>,
+        subresource: Subresource,
+        user: User,
+        operation: Operation,
+        target: ObjectKey,
+    ) -> Self {
+        Self {
+            kind,
+            subresource,
+            user,
+            manager: String::new(),
+            operation,
+            options: Value::Null,
+            target,
+            dry_run: false,
+            validation: FieldValidation::Ignore,
+            rendering: Rendering::Object,
+            warnings: Vec::new(),
+            body_issues: Vec::new(),
+            admission_warnings: Vec::new(),
+            names_tried: 0,
+            charged: BTreeSet::new(),
+            conversions: Conversions::default(),
+            answer: Answer::Object,
+        }
+    }
+
+    /// Makes it answer with a Status instead of the object.
+    pub(crate) fn answering_status(mut self, dry_run: bool) -> Self {
+        self.answer = Answer::Status;
+        self.dry_run = dry_run;
+        self
+    }
+
+    /// Carries it out and answers.
+    pub(crate) async fn run(mut self, exchange: &Exchange) -> Result<Response, Status> {
+        let (decided, revision) = self.carry_out(exchange).await?;
+        self.response(exchange.world().now, &decided, revision)
+    }
+
+    /// Carries it out on every object of a collection and answers with all of them.
+    async fn run_on_all(
+        mut self,
+        exchange: &Exchange,
+        info: &RequestInfo,
+    ) -> Result<Response, Status> {
+        let mut items = Vec::<Value>::new();
+        let (world, kind) = custom::prepared(exchange, exchange.world(), info, &self.kind).await?;
+        for kv in selected(&world, info, &kind)? {
+            self.target = crate::object::key_of(&self.kind, &kv.key);
+            match self.carry_out(exchange).await {
+                Ok((decided, _)) => items.extend(serde_json::from_slice(&decided.shown).ok()),
+                Err(status) if status.reason == Reason::NotFound => {}
+                Err(status) => return Err(status),
+            }
+        }
+        Ok(Response::json(
+            200,
+            &json!({
+                "kind": format!("{}List", self.kind.kind), "apiVersion": self.kind.api_version(),
+                "metadata": list_metadata(exchange.world().snapshot.revision()), "items": items,
+            }),
+        ))
+    }
+
+    /// Decides and commits; when somebody else was faster, decides again on what they made of the
+    /// object. Says what was done, and at which revision.
+    async fn carry_out(&mut self, exchange: &Exchange) -> Result<(Decided, Revision), Status> {
+        let mut live = None;
+        for _ in 0..MAX_ATTEMPTS {
+            let found = live.take().unwrap_or_else(|| self.live(&exchange.world()));
+            let served = custom::live(exchange, &self.kind, found.as_ref()).await?;
+            let mut decided = self.decide(exchange, served.as_ref()).await?;
+            exchange.world().verdicts.settled()?;
+            let shown = custom::store(exchange, &self.kind, decided.stored.as_mut()).await?;
+            decided.shown = shown.unwrap_or_else(|| served_builtin(&self.kind, &decided.shown));
+            let unchanged = found.as_ref().filter(|kv| decided.stored.as_ref() == Some(&kv.value));
+            let is_stale = |kv: &KeyValue| exchange.world().snapshot.is_stale(&kv.key);
+            if unchanged.is_some_and(|kv| !is_stale(kv)) || self.dry_run {
+                let revision = found.map_or(Revision(0), |kv| kv.mod_revision);
+                return Ok((decided, revision));
+            }
+            let mut txn = self.txn(&exchange.world(), &decided, found.as_ref());
+            if !self.claim(exchange, &mut decided.claims).await {
+                continue;
+            }
+            decided.claims.join(&mut txn);
+            let response = exchange.commit(txn).await;
+            if response.succeeded {
+                return Ok((decided, response.revision));
+            }
+            live = Some(self.found_instead(response)?);
+        }
+        let why = "the object has been modified; please apply your changes to the latest version \
+                   and try again";
+        Err(Status::conflict(self.kind.group_resource(), &self.target.name, why))
+    }
+
+    /// Takes what has to be taken before the object is written; false if somebody was faster.
+    async fn claim(&mut self, exchange: &Exchange, claims: &mut Claims) -> bool {
+        // Those of an earlier attempt are charged already.
+        claims.charges.retain(|charge| !self.charged.contains(&charge.name));
+        let names: Vec<String> = claims.charges.iter().map(|charge| charge.name.clone()).collect();
+        // A transaction changes one object of a resource at most.
+        let joined = usize::from(self.kind.plural != "resourcequotas");
+        while let Some(txn) = claims.next(joined) {
+            if !exchange.commit(txn).await.succeeded {
+                return false;
+            }
+            let left = claims.charges.len();
+            self.charged.extend(names.iter().take(names.len() - left).cloned());
+        }
+        true
+    }
+
+    fn live(&self, world: &World) -> Option<KeyValue> {
+        match self.operation {
+            Operation::Create(_) => None,
+            _ => world.snapshot.get(&self.kind, &self.target),
+        }
+    }
+
+    /// What a transaction that failed found in the object's place.
+    fn found_instead(&self, response: TxnResponse) -> Result<Option<KeyValue>, Status> {
+        let mut found = response.responses.into_iter().filter_map(|response| match response {
+            OpResponse::Range(found) => Some(found.kvs.into_iter().next()),
+            _ => None,
+        });
+        let live = found.next().flatten();
+        if let (None, Some(None)) = (&live, found.next()) {
+            return Err(admission::namespace_missing(&self.target.namespace));
+        }
+        Ok(live)
+    }
+
+    async fn decide(
+        &mut self,
+        exchange: &Exchange,
+        live: Option<&KeyValue>,
+    ) -> Result<Decided, Status> {
+        match &self.operation {
+            Operation::Create(tree) => {
+                let tree = tree.clone();
+                self.create(exchange, tree, live.is_some()).await
+            }
+            Operation::Update(tree) if live.is_none() && self.strategy().creates_on_update => {
+                let tree = tree.clone();
+                self.create(exchange, tree, false).await
+            }
+            Operation::Apply(config, mode)
+                if live.is_none() && self.subresource == Subresource::Object =>
+            {
+                let (config, mode) = (config.clone(), *mode);
+                let tree = self.applied(&exchange.world(), None, &config, mode)?;
+                self.create(exchange, tree, false).await
+            }
+            Operation::Delete(options) | Operation::Evict(options) => {
+                let options = options.clone();
+                self.delete(exchange, self.found(live)?, &options).await
+            }
+            _ => self.update(exchange, self.found(live)?).await,
+        }
+    }
+
+    /// What the client wants the object to be, as the subresource shows it.
+    fn changed(&mut self, world: &World, shown: &Value) -> Result<Value, Status> {
+        match &self.operation {
+            Operation::Patch(patch) => {
+                let (schema, id) = (world.schema(), self.type_id(world)?);
+                let sent = patch.apply(schema, id, &self.kind, &self.target.name, shown)?;
+                self.decode_tree(world, &sent)
+            }
+            Operation::Apply(config, mode) => {
+                let (config, mode) = (config.clone(), *mode);
+                self.applied(world, Some(shown), &config, mode)
+            }
+            Operation::Bind(binding) => bindings::bound(&self.kind, shown, binding, world),
+            Operation::Update(tree) => Ok(tree.clone()),
+            _ => Ok(shown.clone()),
+        }
+    }
+
+    /// What an applied configuration makes of the live object, if there is one.
+    fn applied(
+        &mut self,
+        world: &World,
+        live: Option<&Value>,
+        config: &Value,
+        mode: Mode,
+    ) -> Result<Value, Status> {
+        let tree = self.managed_fields(world).apply(live, config, mode)?;
+        let uid = text(&tree, "/metadata/uid");
+        if live.is_none() && !uid.is_empty() {
+            let why = format!(
+                "uid mismatch: the provided object specified uid {uid}, and no existing object was \
+                 found"
+            );
+            return Err(Status::conflict(self.kind.group_resource(), &self.target.name, &why));
+        }
+        self.decode_tree(world, &tree)
+    }
+
+    fn managed_fields<'a>(&'a self, world: &'a World) -> ManagedFields<'a> {
+        let Self { kind, subresource, manager, conversions, .. } = self;
+        ManagedFields { world, kind, subresource: *subresource, manager, conversions }
+    }
+
+    /// Notes in a new state of the object who owns its fields; a configuration that was applied
+    /// came with that.
+    fn note_managers(
+        &self,
+        world: &World,
+        live: Option<&Value>,
+        new: &mut Value,
+        given: Option<Value>,
+    ) {
+        match (&self.operation, given) {
+            (Operation::Apply(..), Some(applied)) => {
+                set(new, &["metadata", "managedFields"], applied);
+            }
+            (Operation::Apply(..), None) => {}
+            (_, given) => self.managed_fields(world).update(live, new, given),
+        }
+    }
+
+    fn found<'a>(&self, live: Option<&'a KeyValue>) -> Result<&'a KeyValue, Status> {
+        live.ok_or_else(|| Status::not_found(self.kind.group_resource(), &self.target.name))
+    }
+
+    fn txn(&self, world: &World, decided: &Decided, live: Option<&KeyValue>) -> Txn {
+        let key = Bytes::copy_from_slice(decided.key.as_bytes());
+        let range = KeyRange::single(key.clone());
+        let target = match live {
+            Some(kv) => CompareTarget::Mod(kv.mod_revision),
+            None => CompareTarget::Version(0),
+        };
+        let mut compare = [Compare { range: range.clone(), op: CompareOp::Equal, target }].to_vec();
+        let mut failure = [Op::Range(Query::of(range.clone()))].to_vec();
+        if live.is_none()
+            && self.kind.namespaced()
+            && let Some(namespace) = admission::namespace_key(world, &self.target.namespace)
+        {
+            let target = CompareTarget::Version(0);
+            failure.push(Op::Range(Query::of(namespace.clone())));
+            compare.push(Compare { range: namespace, op: CompareOp::Greater, target });
+        }
+        compare.extend(custom::by_same_definition(world, &self.kind));
+        let write = match &decided.stored {
+            Some(value) => Op::Put { key, value: value.clone(), lease: LeaseId(0) },
+            None => Op::Delete { range },
+        };
+        Txn { compare, success: [write].into(), failure }
+    }
+
+    /// A new object as it was sent, with what every object has.
+    fn new_object(&mut self, world: &World, mut tree: Value, taken: bool) -> Result<Value, Status> {
+        meta::check_target(&self.kind, &mut tree, &self.target)?;
+        let generated = text(&tree, "/metadata/name").is_empty();
+        if taken {
+            self.names_tried += 1;
+            if !generated {
+                let name = text(&tree, "/metadata/name");
+                return Err(Status::already_exists(self.kind.group_resource(), name));
+            }
+            if self.names_tried >= NAME_ATTEMPTS {
+                let prefix = text(&tree, "/metadata/generateName");
+                return Err(meta::name_exhausted(&self.kind, prefix));
+            }
+        }
+        if !text(&tree, "/metadata/resourceVersion").is_empty() {
+            let why = "resourceVersion should not be set on objects to be created";
+            return Err(Status::bad_request(why));
+        }
+        let namespace = &self.target.namespace;
+        let given = managed_fields::take(&mut tree);
+        meta::prepare_create(&self.kind, &mut tree, namespace, world.now, world.object_seed);
+        let id = self.object_type(world)?;
+        world.schema().default(id, &mut tree);
+        world.schema().normalize(id, &mut tree);
+        self.note_managers(world, None, &mut tree, given);
+        Ok(tree)
+    }
+
+    async fn create(
+        &mut self,
+        exchange: &Exchange,
+        sent: Value,
+        taken: bool,
+    ) -> Result<Decided, Status> {
+        let name = text(&sent, "/metadata/name").to_owned();
+        let again = self.kind.definition.has_webhook.then(|| sent.clone());
+        let mut tree = self.new_object(&exchange.world(), sent, taken)?;
+        while let Some(sent) = &again
+            && self.conversions.complete(exchange, false).await?
+        {
+            tree = self.new_object(&exchange.world(), sent.clone(), false)?;
+        }
+        let object = ObjectKey::new(&*self.target.namespace, name);
+        let (kind, user, options) = (self.kind.clone(), self.user.clone(), self.options.clone());
+        let mut attributes = Attributes::new(
+            admission::Operation::Create,
+            (&kind, ""),
+            &object,
+            None,
+            (&user, &options),
+        );
+        admission::admit(exchange, &attributes, &mut tree).await?;
+        let world = &exchange.world();
+        (self.strategy().authorize)(world, &attributes, &tree)?;
+        (self.strategy().prepare)(world, &attributes, &mut tree);
+        let mut claims = self.strategy().allocate(world, &self.kind, &mut tree, None)?;
+        let mut causes = meta::validate(&self.kind, &tree);
+        causes.extend(self.strategy().validate(&attributes, &tree));
+        let id = self.object_type(world)?;
+        let warnings = world.schema().validate(id, &tree, None, false, &mut causes);
+        warnings.into_iter().for_each(|text| attributes.warn(text));
+        let name = text(&tree, "/metadata/name").to_owned();
+        if !causes.is_empty() {
+            return Err(Status::invalid(&self.kind, &name, &causes));
+        }
+        self.authorize_create(world)?;
+        admission::validate(exchange, &mut attributes, &tree).await?;
+        let world = &exchange.world();
+        claims.charges = resource_quota::charges(world, &attributes, &tree)?;
+        self.admission_warnings = attributes.into_warnings();
+        let stored = self.encode(world, None, &mut tree)?;
+        let key = self.kind.key(&ObjectKey::new(&*self.target.namespace, name));
+        let (shown, stored) = (stored.clone(), Some(stored));
+        Ok(Decided { shown, stored, code: 201, key, claims })
+    }
+
+    /// An update or an apply that creates needs the right to both.
+    fn authorize_create(&self, world: &World) -> Result<(), Status> {
+        if matches!(self.operation, Operation::Create(_)) {
+            return Ok(());
+        }
+        let place = (self.kind.group_resource(), self.subresource.name());
+        auth::check(world, &self.user, &rbac::Attributes::on("create", place, &self.target))
+    }
+
+    /// The object as a client wants it to be, with who owns its fields.
+    async fn sent(&mut self, exchange: &Exchange, live: &Value) -> Result<Value, Status> {
+        let applies = matches!(self.operation, Operation::Apply(..));
+        loop {
+            let sent = self.managed(&exchange.world(), live);
+            if !self.conversions.complete(exchange, applies).await? {
+                return sent;
+            }
+        }
+    }
+
+    /// The same, as far as the conversions it takes are known.
+    fn managed(&mut self, world: &World, live: &Value) -> Result<Value, Status> {
+        let shown = self.managed_fields(world).shown(live);
+        let mut sent = self.changed(world, &shown)?;
+        self.subresource.check_sent(&self.kind, &sent)?;
+        meta::check_target(&self.kind, &mut sent, &self.target)?;
+        meta::check_expectations(&self.kind, &sent, live)?;
+        let given = managed_fields::take(&mut sent);
+        // As it would be stored: what a client leaves out as empty is no change.
+        let sent_type = self.type_id(world)?;
+        world.schema().default(sent_type, &mut sent);
+        world.schema().normalize(sent_type, &mut sent);
+        match self.subresource {
+            // What the server itself does is nobody's.
+            Subresource::Whole => {
+                if let Some(given) = given {
+                    set(&mut sent, &["metadata", "managedFields"], given);
+                }
+            }
+            _ => self.note_managers(world, Some(&shown), &mut sent, given),
+        }
+        Ok(sent)
+    }
+
+    async fn update(&mut self, exchange: &Exchange, live_kv: &KeyValue) -> Result<Decided, Status> {
+        let live = defaulted_tree(exchange.world().schema(), &self.kind, live_kv)?;
+        let mut sent = self.sent(exchange, &live).await?;
+        let (kind, user, target) = (self.kind.clone(), self.user.clone(), self.target.clone());
+        let options = self.options.clone();
+        let mut attributes = Attributes::new(
+            admission::Operation::Update,
+            (&kind, self.subresource.name()),
+            &target,
+            Some(&live),
+            (&user, &options),
+        );
+        // What the server makes of a request was admitted as that request.
+        let admitted = self.subresource != Subresource::Whole;
+        if admitted {
+            admission::admit(exchange, &attributes, &mut sent).await?;
+            (self.strategy().authorize)(&exchange.world(), &attributes, &sent)?;
+        }
+        let world = &exchange.world();
+        let managed = managed_fields::take(&mut sent);
+        let mut tree = self.subresource.write(&kind, &live, sent);
+        self.managed_fields(world).carry(&live, managed, &mut tree);
+        meta::keep_fixed(&mut tree, &live);
+        // Binding sets `spec.nodeName` past upstream's strategy, so it is no new generation.
+        if !matches!(self.operation, Operation::Bind(_)) {
+            meta::count_generation(&kind, &mut tree, &live);
+        }
+        if self.subresource.projects() {
+            world.schema().default(self.object_type(world)?, &mut tree);
+        }
+        (self.strategy().prepare)(world, &attributes, &mut tree);
+        let mut claims = self.strategy().allocate(world, &self.kind, &mut tree, Some(&live))?;
+        let mut causes = meta::validate(&self.kind, &tree);
+        causes.extend(meta::validate_update(&tree, &live));
+        causes.extend(self.strategy().validate(&attributes, &tree));
+        let status_only = self.subresource == Subresource::Status;
+        let id = self.object_type(world)?;
+        let schema = world.schema();
+        let warnings = schema.validate(id, &tree, Some(&live), status_only, &mut causes);
+        warnings.into_iter().for_each(|text| attributes.warn(text));
+        if !causes.is_empty() {
+            return Err(Status::invalid(&self.kind, &self.target.name, &causes));
+        }
+        if admitted {
+            admission::validate(exchange, &mut attributes, &tree).await?;
+            claims.charges = resource_quota::charges(&exchange.world(), &attributes, &tree)?;
+        }
+        self.admission_warnings = attributes.into_warnings();
+        let key = self.kind.key(&self.target);
+        let world = &exchange.world();
+        let bytes = self.encode(world, Some(&live), &mut tree)?;
+        let over = delete::finished(&self.kind, &tree);
+        if over {
+            claims = self.strategy().release(world, &live)?;
+        }
+        let stored = (!over).then(|| bytes.clone());
+        Ok(Decided { stored, shown: bytes, code: 200, key, claims })
+    }
+
+    async fn delete(
+        &mut self,
+        exchange: &Exchange,
+        live: &KeyValue,
+        options: &DeleteOptions,
+    ) -> Result<Decided, Status> {
+        let tree = tree_at(&self.kind, live)?;
+        delete::check_preconditions(&self.kind, &tree, options)?;
+        if let Operation::Delete(_) = self.operation {
+            let mut nothing = Value::Null;
+            let mut attributes = Attributes::new(
+                admission::Operation::Delete,
+                (&self.kind, ""),
+                &self.target,
+                Some(&tree),
+                (&self.user, &self.options),
+            );
+            admission::review(exchange, &mut attributes, &mut nothing).await?;
+            self.admission_warnings = attributes.into_warnings();
+            let silent = self.strategy().orphans.filter(|why| !why.is_empty());
+            let silent = silent.filter(|_| !options.propagates());
+            self.admission_warnings.extend(silent.map(String::from));
+        }
+        let world = &exchange.world();
+        let key = self.kind.key(&self.target);
+        let decided = |stored, shown, claims| Decided { stored, shown, code: 200, key, claims };
+        let evicts = matches!(self.operation, Operation::Evict(_));
+        let charges = if evicts { eviction::disrupt(world, &tree)? } else { None };
+        let charges: Vec<Charge> = charges.into_iter().collect();
+        match delete::fate(&self.kind, &tree, options, world.now) {
+            Fate::Gone => {
+                self.answer_deletion(self.strategy().returns_deleted);
+                let claims = Claims { charges, ..self.strategy().release(world, &tree)? };
+                Ok(decided(None, live.value.clone(), claims))
+            }
+            Fate::Marked(mut tree) => {
+                self.answer_deletion(true);
+                if evicts {
+                    eviction::mark(&mut tree, world.now);
+                }
+                let bytes = self.encode(world, None, &mut tree)?;
+                let claims = Claims { charges, ..Claims::default() };
+                Ok(decided(Some(bytes.clone()), bytes, claims))
+            }
+        }
+    }
+
+    /// A deletion may answer with the object, an eviction does not.
+    fn answer_deletion(&mut self, with_object: bool) {
+        if let (true, Operation::Delete(_)) = (with_object, &self.operation) {
+            self.answer = Answer::Object;
+        }
+    }
+
+    /// What is special about the kind.
+    fn strategy(&self) -> &'static Strategy {
+        Strategy::of(&self.kind)
+    }
+
+    fn response(
+        mut self,
+        now: Timestamp,
+        decided: &Decided,
+        revision: Revision,
+    ) -> Result<Response, Status> {
+        let mut response = if self.answer == Answer::Status {
+            self.success(decided)
+        } else if self.subresource.projects() {
+            let mut tree = crate::object::tree(&decided.shown)?;
+            set_revision(&mut tree, revision);
+            Response::json(decided.code, &self.subresource.read(&self.kind, &tree))
+        } else {
+            let shown = &decided.shown;
+            object_response(decided.code, &self.kind, self.rendering, shown, revision, now)
+        };
+        response.warnings = self.warnings;
+        response.warnings.append(&mut self.admission_warnings);
+        Ok(response)
+    }
+
+    fn success(&self, decided: &Decided) -> Response {
+        let mut status =
+            json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success"});
+        if !matches!(self.operation, Operation::Delete(_)) {
+            status["code"] = 201.into();
+            return Response::json(201, &status);
+        }
+        let tree = crate::object::tree(&decided.shown).unwrap_or_default();
+        status["details"] = json!({"name": text(&tree, "/metadata/name"), "kind": self.kind.plural,
+            "uid": text(&tree, "/metadata/uid")});
+        if !self.kind.group.is_empty() {
+            status["details"]["group"] = self.kind.group.as_str().into();
+        }
+        Response::json(200, &status)
+    }
+
+    /// The type of the object itself.
+    fn object_type(&self, world: &World) -> Result<TypeId, Status> {
+        let Kind { group, version, kind, .. } = &*self.kind;
+        let id = world.schema().kind_type(group, version, kind);
+        id.ok_or_else(|| Status::internal(format!("{kind} has no type")))
+    }
+
+    /// The type of what goes through the subresource.
+    fn type_id(&self, world: &World) -> Result<TypeId, Status> {
+        match self.subresource {
+            Subresource::Scale => world
+                .schema()
+                .kind_type("autoscaling", "v1", "Scale")
+                .ok_or_else(|| Status::internal("Scale has no type")),
+            _ => self.object_type(world),
+        }
+    }
+
+    /// The bytes to be stored, which are those of the live object if nothing has changed.
+    fn encode(
+        &self,
+        world: &World,
+        live: Option<&Value>,
+        tree: &mut Value,
+    ) -> Result<Bytes, Status> {
+        world.schema().normalize(self.object_type(world)?, tree);
+        if let Some(live) = live {
+            keep_times(live, tree);
+        }
+        stored::check_depth(tree)?;
+        Ok(stored::encode(&self.kind, tree))
+    }
+
+    fn decode(&mut self, world: &World, body: &[u8]) -> Result<Value, Status> {
+        let id = self.type_id(world)?;
+        let (api_version, kind) = self.subresource.shows(&self.kind);
+        let bad = |why: &dyn core::fmt::Display| {
+            Status::bad_request(format!(
+                "{kind} in version {:?} cannot be handled as a {kind}: {why}",
+                api_version.rsplit('/').next().unwrap_or_default()
+            ))
+        };
+        let decoded = world.schema().decode(id, body).map_err(|error| bad(&error))?;
+        let sent = (text(&decoded.tree, "/apiVersion"), text(&decoded.tree, "/kind"));
+        if !sent.0.is_empty() && sent.0 != api_version {
+            return Err(Status::bad_request(format!(
+                "the API version in the data ({}) does not match the expected API version \
+                 ({api_version})",
+                sent.0
+            )));
+        }
+        if !sent.1.is_empty() && sent.1 != kind {
+            return Err(Status::bad_request(format!(
+                "the object provided is unrecognized (must be of type {kind}): got kind {}",
+                sent.1
+            )));
+        }
+        self.take_issues(&decoded.issues, |why| bad(&why))?;
+        Ok(decoded.tree)
+    }
+
+    fn decode_tree(&mut self, world: &World, tree: &Value) -> Result<Value, Status> {
+        let id = self.type_id(world)?;
+        let invalid = |why: String| {
+            let patched = Value::from(tree.to_string());
+            Status::invalid_options("", &[Cause::invalid("patch", &patched, &why)])
+        };
+        let decoded = world.schema().decode_value(id, tree);
+        let decoded = decoded.map_err(|error| invalid(error.to_string()))?;
+        self.take_issues(&decoded.issues, invalid)?;
+        Ok(decoded.tree)
+    }
+
+    /// Turns what strict decoding found into an error, warnings, or nothing.
+    fn take_issues(
+        &mut self,
+        issues: &[FieldIssue],
+        error: impl FnOnce(String) -> Status,
+    ) -> Result<(), Status> {
+        let issues = issues.iter().map(ToString::to_string);
+        let issues: Vec<String> = self.body_issues.iter().cloned().chain(issues).collect();
+        match self.validation {
+            FieldValidation::Strict if !issues.is_empty() => {
+                Err(error(format!("strict decoding error: {}", issues.join(", "))))
+            }
+            FieldValidation::Warn => {
+                self.warnings = issues;
+                Ok(())
+            }
+            _ => Ok(()),
+        }
+    }
+}

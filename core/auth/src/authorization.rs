@@ -1,0 +1,327 @@
+//! `AuthorizationConfiguration` (apiserver.config.k8s.io/v1): who is asked whether a request may be
+//! carried out, one after the other.
+
+use alloc::borrow::ToOwned;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use jiff::SignedDuration;
+use knarr_api_core::names;
+use knarr_cel_core::{Environment, Program, Type};
+use serde::{Deserialize, Deserializer};
+use serde_json::Value;
+
+use crate::compile;
+
+const GROUP: &str = "apiserver.config.k8s.io/";
+/// What all conditions of a webhook may cost for one request.
+const LIMIT: u64 = 10_000_000;
+const OBJECTS: &[(&str, &str)] = &[
+    ("kubernetes.SelectorRequirement", "key: string; operator: string; values: list(string)"),
+    (
+        "kubernetes.SelectorAttributes",
+        "rawSelector: string; requirements: list(kubernetes.SelectorRequirement)",
+    ),
+    (
+        "kubernetes.ResourceAttributes",
+        "namespace: string; verb: string; group: string; version: string; resource: string; \
+         subresource: string; name: string; fieldSelector: kubernetes.SelectorAttributes; \
+         labelSelector: kubernetes.SelectorAttributes",
+    ),
+    ("kubernetes.NonResourceAttributes", "path: string; verb: string"),
+    (
+        "kubernetes.SubjectAccessReviewSpec",
+        "resourceAttributes: kubernetes.ResourceAttributes; \
+         nonResourceAttributes: kubernetes.NonResourceAttributes; user: string; \
+         groups: list(string); extra: map(string, list(string)); uid: string",
+    ),
+];
+
+/// Somebody who is asked. The first who allows or denies counts.
+#[derive(Clone, Debug)]
+pub enum Authorizer {
+    /// Allows everything.
+    AlwaysAllow,
+    /// Denies everything that nobody before allowed.
+    AlwaysDeny,
+    /// What nodes may do.
+    Node,
+    /// Roles and their bindings.
+    Rbac,
+    /// A server outside.
+    Webhook(Webhook),
+}
+
+/// A server that answers SubjectAccessReviews.
+#[derive(Clone, Debug)]
+pub struct Webhook {
+    /// Its name here.
+    pub name: String,
+    /// The kubeconfig that says where it is.
+    pub config: String,
+    /// How long it may take.
+    pub timeout: Duration,
+    /// How long it is remembered that something is allowed.
+    pub authorized: Duration,
+    /// And how long that it is not.
+    pub unauthorized: Duration,
+    /// Whether a request is denied when it does not answer.
+    pub denies_on_failure: bool,
+    conditions: Vec<Program>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct File {
+    kind: String,
+    api_version: String,
+    authorizers: Vec<AuthorizerConfiguration>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct AuthorizerConfiguration {
+    #[serde(rename = "type")]
+    kind: String,
+    name: String,
+    webhook: Option<WebhookConfiguration>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct WebhookConfiguration {
+    #[serde(deserialize_with = "duration")]
+    timeout: Duration,
+    #[serde(rename = "authorizedTTL", default = "five_minutes", deserialize_with = "duration")]
+    authorized: Duration,
+    #[serde(rename = "unauthorizedTTL", default = "half_a_minute", deserialize_with = "duration")]
+    unauthorized: Duration,
+    subject_access_review_version: String,
+    #[serde(default)]
+    match_condition_subject_access_review_version: String,
+    failure_policy: FailurePolicy,
+    connection_info: ConnectionInfo,
+    #[serde(default)]
+    match_conditions: Vec<MatchCondition>,
+}
+
+#[derive(Clone, Copy, Deserialize, PartialEq, Eq)]
+enum FailurePolicy {
+    NoOpinion,
+    Deny,
+}
+
+#[derive(Deserialize)]
+#[serde(tag = "type", deny_unknown_fields)]
+enum ConnectionInfo {
+    KubeConfigFile {
+        #[serde(rename = "kubeConfigFile")]
+        file: String,
+    },
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct MatchCondition {
+    expression: String,
+}
+
+fn five_minutes() -> Duration {
+    Duration::from_secs(5 * 60)
+}
+
+fn half_a_minute() -> Duration {
+    Duration::from_secs(30)
+}
+
+fn duration<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
+    let duration = String::deserialize(from)?.parse::<SignedDuration>();
+    let duration = duration.map_err(serde::de::Error::custom)?;
+    let positive = duration.try_into().ok().filter(|duration: &Duration| !duration.is_zero());
+    positive.ok_or_else(|| serde::de::Error::custom("must be > 0s"))
+}
+
+fn environment() -> Environment {
+    let declare = |environment: Environment, (name, fields): &(&str, &str)| {
+        let fields = fields.split("; ").filter_map(|field| field.split_once(": "));
+        environment.object(name, fields.map(|(name, ty)| (name.to_owned(), Type::parse(ty))))
+    };
+    let request = Type::object("kubernetes.SubjectAccessReviewSpec");
+    OBJECTS.iter().fold(Environment::default(), declare).variable("request", request)
+}
+
+impl Authorizer {
+    /// The authorizers that a configuration names.
+    ///
+    /// # Errors
+    /// What is wrong with it.
+    pub fn read(tree: &Value) -> Result<Vec<Self>, String> {
+        let File { kind, api_version, authorizers } =
+            File::deserialize(tree).map_err(|error| error.to_string())?;
+        if kind != "AuthorizationConfiguration" || !api_version.starts_with(GROUP) {
+            let wanted = "AuthorizationConfiguration of \"apiserver.config.k8s.io/v1\"";
+            return Err(format!("{kind} of {api_version:?} is no {wanted}"));
+        }
+        if authorizers.is_empty() {
+            let why = "at least one authorization mode must be defined";
+            return Err(format!("authorizers: Required value: {why}"));
+        }
+        let (mut names, mut kinds) = (BTreeSet::new(), BTreeSet::new());
+        let authorizers = authorizers.into_iter().enumerate().map(|(at, one)| {
+            let again = one.kind != "Webhook" && !kinds.insert(one.kind.clone());
+            if again || !names.insert(one.name.clone()) {
+                return Err(format!("authorizers[{at}]: Duplicate value: {:?}", one.name));
+            }
+            Self::of(one).map_err(|why| format!("authorizers[{at}].{why}"))
+        });
+        authorizers.collect()
+    }
+
+    /// One without settings, by its name in `--authorization-mode`.
+    ///
+    /// # Errors
+    /// When there is none.
+    pub fn named(kind: &str) -> Result<Self, String> {
+        Ok(match kind {
+            "AlwaysAllow" => Self::AlwaysAllow,
+            "AlwaysDeny" => Self::AlwaysDeny,
+            "Node" => Self::Node,
+            "RBAC" => Self::Rbac,
+            _ => {
+                let all =
+                    r#"supported values: "AlwaysAllow", "AlwaysDeny", "Node", "RBAC", "Webhook""#;
+                return Err(format!("type: Unsupported value: {kind:?}: {all}"));
+            }
+        })
+    }
+
+    fn of(one: AuthorizerConfiguration) -> Result<Self, String> {
+        let AuthorizerConfiguration { kind, name, webhook } = one;
+        names::dns1123_subdomain(&name)
+            .map_err(|why| format!("name: Invalid value: {name:?}: {why}"))?;
+        match (&*kind, webhook) {
+            ("Webhook", Some(webhook)) => Webhook::new(name, webhook).map(Self::Webhook),
+            ("Webhook", None) => Err("webhook: Required value: required when type=Webhook".into()),
+            (_, Some(_)) => {
+                Err("webhook: Invalid value: may only be specified when type=Webhook".into())
+            }
+            (kind, None) => Self::named(kind),
+        }
+    }
+}
+
+impl Webhook {
+    fn new(name: String, webhook: WebhookConfiguration) -> Result<Self, String> {
+        let WebhookConfiguration { timeout, authorized, unauthorized, .. } = webhook;
+        if timeout > Duration::from_secs(30) {
+            return Err("webhook.timeout: Invalid value: must be > 0s and <= 30s".to_string());
+        }
+        for (field, version, is_needed) in [
+            ("subjectAccessReviewVersion", &webhook.subject_access_review_version, true),
+            (
+                "matchConditionSubjectAccessReviewVersion",
+                &webhook.match_condition_subject_access_review_version,
+                !webhook.match_conditions.is_empty(),
+            ),
+        ] {
+            if is_needed && version != "v1" {
+                let why = "supported values: \"v1\"";
+                return Err(format!("webhook.{field}: Unsupported value: {version:?}: {why}"));
+            }
+        }
+        let environment = environment();
+        let conditions = webhook.match_conditions.iter().enumerate().map(|(at, condition)| {
+            compile(&environment, &condition.expression, Some(&Type::Bool))
+                .map_err(|why| format!("webhook.matchConditions[{at}].{why}"))
+        });
+        let ConnectionInfo::KubeConfigFile { file } = webhook.connection_info;
+        Ok(Self {
+            name,
+            config: file,
+            timeout,
+            authorized,
+            unauthorized,
+            denies_on_failure: webhook.failure_policy == FailurePolicy::Deny,
+            conditions: conditions.collect::<Result<_, _>>()?,
+        })
+    }
+
+    /// Whether it is to be asked about a request (the `spec` of a SubjectAccessReview).
+    ///
+    /// # Errors
+    /// When a condition does not say.
+    pub fn is_asked(&self, spec: &Value) -> Result<bool, String> {
+        let activation = BTreeMap::from([("request", knarr_cel_core::Value::from(spec))]);
+        let (mut left, mut failure) = (LIMIT, None);
+        for condition in &self.conditions {
+            let evaluation = condition.evaluate(&activation, left);
+            left = left.saturating_sub(evaluation.cost);
+            match evaluation.result {
+                Ok(knarr_cel_core::Value::Bool(true)) => {}
+                Ok(_) => return Ok(false),
+                Err(error) => failure = failure.or(Some(format!("{error}"))),
+            }
+        }
+        failure.map_or(Ok(true), Err)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)] // a test fails by panicking
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    const WEBHOOK: &str = "{type: Webhook, name: w, webhook: {timeout: 3s, failurePolicy: Deny, \
+         subjectAccessReviewVersion: v1, matchConditionSubjectAccessReviewVersion: v1, \
+         connectionInfo: {type: KubeConfigFile, kubeConfigFile: /a}, \
+         matchConditions: [CONDITION]}}";
+
+    fn read(authorizers: &str) -> Result<Vec<Authorizer>, String> {
+        let text = format!(
+            "apiVersion: apiserver.config.k8s.io/v1\nkind: AuthorizationConfiguration\n\
+             authorizers: {authorizers}\n"
+        );
+        Authorizer::read(&serde_saphyr::from_str(&text).unwrap())
+    }
+
+    #[test]
+    fn a_webhook_is_asked_about_what_its_conditions_name() {
+        let conditions = "{expression: has(request.resourceAttributes)}, \
+             {expression: request.resourceAttributes.namespace == 'a'}";
+        let all =
+            format!("[{}, {{type: RBAC, name: r}}]", WEBHOOK.replace("CONDITION", conditions));
+        let [Authorizer::Webhook(webhook), Authorizer::Rbac] = &read(&all).unwrap()[..] else {
+            panic!("other authorizers");
+        };
+        let asked = |spec| webhook.is_asked(&spec);
+        assert_eq!(asked(json!({"resourceAttributes": {"namespace": "a"}})), Ok(true));
+        assert_eq!(asked(json!({"resourceAttributes": {"namespace": "b"}})), Ok(false));
+        assert_eq!(asked(json!({"nonResourceAttributes": {"path": "/"}})), Ok(false));
+        assert!(asked(json!({"resourceAttributes": {}})).is_err());
+        assert_eq!(webhook.authorized, Duration::from_secs(300));
+    }
+
+    #[test]
+    fn what_would_let_in_others_than_meant_is_refused() {
+        let webhook = |from: &str, to: &str| {
+            format!("[{}]", WEBHOOK.replace("CONDITION", "").replace(from, to))
+        };
+        for (authorizers, why) in [
+            ("[]".to_owned(), "at least one"),
+            ("[{type: RBAC, name: a}, {type: RBAC, name: b}]".to_owned(), "Duplicate value"),
+            ("[{type: ABAC, name: a}]".to_owned(), "Unsupported value"),
+            ("[{type: Webhook, name: a}]".to_owned(), "required when type=Webhook"),
+            (webhook("3s", "40s"), "<= 30s"),
+            (webhook("failurePolicy: Deny", "failurePolicy: Allow"), "unknown variant"),
+            (webhook("ReviewVersion: v1,", "ReviewVersion: v2,"), "Unsupported value: \"v2\""),
+            (webhook("[]", "[{expression: request.user}]"), "must evaluate to bool"),
+        ] {
+            let refused = read(&authorizers).unwrap_err();
+            assert!(refused.contains(why), "{authorizers}: {refused}");
+        }
+    }
+}

@@ -1,0 +1,350 @@
+//! How the claims of a token become a user.
+
+use alloc::borrow::ToOwned;
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+
+use knarr_api_core::{User, names};
+use knarr_cel_core::{Environment, Program, Type};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::compile;
+use crate::configuration::Issuer;
+use crate::distributed::{self, ClaimSource};
+
+/// What one expression may cost.
+const LIMIT: u64 = 1_000_000;
+const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
+
+/// `claimMappings`
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ClaimMappings {
+    username: ClaimOrExpression,
+    #[serde(default)]
+    groups: ClaimOrExpression,
+    #[serde(default)]
+    uid: ClaimOrExpression,
+    #[serde(default)]
+    extra: Vec<ExtraMapping>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct ClaimOrExpression {
+    claim: String,
+    prefix: Option<String>,
+    expression: String,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct ExtraMapping {
+    key: String,
+    value_expression: String,
+}
+
+/// `claimValidationRules`
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase", deny_unknown_fields)]
+pub(crate) struct ClaimValidationRule {
+    claim: String,
+    required_value: String,
+    expression: String,
+    message: String,
+}
+
+/// `userValidationRules`
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct UserValidationRule {
+    expression: String,
+    #[serde(default)]
+    message: String,
+}
+
+/// Where a part of the user comes from.
+#[derive(Clone, Debug)]
+enum Source {
+    Claim { name: String, prefix: String },
+    Expression(Program),
+}
+
+/// A condition, and what is said when it does not hold.
+#[derive(Clone, Debug)]
+struct Rule {
+    condition: Program,
+    message: String,
+}
+
+/// Makes users of the tokens of one issuer.
+#[derive(Clone, Debug)]
+pub struct Authenticator {
+    /// Whose tokens.
+    pub issuer: Issuer,
+    username: Source,
+    groups: Option<Source>,
+    uid: Option<Source>,
+    extra: Vec<(String, Program)>,
+    required: Vec<(String, String)>,
+    claim_rules: Vec<Rule>,
+    user_rules: Vec<Rule>,
+}
+
+fn claims() -> Environment {
+    Environment::default().variable("claims", Type::map(Type::String, Type::Dyn))
+}
+
+fn user() -> Environment {
+    let fields = "username: string; uid: string; groups: list(string); \
+                  extra: map(string, list(string))";
+    let fields = fields.split("; ").filter_map(|field| field.split_once(": "));
+    Environment::default()
+        .object("kubernetes.UserInfo", fields.map(|(name, ty)| (name.to_owned(), Type::parse(ty))))
+        .variable("user", Type::object("kubernetes.UserInfo"))
+}
+
+/// Whether an expression reads a claim.
+fn reads(expression: &str, claim: &str) -> bool {
+    ["claims.", "claims.?"].iter().any(|before| {
+        let read = format!("{before}{claim}");
+        let mut rest = expression.split(&*read).skip(1);
+        rest.any(|rest| !rest.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '_'))
+    })
+}
+
+impl ClaimOrExpression {
+    fn source(&self, has_prefix: bool) -> Result<Option<Source>, String> {
+        match (&*self.claim, &*self.expression) {
+            ("", "") => Ok(None),
+            (name, "") => match &self.prefix {
+                None if has_prefix => Err("prefix: Required value: prefix is required when claim \
+                                           is set. It can be set to an empty string to disable \
+                                           prefixing"
+                    .to_string()),
+                prefix => {
+                    let prefix = prefix.clone().unwrap_or_default();
+                    Ok(Some(Source::Claim { name: name.to_owned(), prefix }))
+                }
+            },
+            ("", _) if self.prefix.is_some() => {
+                Err("prefix: Invalid value: may not be specified when expression is set".into())
+            }
+            ("", text) => Ok(Some(Source::Expression(compile(&claims(), text, None)?))),
+            _ => Err("expression: Invalid value: claim and expression can't both be set".into()),
+        }
+    }
+}
+
+impl ClaimValidationRule {
+    /// What is said of one half of a rule is not to be dropped for the other's sake.
+    fn check(&self) -> Result<(), String> {
+        let extra = |field: &str, value: &str, of: &str| match value {
+            "" => Ok(()),
+            _ => Err(format!(
+                "{field}: Invalid value: {value:?}: may not be specified when {of} is set"
+            )),
+        };
+        match (&*self.claim, &*self.expression) {
+            ("", "") => Err("Required value: claim or expression is required".into()),
+            (_, "") => extra("message", &self.message, "claim"),
+            ("", _) => extra("requiredValue", &self.required_value, "expression"),
+            (claim, _) => {
+                Err(format!("Invalid value: {claim:?}: claim and expression can't both be set"))
+            }
+        }
+    }
+}
+
+impl ExtraMapping {
+    fn check(&self) -> Result<(), String> {
+        let invalid = |why: &str| Err(format!("key: Invalid value: {:?}: {why}", self.key));
+        let parts = self.key.split_once('/').filter(|(_, path)| !path.is_empty());
+        let Some((domain, _)) = parts else {
+            return invalid("must be a domain-prefixed path (such as \"acme.io/foo\")");
+        };
+        if names::dns1123_subdomain(domain).is_err() || self.key.contains(char::is_uppercase) {
+            return invalid("must be lowercase, and begin with a domain");
+        }
+        let reserved = |of: &&str| domain == *of || domain.ends_with(&format!(".{of}"));
+        if ["kubernetes.io", "k8s.io"].iter().any(reserved) {
+            return invalid(
+                "k8s.io, kubernetes.io and their subdomains are reserved for Kubernetes use",
+            );
+        }
+        Ok(())
+    }
+}
+
+impl Authenticator {
+    /// # Errors
+    /// What is wrong with the mappings or rules.
+    pub(crate) fn new(
+        issuer: Issuer,
+        mappings: ClaimMappings,
+        claim_rules: Vec<ClaimValidationRule>,
+        user_rules: Vec<UserValidationRule>,
+    ) -> Result<Self, String> {
+        let at = |field: &'static str| move |why: String| format!("claimMappings.{field}.{why}");
+        let ClaimMappings { username, groups, uid, extra } = mappings;
+        let verifies = |text: &String| reads(text, "email_verified");
+        let is_verified = verifies(&username.expression)
+            || extra.iter().any(|extra| verifies(&extra.value_expression))
+            || claim_rules.iter().any(|rule| verifies(&rule.expression));
+        if reads(&username.expression, "email") && !is_verified {
+            return Err(at("username")(
+                "expression: Invalid value: claims.email_verified must be used in \
+                 claimMappings.username.expression or claimMappings.extra[*].valueExpression or \
+                 claimValidationRules[*].expression when claims.email is used in \
+                 claimMappings.username.expression"
+                    .to_string(),
+            ));
+        }
+        for (at, rule) in claim_rules.iter().enumerate() {
+            rule.check().map_err(|why| format!("claimValidationRules[{at}].{why}"))?;
+        }
+        let (named, ruled): (Vec<_>, Vec<_>) =
+            claim_rules.into_iter().partition(|rule| !rule.claim.is_empty());
+        let name = username.source(true).map_err(at("username"))?;
+        let extra = extra.iter().map(|extra| {
+            extra.check()?;
+            Ok((extra.key.clone(), compile(&claims(), &extra.value_expression, None)?))
+        });
+        let rule = |environment: Environment, (expression, message): (String, String)| {
+            let condition = compile(&environment, &expression, Some(&Type::Bool))?;
+            let message = match &*message {
+                "" => format!("validation expression '{expression}' failed"),
+                _ => message,
+            };
+            Ok::<_, String>(Rule { condition, message })
+        };
+        let ruled = ruled.into_iter().map(|one| rule(claims(), (one.expression, one.message)));
+        let users = user_rules.into_iter().map(|one| rule(user(), (one.expression, one.message)));
+        Ok(Self {
+            issuer,
+            username: name
+                .ok_or("claimMappings.username: Required value: claim or expression is required")?,
+            groups: groups.source(true).map_err(at("groups"))?,
+            uid: uid.source(false).map_err(at("uid"))?,
+            extra: extra.collect::<Result<_, String>>().map_err(at("extra"))?,
+            required: named.into_iter().map(|rule| (rule.claim, rule.required_value)).collect(),
+            claim_rules: ruled
+                .collect::<Result<_, _>>()
+                .map_err(|why| format!("claimValidationRules.{why}"))?,
+            user_rules: users
+                .collect::<Result<_, _>>()
+                .map_err(|why| format!("userValidationRules.{why}"))?,
+        })
+    }
+
+    /// Where the groups of a token's user are told, if its claims do not tell them themselves.
+    ///
+    /// # Errors
+    /// What is wrong with what they say of it.
+    pub fn groups_elsewhere(&self, claims: &Value) -> Result<Option<ClaimSource>, String> {
+        match &self.groups {
+            Some(Source::Claim { name, .. }) => distributed::source(claims, name),
+            _ => Ok(None),
+        }
+    }
+
+    /// The user that a token's claims stand for.
+    ///
+    /// # Errors
+    /// Why they stand for nobody.
+    pub fn user(&self, claims: &Value) -> Result<User, String> {
+        let activation = BTreeMap::from([("claims", knarr_cel_core::Value::from(claims))]);
+        let read = |source: &Source| source.read(claims, &activation);
+        let name = match &read(&self.username)?[..] {
+            [name] if !name.is_empty() => name.clone(),
+            _ => return Err("oidc: a username is one text that is not empty".to_string()),
+        };
+        let is_email = matches!(&self.username, Source::Claim { name, .. } if name == "email");
+        if is_email && claims.get("email_verified").is_some_and(|verified| *verified != true) {
+            return Err("oidc: email not verified".to_string());
+        }
+        let groups = match &self.groups {
+            Some(Source::Claim { name, .. }) if claims.get(name).is_none() => Vec::new(),
+            groups => groups.as_ref().map(read).transpose()?.unwrap_or_default(),
+        };
+        let uid = self.uid.as_ref().map(read).transpose()?.unwrap_or_default().concat();
+        let mut extra = BTreeMap::new();
+        if let Some(id) = claims["jti"].as_str().filter(|id| !id.is_empty()) {
+            extra.insert(CREDENTIAL_ID.to_owned(), [format!("JTI={id}")].into());
+        }
+        for (key, program) in &self.extra {
+            let values = texts(program, &activation)?;
+            if !values.is_empty() {
+                extra.insert(key.clone(), values);
+            }
+        }
+        let user = User { name, uid, groups, extra };
+        self.judge(claims, &activation, &user)?;
+        Ok(user)
+    }
+
+    fn judge(&self, claims: &Value, activation: &Variables, user: &User) -> Result<(), String> {
+        for (claim, wanted) in &self.required {
+            match claims.get(claim) {
+                None => {
+                    return Err(format!("oidc: required claim {claim} not present in ID token"));
+                }
+                Some(found) if found == wanted => {}
+                Some(_) => {
+                    return Err(format!("oidc: required claim {claim} value does not match"));
+                }
+            }
+        }
+        let info = json!({"username": user.name, "uid": user.uid, "groups": user.groups,
+            "extra": user.extra});
+        let user = BTreeMap::from([("user", knarr_cel_core::Value::from(&info))]);
+        let of_claims = self.claim_rules.iter().map(|rule| (rule, activation));
+        let mut rules = of_claims.chain(self.user_rules.iter().map(|rule| (rule, &user)));
+        rules.try_for_each(|(rule, activation)| match run(&rule.condition, activation)? {
+            knarr_cel_core::Value::Bool(true) => Ok(()),
+            _ => Err(format!("oidc: {}", rule.message)),
+        })
+    }
+}
+
+type Variables = BTreeMap<&'static str, knarr_cel_core::Value>;
+
+fn run(program: &Program, activation: &Variables) -> Result<knarr_cel_core::Value, String> {
+    program.evaluate(activation, LIMIT).result.map_err(|error| format!("oidc: {error}"))
+}
+
+/// A text, or a list of texts; empty ones do not count.
+fn texts(program: &Program, activation: &Variables) -> Result<Vec<String>, String> {
+    let text = |value: &knarr_cel_core::Value| {
+        let bad = || "oidc: expression must return a string or a list of strings".to_string();
+        value.as_str().map(str::to_owned).ok_or_else(bad)
+    };
+    let texts: Result<Vec<String>, String> = match run(program, activation)? {
+        knarr_cel_core::Value::Null => Ok(Vec::new()),
+        knarr_cel_core::Value::List(list) => list.items.iter().map(text).collect(),
+        value => text(&value).map(|text| [text].into()),
+    };
+    Ok(texts?.into_iter().filter(|text| !text.is_empty()).collect())
+}
+
+impl Source {
+    fn read(&self, claims: &Value, activation: &Variables) -> Result<Vec<String>, String> {
+        let (name, prefix) = match self {
+            Self::Expression(program) => return texts(program, activation),
+            Self::Claim { name, prefix } => (name, prefix),
+        };
+        let bad = |why: &str| format!("oidc: parse claim {name:?}: {why}");
+        let one = |value: &Value| {
+            let text = value.as_str().ok_or_else(|| bad("it is no text"))?;
+            Ok(format!("{prefix}{text}"))
+        };
+        match claims.get(name) {
+            None => Err(bad("claim not present")),
+            Some(Value::Array(items)) => items.iter().map(one).collect(),
+            Some(value) => Ok([one(value)?].into()),
+        }
+    }
+}

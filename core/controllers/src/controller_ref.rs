@@ -1,0 +1,88 @@
+//! Adoption and release: a controller owns what its selector matches, and nothing else.
+//!
+//! Claims are a stage of their own: when there are any, the controller acts on the next view,
+//! which shows them.
+
+use alloc::vec::Vec;
+
+use knarr_api_core::{LabelSelector, Resource};
+use knarr_reconcile_core::{CachedObject, Delta, InformerCache, Key, Wake, Write};
+use serde_json::{Value, json};
+
+use crate::facts::{ORPHANS, Pod, Workload, controlled_by, selected, selecting};
+
+/// Who claims.
+pub(crate) struct Owner<'a> {
+    pub(crate) row: &'a CachedObject,
+    pub(crate) api_version: &'static str,
+    pub(crate) kind: &'static str,
+    pub(crate) selector: &'a LabelSelector,
+}
+
+impl Owner<'_> {
+    /// The reference that makes it the controller of something.
+    pub(crate) fn reference(&self) -> Value {
+        json!({"apiVersion": self.api_version, "kind": self.kind, "name": self.row.key.name,
+            "uid": self.row.meta.uid, "controller": true, "blockOwnerDeletion": true})
+    }
+
+    fn adopt(&self, resource: Resource, row: &CachedObject) -> Write {
+        references(resource, row, self.reference())
+    }
+
+    fn release(&self, resource: Resource, row: &CachedObject) -> Write {
+        references(resource, row, json!({"$patch": "delete", "uid": self.row.meta.uid}))
+    }
+
+    /// The objects it controls, and the writes that adopt and release others. What is finished or
+    /// on its way out (`settled`) is neither adopted nor released.
+    pub(crate) fn claim<'v>(
+        &self,
+        view: &'v InformerCache,
+        resource: Resource,
+        settled: impl Fn(&CachedObject) -> bool,
+    ) -> (Vec<&'v CachedObject>, Vec<Write>) {
+        let (mut claimed, mut writes) = (Vec::new(), Vec::new());
+        for row in controlled_by(view, resource, &self.row.meta.uid) {
+            if self.selector.matches_map(&row.meta.labels) {
+                claimed.push(row);
+            } else if !self.row.meta.deleting() && !settled(row) {
+                writes.push(self.release(resource, row));
+            }
+        }
+        if !self.row.meta.deleting() {
+            let namespace = &self.row.key.namespace;
+            let orphans = selected(view, resource, &ORPHANS, namespace, self.selector);
+            let wanted = orphans.filter(|row| !row.meta.deleting() && !settled(row));
+            writes.extend(wanted.map(|row| self.adopt(resource, row)));
+        }
+        (claimed, writes)
+    }
+}
+
+/// Whom a changed Pod concerns: its controller, if that is of this resource and kind, or whoever
+/// might adopt it.
+pub(crate) fn keys_of_pod(
+    resource: Resource,
+    kind: &'static str,
+    view: &InformerCache,
+    delta: &Delta<'_>,
+) -> Vec<Key> {
+    let counted = |row| {
+        let pod = Pod::of(row);
+        let owned = (&row.meta.owner_references, &row.meta.labels, &row.meta.finalizers);
+        (pod.phase, pod.ready, &pod.node, row.meta.deleting(), owned)
+    };
+    if !delta.differs(counted) {
+        return Vec::new();
+    }
+    let mut keys = Wake::Controller(resource, kind).keys(view, delta);
+    for orphan in delta.rows().filter(|pod| pod.meta.controller().is_none()) {
+        keys.extend(selecting::<Workload>(view, resource, orphan));
+    }
+    keys
+}
+
+fn references(resource: Resource, row: &CachedObject, reference: Value) -> Write {
+    Write::patch(resource, row, "", json!({"metadata": {"ownerReferences": [reference]}}))
+}

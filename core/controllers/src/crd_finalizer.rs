@@ -1,0 +1,158 @@
+//! CustomResourceDefinitions that are deleted take their objects with them (upstream's CRD
+//! finalizer), and those that wait for a name hear of it when one may be free.
+//!
+//! Whether names are free is judged by the API server with every write of a definition: one is
+//! written without its old judgement.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_api_core::{ObjectKey, PatchType, Resource};
+use knarr_reconcile_core::{
+    Ask, CUSTOM_KINDS, CachedObject, Controller, Ctx, DEFINITIONS, Delta, InformerCache, Key, Plan,
+    Wake, Watch, Write,
+};
+use serde_json::{Value, json};
+
+use crate::conditions;
+use crate::fields::{items, text};
+
+const CLEANUP: &str = "customresourcecleanup.apiextensions.k8s.io";
+
+/// The row.
+pub fn controller() -> Controller {
+    Controller {
+        name: "custom-resource-definition-controller",
+        // Upstream's API server does this itself; nobody else may delete whatever there is.
+        user: "system:serviceaccount:kube-system:generic-garbage-collector",
+        watches: Vec::from([
+            Watch::new(DEFINITIONS, Wake::With(concerned)),
+            Watch::new(CUSTOM_KINDS, Wake::With(last_of_kind)),
+        ]),
+        reconcile,
+    }
+}
+
+/// A definition that is new or being deleted, and those of its group that wait for a name, if it
+/// may have given one up. One that waits isn't woken by its own answer.
+fn concerned(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let key = |row: &CachedObject| Key::new(DEFINITIONS, row.key.clone());
+    let latest = delta.latest();
+    let own = delta.old.is_none() || latest.meta.deleting();
+    let mut keys: Vec<Key> = own.then(|| key(latest)).into_iter().collect();
+    let names = |row: &CachedObject| row.tree()["status"]["acceptedNames"].clone();
+    if delta.old.is_some() && delta.differs(names) {
+        let group =
+            |row: &CachedObject| row.key.name.split_once('.').map(|(_, group)| group.into());
+        let same: Option<String> = group(latest);
+        let others = view.all(DEFINITIONS).filter(|row| group(row) == same && waits(&row.tree()));
+        keys.extend(others.map(key));
+    }
+    keys
+}
+
+/// The definition whose last object has gone.
+fn last_of_kind(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let Resource { plural, .. } = delta.resource;
+    if delta.new.is_some() || view.all(delta.resource).next().is_some() {
+        return Vec::new();
+    }
+    let name = format!("{plural}.{}", delta.resource.group());
+    Vec::from([Key::new(DEFINITIONS, ObjectKey::new("", name))])
+}
+
+fn is_true(definition: &Value, kind: &str) -> bool {
+    items(definition, "/status/conditions")
+        .any(|condition| condition["type"] == kind && condition["status"] == "True")
+}
+
+fn waits(definition: &Value) -> bool {
+    items(definition, "/status/conditions")
+        .any(|condition| condition["type"] == "NamesAccepted" && condition["status"] == "False")
+}
+
+/// Whether no other definition of its group holds a name that this one wants: else each write
+/// would leave it waiting, and be followed by the next.
+fn names_are_free(view: &InformerCache, row: &CachedObject, tree: &Value) -> bool {
+    let names = |of: &Value| -> [Vec<String>; 2] {
+        let word = |name: &str| of[name].as_str().map(String::from);
+        let short = items(of, "/shortNames").filter_map(Value::as_str).map(String::from);
+        let resources = ["plural", "singular"].into_iter().filter_map(word).chain(short);
+        [resources.collect(), ["kind", "listKind"].into_iter().filter_map(word).collect()]
+    };
+    let wanted = names(&tree["spec"]["names"]);
+    let others = view.all(DEFINITIONS).filter(|other| other.key != row.key);
+    let others = others.map(|other| other.tree());
+    let mut others = others.filter(|other| other["spec"]["group"] == tree["spec"]["group"]);
+    !others.any(|other| {
+        let held = names(&other["status"]["acceptedNames"]);
+        wanted.iter().zip(&held).any(|(want, held)| want.iter().any(|name| held.contains(name)))
+    })
+}
+
+fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
+    let Some(row) = view.get(DEFINITIONS, &key.object) else { return Plan::none() };
+    let tree = row.tree();
+    match row.meta.deleting() {
+        true if row.meta.has_finalizer(CLEANUP) => clean_up(view, row, &tree, ctx),
+        false if waits(&tree) && names_are_free(view, row, &tree) => {
+            let mut tree = tree;
+            if let Some(conditions) = tree["status"]["conditions"].as_array_mut() {
+                conditions.retain(|condition| condition["type"] != "NamesAccepted");
+            }
+            Plan::writes([Write::put_exact(DEFINITIONS, row, "status", tree)].into())
+        }
+        _ => Plan::none(),
+    }
+}
+
+/// Deletes what there is of a kind; when nothing is left, lets the definition go.
+fn clean_up(view: &InformerCache, row: &CachedObject, tree: &Value, ctx: &Ctx<'_>) -> Plan {
+    let (group, plural) = (text(tree, "/spec/group"), text(tree, "/spec/names/plural"));
+    let same = |resource: &Resource| resource.plural == plural && resource.group() == group;
+    let kind = ctx.config.kinds.iter().map(|kind| kind.resource).find(same);
+    let Some(resource) = kind.filter(|_| is_true(tree, "Established")) else {
+        return let_go(row, tree, ctx, "NeverEstablished", "resource was never established");
+    };
+    if view.all(resource).next().is_none() {
+        let asks = Vec::from([Ask::Any { resource, namespace: "".into() }]);
+        return match ctx.answers_to(&asks) {
+            None => Plan::ask(asks),
+            Some(left) if left.iter().any(|object| !object.is_null()) => Plan::view_is_behind(),
+            Some(_) => let_go(row, tree, ctx, "InstanceDeletionCompleted", "removed all instances"),
+        };
+    }
+    let doomed = view.all(resource).filter(|object| !object.meta.deleting());
+    let deletions = doomed.map(|object| Write::delete(resource, object)).collect();
+    let (reason, message) =
+        ("InstanceDeletionInProgress", "CustomResource deletion is in progress");
+    let conditions = with_condition(tree, ctx, "True", reason, message);
+    let status = Write::status(DEFINITIONS, row, &json!({"conditions": conditions}));
+    Plan::writes(status.into_iter().collect()).then(deletions)
+}
+
+fn let_go(row: &CachedObject, tree: &Value, ctx: &Ctx<'_>, reason: &str, message: &str) -> Plan {
+    let conditions = with_condition(tree, ctx, "False", reason, message);
+    let status = Write::status(DEFINITIONS, row, &json!({"conditions": conditions}));
+    let others = row.meta.finalizers.iter().filter(|finalizer| *finalizer != CLEANUP);
+    let others: Vec<&String> = others.collect();
+    let body = json!({"metadata": {"uid": &*row.meta.uid, "finalizers": others}});
+    let (object, form) = ((*row.key).clone(), PatchType::Merge);
+    let free = Write::Patch { resource: DEFINITIONS, object, subresource: "", form, body };
+    Plan::writes(status.into_iter().collect()).then([free].into())
+}
+
+fn with_condition(
+    tree: &Value,
+    ctx: &Ctx<'_>,
+    status: &str,
+    reason: &str,
+    message: &str,
+) -> Vec<Value> {
+    let mut all: Vec<Value> = items(tree, "/status/conditions").cloned().collect();
+    let mut condition = conditions::new(ctx, "Terminating", status, reason, message);
+    condition.as_object_mut().map(|condition| condition.remove("lastUpdateTime"));
+    conditions::set(&mut all, condition);
+    all
+}

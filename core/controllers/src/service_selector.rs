@@ -1,0 +1,109 @@
+//! The Pods behind a Service, and the Services in front of a Pod.
+
+use alloc::borrow::ToOwned;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+
+use knarr_api_core::ip::Family;
+use knarr_reconcile_core::{CachedObject, Delta, InformerCache, Key};
+use serde_json::{Value, json};
+
+use crate::facts::{BY_LABEL, Pod, Service, selected, selecting};
+use crate::fields::{PODS, SERVICES, text};
+
+/// The Services whose endpoints a change of a Pod may change.
+pub(crate) fn services_of(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let moved = delta.differs(|pod| &pod.meta.labels);
+    let shown = |row| {
+        let pod @ Pod { node, ready, addresses, ports, hostname, subdomain, .. } = Pod::of(row);
+        let state = (ready.is_some(), pod.finished(), row.meta.deleting());
+        (state, node, addresses, ports, hostname, subdomain)
+    };
+    match moved {
+        true => delta.rows().flat_map(|pod| selecting::<Service>(view, SERVICES, pod)).collect(),
+        false if delta.differs(shown) => selecting::<Service>(view, SERVICES, delta.latest()),
+        false => Vec::new(),
+    }
+}
+
+/// A Pod as an endpoint.
+pub(crate) struct Backend<'a> {
+    row: &'a CachedObject,
+    pod: &'a Pod,
+}
+
+/// The Pods that a Service selects, that have an address and have not ended.
+pub(crate) fn backends<'a>(
+    view: &'a InformerCache,
+    service: &'a CachedObject,
+) -> impl Iterator<Item = Backend<'a>> {
+    let selector = Service::of(service).selector.iter();
+    let pods = selector
+        .flat_map(|selector| selected(view, PODS, &BY_LABEL, &service.key.namespace, selector));
+    pods.map(|row| Backend { row, pod: Pod::of(row) })
+        .filter(|backend| !backend.pod.finished() && !backend.pod.addresses.is_empty())
+}
+
+impl<'a> Backend<'a> {
+    /// Its addresses of one family, as text.
+    pub(crate) fn of_family(&self, family: Family) -> Vec<String> {
+        let of_family = self.pod.addresses.iter().filter(|ip| Family::of(**ip) == family);
+        of_family.map(ToString::to_string).collect()
+    }
+
+    pub(crate) fn ready(&self) -> bool {
+        self.pod.ready.is_some()
+    }
+
+    pub(crate) fn terminating(&self) -> bool {
+        self.row.meta.deleting()
+    }
+
+    /// ObjectReference to it.
+    pub(crate) fn target(&self) -> Value {
+        let key = &self.row.key;
+        json!({"kind": "Pod", "namespace": key.namespace, "name": key.name,
+            "uid": self.row.meta.uid})
+    }
+
+    pub(crate) fn node(&self) -> &'a str {
+        &self.pod.node
+    }
+
+    /// Its name below the Service's, if it asked for one.
+    pub(crate) fn hostname(&self, service: &CachedObject) -> Option<&'a str> {
+        let named = *self.pod.subdomain == *service.key.name;
+        Some(&*self.pod.hostname).filter(|name| named && !name.is_empty())
+    }
+
+    /// The number of the port that a port of the Service leads to.
+    pub(crate) fn port(&self, service_port: &Value) -> Option<i64> {
+        let target = &service_port["targetPort"];
+        let Some(name) = target.as_str() else {
+            return target.as_i64().or(service_port["port"].as_i64());
+        };
+        let protocol = word(service_port, "protocol");
+        let mut ports = self.pod.ports.iter();
+        let found = ports.find(|port| *port.name == *name && *port.protocol == *protocol);
+        found.map(|port| port.number)
+    }
+}
+
+fn word<'a>(port: &'a Value, field: &str) -> &'a str {
+    port[field].as_str().unwrap_or("TCP")
+}
+
+/// Whether a Service has no address of its own.
+pub(crate) fn is_headless(service: &Value) -> bool {
+    matches!(text(service, "/spec/clusterIP"), "" | "None")
+}
+
+/// A port of a Service as one of an endpoint.
+pub(crate) fn endpoint_port(service_port: &Value, number: i64) -> Value {
+    let mut port = json!({"name": service_port["name"].as_str().unwrap_or_default(),
+        "port": number, "protocol": word(service_port, "protocol")});
+    if let Some(protocol) = service_port["appProtocol"].as_str() {
+        port["appProtocol"] = protocol.to_owned().into();
+    }
+    port
+}

@@ -1,0 +1,105 @@
+//! Which tracked UDP flows must be forgotten.
+//!
+//! A UDP flow never ends by itself while its client sends: one that was begun before its Service
+//! had endpoints, or goes to one that is gone, would stay wrong for good.
+
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
+use core::net::IpAddr;
+
+use crate::model::{Key, Protocol, Service, ServicePort, Services};
+use knarr_api_core::ip::Family;
+use knarr_api_core::reserved_ports::ReservedPorts;
+
+/// A tracked UDP flow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Flow {
+    /// Who sends.
+    pub source: (IpAddr, u16),
+    /// Where to, as sent.
+    pub destination: (IpAddr, u16),
+    /// Who answers.
+    pub answers: (IpAddr, u16),
+}
+
+type Frontends = BTreeMap<(Option<IpAddr>, u16), BTreeSet<(IpAddr, u16)>>;
+
+/// Everybody who would answer for a port, whatever the policies: flows that exist may go on.
+fn serving(services: &Services, key: &Key, port: &ServicePort) -> BTreeSet<(IpAddr, u16)> {
+    let found = Family::ALL
+        .into_iter()
+        .flat_map(|family| services.endpoints(key, (&port.name, port.protocol), family));
+    found.filter(|(_, endpoint)| endpoint.serving).map(|(at, _)| at).collect()
+}
+
+fn add(
+    frontends: &mut Frontends,
+    service: &Service,
+    port: &ServicePort,
+    to: &BTreeSet<(IpAddr, u16)>,
+) {
+    let ips = service.cluster_ips.iter().chain(&service.external_ips).chain(&service.ingress_ips);
+    frontends.extend(ips.map(|ip| ((Some(*ip), port.port), to.clone())));
+    if port.node_port != 0 {
+        frontends.insert((None, port.node_port), to.clone());
+    }
+}
+
+/// Those of `flows` that lead to nobody who serves, among the Services that changed. A Service
+/// that has nobody at all keeps its flows, as upstream does.
+pub fn stale<'a>(
+    services: &Services,
+    changed: impl IntoIterator<Item = &'a Key>,
+    flows: impl IntoIterator<Item = Flow>,
+) -> BTreeSet<Flow> {
+    let mut frontends = Frontends::new();
+    for key in changed {
+        let Some(service) = services.get(key).filter(|service| service.is_proxied()) else {
+            continue;
+        };
+        for port in service.ports.iter().filter(|port| port.protocol == Protocol::Udp) {
+            let to = serving(services, key, port);
+            if !to.is_empty() {
+                add(&mut frontends, service, port, &to);
+            }
+        }
+    }
+    let wrong = |flow: &Flow| {
+        let (ip, port) = flow.destination;
+        let to = frontends.get(&(Some(ip), port)).or_else(|| frontends.get(&(None, port)));
+        to.is_some_and(|to| !to.contains(&flow.answers))
+    };
+    flows.into_iter().filter(wrong).collect()
+}
+
+/// Those of `flows` that a rule redirected away from a reserved port of a node. They outlive the
+/// rule for as long as their client sends, which a tunnel does forever.
+pub fn captured(
+    reserved: &ReservedPorts,
+    is_node: impl Fn(IpAddr) -> bool,
+    flows: impl IntoIterator<Item = Flow>,
+) -> Vec<Flow> {
+    let is_captured = |flow: &Flow| {
+        let (address, port) = flow.destination;
+        flow.answers != flow.destination && reserved.contains("UDP", port) && is_node(address)
+    };
+    flows.into_iter().filter(is_captured).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_redirected_flows_to_a_reserved_port_of_a_node_are_captured() {
+        let [node, pool, pod] = [1, 2, 3].map(|last| IpAddr::from([192, 0, 2, last]));
+        let flow = |destination, answers| Flow { source: (pool, 9), destination, answers };
+        let flows = [
+            flow((node, 4790), (pod, 4790)),
+            flow((node, 4790), (node, 4790)),
+            flow((pool, 4790), (pod, 4790)),
+            flow((node, 53), (pod, 53)),
+        ];
+        assert_eq!(captured(&ReservedPorts::default(), |ip| ip == node, flows), flows[..1]);
+    }
+}

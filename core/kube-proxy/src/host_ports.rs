@@ -1,0 +1,251 @@
+//! Ports of the node that lead to its own Pods (`hostPort`), as a table of packet rules.
+//!
+//! The table is apart from that of Services: it is the node agent's, whoever proxies Services. As
+//! there, what changes are elements of maps only. Connections from the node's loopback address
+//! get the node's other address as their source, and need `route_localnet` on the Pod's link;
+//! what a Pod itself sends with a loopback address is dropped, since that setting lets it in.
+
+use alloc::collections::BTreeMap;
+use alloc::string::{String, ToString};
+use alloc::vec;
+use alloc::vec::Vec;
+use core::net::IpAddr;
+
+use knarr_api_core::ip::Family;
+use serde::Deserialize;
+
+use crate::chains::{any_address, digit, loopback};
+use crate::conntrack::Flow;
+use crate::model::Protocol;
+use crate::nft::{
+    Bytes, Chain, Element, ElementKey, Hook, Load, Purpose, Rule, Sense, Side, Statement, Value,
+    Verdict,
+};
+use crate::rules::Delta;
+use crate::sets::{Role, Set};
+
+/// A port of the node that leads to a Pod.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HostPort {
+    /// The protocol.
+    pub protocol: Protocol,
+    /// The node's address; `None` for all of both families, an unspecified one for all of its own.
+    pub address: Option<IpAddr>,
+    /// The port on the node.
+    pub port: u16,
+    /// The port in the Pod.
+    pub to: u16,
+}
+
+/// A port as CRI and the capability `portMappings` of CNI plugins spell it.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct PortMapping {
+    host_port: u16,
+    container_port: u16,
+    protocol: String,
+    #[serde(rename = "hostIP")]
+    host_ip: String,
+}
+
+/// Reads a JSON list of port mappings; what is no port of a known protocol is left out.
+pub fn host_ports(mappings: &str) -> Vec<HostPort> {
+    let list: Vec<PortMapping> = serde_json::from_str(mappings).unwrap_or_default();
+    let port = |mapping: PortMapping| {
+        let known = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp];
+        let address = match mapping.host_ip.as_str() {
+            "" => None,
+            text => Some(text.parse().ok()?),
+        };
+        Some(HostPort {
+            protocol: known.into_iter().find(|known| known.name() == mapping.protocol)?,
+            address,
+            port: mapping.host_port,
+            to: mapping.container_port,
+        })
+    };
+    list.into_iter().filter_map(port).collect()
+}
+
+impl HostPort {
+    /// Whether it is there for a family.
+    fn has(&self, family: Family) -> bool {
+        self.address.is_none_or(|address| Family::of(address) == family)
+    }
+
+    /// Whether connections to the node's IPv4 loopback address get to it.
+    pub fn is_at_loopback(&self) -> bool {
+        let loopback = |address: IpAddr| address.is_loopback() || address.is_unspecified();
+        self.has(Family::V4) && self.address.is_none_or(loopback)
+    }
+}
+
+/// The host ports of a node's Pods.
+#[derive(Debug, Default)]
+pub struct HostPorts {
+    /// Elements by sandbox, in order of age: of two that want the same port, the first has it.
+    sandboxes: Vec<(String, Vec<Element>)>,
+}
+
+impl HostPorts {
+    /// Whether no port leads anywhere.
+    pub fn is_empty(&self) -> bool {
+        self.sandboxes.iter().all(|(_, elements)| elements.is_empty())
+    }
+
+    /// Everything, for a kernel that has nothing. The links of Pods begin with `links`.
+    pub fn everything(&self, links: &str) -> Delta {
+        let add = self.counting().into_iter().collect();
+        Delta { remove: Vec::new(), chains: frame(links), add }
+    }
+
+    /// Leads ports to a sandbox with these addresses.
+    pub fn add(&mut self, sandbox: &str, ports: &[HostPort], addresses: &[IpAddr]) -> Delta {
+        let mut elements = Vec::new();
+        for port in ports {
+            for address in addresses.iter().filter(|address| port.has(Family::of(**address))) {
+                elements.extend(lead(port, *address));
+            }
+        }
+        self.change(|sandboxes| {
+            sandboxes.retain(|(name, _)| name != sandbox);
+            sandboxes.push((sandbox.to_string(), elements));
+        })
+    }
+
+    /// Leads nothing to a sandbox any more.
+    pub fn remove(&mut self, sandbox: &str) -> Delta {
+        self.change(|sandboxes| sandboxes.retain(|(name, _)| name != sandbox))
+    }
+
+    fn change(&mut self, change: impl FnOnce(&mut Vec<(String, Vec<Element>)>)) -> Delta {
+        let before = self.counting();
+        change(&mut self.sandboxes);
+        let after = self.counting();
+        let without = |all: &BTreeMap<ElementKey, Value>, other: &BTreeMap<ElementKey, Value>| {
+            let new = all.iter().filter(|(key, value)| other.get(key) != Some(value));
+            new.map(|(key, value)| (*key, value.clone())).collect()
+        };
+        let (remove, add) = (without(&before, &after), without(&after, &before));
+        Delta { remove, chains: Vec::new(), add }
+    }
+
+    fn counting(&self) -> BTreeMap<ElementKey, Value> {
+        let newest_first = self.sandboxes.iter().rev();
+        newest_first.flat_map(|(_, elements)| elements.iter().cloned()).collect()
+    }
+}
+
+/// Those of `flows` that were begun before these ports led to these addresses: a UDP flow never
+/// ends by itself while its client sends.
+pub fn outdated(
+    ports: &[HostPort],
+    addresses: &[IpAddr],
+    flows: impl IntoIterator<Item = Flow>,
+) -> Vec<Flow> {
+    let old = |flow: &Flow| {
+        ports.iter().filter(|port| port.protocol == Protocol::Udp).any(|port| {
+            let address = port.address.filter(|address| !address.is_unspecified());
+            let meant = flow.destination.1 == port.port
+                && port.has(Family::of(flow.destination.0))
+                && address.is_none_or(|address| address == flow.destination.0);
+            meant && !(addresses.contains(&flow.answers.0) && flow.answers.1 == port.to)
+        })
+    };
+    flows.into_iter().filter(old).collect()
+}
+
+fn lead(port: &HostPort, pod: IpAddr) -> [Element; 2] {
+    let family = Family::of(pod);
+    let at = port.address.unwrap_or_else(|| any_address(family));
+    let element = |role, key, value| (ElementKey { set: Set { role, family }, key }, value);
+    let key = Bytes::default().address(&at).protocol(port.protocol).port(port.port);
+    let to = Value::Data(Bytes::default().address(&pod).port(port.to));
+    let itself = Bytes::default().address(&pod).address(&pod);
+    let itself = itself.protocol(port.protocol).port(port.to);
+    [element(Role::HostPorts, key, to), element(Role::Hairpin, itself, Value::Member)]
+}
+
+fn name(what: &str, family: Family) -> String {
+    alloc::format!("{what}-{}", digit(family))
+}
+
+/// The chains, each after those it sends to.
+fn frame(links: &str) -> Vec<Chain> {
+    let mut chains = Vec::new();
+    for family in Family::ALL {
+        let with_family = |mut rule: Rule| {
+            rule.insert(0, Statement::Family(family));
+            rule
+        };
+        let rows = [("host-ports", lead_to_pods(family)), ("masquerade", masquerade(family))];
+        chains.extend(rows.map(|(what, rules)| Chain {
+            name: name(what, family),
+            base: None,
+            rules: rules.into_iter().map(with_family).collect(),
+        }));
+    }
+    let hooks = [
+        ("nat-prerouting", Hook::Prerouting, -100, "host-ports"),
+        ("nat-output", Hook::Output, -100, "host-ports"),
+        ("nat-postrouting", Hook::Postrouting, 100, "masquerade"),
+    ];
+    chains.extend(hooks.map(|(own, hook, priority, to)| {
+        let jump = |family| {
+            vec![Statement::Family(family), Statement::Go(Verdict::Jump(name(to, family)))]
+        };
+        let rules = Family::ALL.into_iter().map(jump).collect();
+        Chain { name: own.to_string(), base: Some((Purpose::Nat, hook, priority)), rules }
+    }));
+    chains.push(no_loopback_addresses(links));
+    chains
+}
+
+/// The port at the address that the packet names, else at all of the node's.
+fn lead_to_pods(family: Family) -> Vec<Rule> {
+    let own = Statement::LocalAddress(family, Side::Destination);
+    let set = Set { role: Role::HostPorts, family };
+    let at = |address| Statement::Translate(family, vec![address, Load::Protocol, Load::Port], set);
+    let mut any = vec![own.clone()];
+    if family == Family::V6 {
+        // Nothing with this source gets out of the node, whatever is set.
+        any.push(Statement::Range(Side::Destination, Sense::IsNot, loopback(family)));
+    }
+    any.push(at(Load::AnyAddress(family)));
+    vec![vec![own, at(Load::Address(family, Side::Destination))], any]
+}
+
+/// Who could not be answered otherwise: the node's loopback address, and a Pod that reaches itself.
+fn masquerade(family: Family) -> Vec<Rule> {
+    let address = |side| Load::Address(family, side);
+    let itself =
+        vec![address(Side::Source), address(Side::Destination), Load::Protocol, Load::Port];
+    let hairpin = Set { role: Role::Hairpin, family };
+    let own = Statement::Range(Side::Source, Sense::Is, loopback(family));
+    vec![
+        vec![Statement::Translated, own, Statement::Masquerade],
+        vec![
+            Statement::Translated,
+            Statement::Member(itself, Sense::Is, hairpin),
+            Statement::Masquerade,
+        ],
+    ]
+}
+
+/// Before any address is translated, no packet from a Pod has a loopback address rightly.
+fn no_loopback_addresses(links: &str) -> Chain {
+    let rule = |family, matches: Vec<Statement>| {
+        let from_pod = [Statement::Family(family), Statement::FromLinks(links.to_string())];
+        let drop = Statement::Go(Verdict::Drop);
+        from_pod.into_iter().chain(matches).chain([drop]).collect::<Rule>()
+    };
+    let of_loopback = |side| Statement::Range(side, Sense::Is, loopback(Family::V4));
+    Chain {
+        name: "filter-prerouting".to_string(),
+        base: Some((Purpose::Filter, Hook::Prerouting, -110)),
+        rules: vec![
+            rule(Family::V4, vec![of_loopback(Side::Source)]),
+            rule(Family::V4, vec![of_loopback(Side::Destination)]),
+        ],
+    }
+}

@@ -1,0 +1,122 @@
+//! What the planned table makes of one connection: its elements are looked up as the kernel does,
+//! in the order of the chains.
+
+use core::net::IpAddr;
+
+use knarr_api_core::cluster_network_policy::Tier;
+use knarr_api_core::ip::Family;
+
+use super::{Direction, Policies, cluster};
+use crate::model::Protocol;
+use crate::nft::{Bytes, ElementKey, Value, Verdict};
+use crate::sets::{Role, Set};
+
+/// A connection as policies see it: a Service's address is translated already.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Connection {
+    /// Who opens it.
+    pub from: IpAddr,
+    /// Who is connected to.
+    pub to: IpAddr,
+    /// Its protocol.
+    pub protocol: Protocol,
+    /// The port that is connected to.
+    pub port: u16,
+}
+
+/// What policies make of a connection at one of its ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Access {
+    /// No policy is about this end, or none that decides.
+    NotIsolated,
+    /// A policy allows it.
+    Allowed,
+    /// A policy denies it, or policies isolate this end, and none allows it.
+    Denied,
+}
+
+impl Policies {
+    /// What the rules at one end of a connection make of it, as they were last planned: at the Pod
+    /// that opens it (egress), or at the one that is connected to.
+    pub fn access(&self, direction: Direction, connection: &Connection) -> Access {
+        let before = self.decision(Tier::Admin, direction, connection);
+        let of_namespaces = || self.of_namespaces(direction, connection);
+        let behind = || self.decision(Tier::Baseline, direction, connection);
+        before.or_else(of_namespaces).or_else(behind).unwrap_or(Access::NotIsolated)
+    }
+
+    /// What a tier of ClusterNetworkPolicies decides.
+    fn decision(
+        &self,
+        tier: Tier,
+        direction: Direction,
+        connection: &Connection,
+    ) -> Option<Access> {
+        let Connection { protocol, port, .. } = connection;
+        let (own, other) = direction.ends(connection);
+        let find = |role, key: Bytes| self.find(Set { role, family: Family::of(*own) }, &key);
+        let other = Bytes::default().address(other);
+        let class = match find(Role::PeerClasses, other) {
+            Some(Value::Data(class)) => class,
+            _ => match find(Role::NetworkClasses, other.protocol(*protocol))? {
+                Value::UntilIndex(_, class) => Bytes::default().index(class),
+                _ => return None,
+            },
+        };
+        let table = find(cluster::tables(tier, direction), class.address(own))?;
+        let Value::Data(table) = table else { return None };
+        match find(Role::Decisions, table.protocol(*protocol).port(*port))? {
+            Value::UntilVerdict(_, Verdict::Drop) => Some(Access::Denied),
+            _ => Some(Access::Allowed),
+        }
+    }
+
+    /// What NetworkPolicies make of a connection, if they are about this end.
+    fn of_namespaces(&self, direction: Direction, connection: &Connection) -> Option<Access> {
+        let Connection { from, to, protocol, port } = connection;
+        let (own, other) = direction.ends(connection);
+        let find = |role, key: Bytes| self.find(Set { role, family: Family::of(*own) }, &key);
+        let address = Bytes::default().address(own);
+        let [isolated, ports] = direction.roles();
+        if find(Role::Itself, Bytes::default().address(from).address(to)).is_some() {
+            return Some(Access::NotIsolated);
+        }
+        find(isolated, address)?;
+        let denied = Some(Access::Denied);
+        let Some(Value::Data(list)) = find(ports, address) else { return denied };
+        let at_port = list.protocol(*protocol).port(*port);
+        let peers = find(Role::AllowedPorts, at_port)
+            .or_else(|| find(Role::AllowedPortRanges, at_port))
+            .or_else(|| find(Role::AllowedOtherPorts, list));
+        let peers = match peers {
+            Some(Value::Data(peers)) => peers,
+            Some(Value::UntilIndex(_, peers)) => Bytes::default().index(peers),
+            _ => return denied,
+        };
+        let peer = find(Role::AllowedPods, peers.address(other))
+            .or_else(|| find(Role::AllowedBlocks, peers.address(other)))
+            .or_else(|| find(Role::AllowedEverybody, peers));
+        peer.map(|_| Access::Allowed).or(denied)
+    }
+
+    /// What a set or map has for a key.
+    fn find(&self, set: Set, key: &Bytes) -> Option<Value> {
+        let mut elements = self.elements().filter(|(element, _)| element.set == set);
+        elements.find(|(element, value)| holds(element, value, key)).map(|(_, value)| value)
+    }
+}
+
+/// Whether an element is for a key: in ranges, each field counts for itself.
+fn holds(first: &ElementKey, value: &Value, key: &Bytes) -> bool {
+    let last = match value {
+        Value::Until(last) | Value::UntilIndex(last, _) | Value::UntilVerdict(last, _) => last,
+        _ => &first.key,
+    };
+    let mut at = 0;
+    first.set.row().key.iter().all(|field| {
+        let field = at..at + field.size();
+        at = field.end;
+        let [first, key, last] = [&first.key, key, last].map(|bytes| bytes.get(field.clone()));
+        first <= key && key <= last
+    })
+}

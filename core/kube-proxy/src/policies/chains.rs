@@ -1,0 +1,171 @@
+//! The chains of the table: what they look up is told with the policies.
+
+use alloc::format;
+use alloc::string::ToString;
+use alloc::vec;
+use alloc::vec::Vec;
+
+use knarr_api_core::cluster_network_policy::Tier;
+use knarr_api_core::ip::Family;
+
+use super::{Direction, cluster};
+use crate::chains::digit;
+use crate::nft::{Chain, Hook, Load, Purpose, Rule, Sense, Side, Statement, Verdict};
+use crate::sets::{Role, Set};
+
+/// After destinations were translated, before the Services' own chains refuse anything.
+const PRIORITY: i32 = -5;
+/// The bit of the packet mark that the gateway sets on its sockets. kube-proxy and CNI's portmap
+/// use the three bits above it.
+pub const GATEWAY_MARK: u32 = 0x1000;
+/// The chain for packets that nobody forbids at one end.
+pub(super) const LET_PASS: &str = "let-pass";
+
+/// The chains, each after those it sends to.
+pub(super) fn frame() -> Vec<Chain> {
+    let let_pass = vec![
+        // All packets come here, and queues may ask for their priority.
+        Statement::Unnote,
+        Statement::Go(Verdict::Return),
+    ];
+    let mut chains = vec![Chain { name: LET_PASS.into(), base: None, rules: vec![let_pass] }];
+    let mut judge = vec![
+        vec![Statement::Reply, Statement::Go(Verdict::Return)],
+        vec![Statement::RelatedOrUntracked, Statement::Go(Verdict::Return)],
+    ];
+    for family in Family::ALL {
+        let subjects = Set { role: Role::Subjects, family };
+        let mut by_namespaces = vec![itself(family, Verdict::Return)];
+        for (name, direction) in [("egress", Direction::Egress), ("ingress", Direction::Ingress)] {
+            let name = format!("{name}-{}", digit(family));
+            chains.extend(allowed(&name, direction, family));
+            chains.extend(tiers(&name, direction, family));
+            let pod = vec![Load::Address(family, direction.sides()[0])];
+            judge.push(vec![
+                Statement::Family(family),
+                Statement::Member(pod.clone(), Sense::Is, subjects),
+                Statement::Go(Verdict::Jump(format!("{name}-admin"))),
+            ]);
+            let isolated = Set { role: direction.roles()[0], family };
+            by_namespaces.push(vec![
+                Statement::Family(family),
+                Statement::Member(pod.clone(), Sense::Is, isolated),
+                Statement::Member(pod, Sense::IsNot, subjects),
+                Statement::Go(Verdict::Jump(name)),
+            ]);
+        }
+        judge.extend(by_namespaces);
+    }
+    for (name, hook) in [("forward", Hook::Forward), ("input", Hook::Input)] {
+        let base = Some((Purpose::Filter, hook, PRIORITY));
+        chains.push(Chain { name: name.into(), base, rules: judge.clone() });
+    }
+    // The node reaches its own Pods, but the gateway is checked as it is on any other node.
+    chains.push(Chain { name: "gateway".into(), base: None, rules: judge });
+    let from_gateway =
+        vec![Statement::Marked(GATEWAY_MARK), Statement::Go(Verdict::Jump("gateway".into()))];
+    let base = Some((Purpose::Filter, Hook::Output, PRIORITY));
+    chains.push(Chain { name: "output".into(), base, rules: vec![from_gateway] });
+    chains
+}
+
+/// For packets of isolated Pods to themselves.
+fn itself(family: Family, verdict: Verdict) -> Rule {
+    let both = [Side::Source, Side::Destination].map(|side| Load::Address(family, side));
+    vec![
+        Statement::Family(family),
+        Statement::Member(both.into(), Sense::Is, Set { role: Role::Itself, family }),
+        Statement::Go(verdict),
+    ]
+}
+
+/// The chains for packets of Pods that ClusterNetworkPolicies are about, with what NetworkPolicies
+/// say between the tiers.
+fn tiers(name: &str, direction: Direction, family: Family) -> Vec<Chain> {
+    let goto = |chain: &str| Verdict::Goto(chain.to_string());
+    let (namespaces, baseline) = (format!("{name}-namespaces"), format!("{name}-baseline"));
+    let pod = vec![Load::Address(family, direction.sides()[0])];
+    let isolated = vec![
+        Statement::Family(family),
+        Statement::Member(pod, Sense::Is, Set { role: direction.roles()[0], family }),
+        Statement::Go(goto(name)),
+    ];
+    let rules =
+        vec![itself(family, goto(LET_PASS)), isolated, vec![Statement::Go(goto(&baseline))]];
+    let mut chains = tier(&baseline, (Tier::Baseline, direction, family), LET_PASS).to_vec();
+    chains.push(Chain { name: namespaces.clone(), base: None, rules });
+    chains.extend(tier(&format!("{name}-admin"), (Tier::Admin, direction, family), &namespaces));
+    chains
+}
+
+/// The chains of a tier: by the class of the other side and the Pod to a table of ports; `next` is
+/// where packets go that it does not decide on.
+fn tier(
+    name: &str,
+    (tier, direction, family): (Tier, Direction, Family),
+    next: &str,
+) -> [Chain; 2] {
+    let [pod, other] = direction.sides().map(|side| Load::Address(family, side));
+    let ports = format!("{name}-ports");
+    let tables = Set { role: cluster::tables(tier, direction), family };
+    let of_class = |key, role| {
+        vec![
+            Statement::Family(family),
+            Statement::Note(key, Set { role, family }),
+            Statement::Note(vec![Load::Noted, pod], tables),
+            Statement::Go(Verdict::Goto(ports.clone())),
+        ]
+    };
+    let next = Statement::Go(Verdict::Goto(next.into()));
+    let by_class = vec![
+        of_class(vec![other], Role::PeerClasses),
+        of_class(vec![other, Load::Protocol], Role::NetworkClasses),
+        vec![next.clone()],
+    ];
+    let key = vec![Load::Noted, Load::Protocol, Load::Port];
+    let by_port = vec![
+        vec![Statement::Dispatch(key, Set { role: Role::Decisions, family })],
+        // What is too short to have a port may be what a rule forbids.
+        vec![Statement::HasPort, next],
+        vec![Statement::Go(Verdict::Drop)],
+    ];
+    [
+        Chain { name: ports, base: None, rules: by_port },
+        Chain { name: name.into(), base: None, rules: by_class },
+    ]
+}
+
+/// The chains for packets of isolated Pods: by the Pod to its ports, by the port to its peers.
+fn allowed(name: &str, direction: Direction, family: Family) -> [Chain; 2] {
+    let [_, ports] = direction.roles().map(|role| Set { role, family });
+    let [pod, other] = direction.sides().map(|side| Load::Address(family, side));
+    let peers = format!("{name}-peers");
+    // Some sets are about the number of a list alone.
+    let key = |set: Set, all: &[Load]| all[..set.row().key.len()].to_vec();
+    let at_port = |role| {
+        let set = Set { role, family };
+        vec![
+            Statement::Family(family),
+            Statement::Note(vec![pod], ports),
+            Statement::Note(key(set, &[Load::Noted, Load::Protocol, Load::Port]), set),
+            Statement::Go(Verdict::Goto(peers.clone())),
+        ]
+    };
+    let from = |role| {
+        let set = Set { role, family };
+        vec![
+            Statement::Family(family),
+            Statement::Member(key(set, &[Load::Noted, other]), Sense::Is, set),
+            Statement::Go(Verdict::Goto(LET_PASS.into())),
+        ]
+    };
+    let drop = || vec![Statement::Go(Verdict::Drop)];
+    let by_port = [Role::AllowedPorts, Role::AllowedPortRanges, Role::AllowedOtherPorts];
+    let by_peer = [Role::AllowedPods, Role::AllowedBlocks, Role::AllowedEverybody];
+    let by_port = by_port.into_iter().map(at_port).chain([drop()]).collect();
+    let by_peer = by_peer.into_iter().map(from).chain([drop()]).collect();
+    [
+        Chain { name: peers.clone(), base: None, rules: by_peer },
+        Chain { name: name.into(), base: None, rules: by_port },
+    ]
+}

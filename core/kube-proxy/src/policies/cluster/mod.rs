@@ -1,0 +1,383 @@
+//! ClusterNetworkPolicies of the node's own Pods.
+//!
+//! Rules count in order: the first one that is about a connection decides. Addresses on the other
+//! side that are among the peers of the same rules are of one class. The kernel knows the class of
+//! each address, and for each class and Pod of this node a table of ports, with what the first rule
+//! there says. So an address is told once, however many rules and ports it is met in, and a Pod
+//! that comes or goes elsewhere is one element.
+
+mod scope;
+
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::{String, ToString};
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::mem;
+use core::net::IpAddr;
+
+use knarr_api_core::cluster_network_policy::{Action, ClusterNetworkPolicy, Peer, Tier};
+use knarr_api_core::ip::{self, Family};
+use knarr_api_core::network_policy::PodPeers;
+
+use self::scope::{Class, PortTable, Scope, closed, port_table};
+use super::namespace::{ListNumbers, MAX_RANGES, boxes, number};
+use super::pods::{LocalPod, OwnPods};
+use super::{Direction, LET_PASS, PeerSlice, difference};
+use crate::model::Key;
+use crate::nft::{Bytes, Element, ElementKey, Value, Verdict};
+use crate::rules::Delta;
+use crate::sets::{Role, Set};
+
+/// Each Pod of the node may have a table for each class, and whoever labels Pods makes classes.
+const MAX_CLASSES: usize = 1 << 10;
+/// The label that a namespace has for its name.
+const NAME_LABEL: &str = "kubernetes.io/metadata.name";
+
+const TIERS: [(Tier, Direction); 4] = [
+    (Tier::Admin, Direction::Ingress),
+    (Tier::Admin, Direction::Egress),
+    (Tier::Baseline, Direction::Ingress),
+    (Tier::Baseline, Direction::Egress),
+];
+
+/// The map to the tables of a tier.
+pub(super) fn tables(tier: Tier, direction: Direction) -> Role {
+    match (tier, direction) {
+        (Tier::Admin, Direction::Ingress) => Role::AdminIngress,
+        (Tier::Admin, Direction::Egress) => Role::AdminEgress,
+        (Tier::Baseline, Direction::Ingress) => Role::BaselineIngress,
+        (Tier::Baseline, Direction::Egress) => Role::BaselineEgress,
+    }
+}
+
+/// All of them, and what the kernel is told.
+#[derive(Debug, Default)]
+pub(super) struct ClusterPolicies {
+    /// Those in force.
+    policies: BTreeMap<String, ClusterNetworkPolicy>,
+    /// New versions with peers whose addresses have not been told: the old ones count until then.
+    pending: BTreeMap<String, ClusterNetworkPolicy>,
+    /// Labels of namespaces.
+    namespaces: BTreeMap<String, BTreeMap<String, String>>,
+    slices: BTreeMap<Arc<Key>, PeerSlice>,
+    /// Which slices an address is in.
+    places: BTreeSet<(IpAddr, Arc<Key>)>,
+    /// Addresses that may be of another class now.
+    moved: BTreeSet<IpAddr>,
+    /// Whether policies, namespaces or own Pods are others now.
+    changed: bool,
+    scope: Scope,
+    classes: BTreeMap<Class, u32>,
+    /// The class of each Pod's and node's address, as the kernel knows it.
+    addresses: BTreeMap<IpAddr, u32>,
+    /// By family.
+    tables: [BTreeMap<PortTable, u32>; 2],
+    /// What the kernel knows beside the addresses, in order.
+    elements: Vec<Element>,
+    /// Policies that are kept in part.
+    too_large: BTreeSet<String>,
+}
+
+impl ClusterPolicies {
+    pub(super) fn set_policy(&mut self, name: &str, policy: Option<ClusterNetworkPolicy>) {
+        self.pending.remove(name);
+        match policy {
+            Some(policy) if self.policies.get(name) == Some(&policy) => {}
+            Some(policy) => drop(self.pending.insert(name.to_string(), policy)),
+            None => self.changed |= self.policies.remove(name).is_some(),
+        }
+    }
+
+    pub(super) fn set_namespace(&mut self, name: &str, labels: Option<BTreeMap<String, String>>) {
+        let old = match labels.clone() {
+            Some(labels) => self.namespaces.insert(name.to_string(), labels),
+            None => self.namespaces.remove(name),
+        };
+        self.changed |= old != labels;
+    }
+
+    pub(super) fn set_slice(&mut self, key: &Key, slice: Option<PeerSlice>) {
+        if let Some((key, old)) = self.slices.remove_entry(key) {
+            for address in old.addresses {
+                self.places.remove(&(address, key.clone()));
+                self.moved.insert(address);
+            }
+        }
+        let Some(slice) = slice else { return };
+        let key = Arc::new(key.clone());
+        self.places.extend(slice.addresses.iter().map(|address| (*address, key.clone())));
+        self.moved.extend(&slice.addresses);
+        self.slices.insert(key, slice);
+    }
+
+    /// A Pod of this node was, or is now, like this.
+    pub(super) fn pod_changed(&mut self, pod: &LocalPod) {
+        self.changed = true;
+        self.moved.extend(&pod.addresses);
+    }
+
+    /// The names of all policies.
+    pub(super) fn names(&self) -> impl Iterator<Item = &String> {
+        self.policies.keys().chain(self.pending.keys())
+    }
+
+    /// The names of all namespaces.
+    pub(super) fn namespaces(&self) -> impl Iterator<Item = &String> {
+        self.namespaces.keys()
+    }
+
+    /// All slices with addresses of peers.
+    pub(super) fn slices(&self) -> impl Iterator<Item = &Key> {
+        self.slices.keys().map(|key| &**key)
+    }
+
+    /// Policies with rules that there is no room for: those accept nobody, or deny everybody.
+    pub(super) fn too_large(&self) -> impl Iterator<Item = &String> {
+        self.too_large.iter()
+    }
+
+    /// What the kernel has been told.
+    pub(super) fn elements(&self) -> impl Iterator<Item = Element> {
+        let addresses = self.addresses.iter().map(|(address, class)| of_class(address, *class));
+        self.elements.iter().cloned().chain(addresses)
+    }
+
+    /// Brings all of it up to date, and says what is different for the kernel.
+    pub(super) fn plan(&mut self, pods: &OwnPods, numbers: &mut ListNumbers, delta: &mut Delta) {
+        if self.names().next().is_none() && self.elements.is_empty() {
+            self.moved.clear();
+            return;
+        }
+        self.adopt();
+        let mut is_other = mem::take(&mut self.changed);
+        if is_other {
+            self.select(pods, numbers);
+        }
+        if self.classes.contains_key(&Class::default()) {
+            // There may be room for them now.
+            self.moved.extend(self.addresses.keys());
+        }
+        for address in mem::take(&mut self.moved) {
+            let class = self.class_at(&address, pods);
+            let class = class.map(|class| self.number_class(class, numbers, &mut is_other));
+            let old = match class {
+                Some(class) => self.addresses.insert(address, class),
+                None => self.addresses.remove(&address),
+            };
+            if old != class {
+                delta.remove.extend(old.map(|class| of_class(&address, class)));
+                delta.add.extend(class.map(|class| of_class(&address, class)));
+            }
+        }
+        if is_other {
+            let new = self.plan_elements(numbers);
+            let old = mem::replace(&mut self.elements, new);
+            delta.remove.extend(difference(&old, &self.elements));
+            delta.add.extend(difference(&self.elements, &old));
+        }
+    }
+
+    /// Puts policies in force whose peers have all been told.
+    fn adopt(&mut self) {
+        if self.pending.is_empty() {
+            return;
+        }
+        let told: BTreeSet<&str> = self.slices.values().map(|slice| &*slice.id).collect();
+        let is_known = |(_, policy): &(String, ClusterNetworkPolicy)| {
+            policy.peers().all(|(id, _)| told.contains(id))
+        };
+        let (known, pending): (BTreeMap<_, _>, BTreeMap<_, _>) =
+            mem::take(&mut self.pending).into_iter().partition(is_known);
+        self.pending = pending;
+        self.changed |= !known.is_empty();
+        self.policies.extend(known);
+    }
+
+    /// Looks anew which policies are about Pods of this node.
+    fn select(&mut self, pods: &OwnPods, numbers: &mut ListNumbers) {
+        let selects = |peers: &PodPeers, pod: &LocalPod| self.selects(peers, pod);
+        let (scope, too_large) =
+            Scope::new(&self.policies, pods, selects, &self.scope.lists, numbers);
+        if scope.lists != self.scope.lists || scope.names != self.scope.names {
+            self.moved.extend(self.places.iter().map(|(address, _)| *address));
+        }
+        self.moved.extend(pods.iter().flat_map(|(_, own)| own));
+        numbers.release(self.scope.lists.values(), scope.lists.values());
+        (self.scope, self.too_large) = (scope, too_large);
+    }
+
+    /// Whether Pods like these include one of this node.
+    fn selects(&self, peers: &PodPeers, pod: &LocalPod) -> bool {
+        let selects = |labels| peers.namespaces.as_ref().is_some_and(|all| all.matches_map(labels));
+        let in_namespace = match self.namespaces.get(&pod.namespace) {
+            Some(labels) => selects(labels),
+            // One that has gone while its Pod still runs had this at least.
+            None => selects(&[(NAME_LABEL.to_string(), pod.namespace.clone())].into()),
+        };
+        in_namespace && peers.pods.matches_map(&pod.labels)
+    }
+
+    /// The class of an address, if it is that of a Pod or node whom rules name.
+    fn class_at(&self, address: &IpAddr, pods: &OwnPods) -> Option<Class> {
+        let (scope, mut class) = (&self.scope, Class::default());
+        if let Some(pod) = pods.at(address) {
+            // Of the node's own Pods nobody has to tell.
+            for (peer, lists) in scope.peers.values() {
+                if matches!(peer, Peer::Pods(peers) if self.selects(peers, pod)) {
+                    class.lists.extend(lists);
+                }
+            }
+            class.ports.extend(pod.ports.iter().cloned());
+        } else {
+            let places = self.places.range((*address, Arc::default())..);
+            for (_, key) in places.take_while(|(at, _)| at == address) {
+                let slice = &self.slices[key];
+                if let Some((_, lists)) = scope.peers.get(&slice.id) {
+                    class.lists.extend(lists);
+                    class.ports.extend(slice.ports.iter().cloned());
+                }
+            }
+        }
+        if class.lists.is_empty() {
+            return None;
+        }
+        class.ports.retain(|port| scope.names.contains(&*port.name));
+        class.lists.extend(scope.networks_at(address));
+        Some(class)
+    }
+
+    fn number_class(&mut self, class: Class, numbers: &mut ListNumbers, is_new: &mut bool) -> u32 {
+        let fits = self.classes.len() < MAX_CLASSES || self.classes.contains_key(&class);
+        let class = if fits { class } else { Class::default() };
+        *self.classes.entry(class).or_insert_with(|| {
+            *is_new = true;
+            numbers.next()
+        })
+    }
+
+    /// All but the classes of Pods and nodes.
+    fn plan_elements(&mut self, numbers: &mut ListNumbers) -> Vec<Element> {
+        let mut elements = self.plan_networks(numbers);
+        let mut tables = Tables { left: MAX_RANGES, ..Tables::default() };
+        mem::swap(&mut tables.before, &mut self.tables);
+        // Where there is not room for all, the newest have none.
+        let by_age: BTreeMap<u32, &Class> =
+            self.classes.iter().map(|(class, number)| (*number, class)).collect();
+        for ((policies, ports), own) in &self.scope.subjects {
+            for address in own {
+                let key = Bytes::default().address(address);
+                elements.push(element(Family::of(*address), Role::Subjects, key, Value::Member));
+            }
+            for (number, class) in &by_age {
+                for (tier, direction) in TIERS {
+                    let rules = self.scope.rules(policies, tier, direction);
+                    let Some(table) = port_table(rules, ports, class) else { continue };
+                    let role = self::tables(tier, direction);
+                    for own in own {
+                        if !tables.put(role, (*number, own), &table, numbers) {
+                            self.too_large.insert(self.scope.policies[policies[0]].0.clone());
+                        }
+                    }
+                }
+            }
+        }
+        for (before, now) in tables.before.iter().zip(&tables.now) {
+            numbers.release(before.values(), now.values());
+        }
+        self.tables = tables.now;
+        elements.extend(tables.elements);
+        elements.sort_unstable();
+        elements
+    }
+
+    /// The classes of networks; those that nothing is of any more go.
+    fn plan_networks(&mut self, numbers: &mut ListNumbers) -> Vec<Element> {
+        let mut used: BTreeSet<u32> = self.addresses.values().copied().collect();
+        let mut elements = Vec::new();
+        for ((family, first), (last, lists)) in self.scope.networks.clone() {
+            let class = Class { lists, ports: BTreeSet::new() };
+            let class = self.number_class(class, numbers, &mut false);
+            used.insert(class);
+            let key = |at, protocol| {
+                Bytes::default().address(&ip::address(family, at)).protocol_number(protocol)
+            };
+            let value = Value::UntilIndex(key(last, u8::MAX), class);
+            elements.push(element(family, Role::NetworkClasses, key(first, 0), value));
+        }
+        numbers.release(self.classes.values(), &used);
+        self.classes.retain(|_, class| used.contains(class));
+        elements
+    }
+}
+
+fn element(family: Family, role: Role, key: Bytes, value: Value) -> Element {
+    (ElementKey { set: Set { role, family }, key }, value)
+}
+
+/// The class of a Pod's or node's address.
+fn of_class(address: &IpAddr, class: u32) -> Element {
+    let value = Value::Data(Bytes::default().index(class));
+    element(Family::of(*address), Role::PeerClasses, Bytes::default().address(address), value)
+}
+
+/// Tables of ports in the making, by family.
+#[derive(Default)]
+struct Tables {
+    before: [BTreeMap<PortTable, u32>; 2],
+    now: [BTreeMap<PortTable, u32>; 2],
+    /// How many more ranges of ports there may be.
+    left: usize,
+    elements: Vec<Element>,
+}
+
+impl Tables {
+    /// Says which table counts between a class and a Pod; false where there is no room for it:
+    /// everything is denied then.
+    fn put(
+        &mut self,
+        role: Role,
+        (class, own): (u32, &IpAddr),
+        table: &PortTable,
+        numbers: &mut ListNumbers,
+    ) -> bool {
+        let family = Family::of(*own);
+        let found = self.number(family, table, numbers);
+        let number = found.or_else(|| self.number(family, &closed(), numbers));
+        let number = Bytes::default().index(number.expect("there is always room for that"));
+        let key = Bytes::default().index(class).address(own);
+        self.elements.push(element(family, role, key, Value::Data(number)));
+        found.is_some()
+    }
+
+    /// The number of a table; `None` where there is no room for it.
+    fn number(
+        &mut self,
+        family: Family,
+        table: &PortTable,
+        numbers: &mut ListNumbers,
+    ) -> Option<u32> {
+        let (before, now) = (&self.before[family as usize], &mut self.now[family as usize]);
+        if let Some(known) = now.get(table) {
+            return Some(*known);
+        }
+        let parts = table.iter().flat_map(|(range, action)| {
+            boxes(*range).map(move |(protocols, ports)| (protocols, ports, *action))
+        });
+        let parts: Vec<_> = parts.collect();
+        if *table != closed() {
+            self.left = self.left.checked_sub(parts.len())?;
+        }
+        let number = number(table.clone(), (before, now), numbers);
+        let key =
+            |protocol, port| Bytes::default().index(number).protocol_number(protocol).port(port);
+        self.elements.extend(parts.into_iter().map(|(protocols, ports, action)| {
+            let verdict = match action {
+                Action::Accept => Verdict::Goto(LET_PASS.to_string()),
+                _ => Verdict::Drop,
+            };
+            let until = Value::UntilVerdict(key(protocols.1, ports.1), verdict);
+            element(family, Role::Decisions, key(protocols.0, ports.0), until)
+        }));
+        Some(number)
+    }
+}

@@ -1,0 +1,253 @@
+//! What policies say to the Pods of one node.
+
+use alloc::boxed::Box;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::{String, ToString};
+use alloc::vec;
+use alloc::vec::Vec;
+use core::net::IpAddr;
+
+use knarr_api_core::cluster_network_policy::{Action, ClusterNetworkPolicy, Peer, Rule, Tier};
+use knarr_api_core::ip::{self, Cidr, Family};
+use knarr_api_core::network_policy::{Numbers, PodPeers, Port};
+
+use crate::model::Protocol;
+use crate::policies::Direction;
+use crate::policies::namespace::{ListNumbers, MAX_RANGES, line, number};
+use crate::policies::pods::{LocalPod, NamedPort, OwnPods};
+use crate::policies::ranges::{Range, pieces, union};
+
+/// Peers of a rule: the ids of those that come as slices, and networks.
+type PeerList = (BTreeSet<String>, BTreeSet<Cidr>);
+/// Ports of protocols (see [`line`]), and what becomes of connections there.
+pub(super) type PortTable = Vec<(Range, Action)>;
+
+/// The table that denies everything.
+pub(super) fn closed() -> PortTable {
+    vec![((0, line(u8::MAX, u16::MAX)), Action::Deny)]
+}
+
+/// Addresses that no rule tells from each other. The class without lists is that of all addresses
+/// for whose own there is no room: they are denied.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Class {
+    /// The numbers of the lists of peers that they are in.
+    pub(super) lists: BTreeSet<u32>,
+    /// Their ports that have names which rules use.
+    pub(super) ports: BTreeSet<NamedPort>,
+}
+
+/// A rule that is about Pods of this node.
+#[derive(Debug)]
+pub(super) struct OwnRule {
+    tier: Tier,
+    direction: Direction,
+    action: Action,
+    /// The number of its list.
+    peers: u32,
+    ports: Vec<Port>,
+}
+
+/// All of that.
+#[derive(Debug, Default)]
+pub(super) struct Scope {
+    /// The policies with their names, in the order in which they count.
+    pub(super) policies: Vec<(String, Vec<OwnRule>)>,
+    /// The addresses of Pods that are the same to policies: which of these are about them, and
+    /// their ports that have names which rules use.
+    pub(super) subjects: BTreeMap<(Vec<usize>, Vec<NamedPort>), Vec<IpAddr>>,
+    /// The numbers of lists of peers.
+    pub(super) lists: BTreeMap<PeerList, u32>,
+    /// Peers that come as slices, by id, with the lists that they are in.
+    pub(super) peers: BTreeMap<String, (Peer, BTreeSet<u32>)>,
+    /// Networks cut into parts, by their first address: the last, and the lists that it is in.
+    pub(super) networks: BTreeMap<(Family, u128), (u128, BTreeSet<u32>)>,
+    /// The names of ports that rules use.
+    pub(super) names: BTreeSet<Box<str>>,
+}
+
+impl Scope {
+    /// What policies say to these Pods, and which say more than there is room for. Lists keep the
+    /// numbers that they had before.
+    pub(super) fn new(
+        policies: &BTreeMap<String, ClusterNetworkPolicy>,
+        pods: &OwnPods,
+        selects: impl Fn(&PodPeers, &LocalPod) -> bool,
+        before: &BTreeMap<PeerList, u32>,
+        numbers: &mut ListNumbers,
+    ) -> (Self, BTreeSet<String>) {
+        let mut order: Vec<_> = policies.iter().collect();
+        order.sort_by_key(|(name, policy)| (policy.tier, policy.priority, *name));
+        let mut scope = Self { names: port_names(policies.values()), ..Self::default() };
+        for (pod, own) in pods.iter().filter(|(_, own)| !own.is_empty()) {
+            let is_about = |policy: &ClusterNetworkPolicy| {
+                policy.subject.as_ref().is_some_and(|subject| selects(subject, pod))
+            };
+            let about: Vec<usize> = (0..order.len()).filter(|at| is_about(order[*at].1)).collect();
+            if !about.is_empty() {
+                let ports = pod.ports.iter().filter(|port| scope.names.contains(&*port.name));
+                let subject = (about, ports.cloned().collect());
+                scope.subjects.entry(subject).or_default().extend(own);
+            }
+        }
+        let used: BTreeSet<usize> =
+            scope.subjects.keys().flat_map(|(about, _)| about.iter().copied()).collect();
+        let (mut left, mut too_large) = (MAX_RANGES, BTreeSet::new());
+        for (at, (name, policy)) in order.into_iter().enumerate() {
+            let mut rules = Vec::new();
+            for (direction, rule) in in_order(policy).filter(|_| used.contains(&at)) {
+                let rest = left.checked_sub(size(rule));
+                let rule =
+                    if rest.is_some() { Some(rule.clone()) } else { Rule::closed(rule.action) };
+                too_large.extend(rest.is_none().then(|| name.clone()));
+                left = rest.unwrap_or(left);
+                if let Some(Rule { action, peers, ports }) = rule {
+                    let peers = scope.number(&peers, before, numbers);
+                    rules.push(OwnRule { tier: policy.tier, direction, action, peers, ports });
+                }
+            }
+            scope.policies.push((name.clone(), rules));
+        }
+        scope.cut_networks();
+        (scope, too_large)
+    }
+
+    /// The number of a list of peers.
+    fn number(
+        &mut self,
+        peers: &[Peer],
+        before: &BTreeMap<PeerList, u32>,
+        numbers: &mut ListNumbers,
+    ) -> u32 {
+        let ids = peers.iter().filter_map(Peer::id).map(ToString::to_string).collect();
+        let networks = peers.iter().filter_map(network).collect();
+        let list = number((ids, networks), (before, &mut self.lists), numbers);
+        for peer in peers {
+            let Some(id) = peer.id() else { continue };
+            let known = self.peers.entry(id.to_string());
+            known.or_insert_with(|| (peer.clone(), BTreeSet::new())).1.insert(list);
+        }
+        list
+    }
+
+    fn cut_networks(&mut self) {
+        for family in Family::ALL {
+            let range = |cidr: &Cidr| (ip::number(cidr.network()), ip::number(cidr.last()));
+            let of_list = |(_, networks): &PeerList| {
+                union(networks.iter().filter(|it| it.family() == family).map(range).collect())
+            };
+            let lists: Vec<Vec<Range>> = self.lists.keys().map(of_list).collect();
+            let numbers: Vec<u32> = self.lists.values().copied().collect();
+            for ((first, last), inside) in pieces(&lists, &mut { usize::MAX }).into_iter().flatten()
+            {
+                let inside = inside.into_iter().map(|at| numbers[at]).collect();
+                self.networks.insert((family, first), (last, inside));
+            }
+        }
+    }
+
+    /// The lists that an address is in as one of a network.
+    pub(super) fn networks_at(&self, address: &IpAddr) -> impl Iterator<Item = u32> {
+        let (family, at) = (Family::of(*address), ip::number(*address));
+        let mut before = self.networks.range((family, 0)..=(family, at));
+        let found = before.next_back().filter(|(_, (last, _))| at <= *last);
+        found.into_iter().flat_map(|(_, (_, lists))| lists.iter().copied())
+    }
+
+    /// The rules of some policies, in the order in which they count.
+    pub(super) fn rules(
+        &self,
+        policies: &[usize],
+        tier: Tier,
+        direction: Direction,
+    ) -> impl Iterator<Item = &OwnRule> {
+        let rules = policies.iter().flat_map(|at| &self.policies[*at].1);
+        rules.filter(move |rule| rule.tier == tier && rule.direction == direction)
+    }
+}
+
+fn port_names<'a>(policies: impl Iterator<Item = &'a ClusterNetworkPolicy>) -> BTreeSet<Box<str>> {
+    let ports = policies.flat_map(ClusterNetworkPolicy::rules).flat_map(|rule| &rule.ports);
+    let names = ports.filter_map(|port| match &port.numbers {
+        Numbers::Named(name) => Some(name.clone()),
+        Numbers::Range(..) => None,
+    });
+    names.collect()
+}
+
+fn in_order(policy: &ClusterNetworkPolicy) -> impl Iterator<Item = (Direction, &Rule)> {
+    let ingress = policy.ingress.iter().map(|rule| (Direction::Ingress, rule));
+    ingress.chain(policy.egress.iter().map(|rule| (Direction::Egress, rule)))
+}
+
+fn network(peer: &Peer) -> Option<Cidr> {
+    match peer {
+        Peer::Network(cidr) => Some(*cidr),
+        Peer::Pods(_) | Peer::Nodes(_) => None,
+    }
+}
+
+/// The ranges that a rule may come to.
+fn size(rule: &Rule) -> usize {
+    rule.ports.len() + rule.peers.iter().filter_map(network).count()
+}
+
+/// What rules say of connections with a class, where Pods of this node have these ports with names;
+/// `None` if nothing.
+pub(super) fn port_table<'a>(
+    mut rules: impl Iterator<Item = &'a OwnRule>,
+    own: &[NamedPort],
+    class: &Class,
+) -> Option<PortTable> {
+    if class.lists.is_empty() {
+        return rules.next().map(|_| closed());
+    }
+    let (mut lists, mut actions) = (Vec::new(), Vec::new());
+    for rule in rules.filter(|rule| class.lists.contains(&rule.peers)) {
+        lists.push(rule.ranges(own, class));
+        actions.push(rule.action);
+        if rule.ports.is_empty() {
+            break;
+        }
+    }
+    if lists.is_empty() {
+        return None;
+    }
+    let mut decided: BTreeMap<Action, Vec<Range>> = BTreeMap::new();
+    for (ports, inside) in pieces(&lists, &mut { usize::MAX }).into_iter().flatten() {
+        decided.entry(actions[inside[0]]).or_default().push(ports);
+    }
+    // What is passed is met by nothing, as in the next tier.
+    decided.remove(&Action::Pass);
+    let decided = decided
+        .into_iter()
+        .flat_map(|(action, ports)| union(ports).into_iter().map(move |ports| (ports, action)));
+    Some(decided.collect())
+}
+
+impl OwnRule {
+    /// Its ports as numbers.
+    fn ranges(&self, own: &[NamedPort], class: &Class) -> Vec<Range> {
+        if self.ports.is_empty() {
+            return vec![(0, line(u8::MAX, u16::MAX))];
+        }
+        let named: Vec<&NamedPort> = match self.direction {
+            Direction::Ingress => own.iter().collect(),
+            Direction::Egress => class.ports.iter().collect(),
+        };
+        let mut ranges = Vec::new();
+        for Port { protocol, numbers } in &self.ports {
+            let Some(protocol) = Protocol::parse(protocol) else { continue };
+            let at = |port| line(protocol.number(), port);
+            match numbers {
+                Numbers::Range(first, last) => ranges.push((at(*first), at(*last))),
+                Numbers::Named(name) => {
+                    let same = named.iter().filter(|port| port.protocol == protocol);
+                    let same = same.filter(|port| *port.name == **name);
+                    ranges.extend(same.map(|port| (at(port.number), at(port.number))));
+                }
+            }
+        }
+        union(ranges)
+    }
+}

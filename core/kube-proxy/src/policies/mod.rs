@@ -1,0 +1,388 @@
+//! NetworkPolicies and ClusterNetworkPolicies of a node's own Pods, as a table of packet rules.
+//!
+//! What changes are elements of sets and maps. Those of NetworkPolicies are worked out by namespace
+//! (see `namespace`): which Pods are isolated, at which ports they or others are reached
+//! nevertheless, and by whom. ClusterNetworkPolicies, of all namespaces together, count before and
+//! after them (see `cluster`). Each packet that does not answer another is judged, so a connection
+//! that a change forbids ends with it. The node itself reaches its Pods always, and a Pod itself
+//! unless a ClusterNetworkPolicy forbids that. The gateway does not count as the node.
+//!
+//! Addresses of Pods on the other side come as EndpointSlices (see
+//! `knarr_api_core::network_policy`).
+
+mod access;
+mod chains;
+mod cluster;
+mod namespace;
+mod pods;
+mod ranges;
+
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use core::net::IpAddr;
+
+use knarr_api_core::Resource;
+use knarr_api_core::cluster_network_policy::{CLUSTER_NETWORK_POLICIES, ID_PREFIX, SLICES_IN};
+use knarr_api_core::network_policy::{NETWORK_POLICIES, NetworkPolicy, Rule};
+use knarr_reconcile_core::Change;
+
+pub use self::access::{Access, Connection};
+pub use self::chains::GATEWAY_MARK;
+use self::chains::{LET_PASS, frame};
+use self::cluster::ClusterPolicies;
+pub use self::namespace::TooLarge;
+use self::namespace::{ListNumbers, MAX_SIZE, NamespacePlan, Planner, Size};
+use self::pods::OwnPods;
+pub use self::pods::{LocalPod, NamedPort};
+use crate::decode;
+use crate::model::Key;
+use crate::nft::{Element, Side};
+use crate::rules::Delta;
+use crate::sets::Role;
+
+/// What all namespaces may have together: a new table is in force before a new Pod gives up waiting
+/// for it.
+const MAX_NODE_SIZE: Size = Size { ranges: 2 * MAX_SIZE.ranges, single: 4 * MAX_SIZE.single };
+
+/// Addresses of Pods on the other side, and the ports that all of them have names for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct PeerSlice {
+    /// Which peers of its namespace's policies they are.
+    pub(crate) id: String,
+    pub(crate) addresses: Vec<IpAddr>,
+    pub(crate) ports: BTreeSet<NamedPort>,
+}
+
+/// The policies of a node's Pods.
+#[derive(Debug, Default)]
+pub struct Policies {
+    policies: BTreeMap<Key, NetworkPolicy>,
+    slices: BTreeMap<Key, PeerSlice>,
+    cluster: ClusterPolicies,
+    pods: OwnPods,
+    /// What the kernel has been told, by namespace; only of those that need something.
+    told: BTreeMap<String, NamespacePlan>,
+    /// How much the namespaces want that need something.
+    wanted: BTreeMap<String, Size>,
+    numbers: ListNumbers,
+    /// Namespaces where something has changed.
+    changed: BTreeSet<String>,
+    stale: [BTreeSet<Key>; 4],
+    synced: [bool; 4],
+}
+
+/// What is watched.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
+    Policies,
+    Slices,
+    ClusterPolicies,
+    Namespaces,
+}
+
+impl Source {
+    fn of(resource: Resource) -> Self {
+        match resource {
+            NETWORK_POLICIES => Self::Policies,
+            CLUSTER_NETWORK_POLICIES => Self::ClusterPolicies,
+            Policies::NAMESPACES => Self::Namespaces,
+            _ => Self::Slices,
+        }
+    }
+}
+
+impl Policies {
+    /// Watched where [`Self::needs_namespaces`].
+    pub const NAMESPACES: Resource = Resource::new("v1", "namespaces");
+
+    /// Takes a watch item in: of NetworkPolicies, ClusterNetworkPolicies, namespaces, or slices
+    /// with [`PEERS`](knarr_api_core::network_policy::PEERS).
+    ///
+    /// # Errors
+    /// When an object is not what its resource says; nothing changes then.
+    pub fn apply(&mut self, resource: Resource, change: &Change) -> Result<(), serde_json::Error> {
+        let source = Source::of(resource);
+        match change {
+            Change::Restarted(_) => self.stale[source as usize] = self.keys(source),
+            Change::Put(bytes, _) => {
+                let key = decode::key(bytes)?;
+                self.stale[source as usize].remove(&key);
+                self.put(source, key, bytes)?;
+            }
+            Change::Deleted(bytes, _) => {
+                let key = decode::key(bytes)?;
+                self.stale[source as usize].remove(&key);
+                self.remove(source, &key);
+            }
+            Change::Synced(_) => {
+                self.synced[source as usize] = true;
+                let stale = core::mem::take(&mut self.stale[source as usize]);
+                stale.iter().for_each(|key| self.remove(source, key));
+            }
+        }
+        Ok(())
+    }
+
+    fn keys(&self, source: Source) -> BTreeSet<Key> {
+        let named = |name: &String| Key::new("", name);
+        match source {
+            Source::Policies => self.policies.keys().cloned().collect(),
+            Source::Slices => self.slices.keys().chain(self.cluster.slices()).cloned().collect(),
+            Source::ClusterPolicies => self.cluster.names().map(named).collect(),
+            Source::Namespaces => self.cluster.namespaces().map(named).collect(),
+        }
+    }
+
+    fn put(&mut self, source: Source, key: Key, bytes: &[u8]) -> Result<(), serde_json::Error> {
+        match source {
+            Source::Policies => {
+                self.changed.insert(key.namespace.clone());
+                self.policies.insert(key, serde_json::from_slice(bytes)?);
+            }
+            Source::Slices => {
+                let slice = decode::peers(bytes)?;
+                if key.namespace == SLICES_IN && slice.id.starts_with(ID_PREFIX) {
+                    self.cluster.set_slice(&key, Some(slice));
+                } else {
+                    self.changed.insert(key.namespace.clone());
+                    self.slices.insert(key, slice);
+                }
+            }
+            Source::ClusterPolicies => {
+                self.cluster.set_policy(&key.name, Some(serde_json::from_slice(bytes)?));
+            }
+            Source::Namespaces => {
+                self.cluster.set_namespace(&key.name, Some(decode::labels(bytes)?));
+            }
+        }
+        Ok(())
+    }
+
+    fn remove(&mut self, source: Source, key: &Key) {
+        match source {
+            Source::Policies => drop(self.policies.remove(key)),
+            Source::Slices => {
+                self.slices.remove(key);
+                self.cluster.set_slice(key, None);
+            }
+            Source::ClusterPolicies => return self.cluster.set_policy(&key.name, None),
+            Source::Namespaces => return self.cluster.set_namespace(&key.name, None),
+        }
+        self.changed.insert(key.namespace.clone());
+    }
+
+    /// Whether everything there is has been told once.
+    pub fn is_synced(&self) -> bool {
+        let [policies, slices, cluster_policies, namespaces] = self.synced;
+        policies && slices && cluster_policies && (namespaces || !self.needs_namespaces())
+    }
+
+    /// Whether there are policies that look at the labels of namespaces.
+    pub fn needs_namespaces(&self) -> bool {
+        self.cluster.names().next().is_some()
+    }
+
+    /// Takes in what a Pod of this node is like now; `None` when it is gone.
+    pub fn set_pod(&mut self, uid: &str, pod: Option<LocalPod>) {
+        for pod in self.pods.set(uid, pod) {
+            self.cluster.pod_changed(&pod);
+            self.changed.insert(pod.namespace);
+        }
+    }
+
+    /// Whether the kernel needs no table.
+    pub fn is_empty(&self) -> bool {
+        self.told.is_empty() && self.cluster.elements().next().is_none()
+    }
+
+    /// What is to be done to the table since the last call.
+    pub fn plan(&mut self) -> Delta {
+        self.plan_within(MAX_NODE_SIZE)
+    }
+
+    fn plan_within(&mut self, node: Size) -> Delta {
+        let mut before = BTreeMap::new();
+        for namespace in core::mem::take(&mut self.changed) {
+            let size = self.plan_namespace(&namespace, MAX_SIZE, &mut before);
+            self.wanted.remove(&namespace);
+            self.wanted.extend((size != Size::default()).then_some((namespace, size)));
+        }
+        let ranges = fair_share(&self.wanted, node, |size| size.ranges);
+        let single = fair_share(&self.wanted, node, |size| size.single);
+        let limit = |size: &Size| match size.ranges > ranges || size.single > single {
+            true => Size { ranges: size.ranges.min(ranges), single: size.single.min(single) },
+            false => MAX_SIZE,
+        };
+        let wanted = self.wanted.iter().map(|(namespace, size)| (namespace, limit(size)));
+        let unfair = wanted
+            .filter(|(name, limit)| self.told.get(*name).is_some_and(|plan| plan.limit != *limit));
+        let unfair: Vec<_> = unfair.map(|(name, limit)| (name.clone(), limit)).collect();
+        for (namespace, limit) in unfair {
+            self.plan_namespace(&namespace, limit, &mut before);
+        }
+        let mut delta = self.changes(before);
+        self.cluster.plan(&self.pods, &mut self.numbers, &mut delta);
+        delta.remove.sort_unstable();
+        delta.add.sort_unstable();
+        delta
+    }
+
+    /// Plans a namespace anew, and keeps in `before` what the kernel has of it; its size.
+    fn plan_namespace(
+        &mut self,
+        namespace: &str,
+        limit: Size,
+        before: &mut BTreeMap<String, NamespacePlan>,
+    ) -> Size {
+        let old = self.told.remove(namespace).unwrap_or_default();
+        let new = self.namespace(namespace, &old, limit);
+        let size = new.size;
+        before.entry(namespace.to_string()).or_insert(old);
+        self.told.insert(namespace.to_string(), new);
+        size
+    }
+
+    /// What is different from before.
+    fn changes(&mut self, before: BTreeMap<String, NamespacePlan>) -> Delta {
+        let mut delta = Delta::default();
+        for (namespace, old) in before {
+            let Some(new) = self.told.get(&namespace) else { continue };
+            delta.remove.extend(difference(&old.elements, &new.elements));
+            delta.add.extend(difference(&new.elements, &old.elements));
+            if new.elements.is_empty() {
+                self.told.remove(&namespace);
+            }
+        }
+        delta
+    }
+
+    /// All that the kernel has been told.
+    fn elements(&self) -> impl Iterator<Item = Element> {
+        let of_namespaces = self.told.values().flat_map(|plan| plan.elements.iter().cloned());
+        of_namespaces.chain(self.cluster.elements())
+    }
+
+    /// Everything, for a kernel that has nothing.
+    pub fn everything(&self) -> Delta {
+        let mut add: Vec<Element> = self.elements().collect();
+        add.sort_unstable();
+        Delta { remove: Vec::new(), chains: frame(), add }
+    }
+
+    /// Policies that allow less than they say, and why; ClusterNetworkPolicies have no namespace.
+    pub fn too_large(&self) -> impl Iterator<Item = (Key, TooLarge)> {
+        let of_namespaces = self.told.iter().flat_map(|(namespace, plan)| {
+            plan.too_large.iter().map(|(name, why)| (Key::new(namespace, name), *why))
+        });
+        let cluster = self.cluster.too_large().map(|name| (Key::new("", name), TooLarge::Cluster));
+        of_namespaces.chain(cluster)
+    }
+
+    fn namespace(&mut self, namespace: &str, old: &NamespacePlan, limit: Size) -> NamespacePlan {
+        let policies = within(&self.policies, namespace);
+        let policies = policies.map(|(key, policy)| (&*key.name, policy)).collect();
+        let slices = within(&self.slices, namespace).map(|(_, slice)| slice);
+        let mut planner = Planner::new(policies, slices, old, &mut self.numbers, limit);
+        for (pod, own) in self.pods.iter().filter(|(pod, _)| pod.namespace == namespace) {
+            planner.pod(pod, &own);
+        }
+        let plan = planner.finish();
+        old.release(&plan, &mut self.numbers);
+        plan
+    }
+}
+
+/// How much of something a namespace can have when all together want more than a node takes: those
+/// that want less have all of theirs. It halves, so that it seldom changes.
+fn fair_share(wanted: &BTreeMap<String, Size>, node: Size, of: fn(&Size) -> usize) -> usize {
+    let fits = |share: &usize| {
+        let all = wanted.values().map(|size| of(size).min(*share));
+        all.sum::<usize>() <= of(&node)
+    };
+    let shares = core::iter::successors(Some(of(&MAX_SIZE)), |share| Some(share / 2));
+    { shares }.find(fits).unwrap_or_default()
+}
+
+/// What some elements have that others do not; both are in order.
+fn difference<'a>(these: &'a [Element], others: &'a [Element]) -> impl Iterator<Item = Element> {
+    these.iter().filter(|one| others.binary_search(one).is_err()).cloned()
+}
+
+/// The objects of a namespace.
+fn within<'a, T>(
+    all: &'a BTreeMap<Key, T>,
+    namespace: &'a str,
+) -> impl Iterator<Item = (&'a Key, &'a T)> {
+    let from = all.range(Key::new(namespace, "")..);
+    from.take_while(move |(key, _)| key.namespace == namespace)
+}
+
+/// Who opens the connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Direction {
+    /// The other side.
+    Ingress,
+    /// The Pod.
+    Egress,
+}
+
+impl Direction {
+    fn rules(self, policy: &NetworkPolicy) -> Option<&Vec<Rule>> {
+        match self {
+            Self::Ingress => policy.ingress.as_ref(),
+            Self::Egress => policy.egress.as_ref(),
+        }
+    }
+
+    /// The set of isolated Pods, and the map to what is allowed them.
+    fn roles(self) -> [Role; 2] {
+        match self {
+            Self::Ingress => [Role::IsolatedIngress, Role::IngressPorts],
+            Self::Egress => [Role::IsolatedEgress, Role::EgressPorts],
+        }
+    }
+
+    /// The address of the Pod, and that of the other side.
+    fn ends(self, connection: &Connection) -> (&IpAddr, &IpAddr) {
+        match self {
+            Self::Ingress => (&connection.to, &connection.from),
+            Self::Egress => (&connection.from, &connection.to),
+        }
+    }
+
+    /// Where a packet has the address of the Pod, and where that of the other side.
+    fn sides(self) -> [Side; 2] {
+        match self {
+            Self::Ingress => [Side::Destination, Side::Source],
+            Self::Egress => [Side::Source, Side::Destination],
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[test]
+    fn the_largest_namespaces_give_way_when_a_node_has_too_many_single_ports() {
+        let mut policies = Policies::default();
+        for (name, count) in [("small", 10_u8), ("large", 90)] {
+            let ports: Value = (1..=count).map(|at| json!({"port": 2 * at})).collect();
+            let policy = json!({"metadata": {"namespace": name, "name": "p"},
+                "spec": {"podSelector": {}, "ingress": [{"ports": ports}]}});
+            policies.apply(NETWORK_POLICIES, &Change::Put(policy.to_string().into(), 1)).unwrap();
+            let addresses = [IpAddr::from([10, 42, 0, count])].into();
+            let pod = LocalPod { namespace: name.into(), addresses, ..LocalPod::default() };
+            policies.set_pod(name, Some(pod));
+        }
+        // Each has one more element, for its peers.
+        let added = policies.plan_within(Size { single: 101, ..MAX_NODE_SIZE }).add;
+        assert_eq!(added.iter().filter(|(key, _)| key.set.role == Role::AllowedPorts).count(), 10);
+        assert!(policies.too_large().eq([(Key::new("large", "p"), TooLarge::Node)]));
+        policies.plan_within(Size { single: 102, ..MAX_NODE_SIZE });
+        assert_eq!(policies.too_large().count(), 0);
+    }
+}

@@ -1,0 +1,556 @@
+//! What the policies of one namespace come to on this node.
+//!
+//! Ports and peers are lists with numbers. A Pod has the number of a list of ports, and each of
+//! those the number of a list of peers: a rule with many ports and many peers is as large as their
+//! sum, and Pods with the same policies share everything. Where rules with different peers have
+//! ports in common, a list has the peers of all of them; what that may come to is limited.
+
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::{String, ToString};
+use alloc::vec;
+use alloc::vec::Vec;
+use core::fmt::{self, Display};
+use core::net::IpAddr;
+
+use knarr_api_core::ip::{self, Family};
+use knarr_api_core::network_policy::{NetworkPolicy, Numbers, Peer, Port, Rule};
+
+use super::ranges::{Range, pieces, union, without};
+use super::{Direction, LocalPod, NamedPort, PeerSlice};
+use crate::model::Protocol;
+use crate::nft::{Bytes, Element, ElementKey, Value};
+use crate::sets::{Role, Set};
+
+/// Ranges of ports and addresses: the kernel takes a second for so many, and four times as long
+/// for twice as many.
+pub(super) const MAX_RANGES: usize = 1 << 13;
+/// Single ports, and addresses of Pods on the other side.
+const MAX_SINGLE: usize = 1 << 18;
+/// What is looked at to work all of it out.
+const MAX_STEPS: usize = 1 << 21;
+
+/// How much policies come to, or may.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Size {
+    pub(super) ranges: usize,
+    /// Elements of hash tables.
+    pub(super) single: usize,
+}
+
+/// What one namespace may have.
+pub(super) const MAX_SIZE: Size = Size { ranges: MAX_RANGES, single: MAX_SINGLE };
+
+/// Why policies allow less than they say.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum TooLarge {
+    /// A rule is too large: it allows nothing.
+    Rule,
+    /// What the namespace's policies allow some Pods together is too much: it is nothing.
+    Together,
+    /// The same, since those of all namespaces are too much for a node, and of this one the most.
+    Node,
+    /// What ClusterNetworkPolicies say to Pods of a node is too much, and this one's rules are
+    /// among those that are left out.
+    Cluster,
+}
+
+impl Display for TooLarge {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Rule => write!(
+                f,
+                "a rule with more than {MAX_RANGES} ports and address ranges allows nothing"
+            ),
+            Self::Together => f.write_str(
+                "the namespace's policies are too large for a node together: Pods that this one \
+                 selects are isolated, and nothing is allowed",
+            ),
+            Self::Node => f.write_str(
+                "the policies of all namespaces are too large for a node together, and those of \
+                 this one are among the largest: Pods that this one selects are isolated, and \
+                 nothing is allowed",
+            ),
+            Self::Cluster => f.write_str(
+                "ClusterNetworkPolicies are too large for a node together: rules of this one \
+                 accept nobody, or deny everybody",
+            ),
+        }
+    }
+}
+
+/// Numbers for lists.
+#[derive(Debug, Default)]
+pub(super) struct ListNumbers {
+    last: u32,
+    taken: BTreeSet<u32>,
+}
+
+impl ListNumbers {
+    /// One that no list has, and none had lately.
+    pub(super) fn next(&mut self) -> u32 {
+        loop {
+            self.last = self.last.wrapping_add(1);
+            if self.taken.insert(self.last) {
+                return self.last;
+            }
+        }
+    }
+
+    /// Has others take the numbers from before that are not there now.
+    pub(super) fn release<'a>(
+        &mut self,
+        before: impl IntoIterator<Item = &'a u32>,
+        now: impl IntoIterator<Item = &'a u32>,
+    ) {
+        let kept: BTreeSet<u32> = now.into_iter().copied().collect();
+        for number in before.into_iter().filter(|number| !kept.contains(number)) {
+            self.taken.remove(number);
+        }
+    }
+}
+
+/// Peers of a rule: all, or those Pods among them that have a port of this name and number.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Source {
+    policy: String,
+    direction: Direction,
+    rule: usize,
+    with: Option<NamedPort>,
+}
+
+/// Protocols, ports of each, and the number of the peers that are allowed there.
+type AllowedPorts = ((u8, u8), (u16, u16), u32);
+
+/// The numbers of lists. A list keeps its number while it is about the same.
+#[derive(Debug, Default)]
+struct Lists {
+    sources: BTreeMap<Source, u32>,
+    /// By the sources of their peers.
+    peers: BTreeMap<(Family, Vec<u32>), u32>,
+    ports: BTreeMap<(Family, Vec<AllowedPorts>), u32>,
+}
+
+impl Lists {
+    fn numbers(&self) -> impl Iterator<Item = &u32> {
+        self.sources.values().chain(self.peers.values()).chain(self.ports.values())
+    }
+}
+
+/// The number of a list: the one that it had before, if it was there.
+pub(super) fn number<K: Ord>(
+    key: K,
+    (before, now): (&BTreeMap<K, u32>, &mut BTreeMap<K, u32>),
+    numbers: &mut ListNumbers,
+) -> u32 {
+    let number = || before.get(&key).copied().unwrap_or_else(|| numbers.next());
+    let number = now.get(&key).copied().unwrap_or_else(number);
+    now.insert(key, number);
+    number
+}
+
+/// What the kernel is told of a namespace.
+#[derive(Debug, Default)]
+pub(super) struct NamespacePlan {
+    /// In order.
+    pub(super) elements: Vec<Element>,
+    /// Policies that allow less than they say.
+    pub(super) too_large: BTreeMap<String, TooLarge>,
+    /// How much it could have.
+    pub(super) limit: Size,
+    /// How much it has.
+    pub(super) size: Size,
+    lists: Lists,
+}
+
+impl NamespacePlan {
+    /// Has others take the numbers of lists that the next plan does not have any more.
+    pub(super) fn release(&self, next: &Self, numbers: &mut ListNumbers) {
+        numbers.release(self.lists.numbers(), next.lists.numbers());
+    }
+}
+
+/// Addresses on the other side, of one family.
+#[derive(Debug, Default)]
+struct Peers {
+    pods: BTreeSet<IpAddr>,
+    blocks: Vec<Range>,
+}
+
+/// What may still be planned.
+struct Limits {
+    ranges: usize,
+    single: usize,
+    steps: usize,
+}
+
+/// Whose rules a list of ports is made of.
+type Selected<'a> = (Direction, Family, Vec<usize>, &'a [NamedPort]);
+
+/// The numbers that Pods have for the name of a port.
+type PortNumbers<'a> = BTreeMap<(Protocol, &'a str), BTreeSet<u16>>;
+
+fn add_numbers<'a>(numbers: &mut PortNumbers<'a>, ports: impl IntoIterator<Item = &'a NamedPort>) {
+    for port in ports {
+        numbers.entry((port.protocol, &*port.name)).or_default().insert(port.number);
+    }
+}
+
+/// A plan in the making.
+pub(super) struct Planner<'a> {
+    policies: Vec<(&'a str, &'a NetworkPolicy)>,
+    /// Pods on the other side with their ports that have names, by the peers' id.
+    pods: BTreeMap<&'a str, BTreeMap<IpAddr, BTreeSet<&'a NamedPort>>>,
+    /// Of Pods on the other side.
+    named: PortNumbers<'a>,
+    before: &'a Lists,
+    numbers: &'a mut ListNumbers,
+    peers: BTreeMap<(Family, u32), Peers>,
+    ports: BTreeMap<Selected<'a>, Option<u32>>,
+    left: Limits,
+    plan: NamespacePlan,
+}
+
+impl<'a> Planner<'a> {
+    pub(super) fn new(
+        policies: Vec<(&'a str, &'a NetworkPolicy)>,
+        slices: impl Iterator<Item = &'a PeerSlice>,
+        before: &'a NamespacePlan,
+        numbers: &'a mut ListNumbers,
+        limit: Size,
+    ) -> Self {
+        let mut pods: BTreeMap<_, BTreeMap<IpAddr, BTreeSet<_>>> = BTreeMap::new();
+        let mut named = PortNumbers::new();
+        for slice in slices {
+            let of_peers = pods.entry(&*slice.id).or_default();
+            for address in &slice.addresses {
+                of_peers.entry(*address).or_default().extend(&slice.ports);
+            }
+            add_numbers(&mut named, &slice.ports);
+        }
+        let (peers, ports) = Default::default();
+        let plan = NamespacePlan { limit, ..NamespacePlan::default() };
+        let left = Limits { ranges: limit.ranges, single: limit.single, steps: MAX_STEPS };
+        let before = &before.lists;
+        Self { policies, pods, named, before, numbers, peers, ports, left, plan }
+    }
+
+    pub(super) fn finish(mut self) -> NamespacePlan {
+        self.plan.elements.sort_unstable();
+        self.plan.elements.dedup();
+        self.plan.size.ranges = self.plan.limit.ranges - self.left.ranges;
+        self.plan.size.single = self.plan.limit.single - self.left.single;
+        self.plan
+    }
+
+    /// Plans a Pod with the addresses that are its own.
+    pub(super) fn pod(&mut self, pod: &'a LocalPod, addresses: &[IpAddr]) {
+        for direction in [Direction::Ingress, Direction::Egress] {
+            let selects = |(_, policy): &(&str, &NetworkPolicy)| {
+                let selector = policy.pods.as_ref();
+                direction.rules(policy).is_some()
+                    && selector.is_some_and(|selector| selector.matches_map(&pod.labels))
+            };
+            let all = self.policies.iter().enumerate();
+            let selected: Vec<usize> =
+                all.filter(|(_, policy)| selects(policy)).map(|(at, _)| at).collect();
+            if selected.is_empty() {
+                continue;
+            }
+            for address in addresses {
+                let family = Family::of(*address);
+                let [isolated, rules] = direction.roles();
+                let key = Bytes::default().address(address);
+                self.put(family, isolated, key, Value::Member);
+                self.put(family, Role::Itself, key.address(address), Value::Member);
+                let about = (direction, family, selected.clone(), &*pod.ports);
+                if let Some(list) = self.ports(about) {
+                    let list = Bytes::default().index(list);
+                    self.put(family, rules, key, Value::Data(list));
+                }
+            }
+        }
+    }
+
+    fn put(&mut self, family: Family, role: Role, key: Bytes, value: Value) {
+        self.plan.elements.push((ElementKey { set: Set { role, family }, key }, value));
+    }
+
+    /// The number of the list of ports for Pods that the same policies select; `None` where they
+    /// allow nothing.
+    fn ports(&mut self, selected: Selected<'a>) -> Option<u32> {
+        if let Some(known) = self.ports.get(&selected) {
+            return *known;
+        }
+        let list = self.port_list(&selected).unwrap_or_else(|| {
+            let size = |at: &&usize| {
+                let rules = selected.0.rules(self.policies[**at].1).into_iter().flatten();
+                rules.map(|rule| rule.ports.len() + rule.peers.len()).sum::<usize>()
+            };
+            let largest = selected.2.iter().max_by_key(size).copied().unwrap_or_default();
+            let is_whole = self.plan.limit == MAX_SIZE;
+            self.refuse(largest, if is_whole { TooLarge::Together } else { TooLarge::Node });
+            None
+        });
+        self.ports.insert(selected, list);
+        list
+    }
+
+    fn refuse(&mut self, policy: usize, why: TooLarge) {
+        self.plan.too_large.insert(self.policies[policy].0.to_string(), why);
+    }
+
+    /// Makes the list of what some policies allow; `None` where that is too much.
+    fn port_list(&mut self, selected: &Selected<'a>) -> Option<Option<u32>> {
+        let family = selected.1;
+        let (sources, lists): (Vec<u32>, Vec<Vec<Range>>) =
+            self.sources(selected)?.into_iter().unzip();
+        let anywhere = sources.iter().zip(&lists).filter(|(_, ports)| **ports == [ALL_PORTS]);
+        let anywhere = anywhere.map(|(source, _)| *source).collect();
+        let others = self.peer_list(family, anywhere)?;
+        let boxes = |ports, peers| boxes(ports).map(move |(a, b)| (a, b, peers));
+        let mut allowed: Vec<AllowedPorts> = Vec::new();
+        allowed.extend(others.into_iter().flat_map(|peers| boxes(ALL_PORTS, peers)));
+        for (ports, inside) in pieces(&lists, &mut self.left.steps)? {
+            let inside = inside.into_iter().map(|at| sources[at]).collect();
+            let peers = self.peer_list(family, inside)?.filter(|peers| Some(*peers) != others);
+            allowed.extend(peers.into_iter().flat_map(|peers| boxes(ports, peers)));
+        }
+        if allowed.is_empty() {
+            return Some(None);
+        }
+        if let Some(known) = self.plan.lists.ports.get(&(family, allowed.clone())) {
+            return Some(Some(*known));
+        }
+        let is_range = |ports: &&AllowedPorts| role(ports) == Role::AllowedPortRanges;
+        let ranges = allowed.iter().filter(is_range).count();
+        self.left.ranges = self.left.ranges.checked_sub(ranges)?;
+        self.left.single = self.left.single.checked_sub(allowed.len() - ranges)?;
+        let known = (&self.before.ports, &mut self.plan.lists.ports);
+        let list = number((family, allowed.clone()), known, self.numbers);
+        let of_list = Bytes::default().index(list);
+        for ports in allowed {
+            let (role, (protocols, numbers, peers)) = (role(&ports), ports);
+            let key = |protocol, port| of_list.protocol_number(protocol).port(port);
+            let (first, last) = (key(protocols.0, numbers.0), key(protocols.1, numbers.1));
+            let data = Value::Data(Bytes::default().index(peers));
+            let (key, value) = match role {
+                Role::AllowedOtherPorts => (of_list, data),
+                Role::AllowedPorts => (first, data),
+                _ => (first, Value::UntilIndex(last, peers)),
+            };
+            self.put(family, role, key, value);
+        }
+        Some(Some(list))
+    }
+
+    /// The peers of all rules, each with its ports as numbers (see [`line`]).
+    fn sources(&mut self, selected: &Selected<'a>) -> Option<Vec<(u32, Vec<Range>)>> {
+        let (direction, family, policies, own) = selected;
+        let mut numbers = PortNumbers::new();
+        add_numbers(&mut numbers, *own);
+        let mut sources = Vec::new();
+        for policy in policies {
+            let (name, object) = self.policies[*policy];
+            for (at, rule) in direction.rules(object).into_iter().flatten().enumerate() {
+                if size(rule) > MAX_RANGES {
+                    self.refuse(*policy, TooLarge::Rule);
+                    continue;
+                }
+                for (with, ports) in self.rule_ports(*direction, rule, &numbers) {
+                    let source =
+                        Source { policy: name.to_string(), direction: *direction, rule: at, with };
+                    sources.push((self.source(source, rule, *family)?, union(ports)));
+                }
+            }
+        }
+        Some(sources)
+    }
+
+    /// The ports of a rule, by those that its peers must have.
+    fn rule_ports(
+        &self,
+        direction: Direction,
+        rule: &Rule,
+        own: &PortNumbers<'_>,
+    ) -> BTreeMap<Option<NamedPort>, Vec<Range>> {
+        if rule.ports.is_empty() {
+            return [(None, vec![ALL_PORTS])].into();
+        }
+        let mut all: BTreeMap<Option<NamedPort>, Vec<Range>> = BTreeMap::new();
+        for Port { protocol, numbers } in &rule.ports {
+            let Some(protocol) = Protocol::parse(protocol) else { continue };
+            let mut add = |with, first, last| {
+                let ports = (line(protocol.number(), first), line(protocol.number(), last));
+                all.entry(with).or_default().extend((first <= last).then_some(ports));
+            };
+            let name = match numbers {
+                Numbers::Range(first, last) => {
+                    add(None, *first, *last);
+                    continue;
+                }
+                Numbers::Named(name) => name,
+            };
+            // Each Pod on the other side may have another number for it.
+            let of_peers = direction == Direction::Egress;
+            let numbers = if of_peers { &self.named } else { own };
+            for number in numbers.get(&(protocol, &**name)).into_iter().flatten().copied() {
+                let port = NamedPort { name: name.to_string(), protocol, number };
+                add(of_peers.then_some(port), number, number);
+            }
+        }
+        all
+    }
+
+    /// The number of a rule's peers; their addresses are worked out once.
+    fn source(&mut self, source: Source, rule: &Rule, family: Family) -> Option<u32> {
+        let (with, direction) = (source.with.clone(), source.direction);
+        let known = (&self.before.sources, &mut self.plan.lists.sources);
+        let number = number(source, known, self.numbers);
+        if !self.peers.contains_key(&(family, number)) {
+            let peers = self.addresses(direction, rule, with.as_ref(), family)?;
+            self.peers.insert((family, number), peers);
+        }
+        Some(number)
+    }
+
+    /// The addresses of a rule's peers, or of those Pods among them that have a certain port.
+    fn addresses(
+        &mut self,
+        direction: Direction,
+        rule: &Rule,
+        with: Option<&NamedPort>,
+        family: Family,
+    ) -> Option<Peers> {
+        if rule.peers.is_empty() && with.is_none() {
+            return Some(Peers { blocks: vec![everybody(family)], ..Peers::default() });
+        }
+        let range = |cidr: &ip::Cidr| (ip::number(cidr.network()), ip::number(cidr.last()));
+        let (mut blocks, mut ids) = (Vec::new(), BTreeSet::new());
+        for peer in &rule.peers {
+            match peer {
+                Peer::Block(cidr, except) if cidr.family() == family && with.is_none() => {
+                    blocks.extend(without(range(cidr), except.iter().map(range).collect()));
+                }
+                Peer::Block(..) => {}
+                Peer::Pods(peers) => {
+                    ids.insert(&*peers.id);
+                    ids.extend((direction == Direction::Ingress).then_some(&*peers.gateway_id));
+                }
+            }
+        }
+        let pods = || ids.iter().filter_map(|id| self.pods.get(id));
+        let count = pods().map(BTreeMap::len).sum::<usize>();
+        self.left.steps = self.left.steps.checked_sub(rule.peers.len() + count)?;
+        let has_port = |ports: &BTreeSet<&NamedPort>| with.is_none_or(|port| ports.contains(port));
+        let pods =
+            pods().flatten().filter(|(ip, ports)| Family::of(**ip) == family && has_port(ports));
+        let pods: BTreeSet<IpAddr> = pods.map(|(address, _)| *address).collect();
+        Some(Peers { pods, blocks: union(blocks) })
+    }
+
+    /// The number of a list of the peers from some sources, or that there are none; `None` where
+    /// they are too many.
+    fn peer_list(&mut self, family: Family, sources: Vec<u32>) -> Option<Option<u32>> {
+        let about = (family, sources);
+        if let Some(known) = self.plan.lists.peers.get(&about) {
+            return Some(Some(*known));
+        }
+        let known = (&self.before.peers, &mut self.plan.lists.peers);
+        let all = || about.1.iter().map(|source| &self.peers[&(family, *source)]);
+        if all().any(|peers| peers.blocks == [everybody(family)]) {
+            self.left.single = self.left.single.checked_sub(1)?;
+            let list = number(about, known, self.numbers);
+            let key = Bytes::default().index(list);
+            self.put(family, Role::AllowedEverybody, key, Value::Member);
+            return Some(Some(list));
+        }
+        let count = |of: fn(&Peers) -> usize| all().map(of).sum::<usize>();
+        let [pods, blocks] = [count(|peers| peers.pods.len()), count(|peers| peers.blocks.len())];
+        if pods + blocks == 0 {
+            return Some(None);
+        }
+        self.left.single = self.left.single.checked_sub(pods)?;
+        self.left.ranges = self.left.ranges.checked_sub(blocks)?;
+        let pods: Vec<IpAddr> = all().flat_map(|peers| peers.pods.iter().copied()).collect();
+        let blocks = union(all().flat_map(|peers| peers.blocks.iter().copied()).collect());
+        let list = number(about, known, self.numbers);
+        let key = |address: &IpAddr| Bytes::default().index(list).address(address);
+        pods.iter().for_each(|ip| self.put(family, Role::AllowedPods, key(ip), Value::Member));
+        for (first, last) in blocks {
+            let [first, last] = [first, last].map(|number| key(&ip::address(family, number)));
+            self.put(family, Role::AllowedBlocks, first, Value::Until(last));
+        }
+        Some(Some(list))
+    }
+}
+
+/// Where the kernel finds ports of a list.
+fn role(((first, last), (from, to), _): &AllowedPorts) -> Role {
+    match (line(*first, *from), line(*last, *to)) {
+        ALL_PORTS => Role::AllowedOtherPorts,
+        (first, last) if first == last => Role::AllowedPorts,
+        _ => Role::AllowedPortRanges,
+    }
+}
+
+/// The ranges that a rule may come to.
+fn size(rule: &Rule) -> usize {
+    let peers = rule.peers.iter().map(|peer| match peer {
+        Peer::Block(_, except) => 1 + except.len(),
+        Peer::Pods(_) => 0,
+    });
+    rule.ports.len() + peers.sum::<usize>()
+}
+
+/// All ports of all protocols in one line.
+pub(super) const fn line(protocol: u8, port: u16) -> u128 {
+    ((protocol as u128) << 16) | port as u128
+}
+
+/// All addresses.
+fn everybody(family: Family) -> Range {
+    (0, u128::MAX >> (128 - u32::from(family.bits())))
+}
+
+/// The whole line.
+const ALL_PORTS: Range = (0, line(u8::MAX, u16::MAX));
+
+/// A part of that line as protocols with the same ports.
+pub(super) fn boxes((first, last): Range) -> impl Iterator<Item = ((u8, u8), (u16, u16))> {
+    let at = |place: u128| {
+        let [.., protocol, high, low] = place.to_be_bytes();
+        (protocol, u16::from_be_bytes([high, low]))
+    };
+    let ((from, first), (until, last)) = (at(first), at(last));
+    let boxes = if from == until {
+        [Some(((from, from), (first, last))), None, None]
+    } else {
+        // The first and the last protocol may be there in part.
+        let whole = (from + u8::from(first > 0), until - u8::from(last < u16::MAX));
+        [
+            (first > 0).then_some(((from, from), (first, u16::MAX))),
+            (whole.0 <= whole.1).then_some((whole, (0, u16::MAX))),
+            (last < u16::MAX).then_some(((until, until), (0, last))),
+        ]
+    };
+    boxes.into_iter().flatten()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn boxes_hold_the_same(a: (u8, u16), b: (u8, u16), at: (u8, u16)) {
+            let [a, b, at_line] = [a, b, at].map(|(protocol, port)| line(protocol % 4, port));
+            let part = (a.min(b), a.max(b));
+            let is_in = |((from, until), (first, last)): &((u8, u8), (u16, u16))| {
+                (*from..=*until).contains(&(at.0 % 4)) && (*first..=*last).contains(&at.1)
+            };
+            let wanted = (part.0..=part.1).contains(&at_line);
+            prop_assert_eq!(boxes(part).filter(is_in).count(), usize::from(wanted));
+        }
+    }
+}

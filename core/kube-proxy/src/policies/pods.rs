@@ -1,0 +1,110 @@
+//! The node's own Pods.
+
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use core::net::IpAddr;
+
+use knarr_typed_core::Pod;
+
+use crate::model::Protocol;
+
+/// A port that a Pod has a name for.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct NamedPort {
+    /// Its name.
+    pub name: String,
+    /// Its protocol.
+    pub protocol: Protocol,
+    /// Its number.
+    pub number: u16,
+}
+
+/// A Pod of this node with a network of its own.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LocalPod {
+    /// Its namespace.
+    pub namespace: String,
+    /// Its labels.
+    pub labels: BTreeMap<String, String>,
+    /// Its ports that have names.
+    pub ports: Vec<NamedPort>,
+    /// Its addresses.
+    pub addresses: BTreeSet<IpAddr>,
+}
+
+impl LocalPod {
+    /// What policies need to know of a Pod.
+    pub fn of(pod: &Pod) -> Self {
+        let (spec, status) = (pod.spec.as_ref(), pod.status.as_ref());
+        let host_network = spec.is_some_and(|spec| spec.host_network == Some(true));
+        let addresses = status.and_then(|status| status.pod_ips.as_ref()).into_iter().flatten();
+        let addresses = addresses.filter_map(|address| address.ip.parse().ok());
+        let containers = spec
+            .into_iter()
+            .flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()));
+        let ports = containers.flat_map(|container| container.ports.iter().flatten());
+        let ports = ports.filter_map(|port| {
+            Some(NamedPort {
+                name: port.name.clone()?,
+                protocol: Protocol::parse(port.protocol.as_deref().unwrap_or("TCP"))?,
+                number: u16::try_from(port.container_port).ok()?,
+            })
+        });
+        Self {
+            namespace: pod.metadata.namespace.clone().unwrap_or_default(),
+            labels: pod.metadata.labels.clone().unwrap_or_default(),
+            ports: ports.collect(),
+            addresses: if host_network { BTreeSet::new() } else { addresses.collect() },
+        }
+    }
+}
+
+/// All of them.
+#[derive(Debug, Default)]
+pub(super) struct OwnPods {
+    /// By uid.
+    pods: BTreeMap<String, LocalPod>,
+    /// Whose an address is: of several Pods that say so, the one that did last.
+    owners: BTreeMap<IpAddr, String>,
+}
+
+impl OwnPods {
+    /// Takes in what a Pod is like now; `None` when it is gone. The Pods that this changes, as they
+    /// were and are; none when nothing has changed.
+    pub(super) fn set(&mut self, uid: &str, pod: Option<LocalPod>) -> Vec<LocalPod> {
+        if self.pods.get(uid) == pod.as_ref() {
+            return Vec::new();
+        }
+        let old = self.pods.remove(uid).unwrap_or_default();
+        let new = pod.clone().unwrap_or_default();
+        let mut changed = Vec::new();
+        for address in new.addresses.difference(&old.addresses) {
+            let before = self.owners.insert(*address, uid.to_string());
+            let before = before.and_then(|uid| self.pods.get(&uid));
+            changed.extend(before.cloned());
+        }
+        for address in old.addresses.difference(&new.addresses) {
+            if self.owners.get(address).is_some_and(|owner| owner == uid) {
+                self.owners.remove(address);
+            }
+        }
+        self.pods.extend(pod.map(|pod| (uid.to_string(), pod)));
+        changed.extend([old, new]);
+        changed
+    }
+
+    /// Whose an address is.
+    pub(super) fn at(&self, address: &IpAddr) -> Option<&LocalPod> {
+        self.pods.get(self.owners.get(address)?)
+    }
+
+    /// All Pods with the addresses that are their own.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&LocalPod, Vec<IpAddr>)> {
+        self.pods.iter().map(|(uid, pod)| {
+            let is_own =
+                |address: &&IpAddr| self.owners.get(*address).is_some_and(|owner| owner == uid);
+            (pod, pod.addresses.iter().filter(is_own).copied().collect())
+        })
+    }
+}

@@ -1,0 +1,148 @@
+//! Which way Pods of other nodes are: each node's Pod ranges by way of its InternalIP (host-gw)
+//! where that is a neighbour on a link of this node, and else in packets to it (VXLAN-GPE, which
+//! has IP packets without frames inside): routers between nodes need not know of Pods. Where both
+//! nodes have told routers of theirs by BGP, packets go to the router as they are.
+//!
+//! A node that has a WireGuard key sends other nodes' Pods nothing but what it has encrypted: a
+//! node without a key is not reached. Whether it has one is what its Node says, for all who ask.
+
+use alloc::collections::BTreeSet;
+use alloc::vec::Vec;
+use core::fmt;
+use core::net::IpAddr;
+
+use knarr_api_core::ip::{Cidr, Family};
+
+use crate::nodes::{Node, NodeTable};
+use crate::wireguard::{self, Peer};
+
+/// The annotation by which a Node says which ranges its links lead to, with commas: others cannot
+/// know which way it goes otherwise.
+pub const LINKS: &str = "network.knarr.io/links";
+
+/// The annotation by which a Node says which routers on its links have its Pod CIDRs by BGP, with
+/// commas. Both ends go by it, so that both have a tunnel or neither.
+pub const POD_ROUTERS: &str = "network.knarr.io/pod-routers";
+
+/// A range of Pod addresses, and how packets get there.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PodRoute {
+    /// The Pods' addresses.
+    pub pods: Cidr,
+    /// The way to the node that has them.
+    pub way: Way,
+}
+
+/// How packets get to a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Way {
+    /// It, or a router that knows the way, is a neighbour at this address, of the Pods' family.
+    Gateway(IpAddr),
+    /// They are wrapped in packets to this address, of either family.
+    Tunnel(IpAddr),
+    /// They are encrypted for the node.
+    WireGuard,
+    /// They do not: they would have to be encrypted, and no node with a key has the Pods.
+    Unreachable,
+}
+
+impl fmt::Display for PodRoute {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.way {
+            Way::Gateway(gateway) => write!(f, "{} via {gateway}", self.pods),
+            Way::Tunnel(remote) => write!(f, "{} in packets to {remote}", self.pods),
+            Way::WireGuard => write!(f, "{} by WireGuard", self.pods),
+            Way::Unreachable => write!(f, "{} unreachable without a key", self.pods),
+        }
+    }
+}
+
+/// The routes of one node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RoutePlan {
+    /// What is to be there, and nothing else.
+    pub routes: BTreeSet<PodRoute>,
+    /// The node's own Pods.
+    pub own_pods: Vec<Cidr>,
+    /// Its own addresses.
+    pub own: Vec<IpAddr>,
+    /// All addresses of the nodes that tunnels lead to, encrypted or not.
+    pub far: BTreeSet<IpAddr>,
+    /// For whom packets are encrypted; `None` where none are.
+    pub peers: Option<Vec<Peer>>,
+    /// The ranges of all Pods, where packets are encrypted: those from other nodes' Pods are taken
+    /// from the link that decrypts them only.
+    pub encrypted: Vec<Cidr>,
+}
+
+impl RoutePlan {
+    /// Whether packets are wrapped for some node as they are.
+    pub fn has_tunnels(&self) -> bool {
+        self.routes.iter().any(|route| matches!(route.way, Way::Tunnel(_)))
+    }
+
+    /// Has a node that encrypts neither send nor take anything in the clear for Pods in the
+    /// cluster's ranges, also where no node says that it has them.
+    pub fn encrypt(&mut self, cluster: &[Cidr]) {
+        if self.peers.is_none() {
+            return;
+        }
+        let ways: BTreeSet<Cidr> = self.routes.iter().map(|route| route.pods).collect();
+        let rest = cluster.iter().filter(|range| !ways.contains(range));
+        self.routes.extend(rest.map(|range| PodRoute { pods: *range, way: Way::Unreachable }));
+        self.encrypted = cluster.to_vec();
+    }
+}
+
+impl NodeTable {
+    /// The routes of the node called `own`, whose links lead to the ranges `links`.
+    pub fn routes(&self, own: &str, links: &[Cidr]) -> RoutePlan {
+        let mut plan = RoutePlan::default();
+        if let Some((_, node)) = self.iter().find(|(name, _)| *name == own) {
+            (plan.own_pods, plan.own) = (node.pod_cidrs.clone(), node.internal.clone());
+            plan.peers = node.key.map(|_| Vec::new());
+        }
+        let routers = self.pod_routers(own).unwrap_or_default();
+        // Two nodes that claim one range are not both right: the first by name has it.
+        let mut taken: Vec<Cidr> = Vec::new();
+        for (name, node) in self.iter() {
+            for pods in &node.pod_cidrs {
+                if taken.contains(pods) {
+                    continue;
+                }
+                taken.push(*pods);
+                if name == own {
+                    continue;
+                }
+                let way = match &mut plan.peers {
+                    Some(peers) => Some(wireguard::way(node, *pods, &plan.own, peers)),
+                    None => gateway(node, pods.family(), links, routers)
+                        .map(Way::Gateway)
+                        .or_else(|| endpoint(node, &plan.own).map(Way::Tunnel)),
+                };
+                // Who has not said yet where it is will do so in a moment.
+                let Some(way) = way else { continue };
+                if matches!(way, Way::Tunnel(_) | Way::WireGuard) {
+                    plan.far.extend(&node.addresses);
+                }
+                plan.routes.insert(PodRoute { pods: *pods, way });
+            }
+        }
+        plan
+    }
+}
+
+/// The first of a node's addresses that is a neighbour; else the first of this node's `routers`, if
+/// the other has one, too.
+fn gateway(node: &Node, family: Family, links: &[Cidr], routers: &[IpAddr]) -> Option<IpAddr> {
+    let of_family = |address: &IpAddr| Family::of(*address) == family;
+    let routers = if node.routers.iter().any(of_family) { routers } else { &[] };
+    let mut all = node.internal.iter().chain(routers).copied().filter(of_family);
+    all.find(|address| links.iter().any(|link| link.contains(*address)))
+}
+
+/// Where packets go that are wrapped: the first address of a family that both nodes have.
+pub(crate) fn endpoint(node: &Node, own: &[IpAddr]) -> Option<IpAddr> {
+    let has_family = |address: &&IpAddr| own.iter().any(|own| own.is_ipv4() == address.is_ipv4());
+    node.internal.iter().find(has_family).or(node.internal.first()).copied()
+}

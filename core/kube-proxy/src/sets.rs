@@ -1,0 +1,252 @@
+//! The sets and maps of the table: a row each, for both families.
+
+use alloc::vec::Vec;
+use core::fmt::{self, Display};
+
+use crate::nft::Field;
+use knarr_api_core::ip::Family;
+
+/// What a set or map is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Role {
+    /// Cluster addresses of Services.
+    ClusterIps,
+    /// Addresses of the cluster's nodes.
+    NodeIps,
+    /// Where packets to a Service go.
+    Services,
+    /// The endpoints of Services, numbered.
+    Endpoints,
+    /// What becomes of packets to Services that have nobody for them.
+    NoEndpoints,
+    /// Load balancer addresses that not everybody may use.
+    Firewall,
+    /// Who may use them.
+    Sources,
+    /// Connections of an endpoint with itself.
+    Hairpin,
+    /// The names of endpoints that clients keep, numbered as the endpoints.
+    Names,
+    /// Clients that keep their endpoint, by its name.
+    Clients,
+    /// Endpoints that may be kept, by name.
+    Kept,
+    /// Endpoints of this node that may be kept where only those count.
+    KeptLocal,
+    /// Ports of the node that lead to its own Pods.
+    HostPorts,
+    /// The port where tunnels from other nodes end.
+    TunnelPort,
+    /// Addresses of nodes that tunnels lead to.
+    FarNodes,
+    /// The node's Pods that not everybody may connect to.
+    IsolatedIngress,
+    /// The ports where somebody may: the number of a list.
+    IngressPorts,
+    /// The node's Pods that may not connect to everybody.
+    IsolatedEgress,
+    /// The ports where they may connect to somebody: the number of a list.
+    EgressPorts,
+    /// Lists of ports, each with the number of a list of peers. The kernel copies a map of ranges
+    /// when it changes, so that most are not in one.
+    AllowedPorts,
+    /// The same of ranges of ports.
+    AllowedPortRanges,
+    /// The same of all ports that are in neither.
+    AllowedOtherPorts,
+    /// Lists of peers: those that are Pods.
+    AllowedPods,
+    /// Lists of peers: ranges of addresses.
+    AllowedBlocks,
+    /// Lists of peers that all addresses are in.
+    AllowedEverybody,
+    /// Isolated Pods with themselves.
+    Itself,
+    /// The node's Pods that ClusterNetworkPolicies are about.
+    Subjects,
+    /// The class of a Pod's or node's address, as their rules tell them apart.
+    PeerClasses,
+    /// That of all other addresses, in ranges, for all protocols.
+    NetworkClasses,
+    /// What the tier before NetworkPolicies says of connections from a class to a Pod of the node:
+    /// the number of a table.
+    AdminIngress,
+    /// The same of connections to a class.
+    AdminEgress,
+    /// The same of the tier behind NetworkPolicies.
+    BaselineIngress,
+    /// The same of that one.
+    BaselineEgress,
+    /// Those tables: what becomes of connections at a port.
+    Decisions,
+}
+
+/// A set or map.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Set {
+    /// What it is for.
+    pub role: Role,
+    /// The family of its addresses.
+    pub family: Family,
+}
+
+/// What holds a set's elements.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Shape {
+    /// A set.
+    Set,
+    /// A set of ranges in each field.
+    Ranges,
+    /// A map to data.
+    Map,
+    /// A map of ranges in each field to data.
+    RangeMap,
+    /// A map to data that packets write, for a time.
+    Dynamic,
+    /// A map to verdicts.
+    Verdicts,
+    /// A map of ranges in each field to verdicts.
+    RangeVerdicts,
+}
+
+/// What the kernel is told about a set.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Row {
+    /// Fields of the key.
+    pub key: Vec<Field>,
+    /// Fields of the data, if it has some.
+    pub data: Vec<Field>,
+    /// What holds its elements.
+    pub shape: Shape,
+}
+
+const ROLES: [(Role, &str); 34] = [
+    (Role::ClusterIps, "cluster-ips"),
+    (Role::NodeIps, "node-ips"),
+    (Role::Services, "services"),
+    (Role::Endpoints, "endpoints"),
+    (Role::NoEndpoints, "no-endpoints"),
+    (Role::Firewall, "firewall"),
+    (Role::Sources, "sources"),
+    (Role::Hairpin, "hairpin"),
+    (Role::Names, "names"),
+    (Role::Clients, "clients"),
+    (Role::Kept, "kept"),
+    (Role::KeptLocal, "kept-local"),
+    (Role::HostPorts, "host-ports"),
+    (Role::TunnelPort, "tunnel-port"),
+    (Role::FarNodes, "far-nodes"),
+    (Role::IsolatedIngress, "isolated-ingress"),
+    (Role::IngressPorts, "ingress-ports"),
+    (Role::IsolatedEgress, "isolated-egress"),
+    (Role::EgressPorts, "egress-ports"),
+    (Role::AllowedPorts, "allowed-ports"),
+    (Role::AllowedPortRanges, "allowed-port-ranges"),
+    (Role::AllowedOtherPorts, "allowed-other-ports"),
+    (Role::AllowedPods, "allowed-pods"),
+    (Role::AllowedBlocks, "allowed-blocks"),
+    (Role::AllowedEverybody, "allowed-everybody"),
+    (Role::Itself, "itself"),
+    (Role::Subjects, "subjects"),
+    (Role::PeerClasses, "peer-classes"),
+    (Role::NetworkClasses, "network-classes"),
+    (Role::AdminIngress, "admin-ingress"),
+    (Role::AdminEgress, "admin-egress"),
+    (Role::BaselineIngress, "baseline-ingress"),
+    (Role::BaselineEgress, "baseline-egress"),
+    (Role::Decisions, "decisions"),
+];
+
+/// Which table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TableKind {
+    /// That of Services.
+    Services,
+    /// That of the ports that lead to the node's own Pods.
+    HostPorts,
+    /// That of tunnels to other nodes.
+    Tunnels,
+    /// That of network policies.
+    Policies,
+    /// That which checks the source addresses of Pods' packets.
+    Sources,
+}
+
+impl TableKind {
+    /// All of them.
+    pub const ALL: [Self; 5] =
+        [Self::Services, Self::HostPorts, Self::Tunnels, Self::Policies, Self::Sources];
+
+    /// Whether network policies depend on the table.
+    pub fn enforces_policies(self) -> bool {
+        matches!(self, Self::Policies | Self::Sources)
+    }
+
+    /// The sets and maps of the table.
+    pub fn sets(self) -> impl Iterator<Item = Set> {
+        // Those of Services come first, those of policies last.
+        let has = move |role: &Role| match self {
+            Self::Services => *role < Role::HostPorts,
+            Self::HostPorts => matches!(role, Role::HostPorts | Role::Hairpin),
+            Self::Tunnels => matches!(role, Role::TunnelPort | Role::FarNodes),
+            Self::Policies => *role >= Role::IsolatedIngress,
+            Self::Sources => false,
+        };
+        let roles = ROLES.iter().map(|(role, _)| *role).filter(has);
+        roles.flat_map(|role| Family::ALL.map(|family| Set { role, family }))
+    }
+}
+
+impl Set {
+    /// What the kernel is told about it.
+    pub fn row(self) -> Row {
+        use Field::{Index, Port, Protocol};
+        let address = Field::Address(self.family);
+        let (key, data, shape): (&[Field], &[Field], Shape) = match self.role {
+            Role::ClusterIps
+            | Role::NodeIps
+            | Role::FarNodes
+            | Role::IsolatedIngress
+            | Role::IsolatedEgress
+            | Role::Subjects => (&[address], &[], Shape::Set),
+            Role::TunnelPort => (&[Protocol, Port], &[], Shape::Set),
+            Role::Services | Role::NoEndpoints => {
+                (&[address, Protocol, Port], &[], Shape::Verdicts)
+            }
+            Role::Endpoints | Role::Kept | Role::KeptLocal => {
+                (&[address, Protocol, Port, Index], &[address, Port], Shape::Map)
+            }
+            Role::HostPorts => (&[address, Protocol, Port], &[address, Port], Shape::Map),
+            Role::Names => (&[address, Protocol, Port, Index], &[Index], Shape::Map),
+            Role::Firewall => (&[address, Protocol, Port], &[], Shape::Set),
+            Role::Sources => (&[address, Protocol, Port, address], &[], Shape::Ranges),
+            Role::IngressPorts | Role::EgressPorts | Role::PeerClasses => {
+                (&[address], &[Index], Shape::Map)
+            }
+            // The kernel holds ranges of one field alone in another way.
+            Role::NetworkClasses => (&[address, Protocol], &[Index], Shape::RangeMap),
+            Role::AdminIngress
+            | Role::AdminEgress
+            | Role::BaselineIngress
+            | Role::BaselineEgress => (&[Index, address], &[Index], Shape::Map),
+            Role::Decisions => (&[Index, Protocol, Port], &[], Shape::RangeVerdicts),
+            Role::AllowedPorts => (&[Index, Protocol, Port], &[Index], Shape::Map),
+            Role::AllowedPortRanges => (&[Index, Protocol, Port], &[Index], Shape::RangeMap),
+            Role::AllowedOtherPorts => (&[Index], &[Index], Shape::Map),
+            Role::AllowedPods => (&[Index, address], &[], Shape::Set),
+            Role::AllowedBlocks => (&[Index, address], &[], Shape::Ranges),
+            Role::AllowedEverybody => (&[Index], &[], Shape::Set),
+            Role::Itself => (&[address, address], &[], Shape::Set),
+            Role::Hairpin => (&[address, address, Protocol, Port], &[], Shape::Set),
+            Role::Clients => (&[address, address, Protocol, Port], &[Index], Shape::Dynamic),
+        };
+        Row { key: key.to_vec(), data: data.to_vec(), shape }
+    }
+}
+
+impl Display for Set {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let name = ROLES.iter().find(|(role, _)| *role == self.role).map_or("", |(_, name)| name);
+        write!(f, "{name}-{}", if self.family == Family::V4 { 4 } else { 6 })
+    }
+}

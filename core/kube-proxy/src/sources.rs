@@ -1,0 +1,47 @@
+//! The table that drops packets from a Pod whose source address is not the Pod's own.
+//!
+//! Network policies identify Pods by address. `rp_filter` cannot guarantee that: it is for IPv4
+//! only, and systemd overwrites it on every new link with whatever the machine is configured to.
+
+use alloc::format;
+use alloc::string::ToString;
+use alloc::vec;
+use alloc::vec::Vec;
+
+use knarr_api_core::ip::{Cidr, Family};
+
+use crate::chains::any_address;
+use crate::nft::{Chain, Hook, Purpose, Sense, Side, Statement, Verdict};
+use crate::rules::Delta;
+
+/// Before connection tracking, so that a forged packet cannot change another Pod's connection.
+const PRIORITY: i32 = -300;
+/// Links to other nodes share the prefix of Pods' links, whose names continue with hexadecimal
+/// digits. Their routes may be asymmetric.
+const NODE_LINKS: [&str; 4] = ["br", "n", "vx", "wg"];
+
+/// The whole table of a node whose links' names begin with `links`.
+pub fn source_rules(links: &str) -> Delta {
+    let skip = |suffix| {
+        vec![Statement::FromLinks(format!("{links}{suffix}")), Statement::Go(Verdict::Return)]
+    };
+    // Duplicate address detection is sent from the unspecified address.
+    let unspecified = Cidr::new(any_address(Family::V6), 128).expect("128 bits are an address");
+    let forged = |family| {
+        let mut rule = vec![Statement::Family(family)];
+        if family == Family::V6 {
+            rule.push(Statement::Range(Side::Source, Sense::IsNot, unspecified));
+        }
+        rule.extend([Statement::NoWayBack, Statement::Go(Verdict::Drop)]);
+        rule
+    };
+    let rules = NODE_LINKS.map(skip).into_iter().chain(Family::ALL.map(forged)).collect();
+    let check = Chain { name: "check-source".to_string(), base: None, rules };
+    let enter = Statement::Go(Verdict::Goto(check.name.clone()));
+    let prerouting = Chain {
+        name: "prerouting".to_string(),
+        base: Some((Purpose::Filter, Hook::Prerouting, PRIORITY)),
+        rules: vec![vec![Statement::FromLinks(links.to_string()), enter]],
+    };
+    Delta { remove: Vec::new(), chains: vec![check, prerouting], add: Vec::new() }
+}

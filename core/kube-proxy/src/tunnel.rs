@@ -1,0 +1,108 @@
+//! Packet rules that belong to tunnels between nodes.
+//!
+//! Whoever can send a node's tunnel a packet has one delivered that says it is from any Pod, and
+//! network policies go by that. So only nodes' addresses may, and no Pod may by way of its node's
+//! address. What Pods send to such a node itself goes by the routers between: those need not know
+//! their addresses, so it has their node's.
+//!
+//! A node that encrypts takes what says it is from other nodes' Pods from its WireGuard link only.
+
+use alloc::collections::BTreeMap;
+use alloc::string::ToString;
+use alloc::vec;
+use alloc::vec::Vec;
+
+use knarr_api_core::ip::{Cidr, Family};
+
+use crate::model::Protocol;
+use crate::nft::{
+    Bytes, Chain, Element, ElementKey, Hook, Load, Purpose, Rule, Sense, Side, Statement, Value,
+    Verdict,
+};
+use crate::routes::RoutePlan;
+use crate::rules::Delta;
+use crate::sets::{Role, Set};
+
+/// Where tunnels end (VXLAN-GPE's own UDP port).
+pub const TUNNEL_PORT: u16 = knarr_api_core::reserved_ports::VXLAN;
+/// The priority of rules that see packets as they come in.
+const BEFORE_ALL: i32 = -300;
+
+/// The whole table of a node with this plan, whose Pods' links begin with `links`, and which has
+/// the link `wireguard` if it encrypts. Without rules `None`.
+pub fn tunnel_rules(plan: &RoutePlan, links: &str, wireguard: &str) -> Option<Delta> {
+    if plan.far.is_empty() && plan.encrypted.is_empty() {
+        return None;
+    }
+    let element =
+        |role, family, key| (ElementKey { set: Set { role, family }, key }, Value::Member);
+    let port = Bytes::default().protocol(Protocol::Udp).port(TUNNEL_PORT);
+    let ports = Family::ALL.map(|family| element(Role::TunnelPort, family, port));
+    let far = plan.far.iter().map(|address| {
+        element(Role::FarNodes, Family::of(*address), Bytes::default().address(address))
+    });
+    // In the kernel's order, each once.
+    let add: BTreeMap<ElementKey, Value> = ports.into_iter().chain(far).collect();
+    let add: Vec<Element> = add.into_iter().collect();
+    Some(Delta { remove: Vec::new(), chains: chains(plan, links, wireguard), add })
+}
+
+fn chains(plan: &RoutePlan, links: &str, wireguard: &str) -> Vec<Chain> {
+    let drop = || Statement::Go(Verdict::Drop);
+    let strangers =
+        |family| vec![vec![to_tunnel(family), far(family, Side::Source, Sense::IsNot), drop()]];
+    let pods = |family| {
+        let pod = Statement::FromLinks(links.to_string());
+        vec![vec![pod, to_tunnel(family), far(family, Side::Destination, Sense::Is), drop()]]
+    };
+    let to_nodes = |family| {
+        let own = plan.own_pods.iter().filter(|pods| pods.family() == family);
+        let from = own.map(|pods| Statement::Range(Side::Source, Sense::Is, *pods));
+        let node = || far(family, Side::Destination, Sense::Is);
+        from.map(|pods| vec![pods, node(), Statement::Masquerade]).collect()
+    };
+    let mut chains = vec![
+        chain("filter-input", (Purpose::Filter, Hook::Input, 0), strangers),
+        chain("filter-forward", (Purpose::Filter, Hook::Forward, 0), pods),
+        chain("nat-postrouting", (Purpose::Nat, Hook::Postrouting, 100), to_nodes),
+    ];
+    if !plan.encrypted.is_empty() {
+        let base = (Purpose::Filter, Hook::Prerouting, BEFORE_ALL);
+        chains.push(chain("filter-prerouting", base, |family| decrypted(plan, wireguard, family)));
+    }
+    chains
+}
+
+/// Drops what says that it is from another node's Pod and was not encrypted by that node.
+fn decrypted(plan: &RoutePlan, wireguard: &str, family: Family) -> Vec<Rule> {
+    let from = |sense| move |pods: &Cidr| Statement::Range(Side::Source, sense, *pods);
+    let of_family = |pods: &&Cidr| pods.family() == family;
+    let others = plan.own_pods.iter().filter(of_family).map(from(Sense::IsNot));
+    let others: Rule = others.chain([Statement::Go(Verdict::Drop)]).collect();
+    let all = plan.encrypted.iter().filter(of_family).map(from(Sense::Is));
+    let drops = all.map(|pods| [&[pods][..], &others].concat());
+    let decrypted =
+        vec![Statement::FromLinks(wireguard.to_string()), Statement::Go(Verdict::Return)];
+    [decrypted].into_iter().chain(drops).collect()
+}
+
+fn chain(name: &str, base: (Purpose, Hook, i32), rules: impl Fn(Family) -> Vec<Rule>) -> Chain {
+    let of = |family| {
+        rules(family).into_iter().map(move |mut rule| {
+            rule.insert(0, Statement::Family(family));
+            rule
+        })
+    };
+    let rules = Family::ALL.into_iter().flat_map(of).collect();
+    Chain { name: name.to_string(), base: Some(base), rules }
+}
+
+fn to_tunnel(family: Family) -> Statement {
+    let set = Set { role: Role::TunnelPort, family };
+    Statement::Member(vec![Load::Protocol, Load::Port], Sense::Is, set)
+}
+
+fn far(family: Family, side: Side, sense: Sense) -> Statement {
+    let set = Set { role: Role::FarNodes, family };
+    Statement::Member(vec![Load::Address(family, side)], sense, set)
+}

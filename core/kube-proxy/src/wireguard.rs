@@ -1,0 +1,70 @@
+//! Nodes as WireGuard knows them: by a public key, which each says on its Node object.
+
+use alloc::string::String;
+use alloc::vec;
+use alloc::vec::Vec;
+use core::fmt;
+use core::net::IpAddr;
+use core::str::FromStr;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use knarr_api_core::ip::Cidr;
+
+use crate::nodes::Node;
+use crate::routes::{Way, endpoint};
+
+/// The annotation with a Node's public key. A node that has one encrypts.
+pub const WIREGUARD_KEY: &str = "network.knarr.io/wireguard-public-key";
+/// Where nodes take encrypted packets, by UDP. People's own links are mostly at 51820.
+pub const WIREGUARD_PORT: u16 = knarr_api_core::reserved_ports::WIREGUARD;
+
+/// A public key of WireGuard, in base64 as everywhere.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PublicKey(pub [u8; 32]);
+
+impl fmt::Display for PublicKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&STANDARD.encode(self.0))
+    }
+}
+
+impl fmt::Debug for PublicKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{self}")
+    }
+}
+
+impl FromStr for PublicKey {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let bytes = STANDARD.decode(text).ok().and_then(|bytes| bytes.try_into().ok());
+        bytes.map(Self).ok_or_else(|| alloc::format!("{text:?} is no key of WireGuard"))
+    }
+}
+
+/// A node that packets are encrypted for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Peer {
+    /// Who it is.
+    pub key: PublicKey,
+    /// Where it is.
+    pub endpoint: IpAddr,
+    /// Its Pods: who it sends packets of, and nobody else.
+    pub allowed: Vec<Cidr>,
+}
+
+/// How packets for some of a node's Pods get there, and the node among the peers if they do. Of two
+/// nodes with one key the first has it.
+pub(crate) fn way(node: &Node, pods: Cidr, own: &[IpAddr], peers: &mut Vec<Peer>) -> Way {
+    let (Some(key), Some(endpoint)) = (node.key, endpoint(node, own)) else {
+        return Way::Unreachable;
+    };
+    match peers.iter_mut().find(|peer| peer.key == key) {
+        Some(peer) if peer.endpoint == endpoint => peer.allowed.push(pods),
+        Some(_) => return Way::Unreachable,
+        None => peers.push(Peer { key, endpoint, allowed: vec![pods] }),
+    }
+    Way::WireGuard
+}

@@ -1,0 +1,112 @@
+//! Golden script: nodes in, routes out. A line is `node NAME INTERNAL,… PODS,… KEY` or
+//! `gone NAME`; an empty line ends a step, and its answer are the lines that open with `=> `: the
+//! routes of node `a`, which is on the links of the last line `links RANGE…`. `KNARR_BLESS=1`
+//! rewrites them. A node's line may end in `behind ROUTER,…`.
+
+use std::fmt::Write as _;
+use std::{env, fs};
+
+use bytes::Bytes;
+use knarr_kube_proxy_core::{Cidr, NodeTable, POD_ROUTERS, PublicKey, WIREGUARD_KEY, tunnel_rules};
+use knarr_reconcile_core::Change;
+use serde_json::{Value, json};
+
+fn change(line: &str) -> Option<Change> {
+    let (line, routers) = line.split_once(" behind ").unwrap_or((line, ""));
+    let words: Vec<&str> = line.split(' ').collect();
+    let list = |at: usize| words.get(at).into_iter().flat_map(|word| word.split(','));
+    let bytes = |object: Value| Bytes::from(serde_json::to_vec(&object).unwrap());
+    match words[0] {
+        "node" => {
+            let mut addresses: Vec<Value> =
+                list(2).map(|address| json!({"type": "InternalIP", "address": address})).collect();
+            addresses.push(json!({"type": "ExternalIP", "address": "10.0.0.99"}));
+            addresses.push(json!({"type": "Hostname", "address": words[1]}));
+            let pods: Vec<&str> = list(3).collect();
+            let key = words.get(4).map(|key| PublicKey([key.as_bytes()[0]; 32]).to_string());
+            let annotations = json!({WIREGUARD_KEY: key, POD_ROUTERS: routers, "other": "text"});
+            let metadata = json!({"name": words[1], "annotations": annotations});
+            let object = json!({"metadata": metadata, "spec": {"podCIDRs": pods},
+                "status": {"addresses": addresses}});
+            Some(Change::Put(bytes(object), 1))
+        }
+        "gone" => Some(Change::Deleted(bytes(json!({"metadata": {"name": words[1]}})), 1)),
+        "again" => Some(Change::Restarted(0)),
+        "synced" => Some(Change::Synced(1)),
+        _ => None,
+    }
+}
+
+fn answer(table: &NodeTable, links: &[Cidr]) -> String {
+    let plan = table.routes("a", links);
+    let mut text = String::new();
+    for route in &plan.routes {
+        writeln!(text, "=> {route}").unwrap();
+    }
+    for peer in plan.peers.iter().flatten() {
+        let allowed: Vec<String> = peer.allowed.iter().map(ToString::to_string).collect();
+        let (key, allowed) = (char::from(peer.key.0[0]), allowed.join(" "));
+        writeln!(text, "=> peer {key} at {} has {allowed}", peer.endpoint).unwrap();
+    }
+    for address in &plan.far {
+        writeln!(text, "=> guard against all but {address}").unwrap();
+    }
+    text
+}
+
+#[test]
+fn routes_follow_nodes() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/routes.txt");
+    let script = fs::read_to_string(path).unwrap();
+    let (mut table, mut links) = (NodeTable::default(), Vec::new());
+    let mut told = String::new();
+    for step in script.split("\n\n") {
+        let lines = step.lines().filter(|line| !line.starts_with("=> ") && !line.is_empty());
+        for line in lines {
+            writeln!(told, "{line}").unwrap();
+            if let Some(ranges) = line.strip_prefix("links ") {
+                links = ranges.split(' ').map(|range| range.parse().unwrap()).collect();
+            }
+            if let Some(change) = change(line) {
+                table.apply(&change).unwrap();
+            }
+        }
+        told += &answer(&table, &links);
+        told.push('\n');
+    }
+    let told = format!("{}\n", told.trim_end());
+    if env::var_os("KNARR_BLESS").is_some() {
+        fs::write(path, &told).unwrap();
+    }
+    assert_eq!(told, script);
+}
+
+#[test]
+fn who_encrypts_neither_sends_nor_takes_anything_in_the_clear() {
+    let mut table = NodeTable::default();
+    for line in ["node a 10.0.0.1 10.42.0.0/24,fd42::/64 A", "node b 10.0.0.2 10.42.1.0/24"] {
+        table.apply(&change(line).unwrap()).unwrap();
+    }
+    let cluster: [Cidr; 2] = ["10.42.0.0/16", "fd42::/48"].map(|range| range.parse().unwrap());
+    let mut plan = table.routes("a", &[]);
+    plan.encrypt(&cluster);
+    let routes: Vec<String> = plan.routes.iter().map(ToString::to_string).collect();
+    let wanted = ["10.42.0.0/16", "10.42.1.0/24", "fd42::/48"];
+    assert_eq!(routes, wanted.map(|pods| format!("{pods} unreachable without a key")));
+    let rules = tunnel_rules(&plan, "kn1", "kn1wg").unwrap();
+    let wanted = r#"chain filter-prerouting {
+  type filter hook prerouting priority -300
+  meta nfproto ipv4 iifname "kn1wg*" return
+  meta nfproto ipv4 ip saddr 10.42.0.0/16 ip saddr != 10.42.0.0/24 drop
+  meta nfproto ipv6 iifname "kn1wg*" return
+  meta nfproto ipv6 ip6 saddr fd42::/48 ip6 saddr != fd42::/64 drop
+}"#;
+    assert_eq!(rules.chains.last().unwrap().to_string(), wanted);
+
+    // Others have no such rules, and a node alone has none at all.
+    table.apply(&change("node a 10.0.0.1 10.42.0.0/24").unwrap()).unwrap();
+    let mut plan = table.routes("a", &["10.0.0.0/24".parse().unwrap()]);
+    plan.encrypt(&cluster);
+    assert_eq!(plan.routes.len(), 1);
+    assert!(tunnel_rules(&plan, "kn1", "kn1wg").is_none());
+}

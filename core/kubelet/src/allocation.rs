@@ -1,0 +1,115 @@
+//! The resources that a node has promised a Pod's containers (upstream's `pkg/kubelet/allocation`).
+//!
+//! They are what the Pod asked for when it was admitted, and change when a resize of it is. Until
+//! then the node goes by them, not by what the Pod asks for by now.
+
+mod record;
+
+use alloc::collections::BTreeMap;
+use alloc::string::String;
+use core::cmp::Reverse;
+
+use jiff::Timestamp;
+use knarr_api_core::quantity::Quantity;
+use knarr_api_core::resources::{Requirement, pod_total};
+use knarr_typed_core::k8s_openapi::api::core::v1::ResourceRequirements;
+use knarr_typed_core::{Container, Pod, Typed};
+use serde::{Deserialize, Serialize};
+
+/// What is promised to a Pod's containers.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(from = "record::Record", into = "record::Record")]
+pub struct Allocation {
+    /// The generation of the Pod that asked for it.
+    pub generation: Option<i64>,
+    /// By the containers' names.
+    containers: BTreeMap<String, ResourceRequirements>,
+    /// To the Pod as a whole.
+    pod: Option<ResourceRequirements>,
+}
+
+/// Whether a resize that waits may still be.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PendingReason {
+    /// When there is room for it.
+    Deferred,
+    /// Not on this node.
+    Infeasible,
+}
+
+/// A resize that is not done now: the condition `PodResizePending`.
+#[derive(Clone, Debug, PartialEq)]
+pub struct PendingResize {
+    /// What is asked for.
+    pub wanted: Allocation,
+    /// Whether that may change.
+    pub reason: PendingReason,
+    /// Why it has to wait.
+    pub message: String,
+    /// Since when.
+    pub since: Timestamp,
+}
+
+fn resizable(pod: &mut Pod) -> impl Iterator<Item = &mut Container> {
+    let spec = pod.spec.iter_mut();
+    spec.flat_map(|spec| spec.init_containers.iter_mut().flatten().chain(&mut spec.containers))
+}
+
+impl Allocation {
+    /// What a Pod asks for.
+    #[must_use]
+    pub fn of(pod: &Pod) -> Self {
+        let all = pod.spec.iter().flat_map(|spec| {
+            let inits = spec.init_containers.iter().flatten();
+            inits.chain(&spec.containers)
+        });
+        let own = |own: &Container| (own.name.clone(), own.resources.clone().unwrap_or_default());
+        Allocation {
+            generation: pod.metadata.generation,
+            containers: all.map(own).collect(),
+            pod: pod.spec.as_ref().and_then(|spec| spec.resources.clone()),
+        }
+    }
+
+    /// Whether a Pod asks for anything else.
+    #[must_use]
+    pub fn differs(&self, pod: &Pod) -> bool {
+        let wanted = Self::of(pod);
+        (&self.containers, &self.pod) != (&wanted.containers, &wanted.pod)
+    }
+
+    /// Whether a container of the Pod asks for more or less of a resource.
+    pub(crate) fn differs_in(&self, resource: &str, pod: &Pod) -> bool {
+        let amount = |own: &ResourceRequirements| {
+            own.requests.as_ref().and_then(|list| list.get(resource)?.0.parse::<Quantity>().ok())
+        };
+        let wanted = Self::of(pod).containers;
+        wanted.iter().any(|(name, own)| self.containers.get(name).and_then(amount) != amount(own))
+    }
+
+    /// The Pod as if it asked for this (upstream's `UpdatePodFromAllocation`).
+    #[must_use]
+    pub fn applied(&self, pod: &Pod) -> Pod {
+        let mut pod = pod.clone();
+        pod.spec.iter_mut().for_each(|spec| spec.resources = self.pod.clone());
+        for container in resizable(&mut pod) {
+            if let Some(own) = self.containers.get(&container.name) {
+                container.resources = Some(own.clone());
+            }
+        }
+        pod
+    }
+
+    /// Which of the resizes that wait is judged first: one that needs no more than there is, then
+    /// the more important Pod, then the one of the better class, then the one that waits longest.
+    #[must_use]
+    pub fn turn(&self, pod: &Pod, pending: Option<&PendingResize>) -> impl Ord + use<> {
+        let requests = |pod: &Pod| pod_total(&pod.to_tree()["spec"], Requirement::Requests);
+        let (has, wants) = (requests(&self.applied(pod)), requests(pod));
+        let grows = ["cpu", "memory"].iter().any(|name| wants.get(*name) > has.get(*name));
+        let priority = pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
+        let class = pod.status.as_ref().and_then(|status| status.qos_class.as_deref());
+        let since = pending.map_or(Timestamp::MAX, |pending| pending.since);
+        (grows, Reverse(priority), class != Some("Guaranteed"), since)
+    }
+}

@@ -1,0 +1,198 @@
+//! How long a container that ended waits before it is started again: 0, 10 s, 20 s, … 5 min.
+//!
+//! As upstream's `doBackOff` has it, what counts is the time since a container's last end. For a
+//! run that the node ended for a failed probe that is the end of the run before it, so that the
+//! first two or three restarts after failed probes are at once.
+
+use alloc::borrow::ToOwned;
+use alloc::collections::BTreeMap;
+use alloc::string::String;
+
+use jiff::{SignedDuration, Timestamp};
+use knarr_oci_core::cri::ContainerStatus;
+
+const FIRST_SECONDS: i64 = 10;
+const MAX_SECONDS: i64 = 300;
+/// A container that ends longer than this after its start was allowed begins with a clean record.
+const FORGIVEN_AFTER_SECONDS: i64 = 600;
+const NANOS: i64 = 1_000_000_000;
+
+/// How often each container of a Pod has ended quickly. Soft state: lost, it is guessed from the
+/// restart count.
+#[derive(Clone, Debug, Default)]
+pub struct Backoffs {
+    records: BTreeMap<String, Record>,
+    told: BTreeMap<String, u32>,
+    waits: BTreeMap<String, String>,
+}
+
+/// What was decided after a run.
+#[derive(Clone, Copy, Debug)]
+struct Record {
+    attempt: u32,
+    wait: i64,
+    /// What counts for the next run.
+    next: Option<Window>,
+}
+
+/// For how long after its last end a container is not started.
+#[derive(Clone, Copy, Debug)]
+struct Window {
+    seconds: i64,
+    /// When it became as long as that, in nanoseconds.
+    since: i64,
+}
+
+/// Why a run came to its end.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Ending<'a> {
+    /// By itself.
+    Exited,
+    /// The node ended it for a failed probe; with it, the run before.
+    Killed(Option<&'a ContainerStatus>),
+}
+
+impl Window {
+    /// The window after another start.
+    fn longer(before: Option<Window>, since: i64) -> Option<Window> {
+        let seconds = before.map_or(FIRST_SECONDS, |old| (old.seconds * 2).min(MAX_SECONDS));
+        Some(Window { seconds, since })
+    }
+
+    /// The window as far as it counts for an end at that time.
+    fn at(self, end: i64) -> Option<Window> {
+        (end - self.since <= FORGIVEN_AFTER_SECONDS * NANOS).then_some(self)
+    }
+}
+
+impl Backoffs {
+    /// Whether people have not yet been told that a container waits after this run.
+    pub(crate) fn first_wait(&mut self, name: &str, ended: &ContainerStatus) -> bool {
+        let attempt = ended.metadata.attempt;
+        self.told.insert(name.to_owned(), attempt) != Some(attempt)
+    }
+
+    /// Whether people have not yet been told that a container waits for this.
+    pub(crate) fn first_telling(&mut self, name: &str, telling: &str) -> bool {
+        self.waits.insert(name.to_owned(), telling.to_owned()).as_deref() != Some(telling)
+    }
+
+    /// When a container that ended may start again, and how long it waits for that in seconds.
+    pub(crate) fn next_start(
+        &mut self,
+        name: &str,
+        ended: &ContainerStatus,
+        ending: Ending<'_>,
+    ) -> (Timestamp, i64) {
+        let attempt = ended.metadata.attempt;
+        let record = match self.records.get(name) {
+            Some(record) if record.attempt == attempt => *record,
+            Some(record) => decided(record.next, ended, ending),
+            None => decided(guessed(ended), ended, ending),
+        };
+        self.records.insert(name.to_owned(), record);
+        let at = Timestamp::from_nanosecond(i128::from(ended.finished_at)).unwrap_or_default();
+        let start = at.saturating_add(SignedDuration::from_secs(record.wait)).unwrap_or(at);
+        (start, record.wait)
+    }
+}
+
+fn decided(window: Option<Window>, ended: &ContainerStatus, ending: Ending<'_>) -> Record {
+    let (attempt, end) = (ended.metadata.attempt, ended.finished_at);
+    let last_end = match ending {
+        Ending::Exited => end,
+        Ending::Killed(Some(before)) => before.finished_at,
+        // Nothing has ended before: it starts, and that counts for nothing.
+        Ending::Killed(None) => return Record { attempt, wait: 0, next: window },
+    };
+    let held = window.and_then(|window| window.at(last_end));
+    let held_back = held.is_some_and(|window| end - last_end < window.seconds * NANOS);
+    if !held_back {
+        return Record { attempt, wait: 0, next: Window::longer(held, end) };
+    }
+    // Asked again once it has ended, by whomever: now its own end counts.
+    let held = window.and_then(|window| window.at(end));
+    let wait = held.map_or(0, |window| window.seconds);
+    Record { attempt, wait, next: Window::longer(held, end + wait * NANOS) }
+}
+
+/// The window that a container probably had after so many restarts.
+fn guessed(ended: &ContainerStatus) -> Option<Window> {
+    let doubled = ended.metadata.attempt.checked_sub(1)?;
+    let seconds = (FIRST_SECONDS << doubled.min(10)).min(MAX_SECONDS);
+    Some(Window { seconds, since: ended.started_at })
+}
+
+/// When an image may be pulled again that could not be pulled `times` in a row: 10, 20, … 300 s.
+pub(crate) fn pull_again_at(failed: Timestamp, times: u32) -> Timestamp {
+    let wait = (FIRST_SECONDS << times.saturating_sub(1).min(10)).min(MAX_SECONDS);
+    failed.saturating_add(SignedDuration::from_secs(wait)).unwrap_or(failed)
+}
+
+/// How long a step that failed `times` in a row waits: 1, 2, 4, … 300 seconds.
+pub(crate) fn retry_at(failed: Timestamp, times: u32) -> Timestamp {
+    let wait = (1_i64 << times.saturating_sub(1).min(10)).min(MAX_SECONDS);
+    failed.saturating_add(SignedDuration::from_secs(wait)).unwrap_or(failed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A container's runs, each as long as it is said to be, and begun when it may.
+    struct Runs {
+        backoffs: Backoffs,
+        last: Option<ContainerStatus>,
+        start: i64,
+    }
+
+    impl Runs {
+        fn new() -> Self {
+            Runs { backoffs: Backoffs::default(), last: None, start: 0 }
+        }
+
+        fn wait(&mut self, seconds: i64, killed: bool) -> i64 {
+            let attempt = self.last.as_ref().map_or(0, |last| last.metadata.attempt + 1);
+            let started_at = self.start * NANOS;
+            let finished_at = started_at + seconds * NANOS;
+            let mut run = ContainerStatus { started_at, finished_at, ..Default::default() };
+            run.metadata.attempt = attempt;
+            let ending = if killed { Ending::Killed(self.last.as_ref()) } else { Ending::Exited };
+            let (at, wait) = self.backoffs.next_start("a", &run, ending);
+            let again = self.backoffs.next_start("a", &run, ending);
+            assert_eq!(again, (at, wait), "asking twice changes nothing");
+            (self.start, self.last) = (at.as_second(), Some(run));
+            wait
+        }
+    }
+
+    #[test]
+    fn waits_double_and_are_forgiven_after_a_long_run() {
+        let mut runs = Runs::new();
+        assert_eq!([1; 8].map(|ran| runs.wait(ran, false)), [0, 10, 20, 40, 80, 160, 300, 300]);
+        assert_eq!(runs.wait(600, false), 300, "ten minutes are not enough");
+        assert_eq!(runs.wait(601, false), 0, "a longer run clears the record");
+        assert_eq!(runs.wait(1, false), 10);
+    }
+
+    /// Worked out by hand from upstream's `doBackOff` and `flowcontrol.Backoff`.
+    #[test]
+    fn what_is_killed_for_its_probe_waits_for_the_end_before() {
+        let mut runs = Runs::new();
+        assert_eq!([3; 5].map(|ran| runs.wait(ran, true)), [0, 0, 10, 20, 40]);
+        let mut runs = Runs::new();
+        assert_eq!([15; 6].map(|ran| runs.wait(ran, true)), [0, 0, 0, 20, 40, 80]);
+        let mut runs = Runs::new();
+        assert_eq!(
+            [(3, false), (3, true), (3, false)].map(|(ran, how)| runs.wait(ran, how)),
+            [0, 10, 20]
+        );
+    }
+
+    #[test]
+    fn a_lost_record_is_guessed_from_the_restart_count() {
+        let mut run = ContainerStatus { finished_at: NANOS, ..Default::default() };
+        run.metadata.attempt = 2;
+        assert_eq!(Backoffs::default().next_start("a", &run, Ending::Exited).1, 20);
+    }
+}

@@ -1,0 +1,321 @@
+//! `CredentialProviderConfig`, read and judged as upstream does.
+
+use alloc::collections::BTreeSet;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use core::fmt;
+
+use jiff::SignedDuration;
+use knarr_api_core::names::qualified_name;
+use serde::{Deserialize, Deserializer};
+use serde_json::Value;
+
+const V1: &str = "kubelet.config.k8s.io/v1";
+const VERSIONS: [&str; 3] = [V1, "kubelet.config.k8s.io/v1beta1", "kubelet.config.k8s.io/v1alpha1"];
+const PROTOCOL_V1: &str = "credentialprovider.kubelet.k8s.io/v1";
+const PROTOCOLS: [&str; 3] = [
+    PROTOCOL_V1,
+    "credentialprovider.kubelet.k8s.io/v1alpha1",
+    "credentialprovider.kubelet.k8s.io/v1beta1",
+];
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct File {
+    kind: String,
+    api_version: String,
+    #[serde(default)]
+    providers: Vec<Value>,
+}
+
+/// A plugin: a program that knows the credentials of some registries.
+#[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct CredentialProvider {
+    /// The program's name.
+    pub name: String,
+    pub(super) match_images: Vec<String>,
+    #[serde(deserialize_with = "duration")]
+    pub(super) default_cache_duration: SignedDuration,
+    /// How it is spoken to.
+    pub(super) api_version: String,
+    /// What it is called with.
+    #[serde(default)]
+    pub args: Vec<String>,
+    /// Variables that it has beside the node's own.
+    #[serde(default)]
+    pub env: Vec<EnvVar>,
+    /// What it is to know of the service accounts of Pods; nothing without.
+    pub token_attributes: Option<TokenAttributes>,
+}
+
+/// A variable; its value may be a secret, and is never printed.
+#[derive(Clone, Deserialize, PartialEq, Eq)]
+#[serde(deny_unknown_fields)]
+pub struct EnvVar {
+    /// Its name.
+    pub name: String,
+    /// Its value.
+    pub value: String,
+}
+
+impl fmt::Debug for EnvVar {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "EnvVar({:?})", self.name)
+    }
+}
+
+/// What a plugin is told of a Pod's service account.
+#[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct TokenAttributes {
+    /// For whom the account's token is.
+    #[serde(rename = "serviceAccountTokenAudience")]
+    pub audience: String,
+    pub(super) cache_type: CacheType,
+    /// Whether it is asked only for Pods that have one.
+    pub require_service_account: bool,
+    #[serde(default, rename = "requiredServiceAccountAnnotationKeys")]
+    pub(super) required_annotations: Vec<String>,
+    #[serde(default, rename = "optionalServiceAccountAnnotationKeys")]
+    pub(super) optional_annotations: Vec<String>,
+}
+
+/// For whom an answer holds.
+#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq)]
+pub(super) enum CacheType {
+    /// For all Pods of the service account.
+    ServiceAccount,
+    /// For whoever has the same token.
+    Token,
+}
+
+pub(super) fn duration<'de, D: Deserializer<'de>>(from: D) -> Result<SignedDuration, D::Error> {
+    String::deserialize(from)?.parse().map_err(serde::de::Error::custom)
+}
+
+/// Reads configurations, each with its file's name: the plugins of all, in this order.
+///
+/// # Errors
+/// Where which file is wrong.
+pub fn read(files: &[(String, Value)]) -> Result<Vec<CredentialProvider>, String> {
+    let (mut providers, mut names) = (Vec::new(), BTreeSet::new());
+    for (file, tree) in files {
+        let own = read_file(tree).map_err(|why| format!("{file}: {why}"))?;
+        for (at, provider) in own.into_iter().enumerate() {
+            if !names.insert(provider.name.clone()) {
+                let name = &provider.name;
+                return Err(format!("{file}: providers[{at}].name: Duplicate value: {name:?}"));
+            }
+            providers.push(provider);
+        }
+    }
+    match providers.is_empty() {
+        true => Err("providers: Required value: at least 1 item in plugins is required".into()),
+        false => Ok(providers),
+    }
+}
+
+fn read_file(tree: &Value) -> Result<Vec<CredentialProvider>, String> {
+    let file = File::deserialize(tree).map_err(|error| error.to_string())?;
+    if file.kind != "CredentialProviderConfig" || !VERSIONS.contains(&&*file.api_version) {
+        let File { kind, api_version, .. } = file;
+        return Err(format!("{kind} of {api_version:?} is no CredentialProviderConfig of {V1:?}"));
+    }
+    let read = |(at, tree): (usize, &Value)| {
+        if file.api_version != V1 && tree.get("tokenAttributes").is_some() {
+            return Err(format!("providers[{at}]: unknown field `tokenAttributes` before {V1}"));
+        }
+        let provider = CredentialProvider::deserialize(tree);
+        let provider = provider.map_err(|error| format!("providers[{at}]: {error}"))?;
+        provider.check().map_err(|why| format!("providers[{at}].{why}"))?;
+        Ok(provider)
+    };
+    file.providers.iter().enumerate().map(read).collect()
+}
+
+impl CredentialProvider {
+    fn check(&self) -> Result<(), String> {
+        let invalid = |why: &str| {
+            Err(format!("name: Invalid value: {:?}: provider name cannot {why}", self.name))
+        };
+        match &*self.name {
+            name if name.contains('/') => return invalid("contain '/'"),
+            name if name.contains(' ') => return invalid("contain spaces"),
+            name @ ("." | "..") => return invalid(&format!("be '{name}'")),
+            _ => {}
+        }
+        if !PROTOCOLS.contains(&&*self.api_version) {
+            let (own, known) = (&self.api_version, PROTOCOLS.map(|own| format!("{own:?}")));
+            let known = known.join(", ");
+            return Err(format!(
+                "apiVersion: Unsupported value: {own:?}: supported values: {known}"
+            ));
+        }
+        if self.match_images.is_empty() {
+            return Err(
+                "matchImages: Required value: at least 1 item in matchImages is required".into()
+            );
+        }
+        for (at, image) in self.match_images.iter().enumerate() {
+            check_pattern(image).map_err(|why| {
+                format!(
+                    "matchImages[{at}]: Invalid value: {image:?}: match image is invalid: {why}"
+                )
+            })?;
+        }
+        if self.default_cache_duration.is_negative() {
+            let why = "must be greater than or equal to 0";
+            return Err(format!("defaultCacheDuration: Invalid value: {why}"));
+        }
+        let Some(attributes) = &self.token_attributes else { return Ok(()) };
+        if self.api_version != PROTOCOL_V1 {
+            let why = format!("tokenAttributes is only supported for {PROTOCOL_V1} API version");
+            return Err(format!("tokenAttributes: Forbidden: {why}"));
+        }
+        attributes.check().map_err(|why| format!("tokenAttributes{why}"))
+    }
+}
+
+/// Whether a pattern could be a URL without its scheme.
+fn check_pattern(pattern: &str) -> Result<(), &'static str> {
+    let (host, path) = pattern.split_at(pattern.find('/').unwrap_or(pattern.len()));
+    // What is in brackets is an address with colons.
+    let port = host.rsplit_once(':').filter(|(_, port)| !port.contains(']'));
+    let port = port.map_or("", |(_, port)| port);
+    let is_escape =
+        |rest: &str| rest.len() > 1 && rest.bytes().take(2).all(|digit| digit.is_ascii_hexdigit());
+    match () {
+        () if pattern.contains(char::is_control) => Err("invalid control character in URL"),
+        () if host.contains([' ', '%', '\\', '^', '`', '{', '|', '}']) => {
+            Err("invalid character in host name")
+        }
+        () if !port.bytes().all(|digit| digit.is_ascii_digit()) => Err("invalid port after host"),
+        () if !path.split('%').skip(1).all(is_escape) => Err("invalid URL escape"),
+        () => Ok(()),
+    }
+}
+
+impl TokenAttributes {
+    fn check(&self) -> Result<(), String> {
+        let (required, optional) = (&self.required_annotations, &self.optional_annotations);
+        if self.audience.is_empty() {
+            return Err(".serviceAccountTokenAudience: Required value".into());
+        }
+        if !self.require_service_account && !required.is_empty() {
+            return Err(".requiredServiceAccountAnnotationKeys: Forbidden: requireServiceAccount \
+                        cannot be false when requiredServiceAccountAnnotationKeys is set"
+                .into());
+        }
+        for (field, keys) in [("required", required), ("optional", optional)] {
+            let field = format!(".{field}ServiceAccountAnnotationKeys");
+            let mut seen = BTreeSet::new();
+            for key in keys {
+                qualified_name(&key.to_lowercase())
+                    .map_err(|why| format!("{field}: Invalid value: {key:?}: {why}"))?;
+                if !seen.insert(key) {
+                    return Err(format!("{field}: Duplicate value: {key:?}"));
+                }
+            }
+        }
+        match required.iter().find(|key| optional.contains(key)) {
+            Some(key) => Err(format!(
+                ": Invalid value: [{key:?}]: annotation keys cannot be both required and optional"
+            )),
+            None => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::borrow::ToOwned;
+
+    use super::*;
+
+    const PROVIDER: &str = "{name: own, matchImages: ['*.example.com'], defaultCacheDuration: 10m,
+        apiVersion: credentialprovider.kubelet.k8s.io/v1, MORE}";
+    const ATTRIBUTES: &str = "tokenAttributes: {serviceAccountTokenAudience: registry,
+        cacheType: Token, requireServiceAccount: true, KEYS}";
+
+    fn file(version: &str, providers: &str) -> (String, Value) {
+        let text = format!(
+            "kind: CredentialProviderConfig\napiVersion: kubelet.config.k8s.io/{version}\n\
+             providers: {providers}"
+        );
+        ("a.yaml".to_owned(), serde_saphyr::from_str(&text).expect("YAML"))
+    }
+
+    #[test]
+    fn plugins_of_several_files_keep_their_order() {
+        let first = PROVIDER.replace("MORE", "args: [--v=5], env: [{name: FOO, value: BAR}]");
+        let second = PROVIDER.replace("own", "other").replace("MORE", "");
+        let files = [file("v1", &format!("[{first}]")), file("v1beta1", &format!("[{second}]"))];
+        let read = read(&files).expect("they are right");
+        assert_eq!(read.iter().map(|own| &*own.name).collect::<Vec<_>>(), ["own", "other"]);
+        assert_eq!(read[0].default_cache_duration, SignedDuration::from_mins(10));
+        assert!(!format!("{read:?}").contains("BAR"), "a value is printed");
+    }
+
+    /// What upstream's own tests refuse, in its words where they are its own.
+    #[test]
+    fn errors_say_where_they_are() {
+        let with = |more: &str| format!("[{}]", PROVIDER.replace("MORE", more));
+        let other = |from: &str, to: &str| with("").replace(from, to);
+        let token = |keys: &str| with(&ATTRIBUTES.replace("KEYS", keys));
+        let name = "name: Invalid value:";
+        for (providers, why) in [
+            ("[]".to_owned(), "providers: Required value: at least 1 item in plugins is required"),
+            (with("unknownField: 1"), "a.yaml: providers[0]: unknown field `unknownField`"),
+            (other("'*.example.com'", ""), "matchImages: Required value"),
+            (other("*.example.com", "%invalid%"), "[0].matchImages[0]: Invalid value: \"%invalid%"),
+            (other("*.example.com", "a/%in"), "invalid URL escape"),
+            (other("*.example.com", "a:b"), "invalid port"),
+            (other("defaultCacheDuration: 10m,", ""), "missing field `defaultCacheDuration`"),
+            (other("10m", "-1m0s"), "defaultCacheDuration: Invalid value"),
+            (other("own", "foo/../bar"), &format!("{name} \"foo/../bar\": provider name cannot")),
+            (other("own", "'..'"), &format!("{name} \"..\": provider name cannot be '..'")),
+            (other("own", "foo bar"), "provider name cannot contain spaces"),
+            (other("k8s.io/v1", "k8s.io/v1alpha0"), "apiVersion: Unsupported value"),
+            (
+                format!("[{0}, {0}]", PROVIDER.replace("MORE", "")),
+                "a.yaml: providers[1].name: Duplicate value: \"own\"",
+            ),
+            (token("").replace("registry", "''"), "serviceAccountTokenAudience: Required value"),
+            (token("").replace("cacheType: Token,", ""), "missing field `cacheType`"),
+            (token("").replace("Token,", "Pod,"), "unknown variant `Pod`"),
+            (
+                token("").replace("k8s.io/v1", "k8s.io/v1beta1"),
+                "tokenAttributes: Forbidden: tokenAttributes is only supported for",
+            ),
+            (
+                token("requiredServiceAccountAnnotationKeys: [a]").replace("true", "false"),
+                "requireServiceAccount cannot be false when",
+            ),
+            (
+                token("optionalServiceAccountAnnotationKeys: [cantendwithadash-]"),
+                "tokenAttributes.optionalServiceAccountAnnotationKeys: Invalid value",
+            ),
+            (
+                token("requiredServiceAccountAnnotationKeys: [a/b, a/b]"),
+                "requiredServiceAccountAnnotationKeys: Duplicate value: \"a/b\"",
+            ),
+            (
+                token(
+                    "requiredServiceAccountAnnotationKeys: [a, b], \
+                     optionalServiceAccountAnnotationKeys: [b]",
+                ),
+                "tokenAttributes: Invalid value: [\"b\"]: annotation keys cannot be both",
+            ),
+        ] {
+            let refused = read(&[file("v1", &providers)]).expect_err(&providers);
+            assert!(refused.contains(why), "{providers}: {refused}");
+        }
+        assert!(read(&[file("v1", &token("optionalServiceAccountAnnotationKeys: [A/B]"))]).is_ok());
+        let old = read(&[file("v1beta1", &token(""))]).expect_err("v1beta1 has no such field");
+        assert!(old.contains("unknown field `tokenAttributes`"), "{old}");
+        let unknown = read(&[file("v2", &with(""))]).expect_err("there is no v2");
+        assert!(unknown.contains("is no CredentialProviderConfig"), "{unknown}");
+    }
+}

@@ -1,0 +1,328 @@
+//! Credential provider plugins: which images one is asked for, what it is told, what its answer
+//! means, and how long that holds (upstream: `pkg/credentialprovider/plugin`).
+//!
+//! An answer is full of secrets: no error here tells any of it.
+
+mod config;
+
+use alloc::borrow::ToOwned;
+use alloc::collections::BTreeMap;
+use alloc::string::String;
+
+use jiff::{SignedDuration, Timestamp};
+use knarr_oci_core::credentials::{AuthConfig, matches};
+use serde::{Deserialize, Deserializer};
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+
+use config::{CacheType, duration};
+pub use config::{CredentialProvider, EnvVar, TokenAttributes, read};
+
+/// How many answers of a plugin are remembered: users choose the names of images.
+const MAX_ANSWERS: usize = 1000;
+
+/// A Pod's service account, as far as a plugin gets to know it.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ServiceAccount {
+    /// Where it is.
+    pub namespace: String,
+    /// Its name.
+    pub name: String,
+    /// Tells it from others that had its name.
+    pub uid: String,
+    annotations: BTreeMap<String, String>,
+}
+
+/// What proves to a plugin that a Pod asks.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Identity {
+    /// The Pod's account.
+    pub account: ServiceAccount,
+    /// A token of it, bound to the Pod.
+    pub token: String,
+}
+
+/// What a plugin has answered.
+#[derive(Clone)]
+pub struct Answer {
+    /// Credentials by the registries that they are for.
+    pub credentials: BTreeMap<String, AuthConfig>,
+    /// For which images: one, those of a registry, or all that the plugin is asked for.
+    scope: String,
+    holds: SignedDuration,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct Response {
+    kind: String,
+    api_version: String,
+    cache_key_type: String,
+    #[serde(default, deserialize_with = "optional_duration")]
+    cache_duration: Option<SignedDuration>,
+    auth: Option<BTreeMap<String, Entry>>,
+}
+
+#[derive(Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[derive(Default)]
+struct Entry {
+    username: String,
+    password: String,
+}
+
+fn optional_duration<'de, D: Deserializer<'de>>(
+    from: D,
+) -> Result<Option<SignedDuration>, D::Error> {
+    #[derive(Deserialize)]
+    struct Given(#[serde(deserialize_with = "duration")] SignedDuration);
+    Ok(Option::<Given>::deserialize(from)?.map(|Given(duration)| duration))
+}
+
+/// The answers that hold for the images of a registry, or for all, are found by these.
+fn scopes(image: &str) -> [&str; 3] {
+    [image, image.split('/').next().unwrap_or_default(), ""]
+}
+
+impl TokenAttributes {
+    /// A Pod's account as the plugin gets to know it; without an annotation that it needs, it is
+    /// not asked.
+    #[must_use]
+    pub fn account(&self, object: &Value) -> Option<ServiceAccount> {
+        let word = |at: &str| object["metadata"][at].as_str().unwrap_or_default().to_owned();
+        let value = |key: &String| {
+            Some((key.clone(), object["metadata"]["annotations"][key].as_str()?.to_owned()))
+        };
+        let mut annotations: BTreeMap<_, _> =
+            self.required_annotations.iter().map(value).collect::<Option<_>>()?;
+        annotations.extend(self.optional_annotations.iter().filter_map(value));
+        let (namespace, name, uid) = (word("namespace"), word("name"), word("uid"));
+        Some(ServiceAccount { namespace, name, uid, annotations })
+    }
+}
+
+impl CredentialProvider {
+    /// Whether it is asked for an image (`registry/repository`).
+    #[must_use]
+    pub fn knows(&self, image: &str) -> bool {
+        self.match_images.iter().any(|pattern| matches(pattern, image))
+    }
+
+    /// What it reads.
+    #[must_use]
+    pub fn request(&self, image: &str, identity: Option<&Identity>) -> Value {
+        let mut request = json!({"kind": "CredentialProviderRequest",
+            "apiVersion": self.api_version, "image": image});
+        if let Some(Identity { account, token }) = identity {
+            request["serviceAccountToken"] = token.as_str().into();
+            if !account.annotations.is_empty() {
+                request["serviceAccountAnnotations"] = json!(account.annotations);
+            }
+        }
+        request
+    }
+
+    /// What it has written.
+    ///
+    /// # Errors
+    /// It is no answer, or one that must not be used.
+    pub fn answer(
+        &self,
+        written: &[u8],
+        image: &str,
+        identity: Option<&Identity>,
+    ) -> Result<Answer, &'static str> {
+        let response: Response = serde_json::from_slice(written)
+            .map_err(|_| "its answer is no CredentialProviderResponse")?;
+        if response.kind != "CredentialProviderResponse" || response.api_version != self.api_version
+        {
+            return Err("its answer has another kind or apiVersion than the configuration says");
+        }
+        let [own, registry, all] = scopes(image);
+        let scope = match &*response.cache_key_type {
+            "Image" => own,
+            "Registry" => registry,
+            "Global" => all,
+            _ => return Err("its cacheKeyType is none of Image, Registry and Global"),
+        };
+        let auth = response.auth.unwrap_or_default().into_iter();
+        let credentials: BTreeMap<_, _> = auth
+            .map(|(key, Entry { username, password })| (key, AuthConfig { username, password }))
+            .collect();
+        let echoes = |Identity { token, .. }: &Identity| {
+            credentials.values().any(|own| own.password == *token)
+        };
+        // Other Pods of the account would get this one's token.
+        if !self.is_by_token() && identity.is_some_and(echoes) {
+            return Err("it returns the service account's token, which needs cacheType Token");
+        }
+        let holds = response.cache_duration.unwrap_or(self.default_cache_duration);
+        Ok(Answer { credentials, scope: scope.to_owned(), holds })
+    }
+
+    fn is_by_token(&self) -> bool {
+        self.token_attributes.as_ref().is_some_and(|own| own.cache_type == CacheType::Token)
+    }
+
+    /// Who may be given the same answer.
+    fn audience(&self, identity: Option<&Identity>) -> Audience {
+        identity.map(|Identity { account, token }| {
+            (account.clone(), self.is_by_token().then(|| Sha256::digest(token).into()))
+        })
+    }
+}
+
+/// The Pods of an account, or those with a token of this sum; without an account, all.
+type Audience = Option<(ServiceAccount, Option<[u8; 32]>)>;
+
+/// What a plugin has answered and still holds.
+#[derive(Default)]
+pub struct Cache(BTreeMap<(Audience, String), (Answer, Timestamp)>);
+
+impl Cache {
+    /// An answer from before that will do.
+    #[must_use]
+    pub fn lookup(
+        &self,
+        provider: &CredentialProvider,
+        image: &str,
+        identity: Option<&Identity>,
+        now: Timestamp,
+    ) -> Option<&Answer> {
+        let audience = provider.audience(identity);
+        let known = |scope: &str| self.0.get(&(audience.clone(), scope.to_owned()));
+        let mut known = scopes(image).into_iter().filter_map(known);
+        known.find(|(_, until)| now <= *until).map(|(answer, _)| answer)
+    }
+
+    /// Remembers an answer for as long as it says.
+    pub fn insert(
+        &mut self,
+        provider: &CredentialProvider,
+        identity: Option<&Identity>,
+        answer: Answer,
+        now: Timestamp,
+    ) {
+        self.0.retain(|_, (_, until)| now <= *until);
+        if answer.holds.is_positive() && self.0.len() < MAX_ANSWERS {
+            let until = now.saturating_add(answer.holds).unwrap_or(Timestamp::MAX);
+            self.0.insert((provider.audience(identity), answer.scope.clone()), (answer, until));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::format;
+    use alloc::vec::Vec;
+
+    use super::*;
+
+    fn provider(cache_type: &str) -> CredentialProvider {
+        let text = format!(
+            "{{name: own, matchImages: ['*.example.com', 'other.org:5000/team'],
+              defaultCacheDuration: 10m, apiVersion: credentialprovider.kubelet.k8s.io/v1,
+              tokenAttributes: {{serviceAccountTokenAudience: r, cacheType: {cache_type},
+              requireServiceAccount: true, requiredServiceAccountAnnotationKeys: [role],
+              optionalServiceAccountAnnotationKeys: [more]}}}}"
+        );
+        serde_saphyr::from_str(&text).expect("it is right")
+    }
+
+    fn identity(provider: &CredentialProvider, name: &str, token: &str) -> Identity {
+        let object = json!({"metadata": {"namespace": "a", "name": name, "uid": "1",
+            "annotations": {"role": "reader", "else": "x"}}});
+        let attributes = provider.token_attributes.as_ref().expect("they are there");
+        let account = attributes.account(&object).expect("the annotation is there");
+        Identity { account, token: token.to_owned() }
+    }
+
+    fn written(more: &str) -> Vec<u8> {
+        let text = format!(
+            r#"{{"kind": "CredentialProviderResponse",
+              "apiVersion": "credentialprovider.kubelet.k8s.io/v1",
+              "auth": {{"*.example.com": {{"username": "u", "password": "secret"}}}}, {more}}}"#
+        );
+        text.into_bytes()
+    }
+
+    #[test]
+    fn a_plugin_is_asked_for_its_images_and_told_of_the_account() {
+        let own = provider("ServiceAccount");
+        for (image, knows) in [
+            ("a.example.com/b", true),
+            ("a.b.example.com/c", false),
+            ("other.org:5000/team/web", true),
+            ("other.org/team/web", false),
+        ] {
+            assert_eq!(own.knows(image), knows, "{image}");
+        }
+        let told = own.request("a.example.com/b", Some(&identity(&own, "x", "t")));
+        let expected = json!({"kind": "CredentialProviderRequest",
+            "apiVersion": "credentialprovider.kubelet.k8s.io/v1", "image": "a.example.com/b",
+            "serviceAccountToken": "t", "serviceAccountAnnotations": {"role": "reader"}});
+        assert_eq!(told, expected);
+        let attributes = own.token_attributes.as_ref().expect("they are there");
+        assert_eq!(attributes.account(&json!({"metadata": {"name": "x"}})), None);
+    }
+
+    #[test]
+    fn an_answer_that_cannot_be_used_is_refused_without_its_secrets() {
+        let own = provider("ServiceAccount");
+        let image = "a.example.com/b";
+        let pod = identity(&own, "x", "secret");
+        for (bytes, identity, why) in [
+            (written(r#""cacheKeyType": "Pod""#), None, "none of Image, Registry and Global"),
+            (written(r#""cacheKeyType": "Image", "x": "secret""#), None, "is no Credential"),
+            (written(r#""cacheKeyType": "Image", "cacheDuration": 5"#), None, "is no Credential"),
+            (b"secret".to_vec(), None, "is no Credential"),
+            (written(r#""cacheKeyType": "Image""#), Some(&pod), "needs cacheType Token"),
+        ] {
+            let refused = own.answer(&bytes, image, identity).err().expect(why);
+            assert!(refused.contains(why) && !refused.contains("secret"), "{refused}");
+        }
+        let other = CredentialProvider { api_version: "v0".into(), ..own };
+        assert!(other.answer(&written(r#""cacheKeyType": "Image""#), image, None).is_err());
+        let by_token = provider("Token");
+        assert!(by_token.answer(&written(r#""cacheKeyType": "Image""#), image, Some(&pod)).is_ok());
+    }
+
+    /// For whom an answer holds that was given for `a.example.com/b`, to Pod `x` with token `t`.
+    #[test]
+    fn answers_hold_for_their_images_accounts_and_time() {
+        let asked = "a.example.com/b";
+        let now = Timestamp::UNIX_EPOCH;
+        for (cache_type, more, image, (name, token), after, holds) in [
+            ("ServiceAccount", r#""Image""#, asked, ("x", "t"), 600, true),
+            ("ServiceAccount", r#""Image""#, asked, ("x", "t"), 601, false),
+            ("ServiceAccount", r#""Image""#, asked, ("x", "other"), 0, true),
+            ("ServiceAccount", r#""Image""#, asked, ("y", "t"), 0, false),
+            ("ServiceAccount", r#""Image""#, "a.example.com/c", ("x", "t"), 0, false),
+            ("ServiceAccount", r#""Registry""#, "a.example.com/c", ("x", "t"), 0, true),
+            ("ServiceAccount", r#""Registry""#, "c.example.com/c", ("x", "t"), 0, false),
+            ("ServiceAccount", r#""Global""#, "c.example.com/c", ("x", "t"), 0, true),
+            ("ServiceAccount", r#""Image", "cacheDuration": "0s""#, asked, ("x", "t"), 0, false),
+            (
+                "ServiceAccount",
+                r#""Image", "cacheDuration": "1h0m0s""#,
+                asked,
+                ("x", "t"),
+                3600,
+                true,
+            ),
+            ("Token", r#""Image""#, asked, ("x", "t"), 0, true),
+            ("Token", r#""Image""#, asked, ("x", "other"), 0, false),
+        ] {
+            let own = provider(cache_type);
+            let first = identity(&own, "x", "t");
+            let bytes = written(&format!(r#""cacheKeyType": {more}"#));
+            let answer = own.answer(&bytes, asked, Some(&first)).expect("it is right");
+            let mut cache = Cache::default();
+            cache.insert(&own, Some(&first), answer, now);
+            let (again, at) = (identity(&own, name, token), now + SignedDuration::from_secs(after));
+            let found = cache.lookup(&own, image, Some(&again), at).is_some();
+            assert_eq!(found, holds, "{cache_type} {more} {image} {name} {token} {after}");
+            assert!(cache.lookup(&own, image, None, now).is_none(), "for a Pod without an account");
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! Ephemeral containers: what people add to a Pod that runs, to look into it. They start at once,
+//! whatever the Pod's other containers do, and run once.
+
+use alloc::borrow::{Cow, ToOwned};
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_typed_core::k8s_openapi::api::core::v1::EphemeralContainer;
+use knarr_typed_core::{Container, Pod, PodSpec};
+
+use crate::Observed;
+
+/// The ephemeral containers of a Pod, in the form of others, with the fields that they may have.
+pub(crate) fn ephemeral_containers(spec: &PodSpec) -> Vec<Container> {
+    let container = |own: &EphemeralContainer| Container {
+        name: own.name.clone(),
+        image: own.image.clone(),
+        image_pull_policy: own.image_pull_policy.clone(),
+        command: own.command.clone(),
+        args: own.args.clone(),
+        working_dir: own.working_dir.clone(),
+        env_from: own.env_from.clone(),
+        env: own.env.clone(),
+        volume_mounts: own.volume_mounts.clone(),
+        volume_devices: own.volume_devices.clone(),
+        termination_message_path: own.termination_message_path.clone(),
+        termination_message_policy: own.termination_message_policy.clone(),
+        security_context: own.security_context.clone(),
+        stdin: own.stdin,
+        stdin_once: own.stdin_once,
+        tty: own.tty,
+        restart_policy: Some("Never".to_owned()),
+        ..Container::default()
+    };
+    spec.ephemeral_containers.iter().flatten().map(container).collect()
+}
+
+/// All containers of a Pod: those that initialise it, its own, and ephemeral ones.
+pub fn containers(pod: &Pod) -> impl Iterator<Item = Cow<'_, Container>> {
+    pod.spec.iter().flat_map(|spec| {
+        let lasting = spec.init_containers.iter().flatten().chain(&spec.containers);
+        lasting.map(Cow::Borrowed).chain(ephemeral_containers(spec).into_iter().map(Cow::Owned))
+    })
+}
+
+/// The id of the container whose processes an ephemeral one is to see; empty if it is to see its
+/// own only.
+///
+/// # Errors
+/// Upstream's text when the other has never run.
+pub fn target_id(pod: &Pod, name: &str, observed: &Observed) -> Result<String, String> {
+    let mut ephemeral = pod.spec.iter().flat_map(|spec| spec.ephemeral_containers.iter().flatten());
+    let own = ephemeral.find(|own| own.name == name);
+    let target = own.and_then(|own| own.target_container_name.as_deref()).unwrap_or_default();
+    if target.is_empty() {
+        return Ok(String::new());
+    }
+    let runs = observed.containers.iter().filter(|run| run.metadata.name == target);
+    let newest = runs.max_by_key(|run| run.metadata.attempt);
+    newest
+        .map(|run| run.id.clone())
+        .ok_or_else(|| format!("unable to find target container {target}"))
+}

@@ -1,0 +1,248 @@
+//! What a node does when it runs out of memory, disk or process ids: upstream's eviction manager.
+//!
+//! The pump observes the node every ten seconds and asks [`Manager::synchronize`]. If something is
+//! short, it removes what nobody uses, where that may help, and asks [`Manager::is_resolved`]. If
+//! it does not help, [`Shortage::evict`] chooses the one Pod that goes.
+
+mod condition;
+mod rank;
+mod threshold;
+
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use jiff::{SignedDuration, Timestamp};
+use knarr_api_core::quantity::Quantity;
+use knarr_typed_core::Pod;
+
+use crate::node_shutdown;
+use crate::static_pods::is_static;
+
+pub use condition::{NodeCondition, NodeConditionType, admit, node_conditions};
+pub use rank::{Candidate, ContainerUsage, DiskUse, PodStats};
+pub use threshold::{Signal, Threshold, ThresholdConfig, ThresholdValue, default_hard};
+
+/// The reason of evicted Pods.
+pub const REASON: &str = "Evicted";
+/// Seconds that a Pod has to end when its node cannot wait.
+pub const IMMEDIATE_GRACE_SECONDS: u64 = 1;
+/// From this priority on a Pod is never evicted: upstream's `SystemCriticalPriority`.
+pub const CRITICAL_PRIORITY: i32 = 2_000_000_000;
+
+/// How a Pod is evicted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Eviction {
+    /// What is said of it.
+    pub message: String,
+    /// Seconds that it has to end at most.
+    pub grace_seconds: u64,
+    /// Why.
+    pub cause: Cause,
+}
+
+/// Why a Pod is evicted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// It takes more of the disk than it may.
+    StorageLimit,
+    /// Its node runs out of something.
+    NodePressure,
+    /// Its node is shut down.
+    NodeShutdown,
+    /// The same without `--shutdown-grace-period`: a Pod that can start again is only stopped.
+    Reboot,
+}
+
+impl Cause {
+    /// The reason that its status gives.
+    pub(crate) fn reason(self) -> &'static str {
+        match self {
+            Cause::StorageLimit | Cause::NodePressure => REASON,
+            Cause::NodeShutdown | Cause::Reboot => node_shutdown::REASON,
+        }
+    }
+}
+
+/// When a node evicts Pods.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Config {
+    /// What has to be left.
+    pub thresholds: Vec<Threshold>,
+    /// How long a node goes on to report a condition that has passed.
+    pub pressure_transition_period: SignedDuration,
+    /// Seconds that Pods have to end at most for a soft threshold.
+    pub max_pod_grace_seconds: u64,
+}
+
+/// What there is of something.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Observation {
+    /// What is left.
+    pub available: i64,
+    /// All of it.
+    pub capacity: i64,
+}
+
+/// What a node has.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Observations {
+    /// What could be observed.
+    pub signals: BTreeMap<Signal, Observation>,
+    /// Whether images and writable layers have a disk of their own.
+    pub has_image_fs: bool,
+}
+
+/// Something that a node has too little of, and does something about.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Shortage {
+    /// What.
+    pub signal: Signal,
+    has_image_fs: bool,
+    /// How much there has to be, and how much there is.
+    threshold: Quantity,
+    available: Quantity,
+    grace_seconds: Option<u64>,
+}
+
+/// Keeps account of thresholds that are crossed.
+#[derive(Clone, Debug)]
+pub struct Manager {
+    config: Config,
+    /// Since when thresholds are crossed, by their places in the configuration.
+    crossed: BTreeMap<usize, Timestamp>,
+    /// Those that Pods were to be evicted for, until enough is reclaimed.
+    unresolved: BTreeSet<usize>,
+    /// When each condition was seen last.
+    seen: BTreeMap<NodeConditionType, Timestamp>,
+}
+
+/// What is asked of a threshold.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Measure {
+    Threshold,
+    /// With the minimum reclaim on top.
+    Reclaim,
+}
+
+impl Threshold {
+    fn is_crossed(&self, observations: &Observations, measure: Measure) -> bool {
+        let Some(seen) = observations.signals.get(&self.signal) else { return false };
+        let mut wanted = self.value.of(seen.capacity);
+        if let Some(more) = self.min_reclaim.as_ref().filter(|_| measure == Measure::Reclaim) {
+            wanted = &wanted + &more.of(seen.capacity);
+        }
+        wanted > Quantity::from_units(seen.available)
+    }
+}
+
+impl Manager {
+    /// One that has seen nothing yet.
+    #[must_use]
+    pub fn new(config: Config) -> Manager {
+        let (crossed, unresolved, seen) = (BTreeMap::new(), BTreeSet::new(), BTreeMap::new());
+        Manager { config, crossed, unresolved, seen }
+    }
+
+    /// Takes in what is observed. Gives what something has to be done about now.
+    pub fn synchronize(&mut self, observed: &Observations, now: Timestamp) -> Option<Shortage> {
+        let is_crossed = |(at, threshold): &(usize, &Threshold)| {
+            let is_open = self.unresolved.contains(at);
+            threshold.is_crossed(observed, Measure::Threshold)
+                || is_open && threshold.is_crossed(observed, Measure::Reclaim)
+        };
+        let thresholds = self.config.thresholds.iter().enumerate();
+        let crossed: Vec<(usize, &Threshold)> = thresholds.filter(is_crossed).collect();
+        self.seen.extend(crossed.iter().map(|(_, one)| (one.signal.condition(), now)));
+        let since = |at: &usize| self.crossed.get(at).copied().unwrap_or(now);
+        self.crossed = crossed.iter().map(|(at, _)| (*at, since(at))).collect();
+        let is_due = |(at, one): &&(usize, &Threshold)| {
+            now.duration_since(self.crossed[at]) >= one.grace_period
+        };
+        let due: Vec<&(usize, &Threshold)> = crossed.iter().filter(is_due).collect();
+        self.unresolved = due.iter().map(|(at, _)| *at).collect();
+        // Memory comes first: without it nothing else can be done.
+        let is_of_memory = |one: &Threshold| one.signal.resource() == "memory";
+        let first = due.iter().min_by_key(|(_, threshold)| !is_of_memory(threshold))?;
+        Some(self.shortage(first.1, observed))
+    }
+
+    fn shortage(&self, threshold: &Threshold, observed: &Observations) -> Shortage {
+        let signal = threshold.signal;
+        let Observation { available, capacity } = observed.signals[&signal];
+        let in_bytes = matches!(signal.resource(), "memory" | "ephemeral-storage");
+        let amount = if in_bytes { Quantity::from_bytes } else { Quantity::from_units };
+        Shortage {
+            signal,
+            has_image_fs: observed.has_image_fs,
+            threshold: threshold.value.of(capacity),
+            available: amount(available),
+            grace_seconds: (!threshold.is_hard()).then_some(self.config.max_pod_grace_seconds),
+        }
+    }
+
+    /// Whether there is enough of everything again, after something was removed.
+    #[must_use]
+    pub fn is_resolved(&self, observed: &Observations) -> bool {
+        !self.config.thresholds.iter().any(|one| one.is_crossed(observed, Measure::Reclaim))
+    }
+
+    /// The conditions that the node has: those that were seen lately.
+    #[must_use]
+    pub fn conditions(&self, now: Timestamp) -> BTreeSet<NodeConditionType> {
+        let lately =
+            |at: Timestamp| now.duration_since(at) < self.config.pressure_transition_period;
+        self.seen.iter().filter(|(_, at)| lately(**at)).map(|(kind, _)| *kind).collect()
+    }
+}
+
+impl Shortage {
+    /// Whether dead containers and unused images are removed first: they lie on the disk that is
+    /// full.
+    #[must_use]
+    pub fn is_of_images(&self) -> bool {
+        match self.signal {
+            Signal::ImageFsAvailable | Signal::ImageFsInodesFree => true,
+            Signal::NodeFsAvailable | Signal::NodeFsInodesFree => !self.has_image_fs,
+            _ => false,
+        }
+    }
+
+    /// Whether Pods are judged by what they have on the disk.
+    #[must_use]
+    pub fn is_of_disk(&self) -> bool {
+        self.signal.condition() == NodeConditionType::DiskPressure
+    }
+
+    /// Chooses the Pod that goes: the first that is not critical.
+    #[must_use]
+    pub fn evict(&self, mut candidates: Vec<Candidate>) -> Option<Victim> {
+        self.rank(&mut candidates);
+        let victim = candidates.into_iter().find(|candidate| !is_critical(&candidate.pod))?;
+        let (message, annotations) = self.message(&victim);
+        let own = victim.pod.spec.as_ref()?.termination_grace_period_seconds;
+        let grace_seconds = self.grace_seconds.map_or(IMMEDIATE_GRACE_SECONDS, |most| {
+            own.map_or(most, |own| most.min(own.max(0).unsigned_abs())).max(1)
+        });
+        let eviction = Eviction { message, grace_seconds, cause: Cause::NodePressure };
+        Some(Victim { candidate: victim, eviction, annotations })
+    }
+}
+
+/// The Pod that goes.
+#[derive(Clone, Debug)]
+pub struct Victim {
+    /// The Pod.
+    pub candidate: Candidate,
+    /// How.
+    pub eviction: Eviction,
+    /// Annotations of the event that tells of it.
+    pub annotations: BTreeMap<String, String>,
+}
+
+/// Whether a Pod is so important that no node may do without it.
+#[must_use]
+pub fn is_critical(pod: &Pod) -> bool {
+    let priority = pod.spec.as_ref().and_then(|spec| spec.priority);
+    priority.is_some_and(|priority| priority >= CRITICAL_PRIORITY) || is_static(pod)
+}

@@ -1,0 +1,231 @@
+//! How much of its memory, disk and process ids a node has to have left.
+
+use alloc::borrow::ToOwned;
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use jiff::SignedDuration;
+use knarr_api_core::quantity::Quantity;
+
+use super::NodeConditionType;
+
+/// What is observed of a node, in upstream's names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Signal {
+    /// `memory.available`
+    MemoryAvailable,
+    /// `allocatableMemory.available`: what the Pods together may still take.
+    AllocatableMemoryAvailable,
+    /// `nodefs.available`: the disk with Pods' volumes and logs.
+    NodeFsAvailable,
+    /// `nodefs.inodesFree`
+    NodeFsInodesFree,
+    /// `imagefs.available`: the disk with images and containers' writable layers.
+    ImageFsAvailable,
+    /// `imagefs.inodesFree`
+    ImageFsInodesFree,
+    /// `pid.available`
+    PidAvailable,
+}
+
+use NodeConditionType::{DiskPressure, MemoryPressure, PidPressure};
+
+/// Each signal with its name, its condition, and the resource that the node is low on.
+const SIGNALS: [(Signal, &str, NodeConditionType, &str); 7] = [
+    (Signal::MemoryAvailable, "memory.available", MemoryPressure, "memory"),
+    (Signal::AllocatableMemoryAvailable, "allocatableMemory.available", MemoryPressure, "memory"),
+    (Signal::NodeFsAvailable, "nodefs.available", DiskPressure, "ephemeral-storage"),
+    (Signal::NodeFsInodesFree, "nodefs.inodesFree", DiskPressure, "inodes"),
+    (Signal::ImageFsAvailable, "imagefs.available", DiskPressure, "ephemeral-storage"),
+    (Signal::ImageFsInodesFree, "imagefs.inodesFree", DiskPressure, "inodes"),
+    (Signal::PidAvailable, "pid.available", PidPressure, "pids"),
+];
+/// Signals that upstream takes and then overrides: containers lie on one of the other two disks.
+const OF_CONTAINER_FS: [&str; 2] = ["containerfs.available", "containerfs.inodesFree"];
+
+impl Signal {
+    fn row(self) -> &'static (Signal, &'static str, NodeConditionType, &'static str) {
+        SIGNALS.iter().find(|row| row.0 == self).expect("each signal has a row")
+    }
+
+    /// The condition that a node has while it is short of this.
+    #[must_use]
+    pub fn condition(self) -> NodeConditionType {
+        self.row().2
+    }
+
+    /// What the node is low on then.
+    #[must_use]
+    pub fn resource(self) -> &'static str {
+        self.row().3
+    }
+
+    /// Finds a signal by name; `None` for one that is overridden.
+    fn parse(name: &str) -> Result<Option<Signal>, String> {
+        let found = SIGNALS.iter().find(|row| row.1 == name).map(|row| row.0);
+        match found {
+            None if !OF_CONTAINER_FS.contains(&name) => {
+                let known: Vec<&str> = SIGNALS.iter().map(|row| row.1).collect();
+                Err(format!("unsupported eviction signal {name:?}: use {}", known.join(", ")))
+            }
+            found => Ok(found),
+        }
+    }
+}
+
+/// An amount, or a part of all there is.
+#[derive(Clone, Debug, PartialEq)]
+pub enum ThresholdValue {
+    /// Bytes, inodes or process ids.
+    Quantity(Quantity),
+    /// Of the capacity, 1 being all of it.
+    Percentage(f32),
+}
+
+impl ThresholdValue {
+    /// Reads `10%` or `1Gi`.
+    fn parse(text: &str) -> Result<ThresholdValue, String> {
+        let Some(percent) = text.strip_suffix('%') else {
+            let quantity = text.parse().map_err(|why| format!("{text:?}: {why}"))?;
+            return Ok(ThresholdValue::Quantity(quantity));
+        };
+        match percent.parse::<f32>() {
+            Ok(percent) if percent.is_finite() => Ok(ThresholdValue::Percentage(percent / 100.0)),
+            _ => Err(format!("{text:?} is no percentage")),
+        }
+    }
+
+    /// The amount, given all there is.
+    #[must_use]
+    pub fn of(&self, capacity: i64) -> Quantity {
+        match self {
+            ThresholdValue::Quantity(quantity) => quantity.clone(),
+            ThresholdValue::Percentage(part) => {
+                Quantity::from_bytes((capacity as f64 * f64::from(*part)) as i64)
+            }
+        }
+    }
+}
+
+/// What has to be left of something.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Threshold {
+    /// Of what.
+    pub signal: Signal,
+    /// How much.
+    pub value: ThresholdValue,
+    /// How long there may be less before Pods are evicted; zero for a hard threshold.
+    pub grace_period: SignedDuration,
+    /// How much more than that has to be left once there was less.
+    pub min_reclaim: Option<ThresholdValue>,
+}
+
+impl Threshold {
+    /// Whether Pods are evicted at once.
+    #[must_use]
+    pub fn is_hard(&self) -> bool {
+        self.grace_period.is_zero()
+    }
+}
+
+/// Thresholds as they are configured: signals' names with what is said of them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ThresholdConfig {
+    /// `evictionHard`
+    pub hard: BTreeMap<String, String>,
+    /// `evictionSoft`
+    pub soft: BTreeMap<String, String>,
+    /// `evictionSoftGracePeriod`
+    pub soft_grace_period: BTreeMap<String, SignedDuration>,
+    /// `evictionMinimumReclaim`
+    pub minimum_reclaim: BTreeMap<String, String>,
+}
+
+/// The hard thresholds of a node that is not told any.
+#[must_use]
+pub fn default_hard() -> BTreeMap<String, String> {
+    let rows = [
+        ("memory.available", "100Mi"),
+        ("nodefs.available", "10%"),
+        ("nodefs.inodesFree", "5%"),
+        ("imagefs.available", "15%"),
+        ("imagefs.inodesFree", "5%"),
+    ];
+    rows.map(|(signal, value)| (signal.to_owned(), value.to_owned())).into()
+}
+
+impl ThresholdConfig {
+    /// Names of signals that are set but do not count: where containers lie is no disk of its own.
+    pub fn overridden(&self) -> impl Iterator<Item = &str> {
+        let names = self.hard.keys().chain(self.soft.keys()).map(String::as_str);
+        names.filter(|name| OF_CONTAINER_FS.contains(name))
+    }
+
+    /// Reads them; a hard threshold of the node's memory holds for what Pods may take of it, too.
+    ///
+    /// # Errors
+    /// What is wrong, for people.
+    pub fn thresholds(&self) -> Result<Vec<Threshold>, String> {
+        let mut all = thresholds(&self.hard)?;
+        for signal in self.soft_grace_period.keys().chain(self.minimum_reclaim.keys()) {
+            Signal::parse(signal)?;
+        }
+        for mut threshold in thresholds(&self.soft)? {
+            let name = threshold.signal.row().1;
+            let period = self.soft_grace_period.get(name).ok_or_else(|| {
+                format!("grace period must be specified for the soft eviction threshold {name}")
+            })?;
+            threshold.grace_period = *period;
+            all.push(threshold);
+        }
+        for threshold in &mut all {
+            let reclaim = self.minimum_reclaim.get(threshold.signal.row().1);
+            threshold.min_reclaim = reclaim.map(|text| min_reclaim(text)).transpose()?;
+        }
+        let of_memory = all.iter().filter(|one| one.signal == Signal::MemoryAvailable);
+        let of_pods = of_memory
+            .filter(|one| one.is_hard())
+            .map(|one| Threshold { signal: Signal::AllocatableMemoryAvailable, ..one.clone() });
+        let of_pods: Vec<Threshold> = of_pods.collect();
+        all.extend(of_pods);
+        Ok(all)
+    }
+}
+
+fn thresholds(statements: &BTreeMap<String, String>) -> Result<Vec<Threshold>, String> {
+    let mut found = Vec::new();
+    for (name, text) in statements {
+        let signal = Signal::parse(name)?;
+        // Nothing and everything mean that nothing is asked for.
+        if ["0%", "100%"].contains(&text.as_str()) {
+            continue;
+        }
+        let value = ThresholdValue::parse(text).map_err(|why| format!("{name}: {why}"))?;
+        let is_valid = match &value {
+            ThresholdValue::Quantity(quantity) => quantity.signum() > 0,
+            ThresholdValue::Percentage(part) => (0.0..=1.0).contains(part),
+        };
+        if !is_valid {
+            let range = "a threshold is a positive quantity, or from 0% to 100%";
+            return Err(format!("{name}: {text:?}: {range}"));
+        }
+        let (grace_period, min_reclaim) = (SignedDuration::ZERO, None);
+        found.extend(signal.map(|signal| Threshold { signal, value, grace_period, min_reclaim }));
+    }
+    Ok(found)
+}
+
+fn min_reclaim(text: &str) -> Result<ThresholdValue, String> {
+    let value = ThresholdValue::parse(text)?;
+    match &value {
+        ThresholdValue::Quantity(quantity) if quantity.signum() < 0 => {
+            Err(format!("{text:?}: a minimum reclaim must not be negative"))
+        }
+        ThresholdValue::Percentage(part) if *part <= 0.0 => {
+            Err(format!("{text:?}: a minimum reclaim in percent must be positive"))
+        }
+        _ => Ok(value),
+    }
+}

@@ -1,0 +1,117 @@
+//! Huge pages: how many a container may use, and volumes that are made of them.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_api_core::quantity::Quantity;
+use knarr_oci_core::cri::HugepageLimit;
+use knarr_typed_core::k8s_openapi::api::core::v1::ResourceRequirements;
+use knarr_typed_core::{Container, Pod};
+
+/// Before the size of a page, in the name of a resource.
+const RESOURCE: &str = "hugepages-";
+/// The medium of a volume of whatever pages its Pod asks for.
+const MEDIUM: &str = "HugePages";
+/// Units as the kernel writes them.
+const UNITS: [(i64, &str); 3] = [(1 << 30, "GB"), (1 << 20, "MB"), (1 << 10, "KB")];
+
+fn bytes(resource: &str) -> Option<i64> {
+    resource.strip_prefix(RESOURCE)?.parse::<Quantity>().ok().map(|size| size.value())
+}
+
+/// The size of pages as control groups name it: `2MB`.
+fn kernel_name(bytes: i64) -> String {
+    let unit = UNITS.into_iter().find(|(unit, _)| bytes % unit == 0);
+    unit.map_or(format!("{bytes}B"), |(unit, name)| format!("{}{name}", bytes / unit))
+}
+
+/// A container's limits of all sizes that its node has: 0 where neither it nor its Pod has one
+/// (upstream's `GetHugepageLimitsFromResources`).
+pub(crate) fn limits(pod: &Pod, container: &Container, resources: &[String]) -> Vec<HugepageLimit> {
+    let whole = pod.spec.as_ref().and_then(|spec| spec.resources.as_ref());
+    let own = container.resources.as_ref();
+    let limit = |name: &String| {
+        let of = |from: &ResourceRequirements| {
+            from.limits.as_ref()?.get(name)?.0.parse::<Quantity>().ok()
+        };
+        let found = own.and_then(of).or_else(|| whole.and_then(of));
+        let limit = found.map_or(0, |limit| limit.value().unsigned_abs());
+        Some(HugepageLimit { page_size: kernel_name(bytes(name)?), limit })
+    };
+    resources.iter().filter_map(limit).collect()
+}
+
+/// The resources of huge pages among the names of a node's.
+pub fn resources<'a>(names: impl Iterator<Item = &'a String>) -> Vec<String> {
+    names.filter(|name| name.starts_with(RESOURCE)).cloned().collect()
+}
+
+/// The size in bytes of the pages of a volume with this medium (`HugePages`, `HugePages-2Mi`).
+///
+/// # Errors
+/// The Pod asks for no such pages, or for several sizes.
+pub(crate) fn page_size(pod: &Pod, medium: &str) -> Result<i64, String> {
+    let spec = pod.spec.as_ref();
+    let containers = spec
+        .into_iter()
+        .flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()));
+    let whole = spec.and_then(|spec| spec.resources.as_ref());
+    let all = containers.filter_map(|own| own.resources.as_ref()).chain(whole);
+    let names = all.filter_map(|own| own.requests.as_ref()).flat_map(|list| list.keys());
+    let mut sizes: Vec<i64> = names.filter_map(|name| bytes(name)).collect();
+    if let Some(size) = medium.strip_prefix(MEDIUM).and_then(|rest| rest.strip_prefix('-')) {
+        let size = size.parse::<Quantity>().map_err(|why| format!("medium {medium}: {why}"))?;
+        sizes.retain(|own| *own == size.value());
+    }
+    sizes.sort_unstable();
+    sizes.dedup();
+    match sizes[..] {
+        [size] => Ok(size),
+        [] => Err(format!(
+            "medium {medium}: hugePages storage requested, but there is no resource request for \
+             huge pages"
+        )),
+        _ => Err(format!(
+            "medium: {medium} can't be used if container requests multiple huge page sizes"
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::borrow::ToOwned;
+
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn pod(requests: &Value) -> Pod {
+        let resources = json!({"requests": requests, "limits": requests});
+        let spec = json!({"containers": [{"name": "a", "resources": resources}, {"name": "b"}]});
+        serde_json::from_value(json!({"spec": spec})).expect("a Pod")
+    }
+
+    #[test]
+    fn who_asks_for_none_gets_none() {
+        let pod = pod(&json!({"hugepages-2Mi": "6Mi"}));
+        let sizes = ["hugepages-1Gi", "hugepages-2Mi"].map(str::to_owned);
+        let limits = |container: usize| {
+            let containers = &pod.spec.as_ref().expect("a spec").containers;
+            let limits = super::limits(&pod, &containers[container], &sizes).into_iter();
+            limits.map(|own| (own.page_size, own.limit)).collect::<Vec<_>>()
+        };
+        assert_eq!(limits(0), [("1GB".to_owned(), 0), ("2MB".to_owned(), 6 << 20)]);
+        assert_eq!(limits(1), [("1GB".to_owned(), 0), ("2MB".to_owned(), 0)]);
+    }
+
+    #[test]
+    fn a_volume_has_pages_of_the_size_that_its_pod_asks_for() {
+        let one = pod(&json!({"hugepages-2Mi": "6Mi", "cpu": "1"}));
+        let both = pod(&json!({"hugepages-2Mi": "6Mi", "hugepages-1Gi": "1Gi"}));
+        assert_eq!(page_size(&one, "HugePages"), Ok(2 << 20));
+        assert_eq!(page_size(&both, "HugePages-1Gi"), Ok(1 << 30));
+        assert!(page_size(&both, "HugePages").is_err_and(|why| why.contains("multiple")));
+        assert!(page_size(&one, "HugePages-1Gi").is_err_and(|why| why.contains("no resource")));
+    }
+}

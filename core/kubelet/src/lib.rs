@@ -1,0 +1,292 @@
+//! The node's half of a Pod: (pod, observed, now) to actions and status.
+//!
+//! [`decide`] is a function of what the API wants, what the runtime shows and the time. The node's
+//! pump carries out the actions in order, stops at the first that fails, observes again and asks
+//! again; so every step is safe to repeat, and a restart of the agent is just another look.
+#![no_std]
+
+extern crate alloc;
+
+pub mod allocation;
+pub mod apparmor;
+mod backoff;
+pub mod config;
+mod container_hash;
+pub mod cpu_manager;
+pub mod credential_provider;
+pub mod devices;
+pub mod dns_config;
+mod draining;
+pub mod env;
+pub mod env_file;
+mod ephemeral;
+pub mod ephemeral_storage;
+pub mod eviction;
+pub mod handlers;
+pub mod huge_pages;
+pub mod image_archives;
+pub mod image_gc;
+pub mod image_peers;
+pub mod log_rotation;
+pub mod logs;
+pub mod memory_manager;
+pub mod mounts;
+pub mod node_resources;
+pub mod node_shutdown;
+pub mod nvidia;
+mod oom;
+mod pod_actions;
+pub mod probes;
+pub mod pulls;
+pub mod resize;
+mod resources;
+mod restart;
+pub mod services;
+pub mod static_pods;
+pub mod stats;
+mod status;
+pub mod sysctls;
+pub mod termination;
+pub mod tokens;
+pub mod topology_manager;
+pub mod volumes;
+
+use alloc::borrow::Cow;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use jiff::Timestamp;
+use knarr_oci_core::cri;
+use serde_json::Value;
+
+pub use draining::{EndpointState, PodEndpoints};
+pub use ephemeral::{containers, target_id};
+pub use pod_actions::{END_FAILED, decide, grace};
+
+use crate::allocation::PendingResize;
+use crate::backoff::Backoffs;
+use crate::eviction::Eviction;
+use crate::probes::{ProbeKind, Probes};
+use crate::resize::ResizeProgress;
+
+/// Why a run is ended though nothing is wrong with it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Replacement {
+    /// Its container is to be made of another image.
+    Definition,
+    /// Its container gets other resources, and may not while it runs.
+    Resize,
+}
+
+/// What is remembered of a Pod between looks at it. Soft state: it may be lost at any time.
+#[derive(Clone, Debug, Default)]
+pub struct Memory {
+    pub(crate) backoffs: Backoffs,
+    /// What is known from its probes.
+    pub probes: Probes,
+    /// Since when it is seen to go.
+    pub(crate) leaving: Option<Timestamp>,
+    /// Ids of runs that were ended so that the next is as the Pod says by now.
+    pub(crate) replaced: BTreeMap<String, Replacement>,
+    pub(crate) resize_progress: ResizeProgress,
+}
+
+pub use pulls::{ImageState, Pull, PullOutcome};
+
+/// A step that failed, and is not tried again before its time.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Failure {
+    /// The container's waiting reason, such as `CreateContainerError`.
+    pub reason: String,
+    /// What went wrong.
+    pub message: String,
+    /// When.
+    pub at: Timestamp,
+    /// How often in a row.
+    pub times: u32,
+}
+
+/// Why a node does not take a Pod at all: it fails.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Rejection {
+    /// Upstream's reason, of the Pod's status and the event.
+    pub reason: Cow<'static, str>,
+    /// What a person reads.
+    pub message: String,
+}
+
+/// How far drivers are with a Pod's volumes (CSI) and devices (DRA).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum DriverMounts {
+    /// They have nothing to do with it.
+    #[default]
+    None,
+    /// They are at work; the end of it is news.
+    Pending,
+    /// They have something for it, or may have.
+    Present,
+}
+
+/// What the node sees of a Pod.
+#[derive(Clone, Debug, Default)]
+pub struct Observed {
+    /// What the runtime calls itself.
+    pub runtime_name: String,
+    /// Its sandboxes.
+    pub sandboxes: Vec<cri::PodSandboxStatus>,
+    /// Its containers, of all sandboxes.
+    pub containers: Vec<cri::ContainerStatus>,
+    /// The sandbox of each container, by its id.
+    pub sandbox_of: BTreeMap<String, String>,
+    /// Addresses of its network namespace (the node's own with hostNetwork).
+    pub addresses: Vec<String>,
+    /// Images by the name that the Pod gives them.
+    pub images: BTreeMap<String, ImageState>,
+    /// The last pull of each image, by the same name.
+    pub pulls: BTreeMap<String, Pull>,
+    /// The node's addresses.
+    pub node_addresses: Vec<String>,
+    /// Containers that could not be started, by name, or ended, by id, or resized, by
+    /// [`resize::failure_name`]; the sandbox itself under the empty name.
+    pub failures: BTreeMap<String, Failure>,
+    /// Whether volumes and log folder are there.
+    pub prepared: bool,
+    /// How far drivers are with its volumes and devices.
+    pub driver_mounts: DriverMounts,
+    /// Names of containers whose start is under way, with what runs right after it.
+    pub starting: BTreeSet<String>,
+    /// Ids of containers whose end is under way, and when they are killed at the latest.
+    pub stopping: BTreeMap<String, Timestamp>,
+    /// Whether Services send new connections to it.
+    pub endpoint_state: EndpointState,
+    /// How its node evicts it.
+    pub eviction: Option<Eviction>,
+    /// Whether it has to make room for a critical Pod.
+    pub preempted: bool,
+    /// Why the node does not take it.
+    pub rejection: Option<Rejection>,
+    /// The generation whose resources the node has promised it, as the Pod asks for them here.
+    pub allocated_generation: Option<i64>,
+    /// Other resources that it waits for.
+    pub pending_resize: Option<PendingResize>,
+    /// Whether the devices work that its containers have, by the containers' names: what their
+    /// status says as `allocatedResourcesStatus`.
+    pub device_health: BTreeMap<String, Vec<Value>>,
+}
+
+/// What is to be done next.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Make folders and volumes, and have drivers begin to mount theirs.
+    Prepare,
+    /// Have drivers unmount their volumes.
+    Unmount,
+    /// Make a sandbox, with its network.
+    RunSandbox {
+        /// How many there were before.
+        attempt: u32,
+    },
+    /// Begin to pull the image of a container; its end is news of its own.
+    Pull {
+        /// The image, as the Pod names it.
+        image: String,
+        /// The container.
+        name: String,
+        /// How many runs of it there were before.
+        attempt: u32,
+    },
+    /// Make and start a container, with its hook; its end is news of its own. Those next to each
+    /// other in the list start one after the other.
+    StartContainer {
+        /// Its name.
+        name: String,
+        /// The sandbox it goes into.
+        sandbox: String,
+        /// How many of it there were before.
+        attempt: u32,
+    },
+    /// End a container: its hook, SIGTERM once those of `after` have ended, and SIGKILL after the
+    /// grace period; its end is news of its own.
+    Kill {
+        /// Its id.
+        id: String,
+        /// Its name, for people.
+        name: String,
+        /// Seconds.
+        grace: u64,
+        /// Ids of containers.
+        after: Vec<String>,
+    },
+    /// Change the limits of the Pod as a whole.
+    UpdatePodSandboxResources {
+        /// The sandbox.
+        id: String,
+        /// What the control group of the Pod is to hold.
+        resources: cri::LinuxContainerResources,
+    },
+    /// Change the limits of a container while it runs.
+    UpdateContainerResources {
+        /// Its id.
+        id: String,
+        /// Its new limits.
+        resources: cri::LinuxContainerResources,
+    },
+    /// Make a probe of a container; its end is news of its own.
+    Probe {
+        /// The container's name.
+        name: String,
+        /// Which probe.
+        kind: ProbeKind,
+        /// The container's id.
+        id: String,
+    },
+    /// Remove what is left of a container, and its logs.
+    RemoveContainer {
+        /// Its id.
+        id: String,
+    },
+    /// Remove a container that begins anew with its Pod: its logs stay as long as that.
+    ResetContainer {
+        /// Its id.
+        id: String,
+    },
+    /// End a sandbox and its network.
+    StopSandbox {
+        /// Its id.
+        id: String,
+    },
+    /// Remove what is left of a sandbox.
+    RemoveSandbox {
+        /// Its id.
+        id: String,
+    },
+    /// Unmount and remove volumes, folders and logs.
+    CleanUp,
+    /// Tell the API server that nothing is left.
+    Forget,
+}
+
+/// An event to record about the Pod.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PodEvent {
+    /// Whether something is wrong.
+    pub warning: bool,
+    /// Upstream's reason.
+    pub reason: Cow<'static, str>,
+    /// What a person reads.
+    pub message: String,
+}
+
+/// What comes of a look at a Pod.
+#[derive(Clone, Debug, Default)]
+pub struct Decision {
+    /// What to do, in order.
+    pub actions: Vec<Action>,
+    /// The Pod's status as it should be reported.
+    pub status: Value,
+    /// When to look again although nothing happens.
+    pub wake: Option<Timestamp>,
+    /// What to tell people.
+    pub events: Vec<PodEvent>,
+}

@@ -1,0 +1,483 @@
+//! Memory near the CPUs that use it (upstream's memory manager).
+//!
+//! With the static policy the memory of each container of a Guaranteed Pod is of as few NUMA nodes
+//! as can have it, and it may use no other. A node either has memory for containers that need only
+//! one, or is in a group with others.
+
+mod checkpoint;
+mod state;
+
+use alloc::borrow::ToOwned;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::str::FromStr;
+
+use knarr_api_core::quantity::Quantity;
+use knarr_typed_core::k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
+use knarr_typed_core::{Container, Pod};
+
+use crate::allocation::Allocation;
+use crate::pod_actions::is_sidecar;
+use crate::topology_manager::{
+    HintProvider, Hints, NumaNode, NumaNodes, TopologyHint, containers, pod_request, unexpected,
+};
+use crate::{Rejection, config, resources};
+
+pub use checkpoint::MemoryCheckpoint;
+pub use state::Block;
+use state::{MachineState, give_back, is_same, take, unused};
+
+const MEMORY: &str = "memory";
+const HUGE_PAGES: &str = "hugepages-";
+/// With more NUMA nodes, there are too many sets of them to go through.
+const MAX_NODES: usize = 16;
+
+/// Memory of containers by the Pod's uid and the container's name.
+type Assignments = BTreeMap<String, BTreeMap<String, Vec<Block>>>;
+/// Bytes by the kind of memory.
+type Sizes = BTreeMap<String, u64>;
+/// What is kept from containers at each NUMA node.
+pub type ReservedMemory = BTreeMap<u32, BTreeMap<String, Quantity>>;
+
+/// Whose memory is of certain NUMA nodes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum MemoryManagerPolicy {
+    /// Nobody's.
+    #[default]
+    None,
+    /// That of Guaranteed Pods.
+    Static,
+}
+
+impl MemoryManagerPolicy {
+    /// Upstream's name for it.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::None => "None",
+            Self::Static => "Static",
+        }
+    }
+}
+
+impl FromStr for MemoryManagerPolicy {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let known = [Self::None, Self::Static].into_iter().find(|policy| policy.name() == text);
+        known.ok_or_else(|| format!("unknown policy: {text:?}: there are None and Static"))
+    }
+}
+
+/// What a node's configuration says of its memory.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MemoryManagerConfig {
+    /// Whose memory is of certain NUMA nodes.
+    pub policy: MemoryManagerPolicy,
+    /// What nobody gets.
+    pub reserved: ReservedMemory,
+}
+
+/// Reads what is reserved: `0:memory=1Gi,hugepages-2Mi=4Mi;1:memory=1Gi`.
+///
+/// # Errors
+/// What is wrong, for people.
+pub fn reserved_memory(text: &str) -> Result<ReservedMemory, String> {
+    let mut all = ReservedMemory::new();
+    for node in text.split(';').filter(|_| !text.is_empty()) {
+        let wrong = || {
+            format!(
+                "the reserved memory has incorrect format, expected \
+                 numaNodeID:type=quantity[,type=quantity...], got {node:?}"
+            )
+        };
+        let (id, amounts) = node.split_once(':').ok_or_else(wrong)?;
+        let own = all.entry(id.parse().map_err(|_| wrong())?).or_default();
+        for amount in amounts.split(',') {
+            let (kind, amount) = amount.split_once('=').ok_or_else(wrong)?;
+            if kind != MEMORY && !kind.starts_with(HUGE_PAGES) {
+                return Err(format!("memory type conversion error, unknown type: {kind:?}"));
+            }
+            let amount: Quantity = amount.parse().map_err(|_| wrong())?;
+            if amount.signum() <= 0 {
+                return Err(format!("reserved memory may not be zero for {kind:?} of {id}"));
+            }
+            if own.insert(kind.to_owned(), amount).is_some() {
+                return Err(format!("{kind:?} of NUMA node {id} has a duplicate value"));
+            }
+        }
+    }
+    Ok(all)
+}
+
+/// The memory of a node, and whose it is.
+#[derive(Debug, Default)]
+pub struct MemoryManager {
+    policy: MemoryManagerPolicy,
+    machine: MachineState,
+    assignments: Assignments,
+}
+
+impl MemoryManager {
+    /// A node without Pods. `kept` is how much of its memory is no Pod's: the reservations have to
+    /// come to the same.
+    ///
+    /// # Errors
+    /// They do not, or this machine has not what is reserved; upstream's words.
+    pub fn new(
+        config: &MemoryManagerConfig,
+        nodes: &[NumaNode],
+        kept: &Quantity,
+    ) -> Result<Self, String> {
+        if config.policy == MemoryManagerPolicy::None {
+            return Ok(Self::default());
+        }
+        if nodes.len() > MAX_NODES {
+            return Err(format!("unsupported on machines with more than {MAX_NODES} NUMA Nodes"));
+        }
+        check_reserved(&config.reserved, nodes, kept)?;
+        let machine = unused(nodes, &config.reserved)?;
+        Ok(Self { policy: config.policy, machine, assignments: Assignments::new() })
+    }
+
+    /// Takes over what an agent before this one, or a kubelet, has written down.
+    ///
+    /// # Errors
+    /// It does not fit this node; upstream's words.
+    pub fn restore(&mut self, checkpoint: &MemoryCheckpoint) -> Result<(), String> {
+        let (machine, assignments) = checkpoint.read(self.policy.name())?;
+        if self.policy == MemoryManagerPolicy::None || machine.is_empty() && assignments.is_empty()
+        {
+            return Ok(());
+        }
+        let mut expected = self.machine.clone();
+        for (pod, own) in assignments {
+            for (name, block) in
+                own.iter().flat_map(|(name, blocks)| blocks.iter().map(move |own| (name, own)))
+            {
+                let taken = take(&mut expected, &block.numa_affinity, &block.kind, block.size);
+                taken.map_err(|what| {
+                    format!(
+                        "[memorymanager] (pod: {pod}, container: {name}) the memory assignment \
+                         uses {what}"
+                    )
+                })?;
+            }
+        }
+        if !is_same(machine, &expected) {
+            let why = "[memorymanager] the expected machine state is different from the real one";
+            return Err(why.to_owned());
+        }
+        (self.machine, self.assignments) = (machine.clone(), assignments.clone());
+        Ok(())
+    }
+
+    /// What the next agent has to know.
+    #[must_use]
+    pub fn checkpoint(&self) -> MemoryCheckpoint {
+        MemoryCheckpoint::new(self.policy.name(), &self.machine, &self.assignments)
+    }
+
+    /// Whether a Pod has memory of certain NUMA nodes.
+    #[must_use]
+    pub fn has(&self, uid: &str) -> bool {
+        self.assignments.contains_key(uid)
+    }
+
+    /// The memory of a container.
+    #[must_use]
+    pub fn of_container(&self, uid: &str, container: &str) -> &[Block] {
+        self.assignments.get(uid).and_then(|own| own.get(container)).map_or(&[], Vec::as_slice)
+    }
+
+    /// The NUMA nodes whose memory a container may use; none are all.
+    #[must_use]
+    pub fn numa_nodes(&self, uid: &str, container: &str) -> BTreeSet<u32> {
+        self.of_container(uid, container)
+            .iter()
+            .flat_map(|own| &own.numa_affinity)
+            .copied()
+            .collect()
+    }
+
+    /// The memory that containers may get, by NUMA node.
+    #[must_use]
+    pub fn allocatable(&self) -> Vec<Block> {
+        let of_node = |(id, node): (&u32, &state::NumaNodeState)| {
+            let tables = node.memory_map.iter().filter(|(_, own)| own.allocatable > 0);
+            let block = |(kind, own): (&String, &state::MemoryTable)| Block {
+                numa_affinity: [*id].into(),
+                kind: kind.clone(),
+                size: own.allocatable,
+            };
+            tables.map(block).collect::<Vec<_>>()
+        };
+        self.machine.iter().flat_map(of_node).collect()
+    }
+
+    /// Frees what Pods have had that are gone; whether there was something.
+    pub fn retain(&mut self, is_here: impl Fn(&str) -> bool) -> bool {
+        let gone = self.assignments.extract_if(.., |uid, _| !is_here(uid));
+        let gone: Vec<Block> = gone.flat_map(|(_, own)| own.into_values().flatten()).collect();
+        gone.iter().for_each(|block| give_back(&mut self.machine, block));
+        !gone.is_empty()
+    }
+
+    /// Why a Pod cannot get the memory that it asks for by now instead of what it was promised.
+    #[must_use]
+    pub fn refuse_resize(&self, promised: &Allocation, pod: &Pod) -> Option<String> {
+        let is_refused = self.policy == MemoryManagerPolicy::Static
+            && config::quality(pod) == "Guaranteed"
+            && promised.differs_in(MEMORY, pod);
+        is_refused.then(|| {
+            "Resize is infeasible for Guaranteed Pods alongside Memory Manager policy \"Static\""
+                .to_owned()
+        })
+    }
+}
+
+/// Refuses reservations that do not come to what is kept from Pods.
+fn check_reserved(
+    reserved: &ReservedMemory,
+    nodes: &[NumaNode],
+    kept: &Quantity,
+) -> Result<(), String> {
+    if let Some(id) = reserved.keys().find(|id| nodes.iter().all(|node| node.id != **id)) {
+        return Err(format!(
+            "the reserved memory configuration references a NUMA node {id} that does not exist on \
+             this machine"
+        ));
+    }
+    let kinds = reserved.values().flat_map(BTreeMap::keys).map(String::as_str);
+    for kind in kinds.chain([MEMORY]).collect::<BTreeSet<&str>>() {
+        let own = reserved.values().filter_map(|own| own.get(kind));
+        let own = own.fold(Quantity::default(), |sum, amount| &sum + amount);
+        let expected = if kind == MEMORY { kept.clone() } else { Quantity::default() };
+        if own != expected {
+            return Err(format!(
+                "the total amount \"{own}\" of type {kind:?} is not equal to the value \
+                 \"{expected}\" determined by Node Allocatable feature"
+            ));
+        }
+    }
+    match kept.signum() {
+        0 => Err("[memorymanager] you should specify the system reserved memory".to_owned()),
+        _ => Ok(()),
+    }
+}
+
+impl HintProvider for MemoryManager {
+    fn topology_hints(&self, pod: &Pod, container: &Container) -> Hints {
+        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let wanted = self.wanted(pod, container);
+        match self.of_container(uid, &container.name) {
+            [] => self.hints_for(pod, &wanted),
+            own => known_hints(own, &wanted),
+        }
+    }
+
+    fn pod_topology_hints(&self, pod: &Pod) -> Hints {
+        let of = |container: &Container, kind: &str| self.wanted(pod, container).get(kind).copied();
+        let apps = pod.spec.iter().flat_map(|spec| &spec.containers);
+        let kinds: BTreeSet<String> =
+            apps.flat_map(|container| self.wanted(pod, container).into_keys()).collect();
+        let size = |kind: String| {
+            let size = pod_request(pod, |container| of(container, &kind).unwrap_or(0));
+            (kind, size)
+        };
+        let wanted: Sizes = kinds.into_iter().map(size).collect();
+        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let mut given = containers(pod).map(|own| self.of_container(uid, &own.name));
+        match given.find(|own| !own.is_empty()) {
+            None => self.hints_for(pod, &wanted),
+            Some(own) => known_hints(own, &wanted),
+        }
+    }
+
+    fn allocate(
+        &mut self,
+        pod: &Pod,
+        container: &Container,
+        hint: TopologyHint,
+    ) -> Result<(), Rejection> {
+        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let wanted = self.wanted(pod, container);
+        if wanted.is_empty() || !self.of_container(uid, &container.name).is_empty() {
+            return Ok(());
+        }
+        let nodes = self.choose(pod, &wanted, hint);
+        let nodes = nodes.map_err(|why| unexpected(&format!("[memorymanager] {why}")))?;
+        let numa_affinity: Vec<u32> = nodes.iter().collect();
+        let mut own = Vec::new();
+        for (kind, size) in wanted {
+            let missing = size.saturating_sub(self.reuse(pod, container, nodes, &kind, size));
+            let taken = take(&mut self.machine, &numa_affinity, &kind, missing);
+            taken.map_err(|what| unexpected(&format!("[memorymanager] the Pod needs {what}")))?;
+            own.push(Block { numa_affinity: numa_affinity.clone(), kind, size });
+        }
+        self.assignments.entry(uid.to_owned()).or_default().insert(container.name.clone(), own);
+        Ok(())
+    }
+
+    fn release(&mut self, uid: &str) {
+        self.retain(|own| own != uid);
+    }
+}
+
+/// The hints by which memory was given out.
+fn known_hints(own: &[Block], wanted: &Sizes) -> Hints {
+    let is_wanted = |block: &Block| wanted.get(&block.kind) == Some(&block.size);
+    if own.len() != wanted.len() || !own.iter().all(is_wanted) {
+        return Hints::new();
+    }
+    let hint = |block: &Block| {
+        let hint = TopologyHint { affinity: Some(block.nodes()), preferred: true };
+        (block.kind.clone(), Some([hint].into()))
+    };
+    own.iter().map(hint).collect()
+}
+
+impl MemoryManager {
+    /// The memory that a container is to have of certain NUMA nodes.
+    fn wanted(&self, pod: &Pod, container: &Container) -> Sizes {
+        let is_pod_level = pod.spec.as_ref().is_some_and(resources::has_pod_level);
+        let is_guaranteed = config::quality(pod) == "Guaranteed";
+        if self.policy == MemoryManagerPolicy::None || is_pod_level || !is_guaranteed {
+            return Sizes::new();
+        }
+        let requests = container.resources.iter().flat_map(|own| own.requests.iter().flatten());
+        let own = requests.filter(|(kind, _)| *kind == MEMORY || kind.starts_with(HUGE_PAGES));
+        let size = |(kind, amount): (&String, &ApiQuantity)| {
+            let size = amount.0.parse::<Quantity>().map_or(0, |amount| amount.value());
+            (kind.clone(), u64::try_from(size).unwrap_or(0))
+        };
+        own.map(size).filter(|(_, size)| *size > 0).collect()
+    }
+
+    fn hints_for(&self, pod: &Pod, wanted: &Sizes) -> Hints {
+        let hints = if wanted.is_empty() { Vec::new() } else { self.hints(pod, wanted) };
+        match hints.is_empty() {
+            // As upstream: who finds nothing has no preference, and fails when it allocates.
+            true => Hints::new(),
+            false => wanted.keys().map(|kind| (kind.clone(), Some(hints.clone()))).collect(),
+        }
+    }
+
+    /// The sets of NUMA nodes that have so much memory.
+    fn hints(&self, pod: &Pod, wanted: &Sizes) -> Vec<TopologyHint> {
+        let all: NumaNodes = self.machine.keys().copied().collect();
+        let (mut least, mut found) = (all.len(), Vec::new());
+        for nodes in all.subsets() {
+            let sum = |kind: &str, of: fn(&state::MemoryTable) -> u64| -> u64 {
+                let tables = nodes.iter().filter_map(|id| self.machine[&id].memory_map.get(kind));
+                tables.map(of).fold(0, u64::saturating_add)
+            };
+            if wanted.iter().any(|(kind, size)| sum(kind, |own| own.allocatable) < *size) {
+                continue;
+            }
+            least = least.min(nodes.len());
+            let has = |(kind, size): (&String, &u64)| {
+                sum(kind, |own| own.free).saturating_add(self.reusable(pod, nodes, kind)) >= *size
+            };
+            if !self.is_in_other_group(nodes) && wanted.iter().all(has) {
+                found.push(nodes);
+            }
+        }
+        let hint = |nodes: NumaNodes| TopologyHint {
+            affinity: Some(nodes),
+            preferred: nodes.len() == least,
+        };
+        found.into_iter().map(hint).collect()
+    }
+
+    /// Whether one of some nodes has memory for others than those that need just these.
+    fn is_in_other_group(&self, nodes: NumaNodes) -> bool {
+        let mut own = nodes.iter().filter_map(|id| self.machine.get(&id));
+        own.any(|node| {
+            let group: NumaNodes = node.cells.iter().copied().collect();
+            match nodes.len() {
+                1 => group.len() > 1,
+                _ => node.number_of_assignments > 0 && group != nodes,
+            }
+        })
+    }
+
+    /// The nodes that a container gets memory of: those of the hint, or more if they have too
+    /// little.
+    fn choose(&self, pod: &Pod, wanted: &Sizes, hint: TopologyHint) -> Result<NumaNodes, String> {
+        let hints = self.hints(pod, wanted);
+        let best = |hints: &mut dyn Iterator<Item = &TopologyHint>| {
+            let width = |own: &TopologyHint| own.affinity.map(NumaNodes::width);
+            hints.min_by_key(|own| (!own.preferred, width(own))).copied()
+        };
+        let (mut best_hint, mut kind) = (hint, "");
+        if hint.affinity.is_none() {
+            best_hint = best(&mut hints.iter()).ok_or(
+                "failed to get the default NUMA affinity, no NUMA nodes with enough memory is \
+                 available",
+            )?;
+            kind = "default";
+        }
+        let nodes = best_hint.affinity.unwrap_or_default();
+        if !self.has_free(nodes, wanted) {
+            let wider =
+                |own: &&TopologyHint| own.affinity.is_some_and(|own| own.and(nodes) == nodes);
+            best_hint = best(&mut hints.iter().filter(wider))
+                .ok_or("failed to find NUMA nodes to extend the current topology hint")?;
+            kind = "extended";
+        }
+        if hint.preferred && !best_hint.preferred {
+            return Err(format!("failed to find the {kind} preferred hint"));
+        }
+        let nodes = best_hint.affinity.unwrap_or_default();
+        match nodes.len() > 1 && self.is_in_other_group(nodes) {
+            true => Err("preferred hint violates NUMA node allocation".to_owned()),
+            false => Ok(nodes),
+        }
+    }
+
+    fn has_free(&self, nodes: NumaNodes, wanted: &Sizes) -> bool {
+        wanted.iter().all(|(kind, size)| {
+            let own = nodes.iter().filter_map(|id| self.machine.get(&id)?.memory_map.get(kind));
+            own.map(|own| own.free).fold(0, u64::saturating_add) >= *size
+        })
+    }
+
+    /// Memory of nodes that init containers have had and that nobody uses yet.
+    fn reusable(&self, pod: &Pod, nodes: NumaNodes, kind: &str) -> u64 {
+        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let inits = pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten());
+        let blocks = inits.filter(|own| !is_sidecar(own));
+        let blocks = blocks.flat_map(|own| self.of_container(uid, &own.name));
+        let own = blocks.filter(|own| own.kind == kind && own.nodes() == nodes);
+        own.map(|own| own.size).fold(0, u64::saturating_add)
+    }
+
+    /// Takes memory from the init containers before this one; how much there was. All that the
+    /// containers of a Pod have is then what was taken for it.
+    fn reuse(
+        &mut self,
+        pod: &Pod,
+        container: &Container,
+        nodes: NumaNodes,
+        kind: &str,
+        size: u64,
+    ) -> u64 {
+        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let Some(assigned) = self.assignments.get_mut(uid) else { return 0 };
+        let inits = pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten());
+        let before = inits.take_while(|own| own.name != container.name);
+        let mut missing = size;
+        for init in before.filter(|own| !is_sidecar(own)) {
+            let blocks = assigned.get_mut(&init.name).into_iter().flatten();
+            for own in blocks.filter(|own| own.kind == kind && own.nodes() == nodes) {
+                let reused = own.size.min(missing);
+                own.size -= reused;
+                missing -= reused;
+            }
+        }
+        size - missing
+    }
+}

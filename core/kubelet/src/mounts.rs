@@ -1,0 +1,167 @@
+//! What is mounted into a container, and where.
+
+use alloc::borrow::ToOwned;
+use alloc::collections::BTreeSet;
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::cell::RefCell;
+
+use knarr_oci_core::cri;
+use knarr_typed_core::k8s_openapi::api::core::v1::{VolumeDevice, VolumeMount};
+use knarr_typed_core::{Container, Pod};
+
+use crate::config::{ConfigError, RunContainerOptions};
+use crate::env::expand;
+use crate::volumes::is_read_only;
+
+/// The mounts of a container: files that all containers see, then its own in their order.
+pub(crate) fn mounts(
+    pod: &Pod,
+    container: &Container,
+    options: &RunContainerOptions,
+) -> Result<Vec<cri::Mount>, ConfigError> {
+    let own = container.volume_mounts.as_deref().unwrap_or_default();
+    let taken = |inside: &str| own.iter().any(|mount| mount.mount_path == inside);
+    let files = options.files.iter().filter(|(inside, _)| !taken(inside));
+    let files = files.map(|(inside, outside)| cri::Mount {
+        container_path: inside.clone(),
+        host_path: outside.clone(),
+        selinux_relabel: true,
+        ..cri::Mount::default()
+    });
+    let mut mounts: Vec<cri::Mount> = files.collect();
+    for mount in own {
+        mounts.push(volume_mount(pod, container, mount, options)?);
+    }
+    Ok(mounts)
+}
+
+/// The block devices of a container.
+pub(crate) fn devices(
+    pod: &Pod,
+    container: &Container,
+    options: &RunContainerOptions,
+) -> Result<Vec<cri::Device>, ConfigError> {
+    let device = |own: &VolumeDevice| {
+        let VolumeDevice { device_path, name } = own;
+        if !device_path.starts_with('/') {
+            return Err(format!("error DevicePath `{device_path}` must be an absolute path"));
+        }
+        let host_path = options.volumes.get(name).ok_or_else(|| {
+            let container = &container.name;
+            format!("cannot find volume {name:?} to pass into container {container:?}")
+        })?;
+        let permissions = if is_read_only(pod, name) { "r" } else { "mrw" };
+        Ok(cri::Device {
+            container_path: device_path.clone(),
+            host_path: host_path.clone(),
+            permissions: permissions.to_owned(),
+        })
+    };
+    container.volume_devices.iter().flatten().map(device).collect()
+}
+
+fn volume_mount(
+    pod: &Pod,
+    container: &Container,
+    mount: &VolumeMount,
+    options: &RunContainerOptions,
+) -> Result<cri::Mount, ConfigError> {
+    let image = options.image_volumes.get(&mount.name);
+    let volume = options.volumes.get(&mount.name);
+    if image.is_none() && volume.is_none() {
+        let (volume, container) = (&mount.name, &container.name);
+        return Err(format!("cannot find volume {volume:?} to mount into container {container:?}"));
+    }
+    let propagation = match mount.mount_propagation.as_deref() {
+        None | Some("None") => cri::MountPropagation::Private,
+        Some("Bidirectional") => cri::MountPropagation::Bidirectional,
+        Some("HostToContainer") => cri::MountPropagation::HostToContainer,
+        Some(other) => return Err(format!("invalid MountPropagation mode: {other:?}")),
+    };
+    Ok(cri::Mount {
+        container_path: mount.mount_path.clone(),
+        host_path: volume.cloned().unwrap_or_default(),
+        image: image.cloned(),
+        sub_path: sub_path(mount, &options.envs)?,
+        readonly: mount.read_only.unwrap_or(false) || is_read_only(pod, &mount.name),
+        recursive_read_only: recursive_read_only(mount)
+            .map_err(|why| format!("failed to resolve recursive read-only mode: {why}"))?,
+        selinux_relabel: options.relabelled.contains(&mount.name),
+        propagation,
+    })
+}
+
+/// The part of the volume that is mounted, empty for all of it.
+fn sub_path(mount: &VolumeMount, envs: &[(String, String)]) -> Result<String, ConfigError> {
+    let mut path = mount.sub_path.clone().unwrap_or_default();
+    if let Some(expr) = mount.sub_path_expr.as_ref().filter(|expr| !expr.is_empty()) {
+        path = expanded(expr, envs)?;
+    }
+    if path.starts_with('/') {
+        return Err(format!("error SubPath `{path}` must not be an absolute path"));
+    }
+    if path.split('/').any(|part| part == "..") {
+        return Err(format!("unable to provision SubPath `{path}`: must not contain '..'"));
+    }
+    Ok(path)
+}
+
+fn expanded(expr: &str, envs: &[(String, String)]) -> Result<String, ConfigError> {
+    let missing = RefCell::new(BTreeSet::new());
+    let path = expand(expr, |name| {
+        let value = envs.iter().rev().find(|(key, _)| key == name).map(|(_, value)| value.clone());
+        if value.as_ref().is_none_or(String::is_empty) {
+            missing.borrow_mut().insert(name.to_owned());
+        }
+        value
+    });
+    let missing: Vec<String> = missing.into_inner().into_iter().collect();
+    if missing.is_empty() {
+        return Ok(path);
+    }
+    Err(format!("missing value for {}", missing.join(", ")))
+}
+
+fn recursive_read_only(mount: &VolumeMount) -> Result<bool, ConfigError> {
+    let name = &mount.name;
+    let asked = mount.recursive_read_only.as_deref().unwrap_or("Disabled");
+    if asked == "Disabled" {
+        return Ok(false);
+    }
+    if !mount.read_only.unwrap_or(false) {
+        return Err(format!(
+            "volume {name:?} requested recursive read-only mode, but it is not read-only"
+        ));
+    }
+    match mount.mount_propagation.as_deref() {
+        None | Some("None") if ["Enabled", "IfPossible"].contains(&asked) => Ok(true),
+        None | Some("None") => Err(format!("unknown recursive read-only mode {asked:?}")),
+        Some(other) => Err(format!(
+            "volume {name:?} requested recursive read-only mode, but it is not compatible with \
+             propagation {other:?}"
+        )),
+    }
+}
+
+/// What a person reads when a part of a volume cannot be mounted; nothing of the node is told.
+pub fn sub_path_failed(container: &Container, mount: &cri::Mount, step: SubPathStep) -> String {
+    let own = container.volume_mounts.iter().flatten();
+    let own = { own }.find(|own| own.mount_path == mount.container_path);
+    let volume = own.map_or("", |own| own.name.as_str());
+    let what = match step {
+        SubPathStep::Make => "failed to create subPath directory for",
+        SubPathStep::Open => "failed to prepare subPath for",
+    };
+    format!("{what} volumeMount {volume:?} of container {:?}", container.name)
+}
+
+/// What is done about a part of a volume before it is mounted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SubPathStep {
+    /// It is made, where it is missing.
+    Make,
+    /// It is opened.
+    Open,
+}

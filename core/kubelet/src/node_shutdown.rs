@@ -1,0 +1,55 @@
+//! How a node's Pods end when its machine is shut down: those of the lowest priority first, each
+//! priority in a time of its own (KEP-2000, KEP-2712).
+
+use alloc::borrow::ToOwned;
+use alloc::vec::Vec;
+
+use knarr_typed_core::Pod;
+
+use crate::Rejection;
+use crate::eviction::{CRITICAL_PRIORITY, Cause, Eviction};
+
+/// The reason of Pods that ended so.
+pub const REASON: &str = "Terminated";
+const MESSAGE: &str = "Pod was terminated in response to imminent node shutdown.";
+
+/// How long Pods have to end that have this priority, or a higher one below that of the next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct GracePeriod {
+    /// Their priority.
+    pub priority: i32,
+    /// Seconds.
+    pub seconds: u64,
+}
+
+/// The periods of Pods that are not critical and of those that are, which have the last part of the
+/// whole.
+pub fn grace_periods(whole: u64, critical: u64) -> Vec<GracePeriod> {
+    let others = GracePeriod { priority: 0, seconds: whole.saturating_sub(critical) };
+    let critical = GracePeriod { priority: CRITICAL_PRIORITY, seconds: critical };
+    if whole == 0 { Vec::new() } else { [others, critical].into() }
+}
+
+/// Which of some periods, in order of their priorities, is a Pod's.
+pub fn period_of(pod: &Pod, periods: &[GracePeriod]) -> usize {
+    let priority = pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
+    periods.partition_point(|own| own.priority <= priority).saturating_sub(1)
+}
+
+/// What ends a Pod.
+pub fn termination(period: GracePeriod) -> Eviction {
+    let (message, cause) = (MESSAGE.to_owned(), Cause::NodeShutdown);
+    Eviction { message, grace_seconds: period.seconds, cause }
+}
+
+/// Stops a Pod until the next boot. One that is to run to completion and has begun fails, as with
+/// [`termination`]: an exit code 0 after SIGTERM must not count as success.
+pub fn stop_for_reboot(period: GracePeriod) -> Eviction {
+    Eviction { cause: Cause::Reboot, ..termination(period) }
+}
+
+/// Why no Pod begins meanwhile.
+pub fn rejection() -> Rejection {
+    let message = "Pod was rejected as the node is shutting down.".to_owned();
+    Rejection { reason: "NodeShutdown".into(), message }
+}

@@ -1,0 +1,747 @@
+//! The decision: what a Pod needs next.
+
+use alloc::borrow::{Cow, ToOwned};
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+
+use jiff::{SignedDuration, Timestamp};
+use knarr_oci_core::cri::{ContainerState, ContainerStatus, PodSandboxState, PodSandboxStatus};
+use knarr_typed_core::k8s_openapi::api::core::v1::ContainerStatus as ApiContainerStatus;
+use knarr_typed_core::{Container, Pod, PodSpec};
+
+use crate::backoff::{Backoffs, Ending, retry_at};
+use crate::draining;
+use crate::ephemeral::ephemeral_containers;
+use crate::eviction::{self, Cause, Eviction};
+use crate::probes::{self, ProbeKind, Probes};
+use crate::pulls::{self, Verdict, Wait};
+use crate::resize::{self, Resize};
+use crate::restart::{restarts, restarts_all};
+use crate::status::{self, Waiting};
+use crate::{
+    Action, Decision, DriverMounts, Memory, Observed, PodEvent, Rejection, Replacement,
+    container_hash,
+};
+
+const DEFAULT_GRACE_SECONDS: i64 = 30;
+/// Why a Pod is not gone yet that is to end.
+pub const END_FAILED: &str = "FailedKillPod";
+/// The exit code of a process that was killed.
+const KILLED: i32 = 137;
+
+/// A Pod as the decision sees it.
+pub(crate) struct PodView<'a> {
+    pub(crate) pod: &'a Pod,
+    pub(crate) spec: &'a PodSpec,
+    pub(crate) ephemeral: &'a [Container],
+    pub(crate) observed: &'a Observed,
+    pub(crate) now: Timestamp,
+    pub(crate) probes: &'a Probes,
+    /// Ids of runs that were ended so that the next is as the Pod says by now.
+    pub(crate) replaced: &'a BTreeMap<String, Replacement>,
+}
+
+/// Decides what a Pod needs next and what is to be reported of it. `None` when the Pod has no spec.
+pub fn decide(
+    pod: &Pod,
+    observed: &Observed,
+    memory: &mut Memory,
+    now: Timestamp,
+) -> Option<Decision> {
+    let spec = pod.spec.as_ref()?;
+    let due = memory.probes.due(pod, observed, now);
+    let Memory { backoffs, probes, leaving, replaced, resize_progress } = memory;
+    replaced.retain(|id, _| observed.containers.iter().any(|run| run.id == *id));
+    let ephemeral = &ephemeral_containers(spec);
+    let view = PodView { pod, spec, ephemeral, observed, now, probes, replaced };
+    let mut builder = DecisionBuilder {
+        backoffs,
+        decision: Decision::default(),
+        waiting: Waiting::default(),
+        replaced: Vec::new(),
+    };
+    builder.decision.actions = due.actions;
+    builder.decision.wake = due.wake;
+    if view.deleting() {
+        let since = *leaving.get_or_insert(now);
+        builder.terminate(&view, since);
+    } else if view.over() || view.is_stopped_for_reboot() {
+        builder.wind_up(&view);
+    } else {
+        builder.run(&view);
+        builder.decision.events.extend(resize::events(&view, resize_progress));
+    }
+    let DecisionBuilder { mut decision, waiting, replaced: ended, .. } = builder;
+    decision.status = status::status(&view, &waiting);
+    replaced.extend(ended);
+    Some(decision)
+}
+
+impl<'a> PodView<'a> {
+    /// How the status names a container.
+    pub(crate) fn container_id(&self, run: &ContainerStatus) -> String {
+        format!("{}://{}", self.observed.runtime_name, run.id)
+    }
+
+    fn lives_in(&self, run: &ContainerStatus, sandbox: &str) -> bool {
+        self.observed.sandbox_of.get(&run.id).is_some_and(|own| own == sandbox)
+    }
+
+    pub(crate) fn deleting(&self) -> bool {
+        self.pod.metadata.deletion_timestamp.is_some()
+    }
+
+    pub(crate) fn inits(&self) -> &'a [Container] {
+        self.spec.init_containers.as_deref().unwrap_or_default()
+    }
+
+    pub(crate) fn restart_policy(&self) -> &'a str {
+        self.spec.restart_policy.as_deref().unwrap_or("Always")
+    }
+
+    /// Containers of that name, newest first.
+    pub(crate) fn runs(&self, name: &str) -> Vec<&'a ContainerStatus> {
+        let all = self.observed.containers.iter();
+        let mut runs: Vec<_> = all.filter(|c| c.metadata.name == name).collect();
+        runs.sort_by_key(|run| core::cmp::Reverse(run.metadata.attempt));
+        runs
+    }
+
+    pub(crate) fn newest(&self, name: &str) -> Option<&'a ContainerStatus> {
+        self.runs(name).into_iter().next()
+    }
+
+    pub(crate) fn sandbox(&self) -> Option<&'a PodSandboxStatus> {
+        self.observed.sandboxes.iter().find(|s| s.state == PodSandboxState::Ready)
+    }
+
+    fn runs_something(&self) -> bool {
+        self.observed.containers.iter().any(|run| run.state == ContainerState::Running)
+    }
+
+    fn grace(&self) -> u64 {
+        let evicted = self.observed.eviction.as_ref().map(|eviction| eviction.grace_seconds);
+        grace(self.pod).min(evicted.unwrap_or(u64::MAX))
+    }
+
+    /// The grace period of a container that failed a probe: the probe may have its own.
+    fn grace_after(&self, container: &Container, failed: ProbeKind) -> u64 {
+        let probe = probes::of(container, failed);
+        let own = probe.and_then(|probe| probe.termination_grace_period_seconds);
+        own.map_or_else(|| self.grace(), |own| own.max(0).unsigned_abs())
+    }
+
+    /// Whether the Pod has done all it ever will.
+    pub(crate) fn over(&self) -> bool {
+        self.final_phase().is_some() || self.failure().is_some() || self.all_ended()
+    }
+
+    /// When the Pod has been active for as long as it may be.
+    pub(crate) fn deadline(&self) -> Option<Timestamp> {
+        let seconds = self.spec.active_deadline_seconds?;
+        let began = self.pod.status.as_ref()?.start_time.as_ref()?.0;
+        began.checked_add(SignedDuration::from_secs(seconds)).ok()
+    }
+
+    /// Whether that is behind it.
+    pub(crate) fn expired(&self) -> bool {
+        self.deadline().is_some_and(|deadline| deadline <= self.now)
+    }
+
+    /// Whether its containers stop until the next boot, without failing the Pod.
+    fn is_stopped_for_reboot(&self) -> bool {
+        let has_begun = !self.observed.containers.is_empty();
+        self.observed.eviction.as_ref().is_some_and(|own| own.cause == Cause::Reboot)
+            && (self.restart_policy() == "Always" || !has_begun)
+    }
+
+    /// The eviction that fails it.
+    pub(crate) fn eviction(&self) -> Option<&'a Eviction> {
+        self.observed.eviction.as_ref().filter(|_| !self.is_stopped_for_reboot())
+    }
+
+    /// What fails the Pod though its containers run.
+    pub(crate) fn failure(&self) -> Option<PodFailure<'a>> {
+        let rejected = self.observed.rejection.as_ref();
+        let rejected = rejected.map(|Rejection { reason, message }| PodFailure {
+            reason,
+            is_warning: true,
+            message,
+        });
+        let evicted = self.eviction().map(|Eviction { message, cause, .. }| PodFailure {
+            reason: cause.reason(),
+            is_warning: true,
+            message,
+        });
+        let preempted = self.observed.preempted.then_some(PodFailure {
+            reason: "Preempting",
+            is_warning: true,
+            message: "Preempted in order to admit critical pod",
+        });
+        let expired = self.expired().then_some(PodFailure {
+            reason: "DeadlineExceeded",
+            is_warning: false,
+            message: status::EXPIRED,
+        });
+        let reported = self.pod.status.as_ref().and_then(|status| status.reason.as_deref());
+        let holds = |f: &PodFailure<'_>| self.final_phase().is_none() || reported == Some(f.reason);
+        rejected.or(evicted).or(preempted).or(expired).filter(holds)
+    }
+
+    /// Whether a container ended in a way that has all of them begin anew.
+    pub(crate) fn restarting_all(&self) -> bool {
+        let mut all = self.inits().iter().chain(&self.spec.containers);
+        all.any(|container| {
+            self.newest(&container.name).is_some_and(|run| triggers(container, run))
+        })
+    }
+
+    /// What was reported of a container.
+    pub(crate) fn reported(&self, name: &str) -> Option<&'a ApiContainerStatus> {
+        let status = self.pod.status.as_ref()?;
+        let lists = [
+            &status.init_container_statuses,
+            &status.container_statuses,
+            &status.ephemeral_container_statuses,
+        ];
+        lists.into_iter().flatten().flatten().find(|status| status.name == name)
+    }
+
+    /// How many runs of a container there were: also of those that nothing is left of.
+    fn next_attempt(&self, name: &str) -> u32 {
+        if let Some(run) = self.newest(name) {
+            return run.metadata.attempt + 1;
+        }
+        let ran = |status: &&ApiContainerStatus| {
+            let ended = status.last_state.as_ref().is_some_and(|last| last.terminated.is_some());
+            ended || status.container_id.as_ref().is_some_and(|id| !id.is_empty())
+        };
+        self.reported(name)
+            .filter(ran)
+            .map_or(0, |status| status.restart_count.max(0).unsigned_abs() + 1)
+    }
+
+    /// Why the node does not take it.
+    pub(crate) fn rejection(&self) -> Option<&'a Rejection> {
+        let failure = self.failure()?;
+        self.observed.rejection.as_ref().filter(|rejection| rejection.reason == failure.reason)
+    }
+
+    /// Whether an agent before this one had no place for it: it failed and never began.
+    pub(crate) fn was_rejected(&self) -> bool {
+        let began = self.pod.status.as_ref().is_some_and(|status| status.start_time.is_some());
+        self.final_phase() == Some("Failed") && !began
+    }
+
+    /// The phase that was reported, if a Pod never leaves it.
+    pub(crate) fn final_phase(&self) -> Option<&'static str> {
+        let told = self.pod.status.as_ref()?.phase.as_deref()?;
+        ["Succeeded", "Failed"].into_iter().find(|phase| *phase == told)
+    }
+
+    /// Whether who evicts the Pod tells of it.
+    fn is_told_of_eviction(&self) -> bool {
+        self.observed.eviction.as_ref().is_some_and(|own| own.cause != Cause::StorageLimit)
+    }
+
+    /// Whether it was reported that its node has evicted the Pod.
+    fn was_evicted(&self) -> bool {
+        let reason = self.pod.status.as_ref().and_then(|status| status.reason.as_deref());
+        self.final_phase() == Some("Failed") && reason == Some(eviction::REASON)
+    }
+
+    fn all_ended(&self) -> bool {
+        let ended = |container: &Container| {
+            let run = self.newest(&container.name);
+            let ended = |run: &ContainerStatus| run.state == ContainerState::Exited;
+            run.is_some_and(|run| ended(run) && !self.restarts(container, run))
+        };
+        self.init_failed() || self.spec.containers.iter().all(ended)
+    }
+
+    /// Whether an init container failed that is not tried again.
+    pub(crate) fn init_failed(&self) -> bool {
+        let failed = |container: &Container| {
+            let run = self.newest(&container.name);
+            let over = |run: &ContainerStatus| {
+                let failed = run.state == ContainerState::Exited && run.exit_code != 0;
+                failed && !self.restarts(container, run)
+            };
+            run.is_some_and(over)
+        };
+        let inits = self.inits().iter().filter(|container| !is_sidecar(container));
+        { inits }.any(failed)
+    }
+
+    /// Whether a run that ended is to be followed by another.
+    pub(crate) fn restarts(&self, container: &Container, run: &ContainerStatus) -> bool {
+        if self.replaced.contains_key(&run.id) {
+            return true;
+        }
+        let policy = match (is_init(self.spec, container), self.restart_policy()) {
+            (true, "Always") => "OnFailure",
+            (_, policy) => policy,
+        };
+        // One that was killed for a probe it failed did not end well, whatever it says.
+        let code = match self.probes.failed(container, run) {
+            Some(_) if run.exit_code == 0 => KILLED,
+            _ => run.exit_code,
+        };
+        restarts(container, policy, code)
+    }
+
+    /// Whether a run's process runs and what belongs to its start is through.
+    pub(crate) fn lives(&self, run: &ContainerStatus) -> bool {
+        run.state == ContainerState::Running && !self.observed.starting.contains(&run.metadata.name)
+    }
+
+    /// Whether a run is through with starting.
+    pub(crate) fn started(&self, container: &Container, run: &ContainerStatus) -> bool {
+        self.lives(run) && self.probes.started(container, run)
+    }
+
+    /// Whether a run takes requests.
+    pub(crate) fn ready(&self, container: &Container, run: &ContainerStatus) -> bool {
+        self.started(container, run) && self.probes.ready(container, run)
+    }
+}
+
+/// What fails a Pod though its containers run.
+pub(crate) struct PodFailure<'a> {
+    /// Of the Pod's status and the event.
+    pub(crate) reason: &'a str,
+    pub(crate) is_warning: bool,
+    pub(crate) message: &'a str,
+}
+
+/// Whether a run ended in a way that has all containers begin anew.
+fn triggers(container: &Container, run: &ContainerStatus) -> bool {
+    run.state == ContainerState::Exited && restarts_all(container, run.exit_code)
+}
+
+/// Whether it is an init container, and no sidecar.
+fn is_init(spec: &PodSpec, container: &Container) -> bool {
+    let mut inits = spec.init_containers.iter().flatten();
+    !is_sidecar(container) && inits.any(|init| init.name == container.name)
+}
+
+/// Seconds that a Pod's containers have to end.
+pub fn grace(pod: &Pod) -> u64 {
+    let asked = pod.metadata.deletion_grace_period_seconds;
+    let own = pod.spec.as_ref().and_then(|spec| spec.termination_grace_period_seconds);
+    asked.or(own).unwrap_or(DEFAULT_GRACE_SECONDS).max(0).unsigned_abs()
+}
+
+/// Whether an init container goes on beside the others (KEP-753).
+pub(crate) fn is_sidecar(container: &Container) -> bool {
+    container.restart_policy.as_deref() == Some("Always")
+}
+
+/// `NAME pod=POD_NAMESPACE(UID)`, with the word that goes before the Pod.
+fn pod_of(view: &PodView<'_>, name: &str, before: &str) -> String {
+    let metadata = &view.pod.metadata;
+    let word = |word: &Option<String>| word.clone().unwrap_or_default();
+    let (pod, namespace) = (word(&metadata.name), word(&metadata.namespace));
+    format!("{name} {before}{pod}_{namespace}({})", word(&metadata.uid))
+}
+
+/// A decision in the making.
+struct DecisionBuilder<'b> {
+    backoffs: &'b mut Backoffs,
+    decision: Decision,
+    waiting: Waiting,
+    /// Ids of runs that end now so that the next is as the Pod says.
+    replaced: Vec<(String, Replacement)>,
+}
+
+impl DecisionBuilder<'_> {
+    fn act(&mut self, action: Action) {
+        self.decision.actions.push(action);
+    }
+
+    fn wake_at(&mut self, at: Timestamp) {
+        let wake = self.decision.wake.map_or(at, |old| old.min(at));
+        self.decision.wake = Some(wake);
+    }
+
+    /// On its way out: containers first, sidecars after the others, then all the rest.
+    fn terminate(&mut self, view: &PodView<'_>, since: Timestamp) {
+        let state = view.observed.endpoint_state;
+        let held = draining::hold(view.pod, state, view.grace(), since, view.now);
+        if let Some(until) = held.filter(|_| view.runs_something()) {
+            return self.wake_at(until);
+        }
+        if self.kill_running(view) || !view.observed.starting.is_empty() || self.end_held_back(view)
+        {
+            return;
+        }
+        for sandbox in view.observed.sandboxes.iter().filter(|s| s.state == PodSandboxState::Ready)
+        {
+            self.act(Action::StopSandbox { id: sandbox.id.clone() });
+        }
+        for container in &view.observed.containers {
+            self.act(Action::RemoveContainer { id: container.id.clone() });
+        }
+        for sandbox in &view.observed.sandboxes {
+            self.act(Action::RemoveSandbox { id: sandbox.id.clone() });
+        }
+        self.act(Action::CleanUp);
+        self.act(Action::Forget);
+    }
+
+    /// Ends what runs; whether there was something. All `preStop` hooks begin at once, and
+    /// sidecars get their signals last and backwards.
+    fn kill_running(&mut self, view: &PodView<'_>) -> bool {
+        let place = |c: &ContainerStatus| {
+            let is_it = |init: &Container| is_sidecar(init) && init.name == c.metadata.name;
+            view.inits().iter().position(is_it).unwrap_or(usize::MAX)
+        };
+        let running = view.observed.containers.iter();
+        let running: Vec<_> = running.filter(|c| c.state == ContainerState::Running).collect();
+        for container in &running {
+            let before = running.iter().filter(|other| place(other) > place(container));
+            let after = before.map(|other| other.id.clone()).collect();
+            let text = format!("Stopping container {}", container.metadata.name);
+            self.kill(view, container, (view.grace(), after), text);
+        }
+        !running.is_empty()
+    }
+
+    /// Has a container end, unless that is under way and no later than it would be now.
+    fn kill(
+        &mut self,
+        view: &PodView<'_>,
+        run: &ContainerStatus,
+        (grace, after): (u64, Vec<String>),
+        text: String,
+    ) {
+        let seconds = SignedDuration::from_secs(i64::try_from(grace).unwrap_or(i64::MAX));
+        let by = view.now.saturating_add(seconds).unwrap_or(Timestamp::MAX);
+        let under_way = view.observed.stopping.get(&run.id);
+        if under_way.is_some_and(|end| *end <= by)
+            || under_way.is_none() && self.held_back(view, &run.id)
+        {
+            return;
+        }
+        if under_way.is_none() {
+            self.event(false, "Killing", text);
+        }
+        let name = run.metadata.name.clone();
+        let after = if grace == 0 { Vec::new() } else { after };
+        self.act(Action::Kill { id: run.id.clone(), name, grace, after });
+    }
+
+    /// Ends a run that failed its startup or liveness probe.
+    fn kill_unwell(&mut self, view: &PodView<'_>, container: &Container, run: &ContainerStatus) {
+        let Some(failed) = view.probes.failed(container, run).filter(|_| view.lives(run)) else {
+            return;
+        };
+        let what = match failed {
+            ProbeKind::Startup => "startup",
+            ProbeKind::Liveness | ProbeKind::Readiness => "liveness",
+        };
+        let mut text = format!("Container {} failed {what} probe", container.name);
+        if view.restarts(container, run) {
+            text.push_str(", will be restarted");
+        }
+        self.kill(view, run, (view.grace_after(container, failed), Vec::new()), text);
+    }
+
+    /// Ends a run for which another begins at once.
+    fn replace(
+        &mut self,
+        view: &PodView<'_>,
+        run: &ContainerStatus,
+        why: Replacement,
+        text: String,
+    ) {
+        self.kill(view, run, (view.grace(), Vec::new()), text);
+        self.replaced.push((run.id.clone(), why));
+    }
+
+    /// Sees to a run: it ends if it is not well, or not what its Pod says by now.
+    fn tend(&mut self, view: &PodView<'_>, container: &Container, run: &ContainerStatus) {
+        if container_hash::has_changed(container, run) && !is_init(view.spec, container) {
+            let word = if is_sidecar(container) { "Init container" } else { "Container" };
+            let text = format!("{word} {} definition changed, will be restarted", container.name);
+            return self.replace(view, run, Replacement::Definition, text);
+        }
+        self.kill_unwell(view, container, run);
+        self.resize(view, container, run);
+    }
+
+    /// Gives a run the resources that its container asks for.
+    fn resize(&mut self, view: &PodView<'_>, container: &Container, run: &ContainerStatus) {
+        match resize::needed(view.pod, container, run) {
+            Some(Resize::Restart) => {
+                let text = format!("Container {} resize requires restart", container.name);
+                self.replace(view, run, Replacement::Resize, text);
+            }
+            Some(Resize::Update(resources))
+                if !self.held_back(view, &resize::failure_name(&run.id)) =>
+            {
+                self.act(Action::UpdateContainerResources { id: run.id.clone(), resources });
+            }
+            _ => {}
+        }
+    }
+
+    /// Done for good: nothing keeps running, the logs stay until the Pod is deleted.
+    fn wind_up(&mut self, view: &PodView<'_>) {
+        if let Some(PodFailure { reason, is_warning, message }) = view.failure()
+            && view.final_phase().is_none()
+            && !view.is_told_of_eviction()
+            && self.backoffs.first_telling("", message)
+        {
+            self.event(is_warning, reason.to_owned(), message.to_owned());
+        }
+        if self.kill_running(view) || !view.observed.starting.is_empty() || self.end_held_back(view)
+        {
+            return;
+        }
+        for sandbox in view.observed.sandboxes.iter().filter(|s| s.state == PodSandboxState::Ready)
+        {
+            self.act(Action::StopSandbox { id: sandbox.id.clone() });
+        }
+        if view.was_evicted() && !view.observed.sandboxes.is_empty() {
+            self.remove_content(view);
+        } else if view.observed.driver_mounts != DriverMounts::None {
+            // Others may wait for them.
+            self.act(Action::Unmount);
+        }
+    }
+
+    /// Gives the node back what an evicted Pod has there, logs too. Its sandbox is the last to go:
+    /// while there is one, this is not done.
+    fn remove_content(&mut self, view: &PodView<'_>) {
+        for container in &view.observed.containers {
+            self.act(Action::RemoveContainer { id: container.id.clone() });
+        }
+        self.act(Action::CleanUp);
+        for sandbox in &view.observed.sandboxes {
+            self.act(Action::RemoveSandbox { id: sandbox.id.clone() });
+        }
+    }
+
+    /// Whether a step that failed at the Pod's end has to wait before it is tried again.
+    fn end_held_back(&mut self, view: &PodView<'_>) -> bool {
+        let failure = view.observed.failures.get("");
+        failure.is_some_and(|failure| failure.reason == END_FAILED) && self.held_back(view, "")
+    }
+
+    fn run(&mut self, view: &PodView<'_>) {
+        view.deadline().into_iter().for_each(|deadline| self.wake_at(deadline));
+        let Some(sandbox) = view.sandbox() else { return self.make_sandbox(view) };
+        if !view.observed.prepared {
+            // After a restart of the agent: volumes are checked, not made anew.
+            if view.observed.driver_mounts == DriverMounts::Pending || self.held_back(view, "") {
+                return;
+            }
+            self.act(Action::Prepare);
+        }
+        if view.restarting_all() {
+            return self.reset(view);
+        }
+        if let Some(resources) = resize::needed_by_pod(view, sandbox)
+            && !self.held_back(view, &resize::failure_name(&sandbox.id))
+        {
+            self.act(Action::UpdatePodSandboxResources { id: sandbox.id.clone(), resources });
+        }
+        for container in view.ephemeral {
+            let run = view.newest(&container.name);
+            if run.is_none_or(|run| view.lives_in(run, &sandbox.id)) {
+                self.keep(view, &sandbox.id, container);
+            }
+        }
+        if !self.run_inits(view, &sandbox.id) {
+            return;
+        }
+        for container in &view.spec.containers {
+            self.keep(view, &sandbox.id, container);
+        }
+    }
+
+    /// Removes all containers but ephemeral ones, so that they begin anew; those that are the
+    /// reason go last.
+    fn reset(&mut self, view: &PodView<'_>) {
+        let lasts = |run: &&ContainerStatus| {
+            run.state == ContainerState::Running
+                && !view.ephemeral.iter().any(|own| own.name == run.metadata.name)
+        };
+        let running: Vec<_> = view.observed.containers.iter().filter(lasts).collect();
+        for run in &running {
+            self.kill(view, run, (0, Vec::new()), "killing".to_owned());
+        }
+        if !running.is_empty() || !view.observed.starting.is_empty() {
+            return;
+        }
+        let all = view.inits().iter().chain(&view.spec.containers);
+        let mut runs: Vec<_> = all
+            .flat_map(|container| {
+                let runs = view.runs(&container.name).into_iter();
+                runs.map(move |run| (triggers(container, run), run.id.clone()))
+            })
+            .collect();
+        runs.sort_by_key(|(is_reason, _)| *is_reason);
+        runs.into_iter().for_each(|(_, id)| self.act(Action::ResetContainer { id }));
+    }
+
+    fn make_sandbox(&mut self, view: &PodView<'_>) {
+        // What was in a lost sandbox is gone with it.
+        let attempt = view.observed.sandboxes.iter().map(|s| s.metadata.attempt + 1).max();
+        for sandbox in &view.observed.sandboxes {
+            self.act(Action::StopSandbox { id: sandbox.id.clone() });
+        }
+        if view.observed.driver_mounts == DriverMounts::Pending || self.held_back(view, "") {
+            return;
+        }
+        self.act(Action::Prepare);
+        self.act(Action::RunSandbox { attempt: attempt.unwrap_or(0) });
+    }
+
+    /// Whether a step that failed has to wait before it is tried again.
+    fn held_back(&mut self, view: &PodView<'_>, name: &str) -> bool {
+        let Some(failure) = view.observed.failures.get(name) else { return false };
+        let at = retry_at(failure.at, failure.times);
+        if at <= view.now {
+            return false;
+        }
+        self.wake_at(at);
+        true
+    }
+
+    /// Runs init containers one after the other; whether all are through.
+    fn run_inits(&mut self, view: &PodView<'_>, sandbox: &str) -> bool {
+        // An application container that ran proves that they were through, even if they are gone.
+        let begun = view
+            .spec
+            .containers
+            .iter()
+            .any(|c| view.newest(&c.name).is_some_and(|run| view.lives_in(run, sandbox)));
+        for container in view.inits() {
+            if is_sidecar(container) {
+                self.keep(view, sandbox, container);
+                let run = view.newest(&container.name);
+                if !begun && !run.is_some_and(|run| view.started(container, run)) {
+                    return false;
+                }
+                continue;
+            }
+            let run = view.newest(&container.name).filter(|run| view.lives_in(run, sandbox));
+            let through =
+                run.is_some_and(|run| run.state == ContainerState::Exited && run.exit_code == 0);
+            if !begun && !through {
+                self.keep(view, sandbox, container);
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Keeps a container going as its policy says.
+    fn keep(&mut self, view: &PodView<'_>, sandbox: &str, container: &Container) {
+        let name = container.name.as_str();
+        let runs = view.runs(name);
+        let own = runs.first().filter(|run| view.lives_in(run, sandbox));
+        let mut attempt = view.next_attempt(name);
+        match own {
+            Some(run) if run.state == ContainerState::Running => {
+                return self.tend(view, container, run);
+            }
+            // What begins goes first, with all that belongs to it.
+            _ if !view.observed.starting.is_empty() => return,
+            Some(run) if run.state == ContainerState::Created => {
+                // Made but never started: the agent stopped in between. Made anew.
+                attempt = run.metadata.attempt;
+                self.act(Action::RemoveContainer { id: run.id.clone() });
+            }
+            Some(run) if view.replaced.contains_key(&run.id) => {}
+            Some(run) => {
+                if !view.restarts(container, run) {
+                    return;
+                }
+                let ending = match view.probes.failed(container, run) {
+                    Some(_) => Ending::Killed(runs.get(1).copied()),
+                    None => Ending::Exited,
+                };
+                let (at, wait) = self.backoffs.next_start(name, run, ending);
+                if at > view.now {
+                    if self.backoffs.first_wait(name, run) {
+                        let whose = pod_of(view, name, "in pod ");
+                        let text = format!("Back-off restarting failed container {whose}");
+                        self.event(true, "BackOff", text);
+                    }
+                    self.waiting.crash_loop(name, self.crash_text(view, name, wait));
+                    self.wake_at(at);
+                    return;
+                }
+            }
+            None => {}
+        }
+        if !self.may_start(view, container, attempt) {
+            return;
+        }
+        // The last run stays for its logs; those before it go.
+        for old in runs.iter().skip(1) {
+            self.act(Action::RemoveContainer { id: old.id.clone() });
+        }
+        let (name, sandbox) = (name.to_owned(), sandbox.to_owned());
+        self.act(Action::StartContainer { name, sandbox, attempt });
+    }
+
+    fn crash_text(&self, view: &PodView<'_>, name: &str, wait: i64) -> String {
+        let wait = match (wait / 60, wait % 60) {
+            (0, seconds) => format!("{seconds}s"),
+            (minutes, seconds) => format!("{minutes}m{seconds}s"),
+        };
+        format!("back-off {wait} restarting failed container={}", pod_of(view, name, "pod="))
+    }
+
+    /// Whether the next run of a container may begin now.
+    fn may_start(&mut self, view: &PodView<'_>, container: &Container, attempt: u32) -> bool {
+        if self.held_back(view, &container.name) {
+            let failure = &view.observed.failures[&container.name];
+            self.waiting.set(&container.name, &failure.reason, failure.message.to_string());
+            return false;
+        }
+        let mut ready = true;
+        for image in pulls::images(view.spec, container, attempt) {
+            let wait = match pulls::judge(view, &image) {
+                Verdict::Ready => continue,
+                Verdict::Unknown => None,
+                Verdict::Pull(wait) => {
+                    self.pull(image.reference, &container.name, attempt);
+                    wait
+                }
+                Verdict::Wait(wait) => Some(wait),
+            };
+            wait.into_iter().for_each(|wait| self.wait(container, wait));
+            ready = false;
+        }
+        ready
+    }
+
+    /// Has an image pulled; one pull serves all containers of the Pod that wait for it.
+    fn pull(&mut self, wanted: &str, name: &str, attempt: u32) {
+        let begun = |a: &Action| matches!(a, Action::Pull { image, .. } if image == wanted);
+        if !self.decision.actions.iter().any(begun) {
+            let (image, name) = (wanted.to_owned(), name.to_owned());
+            self.act(Action::Pull { image, name, attempt });
+        }
+    }
+
+    fn wait(&mut self, container: &Container, wait: Wait) {
+        wait.again.into_iter().for_each(|again| self.wake_at(again));
+        if self.backoffs.first_telling(&container.name, &wait.telling) {
+            self.decision.events.extend(wait.events);
+        }
+        self.waiting.set(&container.name, wait.reason, wait.message);
+    }
+
+    fn event(&mut self, warning: bool, reason: impl Into<Cow<'static, str>>, message: String) {
+        let reason = reason.into();
+        self.decision.events.push(PodEvent { warning, reason, message });
+    }
+}

@@ -1,0 +1,274 @@
+//! A container's image: whether it is here, is to be pulled, or must be waited for; and upstream's
+//! words for each.
+
+use alloc::borrow::ToOwned;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+
+use jiff::{SignedDuration, Timestamp};
+use knarr_typed_core::{Container, PodSpec};
+
+use crate::PodEvent;
+use crate::backoff::pull_again_at;
+use crate::pod_actions::PodView;
+
+/// How long a failed pull is told of as such, before it is told of as being held back.
+const TOLD_AS_ERROR: SignedDuration = SignedDuration::from_secs(2);
+/// How often an image that is not to be pulled is looked for; somebody may bring it.
+const LOOK_AGAIN: SignedDuration = SignedDuration::from_secs(2);
+
+/// How long a pull takes at least before people are told how far it is; that doubles each time.
+const FIRST_PROGRESS: SignedDuration = SignedDuration::from_secs(10);
+const LAST_PROGRESS: SignedDuration = SignedDuration::from_secs(60);
+
+/// Whether a container's image can be used.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ImageState {
+    /// It is here.
+    Present,
+    /// It is not here.
+    Absent,
+    /// It cannot be looked for: (reason, message).
+    Unusable(&'static str, String),
+}
+
+/// A pull of an image.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Pull {
+    /// The container that it was begun for.
+    pub name: String,
+    /// How many runs of that there were before.
+    pub attempt: u32,
+    /// How it went.
+    pub outcome: PullOutcome,
+    /// How many pulls of the image failed in a row.
+    pub failures: u32,
+    /// Why the last of those failed.
+    pub error: String,
+}
+
+/// How a pull went.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PullOutcome {
+    /// It is on its way.
+    Running,
+    /// The image is here.
+    Done,
+    /// It failed at that time.
+    Failed(Timestamp),
+}
+
+/// What is to be done about an image.
+pub(crate) enum Verdict {
+    /// The container may start.
+    Ready,
+    /// Nothing is known yet, or the pull is on its way.
+    Unknown,
+    /// Pull it; after a pull that failed, what was told of that stands meanwhile.
+    Pull(Option<Wait>),
+    /// The container waits.
+    Wait(Wait),
+}
+
+/// Why a container waits for its image.
+pub(crate) struct Wait {
+    pub(crate) reason: &'static str,
+    pub(crate) message: String,
+    /// When to look again although nothing happens.
+    pub(crate) again: Option<Timestamp>,
+    /// What people are told when this begins.
+    pub(crate) events: Vec<PodEvent>,
+    /// Tells this wait from the one before.
+    pub(crate) telling: String,
+}
+
+/// An image that a container needs to start.
+pub(crate) struct NeededImage<'a> {
+    /// As the Pod names it.
+    pub(crate) reference: &'a str,
+    policy: &'a str,
+    /// The run of a container (its name, and how many there were before) that the policy `Always`
+    /// has it pulled for; an image that is mounted is pulled once.
+    run: Option<(&'a str, u32)>,
+}
+
+/// The images that the `attempt`th run of a container needs: its own, and those that it mounts.
+pub(crate) fn images<'a>(
+    spec: &'a PodSpec,
+    container: &'a Container,
+    attempt: u32,
+) -> impl Iterator<Item = NeededImage<'a>> {
+    let own = NeededImage {
+        reference: container.image.as_deref().unwrap_or_default(),
+        policy: container.image_pull_policy.as_deref().unwrap_or("IfNotPresent"),
+        run: Some((&container.name, attempt)),
+    };
+    let mounted = |name: &str| container.volume_mounts.iter().flatten().any(|m| m.name == name);
+    let volumes = spec.volumes.iter().flatten().filter(move |volume| mounted(&volume.name));
+    let images = volumes.filter_map(|volume| volume.image.as_ref()).map(|image| NeededImage {
+        reference: image.reference.as_deref().unwrap_or_default(),
+        policy: image.pull_policy.as_deref().unwrap_or("IfNotPresent"),
+        run: None,
+    });
+    core::iter::once(own).chain(images)
+}
+
+/// Judges an image of a container that is to start.
+pub(crate) fn judge(view: &PodView<'_>, needed: &NeededImage<'_>) -> Verdict {
+    let image = needed.reference;
+    let Some(state) = view.observed.images.get(image) else { return Verdict::Unknown };
+    let pull = view.observed.pulls.get(image);
+    let own = pull.is_some_and(|pull| {
+        let run = needed.run.unwrap_or((&pull.name, pull.attempt));
+        pull.outcome == PullOutcome::Done && (pull.name.as_str(), pull.attempt) == run
+    });
+    match (state, needed.policy) {
+        (ImageState::Unusable(reason, message), _) => {
+            let event = warning("InspectFailed", message.clone());
+            Verdict::Wait(wait(view, reason, message.clone(), event))
+        }
+        (ImageState::Present, policy) if policy != "Always" || own => Verdict::Ready,
+        (ImageState::Absent, "Never") => {
+            let text =
+                format!("Container image {image:?} is not present with pull policy of Never");
+            let event = warning("ErrImageNeverPull", text.clone());
+            Verdict::Wait(wait(view, "ErrImageNeverPull", text, event))
+        }
+        _ => match pull.map(|pull| (pull, &pull.outcome)) {
+            Some((pull, PullOutcome::Running)) if pull.failures == 0 => Verdict::Unknown,
+            Some((pull, PullOutcome::Running)) => Verdict::Wait(backed_off(image, pull, None)),
+            Some((pull, PullOutcome::Failed(at))) => held_back(view, image, pull, *at),
+            _ => Verdict::Pull(None),
+        },
+    }
+}
+
+fn wait(view: &PodView<'_>, reason: &'static str, message: String, event: PodEvent) -> Wait {
+    let again = view.now.saturating_add(LOOK_AGAIN).ok();
+    let events = [event, warning("Failed", format!("Error: {reason}"))].into();
+    Wait { reason, telling: message.clone(), message, again, events }
+}
+
+/// After a pull that failed: its error at first, then that it is held back, then another pull.
+fn held_back(view: &PodView<'_>, image: &str, pull: &Pull, at: Timestamp) -> Verdict {
+    let told_until = at.saturating_add(TOLD_AS_ERROR).unwrap_or(at);
+    if view.now < told_until {
+        return Verdict::Wait(Wait {
+            reason: "ErrImagePull",
+            message: pull.error.clone(),
+            again: Some(told_until),
+            events: Vec::new(),
+            telling: String::new(),
+        });
+    }
+    match pull_again_at(at, pull.failures) {
+        again if view.now < again => Verdict::Wait(backed_off(image, pull, Some(again))),
+        _ => Verdict::Pull(Some(backed_off(image, pull, None))),
+    }
+}
+
+fn backed_off(image: &str, pull: &Pull, again: Option<Timestamp>) -> Wait {
+    let text = format!("Back-off pulling image {image:?}");
+    let message = format!("{text}: ErrImagePull: {}", pull.error);
+    let failed = warning("Failed", "Error: ImagePullBackOff".to_owned());
+    let events = [normal("BackOff", text), failed].into();
+    let telling = format!("{image} {}", pull.failures);
+    Wait { reason: "ImagePullBackOff", message, again, events, telling }
+}
+
+fn warning(reason: &'static str, message: String) -> PodEvent {
+    PodEvent { warning: true, reason: reason.into(), message }
+}
+
+fn normal(reason: &'static str, message: String) -> PodEvent {
+    PodEvent { warning: false, reason: reason.into(), message }
+}
+
+/// What people are told when a pull begins.
+#[must_use]
+pub fn begun(image: &str) -> PodEvent {
+    normal("Pulling", format!("Pulling image {image:?}"))
+}
+
+/// How long a pull goes on before people are told how far it is for the `times`th time.
+#[must_use]
+pub fn progress_after(times: u32) -> SignedDuration {
+    FIRST_PROGRESS.saturating_mul(1 << times.saturating_sub(1).min(4)).min(LAST_PROGRESS)
+}
+
+/// What people are told of a pull that takes long, in bytes.
+#[must_use]
+pub fn progress(image: &str, fetched: u64, total: u64) -> PodEvent {
+    let text = format!("Pulling image {image:?}: {fetched} of {total} bytes");
+    normal("PullProgress", text)
+}
+
+/// What people are told of an image that needed no pull.
+#[must_use]
+pub fn present(image: &str) -> PodEvent {
+    let text = "already present on machine and can be accessed by the pod";
+    normal("Pulled", format!("Container image {image:?} {text}"))
+}
+
+/// What people are told when a pull is done: how long it took, and took with its wait for others,
+/// in milliseconds, and how many bytes the image has.
+#[must_use]
+pub fn done(image: &str, took: u64, waited: u64, size: u64) -> PodEvent {
+    let (took, waited) = (duration(took), duration(waited));
+    let text = format!(
+        "Successfully pulled image {image:?} in {took} ({waited} including waiting). \
+         Image size: {size} bytes."
+    );
+    normal("Pulled", text)
+}
+
+/// What people are told when a pull failed.
+#[must_use]
+pub fn failed(image: &str, why: &str) -> [PodEvent; 2] {
+    let text = format!("Failed to pull image {image:?}: {why}");
+    [warning("Failed", text), warning("Failed", "Error: ErrImagePull".to_owned())]
+}
+
+/// Milliseconds as Go writes a duration.
+fn duration(millis: u64) -> String {
+    let (minutes, rest) = (millis / 60_000, millis % 60_000);
+    let seconds = || {
+        let fraction = format!("{:03}", rest % 1000);
+        let fraction = fraction.trim_end_matches('0');
+        let dot = if fraction.is_empty() { "" } else { "." };
+        format!("{}{dot}{fraction}s", rest / 1000)
+    };
+    match (minutes, rest) {
+        (0, 0) => "0s".to_string(),
+        (0, 1..1000) => format!("{rest}ms"),
+        (0, _) => seconds(),
+        (minutes, _) if minutes < 60 => format!("{minutes}m{}", seconds()),
+        (minutes, _) => format!("{}h{}m{}", minutes / 60, minutes % 60, seconds()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn progress_is_told_ever_more_seldom() {
+        let seconds = [1, 2, 3, 4, 5, u32::MAX].map(|times| progress_after(times).as_secs());
+        assert_eq!(seconds, [10, 20, 40, 60, 60, 60]);
+    }
+
+    #[test]
+    fn durations_are_written_as_go_does() {
+        for (millis, text) in [
+            (0, "0s"),
+            (7, "7ms"),
+            (1000, "1s"),
+            (1230, "1.23s"),
+            (62_005, "1m2.005s"),
+            (3_600_000, "1h0m0s"),
+        ] {
+            assert_eq!(duration(millis), text);
+        }
+    }
+}

@@ -1,0 +1,247 @@
+//! In-place resize (KEP-1287): a running container gets what its Pod asks for.
+//!
+//! The Pod that is decided on asks for what its node has promised ([`crate::allocation`]). Limits
+//! and weight are changed where they hold, in the control group; where the `resizePolicy` of a
+//! resource is `RestartContainer`, the container is made anew.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_oci_core::cri::{
+    ContainerState, ContainerStatus, LinuxContainerResources, PodSandboxStatus,
+};
+use knarr_typed_core::k8s_openapi::api::core::v1::ResourceRequirements;
+use knarr_typed_core::{Container, Pod};
+use serde_json::{Value, json};
+
+use crate::allocation::{PendingReason, PendingResize};
+use crate::cpu_manager::UNLIMITED;
+use crate::pod_actions::PodView;
+use crate::{PodEvent, Replacement, config, resources, status};
+
+/// What a running container lacks of what it asks for.
+pub(crate) enum Resize {
+    /// Other limits.
+    Update(LinuxContainerResources),
+    /// Another run.
+    Restart,
+}
+
+/// What is to be done so that a container has what it asks for.
+pub(crate) fn needed(pod: &Pod, container: &Container, run: &ContainerStatus) -> Option<Resize> {
+    if run.state != ContainerState::Running {
+        return None;
+    }
+    if needs_restart(container, run) {
+        return Some(Resize::Restart);
+    }
+    let of_group = |all: &LinuxContainerResources| LinuxContainerResources {
+        cpu_period: all.cpu_period,
+        cpu_quota: all.cpu_quota,
+        cpu_shares: all.cpu_shares,
+        memory_limit_in_bytes: all.memory_limit_in_bytes,
+        memory_swap_limit_in_bytes: all.memory_swap_limit_in_bytes,
+        ..LinuxContainerResources::default()
+    };
+    let mut wanted = of_group(&config::linux_resources(pod, container, 0));
+    if run.resources.cpu_quota == UNLIMITED {
+        // It has CPUs of its own.
+        wanted.cpu_quota = UNLIMITED;
+    }
+    (of_group(&run.resources) != wanted).then_some(Resize::Update(wanted))
+}
+
+/// What a sandbox has of what its Pod can ask for. The number of its processes is the node's own
+/// limit.
+fn held_by(sandbox: &PodSandboxStatus) -> LinuxContainerResources {
+    let held = sandbox.resources.clone().unwrap_or_default();
+    LinuxContainerResources { pids_limit: 0, ..held }
+}
+
+/// Whether the Pod is still to get what it asks for as a whole.
+pub(crate) fn pod_lacks(view: &PodView<'_>) -> bool {
+    let held = view.sandbox().map(held_by);
+    resources::has_pod_level(view.spec)
+        && held.is_some_and(|held| held != resources::of_group(view.pod))
+}
+
+/// What is to be done so that the Pod has what it asks for as a whole. It keeps what it has as long
+/// as a container has more than it is to have: no group may have less than one in it.
+pub(crate) fn needed_by_pod(
+    view: &PodView<'_>,
+    sandbox: &PodSandboxStatus,
+) -> Option<LinuxContainerResources> {
+    let held = held_by(sandbox);
+    if !resources::has_pod_level(view.spec) {
+        // One of an agent that gave none has none.
+        let share = resources::share_of(view.pod);
+        return (held.cpu_shares != 0 && held.cpu_shares != share.cpu_shares).then_some(share);
+    }
+    let mut wanted = resources::of_group(view.pod);
+    if containers_lack(view) {
+        let most = |held: i64, wanted: i64| if held == 0 { 0 } else { held.max(wanted) };
+        wanted.cpu_quota = most(held.cpu_quota, wanted.cpu_quota);
+        wanted.cpu_period = if wanted.cpu_quota == 0 { 0 } else { wanted.cpu_period };
+        wanted.memory_limit_in_bytes =
+            most(held.memory_limit_in_bytes, wanted.memory_limit_in_bytes);
+        wanted.memory_swap_limit_in_bytes = wanted.memory_limit_in_bytes;
+    }
+    (wanted != held).then_some(wanted)
+}
+
+/// Whether a container is still to get what it asks for.
+fn containers_lack(view: &PodView<'_>) -> bool {
+    let mut all = view.inits().iter().chain(&view.spec.containers);
+    all.any(|container| {
+        view.newest(&container.name).is_some_and(|run| {
+            view.replaced.get(&run.id) == Some(&Replacement::Resize)
+                || needed(view.pod, container, run).is_some()
+        })
+    })
+}
+
+/// Whether a resource is not the one that a run was made with, and may not change while it runs.
+fn needs_restart(container: &Container, run: &ContainerStatus) -> bool {
+    let Some(had) = resources::made_with(run) else { return false };
+    let wants = container.resources.clone().unwrap_or_default();
+    let policies = container.resize_policy.iter().flatten();
+    let mut fixed = policies.filter(|policy| policy.restart_policy == "RestartContainer");
+    fixed.any(|policy| {
+        let amounts = |own: &ResourceRequirements| {
+            [&own.requests, &own.limits]
+                .map(|list| list.as_ref().and_then(|list| list.get(&policy.resource_name).cloned()))
+        };
+        amounts(&had) != amounts(&wants)
+    })
+}
+
+/// The name under which [`crate::Observed::failures`] has the failure to change the limits of a run
+/// or a sandbox.
+#[must_use]
+pub fn failure_name(id: &str) -> String {
+    format!("{id} resources")
+}
+
+/// Why a container's memory limit is not lowered; a kernel would end it for that.
+#[must_use]
+pub fn below_usage(run: &ContainerStatus, limit: i64, usage: u64) -> Option<String> {
+    let name = &run.metadata.name;
+    (limit > 0 && usage >= limit.unsigned_abs()).then(|| {
+        format!(
+            "cannot decrease memory limits: attempting to set container {name:?} memory limit \
+             ({limit}) below current usage ({usage})"
+        )
+    })
+}
+
+/// Whether new limits leave a run less memory than it may use now.
+#[must_use]
+pub fn lowers_memory(run: &ContainerStatus, resources: &LinuxContainerResources) -> bool {
+    let (old, new) = (run.resources.memory_limit_in_bytes, resources.memory_limit_in_bytes);
+    new > 0 && (old <= 0 || new < old)
+}
+
+/// What people were told of a Pod's resizes. Soft state: lost, it is told again.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ResizeProgress {
+    /// The generation whose resources were allocated and are not all there yet.
+    under_way: Option<i64>,
+    /// The generation whose resources wait for room.
+    pending: Option<i64>,
+    /// The last error.
+    error: Option<String>,
+}
+
+/// How far a Pod's resize is.
+struct Resizing {
+    is_under_way: bool,
+    /// Why it does not get on.
+    error: Option<String>,
+}
+
+fn resizing(view: &PodView<'_>) -> Resizing {
+    let sandbox = view.sandbox();
+    let runs = view.inits().iter().chain(&view.spec.containers);
+    let runs = runs.filter_map(|container| view.newest(&container.name));
+    let mut ids = runs.map(|run| &run.id).chain(sandbox.map(|sandbox| &sandbox.id));
+    let error = ids.find_map(|id| view.observed.failures.get(&failure_name(id)));
+    Resizing {
+        is_under_way: containers_lack(view) || pod_lacks(view),
+        error: error.map(|failure| failure.message.clone()),
+    }
+}
+
+/// The conditions that tell of a resize.
+pub(crate) fn conditions(view: &PodView<'_>) -> Vec<Value> {
+    let mut conditions = Vec::new();
+    if let Some(pending) = &view.observed.pending_resize {
+        let why = Some((pending_words(pending).1, pending.message.clone()));
+        conditions.push(status::condition(view, "PodResizePending", true, why));
+    }
+    let Resizing { is_under_way, error } = resizing(view);
+    if is_under_way {
+        let why = error.map(|error| ("Error", error));
+        let mut condition = status::condition(view, "PodResizeInProgress", true, why);
+        if let Some(generation) = view.observed.allocated_generation {
+            condition["observedGeneration"] = generation.into();
+        }
+        conditions.push(condition);
+    }
+    conditions
+}
+
+/// What people are told of a resize, each thing once.
+pub(crate) fn events(view: &PodView<'_>, progress: &mut ResizeProgress) -> Vec<PodEvent> {
+    let Resizing { is_under_way, error } = resizing(view);
+    let allocated = view.observed.allocated_generation.or(view.pod.metadata.generation);
+    let under_way = allocated.filter(|_| is_under_way);
+    let pending = view.observed.pending_resize.as_ref();
+    let mut news = Vec::new();
+    if under_way.is_some() && progress.under_way != under_way {
+        news.push(event(view.pod, ("ResizeStarted", "started"), under_way, None));
+    }
+    if error.is_some() && progress.error != error {
+        news.push(event(view.pod, ("ResizeError", "error"), under_way, error.as_deref()));
+    }
+    let waiting = pending.and_then(|pending| pending.wanted.generation);
+    if let Some(pending) = pending.filter(|_| progress.pending != waiting) {
+        let wanted = pending.wanted.applied(view.pod);
+        let words = pending_words(pending);
+        news.push(event(&wanted, words, waiting, Some(&pending.message)));
+    }
+    if let Some(generation) = progress.under_way.filter(|_| !is_under_way) {
+        news.push(event(view.pod, ("ResizeCompleted", "completed"), Some(generation), None));
+    }
+    *progress = ResizeProgress { under_way, pending: waiting, error };
+    news
+}
+
+/// The reasons of the event and of the condition.
+fn pending_words(pending: &PendingResize) -> (&'static str, &'static str) {
+    match pending.reason {
+        PendingReason::Deferred => ("ResizeDeferred", "Deferred"),
+        PendingReason::Infeasible => ("ResizeInfeasible", "Infeasible"),
+    }
+}
+
+/// An event with upstream's summary of what the containers are to have.
+fn event(
+    pod: &Pod,
+    (reason, what): (&'static str, &str),
+    generation: Option<i64>,
+    error: Option<&str>,
+) -> PodEvent {
+    let row = |own: &Container| json!({"name": own.name, "resources": own.resources});
+    let list = |list: &[Container]| list.iter().map(row).collect::<Value>();
+    let spec = pod.spec.clone().unwrap_or_default();
+    let mut summary = json!({"containers": list(&spec.containers), "generation": generation});
+    if let Some(inits) = spec.init_containers.filter(|inits| !inits.is_empty()) {
+        summary["initContainers"] = list(&inits);
+    }
+    if let Some(error) = error {
+        summary["error"] = error.into();
+    }
+    let message = format!("Pod resize {what}: {summary}");
+    PodEvent { warning: error.is_some(), reason: reason.into(), message }
+}

@@ -1,0 +1,42 @@
+//! Whether a container that ended runs again: its own rules, its own policy, the Pod's policy.
+
+use knarr_typed_core::Container;
+use knarr_typed_core::k8s_openapi::api::core::v1::ContainerRestartRule;
+
+/// Whether a run that ended with `code` is followed by another (KEP-5307); `policy` is what holds
+/// where the container has none of its own.
+pub(crate) fn restarts(container: &Container, policy: &str, code: i32) -> bool {
+    if matching_rule(container, code).is_some() {
+        return true;
+    }
+    match container.restart_policy.as_deref().unwrap_or(policy) {
+        "Never" => false,
+        "OnFailure" => code != 0,
+        _ => true,
+    }
+}
+
+/// Whether a run that ended with `code` has the whole Pod begin anew in its sandbox (KEP-5532).
+pub(crate) fn restarts_all(container: &Container, code: i32) -> bool {
+    matching_rule(container, code).is_some_and(|rule| rule.action == "RestartAllContainers")
+}
+
+/// Whether that can happen at all.
+pub(crate) fn may_restart_all(container: &Container) -> bool {
+    let mut rules = container.restart_policy_rules.iter().flatten();
+    rules.any(|rule| rule.action == "RestartAllContainers")
+}
+
+fn matching_rule(container: &Container, code: i32) -> Option<&ContainerRestartRule> {
+    container.restart_policy_rules.iter().flatten().find(|rule| matches(rule, code))
+}
+
+fn matches(rule: &ContainerRestartRule, code: i32) -> bool {
+    let Some(codes) = &rule.exit_codes else { return false };
+    let listed = codes.values.iter().flatten().any(|listed| *listed == code);
+    match codes.operator.as_str() {
+        "In" => listed,
+        "NotIn" => !listed,
+        _ => false,
+    }
+}

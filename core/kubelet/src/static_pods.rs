@@ -1,0 +1,121 @@
+//! Pods that a node has from files of its own (static Pods), and the Pods of the API that show them
+//! (mirror Pods).
+//!
+//! A mirror Pod is the file's Pod as the API server has completed it, so the node runs what it
+//! reads there, under the uid that the file gives it: whoever deletes the mirror Pod ends nothing,
+//! and whoever changes the file gets another Pod.
+
+use alloc::borrow::ToOwned;
+use alloc::format;
+use alloc::string::String;
+
+use jiff::Timestamp;
+use knarr_typed_core::Pod;
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+
+/// The annotation of a mirror Pod: the uid of the file's Pod.
+pub const MIRROR: &str = "kubernetes.io/config.mirror";
+const HASH: &str = "kubernetes.io/config.hash";
+const SOURCE: &str = "kubernetes.io/config.source";
+const SEEN: &str = "kubernetes.io/config.seen";
+/// Hexadecimal digits of a uid, as upstream's have.
+const UID_DIGITS: usize = 32;
+
+/// The node that has the files.
+#[derive(Clone, Copy, Debug)]
+pub struct Owner<'a> {
+    /// Its name.
+    pub name: &'a str,
+    /// Its uid.
+    pub uid: &'a str,
+}
+
+/// The uid that a file gives its Pod, and the mirror Pod, which the API server completes.
+///
+/// # Errors
+/// The file has no Pod; the text is for people.
+pub fn mirror_pod(
+    mut pod: Value,
+    path: &str,
+    owner: Owner<'_>,
+    now: Timestamp,
+) -> Result<(String, Value), String> {
+    let name = pod["metadata"]["name"].as_str().unwrap_or_default();
+    let is_pod = pod["kind"] == "Pod" && pod["apiVersion"] == "v1" && pod["spec"].is_object();
+    if !is_pod || name.is_empty() {
+        return Err("it is no Pod of v1 with a name and a spec".to_owned());
+    }
+    let name = format!("{name}-{}", owner.name.to_ascii_lowercase());
+    let given = pod["metadata"]["uid"].as_str().map(str::to_owned);
+    let uid = given.filter(|uid| !uid.is_empty()).unwrap_or_else(|| uid(&pod, path, owner.name));
+    let metadata = &mut pod["metadata"];
+    metadata["name"] = name.into();
+    if metadata["namespace"].as_str().unwrap_or_default().is_empty() {
+        metadata["namespace"] = "default".into();
+    }
+    if !metadata["annotations"].is_object() {
+        metadata["annotations"] = json!({});
+    }
+    for (key, text) in [(MIRROR, &uid), (HASH, &uid), (SOURCE, &"file".to_owned())] {
+        metadata["annotations"][key] = text.as_str().into();
+    }
+    metadata["annotations"][SEEN] = format!("{now}").into();
+    metadata["ownerReferences"] = json!([{"apiVersion": "v1", "kind": "Node",
+        "name": owner.name, "uid": owner.uid, "controller": true}]);
+    if let Some(fields) = metadata.as_object_mut() {
+        fields.remove("uid");
+    }
+    pod["spec"]["nodeName"] = owner.name.into();
+    // Trouble of the node is no reason for it to go.
+    let toleration = json!({"operator": "Exists", "effect": "NoExecute"});
+    match pod["spec"]["tolerations"].as_array_mut() {
+        Some(list) => list.push(toleration),
+        None => pod["spec"]["tolerations"] = json!([toleration]),
+    }
+    Ok((uid, pod))
+}
+
+/// The same for the same file of the same node.
+fn uid(pod: &Value, path: &str, node: &str) -> String {
+    let hash = Sha256::digest(format!("{pod}\nhost:{node}\nfile:{path}"));
+    let mut digits: String = hash.iter().map(|byte| format!("{byte:02x}")).collect();
+    digits.truncate(UID_DIGITS);
+    digits
+}
+
+/// The uid of the file's Pod that a Pod of the API stands for, if it is a mirror Pod.
+#[must_use]
+pub fn mirrored_uid(pod: &Pod) -> Option<&str> {
+    pod.metadata.annotations.as_ref()?.get(MIRROR).map(String::as_str)
+}
+
+/// A Pod of the API that is no mirror Pod. What it says of where it comes from is its owner's word
+/// only.
+#[must_use]
+pub fn from_api(mut pod: Pod) -> Pod {
+    if let Some(source) = pod.metadata.annotations.as_mut().and_then(|all| all.get_mut(SOURCE)) {
+        "api".clone_into(source);
+    }
+    pod
+}
+
+/// Whether a Pod is a file's. Of the API's only those that went through [`from_api`] may be asked.
+#[must_use]
+pub fn is_static(pod: &Pod) -> bool {
+    let annotations = pod.metadata.annotations.as_ref();
+    annotations.is_some_and(|all| all.get(SOURCE).is_some_and(|source| source == "file"))
+}
+
+/// The Pod that a mirror Pod stands for.
+#[must_use]
+pub fn static_pod(mut mirror: Pod) -> Pod {
+    let uid = mirrored_uid(&mirror).map(str::to_owned);
+    mirror.metadata.uid = uid;
+    mirror.metadata.deletion_timestamp = None;
+    mirror.metadata.deletion_grace_period_seconds = None;
+    if let Some(annotations) = &mut mirror.metadata.annotations {
+        annotations.remove(MIRROR);
+    }
+    mirror
+}

@@ -1,0 +1,249 @@
+//! What a node, its Pods and their containers use, as upstream's kubelet tells it: the summary
+//! (`stats/v1alpha1`) and the pages of metrics.
+
+mod metrics;
+mod summary;
+
+use alloc::borrow::ToOwned;
+use alloc::collections::BTreeMap;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use jiff::Timestamp;
+use knarr_oci_core::cgroup_stats::{CgroupStats, InterfaceStats};
+use knarr_typed_core::Pod;
+use knarr_typed_core::k8s_openapi::api::core::v1::Volume;
+
+pub use metrics::{ProbeCounts, cadvisor, kubelet, resource};
+pub use summary::summary;
+
+use crate::volumes::claim_name;
+
+/// A node at a moment.
+#[derive(Clone, Debug, Default)]
+pub struct NodeStats {
+    /// Its name.
+    pub name: String,
+    /// The moment.
+    pub at: Timestamp,
+    /// When the machine started.
+    pub started_at: Timestamp,
+    /// Processors.
+    pub cpus: u64,
+    /// Nanoseconds that all processors were busy.
+    pub cpu: u64,
+    /// Thousandths of a millionth of a processor in use.
+    pub cpu_rate: Option<u64>,
+    /// Bytes of memory.
+    pub memory: u64,
+    /// Bytes that could be had.
+    pub memory_available: u64,
+    /// The machine's links.
+    pub interfaces: Vec<InterfaceStats>,
+    /// The file system with Pods' folders.
+    pub fs: FsStats,
+    /// That with images.
+    pub image_fs: FsStats,
+    /// Most processes, and how many there are.
+    pub processes: (u64, u64),
+    /// The Pods here.
+    pub pods: Vec<PodStats>,
+}
+
+/// A Pod.
+#[derive(Clone, Debug, Default)]
+pub struct PodStats {
+    /// Its namespace.
+    pub namespace: String,
+    /// Its name.
+    pub name: String,
+    /// Its uid in the API.
+    pub uid: String,
+    /// When its sandbox was made.
+    pub started_at: Timestamp,
+    /// Its control group, and what that has used.
+    pub group: GroupStats,
+    /// Its links; none where it has the node's.
+    pub interfaces: Vec<InterfaceStats>,
+    /// Its volumes.
+    pub volumes: Vec<VolumeStats>,
+    /// What runs in it.
+    pub containers: Vec<ContainerStats>,
+}
+
+/// A container that runs.
+#[derive(Clone, Debug, Default)]
+pub struct ContainerStats {
+    /// Its name in the Pod.
+    pub name: String,
+    /// Its id.
+    pub id: String,
+    /// Its image.
+    pub image: String,
+    /// When it began.
+    pub started_at: Timestamp,
+    /// Its control group, and what that has used.
+    pub group: GroupStats,
+    /// What it has written to its root file system.
+    pub rootfs: FsUsage,
+    /// What its logs take.
+    pub logs: FsUsage,
+}
+
+/// A control group.
+#[derive(Clone, Debug, Default)]
+pub struct GroupStats {
+    /// Its path, the same in each hierarchy.
+    pub path: String,
+    /// What it has used.
+    pub usage: CgroupStats,
+    /// Thousandths of a millionth of a processor in use.
+    pub cpu_rate: Option<u64>,
+}
+
+/// A file system.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct FsStats {
+    /// Bytes.
+    pub capacity: u64,
+    /// Bytes that can be had.
+    pub available: u64,
+    /// Inodes, and how many are free.
+    pub inodes: (u64, u64),
+}
+
+/// What a folder takes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct FsUsage {
+    /// Bytes.
+    pub bytes: u64,
+    /// Inodes.
+    pub inodes: u64,
+}
+
+/// A volume of a Pod.
+#[derive(Clone, Debug, Default)]
+pub struct VolumeStats {
+    /// Its name in the Pod.
+    pub name: String,
+    /// The claim that it is of, in the Pod's namespace.
+    pub claim: Option<String>,
+    /// Whether it takes of the node's disk, and goes with the Pod.
+    pub is_ephemeral: bool,
+    /// The file system that it is on.
+    pub fs: FsStats,
+    /// What it takes: all that is used of a file system of its own.
+    pub usage: FsUsage,
+}
+
+/// How it is found out what a volume takes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Measure {
+    /// By its files: they are on the node's disk, and go with the Pod.
+    Files,
+    /// By its file system: it has its own, or a server's, which nobody walks through.
+    FileSystem,
+}
+
+/// How the use of a volume is measured; nothing of folders and images of the node.
+#[must_use]
+pub fn measure(pod: &Pod, volume: &Volume) -> Option<Measure> {
+    if volume.host_path.is_some() || volume.image.is_some() {
+        return None;
+    }
+    let medium = volume.empty_dir.as_ref().and_then(|own| own.medium.as_deref());
+    let has_medium = medium.is_some_and(|medium| !medium.is_empty());
+    let is_remote = volume.nfs.is_some() || volume.csi.is_some();
+    match claim_name(pod, volume).is_some() || has_medium || is_remote {
+        true => Some(Measure::FileSystem),
+        false => Some(Measure::Files),
+    }
+}
+
+impl FsStats {
+    /// What is used of it.
+    #[must_use]
+    pub fn used(&self) -> FsUsage {
+        let (inodes, free) = self.inodes;
+        FsUsage {
+            bytes: self.capacity.saturating_sub(self.available),
+            inodes: inodes.saturating_sub(free),
+        }
+    }
+}
+
+/// How busy control groups keep the processors: from what they had used before.
+#[derive(Clone, Debug, Default)]
+pub struct CpuRates(BTreeMap<String, Samples>);
+
+/// The last two looks that were far enough apart.
+#[derive(Clone, Copy, Debug)]
+struct Samples {
+    last: (Timestamp, u64),
+    before: Option<(Timestamp, u64)>,
+}
+
+impl CpuRates {
+    /// Nanoseconds between looks that a rate is made of.
+    const APART: i128 = 1_000_000_000;
+
+    /// Nanoseconds per second that a group uses, once it was seen before.
+    pub fn rate(&mut self, group: &str, at: Timestamp, cpu: u64) -> Option<u64> {
+        let apart = |from: Timestamp| at.as_nanosecond() - from.as_nanosecond();
+        let samples =
+            self.0.entry(group.to_owned()).or_insert(Samples { last: (at, cpu), before: None });
+        if apart(samples.last.0) >= Self::APART {
+            *samples = Samples { last: (at, cpu), before: Some(samples.last) };
+        }
+        let (from, used) = samples.before?;
+        let rate = i128::from(cpu.saturating_sub(used)) * 1_000_000_000 / apart(from).max(1);
+        u64::try_from(rate).ok()
+    }
+
+    /// Forgets groups that were not seen at a moment's look or since.
+    pub fn retain(&mut self, is_there: impl Fn(&str) -> bool) {
+        self.0.retain(|group, _| is_there(group));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[test]
+    fn only_what_is_on_the_nodes_disk_is_walked_through() {
+        let measure = |source: Value| {
+            let mut volume = source;
+            volume["name"] = "v".into();
+            let volume = serde_json::from_value(volume).expect("a volume");
+            super::measure(&Pod::default(), &volume)
+        };
+        assert_eq!(measure(json!({"emptyDir": {"medium": ""}})), Some(Measure::Files));
+        assert_eq!(measure(json!({"configMap": {"name": "c"}})), Some(Measure::Files));
+        for source in [
+            json!({"emptyDir": {"medium": "Memory"}}),
+            json!({"nfs": {"server": "s", "path": "/"}}),
+            json!({"csi": {"driver": "d"}}),
+            json!({"persistentVolumeClaim": {"claimName": "c"}}),
+            json!({"ephemeral": {}}),
+        ] {
+            assert_eq!(measure(source.clone()), Some(Measure::FileSystem), "{source}");
+        }
+        assert_eq!(measure(json!({"hostPath": {"path": "/"}})), None);
+    }
+
+    #[test]
+    fn a_rate_needs_two_looks_that_are_apart() {
+        let at = |millis| Timestamp::from_millisecond(millis).expect("in range");
+        let mut rates = CpuRates::default();
+        assert_eq!(rates.rate("/a", at(0), 100), None);
+        assert_eq!(rates.rate("/a", at(10), 200), None);
+        assert_eq!(rates.rate("/a", at(2000), 1_000_100), Some(500_000));
+        // Another reader right after the first sees the same.
+        assert_eq!(rates.rate("/a", at(2001), 1_000_100), Some(499_750));
+        rates.retain(|group| group != "/a");
+        assert_eq!(rates.rate("/a", at(5000), 5), None);
+    }
+}

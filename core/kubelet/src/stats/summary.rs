@@ -1,0 +1,149 @@
+//! `/stats/summary`.
+
+use alloc::string::{String, ToString};
+
+use jiff::Timestamp;
+use knarr_oci_core::cgroup_stats::{InterfaceStats, Stall, StallTime};
+use serde_json::{Value, json};
+
+use super::{ContainerStats, FsStats, FsUsage, GroupStats, NodeStats, PodStats, VolumeStats};
+
+/// The Summary, or only processors and memory of it.
+#[must_use]
+pub fn summary(node: &NodeStats, only_cpu_and_memory: bool) -> Value {
+    let at = time(node.at);
+    let pods = node.pods.iter().map(|own| pod(node, own, only_cpu_and_memory));
+    let mut stats = json!({
+        "nodeName": node.name,
+        "startTime": time(node.started_at),
+        "cpu": {"time": at, "usageCoreNanoSeconds": node.cpu},
+        "memory": {
+            "time": at,
+            "availableBytes": node.memory_available,
+            "workingSetBytes": node.memory.saturating_sub(node.memory_available),
+            "usageBytes": node.memory.saturating_sub(node.memory_available),
+        },
+    });
+    if let Some(rate) = node.cpu_rate {
+        stats["cpu"]["usageNanoCores"] = rate.into();
+    }
+    if !only_cpu_and_memory {
+        stats["network"] = network(&node.interfaces, &at);
+        stats["fs"] = file_system(&node.fs, node.fs.used(), &at);
+        stats["runtime"] = json!({
+            "imageFs": file_system(&node.image_fs, node.image_fs.used(), &at),
+            "containerFs": file_system(&node.image_fs, node.image_fs.used(), &at),
+        });
+        let (most, now) = node.processes;
+        stats["rlimit"] = json!({"time": at, "maxpid": most, "curproc": now});
+    }
+    json!({"node": stats, "pods": pods.collect::<Value>()})
+}
+
+fn time(at: Timestamp) -> String {
+    at.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
+}
+
+fn pod(node: &NodeStats, pod: &PodStats, only_cpu_and_memory: bool) -> Value {
+    let at = time(node.at);
+    let containers = pod.containers.iter().map(|own| container(node, own, only_cpu_and_memory));
+    let mut stats = json!({
+        "podRef": {"name": pod.name, "namespace": pod.namespace, "uid": pod.uid},
+        "startTime": time(pod.started_at),
+        "containers": containers.collect::<Value>(),
+    });
+    group(&pod.group, node, &mut stats);
+    if only_cpu_and_memory {
+        return stats;
+    }
+    stats["process_stats"] = json!({"process_count": pod.group.usage.tasks});
+    if !pod.interfaces.is_empty() {
+        stats["network"] = network(&pod.interfaces, &at);
+    }
+    stats["volume"] = pod.volumes.iter().map(|own| volume(pod, own, &at)).collect();
+    let of_volumes = pod.volumes.iter().filter(|own| own.is_ephemeral).map(|own| own.usage);
+    let of_containers = pod.containers.iter().flat_map(|own| [own.rootfs, own.logs]);
+    let all = of_volumes.chain(of_containers).fold(FsUsage::default(), |sum, own| FsUsage {
+        bytes: sum.bytes + own.bytes,
+        inodes: sum.inodes + own.inodes,
+    });
+    stats["ephemeral-storage"] = file_system(&node.fs, all, &at);
+    stats
+}
+
+fn container(node: &NodeStats, own: &ContainerStats, only_cpu_and_memory: bool) -> Value {
+    let at = time(node.at);
+    let mut stats = json!({"name": own.name, "startTime": time(own.started_at)});
+    group(&own.group, node, &mut stats);
+    if !only_cpu_and_memory {
+        stats["rootfs"] = file_system(&node.image_fs, own.rootfs, &at);
+        stats["logs"] = file_system(&node.fs, own.logs, &at);
+    }
+    stats
+}
+
+fn group(own: &GroupStats, node: &NodeStats, stats: &mut Value) {
+    let (usage, at) = (&own.usage, time(node.at));
+    stats["cpu"] = json!({"time": at, "usageCoreNanoSeconds": usage.cpu});
+    if let Some(rate) = own.cpu_rate {
+        stats["cpu"]["usageNanoCores"] = rate.into();
+    }
+    stats["memory"] = json!({
+        "time": at,
+        "usageBytes": usage.memory_usage,
+        "workingSetBytes": usage.memory_working_set,
+        "rssBytes": usage.memory_rss,
+        "pageFaults": usage.page_faults,
+        "majorPageFaults": usage.major_page_faults,
+    });
+    if let Some(limit) = usage.memory_limit {
+        stats["memory"]["availableBytes"] = limit.saturating_sub(usage.memory_working_set).into();
+    }
+    stats["swap"] = json!({"time": at, "swapUsageBytes": usage.swap});
+    if let Some(pressure) = &usage.pressure {
+        stats["cpu"]["psi"] = stall(&pressure.cpu);
+        stats["memory"]["psi"] = stall(&pressure.memory);
+        stats["io"] = json!({"time": at, "psi": stall(&pressure.io)});
+    }
+}
+
+fn stall(own: &Stall) -> Value {
+    let time = |own: StallTime| {
+        let [ten, sixty, three_hundred] = own.averages;
+        json!({"total": own.total, "avg10": ten, "avg60": sixty, "avg300": three_hundred})
+    };
+    json!({"some": time(own.some), "full": time(own.full)})
+}
+
+fn network(interfaces: &[InterfaceStats], at: &str) -> Value {
+    let link = |own: &InterfaceStats| {
+        json!({"name": own.name, "rxBytes": own.received.bytes, "rxErrors": own.received.errors,
+            "txBytes": own.sent.bytes, "txErrors": own.sent.errors})
+    };
+    // The first is the default one.
+    let mut stats = interfaces.first().map_or(json!({"name": ""}), link);
+    stats["time"] = at.into();
+    stats["interfaces"] = interfaces.iter().map(link).collect();
+    stats
+}
+
+fn file_system(own: &FsStats, used: FsUsage, at: &str) -> Value {
+    json!({
+        "time": at,
+        "availableBytes": own.available,
+        "capacityBytes": own.capacity,
+        "usedBytes": used.bytes,
+        "inodesFree": own.inodes.1,
+        "inodes": own.inodes.0,
+        "inodesUsed": used.inodes,
+    })
+}
+
+fn volume(pod: &PodStats, own: &VolumeStats, at: &str) -> Value {
+    let mut stats = file_system(&own.fs, own.usage, at);
+    stats["name"] = own.name.as_str().into();
+    if let Some(claim) = &own.claim {
+        stats["pvcRef"] = json!({"name": claim, "namespace": pod.namespace});
+    }
+    stats
+}

@@ -1,0 +1,85 @@
+//! Which kernel parameters the Pods of a node may set: those that are a Pod's own and touch no
+//! other Pod, and what the node's administrator allows beside them.
+
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+
+use knarr_api_core::sysctl::{self, Namespace};
+use knarr_typed_core::Pod;
+
+use crate::Rejection;
+
+/// The parameters that a node allows, by name or (`net.ipv4.*`) by the beginning of it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Allowlist(Vec<Allowed>);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Allowed {
+    name: String,
+    is_prefix: bool,
+    namespace: Namespace,
+}
+
+impl Default for Allowlist {
+    fn default() -> Self {
+        Allowlist(sysctl::SAFE.iter().filter_map(|name| allowed(name).ok()).collect())
+    }
+}
+
+fn allowed(pattern: &str) -> Result<Allowed, String> {
+    let normal = sysctl::normalized(pattern);
+    let (name, is_prefix) = match normal.strip_suffix('*') {
+        Some(start) => (start, true),
+        None => (normal.as_str(), false),
+    };
+    // A letter stands for what the pattern leaves open.
+    if !sysctl::is_name(&if is_prefix { format!("{name}x") } else { name.to_string() }) {
+        return Err(format!("{pattern:?} is no name of a sysctl, nor the beginning of one and *"));
+    }
+    let namespace = sysctl::namespace(name)
+        .ok_or_else(|| format!("the sysctls {name:?} are not known to be namespaced"))?;
+    Ok(Allowed { name: name.to_string(), is_prefix, namespace })
+}
+
+impl Allowlist {
+    /// The safe parameters and some more.
+    ///
+    /// # Errors
+    /// The text says which pattern is none, or names something that is the whole machine's.
+    pub fn with(unsafe_ones: &[String]) -> Result<Self, String> {
+        let mut list = Self::default();
+        for pattern in unsafe_ones {
+            list.0.push(allowed(pattern)?);
+        }
+        Ok(list)
+    }
+
+    /// Why the node does not take a Pod, if it asks for something that is not allowed.
+    #[must_use]
+    pub fn reject(&self, pod: &Pod) -> Option<Rejection> {
+        let spec = pod.spec.as_ref()?;
+        let (net, ipc) = (spec.host_network.unwrap_or(false), spec.host_ipc.unwrap_or(false));
+        let sysctls = spec.security_context.as_ref()?.sysctls.iter().flatten();
+        let shared = |namespace| if namespace == Namespace::Net { net } else { ipc };
+        let fault = |name: &str| {
+            let name = sysctl::normalized(name);
+            match self.0.iter().find(|allowed| allowed.covers(&name)) {
+                None => Some(format!("{name:?} not allowlisted")),
+                Some(Allowed { namespace, .. }) if shared(*namespace) => {
+                    Some(format!("{name:?} not allowed with host {namespace} enabled"))
+                }
+                Some(_) => None,
+            }
+        };
+        let why = { sysctls }.find_map(|sysctl| fault(&sysctl.name))?;
+        let message = format!("forbidden sysctl: {why}");
+        Some(Rejection { reason: "SysctlForbidden".into(), message })
+    }
+}
+
+impl Allowed {
+    fn covers(&self, name: &str) -> bool {
+        if self.is_prefix { name.starts_with(&self.name) } else { name == self.name }
+    }
+}

@@ -1,0 +1,303 @@
+//! Resources of a container that are close together (upstream's topology manager).
+//!
+//! Who gives out CPUs, memory and devices says at which NUMA nodes it could do so
+//! ([`HintProvider`]). All that is merged into one decision, by which everybody then allocates.
+//! What that says of a Pod may be that it does not fit.
+
+mod merge;
+mod numa;
+
+use alloc::borrow::ToOwned;
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use core::str::FromStr;
+
+use knarr_typed_core::{Container, Pod};
+
+use crate::Rejection;
+use crate::pod_actions::is_sidecar;
+
+pub(crate) use numa::{MAX_ID, combinations};
+pub use numa::{NumaNode, NumaNodes};
+
+/// With more NUMA nodes, there may be too many sets of them to go through.
+const DEFAULT_MAX_NODES: usize = 8;
+
+/// NUMA nodes that a resource can be allocated from.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct TopologyHint {
+    /// `None` where it does not matter.
+    pub affinity: Option<NumaNodes>,
+    /// Whether there are no more of them than are needed.
+    pub preferred: bool,
+}
+
+/// Hints by resource: `None` has no preference, and without any hint it cannot be had.
+pub type Hints = BTreeMap<String, Option<Vec<TopologyHint>>>;
+
+/// Who allocates a resource that is nearer to some NUMA nodes.
+pub trait HintProvider {
+    /// Where a container's resources could come from.
+    fn topology_hints(&self, pod: &Pod, container: &Container) -> Hints;
+
+    /// Where those of a whole Pod could come from.
+    fn pod_topology_hints(&self, pod: &Pod) -> Hints;
+
+    /// Makes resources a container's, from where the hint says. What it has stays.
+    ///
+    /// # Errors
+    /// It cannot have them.
+    fn allocate(
+        &mut self,
+        pod: &Pod,
+        container: &Container,
+        hint: TopologyHint,
+    ) -> Result<(), Rejection>;
+
+    /// Frees what a Pod has.
+    fn release(&mut self, uid: &str);
+}
+
+/// How close together the resources have to be.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum TopologyManagerPolicy {
+    /// Nobody asks.
+    #[default]
+    None,
+    /// As close as can be.
+    BestEffort,
+    /// At no more NUMA nodes than are needed, or the Pod is refused.
+    Restricted,
+    /// At one, or the Pod is refused.
+    SingleNumaNode,
+}
+
+/// Whose resources have to be close together.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum TopologyManagerScope {
+    /// Those of each container.
+    #[default]
+    Container,
+    /// Those of all containers of a Pod.
+    Pod,
+}
+
+const POLICIES: [(&str, TopologyManagerPolicy); 4] = [
+    ("none", TopologyManagerPolicy::None),
+    ("best-effort", TopologyManagerPolicy::BestEffort),
+    ("restricted", TopologyManagerPolicy::Restricted),
+    ("single-numa-node", TopologyManagerPolicy::SingleNumaNode),
+];
+const SCOPES: [(&str, TopologyManagerScope); 2] =
+    [("container", TopologyManagerScope::Container), ("pod", TopologyManagerScope::Pod)];
+
+impl TopologyManagerPolicy {
+    /// Upstream's name for it.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        POLICIES.iter().find(|(_, policy)| *policy == self).map_or("", |(name, _)| name)
+    }
+}
+
+impl TopologyManagerScope {
+    /// Upstream's name for it.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        SCOPES.iter().find(|(_, scope)| *scope == self).map_or("", |(name, _)| name)
+    }
+}
+
+impl FromStr for TopologyManagerPolicy {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let known = POLICIES.iter().find(|(name, _)| *name == text).map(|(_, policy)| *policy);
+        known.ok_or_else(|| format!("unknown policy: {text:?}"))
+    }
+}
+
+impl FromStr for TopologyManagerScope {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let known = SCOPES.iter().find(|(name, _)| *name == text).map(|(_, scope)| *scope);
+        known.ok_or_else(|| format!("unknown scope: {text:?}"))
+    }
+}
+
+/// What a node's configuration says of it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TopologyManagerConfig {
+    /// How close together.
+    pub policy: TopologyManagerPolicy,
+    /// Whose.
+    pub scope: TopologyManagerScope,
+    /// `topologyManagerPolicyOptions`
+    pub options: BTreeMap<String, String>,
+}
+
+/// Reads a switch as upstream's `strconv.ParseBool` does.
+pub(crate) fn switch(name: &str, value: &str) -> Result<bool, String> {
+    match value {
+        "1" | "t" | "T" | "TRUE" | "true" | "True" => Ok(true),
+        "0" | "f" | "F" | "FALSE" | "false" | "False" => Ok(false),
+        _ => Err(format!("bad value for option {name:?}: {value:?} is neither true nor false")),
+    }
+}
+
+/// Decides at which NUMA nodes containers get their resources.
+#[derive(Debug, Default)]
+pub struct TopologyManager {
+    policy: TopologyManagerPolicy,
+    scope: TopologyManagerScope,
+    /// Whether nodes that are near each other count more than those with low numbers.
+    prefer_closest: bool,
+    distances: merge::Distances,
+}
+
+impl TopologyManager {
+    /// That of a machine.
+    ///
+    /// # Errors
+    /// The options are wrong, or the policy is not for this machine; upstream's words.
+    pub fn new(config: &TopologyManagerConfig, nodes: &[NumaNode]) -> Result<Self, String> {
+        let TopologyManagerConfig { policy, scope, options } = config;
+        let (mut prefer_closest, mut max_nodes) = (false, DEFAULT_MAX_NODES);
+        for (name, value) in options {
+            match &**name {
+                "prefer-closest-numa-nodes" => prefer_closest = switch(name, value)?,
+                "max-allowable-numa-nodes" => max_nodes = max_allowable(name, value)?,
+                _ => return Err(format!("unknown Topology Manager Policy option: {name:?}")),
+            }
+        }
+        if *policy == TopologyManagerPolicy::None {
+            return Ok(Self::default());
+        }
+        if nodes.len() > max_nodes || nodes.iter().any(|node| node.id > MAX_ID) {
+            return Err(format!("unsupported on machines with more than {max_nodes} NUMA Nodes"));
+        }
+        if prefer_closest && nodes.iter().any(|node| node.distances.is_empty()) {
+            return Err("cannot discover NUMA topology: error getting NUMA distances".to_owned());
+        }
+        let distances = nodes.iter().map(|node| (node.id, node.distances.clone())).collect();
+        Ok(Self { policy: *policy, scope: *scope, prefer_closest, distances })
+    }
+
+    fn nodes(&self) -> NumaNodes {
+        self.distances.keys().copied().collect()
+    }
+
+    /// Gives the containers of a new Pod their resources. A Pod that does not get all has none.
+    ///
+    /// # Errors
+    /// It does not fit; upstream's reason and words.
+    pub fn admit(
+        &self,
+        pod: &Pod,
+        providers: &mut [&mut dyn HintProvider],
+    ) -> Result<(), Rejection> {
+        let admitted = self.allocate(pod, providers);
+        if admitted.is_err() {
+            let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+            providers.iter_mut().for_each(|provider| provider.release(uid));
+        }
+        admitted
+    }
+
+    fn allocate(
+        &self,
+        pod: &Pod,
+        providers: &mut [&mut dyn HintProvider],
+    ) -> Result<(), Rejection> {
+        let is_none = self.policy == TopologyManagerPolicy::None;
+        let whole = match self.scope {
+            _ if is_none => Some(TopologyHint::default()),
+            TopologyManagerScope::Pod => {
+                let hints = providers.iter().map(|provider| provider.pod_topology_hints(pod));
+                Some(self.aligned(&hints.collect::<Vec<_>>())?)
+            }
+            TopologyManagerScope::Container => None,
+        };
+        for container in containers(pod) {
+            let hint = match whole {
+                Some(hint) => hint,
+                None => {
+                    let hints = providers.iter();
+                    let hints = hints.map(|provider| provider.topology_hints(pod, container));
+                    self.aligned(&hints.collect::<Vec<_>>())?
+                }
+            };
+            for provider in &mut *providers {
+                provider.allocate(pod, container, hint)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn aligned(&self, hints: &[Hints]) -> Result<TopologyHint, Rejection> {
+        match self.merge(hints) {
+            (hint, true) => Ok(hint),
+            (_, false) => Err(Rejection {
+                reason: "TopologyAffinityError".into(),
+                message: "Resources cannot be allocated with Topology locality".to_owned(),
+            }),
+        }
+    }
+}
+
+/// Has the containers of a Pod that was begun get what they miss, wherever it is to be had: what
+/// they have stays.
+///
+/// # Errors
+/// There is too little.
+pub fn resume(pod: &Pod, providers: &mut [&mut dyn HintProvider]) -> Result<(), Rejection> {
+    for container in containers(pod) {
+        for provider in &mut *providers {
+            provider.allocate(pod, container, TopologyHint::default())?;
+        }
+    }
+    Ok(())
+}
+
+fn max_allowable(name: &str, value: &str) -> Result<usize, String> {
+    let count: usize = value.parse().map_err(|why| {
+        format!("unable to convert policy option to integer {name:?}: {value:?}: {why}")
+    })?;
+    match count < DEFAULT_MAX_NODES {
+        true => Err(format!(
+            "the minimum value of {name:?} should not be less than {DEFAULT_MAX_NODES}"
+        )),
+        false => Ok(count),
+    }
+}
+
+/// The containers that get resources, in the order that they begin.
+pub fn containers(pod: &Pod) -> impl Iterator<Item = &Container> {
+    let spec = pod.spec.iter();
+    spec.flat_map(|spec| spec.init_containers.iter().flatten().chain(&spec.containers))
+}
+
+/// Why an allocation that nobody expected to fail did.
+#[must_use]
+pub fn unexpected(why: &dyn ToString) -> Rejection {
+    Rejection {
+        reason: "UnexpectedAdmissionError".into(),
+        message: format!("Allocate failed due to {}, which is unexpected", why.to_string()),
+    }
+}
+
+/// How much of something a Pod needs at a time: what an init container had, those after it use.
+pub(crate) fn pod_request(pod: &Pod, of: impl Fn(&Container) -> u64) -> u64 {
+    let (mut most, mut sidecars) = (0_u64, 0_u64);
+    for init in pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten()) {
+        let with = sidecars.saturating_add(of(init));
+        if is_sidecar(init) {
+            sidecars = with;
+        }
+        most = most.max(with);
+    }
+    let apps = pod.spec.iter().flat_map(|spec| &spec.containers).map(of);
+    apps.fold(sidecars, u64::saturating_add).max(most)
+}

@@ -1,0 +1,238 @@
+//! Golden scripts of a node that runs out of something: its thresholds and Pods, then what it sees
+//! as time goes by, and after `=> ` what it does. `KNARR_BLESS=1` writes the answers.
+//!
+//! `then` is what a node sees after dead containers and unused images were removed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write;
+use std::path::Path;
+use std::sync::Arc;
+use std::{env, fs};
+
+use jiff::{SignedDuration, Timestamp};
+use knarr_api_core::quantity::Quantity;
+use knarr_kubelet_core::eviction::{
+    Candidate, Config, ContainerUsage, DiskUse, Manager, Observation, Observations, PodStats,
+    Shortage, Signal, ThresholdConfig, admit, default_hard, node_conditions,
+};
+use knarr_typed_core::Pod;
+use serde_json::{Value, json};
+
+const SIGNALS: [(&str, Signal); 7] = [
+    ("memory.available", Signal::MemoryAvailable),
+    ("allocatableMemory.available", Signal::AllocatableMemoryAvailable),
+    ("nodefs.available", Signal::NodeFsAvailable),
+    ("nodefs.inodesFree", Signal::NodeFsInodesFree),
+    ("imagefs.available", Signal::ImageFsAvailable),
+    ("imagefs.inodesFree", Signal::ImageFsInodesFree),
+    ("pid.available", Signal::PidAvailable),
+];
+
+fn number(text: &str) -> i64 {
+    text.parse::<Quantity>().unwrap().value()
+}
+
+fn texts(value: &Value) -> BTreeMap<String, String> {
+    let pairs = value.as_object().into_iter().flatten();
+    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    pairs.map(|(key, value)| (key.clone(), text(value))).collect()
+}
+
+fn config(head: &Value) -> Result<Config, String> {
+    let periods = texts(&head["softGracePeriod"]).into_iter();
+    let thresholds = ThresholdConfig {
+        hard: texts(&head["hard"]),
+        soft: texts(&head["soft"]),
+        soft_grace_period: periods
+            .map(|(key, text)| (key, SignedDuration::from_secs(text.parse().unwrap())))
+            .collect(),
+        minimum_reclaim: texts(&head["minimumReclaim"]),
+    };
+    Ok(Config {
+        thresholds: thresholds.thresholds()?,
+        pressure_transition_period: SignedDuration::from_mins(5),
+        max_pod_grace_seconds: head["maxPodGraceSeconds"].as_u64().unwrap_or(0),
+    })
+}
+
+/// A Pod of one container `c`, with what it uses.
+fn candidate(row: &Value) -> Candidate {
+    let requests = json!({"requests": row["requests"]});
+    let pod = json!({"metadata": {"name": row["name"]}, "spec": {
+        "priority": row["priority"], "terminationGracePeriodSeconds": 30,
+        "resources": row["podResources"],
+        "containers": [{"name": "c", "resources": requests}]}});
+    let amount = |key: &str| row[key].as_str().map_or(0, number);
+    let disk = |key: &str| DiskUse {
+        bytes: amount(key),
+        inodes: row[format!("{key}Inodes")].as_i64().unwrap_or(0),
+    };
+    let usage = ContainerUsage {
+        memory: Some(amount("memory")),
+        writable_layer: disk("layer"),
+        logs: disk("logs"),
+    };
+    let stats = PodStats {
+        memory: amount("memory"),
+        processes: row["processes"].as_i64().unwrap_or(0),
+        containers: [("c".to_owned(), usage)].into(),
+        volumes: disk("volumes"),
+    };
+    let pod = Arc::new(serde_json::from_value(pod).unwrap());
+    Candidate { pod, stats: (row["isUnknown"] != true).then_some(stats) }
+}
+
+/// A Pod that asks for admission, by its class.
+fn newcomer(class: &str) -> Pod {
+    let (class, priority) = match class {
+        "Critical" => ("BestEffort", 2_000_000_000),
+        class => (class, 0),
+    };
+    let spec = json!({"priority": priority, "containers": []});
+    serde_json::from_value(json!({"spec": spec, "status": {"qosClass": class}})).unwrap()
+}
+
+struct Node {
+    manager: Manager,
+    observed: Observations,
+    candidates: Vec<Candidate>,
+    now: Timestamp,
+}
+
+impl Node {
+    /// `SIGNAL AVAILABLE of CAPACITY`
+    fn see(&mut self, words: &[&str]) {
+        let [name, available, "of", capacity] = *words else { panic!("what is {words:?}?") };
+        let signal = SIGNALS.iter().find(|(known, _)| *known == name).unwrap().1;
+        let seen = Observation { available: number(available), capacity: number(capacity) };
+        self.observed.signals.insert(signal, seen);
+    }
+
+    fn answer(&mut self, block: &str) -> String {
+        let mut out = String::new();
+        let (before, after): (Vec<&str>, Vec<&str>) =
+            block.lines().partition(|line| !line.starts_with("then "));
+        for line in before.into_iter().filter(|line| !line.starts_with('#')) {
+            match line.split(' ').collect::<Vec<_>>()[..] {
+                ["at", seconds] => {
+                    let seconds = seconds.strip_suffix('s').unwrap().parse().unwrap();
+                    self.now = Timestamp::from_second(seconds).unwrap();
+                }
+                ref words => self.see(words),
+            }
+        }
+        let shortage = self.manager.synchronize(&self.observed, self.now);
+        let held = self.manager.conditions(self.now);
+        for condition in node_conditions(&held).iter().filter(|condition| condition.holds) {
+            let (name, reason) = (condition.name, condition.reason);
+            writeln!(out, "{name} {reason}: {}", condition.message).unwrap();
+        }
+        for class in ["BestEffort", "Burstable", "Critical"] {
+            if let Err(why) = admit(&newcomer(class), &held) {
+                writeln!(out, "no {class} Pod: {} {}", why.reason, why.message.trim()).unwrap();
+            }
+        }
+        let Some(shortage) = shortage else { return out };
+        if shortage.is_of_images() {
+            writeln!(out, "removes dead containers and unused images").unwrap();
+            after.iter().for_each(|line| self.see(&line.split(' ').collect::<Vec<_>>()[1..]));
+            if self.manager.is_resolved(&self.observed) {
+                return out + "that is enough\n";
+            }
+        }
+        out + &self.evict(&shortage)
+    }
+
+    fn evict(&self, shortage: &Shortage) -> String {
+        let Some(victim) = shortage.evict(self.candidates.clone()) else {
+            return "evicts nobody\n".to_owned();
+        };
+        let name = victim.candidate.pod.metadata.name.clone().unwrap();
+        let (message, grace) = (victim.eviction.message.trim(), victim.eviction.grace_seconds);
+        let mut out = format!("evicts {name} within {grace}s: {message}\n");
+        for (key, value) in victim.annotations.iter().filter(|(_, value)| !value.is_empty()) {
+            writeln!(out, "  {key}={value}").unwrap();
+        }
+        out
+    }
+}
+
+fn played(script: &str) -> String {
+    let mut blocks = script.trim_end().split("\n\n");
+    let head = blocks.next().unwrap();
+    let mut out = format!("{head}\n");
+    let head: Value = serde_saphyr::from_str(head).unwrap();
+    let pods = head["pods"].as_array().into_iter().flatten();
+    let has_image_fs = head["imageFs"] == true;
+    let mut node = Node {
+        manager: Manager::new(config(&head).unwrap()),
+        observed: Observations { has_image_fs, ..Observations::default() },
+        candidates: pods.map(candidate).collect(),
+        now: Timestamp::UNIX_EPOCH,
+    };
+    for block in blocks {
+        let asked: Vec<&str> = block.lines().filter(|line| !line.starts_with("=> ")).collect();
+        let asked = asked.join("\n");
+        write!(out, "\n{asked}\n").unwrap();
+        node.answer(&asked).lines().for_each(|line| writeln!(out, "=> {line}").unwrap());
+    }
+    out
+}
+
+#[test]
+fn scripts_answer_as_written() {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/eviction");
+    let mut paths: Vec<_> =
+        fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).collect();
+    paths.sort();
+    assert!(!paths.is_empty());
+    for path in paths {
+        let script = fs::read_to_string(&path).unwrap();
+        let out = played(&script);
+        if env::var_os("KNARR_BLESS").is_some() {
+            fs::write(&path, out).unwrap();
+            continue;
+        }
+        for (at, (wanted, got)) in script.lines().zip(out.lines()).enumerate() {
+            assert_eq!(wanted, got, "{}:{}", path.display(), at + 1);
+        }
+        assert_eq!(script, out, "{}", path.display());
+    }
+}
+
+#[test]
+fn thresholds_are_refused_with_a_reason() {
+    let hard = |signal: &str, value: &str| {
+        config(&json!({"hard": {signal: value}})).map(|config| config.thresholds.len())
+    };
+    assert_eq!(hard("memory.available", "100Mi"), Ok(2), "one is for what Pods may take");
+    assert_eq!(hard("nodefs.available", "10%"), Ok(1));
+    assert_eq!(hard("nodefs.available", "0%"), Ok(0));
+    assert_eq!(hard("nodefs.available", "100%"), Ok(0));
+    assert_eq!(hard("containerfs.available", "10%"), Ok(0), "it is one of the other two");
+    for (signal, value) in [
+        ("memory", "1Gi"),
+        ("memory.available", "0"),
+        ("memory.available", "-1Gi"),
+        ("memory.available", "101%"),
+        ("memory.available", "-1%"),
+        ("memory.available", "NaN%"),
+        ("memory.available", "much"),
+        ("memory.available", ""),
+    ] {
+        let why = hard(signal, value).unwrap_err();
+        assert!(why.contains("memory"), "{signal}<{value}: {why}");
+    }
+    let soft = json!({"soft": {"memory.available": "1Gi"}});
+    assert!(config(&soft).unwrap_err().contains("grace period must be specified"));
+    for reclaim in ["-1Gi", "0%", "x"] {
+        let wrong = json!({"hard": {"memory.available": "1Gi"},
+            "minimumReclaim": {"memory.available": reclaim}});
+        assert!(config(&wrong).is_err(), "{reclaim}");
+    }
+    assert!(config(&json!({"minimumReclaim": {"memory": "1Gi"}})).is_err());
+    let own = ThresholdConfig { hard: default_hard(), ..ThresholdConfig::default() };
+    let signals: BTreeSet<Signal> =
+        own.thresholds().unwrap().into_iter().map(|threshold| threshold.signal).collect();
+    assert_eq!(signals.len(), 6, "all but process ids");
+}

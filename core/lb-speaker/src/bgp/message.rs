@@ -1,0 +1,333 @@
+//! The messages of BGP (RFC 4271) that somebody needs who only announces: with AS numbers of four
+//! octets (RFC 6793), IPv6 routes (RFC 4760) and graceful restarts (RFC 4724). What others announce
+//! is not read.
+
+use alloc::vec::Vec;
+use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use knarr_api_core::ip::{Cidr, Family};
+use knarr_api_core::ip_pool::BgpPath;
+
+use super::Speaker;
+
+/// Length of a header: marker, length, type.
+pub(super) const HEADER: usize = 19;
+const MAX_MESSAGE: usize = 4096;
+const OPEN: u8 = 1;
+const UPDATE: u8 = 2;
+const NOTIFICATION: u8 = 3;
+const KEEPALIVE: u8 = 4;
+const ROUTE_REFRESH: u8 = 5;
+const VERSION: u8 = 4;
+/// The one optional parameter that is in use, and what may be in it.
+const CAPABILITIES: u8 = 2;
+const MULTIPROTOCOL: u8 = 1;
+const REFRESH: u8 = 2;
+const GRACEFUL_RESTART: u8 = 64;
+const FOUR_OCTETS: u8 = 65;
+/// This side has restarted: nobody is to wait for its routes before telling their own.
+const RESTARTED: u16 = 0x8000;
+/// The kernel has forwarded packets all the while.
+const FORWARDED: u8 = 0x80;
+/// Stands for an AS number that has no room in two octets.
+const AS_TRANS: u16 = 23_456;
+/// So many routes fit into one message, whatever else is in it.
+const MAX_ROUTES: usize = 200;
+
+/// Why a connection ends, as it is told to the other side: error code and subcode.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Problem(pub u8, pub u8);
+
+impl Problem {
+    pub(super) const NOT_SYNCHRONIZED: Self = Self(1, 1);
+    pub(super) const BAD_LENGTH: Self = Self(1, 2);
+    pub(super) const BAD_TYPE: Self = Self(1, 3);
+    pub(super) const BAD_OPEN: Self = Self(2, 0);
+    pub(super) const BAD_VERSION: Self = Self(2, 1);
+    pub(super) const BAD_PEER_AS: Self = Self(2, 2);
+    pub(super) const BAD_HOLD_TIME: Self = Self(2, 6);
+    pub(super) const HOLD_TIMER_EXPIRED: Self = Self(4, 0);
+    pub(super) const UNEXPECTED: Self = Self(5, 0);
+    /// This side goes down.
+    pub const SHUTDOWN: Self = Self(6, 2);
+}
+
+/// What the other side says of itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Open {
+    pub(super) asn: u32,
+    pub(super) hold_seconds: u16,
+    /// Whether it reads AS numbers of four octets.
+    pub(super) four_octets: bool,
+    /// Whether it takes IPv4 and IPv6 routes.
+    pub(super) takes: [bool; 2],
+    /// Whether it keeps routes of a side that restarts.
+    pub(super) keeps_routes: bool,
+}
+
+/// A message of the other side.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Message {
+    Open(Open),
+    /// Routes of others.
+    Update,
+    /// The connection ends.
+    Notification(Problem),
+    Keepalive,
+    /// It wants to hear all routes again.
+    RouteRefresh,
+}
+
+/// Takes the first message off what has come in; `None` while it is not whole.
+pub(super) fn next(received: &mut Vec<u8>) -> Result<Option<Message>, Problem> {
+    let Some((header, _)) = received.split_first_chunk::<HEADER>() else { return Ok(None) };
+    if header[..16] != [0xFF; 16] {
+        return Err(Problem::NOT_SYNCHRONIZED);
+    }
+    let length = usize::from(u16::from_be_bytes([header[16], header[17]]));
+    if !(HEADER..=MAX_MESSAGE).contains(&length) {
+        return Err(Problem::BAD_LENGTH);
+    }
+    let Some(body) = received.get(HEADER..length) else { return Ok(None) };
+    let message = match (header[18], body) {
+        (OPEN, body) => Message::Open(Open::decode(body)?),
+        (UPDATE, _) => Message::Update,
+        (NOTIFICATION, [code, subcode, ..]) => Message::Notification(Problem(*code, *subcode)),
+        (KEEPALIVE, []) => Message::Keepalive,
+        (ROUTE_REFRESH, [_, _, _, _]) => Message::RouteRefresh,
+        (NOTIFICATION | KEEPALIVE | ROUTE_REFRESH, _) => return Err(Problem::BAD_LENGTH),
+        _ => return Err(Problem::BAD_TYPE),
+    };
+    received.drain(..length);
+    Ok(Some(message))
+}
+
+impl Open {
+    fn decode(body: &[u8]) -> Result<Self, Problem> {
+        let Some(([version, a, b, hold, time, _, _, _, _, length], parameters)) =
+            body.split_first_chunk()
+        else {
+            return Err(Problem::BAD_OPEN);
+        };
+        if *version != VERSION {
+            return Err(Problem::BAD_VERSION);
+        }
+        let parameters = parameters.get(..usize::from(*length)).ok_or(Problem::BAD_OPEN)?;
+        let mut open = Self {
+            asn: u16::from_be_bytes([*a, *b]).into(),
+            hold_seconds: u16::from_be_bytes([*hold, *time]),
+            four_octets: false,
+            takes: [false; 2],
+            keeps_routes: false,
+        };
+        let mut says_families = false;
+        each(parameters, |kind, capabilities| {
+            if kind != CAPABILITIES {
+                return Ok(());
+            }
+            each(capabilities, |capability, value| {
+                match (capability, value) {
+                    (MULTIPROTOCOL, [0, afi, _, 1]) => {
+                        says_families = true;
+                        open.takes[0] |= *afi == 1;
+                        open.takes[1] |= *afi == 2;
+                    }
+                    (FOUR_OCTETS, [a, b, c, d]) => {
+                        open.four_octets = true;
+                        open.asn = u32::from_be_bytes([*a, *b, *c, *d]);
+                    }
+                    (GRACEFUL_RESTART, _) => open.keeps_routes = true,
+                    _ => {}
+                }
+                Ok(())
+            })
+        })?;
+        // Who says nothing speaks of IPv4.
+        open.takes[0] |= !says_families;
+        Ok(open)
+    }
+}
+
+/// Reads a list of types, lengths and values.
+fn each(
+    mut list: &[u8],
+    mut take: impl FnMut(u8, &[u8]) -> Result<(), Problem>,
+) -> Result<(), Problem> {
+    while let [kind, length, rest @ ..] = list {
+        let length = usize::from(*length);
+        let value = rest.get(..length).ok_or(Problem::BAD_OPEN)?;
+        take(*kind, value)?;
+        list = &rest[length..];
+    }
+    if list.is_empty() { Ok(()) } else { Err(Problem::BAD_OPEN) }
+}
+
+fn message(kind: u8, body: &[u8]) -> Vec<u8> {
+    let length = u16::try_from(HEADER + body.len()).expect("messages are made short enough");
+    [&[0xFF; 16][..], &length.to_be_bytes(), &[kind], body].concat()
+}
+
+/// The longest restart that there is room for.
+const MAX_RESTART: u16 = 0x0FFF;
+
+/// Says that all routes of both families have been told (End-of-RIB).
+pub(super) fn end_of_routes() -> Vec<u8> {
+    let v4 = Attributes::default().update(&[], &[]);
+    let v6 = Attributes::default().put(OPTIONAL, 15, &[0, 2, 1]).update(&[], &[]);
+    [v4, v6].concat()
+}
+
+/// What this side says of itself.
+pub(super) fn open(speaker: &Speaker) -> Vec<u8> {
+    let mut capabilities = [
+        &[MULTIPROTOCOL, 4, 0, 1, 0, 1][..],
+        &[MULTIPROTOCOL, 4, 0, 2, 0, 1],
+        &[REFRESH, 0],
+        &[FOUR_OCTETS, 4],
+        &speaker.asn.to_be_bytes(),
+    ]
+    .concat();
+    if let Some(seconds) = speaker.restart_seconds {
+        let [high, low] = (RESTARTED | seconds.min(MAX_RESTART)).to_be_bytes();
+        capabilities.extend([GRACEFUL_RESTART, 10, high, low]);
+        capabilities.extend([0, 1, 1, FORWARDED, 0, 2, 1, FORWARDED]);
+    }
+    let length = capabilities.len() as u8;
+    let asn = u16::try_from(speaker.asn).unwrap_or(AS_TRANS);
+    let body = [
+        &[VERSION][..],
+        &asn.to_be_bytes(),
+        &speaker.hold_seconds.to_be_bytes(),
+        &speaker.router_id.octets(),
+        &[length + 2, CAPABILITIES, length],
+        &capabilities,
+    ];
+    message(OPEN, &body.concat())
+}
+
+pub(super) fn keepalive() -> Vec<u8> {
+    message(KEEPALIVE, &[])
+}
+
+pub(super) fn notification(Problem(code, subcode): Problem) -> Vec<u8> {
+    message(NOTIFICATION, &[code, subcode])
+}
+
+/// Prefixes as they stand in a message: the length, and the octets that it covers.
+fn routes(prefixes: &[Cidr]) -> Vec<u8> {
+    let route = |prefix: &Cidr| {
+        let octets = usize::from(prefix.prefix().div_ceil(8));
+        match prefix.network() {
+            IpAddr::V4(v4) => [&[prefix.prefix()], &v4.octets()[..octets]].concat(),
+            IpAddr::V6(v6) => [&[prefix.prefix()], &v6.octets()[..octets]].concat(),
+        }
+    };
+    prefixes.iter().flat_map(route).collect()
+}
+
+/// Attributes of a path, in the order of their numbers.
+#[derive(Default)]
+struct Attributes(Vec<u8>);
+
+/// Flags of attributes: everybody knows it; it is passed on; its length has two octets.
+const WELL_KNOWN: u8 = 0x40;
+const OPTIONAL: u8 = 0x80;
+const TRANSITIVE: u8 = 0x40;
+const LONG: u8 = 0x10;
+
+impl Attributes {
+    fn put(mut self, flags: u8, number: u8, value: &[u8]) -> Self {
+        let length = u16::try_from(value.len()).expect("messages are made short enough");
+        self.0.extend([flags | LONG, number]);
+        self.0.extend(length.to_be_bytes());
+        self.0.extend(value);
+        self
+    }
+
+    fn update(self, withdrawn: &[u8], announced: &[u8]) -> Vec<u8> {
+        let length = |part: &[u8]| (part.len() as u16).to_be_bytes();
+        let body: [&[u8]; 5] =
+            [&length(withdrawn), withdrawn, &length(&self.0), &self.0, announced];
+        message(UPDATE, &body.concat())
+    }
+}
+
+/// Messages that take routes of one family back.
+pub(super) fn withdraw(prefixes: &[Cidr]) -> Vec<Vec<u8>> {
+    let message = |prefixes: &[Cidr]| match prefixes {
+        [first, ..] if first.family() == Family::V4 => {
+            Attributes::default().update(&routes(prefixes), &[])
+        }
+        _ => {
+            let value = [&[0, 2, 1][..], &routes(prefixes)].concat();
+            Attributes::default().put(OPTIONAL, 15, &value).update(&[], &[])
+        }
+    };
+    prefixes.chunks(MAX_ROUTES).map(message).collect()
+}
+
+/// How a path is to be told.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Telling<'a> {
+    pub(super) speaker: &'a Speaker,
+    /// Whether the other side is of the same AS.
+    pub(super) internal: bool,
+    pub(super) four_octets: bool,
+}
+
+impl Telling<'_> {
+    /// Messages that announce routes of one family, which lead to this speaker; none where it has
+    /// no address of that family.
+    pub(super) fn announce(&self, prefixes: &[Cidr], path: &BgpPath) -> Vec<Vec<u8>> {
+        let Some(first) = prefixes.first() else { return Vec::new() };
+        let next_hop =
+            self.speaker.next_hops.iter().find(|hop| Family::of(**hop) == first.family());
+        let message = |next_hop: &IpAddr, prefixes: &[Cidr]| match next_hop {
+            IpAddr::V4(v4) => self.path(path, Some(*v4), None).update(&[], &routes(prefixes)),
+            IpAddr::V6(v6) => self.path(path, None, Some((*v6, prefixes))).update(&[], &[]),
+        };
+        let chunks = prefixes.chunks(MAX_ROUTES);
+        next_hop.map(|hop| chunks.map(|chunk| message(hop, chunk)).collect()).unwrap_or_default()
+    }
+
+    fn path(
+        &self,
+        path: &BgpPath,
+        v4: Option<Ipv4Addr>,
+        v6: Option<(Ipv6Addr, &[Cidr])>,
+    ) -> Attributes {
+        let asn = self.speaker.asn;
+        let short = u16::try_from(asn).unwrap_or(AS_TRANS).to_be_bytes();
+        // One sequence of one AS number; within an AS the path is empty.
+        let as_path = match (self.internal, self.four_octets) {
+            (true, _) => Vec::new(),
+            (false, true) => [&[2, 1][..], &asn.to_be_bytes()].concat(),
+            (false, false) => [&[2, 1][..], &short].concat(),
+        };
+        let mut all = Attributes::default().put(WELL_KNOWN, 1, &[0]).put(WELL_KNOWN, 2, &as_path);
+        if let Some(next_hop) = v4 {
+            all = all.put(WELL_KNOWN, 3, &next_hop.octets());
+        }
+        if self.internal {
+            all = all.put(WELL_KNOWN, 5, &path.local_preference.to_be_bytes());
+        }
+        if !path.communities.is_empty() {
+            let value: Vec<u8> =
+                path.communities.iter().flat_map(|community| community.to_be_bytes()).collect();
+            all = all.put(OPTIONAL | TRANSITIVE, 8, &value);
+        }
+        if let Some((next_hop, prefixes)) = v6 {
+            let head = [&[0, 2, 1, 16][..], &next_hop.octets(), &[0]].concat();
+            all = all.put(OPTIONAL, 14, &[head, routes(prefixes)].concat());
+        }
+        if !self.internal && !self.four_octets && asn > u32::from(u16::MAX) {
+            all = all.put(OPTIONAL | TRANSITIVE, 17, &[&[2, 1][..], &asn.to_be_bytes()].concat());
+        }
+        all
+    }
+}
+
+/// Whether the other side takes routes of a family.
+pub(super) fn takes(open: &Open, family: Family) -> bool {
+    open.takes[usize::from(family == Family::V6)]
+}

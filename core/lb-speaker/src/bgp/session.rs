@@ -1,0 +1,235 @@
+//! A connection with a router: the part of RFC 4271's state machine that begins when it is there.
+
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+use core::fmt;
+use core::time::Duration;
+
+use knarr_api_core::ip::{Cidr, Family};
+use knarr_api_core::ip_pool::BgpPath;
+
+use super::Speaker;
+use super::message::{self, Message, Open, Problem, Telling};
+use crate::Time;
+
+/// How long the other side may take to say who it is.
+const OPENING: Duration = Duration::from_secs(60);
+/// A hold time must be 0 (no timer) or so many seconds.
+const LEAST_HOLD: u16 = 3;
+
+/// Routes, by prefix.
+pub type Routes = BTreeMap<Cidr, BgpPath>;
+
+/// Why a session has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ended {
+    /// The other side said so.
+    ByPeer(Problem),
+    /// It did what it must not, or fell silent. It is told.
+    ByUs(Problem),
+}
+
+impl core::error::Error for Ended {}
+
+impl fmt::Display for Ended {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (who, problem) = match self {
+            Self::ByPeer(problem) => ("the router ended the session", problem),
+            Self::ByUs(problem) => ("the session was ended", problem),
+        };
+        let why = match *problem {
+            Problem::BAD_PEER_AS => "one side expects another AS number",
+            Problem::BAD_HOLD_TIME => "the hold time is refused",
+            Problem::HOLD_TIMER_EXPIRED => "the other side fell silent",
+            Problem(6, 5) => "the connection was rejected: is this node configured there?",
+            Problem(6, _) => "it goes down, or its configuration changed",
+            _ => "an error in the protocol",
+        };
+        write!(f, "{who}: {why} (code {}, subcode {})", problem.0, problem.1)
+    }
+}
+
+/// How far the two sides are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    /// The other side has not said who it is.
+    OpenSent,
+    /// It has not agreed to what this side said.
+    OpenConfirm(Open),
+    Established(Open),
+}
+
+/// A connection with a router.
+#[derive(Clone, Debug)]
+pub struct Session {
+    speaker: Speaker,
+    state: State,
+    received: Vec<u8>,
+    output: Vec<u8>,
+    /// After so much silence the other side is dead; `None` for never.
+    hold: Option<Duration>,
+    heard: Time,
+    spoken: Time,
+    /// `None` until somebody has said what is to be announced.
+    wanted: Option<Routes>,
+    told: Routes,
+    /// Whether the other side knows that it has heard all there was at first.
+    has_ended: bool,
+}
+
+impl Session {
+    /// Begins on a connection that was made just now.
+    pub fn new(speaker: Speaker, now: Time) -> Self {
+        let output = message::open(&speaker);
+        let (wanted, told, received) = Default::default();
+        let (state, hold, heard) = (State::OpenSent, Some(OPENING), now);
+        let (spoken, has_ended) = (now, false);
+        Self { speaker, state, received, output, hold, heard, spoken, wanted, told, has_ended }
+    }
+
+    /// Whether routes are exchanged.
+    pub fn is_established(&self) -> bool {
+        matches!(self.state, State::Established(_))
+    }
+
+    /// Announces these from now on, and takes back all others.
+    pub fn set_routes(&mut self, routes: &Routes) {
+        self.wanted = Some(routes.clone());
+        self.update();
+    }
+
+    /// What is to be sent now.
+    pub fn take_output(&mut self) -> Vec<u8> {
+        core::mem::take(&mut self.output)
+    }
+
+    /// Ends it from this side.
+    pub fn close(&mut self, problem: Problem) -> Ended {
+        self.output.extend(message::notification(problem));
+        Ended::ByUs(problem)
+    }
+
+    /// Ends it because this side ends. Nothing is said of that where routes are to be kept until it
+    /// is there again.
+    pub fn leave(&mut self) -> Ended {
+        let keeps = matches!(self.state, State::Established(open) if open.keeps_routes);
+        match self.speaker.restart_seconds {
+            Some(_) if keeps => Ended::ByUs(Problem::SHUTDOWN),
+            _ => self.close(Problem::SHUTDOWN),
+        }
+    }
+
+    /// Takes in what the other side sent.
+    ///
+    /// # Errors
+    /// When the session has ended: there may still be something to send.
+    pub fn receive(&mut self, bytes: &[u8], now: Time) -> Result<(), Ended> {
+        self.received.extend_from_slice(bytes);
+        loop {
+            match message::next(&mut self.received) {
+                Ok(None) => return Ok(()),
+                Ok(Some(message)) => self.take(message, now)?,
+                Err(problem) => return Err(self.close(problem)),
+            }
+        }
+    }
+
+    fn take(&mut self, message: Message, now: Time) -> Result<(), Ended> {
+        self.heard = now;
+        match (self.state, message) {
+            (_, Message::Notification(problem)) => return Err(Ended::ByPeer(problem)),
+            (State::OpenSent, Message::Open(open)) => self.agree(open, now)?,
+            (State::OpenConfirm(open), Message::Keepalive) => {
+                self.state = State::Established(open);
+                self.update();
+            }
+            (State::Established(_), Message::Keepalive | Message::Update) => {}
+            (State::Established(_), Message::RouteRefresh) => {
+                self.told.clear();
+                self.update();
+            }
+            _ => return Err(self.close(Problem::UNEXPECTED)),
+        }
+        Ok(())
+    }
+
+    fn agree(&mut self, open: Open, now: Time) -> Result<(), Ended> {
+        if open.asn != self.speaker.peer_asn {
+            return Err(self.close(Problem::BAD_PEER_AS));
+        }
+        let hold = open.hold_seconds.min(self.speaker.hold_seconds);
+        if (1..LEAST_HOLD).contains(&hold) {
+            return Err(self.close(Problem::BAD_HOLD_TIME));
+        }
+        self.hold = (hold > 0).then(|| Duration::from_secs(hold.into()));
+        self.state = State::OpenConfirm(open);
+        self.speak(now);
+        Ok(())
+    }
+
+    fn speak(&mut self, now: Time) {
+        self.output.extend(message::keepalive());
+        self.spoken = now;
+    }
+
+    /// A third of the hold time, as everybody has it.
+    fn pause(&self) -> Option<Duration> {
+        self.hold.filter(|_| self.state != State::OpenSent).map(|hold| hold / 3)
+    }
+
+    /// When [`Session::handle_timeout`] is to be called, if nothing comes in.
+    pub fn deadline(&self) -> Option<Time> {
+        let speak = self.pause().map(|pause| self.spoken + pause);
+        self.hold.map(|hold| self.heard + hold).into_iter().chain(speak).min()
+    }
+
+    /// Does what time brings.
+    ///
+    /// # Errors
+    /// When the other side was silent for too long.
+    pub fn handle_timeout(&mut self, now: Time) -> Result<(), Ended> {
+        if self.hold.is_some_and(|hold| self.heard + hold <= now) {
+            return Err(self.close(Problem::HOLD_TIMER_EXPIRED));
+        }
+        if self.pause().is_some_and(|pause| self.spoken + pause <= now) {
+            self.speak(now);
+        }
+        Ok(())
+    }
+
+    /// Tells the difference between what was told and what is wanted.
+    fn update(&mut self) {
+        let State::Established(open) = self.state else { return };
+        let Some(mut wanted) = self.wanted.clone() else { return };
+        let telling = Telling {
+            speaker: &self.speaker,
+            internal: open.asn == self.speaker.asn,
+            four_octets: open.four_octets,
+        };
+        wanted.retain(|prefix, _| {
+            let hops = &self.speaker.next_hops;
+            message::takes(&open, prefix.family())
+                && hops.iter().any(|hop| Family::of(*hop) == prefix.family())
+        });
+        for family in Family::ALL {
+            let of_family = |prefix: &&Cidr| prefix.family() == family;
+            let gone = self.told.keys().filter(|prefix| !wanted.contains_key(prefix));
+            let gone: Vec<Cidr> = gone.filter(of_family).copied().collect();
+            self.output.extend(message::withdraw(&gone).concat());
+            let mut new = BTreeMap::<&BgpPath, Vec<Cidr>>::new();
+            for (prefix, path) in wanted.iter().filter(|(prefix, _)| of_family(prefix)) {
+                if self.told.get(prefix) != Some(path) {
+                    new.entry(path).or_default().push(*prefix);
+                }
+            }
+            for (path, prefixes) in new {
+                self.output.extend(telling.announce(&prefixes, path).concat());
+            }
+        }
+        self.told = wanted;
+        if !self.has_ended && self.speaker.restart_seconds.is_some() && open.keeps_routes {
+            self.output.extend(message::end_of_routes());
+        }
+        self.has_ended = true;
+    }
+}

@@ -1,0 +1,395 @@
+//! Who may announce which address, from what the API says.
+//!
+//! An address is announced when it is a Service's and in an IPPool. What is known of it is worked
+//! out anew when its Services, their endpoints, the nodes or the pools change, and not before.
+
+use alloc::borrow::ToOwned;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::net::IpAddr;
+
+use knarr_api_core::Resource;
+use knarr_api_core::bgp_peer::{BGP_PEERS, BgpPeer};
+use knarr_api_core::ip::{Cidr, Family};
+use knarr_api_core::ip_pool::{Announcement, BgpPath, IP_POOLS, IpPool};
+use knarr_kube_proxy_core::{Key, NodeTable, Policy, ServiceType, Services};
+use knarr_reconcile_core::Change;
+use serde::Deserialize;
+
+use crate::bgp::Routes;
+use crate::heartbeat::Peer;
+use crate::table::Table;
+
+/// So many nodes stand by for an address: should the first die, the next takes over. As many that
+/// are not ready any more are remembered.
+pub const MAX_CANDIDATES: usize = 3;
+/// Nodes that are no way into the cluster.
+const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+
+/// What is read of a Node.
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+#[serde(from = "RawNode")]
+struct Node {
+    /// Whether the API hears of it that it works.
+    is_ready: bool,
+    /// Whether traffic may come in by it.
+    is_entry: bool,
+    labels: BTreeMap<String, String>,
+    addresses: Vec<IpAddr>,
+    pod_cidrs: Vec<Cidr>,
+    /// Where its agent takes heartbeats.
+    peer: Option<Peer>,
+}
+
+/// How an address is announced.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Announced {
+    /// By the first of these nodes that lives and is ready.
+    Layer2(Vec<String>),
+    /// By this node, with these words.
+    Bgp(BgpPath),
+}
+
+/// The nodes where a Service is to be entered.
+enum Entries<'a> {
+    All,
+    These(BTreeSet<&'a str>),
+}
+
+impl Entries<'_> {
+    fn contain(&self, node: &str) -> bool {
+        match self {
+            Self::All => true,
+            Self::These(nodes) => nodes.contains(node),
+        }
+    }
+}
+
+/// What the API says about addresses and nodes, as one node sees it.
+#[derive(Clone, Debug)]
+pub struct Cluster {
+    own: String,
+    services: Services,
+    nodes: Table<Node>,
+    pools: Table<IpPool>,
+    routers: Table<BgpPeer>,
+    /// The load balancer addresses of each Service, and whose each is.
+    addresses: BTreeMap<Key, Vec<IpAddr>>,
+    owners: BTreeMap<IpAddr, BTreeSet<Key>>,
+    announced: BTreeMap<IpAddr, Announced>,
+}
+
+impl Cluster {
+    /// What the node `own` knows before it was told anything.
+    pub fn new(own: &str) -> Self {
+        Self {
+            own: own.to_owned(),
+            services: Services::default(),
+            nodes: Table::default(),
+            pools: Table::default(),
+            routers: Table::default(),
+            addresses: BTreeMap::new(),
+            owners: BTreeMap::new(),
+            announced: BTreeMap::new(),
+        }
+    }
+
+    /// What has to be watched: pools and routers, and what those need.
+    pub fn resources(&self) -> impl Iterator<Item = Resource> {
+        let services = self.has_pools().then_some([Services::SERVICES, Services::SLICES]);
+        let nodes = self.is_needed().then_some(NodeTable::NODES);
+        [IP_POOLS, BGP_PEERS].into_iter().chain(services.into_iter().flatten()).chain(nodes)
+    }
+
+    /// Takes a watch item in.
+    ///
+    /// # Errors
+    /// When an object is not what its resource says; nothing changes then.
+    pub fn apply(&mut self, resource: Resource, change: &Change) -> Result<(), serde_json::Error> {
+        let everything = match resource {
+            NodeTable::NODES => self.nodes.apply(change)?,
+            IP_POOLS => self.pools.apply(change)?,
+            BGP_PEERS => self.routers.apply(change).map(|_| false)?,
+            _ => {
+                let changed = self.services.apply(resource, change)?;
+                let addresses = changed.iter().flat_map(|key| self.note(key)).collect();
+                self.refresh(addresses);
+                false
+            }
+        };
+        if everything {
+            self.refresh(self.owners.keys().copied().collect());
+        }
+        Ok(())
+    }
+
+    /// Whether anything may have to be announced.
+    pub fn is_needed(&self) -> bool {
+        self.has_pools() || self.routers.iter().any(|(_, router)| router.advertise_pod_cidrs)
+    }
+
+    fn has_pools(&self) -> bool {
+        self.pools.iter().next().is_some()
+    }
+
+    /// Whether everything there is has been told once.
+    pub fn is_synced(&self) -> bool {
+        let services = self.services.is_synced() || !self.has_pools();
+        services && self.nodes.is_synced() && self.pools.is_synced()
+    }
+
+    /// The addresses that are announced by ARP and NDP, each with the nodes that may do it, the
+    /// best first. Among them are nodes that the API has given up since: one that only cannot reach
+    /// the API does not know of that, and answers as before (see [`Cluster::is_ready`]).
+    pub fn layer2(&self) -> impl Iterator<Item = (IpAddr, &[String])> {
+        self.announced.iter().filter_map(|(address, how)| match how {
+            Announced::Layer2(candidates) => Some((*address, &**candidates)),
+            Announced::Bgp(_) => None,
+        })
+    }
+
+    /// The addresses that this node announces by BGP.
+    pub fn routes(&self) -> Routes {
+        let routes = self.announced.iter().filter_map(|(address, how)| match how {
+            Announced::Layer2(_) => None,
+            Announced::Bgp(path) => {
+                Some((Cidr::new(*address, Family::of(*address).bits())?, path.clone()))
+            }
+        });
+        routes.collect()
+    }
+
+    /// What a router is told besides: this node's Pod CIDRs, if it asks for them.
+    pub fn pod_routes(&self, router: &BgpPeer) -> Routes {
+        let own = self.nodes.get(&self.own).filter(|_| router.advertise_pod_cidrs);
+        let pods = own.into_iter().flat_map(|own| &own.pod_cidrs);
+        pods.map(|pods| (*pods, BgpPath::default())).collect()
+    }
+
+    /// The routers that this node speaks with, by name.
+    pub fn routers(&self) -> impl Iterator<Item = (&str, &BgpPeer)> {
+        let has_pools = self.pools.iter().any(|(_, pool)| pool.announcement == Announcement::Bgp);
+        let own = self.nodes.get(&self.own).into_iter();
+        own.flat_map(move |own| {
+            let selects = move |router: &BgpPeer| {
+                (has_pools || router.advertise_pod_cidrs)
+                    && router.nodes.as_ref().is_some_and(|nodes| nodes.matches_map(&own.labels))
+            };
+            self.routers.iter().filter(move |(_, router)| selects(router))
+        })
+    }
+
+    /// Whether a node is ready, as far as this one knows.
+    pub fn is_ready(&self, node: &str) -> bool {
+        self.nodes.get(node).is_some_and(|node| node.is_ready)
+    }
+
+    /// The name of this node.
+    pub fn own(&self) -> &str {
+        &self.own
+    }
+
+    /// Where the agent of a node takes heartbeats.
+    pub fn peer(&self, node: &str) -> Option<Peer> {
+        self.nodes.get(node)?.peer
+    }
+
+    /// The addresses of this node.
+    pub fn addresses(&self) -> &[IpAddr] {
+        self.nodes.get(&self.own).map_or(&[], |node| &node.addresses)
+    }
+
+    /// Notes which load balancer addresses a Service has; those that it had or has.
+    fn note(&mut self, key: &Key) -> BTreeSet<IpAddr> {
+        let balancer = self
+            .services
+            .get(key)
+            .filter(|service| service.kind == ServiceType::LoadBalancer && service.is_proxied());
+        let new = balancer.map(|service| service.ingress_ips.clone()).unwrap_or_default();
+        let old = self.addresses.remove(key).unwrap_or_default();
+        for address in &old {
+            if let Some(owners) = self.owners.get_mut(address) {
+                owners.remove(key);
+            }
+        }
+        for address in &new {
+            self.owners.entry(*address).or_default().insert(key.clone());
+        }
+        let touched = old.into_iter().chain(new.iter().copied()).collect();
+        if !new.is_empty() {
+            self.addresses.insert(key.clone(), new);
+        }
+        touched
+    }
+
+    fn refresh(&mut self, addresses: BTreeSet<IpAddr>) {
+        for address in addresses {
+            if self.owners.get(&address).is_some_and(BTreeSet::is_empty) {
+                self.owners.remove(&address);
+            }
+            match self.announcement(address) {
+                Some(announced) => self.announced.insert(address, announced),
+                None => self.announced.remove(&address),
+            };
+        }
+    }
+
+    /// Who announces an address, if anybody may.
+    fn announcement(&self, address: IpAddr) -> Option<Announced> {
+        let owners = self.owners.get(&address)?;
+        // A pool that was changed just now is used as before until it is judged.
+        let usable = |pool: &&IpPool| pool.ready != Some(false) && pool.contains(address);
+        let pool = self.pools.iter().map(|(_, pool)| pool).find(usable)?;
+        if self.nodes.iter().any(|(_, node)| node.addresses.contains(&address)) {
+            return None;
+        }
+        let entries: Vec<_> = owners.iter().map(|key| self.entries(key, pool)).collect();
+        let may = |(name, node): &(&str, &Node)| {
+            node.is_entry
+                && pool.nodes.matches_map(&node.labels)
+                && entries.iter().any(|entries| entries.contain(name))
+        };
+        if pool.announcement == Announcement::Bgp {
+            let own = self.nodes.get(&self.own).map(|own| (self.own.as_str(), own));
+            return own.filter(may).map(|_| Announced::Bgp(pool.path.clone()));
+        }
+        let entries = best(address, self.nodes.iter().filter(may).map(|(name, _)| name));
+        let given_up = best(address, self.given_up(address));
+        let mut ranked: Vec<_> = entries.chain(given_up).collect();
+        ranked.sort_unstable_by(|a, b| b.cmp(a));
+        let names = ranked.into_iter().map(|(_, name)| name.to_owned());
+        Some(Announced::Layer2(names.collect()))
+    }
+
+    /// The nodes that were to announce an address when they were last ready. What has changed since
+    /// they may not have heard, so nothing else of them counts.
+    fn given_up(&self, address: IpAddr) -> impl Iterator<Item = &str> {
+        let before = match self.announced.get(&address) {
+            Some(Announced::Layer2(candidates)) => &**candidates,
+            _ => &[],
+        };
+        let is_given_up = |name: &&str| self.nodes.get(name).is_some_and(|node| !node.is_ready);
+        before.iter().map(String::as_str).filter(is_given_up)
+    }
+
+    /// Where a Service is to be entered: at nodes with endpoints that are ready, if its traffic is
+    /// to stay on the node. Routers are told of no node while there is no endpoint at all, since
+    /// somebody else may have the address, too; neighbours who ask are refused by the node.
+    fn entries(&self, key: &Key, pool: &IpPool) -> Entries<'_> {
+        let endpoints = self.services.slices(key).flat_map(|(_, slice)| &slice.endpoints);
+        let mut ready = endpoints.filter(|endpoint| endpoint.ready);
+        let policy = self.services.get(key).map(|service| service.external_policy);
+        match (policy, pool.announcement) {
+            (Some(Policy::Cluster), Announcement::Layer2) => Entries::All,
+            (Some(Policy::Cluster), Announcement::Bgp) if ready.next().is_some() => Entries::All,
+            (Some(Policy::Local), _) => {
+                Entries::These(ready.map(|endpoint| endpoint.node_name.as_str()).collect())
+            }
+            _ => Entries::These(BTreeSet::new()),
+        }
+    }
+}
+
+/// The nodes that suit an address best, with their weights.
+fn best<'a>(
+    address: IpAddr,
+    names: impl Iterator<Item = &'a str>,
+) -> impl Iterator<Item = (u64, &'a str)> {
+    let mut ranked: Vec<_> = names.map(|name| (weight(name, address), name)).collect();
+    ranked.sort_unstable_by(|a, b| b.cmp(a));
+    ranked.into_iter().take(MAX_CANDIDATES)
+}
+
+/// How well a node suits an address (rendezvous hashing): when a node comes or goes, only the
+/// addresses move that it gets or had.
+fn weight(node: &str, address: IpAddr) -> u64 {
+    let octets = match address {
+        IpAddr::V4(v4) => v4.to_ipv6_mapped().octets(),
+        IpAddr::V6(v6) => v6.octets(),
+    };
+    let fnv = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01B3);
+    let hash = node.as_bytes().iter().chain(&octets).fold(0xCBF2_9CE4_8422_2325, fnv);
+    // FNV alone leaves the last bytes in the low bits; the order needs all of them mixed.
+    let mixed = (hash ^ (hash >> 33)).wrapping_mul(0xFF51_AFD7_ED55_8CCD);
+    let mixed = (mixed ^ (mixed >> 33)).wrapping_mul(0xC4CE_B9FE_1A85_EC53);
+    mixed ^ (mixed >> 33)
+}
+
+#[derive(Deserialize)]
+struct RawNode {
+    metadata: RawMetadata,
+    #[serde(default)]
+    spec: RawSpec,
+    #[serde(default)]
+    status: RawStatus,
+}
+
+#[derive(Default, Deserialize)]
+struct RawSpec {
+    #[serde(default, rename = "podCIDRs")]
+    pod_cidrs: Vec<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct RawMetadata {
+    #[serde(default)]
+    labels: BTreeMap<String, String>,
+    deletion_timestamp: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct RawStatus {
+    conditions: Vec<RawCondition>,
+    addresses: Vec<RawAddress>,
+    daemon_endpoints: RawEndpoints,
+}
+
+#[derive(Deserialize)]
+struct RawCondition {
+    #[serde(rename = "type")]
+    kind: String,
+    status: String,
+}
+
+#[derive(Deserialize)]
+struct RawAddress {
+    #[serde(rename = "type")]
+    kind: String,
+    address: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct RawEndpoints {
+    kubelet_endpoint: RawEndpoint,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct RawEndpoint {
+    port: u16,
+}
+
+impl From<RawNode> for Node {
+    fn from(RawNode { metadata, spec, status }: RawNode) -> Self {
+        let is_ready =
+            |condition: &RawCondition| condition.kind == "Ready" && condition.status == "True";
+        let parse = |raw: &RawAddress| raw.address.parse().ok();
+        let mut internal = status.addresses.iter().filter(|raw| raw.kind == "InternalIP");
+        let port = status.daemon_endpoints.kubelet_endpoint.port;
+        let is_ready = status.conditions.iter().any(is_ready);
+        Self {
+            is_ready,
+            is_entry: is_ready
+                && metadata.deletion_timestamp.is_none()
+                && !metadata.labels.contains_key(EXCLUDED),
+            labels: metadata.labels,
+            pod_cidrs: spec.pod_cidrs.iter().filter_map(|range| range.parse().ok()).collect(),
+            peer: internal.find_map(parse).map(|address| Peer { address, port }),
+            addresses: status.addresses.iter().filter_map(parse).collect(),
+        }
+    }
+}

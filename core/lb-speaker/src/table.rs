@@ -1,0 +1,72 @@
+//! Objects of a resource, by name, from a watch.
+
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::String;
+
+use knarr_reconcile_core::Change;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+
+/// What is read of the objects of a cluster-wide kind.
+#[derive(Clone, Debug)]
+pub(crate) struct Table<T> {
+    rows: BTreeMap<String, T>,
+    stale: BTreeSet<String>,
+    synced: bool,
+}
+
+impl<T> Default for Table<T> {
+    fn default() -> Self {
+        Self { rows: BTreeMap::new(), stale: BTreeSet::new(), synced: false }
+    }
+}
+
+#[derive(Deserialize)]
+struct Object {
+    metadata: Metadata,
+}
+
+#[derive(Deserialize)]
+struct Metadata {
+    name: String,
+}
+
+impl<T: DeserializeOwned + PartialEq> Table<T> {
+    /// Takes a watch item in; whether something that counts is different now.
+    pub(crate) fn apply(&mut self, change: &Change) -> Result<bool, serde_json::Error> {
+        let name = |bytes: &[u8]| Ok(serde_json::from_slice::<Object>(bytes)?.metadata.name);
+        Ok(match change {
+            Change::Restarted(_) => {
+                self.stale = self.rows.keys().cloned().collect();
+                false
+            }
+            Change::Put(bytes, _) => {
+                let (name, new): (String, T) = (name(bytes)?, serde_json::from_slice(bytes)?);
+                self.stale.remove(&name);
+                let differs = self.rows.get(&name) != Some(&new);
+                self.rows.insert(name, new);
+                differs
+            }
+            Change::Deleted(bytes, _) => self.rows.remove(&name(bytes)?).is_some(),
+            Change::Synced(_) => {
+                let first = !core::mem::replace(&mut self.synced, true);
+                let stale = core::mem::take(&mut self.stale);
+                stale.iter().fold(first, |any, name| self.rows.remove(name).is_some() | any)
+            }
+        })
+    }
+}
+
+impl<T> Table<T> {
+    pub(crate) fn is_synced(&self) -> bool {
+        self.synced
+    }
+
+    pub(crate) fn get(&self, name: &str) -> Option<&T> {
+        self.rows.get(name)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, &T)> {
+        self.rows.iter().map(|(name, row)| (name.as_str(), row))
+    }
+}

@@ -1,0 +1,101 @@
+//! Frames as other machines send them, and what no machine sends.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use knarr_lb_speaker_core::{Layer2, Mac, Reaction, Time};
+use proptest::prelude::*;
+
+const OWN: Mac = [2, 0, 0, 0, 0, 1];
+/// Asked by `arping` and by Linux's kernel.
+const WHO_HAS_V4: &str = "ffffffffffff 020000000009 0806 0001080006040001 020000000009 c0000209 \
+                          000000000000 c000020a";
+const WHO_HAS_V6: &str = "3333ff000010 020000000009 86dd 6000000000203aff \
+                          20010db8000000000000000000000009 ff0200000000000000000001ff000010 \
+                          8700 1bfb 00000000 20010db8000000000000000000000010 0101 020000000009";
+
+fn bytes(hex: &str) -> Vec<u8> {
+    let digits: String = hex.split_whitespace().collect();
+    let pair = |at: usize| u8::from_str_radix(&digits[at..at + 2], 16).unwrap();
+    (0..digits.len()).step_by(2).map(pair).collect()
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn answering(addresses: &[&str]) -> Layer2 {
+    let mut layer2 = Layer2::default();
+    let addresses: BTreeSet<IpAddr> = addresses.iter().map(|ip| ip.parse().unwrap()).collect();
+    layer2.set(&addresses, Time::ZERO);
+    layer2
+}
+
+fn answer(addresses: &[&str], question: &[u8]) -> Option<Vec<u8>> {
+    match answering(addresses).handle(question, OWN) {
+        Some(Reaction::Answer(frame)) => Some(frame),
+        _ => None,
+    }
+}
+
+#[test]
+fn arp_is_answered_for_own_addresses_only() {
+    let question = bytes(WHO_HAS_V4);
+    let answer = answer(&["192.0.2.10"], &question).unwrap();
+    let wanted = "020000000009 020000000001 0806 0001080006040002 020000000001 c000020a \
+                  020000000009 c0000209";
+    assert_eq!(hex(&answer), hex(&bytes(wanted)));
+    assert_eq!(answering(&["192.0.2.11"]).handle(&question, OWN), None);
+}
+
+#[test]
+fn ndp_is_answered_and_a_broken_question_is_not() {
+    let question = bytes(WHO_HAS_V6);
+    let answer = answer(&["2001:db8::10"], &question).unwrap();
+    let wanted = "020000000009 020000000001 86dd 6000000000203aff \
+                  20010db8000000000000000000000010 20010db8000000000000000000000009 \
+                  8800 8a4e 60000000 20010db8000000000000000000000010 0201 020000000001";
+    assert_eq!(hex(&answer), hex(&bytes(wanted)));
+    for at in [14 + 7, 14 + 42, question.len() - 1] {
+        let mut broken = question.clone();
+        broken[at] ^= 1;
+        assert_eq!(answering(&["2001:db8::10"]).handle(&broken, OWN), None, "byte {at}");
+    }
+}
+
+#[test]
+fn an_address_is_announced_thrice_and_again_when_another_claims_it() {
+    let mut layer2 = answering(&["192.0.2.10"]);
+    let second = Time::from_secs(1);
+    let told = |layer2: &mut Layer2, now| layer2.due(now).len();
+    let times = [0, 0, 1, 2, 3].map(|at| told(&mut layer2, second * at));
+    assert_eq!(times, [1, 0, 1, 1, 0]);
+    assert_eq!(layer2.deadline(), None);
+    let (address, mac) = ("192.0.2.10".parse().unwrap(), [2, 0, 0, 0, 0, 7]);
+    let claims = Layer2::announcements(address, mac);
+    let told: Vec<_> = claims.iter().map(|claim| layer2.handle(claim, OWN)).collect();
+    assert_eq!(told, [Some(Reaction::Claimed { address, mac }), None], "people are told once");
+    let told = |layer2: &mut Layer2, now| layer2.due(now).len();
+    assert_eq!([9, 9, 10].map(|at| told(&mut layer2, second * at)), [1, 0, 0]);
+    for own in Layer2::announcements("192.0.2.10".parse().unwrap(), OWN) {
+        layer2.handle(&own, OWN);
+    }
+    assert_eq!(told(&mut layer2, second * 20), 0);
+}
+
+proptest! {
+    #[test]
+    fn no_frame_panics(frame in proptest::collection::vec(any::<u8>(), 0..200)) {
+        answering(&["192.0.2.10"]).handle(&frame, OWN);
+    }
+
+    #[test]
+    fn no_almost_whole_frame_panics(
+        at in 0_usize..90, byte in any::<u8>(), cut in 0_usize..90, v6 in any::<bool>(),
+    ) {
+        let mut frame = if v6 { bytes(WHO_HAS_V6) } else { bytes(WHO_HAS_V4) };
+        let (at, cut) = (at % frame.len(), cut % frame.len());
+        frame[at] = byte;
+        answering(&["192.0.2.10", "2001:db8::10"]).handle(&frame[..cut], OWN);
+    }
+}

@@ -1,0 +1,181 @@
+//! A member's disk: what is durable, and what a crash may lose or tear.
+
+use std::collections::VecDeque;
+
+use knarr_raft_core::{
+    Entry, HardState, Membership, Message, Payload, Position, Received, ReceivedPiece, Restored,
+    Snapshot, WitnessState,
+};
+
+use super::random::{Random, digest, mix};
+
+/// The state machine: it knows how many entries it has applied, and which.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Machine {
+    pub index: u64,
+    pub digest: u64,
+}
+
+impl Machine {
+    pub fn apply(&mut self, entry: &Entry) {
+        assert_eq!(entry.position.index, self.index + 1, "entries are applied in order, once");
+        self.index += 1;
+        self.digest = digest(self.digest ^ mix(entry.position.term.0), &bytes(entry));
+    }
+
+    /// A snapshot's bytes. Each word depends on both numbers, so that mixed pieces are found.
+    pub fn encode(&self) -> Vec<u8> {
+        let filler = (0..6).map(|at| mix(self.index ^ self.digest.rotate_left(at)));
+        [self.index, self.digest].into_iter().chain(filler).flat_map(u64::to_le_bytes).collect()
+    }
+
+    pub fn decode(bytes: &[u8]) -> Self {
+        let (words, _) = bytes.as_chunks::<8>();
+        let [index, digest] = [0, 1].map(|at| u64::from_le_bytes(words[at]));
+        let machine = Self { index, digest };
+        assert_eq!(bytes, machine.encode(), "a snapshot's pieces belong together");
+        machine
+    }
+}
+
+/// An entry's payload as a disk has it.
+pub fn bytes(entry: &Entry) -> Vec<u8> {
+    match &entry.payload {
+        Payload::Command(command) => command.to_vec(),
+        Payload::Membership(membership) => {
+            let bytes = membership.encode();
+            assert_eq!(Membership::decode(&bytes).as_ref(), Ok(membership));
+            assert!(Membership::decode(&bytes[1..]).is_err(), "a part is no whole");
+            bytes
+        }
+    }
+}
+
+/// What a disk holds.
+#[derive(Clone, Debug, Default)]
+pub struct Stored {
+    pub hard_state: HardState,
+    /// The newest snapshot last; the one before it may still be being sent.
+    pub snapshots: Vec<(Snapshot, Machine)>,
+    pub entries: Vec<Entry>,
+    pub received: Option<(Received, Vec<u8>)>,
+    pub witness: WitnessState,
+}
+
+/// Something that is written in one piece.
+#[derive(Clone, Debug)]
+pub enum Part {
+    HardState(HardState),
+    Piece(ReceivedPiece),
+    Entry(Entry),
+    Snapshot(Snapshot, Machine),
+    Witness(WitnessState),
+}
+
+/// What is written and synced together. `replies` wait for it.
+#[derive(Clone, Debug, Default)]
+pub struct Write {
+    pub number: u64,
+    pub parts: Vec<Part>,
+    pub replies: Vec<Message>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Disk {
+    pub stored: Stored,
+    pub pending: VecDeque<Write>,
+    /// Every write takes up to so long.
+    pub latency: u64,
+    /// Nothing is written any more.
+    pub is_full: bool,
+}
+
+impl Stored {
+    pub fn snapshot(&self) -> (Snapshot, Machine) {
+        self.snapshots.last().cloned().unwrap_or_default()
+    }
+
+    fn take(&mut self, part: Part) {
+        match part {
+            Part::HardState(hard_state) => self.hard_state = hard_state,
+            Part::Witness(witness) => self.witness = witness,
+            Part::Snapshot(snapshot, machine) => {
+                let position = snapshot.position;
+                if position.index > self.snapshot().0.position.index {
+                    self.entries.retain(|entry| entry.position.index > position.index);
+                    self.snapshots.push((snapshot, machine));
+                    self.snapshots.drain(..self.snapshots.len().saturating_sub(2));
+                }
+            }
+            Part::Entry(entry) => {
+                let (index, first) = (entry.position.index, self.snapshot().0.position.index + 1);
+                if index >= first {
+                    self.entries.truncate((index - first) as usize);
+                    assert_eq!(self.entries.len() as u64, index - first, "the log has no gap");
+                    self.entries.push(entry);
+                }
+            }
+            Part::Piece(received) => self.take_piece(received),
+        }
+    }
+
+    fn take_piece(&mut self, ReceivedPiece { from, piece }: ReceivedPiece) {
+        let position = piece.snapshot.position;
+        let known = self.received.take().filter(|(known, _)| {
+            (known.from, known.position, known.offset) == (from, position, piece.offset)
+        });
+        let mut bytes = known.map(|(_, bytes)| bytes).unwrap_or_default();
+        assert_eq!(bytes.len() as u64, piece.offset, "pieces come in order");
+        bytes.extend_from_slice(&piece.data);
+        if piece.is_last {
+            self.entries.clear();
+            self.snapshots = vec![(piece.snapshot, Machine::decode(&bytes))];
+        } else {
+            let offset = bytes.len() as u64;
+            self.received = Some((Received { from, position, offset }, bytes));
+        }
+    }
+
+    pub fn restored(&self) -> Restored {
+        let (snapshot, _) = self.snapshot();
+        let received = self.received.as_ref().map(|(received, _)| *received);
+        Restored { hard_state: self.hard_state, snapshot, entries: self.entries.clone(), received }
+    }
+}
+
+impl Disk {
+    /// The state of the newest snapshot, durable or not.
+    pub fn newest_snapshot(&self) -> Machine {
+        let mut stored = self.stored.clone();
+        let parts = self.pending.iter().flat_map(|write| write.parts.iter().cloned());
+        parts.for_each(|part| stored.take(part));
+        stored.snapshot().1
+    }
+
+    /// The oldest write is durable.
+    pub fn finish(&mut self) -> Option<Write> {
+        let write = self.pending.pop_front()?;
+        write.parts.iter().cloned().for_each(|part| self.stored.take(part));
+        Some(write)
+    }
+
+    /// A power cut: of what was not synced, any beginning may have come to the disk.
+    pub fn crash(&mut self, random: &mut Random) {
+        let parts = self.pending.drain(..).flat_map(|write| write.parts).collect::<Vec<_>>();
+        let kept = random.below(parts.len() as u64 + 1) as usize;
+        parts.into_iter().take(kept).for_each(|part| self.stored.take(part));
+    }
+
+    /// The first record of what is being written comes to the disk, and nothing else.
+    pub fn tear(&mut self) {
+        let first = self.pending.drain(..).flat_map(|write| write.parts).next();
+        first.into_iter().for_each(|part| self.stored.take(part));
+    }
+
+    /// The end of a snapshot that is being sent, from an offset.
+    pub fn read_snapshot(&self, position: Position, offset: u64) -> Option<Vec<u8>> {
+        let of = |(snapshot, _): &&(Snapshot, Machine)| snapshot.position == position;
+        let (_, machine) = self.stored.snapshots.iter().find(of)?;
+        Some(machine.encode().split_off(offset as usize))
+    }
+}

@@ -1,0 +1,109 @@
+//! Network namespaces: what is in one is asked and changed from outside, by a netlink socket that
+//! was opened in it.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::{AsRawFd, RawFd};
+use std::os::unix::fs::MetadataExt;
+
+use knarr_cni_plugins_core::Failure;
+use knarr_net::nfnetlink::{F_ACK, Messages, NetfilterError, Socket};
+use rustix::io::Errno;
+
+/// A network namespace.
+pub(crate) struct Space {
+    file: File,
+    socket: Socket,
+}
+
+/// The namespace of this process, as a path.
+const OWN: &str = "/proc/thread-self/ns/net";
+
+/// The file system that namespaces are of, as `statfs` tells it.
+const NSFS: i64 = 0x6e73_6673;
+
+/// Refuses to make a container's link where the host's are.
+pub(crate) fn refuse_own(path: &str) -> Result<(), Failure> {
+    let id = |path: &str| fs::metadata(path).map(|meta| (meta.dev(), meta.ino())).ok();
+    let own = id(OWN);
+    match own.is_some() && id(path) == own {
+        true => {
+            let why = "plugin's netns and netns from CNI_NETNS should not be the same";
+            Err(Failure::new(Failure::NETNS, why))
+        }
+        false => Ok(()),
+    }
+}
+
+/// Names what was being done.
+pub(crate) fn during<E: std::fmt::Display>(what: impl Into<String>) -> impl FnOnce(E) -> Failure {
+    let what = what.into();
+    move |error| format!("{what}: {error}").into()
+}
+
+impl Space {
+    /// The one of this process.
+    pub(crate) fn host() -> Result<Self, Failure> {
+        Self::open(OWN)
+    }
+
+    /// The one that a path names.
+    pub(crate) fn open(path: &str) -> Result<Self, Failure> {
+        Self::try_open(path).map_err(during(format!("failed to open netns {path:?}")))
+    }
+
+    fn try_open(path: &str) -> io::Result<Self> {
+        let file = File::open(path)?;
+        let socket = knarr_net::inside(&file, Socket::open_route)?.map_err(io::Error::other)?;
+        Ok(Self { file, socket })
+    }
+
+    /// The one that a path names; none where it is gone, as it may be when something is undone:
+    /// what it was mounted on may still be there.
+    pub(crate) fn left(path: &str) -> Result<Option<Self>, Failure> {
+        match rustix::fs::statfs(path).is_ok_and(|found| found.f_type == NSFS) {
+            true => Self::open(path).map(Some),
+            false => Ok(None),
+        }
+    }
+
+    /// By which links are moved into it.
+    pub(crate) fn fd(&self) -> RawFd {
+        self.file.as_raw_fd()
+    }
+
+    /// Runs a job in it.
+    pub(crate) fn run<R: Send>(&self, job: impl FnOnce() -> R + Send) -> Result<R, Failure> {
+        knarr_net::inside(&self.file, job).map_err(during("enter a network namespace"))
+    }
+
+    /// Writes a kernel setting of the network (`ipv4/ip_forward`), unless it is so already.
+    pub(crate) fn set(&self, key: &str, value: &str) -> Result<(), Failure> {
+        let path = format!("/proc/sys/net/{key}");
+        let write = || match fs::read_to_string(&path)?.trim() == value {
+            true => Ok(()),
+            false => fs::write(&path, value),
+        };
+        self.run(write)?.map_err(during::<io::Error>(format!("write {path}")))
+    }
+
+    /// Asks the kernel, or tells it something; what it answers goes to `each`, with the header of
+    /// the family.
+    pub(crate) fn exchange(
+        &mut self,
+        (kind, flags): (u16, u16),
+        header: &[u8],
+        fill: impl FnOnce(&mut Messages),
+        each: impl FnMut(&[u8]),
+    ) -> Result<(), Errno> {
+        let mut ask = Messages::default();
+        ask.begin_with(kind, flags | F_ACK, header);
+        fill(&mut ask);
+        ask.end();
+        match self.socket.exchange(&ask, each) {
+            Ok(()) => Ok(()),
+            Err(NetfilterError::Refused(_, errno) | NetfilterError::Socket(errno)) => Err(errno),
+            Err(NetfilterError::Unanswered) => Err(Errno::NOBUFS),
+        }
+    }
+}

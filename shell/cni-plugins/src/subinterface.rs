@@ -1,0 +1,183 @@
+//! `macvlan`, `ipvlan` and `vlan`: a container's link on a link of the host. They differ in what
+//! the kernel is told of the new link.
+
+use knarr_cni_plugins_core::{Call, Command, Dns, Failure, Success, UpperConfig};
+use knarr_net::nfnetlink::Messages;
+
+use crate::container::{self, Duplicates, configure, random_name, told};
+use crate::ipam::Ipam;
+use crate::netns::{Space, during};
+use crate::route::{Link, link, read_mac};
+use crate::{PLAIN, Plugin};
+
+/// Modes by name, and their numbers; the first is meant where none is named.
+type Modes = &'static [(&'static str, u32)];
+
+const MACVLAN_MODES: Modes = &[("bridge", 4), ("private", 1), ("vepa", 2), ("passthru", 8)];
+const IPVLAN_MODES: Modes = &[("l2", 0), ("l3", 1), ("l3s", 2)];
+
+const ALL: Plugin = Plugin {
+    del: container::remove,
+    gc: container::collect_garbage,
+    status: container::status,
+    ..PLAIN
+};
+
+pub(crate) const MACVLAN: Plugin = Plugin {
+    name: "macvlan",
+    about: "a link with a MAC of its own on a link of the host",
+    add: |call| add(call, "macvlan", macvlan),
+    check: |call| container::check(call, "macvlan"),
+    ..ALL
+};
+
+pub(crate) const IPVLAN: Plugin = Plugin {
+    name: "ipvlan",
+    about: "a link with the MAC of the host's link that it is on",
+    add: |call| add(call, "ipvlan", ipvlan),
+    check: |call| container::check(call, "ipvlan"),
+    ..ALL
+};
+
+pub(crate) const VLAN: Plugin = Plugin {
+    name: "vlan",
+    about: "a VLAN of a link of the host",
+    add: |call| {
+        add(call, "vlan", |config, out| {
+            out.put(1, &config.vlan_id.to_ne_bytes());
+            Ok(())
+        })
+    },
+    check: |call| container::check(call, "vlan"),
+    ..ALL
+};
+
+/// Tells the kernel what only one kind has.
+type Tell = fn(&UpperConfig, &mut Messages) -> Result<(), Failure>;
+
+fn mode(kind: &str, modes: Modes, name: &str) -> Result<u32, Failure> {
+    let mut known = modes.iter().filter(|(known, _)| name.is_empty() || *known == name);
+    let found = known.next().map(|(_, number)| *number);
+    found.ok_or_else(|| format!("unknown {kind} mode: {name:?}").into())
+}
+
+fn macvlan(config: &UpperConfig, out: &mut Messages) -> Result<(), Failure> {
+    out.put(1, &mode("macvlan", MACVLAN_MODES, &config.mode)?.to_ne_bytes());
+    if config.broadcast_queue != 0 {
+        out.put(7, &config.broadcast_queue.to_ne_bytes());
+    }
+    Ok(())
+}
+
+fn ipvlan(config: &UpperConfig, out: &mut Messages) -> Result<(), Failure> {
+    let mode = mode("ipvlan", IPVLAN_MODES, &config.mode)?;
+    out.put(1, &u16::try_from(mode).expect("there are three").to_ne_bytes());
+    Ok(())
+}
+
+fn add(call: &Call, kind: &str, tell: Tell) -> Result<Success, Failure> {
+    let config = UpperConfig::read(call)?;
+    let mut data = Messages::default();
+    tell(&config, &mut data)?;
+    let ipam = Ipam::of(call);
+    // `ipvlan` may have its addresses, and the link below, from the plugin before it.
+    let previous = if kind == "ipvlan" { call.previous()? } else { None };
+    if kind != "macvlan" && ipam.is_none() && previous.is_none() {
+        return Err(format!("{kind} needs an IPAM plugin").into());
+    }
+    let mut space = Space::open(&call.netns)?;
+    let dev = make(call, kind, &config, &mut space, (&data, previous.as_ref()))?;
+    let made = match (&ipam, previous) {
+        (Some(ipam), _) => ipam.add().and_then(|result| {
+            let made = connect(call, kind, &mut space, &dev, result);
+            made.inspect_err(|_| drop(ipam.act(Command::Del)))
+        }),
+        (None, Some(previous)) => connect(call, kind, &mut space, &dev, previous),
+        (None, None) => connect(call, kind, &mut space, &dev, Success::default()),
+    };
+    let mut result = made.inspect_err(|_| drop(space.delete(&call.interface)))?;
+    result.dns = config.link.dns;
+    Ok(result)
+}
+
+/// Makes the link beside the one below, and moves it into the container.
+fn make(
+    call: &Call,
+    kind: &str,
+    config: &UpperConfig,
+    space: &mut Space,
+    (data, previous): (&Messages, Option<&Success>),
+) -> Result<Link, Failure> {
+    let place = if config.link_in_container { call.netns.as_str() } else { "" };
+    let mut near = if place.is_empty() { Space::host()? } else { Space::open(place)? };
+    let below = match (&*config.master, previous) {
+        ("", Some(previous)) => match &previous.interfaces[..] {
+            [one] if !one.name.is_empty() => near.link(&one.name)?,
+            _ => {
+                let why = "chained master failure. PrevResult lacks a single named interface";
+                return Err(why.into());
+            }
+        },
+        ("", None) => default_link(&mut near)?,
+        (name, _) => near.link(name)?,
+    };
+    let mtu = config.link.mtu;
+    if mtu > below.mtu {
+        let why = format!("invalid MTU {mtu}, must be [0, master MTU({})]", below.mtu);
+        return Err(why.into());
+    }
+    let mac = if config.mac.is_empty() { None } else { Some(read_mac(&config.mac)?) };
+    let name = random_name()?;
+    let fd = space.fd();
+    let fill = |out: &mut Messages| {
+        out.put(link::PEER, &below.index.to_ne_bytes());
+        out.put(link::NETNS, &fd.to_ne_bytes());
+        if mtu != 0 {
+            out.put(link::MTU, &mtu.to_ne_bytes());
+        }
+        mac.iter().for_each(|mac| out.put(link::MAC, mac));
+    };
+    let made = near.make((&name, kind), 0, fill, |out| out.raw(data.bytes()));
+    made.map_err(during(format!("failed to create {kind}")))?;
+    let dev = space.link(&name)?;
+    // Its name may be that of a link of the host.
+    let named = space.change(&dev, (0, 0), |out| out.text(link::NAME, &call.interface));
+    named.inspect_err(|_| drop(space.delete(&name)))?;
+    space.link(&call.interface)
+}
+
+/// The link of the default route.
+fn default_link(space: &mut Space) -> Result<Link, Failure> {
+    for family in knarr_api_core::ip::Family::ALL {
+        let routes = space.routes(family)?;
+        if let Some(known) = routes.iter().find(|known| known.route.dst.prefix == 0)
+            && let Some(found) = space.link_at(known.dev)?
+        {
+            return Ok(found);
+        }
+    }
+    Err("no default route interface found".into())
+}
+
+fn connect(
+    call: &Call,
+    kind: &str,
+    space: &mut Space,
+    dev: &Link,
+    mut result: Success,
+) -> Result<Success, Failure> {
+    result.interfaces = vec![told(dev, &call.netns)];
+    result.ips.iter_mut().for_each(|ip| ip.interface = Some(0));
+    result.dns = Dns::default();
+    if kind != "vlan" && !result.ips.is_empty() {
+        // Neighbours hear at once who has the address now.
+        let name = &call.interface;
+        for key in
+            [format!("ipv4/conf/{name}/arp_notify"), format!("ipv6/conf/{name}/ndisc_notify")]
+        {
+            space.set(&key, "1").ok();
+        }
+    }
+    configure(space, &call.interface, &result, Duplicates::Sought)?;
+    Ok(result)
+}

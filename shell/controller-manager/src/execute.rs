@@ -1,0 +1,115 @@
+//! Sends what a plan asks and writes, as its [`Execution`] says.
+
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{FutureExt, join_all};
+use knarr_api_core::{ObjectKey, Status};
+use knarr_client::{Client, ClientError};
+use knarr_pki::Authority;
+use knarr_reconcile_core::{
+    Ask, EventSource, Execution, Finished, Outcome, Step, Usage, Verdict, WorkItem, Write, judge,
+};
+use serde_json::Value;
+use tracing::{debug, warn};
+
+use crate::call_limits::Callees;
+use knarr_informer::Recorder;
+
+/// What carries out plans of one controller.
+pub(crate) struct PlanExecutor {
+    pub(crate) client: Client,
+    pub(crate) authority: Option<Arc<Authority>>,
+    pub(crate) controller: &'static str,
+    pub(crate) recorder: Recorder,
+    pub(crate) callees: Callees,
+}
+
+/// An answer that ended in a panic is one that nobody knows: the key runs again.
+async fn guarded(
+    answer: impl Future<Output = Result<Value, ClientError>>,
+) -> Result<Value, ClientError> {
+    let caught = AssertUnwindSafe(answer).catch_unwind().await;
+    caught.unwrap_or_else(|_| Err(ClientError::Unknown("it ended in a panic".into())))
+}
+
+impl PlanExecutor {
+    /// Carries out a job's plan, and tells what came of it.
+    pub(crate) async fn carry_out(self, job: WorkItem) -> (WorkItem, Outcome) {
+        let key = job.key.object.clone();
+        let mut execution = Execution::new(job);
+        while let Some(step) = execution.next() {
+            let answers = match step {
+                Step::Ask(asks) => join_all(asks.iter().map(|ask| guarded(self.answer(ask)))).await,
+                Step::Write(writes) => {
+                    join_all(writes.iter().map(|write| guarded(self.write(&key, write)))).await
+                }
+            };
+            execution.handle(answers);
+        }
+        let Finished { job, outcome, events } = execution.finish();
+        for event in events {
+            let source = EventSource { component: self.controller, host: String::new() };
+            self.recorder.record(&self.client, source, event);
+        }
+        (job, outcome)
+    }
+
+    async fn answer(&self, ask: &Ask) -> Result<Value, ClientError> {
+        if let Some(request) = ask.request() {
+            let _turn = match ask {
+                Ask::Post { path, .. } => self.callees.turn(path).await,
+                _ => None,
+            };
+            let answer = self.client.request(&request).await;
+            if let Err(error) = &answer {
+                debug!(controller = self.controller, target = request.target, %error, "no answer");
+            }
+            return answer;
+        }
+        match ask {
+            Ask::Certificate { request_pem, usage, seconds } => {
+                let signed = self.sign(request_pem, *usage, *seconds);
+                signed.map(Value::from).map_err(|why| ClientError::Refused(Status::internal(why)))
+            }
+            other => unreachable!("the API server knows {other:?}"),
+        }
+    }
+
+    fn sign(&self, request: &str, usage: Usage, seconds: u64) -> Result<String, String> {
+        let authority = self.authority.as_ref().ok_or("no CA to sign with")?;
+        let usage = match usage {
+            Usage::Client => knarr_pki::Usage::Client,
+            Usage::Server => knarr_pki::Usage::Server,
+        };
+        let life = Some(Duration::from_secs(seconds));
+        authority.sign_request(request, usage, life).map_err(|error| error.to_string())
+    }
+
+    async fn write(&self, key: &ObjectKey, write: &Write) -> Result<Value, ClientError> {
+        let answer = self.client.request(&write.request()).await;
+        if let Err(error) = &answer {
+            let (controller, resource) = (self.controller, write.resource());
+            match judge(write, error) {
+                Verdict::Done | Verdict::Late => {
+                    debug!(controller, %key, %resource, %error, "write came late");
+                }
+                Verdict::Refused => warn!(controller, %key, %resource, %error, "write refused"),
+                Verdict::Unknown => warn!(controller, %key, %resource, %error, "write unanswered"),
+            }
+        }
+        answer
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_panic_is_an_answer_that_nobody_knows() {
+        let answer = guarded(async { panic!("on purpose") }).await;
+        assert!(matches!(answer, Err(ClientError::Unknown(_))));
+    }
+}

@@ -1,0 +1,117 @@
+//! Asks the scheduler's extenders, over HTTP.
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use futures_util::future::join_all;
+use http::Request;
+use http::header::CONTENT_TYPE;
+use http_body_util::{BodyExt, Full, Limited};
+use hyper_rustls::{FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilder};
+use hyper_util::client::legacy::Client as Pool;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::TokioExecutor;
+use knarr_client::Client;
+use knarr_pki::{Signed, Trust};
+use knarr_scheduler_core::{Extender, ExtenderCall, ExtenderTls};
+use rustls::pki_types::ServerName;
+use serde_json::Value;
+
+/// What an extender gets to answer in, unless its configuration says otherwise.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// A list of nodes is smaller.
+const MAX_ANSWER: usize = 64 << 20;
+
+type Failure = Box<dyn Error + Send + Sync>;
+
+struct Connection {
+    url: String,
+    timeout: Duration,
+    pool: Pool<HttpsConnector<HttpConnector>, Full<Bytes>>,
+}
+
+/// Connections to the extenders of a configuration, or why there is none.
+#[derive(Clone)]
+pub(crate) struct Extenders(Arc<Vec<Result<Connection, String>>>);
+
+impl Extenders {
+    pub(crate) fn new(extenders: &[Extender]) -> Self {
+        let connect = |extender: &Extender| {
+            let url = &extender.url_prefix;
+            connect(extender).map_err(|why| format!("extender {url}: {why}"))
+        };
+        Self(Arc::new(extenders.iter().map(connect).collect()))
+    }
+
+    /// Asks one, after reading what it is to be told of.
+    pub(crate) async fn ask(&self, client: &Client, call: &ExtenderCall) -> Result<Value, String> {
+        let connection = self.0[call.extender].as_ref().map_err(Clone::clone)?;
+        let objects = join_all(call.objects().into_iter().map(|(kind, key)| async move {
+            let object = client.get(kind.resource(), &key).await;
+            object.map(|object| ((kind, key), object)).map_err(|error| error.to_string())
+        }));
+        let objects: BTreeMap<_, _> = objects.await.into_iter().collect::<Result<_, _>>()?;
+        let body =
+            call.body(&|kind, key| objects.get(&(kind, key.clone())).cloned().unwrap_or_default());
+        let url = format!("{}/{}", connection.url, call.verb);
+        match tokio::time::timeout(connection.timeout, post(connection, &url, &body)).await {
+            Ok(answer) => answer.map_err(|why| format!("Post {url:?}: {why}")),
+            Err(_) => Err(format!("Post {url:?}: context deadline exceeded")),
+        }
+    }
+}
+
+async fn post(connection: &Connection, url: &str, body: &Value) -> Result<Value, Failure> {
+    let request = Request::post(url).header(CONTENT_TYPE, "application/json");
+    let request = request.body(Full::from(serde_json::to_vec(body)?))?;
+    let answer = connection.pool.request(request).await?;
+    if answer.status() != http::StatusCode::OK {
+        return Err(format!("code {}", answer.status().as_u16()).into());
+    }
+    let answer = Limited::new(answer.into_body(), MAX_ANSWER).collect().await?.to_bytes();
+    Ok(serde_json::from_slice(&answer)?)
+}
+
+fn connect(extender: &Extender) -> Result<Connection, Failure> {
+    let tls = extender.tls_config.clone().unwrap_or_default();
+    let ExtenderTls { cert_file, key_file, ca_file, cert_data, key_data, ca_data, .. } = &tls;
+    let ca = pem(ca_file, ca_data)?;
+    let trust = match &*ca {
+        _ if extender.trusts_anyone() => Trust::Anyone,
+        "" => Trust::System,
+        ca => Trust::Bundle(ca),
+    };
+    let client = Signed { certificate: pem(cert_file, cert_data)?, key: pem(key_file, key_data)? };
+    let client = Some(client).filter(|client| !client.certificate.is_empty());
+    let config = knarr_pki::client_config(trust, client.as_ref())?;
+    let mut http = HttpConnector::new();
+    http.enforce_http(false);
+    http.set_nodelay(true);
+    let builder = HttpsConnectorBuilder::new().with_tls_config((*config).clone()).https_or_http();
+    let connector = match &*tls.server_name {
+        "" => builder.enable_http1().wrap_connector(http),
+        name => {
+            let name = FixedServerNameResolver::new(ServerName::try_from(name.to_owned())?);
+            builder.with_server_name_resolver(name).enable_http1().wrap_connector(http)
+        }
+    };
+    Ok(Connection {
+        url: extender.url_prefix.trim_end_matches('/').to_owned(),
+        timeout: if extender.http_timeout.is_zero() { TIMEOUT } else { extender.http_timeout },
+        pool: Pool::builder(TokioExecutor::new()).build(connector),
+    })
+}
+
+/// What base64 holds, or else a file, if one is named.
+fn pem(file: &str, data: &str) -> Result<String, Failure> {
+    Ok(match (data, file) {
+        ("", "") => String::new(),
+        ("", file) => std::fs::read_to_string(file).map_err(|why| format!("{file}: {why}"))?,
+        (data, _) => String::from_utf8(STANDARD.decode(data)?)?,
+    })
+}

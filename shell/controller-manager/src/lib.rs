@@ -1,0 +1,166 @@
+//! Runs controllers: watches in, plans out; and the scheduler ([`run_scheduler`]), which has a loop
+//! and a thread of its own.
+//!
+//! One [`run`] is one ring: it watches what its rows name, feeds the engine, carries out plans
+//! (several at once, bounded), and sleeps until something happens or a deadline that the engine
+//! named. It decides nothing about objects.
+
+mod call_limits;
+mod execute;
+mod extenders;
+mod leader_election;
+mod metrics;
+mod scheduler;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use jiff::Timestamp;
+use knarr_api_core::Resource;
+use knarr_client::Client;
+use knarr_informer::{Recorder, Restart, Scope, now, reflect};
+use knarr_pki::Authority;
+use knarr_reconcile_core::{
+    Change, Config, Controller, DEFINITIONS, Engine, Guard, Outcome, WorkItem,
+};
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+
+use call_limits::Callees;
+use execute::PlanExecutor;
+
+pub use leader_election::{Lease, lead};
+pub use metrics::{Figures, Gauges};
+pub use scheduler::run_scheduler;
+
+/// Plans carried out at the same time.
+const MAX_JOBS: usize = 64;
+/// Watch items waiting for the engine.
+const MAX_ITEMS: usize = 1024;
+
+/// What a ring needs.
+pub struct ControllerManager {
+    /// Its rows.
+    pub controllers: Vec<Controller>,
+    /// The client that watches.
+    pub watcher: Client,
+    /// What its controllers are told.
+    pub config: Config,
+    /// Who signs certificates, where a controller asks for that.
+    pub authority: Option<Arc<Authority>>,
+    /// A client for a controller's user.
+    pub client_of: Box<dyn Fn(&str) -> Client + Send>,
+    /// Where it tells about itself while it runs.
+    pub gauges: Arc<Gauges>,
+}
+
+/// Waits until everybody is to finish.
+pub(crate) async fn drained(drain: &mut watch::Receiver<bool>) {
+    drain.wait_for(|drain| *drain).await.ok();
+}
+
+fn seed() -> u64 {
+    let mut seed = [0; 8];
+    getrandom::fill(&mut seed).expect("the kernel gives randomness");
+    u64::from_le_bytes(seed)
+}
+
+/// The panic hook has told where it was; nothing that the function may change is used after that.
+const GUARD: Guard =
+    |function| std::panic::catch_unwind(std::panic::AssertUnwindSafe(function)).is_ok();
+
+/// Runs a ring until `drain` says so. What is being written then is finished.
+pub async fn run(ring: ControllerManager, mut drain: watch::Receiver<bool>) {
+    let mut engine = Engine::new(ring.controllers, ring.config).with_guard(GUARD);
+    let (send, mut items) = mpsc::channel::<(Resource, Change)>(MAX_ITEMS);
+    let mut reflectors = Reflectors { client: ring.watcher, send, all: BTreeMap::new() };
+    reflectors.follow(&engine);
+    let users: Vec<Client> =
+        engine.controllers().iter().map(|row| (ring.client_of)(row.user)).collect();
+    let (recorder, recording) = Recorder::start();
+    let callees = Callees::default();
+    let mut jobs: JoinSet<(WorkItem, Outcome)> = JoinSet::new();
+    // Those that wait for others than the API server; each callee has a limit of its own.
+    let mut calls: JoinSet<(WorkItem, Outcome)> = JoinSet::new();
+    loop {
+        while jobs.len() < MAX_JOBS
+            && let Some(job) = engine.poll(now(), seed())
+        {
+            let executor = PlanExecutor {
+                client: users[job.controller].clone(),
+                authority: ring.authority.clone(),
+                controller: engine.controllers()[job.controller].name,
+                recorder: recorder.clone(),
+                callees: callees.clone(),
+            };
+            let set = if job.plan.waits_for_others() { &mut calls } else { &mut jobs };
+            set.spawn(executor.carry_out(job));
+        }
+        ring.gauges.set(Some(Figures::Controllers(engine.depths())));
+        let deadline = engine.deadline();
+        tokio::select! {
+            Some((resource, change)) = items.recv() => {
+                engine.handle(resource, &change);
+                let mut defined = resource == DEFINITIONS;
+                while let Ok((resource, change)) = items.try_recv() {
+                    engine.handle(resource, &change);
+                    defined |= resource == DEFINITIONS;
+                }
+                if defined {
+                    reflectors.follow(&engine);
+                }
+            }
+            Some(Ok((job, outcome))) = jobs.join_next(), if !jobs.is_empty() => {
+                if let Outcome::Unknown(_, resources) = &outcome {
+                    for resource in resources {
+                        if let Some((restart, _)) = reflectors.all.get(resource) {
+                            engine.distrust(*resource, restart.ask());
+                        }
+                    }
+                }
+                engine.finish(&job, outcome, now());
+            }
+            Some(Ok((job, outcome))) = calls.join_next(), if !calls.is_empty() => {
+                engine.finish(&job, outcome, now());
+            }
+            () = sleep_until(deadline), if deadline.is_some() && jobs.len() < MAX_JOBS => {}
+            () = drained(&mut drain) => break,
+        }
+    }
+    // What was only asked is asked again by whoever leads next.
+    calls.shutdown().await;
+    while jobs.join_next().await.is_some() {}
+    ring.gauges.set(None);
+    drop(recorder);
+    recording.finish().await;
+}
+
+/// What keeps the view up to date, by resource.
+struct Reflectors {
+    client: Client,
+    send: mpsc::Sender<(Resource, Change)>,
+    all: BTreeMap<Resource, (Arc<Restart>, JoinSet<()>)>,
+}
+
+impl Reflectors {
+    /// Watches what the engine needs, and no more.
+    fn follow(&mut self, engine: &Engine) {
+        let wanted = engine.resources();
+        self.all.retain(|resource, _| wanted.contains(resource));
+        for resource in wanted {
+            let (client, send) = (self.client.clone(), self.send.clone());
+            self.all.entry(resource).or_insert_with(|| {
+                let (restart, mut task) = (Arc::<Restart>::default(), JoinSet::new());
+                task.spawn(reflect(client, Scope::all(resource), restart.clone(), send));
+                (restart, task)
+            });
+        }
+    }
+}
+
+async fn sleep_until(deadline: Option<Timestamp>) {
+    let Some(deadline) = deadline else { return };
+    let wait = deadline.duration_since(now());
+    tokio::time::sleep(Duration::try_from(wait).unwrap_or_default()).await;
+}

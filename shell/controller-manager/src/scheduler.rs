@@ -1,0 +1,290 @@
+//! Runs the scheduler: Pods, Nodes and what selects them in by watches; bindings out, each a
+//! request of its own.
+//!
+//! Decisions are made on a thread of their own, so that neither a long search for nodes nor a busy
+//! API server holds up the other. What is decided is in `knarr_scheduler_core`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use knarr_api_core::{Reason, Resource};
+use knarr_client::{Client, ClientError, PatchType};
+use knarr_reconcile_core::{Change, EventSource};
+use knarr_scheduler_core::{
+    Action, BindingOutcome, Configuration, DEFAULT_SCHEDULER, Event, EventKind, ExtenderCall, Kind,
+    PodRef, PreBindRequest, Scheduler, Verb,
+};
+use serde_json::{Value, json};
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tracing::{debug, error, warn};
+
+use crate::extenders::Extenders;
+use crate::metrics::{Figures, Gauges};
+use crate::{MAX_ITEMS, drained, now, seed, sleep_until};
+use knarr_informer::Recorder;
+use knarr_informer::{Restart, Scope, reflect};
+
+const PODS: Resource = Kind::Pod.resource();
+/// Requests on their way at the same time, bindings most of all.
+const MAX_REQUESTS: usize = 64;
+/// How long the scheduler rests after a panic.
+const AFTER_PANIC: Duration = Duration::from_secs(10);
+const FIRST_RETRY: Duration = Duration::from_millis(50);
+const LAST_RETRY: Duration = Duration::from_secs(5);
+
+type Items = mpsc::Receiver<(Resource, Change)>;
+
+/// What came of a request.
+enum Answer {
+    Binding(PodRef, BindingOutcome),
+    /// What was not done, and why.
+    PreBind(PodRef, Result<(), (Vec<PreBindRequest>, ClientError)>),
+    /// The Pod with its revision, if it is there.
+    Read(PodRef, Option<(Vec<u8>, u64)>),
+    Status(PodRef, Result<(), ClientError>),
+    Preemption(PodRef, Result<(), ClientError>),
+    Extender(ExtenderCall, Result<Value, String>),
+}
+
+/// Runs the scheduler of a configuration until `drain` says so.
+/// Requests on their way are given up then: who leads next decides anew.
+pub async fn run_scheduler(
+    client: Client,
+    configuration: Configuration,
+    gauges: Arc<Gauges>,
+    mut drain: watch::Receiver<bool>,
+) {
+    let (recorder, recording) = Recorder::start();
+    let extenders = Extenders::new(&configuration.extenders);
+    while !*drain.borrow() {
+        let (send, items) = mpsc::channel(MAX_ITEMS);
+        let mut helpers = JoinSet::new();
+        for kind in Kind::ALL {
+            let (client, send, scope) = (client.clone(), send.clone(), Scope::all(kind.resource()));
+            helpers.spawn(reflect(client, scope, Arc::<Restart>::default(), send));
+        }
+        let recorder = recorder.clone();
+        let (client, extenders) = (client.clone(), extenders.clone());
+        let pump = Pump { client, recorder, extenders, requests: JoinSet::new() };
+        let scheduler = Scheduler::new(configuration.clone(), seed());
+        let (figures, stop) = (gauges.clone(), drain.clone());
+        // The end of `helpers` closes `items`, which ends the thread even if this is dropped.
+        let thread = move || Handle::current().block_on(pump.run(scheduler, items, &figures, stop));
+        let ended = tokio::task::spawn_blocking(thread).await;
+        gauges.set(None);
+        if let Err(panic) = ended {
+            error!(%panic, "the scheduler failed, and begins anew");
+            tokio::select! {
+                () = tokio::time::sleep(AFTER_PANIC) => {}
+                () = drained(&mut drain) => {}
+            }
+        }
+    }
+    drop(recorder);
+    recording.finish().await;
+}
+
+struct Pump {
+    client: Client,
+    recorder: Recorder,
+    extenders: Extenders,
+    requests: JoinSet<Answer>,
+}
+
+impl Pump {
+    async fn run(
+        mut self,
+        mut scheduler: Scheduler,
+        mut items: Items,
+        gauges: &Gauges,
+        mut drain: watch::Receiver<bool>,
+    ) {
+        loop {
+            while self.requests.len() < MAX_REQUESTS
+                && let Some(action) = scheduler.poll(now())
+            {
+                self.carry_out(action);
+            }
+            gauges.set(Some(Figures::Scheduler(scheduler.pending(), scheduler.attempts())));
+            let deadline = scheduler.deadline();
+            tokio::select! {
+                () = drained(&mut drain) => return,
+                Some(answer) = self.requests.join_next() => {
+                    take_answer(&mut scheduler, answer.expect("a request does not panic"));
+                    while let Some(answer) = self.requests.try_join_next() {
+                        take_answer(&mut scheduler, answer.expect("a request does not panic"));
+                    }
+                }
+                item = items.recv() => {
+                    let Some((resource, change)) = item else { return };
+                    take_item(&mut scheduler, resource, &change);
+                    while let Ok((resource, change)) = items.try_recv() {
+                        take_item(&mut scheduler, resource, &change);
+                    }
+                }
+                () = sleep_until(deadline), if deadline.is_some() => {}
+            }
+        }
+    }
+
+    fn carry_out(&mut self, action: Action) {
+        let client = self.client.clone();
+        match action {
+            Action::Bind(pod, binding) => {
+                self.requests.spawn(bind(client, pod, binding));
+            }
+            Action::PreBind(pod, requests) => {
+                self.requests.spawn(pre_bind(client, pod, requests));
+            }
+            Action::Read(pod) => {
+                self.requests.spawn(read(client, pod));
+            }
+            Action::PatchStatus(pod, patch) => {
+                self.requests.spawn(async move {
+                    let kind = PatchType::Strategic;
+                    let answer = client.patch(PODS, &pod.key, "status", kind, &patch).await;
+                    Answer::Status(pod, answer.map(drop))
+                });
+            }
+            Action::Preempt(pod, patch) => {
+                self.requests.spawn(preempt(client, pod, patch));
+            }
+            Action::Extend(call) => {
+                let extenders = self.extenders.clone();
+                self.requests.spawn(async move {
+                    let answer = extenders.ask(&client, &call).await;
+                    Answer::Extender(call, answer)
+                });
+            }
+            Action::Record(event) => {
+                let source = EventSource { component: DEFAULT_SCHEDULER, host: String::new() };
+                self.recorder.record(&client, source, as_reported(event));
+            }
+        }
+    }
+}
+
+async fn bind(client: Client, pod: PodRef, binding: Value) -> Answer {
+    let outcome = match client.create_sub(PODS, &pod.key, "binding", &binding).await {
+        Ok(_) => BindingOutcome::Bound,
+        Err(ClientError::Unknown(why)) => {
+            warn!(pod = %pod.key, why, "binding unanswered");
+            BindingOutcome::Unknown
+        }
+        Err(error) => {
+            if error.is(Reason::NotFound) || error.is(Reason::Conflict) {
+                debug!(pod = %pod.key, %error, "binding came late");
+            } else {
+                warn!(pod = %pod.key, %error, "binding refused");
+            }
+            BindingOutcome::Refused(error.to_string())
+        }
+    };
+    Answer::Binding(pod, outcome)
+}
+
+/// Has the claims of a Pod get their volumes and devices.
+async fn pre_bind(client: Client, pod: PodRef, requests: Vec<PreBindRequest>) -> Answer {
+    for (at, request) in requests.iter().enumerate() {
+        let PreBindRequest { verb, kind, key, subresource, body } = request;
+        let (resource, form) = (kind.resource(), PatchType::Strategic);
+        let answer = match verb {
+            Verb::Create => client.create(resource, &key.namespace, body).await,
+            Verb::Delete => client.delete(resource, key, body).await,
+            Verb::Patch => client.patch(resource, key, subresource, form, body).await,
+        };
+        if let Err(error) = answer {
+            return Answer::PreBind(pod, Err((requests[at..].to_vec(), error)));
+        }
+    }
+    Answer::PreBind(pod, Ok(()))
+}
+
+async fn preempt(client: Client, pod: PodRef, patch: Value) -> Answer {
+    let options = json!({"preconditions": {"uid": pod.uid}});
+    let outcome = match client.patch(PODS, &pod.key, "status", PatchType::Strategic, &patch).await {
+        Ok(_) => client.delete(PODS, &pod.key, &options).await.map(drop),
+        Err(error) => Err(error),
+    };
+    let gone = outcome.as_ref().is_err_and(|error| error.is(Reason::NotFound));
+    Answer::Preemption(pod, if gone { Ok(()) } else { outcome })
+}
+
+/// Reads a Pod, however long it takes: what is to be done about it depends on the answer.
+async fn read(client: Client, pod: PodRef) -> Answer {
+    let mut wait = FIRST_RETRY;
+    loop {
+        match client.get(PODS, &pod.key).await {
+            Ok(tree) => {
+                let revision = tree["metadata"]["resourceVersion"].as_str();
+                let revision = revision.and_then(|text| text.parse().ok()).unwrap_or(0);
+                let bytes = serde_json::to_vec(&tree).expect("a tree has a JSON form");
+                return Answer::Read(pod, Some((bytes, revision)));
+            }
+            Err(error) if error.is(Reason::NotFound) => return Answer::Read(pod, None),
+            Err(error) => {
+                warn!(pod = %pod.key, %error, "a Pod whose binding was unanswered cannot be read");
+                tokio::time::sleep(wait).await;
+                wait = (wait * 2).min(LAST_RETRY);
+            }
+        }
+    }
+}
+
+fn take_answer(scheduler: &mut Scheduler, answer: Answer) {
+    match answer {
+        Answer::Binding(pod, outcome) => scheduler.handle_binding(&pod, outcome, now()),
+        Answer::PreBind(_, Ok(())) => {}
+        Answer::PreBind(pod, Err((left, error))) => {
+            warn!(pod = %pod.key, %error, "the claims of a Pod were not bound");
+            scheduler.handle_pre_bind_refused(&pod, (&left, error.to_string()), now());
+        }
+        Answer::Extender(call, answer) => {
+            if let Err(why) = &answer {
+                warn!(why, "an extender of the scheduler failed");
+            }
+            scheduler.handle_extender(&call, answer, now());
+        }
+        Answer::Read(pod, found) => {
+            let found = found.as_ref().map(|(bytes, revision)| (&**bytes, *revision));
+            scheduler.handle_read(&pod, found, now());
+        }
+        Answer::Status(pod, Err(error)) => {
+            debug!(pod = %pod.key, %error, "the condition of a Pod was not written");
+            scheduler.handle_status_lost(&pod);
+        }
+        Answer::Status(_, Ok(())) => {}
+        Answer::Preemption(pod, Ok(())) => scheduler.handle_preempted(&pod),
+        Answer::Preemption(pod, Err(error)) => {
+            warn!(pod = %pod.key, %error, "a Pod that has to make room was not deleted");
+            scheduler.handle_preemption_failed(&pod, now());
+        }
+    }
+}
+
+fn take_item(scheduler: &mut Scheduler, resource: Resource, change: &Change) {
+    let mut kinds = Kind::ALL.into_iter();
+    let kind = kinds.find(|kind| kind.resource() == resource).expect("only these are watched");
+    match change {
+        Change::Restarted(_) => scheduler.handle_restarted(kind),
+        Change::Synced(_) => scheduler.handle_synced(kind),
+        Change::Put(bytes, revision) => scheduler.handle_put(kind, bytes, *revision),
+        Change::Deleted(bytes, _) => scheduler.handle_deleted(kind, bytes),
+    }
+}
+
+fn as_reported(event: Event) -> knarr_reconcile_core::Event {
+    let PodRef { key, uid, revision } = event.pod;
+    knarr_reconcile_core::Event {
+        kind: match event.kind {
+            EventKind::Normal => knarr_reconcile_core::EventKind::Normal,
+            EventKind::Warning => knarr_reconcile_core::EventKind::Warning,
+        },
+        reason: event.reason.into(),
+        message: event.message,
+        regarding: json!({"apiVersion": "v1", "kind": "Pod", "name": key.name,
+            "namespace": key.namespace, "uid": uid, "resourceVersion": revision.to_string()}),
+    }
+}

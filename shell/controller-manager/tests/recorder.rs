@@ -1,0 +1,29 @@
+//! Events on a real API server in this process.
+
+use std::collections::BTreeMap;
+
+use knarr_api_core::Resource;
+use knarr_informer::Recorder;
+use knarr_reconcile_core::{Event, EventKind, EventSource};
+use serde_json::json;
+
+use crate::cluster;
+
+#[tokio::test]
+async fn what_was_told_before_a_stop_is_written_and_counted() {
+    let client = cluster::cluster().await;
+    let (recorder, task) = Recorder::start();
+    for message in ["one", "two", "one", "one"] {
+        let regarding =
+            json!({"apiVersion": "v1", "kind": "Pod", "name": "p", "namespace": "default"});
+        let (kind, reason) = (EventKind::Normal, "Told".into());
+        let event = Event { kind, reason, message: message.into(), regarding };
+        recorder.record(&client, EventSource::default(), event);
+    }
+    drop(recorder);
+    task.finish().await;
+    let list = client.list(Resource::new("v1", "events"), "default", "").await.unwrap();
+    let events = list["items"].as_array().unwrap().iter();
+    let counts = events.map(|event| (event["message"].as_str().unwrap(), &event["count"]));
+    assert_eq!(counts.collect::<BTreeMap<_, _>>(), [("one", &json!(3)), ("two", &json!(1))].into());
+}

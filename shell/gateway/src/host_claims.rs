@@ -1,0 +1,73 @@
+//! Watches and writes the ConfigMap that records who claimed which hostname first.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use knarr_api_core::{ApiRequest, Reason, Resource};
+use knarr_client::Client;
+use knarr_gateway_core::{Kind, Model, RECORD};
+use knarr_informer::{Scope, reflect};
+use knarr_reconcile_core::Change;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+use tracing::warn;
+
+use crate::KeyPair;
+
+/// Before each write: changes are written together, and a claim that another gateway has recorded
+/// has time to arrive here before it is taken for released.
+const DELAY: Duration = Duration::from_secs(1);
+
+/// The watch of the record, and its next write.
+pub(crate) struct Recorder {
+    client: Client,
+    items: mpsc::Receiver<(Resource, Change)>,
+    _reflector: JoinSet<()>,
+    /// At most one.
+    writes: JoinSet<()>,
+    due: Option<Instant>,
+}
+
+impl Recorder {
+    pub(crate) fn new(client: Client) -> Self {
+        let (send, items) = mpsc::channel(1);
+        let (namespace, name) = RECORD;
+        let selector =
+            format!("fieldSelector=metadata.namespace%3D{namespace}%2Cmetadata.name%3D{name}");
+        let scope = Scope { selector, ..Scope::all(Kind::ConfigMap.resource()) };
+        let mut reflector = JoinSet::new();
+        reflector.spawn(reflect(client.clone(), scope, Arc::default(), send));
+        Self { client, items, _reflector: reflector, writes: JoinSet::new(), due: None }
+    }
+
+    /// Waits for one event and handles it. Nothing is lost when the call is dropped.
+    pub(crate) async fn next(&mut self, model: &mut Model<KeyPair>) {
+        let is_wanted = self.writes.is_empty() && model.has_unrecorded_claims();
+        self.due = is_wanted.then(|| self.due.unwrap_or_else(|| Instant::now() + DELAY));
+        tokio::select! {
+            Some((_, change)) = self.items.recv() => {
+                if let Err(error) = model.apply_record(&change) {
+                    warn!(%error, "the record of hostnames cannot be read");
+                }
+            }
+            Some(_) = self.writes.join_next() => {}
+            () = tokio::time::sleep_until(self.due.unwrap_or_else(Instant::now)), if is_wanted => {
+                self.due = None;
+                if let Some(request) = model.record() {
+                    self.writes.spawn(write(self.client.clone(), request));
+                }
+            }
+            else => std::future::pending().await,
+        }
+    }
+}
+
+async fn write(client: Client, request: ApiRequest) {
+    match client.request(&request).await {
+        // Another gateway was faster.
+        Err(error) if error.is(Reason::Conflict) || error.is(Reason::AlreadyExists) => {}
+        Err(error) => warn!(%error, "the record of hostnames cannot be written; trying again"),
+        Ok(_) => {}
+    }
+}

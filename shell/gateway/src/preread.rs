@@ -1,0 +1,156 @@
+//! The first bytes of a connection say whose it is, and for whom. They are read once, and come
+//! again to whoever goes on with the connection.
+
+use std::io::Cursor;
+use std::net::SocketAddr;
+
+use bytes::{Buf, BufMut, BytesMut};
+use knarr_gateway_core::{ProxyHeader, proxy_header};
+use rustls::server::Acceptor;
+use tokio::io::{AsyncReadExt, Chain, Join, join};
+use tokio::net::TcpStream;
+use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+
+/// The most that is read before it is known who goes on: the largest first message of a TLS client.
+const MAX_OPENING: usize = 16 << 10;
+/// Room for what comes at once, mostly.
+const ROOM: usize = 2 << 10;
+
+/// A connection from its first byte on.
+pub(crate) type Replayed = Join<Chain<Cursor<BytesMut>, OwnedReadHalf>, OwnedWriteHalf>;
+
+/// A connection, and what has been read of it.
+pub(crate) struct Opening {
+    stream: TcpStream,
+    read: BytesMut,
+}
+
+impl Opening {
+    pub(crate) fn new(stream: TcpStream) -> Self {
+        Self { stream, read: BytesMut::new() }
+    }
+
+    /// The connection as if nothing had been read but what [`Opening::balanced_client`] took.
+    pub(crate) fn replay(self) -> Replayed {
+        let (reader, writer) = self.stream.into_split();
+        join(AsyncReadExt::chain(Cursor::new(self.read), reader), writer)
+    }
+
+    /// Waits until there is more; `None` at the end, and when it would be too much.
+    async fn read_more(&mut self) -> Option<()> {
+        let room = MAX_OPENING - self.read.len();
+        self.read.reserve(room.min(ROOM));
+        let count = self.stream.read_buf(&mut (&mut self.read).limit(room)).await.ok()?;
+        (count > 0).then_some(())
+    }
+
+    /// Takes the header in which a load balancer names the client; none, if it names none.
+    pub(crate) async fn balanced_client(&mut self) -> Option<Option<SocketAddr>> {
+        loop {
+            self.read_more().await?;
+            match proxy_header(&self.read) {
+                ProxyHeader::Complete(length, client) => {
+                    self.read.advance(length);
+                    return Some(client);
+                }
+                ProxyHeader::Incomplete => {}
+                ProxyHeader::Invalid => return None,
+            }
+        }
+    }
+
+    /// The name that a TLS client asks for, empty for none.
+    pub(crate) async fn server_name(&mut self) -> Option<String> {
+        let mut acceptor = Acceptor::default();
+        let mut seen = 0;
+        loop {
+            while seen < self.read.len() {
+                seen += acceptor.read_tls(&mut &self.read[seen..]).ok()?;
+                if let Some(accepted) = acceptor.accept().ok()? {
+                    let hello = accepted.client_hello();
+                    return Some(hello.server_name().unwrap_or_default().to_ascii_lowercase());
+                }
+            }
+            self.read_more().await?;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{Future, poll_fn};
+    use std::pin::pin;
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use rustls::{ClientConfig, ClientConnection, RootCertStore};
+    use tokio::io::AsyncWriteExt;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    async fn connection() -> (TcpStream, Opening) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let client = TcpStream::connect(listener.local_addr().expect("bound")).await;
+        let (server, _) = listener.accept().await.expect("it connects");
+        (client.expect("it connects"), Opening::new(server))
+    }
+
+    fn hello() -> Vec<u8> {
+        let config = ClientConfig::builder().with_root_certificates(RootCertStore::empty());
+        let config = Arc::new(config.with_no_client_auth());
+        let name = "H.example".try_into().expect("a name");
+        let mut hello = Vec::new();
+        let mut client = ClientConnection::new(config, name).expect("it begins");
+        client.write_tls(&mut hello).expect("there is room");
+        hello
+    }
+
+    #[tokio::test]
+    async fn what_was_read_comes_again() {
+        let (mut client, mut opening) = connection().await;
+        let sent = [b"PROXY TCP4 192.0.2.7 192.0.2.8 4000 443\r\n", &*hello(), b"more"].concat();
+        let whole = sent.clone();
+        let parts = tokio::spawn(async move {
+            for part in whole.chunks(50) {
+                client.write_all(part).await.expect("it is read");
+                tokio::task::yield_now().await;
+            }
+        });
+        let client = opening.balanced_client().await.expect("a header");
+        assert_eq!(client, Some("192.0.2.7:4000".parse().expect("an address")));
+        assert_eq!(opening.server_name().await.as_deref(), Some("h.example"));
+        let mut rest = Vec::new();
+        opening.replay().read_to_end(&mut rest).await.expect("it ends");
+        assert!(sent.ends_with(&rest) && rest.len() == hello().len() + 4, "{}", rest.len());
+        parts.await.expect("all is sent");
+    }
+
+    #[tokio::test]
+    async fn a_client_that_sends_no_more_is_waited_for_without_looking() {
+        let (mut client, mut opening) = connection().await;
+        client.write_all(&hello()[..1]).await.expect("it is read");
+        let mut name = pin!(opening.server_name());
+        let mut looks = 0;
+        let waits = poll_fn(|context| {
+            looks += 1;
+            name.as_mut().poll(context)
+        });
+        assert!(tokio::time::timeout(Duration::from_millis(200), waits).await.is_err());
+        assert!(looks <= 3, "looked {looks} times");
+    }
+
+    #[tokio::test]
+    async fn a_first_message_without_end_is_not_read_on() {
+        let (mut client, mut opening) = connection().await;
+        let begin = [22, 3, 1, 0x40, 0, 1, 0, 0xff, 0xff, 3, 3];
+        let sender = tokio::spawn(async move {
+            client.write_all(&begin).await.expect("it is read");
+            while client.write_all(&[0; 1024]).await.is_ok() {}
+        });
+        assert_eq!(opening.server_name().await, None);
+        assert!(opening.read.len() <= MAX_OPENING);
+        drop(opening);
+        sender.await.expect("it ends");
+    }
+}

@@ -1,0 +1,19 @@
+//! What every component needs around its client, as client-go's `tools/cache` and `tools/record`:
+//! a reflector ([`reflect`]) that keeps an informer cache current, and an Event [`Recorder`].
+
+mod recorder;
+mod reflector;
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use jiff::Timestamp;
+
+pub use recorder::{Recorder, RecorderTask};
+pub use reflector::{Restart, Scope, reflect};
+
+/// The wall clock.
+#[must_use]
+pub fn now() -> Timestamp {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    Timestamp::from_nanosecond(since.as_nanos() as i128).unwrap_or(Timestamp::MAX)
+}

@@ -1,0 +1,131 @@
+//! Writes Events, beside what they are about: nobody who tells one waits for it.
+//!
+//! Which are written, and how, is decided in [`EventCorrelator`]. Several are written at the same
+//! time, but one Event never twice: of what comes while it is being written only the last counts.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use knarr_api_core::{ObjectKey, Reason};
+use knarr_client::{Client, ClientError};
+use knarr_reconcile_core::{Event, EventCorrelator, EventSource, Recording};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tracing::{debug, warn};
+
+use crate::now;
+
+/// Events waiting to be written, as many as a large backlog of Pods has. More are lost, as
+/// upstream's are beyond a thousand.
+const MAX_EVENTS: usize = 1 << 16;
+/// Events written at the same time.
+const MAX_REQUESTS: usize = 16;
+/// How often an Event is tried to be written while nobody answers, and how long after another.
+const MAX_TRIES: usize = 12;
+const RETRY: Duration = Duration::from_secs(10);
+/// How long the Events told before a stop may take.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+struct Told {
+    client: Client,
+    source: EventSource,
+    event: Event,
+}
+
+/// Has Events written; clones share the queue.
+#[derive(Clone)]
+pub struct Recorder(mpsc::Sender<Told>);
+
+/// What writes the Events of a [`Recorder`]; it ends when dropped.
+pub struct RecorderTask(JoinSet<()>);
+
+impl Recorder {
+    /// A recorder, and the task behind it.
+    pub fn start() -> (Self, RecorderTask) {
+        let (send, events) = mpsc::channel(MAX_EVENTS);
+        let mut task = JoinSet::new();
+        task.spawn(write_all(events));
+        (Self(send), RecorderTask(task))
+    }
+
+    /// Has an event written by this client. Never waits.
+    pub fn record(&self, client: &Client, source: EventSource, event: Event) {
+        let told = Told { client: client.clone(), source, event };
+        if let Err(error) = self.0.try_send(told) {
+            warn!(%error, "too many events: one is lost");
+        }
+    }
+}
+
+impl RecorderTask {
+    /// Waits until the Events told so far are written, or for as long as a stop may take. All
+    /// clones of the recorder must be gone.
+    pub async fn finish(mut self) {
+        if tokio::time::timeout(STOP_TIMEOUT, self.0.join_next()).await.is_err() {
+            warn!("the last events are not written: the API server does not answer");
+        }
+    }
+}
+
+/// An Event that is being written, and what has come of it meanwhile.
+type InProgress = BTreeMap<ObjectKey, Option<(Client, Recording)>>;
+
+async fn write_all(mut events: mpsc::Receiver<Told>) {
+    let mut correlator = EventCorrelator::default();
+    let mut requests: JoinSet<ObjectKey> = JoinSet::new();
+    let mut in_progress = InProgress::new();
+    let mut open = true;
+    while open || !requests.is_empty() {
+        tokio::select! {
+            told = events.recv(), if open && requests.len() < MAX_REQUESTS => {
+                let Some(Told { client, source, event }) = told else {
+                    open = false;
+                    continue;
+                };
+                let recording = correlator.correlate(&source, &event, now());
+                let Some(recording) = recording else { continue };
+                match in_progress.get_mut(&recording.object) {
+                    Some(next) => *next = Some((client, recording)),
+                    None => begin(&mut in_progress, &mut requests, client, recording),
+                }
+            }
+            Some(done) = requests.join_next() => {
+                let object = done.expect("a request does not panic");
+                if let Some(Some((client, recording))) = in_progress.remove(&object) {
+                    begin(&mut in_progress, &mut requests, client, recording);
+                }
+            }
+        }
+    }
+}
+
+fn begin(
+    in_progress: &mut InProgress,
+    requests: &mut JoinSet<ObjectKey>,
+    client: Client,
+    recording: Recording,
+) {
+    in_progress.insert(recording.object.clone(), None);
+    requests.spawn(async move {
+        write(&client, &recording).await;
+        recording.object
+    });
+}
+
+/// Writes one Event; one that is refused is not worth a retry.
+async fn write(client: &Client, recording: &Recording) {
+    let object = &recording.object;
+    for _ in 0..MAX_TRIES {
+        let mut answer = client.request(&recording.request()).await;
+        if answer.as_ref().is_err_and(|error| error.is(Reason::NotFound)) {
+            answer = client.request(&recording.creation()).await;
+        }
+        match answer {
+            Ok(_) => return,
+            Err(ClientError::Unknown(why)) => debug!(%object, why, "an event is tried again"),
+            Err(error) => return debug!(%object, %error, "an event is not taken"),
+        }
+        tokio::time::sleep(RETRY).await;
+    }
+    warn!(%object, "an event is lost: the API server does not answer");
+}

@@ -1,0 +1,154 @@
+//! One watch per resource, begun again whenever it ends.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use knarr_api_core::{Reason, Resource, encoded};
+use knarr_client::{Client, EventType, StreamItem, WatchError, WatchStream};
+use knarr_reconcile_core::{Change, Cursor, WatchItem};
+use tokio::sync::{Notify, mpsc};
+use tracing::warn;
+
+const FIRST_RETRY: Duration = Duration::from_millis(50);
+const LAST_RETRY: Duration = Duration::from_secs(10);
+
+type Sender = mpsc::Sender<(Resource, Change)>;
+
+/// What is watched.
+#[derive(Clone, Debug)]
+pub struct Scope {
+    /// The resource, in all namespaces.
+    pub resource: Resource,
+    /// A selector as a part of the query, encoded; empty for all objects.
+    pub selector: String,
+    /// Whether there may be no such kind: then there are no objects of it.
+    pub is_custom: bool,
+}
+
+impl Scope {
+    /// Every object of a resource.
+    pub fn all(resource: Resource) -> Self {
+        Self { resource, selector: String::new(), is_custom: false }
+    }
+
+    /// Every object of a kind that somebody has to define first.
+    pub fn custom(resource: Resource) -> Self {
+        Self { is_custom: true, ..Self::all(resource) }
+    }
+
+    /// The objects with this field, such as `spec.nodeName`.
+    pub fn with_field(resource: Resource, field: &str, value: &str) -> Self {
+        let selector = format!("fieldSelector={field}%3D{}", encoded(value));
+        Self { selector, ..Self::all(resource) }
+    }
+
+    /// The objects that have this label.
+    pub fn labelled(resource: Resource, label: &str) -> Self {
+        Self { selector: format!("labelSelector={}", encoded(label)), ..Self::all(resource) }
+    }
+}
+
+/// Has a reflector read everything anew.
+#[derive(Debug, Default)]
+pub struct Restart {
+    asked: AtomicU64,
+    notify: Notify,
+}
+
+impl Restart {
+    /// Asks for it; how often that was done by now, as [`Change::Restarted`] says of the reading.
+    pub fn ask(&self) -> u64 {
+        let asked = self.asked.fetch_add(1, Ordering::AcqRel) + 1;
+        self.notify.notify_one();
+        asked
+    }
+
+    fn asked(&self) -> u64 {
+        self.asked.load(Ordering::Acquire)
+    }
+}
+
+/// Keeps a resource's changes coming until nobody listens.
+pub async fn reflect(client: Client, scope: Scope, restart: Arc<Restart>, send: Sender) {
+    let resource = scope.resource;
+    let selector = match scope.selector.as_str() {
+        "" => String::new(),
+        selector => format!("&{selector}"),
+    };
+    let mut cursor = Cursor::default();
+    let mut wait = FIRST_RETRY;
+    while !send.is_closed() {
+        let (query, begins) = cursor.begin(restart.asked());
+        match client.watch(resource, "", &format!("{query}{selector}")).await {
+            Ok(stream) => {
+                wait = FIRST_RETRY;
+                if let Some(change) = begins
+                    && send.send((resource, change)).await.is_err()
+                {
+                    return;
+                }
+                if !follow(stream, resource, &mut cursor, &restart, &send).await {
+                    return;
+                }
+            }
+            Err(error) => {
+                if scope.is_custom && error.is(Reason::NotFound) {
+                    for change in begins.into_iter().chain([Change::Synced(0)]) {
+                        send.send((resource, change)).await.ok();
+                    }
+                } else {
+                    warn!(%resource, %error, "a watch was not granted");
+                }
+                tokio::time::sleep(wait).await;
+                wait = (wait * 2).min(LAST_RETRY);
+            }
+        }
+    }
+}
+
+/// Passes a watch on until it ends; whether anybody still listens.
+async fn follow(
+    mut stream: WatchStream,
+    resource: Resource,
+    cursor: &mut Cursor,
+    restart: &Restart,
+    send: &Sender,
+) -> bool {
+    loop {
+        let item = tokio::select! {
+            item = stream.next() => item,
+            () = restart.notify.notified() => {
+                cursor.begin_anew();
+                return true;
+            }
+        };
+        match item {
+            Ok(item) => {
+                if let Some(change) = cursor.handle(told(item))
+                    && send.send((resource, change)).await.is_err()
+                {
+                    return false;
+                }
+            }
+            Err(WatchError::Closed) => return true,
+            Err(error) => {
+                warn!(%resource, %error, "a watch begins anew");
+                cursor.begin_anew();
+                return true;
+            }
+        }
+    }
+}
+
+fn told(item: StreamItem) -> WatchItem {
+    match item {
+        StreamItem::Event { event, object, revision } => WatchItem::Object(match event {
+            EventType::Deleted => Change::Deleted(object, revision),
+            EventType::Added | EventType::Modified => Change::Put(object, revision),
+        }),
+        StreamItem::Bookmark { revision, initial_end } => {
+            WatchItem::Bookmark { revision, initial_end }
+        }
+    }
+}

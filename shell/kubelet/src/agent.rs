@@ -1,0 +1,473 @@
+//! The agent as a whole: its parts, and the dispatch of changes to Pod workers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use knarr_client::{Client, ClientError, is_transient};
+use knarr_cri::{CgroupManager, CriError, ImageService, RuntimeService};
+use knarr_informer::{Scope, reflect};
+use knarr_kubelet_core::PodEndpoints;
+use knarr_kubelet_core::config::Paths;
+use knarr_kubelet_core::cpu_manager::CpuManagerConfig;
+use knarr_kubelet_core::dns_config::ClusterDns;
+use knarr_kubelet_core::eviction::{Config as EvictionConfig, Eviction, NodeConditionType};
+use knarr_kubelet_core::image_gc::{History as ImageHistory, Policy};
+use knarr_kubelet_core::log_rotation;
+use knarr_kubelet_core::memory_manager::MemoryManagerConfig;
+use knarr_kubelet_core::node_resources::{Reservations, ResourceList};
+use knarr_kubelet_core::node_shutdown::GracePeriod;
+use knarr_kubelet_core::services::Services;
+use knarr_kubelet_core::sysctls::Allowlist as SysctlAllowlist;
+use knarr_kubelet_core::topology_manager::TopologyManagerConfig;
+use knarr_network_policy::SandboxEvent;
+use knarr_oci_core::cri::{ContainerState, SecurityProfile, VersionResponse};
+use knarr_scheduler_core::NodeAdmission;
+use knarr_typed_core::Pod;
+use serde_json::Value;
+use tokio::net::TcpListener;
+use tokio::sync::{Notify, Semaphore, mpsc, watch};
+use tokio::task::JoinSet;
+use tracing::info;
+
+use crate::container_manager::ContainerManager;
+use crate::credential_providers::{CredentialProviderConfig, CredentialProviders};
+use crate::csi::{self, Csi};
+use crate::devices::{self, Devices};
+use crate::dra::{self, Dra};
+use crate::image_archives::{self, Archives};
+use crate::pod_workers::{Look, PodWorkers, PodsRequest, follow_events};
+use crate::pull_records::PullRecords;
+use crate::secret_configmap_manager::ObjectCache;
+use crate::serve::Server;
+use crate::single_pod_volumes::SinglePodVolumes;
+use crate::static_pods::{MirrorPod, StaticPods};
+use crate::stats::Usage;
+use crate::{Certificates, cpus, node_shutdown};
+use crate::{
+    PODS, cgroups, dra_health, eviction, image_gc, machine, node_status, pod_resources, serve,
+    service_links, static_pods,
+};
+
+/// Watch items waiting for the agent.
+const MAX_ITEMS: usize = 256;
+/// Events waiting to be recorded; more are dropped.
+const MAX_EVENTS: usize = 1024;
+
+/// A node's configuration.
+#[derive(Clone, Debug)]
+pub struct NodeConfig {
+    /// The node's name.
+    pub name: String,
+    /// Labels that a new Node gets.
+    pub labels: Vec<(String, String)>,
+    /// Taints that a new Node gets, as its spec has them.
+    pub taints: Vec<serde_json::Value>,
+    /// Tells this instance's control groups from others' on the machine.
+    pub instance: String,
+    /// Own state.
+    pub state_dir: PathBuf,
+    /// Pods' folders (`/var/lib/kubelet`).
+    pub pods_dir: PathBuf,
+    /// Pods' logs (`/var/log/pods`).
+    pub logs_dir: PathBuf,
+    /// The machine's logs (`/var/log`), which administrators read through the node.
+    pub system_logs_dir: PathBuf,
+    /// The configuration that holds, as upstream's KubeletConfiguration has it.
+    pub configuration: Value,
+    /// How it comes to its images, and when they go.
+    pub images: ImageConfig,
+    /// Which kernel parameters Pods may set.
+    pub sysctls: SysctlAllowlist,
+    /// Whether containers can be confined by AppArmor.
+    pub has_apparmor: bool,
+    /// How system calls are filtered for containers that do not say.
+    pub seccomp_default: SecurityProfile,
+    /// When Pods are evicted.
+    pub eviction: EvictionConfig,
+    /// What is kept from Pods.
+    pub reservations: Reservations,
+    /// Which containers have CPUs of their own.
+    pub cpu_manager: CpuManagerConfig,
+    /// Which containers have memory of certain NUMA nodes.
+    pub memory_manager: MemoryManagerConfig,
+    /// How close together the resources of containers have to be.
+    pub topology_manager: TopologyManagerConfig,
+    /// How many Pods the node takes.
+    pub max_pods: u32,
+    /// Where Pods of the node's own have their files.
+    pub static_pod_path: Option<PathBuf>,
+    /// How many processes a Pod may have.
+    pub pod_pids_limit: Option<u32>,
+    /// How long Pods have to end when the machine is shut down, in order of their priorities.
+    pub shutdown_grace_periods: Vec<GracePeriod>,
+    /// Becomes true when the machine shuts down. The node stops its Pods and then drops it.
+    pub stop_pods: Option<watch::Receiver<bool>>,
+    /// When containers' logs are rotated.
+    pub log_rotation: log_rotation::Policy,
+    /// Where the cluster's names are answered.
+    pub cluster_dns: ClusterDns,
+    /// Where the node's own resolvers are named.
+    pub resolv_conf: PathBuf,
+    /// The node's own address.
+    pub address: IpAddr,
+    /// Its address of the other IP family, where it has one.
+    pub second_address: Option<IpAddr>,
+    /// Port of the node's server.
+    pub port: u16,
+    /// The cluster's CA, PEM: who may call the node's server.
+    pub ca: String,
+    /// The node's current certificates; new connections use renewed ones.
+    pub certificates: watch::Receiver<Certificates>,
+    /// The public key that binds the Node to this machine, see [`knarr_api_core::node_key`].
+    pub node_key: String,
+    /// What the node reports as its version.
+    pub version: String,
+    /// Who is told of Pods' networks, and says when the containers of a new one may start.
+    pub sandbox_events: Option<mpsc::Sender<SandboxEvent>>,
+}
+
+/// How a node comes to its images, and when they go.
+#[derive(Clone, Debug, Default)]
+pub struct ImageConfig {
+    /// How many are pulled at a time.
+    pub max_parallel_pulls: usize,
+    /// Programs that know the credentials of registries.
+    pub credential_providers: CredentialProviderConfig,
+    /// Where archives lie whose images it is to have.
+    pub archives_dir: PathBuf,
+    /// Whether other nodes get layers from it.
+    pub are_shared: bool,
+    /// When they are removed because the disk fills up.
+    pub gc: Policy,
+}
+
+impl NodeConfig {
+    /// The node's addresses, its own family's first, as texts.
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = String> {
+        [self.address].into_iter().chain(self.second_address).map(|ip| ip.to_string())
+    }
+}
+
+/// Why an agent cannot work.
+#[derive(Debug)]
+pub enum AgentError {
+    /// The agent's own state cannot be read.
+    State(std::io::Error),
+    /// The container runtime does not answer.
+    Runtime(CriError),
+    /// The node has less than is to be kept from Pods.
+    Allocatable(String),
+    /// A control group cannot be held to what is reserved for it.
+    Reserved(String, std::io::Error),
+    /// The node's CPUs or memory cannot be given out as it is configured.
+    Containers(String),
+    /// The API server refuses the node.
+    Api(ClientError),
+    /// The node's own server cannot listen.
+    Listen(u16, std::io::Error),
+}
+
+impl std::error::Error for AgentError {}
+
+impl fmt::Display for AgentError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::State(error) => write!(f, "the node's state: {error}"),
+            Self::Runtime(error) => write!(f, "the container runtime: {error}"),
+            Self::Allocatable(why) => write!(f, "nothing is left for Pods: {why}"),
+            Self::Reserved(group, error) => {
+                write!(f, "the limits of the control group {group}: {error}")
+            }
+            Self::Containers(why) => f.write_str(why),
+            Self::Api(error) => write!(f, "the API server does not take this node: {error}"),
+            Self::Listen(port, error) if error.kind() == std::io::ErrorKind::AddrInUse => write!(
+                f,
+                "the node's port {port} is taken by another process: stop it, or choose another \
+                 --node-port"
+            ),
+            Self::Listen(port, error) => write!(f, "the node's port {port}: {error}"),
+        }
+    }
+}
+
+/// The container runtime that a node works with.
+#[derive(Clone)]
+pub struct Cri {
+    /// Sandboxes and containers.
+    pub runtime: Arc<dyn RuntimeService>,
+    /// Images.
+    pub images: Arc<dyn ImageService>,
+}
+
+/// What all workers share.
+pub(crate) struct Node {
+    pub(crate) config: NodeConfig,
+    pub(crate) client: Client,
+    pub(crate) runtime: Arc<dyn RuntimeService>,
+    pub(crate) images: Arc<dyn ImageService>,
+    /// What the runtime calls itself, and its version.
+    pub(crate) runtime_version: VersionResponse,
+    /// Who may use which image.
+    pub(crate) pull_records: PullRecords,
+    /// Places for pulls that run at a time.
+    pub(crate) pullers: Semaphore,
+    pub(crate) credential_providers: CredentialProviders,
+    /// Archives whose images are here.
+    pub(crate) archives: Archives,
+    /// What the node has, and what of it Pods may ask for.
+    pub(crate) capacity: ResourceList,
+    pub(crate) allocatable: ResourceList,
+    /// Control groups above the Pods' own.
+    pub(crate) cgroups: Arc<dyn CgroupManager>,
+    /// Told when Pods came or went, or are to be others.
+    pub(crate) pods_changed: Notify,
+    /// Events on their way to the API server, (namespace, event): no Pod waits for them.
+    pub(crate) events: mpsc::Sender<(String, Value)>,
+    /// The Services that containers get variables of.
+    pub(crate) services: watch::Sender<Services>,
+    pub(crate) endpoints: watch::Sender<PodEndpoints>,
+    /// ConfigMaps and Secrets of the Pods here.
+    pub(crate) objects: Arc<ObjectCache>,
+    /// Which Pods are here, and whether another fits.
+    pub(crate) admission: Mutex<NodeAdmission>,
+    /// What the node is short of.
+    pub(crate) pressure: watch::Sender<BTreeSet<NodeConditionType>>,
+    /// Whether its machine is being shut down.
+    pub(crate) shuts_down: watch::Sender<bool>,
+    /// Set once the node stops its Pods for a reboot: Pods that arrive later do not start.
+    pub(crate) reboot: OnceLock<Eviction>,
+    /// Pods from files, and what shows them in the API.
+    pub(crate) static_pods: watch::Sender<StaticPods>,
+    pub(crate) mirrors: Mutex<BTreeMap<String, MirrorPod>>,
+    /// Told when a mirror Pod is gone or about to be.
+    pub(crate) mirrors_changed: Notify,
+    /// When each image was used.
+    pub(crate) image_history: tokio::sync::Mutex<ImageHistory>,
+    /// CSI drivers and what they have mounted.
+    pub(crate) csi: Csi,
+    pub(crate) single_pod_volumes: SinglePodVolumes,
+    pub(crate) dra: Dra,
+    /// Devices of plugins.
+    pub(crate) devices: Devices,
+    /// What containers have for themselves beside those.
+    pub(crate) containers: ContainerManager,
+    /// Counts the runtime's events, for whoever waits for a container's end.
+    pub(crate) exits: watch::Sender<u64>,
+    /// What is known of what Pods use.
+    pub(crate) usage: Usage,
+}
+
+impl Node {
+    pub(crate) fn admission(&self) -> MutexGuard<'_, NodeAdmission> {
+        self.admission.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// What a container may use that has no limits: thousandths of a CPU, and bytes.
+    pub(crate) fn downward_allocatable(&self) -> (i64, i64) {
+        (self.allocatable["cpu"].milli_value(), self.allocatable["memory"].value())
+    }
+
+    /// The uid that a Pod has in the API.
+    pub(crate) fn api_uid(&self, pod: &Pod) -> Option<String> {
+        let own = pod.metadata.uid.as_ref()?;
+        Some(self.mirrors().get(own).map_or(own, |mirror| &mirror.uid).clone())
+    }
+
+    /// The uid that a Pod of the API has here.
+    pub(crate) fn own_uid(&self, api_uid: &str) -> String {
+        let mirrors = self.mirrors();
+        let own = mirrors.iter().find(|(_, mirror)| mirror.uid == api_uid);
+        own.map_or(api_uid, |(own, _)| own).to_owned()
+    }
+
+    /// The mirror Pods, by the uids of the files' Pods.
+    pub(crate) fn mirrors(&self) -> MutexGuard<'_, BTreeMap<String, MirrorPod>> {
+        self.mirrors.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether a container runs.
+    pub(crate) async fn runs(&self, id: &str) -> bool {
+        let status = self.runtime.container_status(id).await;
+        status.is_ok_and(|status| status.state == ContainerState::Running)
+    }
+
+    /// Says that a Pod has no network any more.
+    pub(crate) async fn tell_stopped(&self, uid: &str) {
+        if let Some(events) = &self.config.sandbox_events {
+            // Nobody listens when everything ends.
+            events.send(SandboxEvent::Stopped(uid.to_owned())).await.ok();
+        }
+    }
+
+    /// The control group of all Pods.
+    pub(crate) fn cgroup_root(&self) -> String {
+        format!("/knarr-{}/kubepods", self.config.instance)
+    }
+
+    /// Where a Pod's things lie.
+    pub(crate) fn paths(&self, pod: &Pod) -> Paths {
+        let word = |text: &Option<String>| text.clone().unwrap_or_default();
+        let metadata = &pod.metadata;
+        let (namespace, name) = (word(&metadata.namespace), word(&metadata.name));
+        let uid = word(&metadata.uid);
+        Paths {
+            pod: self.config.pods_dir.join("pods").join(&uid).display().to_string(),
+            logs: self
+                .config
+                .logs_dir
+                .join(format!("{namespace}_{name}_{uid}"))
+                .display()
+                .to_string(),
+            cgroup: self.cgroup_root(),
+        }
+    }
+}
+
+/// Runs a call that may block on the disk.
+pub(crate) async fn blocking<R: Send + 'static>(call: impl FnOnce() -> R + Send + 'static) -> R {
+    tokio::task::spawn_blocking(call).await.expect("blocking calls do not panic")
+}
+
+/// Runs the agent until `drain` says so. Pods keep running when it ends.
+///
+/// # Errors
+/// [`AgentError`] when it cannot begin.
+pub async fn run(
+    mut config: NodeConfig,
+    cri: Cri,
+    cgroups: Arc<dyn CgroupManager>,
+    client: Client,
+    mut drain: watch::Receiver<bool>,
+) -> Result<(), AgentError> {
+    let listener = TcpListener::bind((config.address, config.port)).await;
+    let listener = listener.map_err(|error| AgentError::Listen(config.port, error))?;
+    let (Cri { runtime, images }, stop_pods) = (cri, config.stop_pods.take());
+    let pull_records = pull_records(&config, &*images).await?;
+    let capacity = machine::capacity(&config).map_err(AgentError::State)?;
+    let allocatable = config.reservations.allocatable(&capacity, &config.eviction.thresholds);
+    cgroups::hold_reserved(&*cgroups, &config.reservations.enforcement)
+        .map_err(|(group, error)| AgentError::Reserved(group, error))?;
+    let (events_send, events_queue) = mpsc::channel(MAX_EVENTS);
+    let node = Arc::new(Node {
+        events: events_send,
+        exits: watch::Sender::new(0),
+        usage: Usage::default(),
+        services: watch::Sender::new(Services::default()),
+        endpoints: watch::Sender::new(PodEndpoints::default()),
+        objects: Arc::default(),
+        admission: Mutex::default(),
+        pressure: watch::Sender::default(),
+        shuts_down: watch::Sender::default(),
+        reboot: OnceLock::new(),
+        static_pods: watch::Sender::default(),
+        mirrors: Mutex::default(),
+        mirrors_changed: Notify::new(),
+        image_history: Default::default(),
+        runtime_version: runtime.version().await.map_err(AgentError::Runtime)?,
+        runtime,
+        images,
+        pull_records,
+        pullers: Semaphore::new(config.images.max_parallel_pulls.max(1)),
+        credential_providers: CredentialProviders::new(&config.images.credential_providers),
+        archives: Archives::open(config.state_dir.join("node/image-archives.json")),
+        allocatable: allocatable.map_err(AgentError::Allocatable)?,
+        containers: ContainerManager::open(&config, &capacity).map_err(AgentError::Containers)?,
+        capacity,
+        cgroups,
+        pods_changed: Notify::new(),
+        csi: Csi::new(&config.pods_dir),
+        single_pod_volumes: SinglePodVolumes::new(&config.pods_dir),
+        dra: Dra::new(&config.pods_dir),
+        devices: Devices::open(&config).map_err(AgentError::State)?,
+        client,
+        config,
+    });
+    let registered = knarr_client::retry(Duration::MAX, || register(node.clone()), is_transient);
+    tokio::select! {
+        answer = registered => answer.map_err(AgentError::Api)?,
+        _ = drain.wait_for(|drain| *drain) => return Ok(()),
+    }
+    let mut tasks = JoinSet::new();
+    tasks.spawn(node_status::record(node.client.clone(), events_queue));
+    let (look, looks) = mpsc::channel(MAX_ITEMS);
+    serve_containers(&mut tasks, &node, &look);
+    let items = watch_pods(&mut tasks, &node);
+    tasks.spawn(follow_events(node.clone(), look));
+    let (send, requests) = mpsc::channel(1);
+    tasks.spawn(serve::serve(Server::new(node.clone(), send.clone()), listener, drain.clone()));
+    serve_pods(&mut tasks, &node, &send, stop_pods);
+    tokio::select! {
+        () = PodWorkers::new(node).run(items, looks, requests) => {}
+        _ = drain.wait_for(|drain| *drain) => {}
+    }
+    Ok(())
+}
+
+/// Watches the Pods that are bound to the node.
+fn watch_pods(
+    tasks: &mut JoinSet<()>,
+    node: &Node,
+) -> mpsc::Receiver<(knarr_api_core::Resource, knarr_reconcile_core::Change)> {
+    let (send, items) = mpsc::channel(MAX_ITEMS);
+    let scope = Scope::with_field(PODS, "spec.nodeName", &node.config.name);
+    tasks.spawn(reflect(node.client.clone(), scope, Arc::default(), send));
+    items
+}
+
+/// The tasks that ask which Pods are here.
+fn serve_pods(
+    tasks: &mut JoinSet<()>,
+    node: &Arc<Node>,
+    pods: &mpsc::Sender<PodsRequest>,
+    stop: Option<watch::Receiver<bool>>,
+) {
+    stop.map(|stop| tasks.spawn(node_shutdown::stop_on_request(node.clone(), pods.clone(), stop)));
+    tasks.spawn(eviction::run(node.clone(), pods.clone()));
+    tasks.spawn(pod_resources::serve(node.clone(), pods.clone()));
+    tasks.spawn(node_shutdown::run(node.clone(), pods.clone()));
+    tasks.spawn(cgroups::enforce(node.clone(), pods.clone()));
+}
+
+/// The tasks that need nothing but the node.
+fn serve_containers(tasks: &mut JoinSet<()>, node: &Arc<Node>, look: &mpsc::Sender<Look>) {
+    let folder = node.config.static_pod_path.clone();
+    folder.map(|folder| tasks.spawn(static_pods::run(node.clone(), folder)));
+    tasks.spawn(node_status::heartbeat(node.clone()));
+    tasks.spawn(crate::resume::follow(look.clone()));
+    tasks.spawn(service_links::follow(node.clone()));
+    tasks.spawn(image_archives::run(node.clone()));
+    tasks.spawn(image_gc::collect(node.clone()));
+    tasks.spawn(crate::log_rotation::run(node.clone()));
+    tasks.spawn(cpus::reconcile(node.clone()));
+    tasks.spawn(csi::serve(node.clone()));
+    tasks.spawn(dra::wipe_resource_slices(node.clone()));
+    tasks.spawn(dra_health::follow(node.clone(), look.clone()));
+    tasks.spawn(devices::serve(node.clone(), look.clone()));
+}
+
+async fn register(node: Arc<Node>) -> Result<(), ClientError> {
+    node_status::register(&node).await?;
+    if let Some(folder) = &node.config.static_pod_path {
+        // Which mirror Pods are out of date has to be known before the first is seen.
+        static_pods::read_files(&node, folder).await?;
+    }
+    info!(node = node.config.name, "node registered");
+    Ok(())
+}
+
+async fn pull_records(
+    config: &NodeConfig,
+    images: &dyn ImageService,
+) -> Result<PullRecords, AgentError> {
+    let named = |image: knarr_oci_core::cri::Image| {
+        let names = image.repo_tags.into_iter().chain(image.repo_digests);
+        names.map(move |name| (image.id.clone(), name))
+    };
+    let here = images.list_images().await.map_err(AgentError::Runtime)?;
+    let here: Vec<_> = here.into_iter().flat_map(named).collect();
+    PullRecords::open(config.state_dir.join("node/pulled.json"), &here).map_err(AgentError::State)
+}

@@ -1,0 +1,99 @@
+//! The control groups above those of Pods: what all Pods may take together, and how those that
+//! asked for little share the processors.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use knarr_cri::CgroupManager;
+use knarr_kubelet_core::config::UNIFIED;
+use knarr_kubelet_core::eviction::Observation;
+use knarr_kubelet_core::node_resources::{Enforcement, groups};
+use knarr_oci_core::cri::LinuxContainerResources;
+use knarr_typed_core::Pod;
+use tokio::sync::mpsc;
+use tracing::warn;
+
+use crate::agent::{Node, blocking};
+use crate::node_status;
+use crate::pod_workers::{LocalPod, PodsRequest, local_pods};
+
+/// How often it is tried again what the kernel refused.
+const PERIOD: Duration = Duration::from_secs(60);
+
+/// Sets the groups' limits for as long as the node runs, whenever its Pods change.
+pub(crate) async fn enforce(node: Arc<Node>, requests: mpsc::Sender<PodsRequest>) {
+    let mut applied = BTreeMap::new();
+    while let Some(pods) = local_pods(&requests).await {
+        let pods = pods.iter().map(LocalPod::pod);
+        let pods: Vec<Arc<Pod>> = pods.filter(|pod| !crate::pod_workers::has_ended(pod)).collect();
+        // Without Pods there is nothing to limit, and no group needed.
+        if !pods.is_empty() {
+            update(&node, &pods, &mut applied).await;
+        }
+        tokio::select! {
+            () = node.pods_changed.notified() => {}
+            () = tokio::time::sleep(PERIOD) => {}
+        }
+    }
+}
+
+/// Holds those to what is reserved for them whom the configuration names. Their groups are others'.
+///
+/// # Errors
+/// There is no such group, or the kernel refuses its limits.
+pub(crate) fn hold_reserved(
+    cgroups: &dyn CgroupManager,
+    enforcement: &Enforcement,
+) -> Result<(), (String, io::Error)> {
+    for (group, limits) in &enforcement.groups {
+        let held = cgroups.memory_usage(group).and_then(|_| cgroups.apply(group, limits));
+        held.map_err(|error| (group.clone(), error))?;
+    }
+    Ok(())
+}
+
+async fn update(
+    node: &Arc<Node>,
+    pods: &[Arc<Pod>],
+    applied: &mut BTreeMap<String, LinuxContainerResources>,
+) {
+    for (group, limits) in wanted(node, pods.iter().map(|pod| &**pod)) {
+        if applied.get(&group) == Some(&limits) {
+            continue;
+        }
+        let (cgroups, own) = (node.cgroups.clone(), (group.clone(), limits.clone()));
+        match blocking(move || cgroups.apply(&own.0, &own.1)).await {
+            Ok(()) => drop(applied.insert(group, limits)),
+            Err(error) => {
+                warn!(group, %error, "the limits of Pods together are not set");
+                let text = format!("Failed to update Node Allocatable Limits {group:?}: {error}");
+                node_status::node_event(node, true, "FailedNodeAllocatableEnforcement", &text);
+            }
+        }
+    }
+}
+
+fn wanted<'a>(
+    node: &Node,
+    pods: impl Iterator<Item = &'a Pod>,
+) -> [(String, LinuxContainerResources); 4] {
+    groups(&node.cgroup_root(), &node.config.reservations, &node.capacity, pods)
+}
+
+/// The cgroup v2 settings for a container of a Pod whose sandbox exists.
+pub(crate) fn unified_settings(node: &Node) -> BTreeMap<String, String> {
+    let root = node.cgroup_root();
+    let supported = UNIFIED.iter().filter(|(file, _)| node.cgroups.has_v2_file(&root, file));
+    supported.map(|(file, value)| ((*file).to_owned(), (*value).to_owned())).collect()
+}
+
+/// What Pods may take of the memory. `None` while there are none.
+pub(crate) fn allocatable_memory(node: &Node) -> Option<Observation> {
+    let [(group, limits), ..] = wanted(node, std::iter::empty());
+    let used = node.cgroups.memory_usage(&group).ok()?.working_set_bytes;
+    let capacity = limits.memory_limit_in_bytes;
+    let used = i64::try_from(used).unwrap_or(i64::MAX);
+    Some(Observation { available: capacity.saturating_sub(used), capacity })
+}

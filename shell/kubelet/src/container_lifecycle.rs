@@ -1,0 +1,216 @@
+//! Starts and stops containers with their lifecycle hooks, in tasks of their own, so that a slow
+//! one delays neither the other containers nor the Pod's status.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use knarr_cri::CriError;
+use knarr_kubelet_core::handlers::{self, Check, Hook};
+use knarr_kubelet_core::termination::{self, MAX_MESSAGE};
+use knarr_oci_core::cri::{ContainerConfig, ContainerStatus, PodSandboxConfig};
+use knarr_typed_core::Pod;
+use tokio::sync::{Notify, watch};
+use tracing::{debug, info};
+
+use crate::agent::{Node, blocking};
+use crate::worker::{StepError, key, step};
+use crate::{log_rotation, node_status, prober};
+
+/// What a container has at least between its signal and its end.
+const MIN_GRACE: Duration = Duration::from_secs(2);
+/// How much of a log is searched for a termination message.
+const LOG_TAIL: u64 = 64 * 1024;
+
+/// A container that begins.
+pub(crate) struct Start {
+    pub(crate) name: String,
+    pub(crate) sandbox: String,
+    pub(crate) sandbox_config: PodSandboxConfig,
+    pub(crate) config: ContainerConfig,
+    /// Its termination message file on the node.
+    pub(crate) message: Option<String>,
+}
+
+/// A container that ends.
+pub(crate) struct End {
+    pub(crate) id: String,
+    pub(crate) name: String,
+    pub(crate) grace: Duration,
+    /// Ids of containers that end before it is signalled.
+    pub(crate) after: Vec<String>,
+    /// Whether its hook has still to run.
+    pub(crate) hook: Option<Hook>,
+}
+
+/// What starting or stopping a container needs to know of its Pod.
+#[derive(Clone)]
+pub(crate) struct ContainerLifecycle {
+    pub(crate) node: Arc<Node>,
+    pub(crate) pod: Arc<Pod>,
+    pub(crate) addresses: Vec<String>,
+    /// Makes the Pod's task look again.
+    pub(crate) news: Arc<Notify>,
+}
+
+impl ContainerLifecycle {
+    /// Starts a container with its hook, until `halt` says that it is to end again.
+    pub(crate) async fn start(
+        &self,
+        start: Start,
+        halt: &mut watch::Receiver<bool>,
+    ) -> Result<(), StepError> {
+        if *halt.borrow() {
+            return Ok(());
+        }
+        let name = start.name.clone();
+        let id = self.begin(start).await?;
+        // Whoever wants it to end must see it.
+        self.news.notify_one();
+        tokio::select! {
+            done = self.post_start(&name, &id) => done,
+            _ = halt.wait_for(|halt| *halt) => Ok(()),
+        }
+    }
+
+    /// Makes and starts a container; its id.
+    async fn begin(&self, start: Start) -> Result<String, StepError> {
+        let Self { node, pod, .. } = self;
+        let Start { name, sandbox, sandbox_config, config, message } = start;
+        let attempt = config.metadata.attempt;
+        let failed = step("CreateContainerError");
+        let made = blocking(move || message.as_deref().map_or(Ok(()), message_file)).await;
+        made.map_err(|error| failed(&error))?;
+        let created = node.runtime.create_container(&sandbox, &config, &sandbox_config).await;
+        let id = created.map_err(|error| failed(&error))?;
+        node_status::event(node, pod, false, "Created", "Container created");
+        if let Err(error) = node.runtime.start_container(&id).await {
+            node.runtime.remove_container(&id).await.ok();
+            return Err(step("RunContainerError")(&error));
+        }
+        // The CPUs that it was to run on may be somebody's by now.
+        node.containers.cpus_changed.notify_one();
+        info!(pod = %key(pod), container = name, attempt, "container started");
+        node_status::event(node, pod, false, "Started", "Container started");
+        Ok(id)
+    }
+
+    /// Runs the hook of a container that has begun; one that fails ends it.
+    async fn post_start(&self, name: &str, id: &str) -> Result<(), StepError> {
+        let Some(hook) = handlers::hook(&self.pod, name, Hook::PostStart, &self.addresses) else {
+            return Ok(());
+        };
+        let Err(why) = self.run(hook, id).await else { return Ok(()) };
+        node_status::event(
+            &self.node,
+            &self.pod,
+            true,
+            "FailedPostStartHook",
+            "PostStartHook failed",
+        );
+        node_status::event(&self.node, &self.pod, false, "Killing", "FailedPostStartHook");
+        let grace = Duration::from_secs(knarr_kubelet_core::grace(&self.pod));
+        let hook = Some(Hook::PreStop);
+        let (id, name, after) = (id.to_owned(), name.to_owned(), Vec::new());
+        self.end(End { id, name, grace, after, hook }).await?;
+        Err(step("PostStartHookError")(&why))
+    }
+
+    async fn run(&self, hook: Result<Check, String>, id: &str) -> Result<(), String> {
+        prober::hook(&self.node, id, &hook?).await
+    }
+
+    /// Ends a container: its hook first, then its signal when it is its turn, all within the
+    /// grace period.
+    pub(crate) async fn end(&self, end: End) -> Result<(), StepError> {
+        let End { id, name, grace, after, hook } = end;
+        let began = Instant::now();
+        let hook = hook.filter(|_| !grace.is_zero());
+        if let Some(hook) = hook.and_then(|h| handlers::hook(&self.pod, &name, h, &self.addresses))
+        {
+            // One that does not come to its end is cut off, and no failure.
+            let ran = tokio::time::timeout(grace, self.run(hook, &id)).await;
+            if let Ok(Err(_)) = ran {
+                debug!(pod = %key(&self.pod), container = name, "the preStop hook failed");
+                let text = "PreStopHook failed";
+                node_status::event(&self.node, &self.pod, true, "FailedPreStopHook", text);
+            }
+        }
+        let left = grace.saturating_sub(began.elapsed());
+        tokio::time::timeout(left, self.ended(&after)).await.ok();
+        let left = grace.saturating_sub(began.elapsed()).max(MIN_GRACE.min(grace));
+        let stopped = self.node.runtime.stop_container(&id, left).await;
+        stopped.map_err(|error| step("FailedKillPod")(&error))
+    }
+
+    /// Returns when none of these containers runs.
+    async fn ended(&self, ids: &[String]) {
+        let mut exits = self.node.exits.subscribe();
+        for id in ids {
+            while self.node.runs(id).await && exits.changed().await.is_ok() {}
+        }
+    }
+}
+
+/// An empty file that every user of the container may write.
+fn message_file(path: &str) -> io::Result<()> {
+    let path = Path::new(path);
+    fs::create_dir_all(path.parent().unwrap_or(path))?;
+    fs::File::create(path)?;
+    fs::set_permissions(path, fs::Permissions::from_mode(0o666))
+}
+
+/// The termination message of a container that ended.
+pub(crate) fn termination_message(run: &ContainerStatus) -> String {
+    let Some(file) = termination::message_path(run) else { return String::new() };
+    let message = match tail(file, MAX_MESSAGE as u64) {
+        Ok(message) => message,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+        Err(error) => return format!("Error on reading termination log {file}: {error}"),
+    };
+    if !message.is_empty() || !termination::falls_back(run) {
+        return message;
+    }
+    match tail(&run.log_path, LOG_TAIL) {
+        Ok(log) => termination::message_from_log(&log),
+        Err(error) => format!("Error on reading termination message from logs: {error}"),
+    }
+}
+
+/// What becomes of the logs of a container that is removed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Logs {
+    Keep,
+    Remove,
+}
+
+/// Removes a container.
+pub(crate) async fn remove(node: &Node, id: &str, logs: Logs) -> Result<(), CriError> {
+    let status = node.runtime.container_status(id).await;
+    node.runtime.remove_container(id).await?;
+    if let Ok(ContainerStatus { log_path, .. }) = status
+        && logs == Logs::Remove
+    {
+        blocking(move || {
+            if let Err(error) = log_rotation::remove(&log_path) {
+                debug!(log_path, %error, "a log stays");
+            }
+        })
+        .await;
+    }
+    Ok(())
+}
+
+/// The end of a file.
+fn tail(path: &str, bytes: u64) -> io::Result<String> {
+    use std::io::{Read, Seek, SeekFrom};
+    let mut file = fs::File::open(path)?;
+    let length = file.metadata()?.len();
+    file.seek(SeekFrom::Start(length.saturating_sub(bytes)))?;
+    let mut read = Vec::new();
+    file.take(bytes).read_to_end(&mut read)?;
+    Ok(String::from_utf8_lossy(&read).into_owned())
+}

@@ -1,0 +1,224 @@
+//! What the containers of this node have for themselves: CPUs, memory of NUMA nodes, devices.
+//!
+//! The managers of these decide about a Pod together ([`TopologyManager`]), so they are locked
+//! together, always in the same order. What they gave out is written down before anything of the
+//! Pod begins.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use knarr_kubelet_core::Rejection;
+use knarr_kubelet_core::cpu_manager::{CpuCheckpoint, CpuManager};
+use knarr_kubelet_core::eviction::Threshold;
+use knarr_kubelet_core::memory_manager::{MemoryCheckpoint, MemoryManager};
+use knarr_kubelet_core::node_resources::ResourceList;
+use knarr_kubelet_core::topology_manager::{
+    HintProvider, NumaNode, TopologyManager, resume, unexpected,
+};
+use knarr_typed_core::Pod;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::sync::{Mutex as AsyncMutex, Notify};
+use tracing::warn;
+
+use crate::agent::{Node, NodeConfig, blocking};
+use crate::{files, machine};
+
+/// Whether a Pod has been here before.
+#[derive(Clone, Copy)]
+pub(crate) enum Admission {
+    /// It has to fit.
+    New,
+    /// An agent before this one has begun it: it keeps what it has.
+    Begun,
+}
+
+/// A manager with a file of what it gave out, in upstream's form.
+pub(crate) struct Checkpointed<M> {
+    manager: Mutex<M>,
+    /// Held while it is written.
+    file: AsyncMutex<PathBuf>,
+}
+
+impl<M> Checkpointed<M> {
+    pub(crate) fn manager(&self) -> MutexGuard<'_, M> {
+        self.manager.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn write_down<C>(&self, checkpoint: impl FnOnce(&M) -> C) -> io::Result<()>
+    where
+        C: Serialize + Send + 'static,
+    {
+        let file = self.file.lock().await;
+        let (path, checkpoint) = (file.clone(), checkpoint(&self.manager()));
+        blocking(move || write(&path, &checkpoint)).await
+    }
+}
+
+fn write(file: &Path, checkpoint: &impl Serialize) -> io::Result<()> {
+    knarr_pki::write_public(file, &serde_json::to_vec(checkpoint)?).map_err(io::Error::other)
+}
+
+/// Has a manager take over what an agent before this one, or a kubelet, has written down.
+fn restore<C: DeserializeOwned>(
+    name: &str,
+    file: &Path,
+    take: impl FnOnce(&C) -> Result<(), String>,
+) -> Result<(), String> {
+    let failed = |why: &dyn std::fmt::Display| {
+        format!(
+            "could not restore state from checkpoint: {why}, please drain this node and delete the \
+             {name} checkpoint file {file:?} before restarting"
+        )
+    };
+    match fs::read(file) {
+        Ok(bytes) => {
+            let read = serde_json::from_slice(&bytes).map_err(|error| failed(&error))?;
+            take(&read).map_err(|why| failed(&why))
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(failed(&error)),
+    }
+}
+
+fn checkpointed<M, C: Serialize>(
+    manager: M,
+    file: PathBuf,
+    checkpoint: fn(&M) -> C,
+) -> Result<Checkpointed<M>, String> {
+    write(&file, &checkpoint(&manager)).map_err(|error| format!("{}: {error}", file.display()))?;
+    Ok(Checkpointed { manager: Mutex::new(manager), file: AsyncMutex::new(file) })
+}
+
+/// All but devices, which come and go with plugins.
+pub(crate) struct ContainerManager {
+    topology: TopologyManager,
+    pub(crate) cpus: Checkpointed<CpuManager>,
+    pub(crate) memory: Checkpointed<MemoryManager>,
+    /// Told when running containers are to run on other CPUs, or new ones may have to.
+    pub(crate) cpus_changed: Notify,
+    /// Told when a Pod does not have anything for itself any more.
+    pub(crate) freed: Notify,
+}
+
+impl ContainerManager {
+    /// With what an agent before this one, or a kubelet, has written down.
+    ///
+    /// # Errors
+    /// The machine or a file does not go with the configuration; for people.
+    pub(crate) fn open(config: &NodeConfig, capacity: &ResourceList) -> Result<Self, String> {
+        let nodes = machine::numa_nodes(Path::new("/sys/devices/system/node"));
+        let nodes = nodes.map_err(|error| format!("the machine's NUMA nodes: {error}"))?;
+        let named = |name: &'static str| move |why: String| format!("the {name}: {why}");
+        let topology = TopologyManager::new(&config.topology_manager, &nodes);
+        Ok(Self {
+            topology: topology.map_err(named("topology manager"))?,
+            cpus: open_cpus(config).map_err(named("CPU manager"))?,
+            memory: open_memory(config, &nodes, capacity, &config.eviction.thresholds)
+                .map_err(named("memory manager"))?,
+            cpus_changed: Notify::new(),
+            freed: Notify::new(),
+        })
+    }
+}
+
+fn open_cpus(config: &NodeConfig) -> Result<Checkpointed<CpuManager>, String> {
+    let topology = machine::cpu_topology(Path::new("/sys/devices/system/cpu"));
+    let topology = topology.map_err(|error| format!("the machine's CPUs: {error}"))?;
+    let mut manager = CpuManager::new(&config.cpu_manager, topology, &config.reservations)?;
+    let file = config.pods_dir.join("cpu_manager_state");
+    restore("CPU manager", &file, |read: &CpuCheckpoint| manager.restore(read))?;
+    let here = files::pod_uids(config);
+    manager.retain(|uid| here.iter().any(|own| own == uid));
+    checkpointed(manager, file, CpuManager::checkpoint)
+}
+
+fn open_memory(
+    config: &NodeConfig,
+    nodes: &[NumaNode],
+    capacity: &ResourceList,
+    thresholds: &[Threshold],
+) -> Result<Checkpointed<MemoryManager>, String> {
+    let kept = config.reservations.kept("memory", &capacity["memory"], thresholds);
+    let mut manager = MemoryManager::new(&config.memory_manager, nodes, &kept)?;
+    let file = config.pods_dir.join("memory_manager_state");
+    restore("memory manager", &file, |read: &MemoryCheckpoint| manager.restore(read))?;
+    let here = files::pod_uids(config);
+    manager.retain(|uid| here.iter().any(|own| own == uid));
+    checkpointed(manager, file, MemoryManager::checkpoint)
+}
+
+impl Node {
+    /// Gives a Pod what its containers are to have for themselves.
+    ///
+    /// # Errors
+    /// It does not fit; upstream's reason and words.
+    pub(crate) async fn allocate(&self, pod: &Pod, admission: Admission) -> Result<(), Rejection> {
+        let own = &self.containers;
+        {
+            let (mut devices, mut cpus) = (self.devices.manager(), own.cpus.manager());
+            let mut memory = own.memory.manager();
+            let providers: &mut [&mut dyn HintProvider] =
+                &mut [&mut *devices, &mut *cpus, &mut *memory];
+            match admission {
+                Admission::New => own.topology.admit(pod, providers)?,
+                Admission::Begun => resume(pod, providers)?,
+            }
+        }
+        let changed = self.owned(pod.metadata.uid.as_deref().unwrap_or_default());
+        self.write_down(changed).await.map_err(|error| unexpected(&error))
+    }
+
+    fn owned(&self, uid: &str) -> Changed {
+        Changed {
+            devices: self.devices.manager().has(uid),
+            cpus: self.containers.cpus.manager().has(uid),
+            memory: self.containers.memory.manager().has(uid),
+        }
+    }
+
+    /// Whether a Pod has something for itself.
+    pub(crate) fn has_own(&self, uid: &str) -> bool {
+        let Changed { devices, cpus, memory } = self.owned(uid);
+        devices || cpus || memory
+    }
+
+    /// A Pod has ended: others may have what it had.
+    pub(crate) async fn free(&self, uid: &str) {
+        self.dra.forget(uid);
+        let is_gone = |own: &str| own != uid;
+        let freed = Changed {
+            devices: self.devices.manager().retain(is_gone),
+            cpus: self.containers.cpus.manager().retain(is_gone),
+            memory: self.containers.memory.manager().retain(is_gone),
+        };
+        self.containers.freed.notify_one();
+        if let Err(error) = self.write_down(freed).await {
+            warn!(%error, "what is free by now is not written down");
+        }
+    }
+
+    async fn write_down(&self, changed: Changed) -> io::Result<()> {
+        let own = &self.containers;
+        if changed.devices {
+            self.devices.write_down().await?;
+        }
+        if changed.cpus {
+            own.cpus_changed.notify_one();
+            own.cpus.write_down(CpuManager::checkpoint).await?;
+        }
+        if changed.memory {
+            own.memory.write_down(MemoryManager::checkpoint).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Which files are to be written.
+struct Changed {
+    devices: bool,
+    cpus: bool,
+    memory: bool,
+}

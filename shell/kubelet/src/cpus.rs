@@ -1,0 +1,56 @@
+//! Has running containers stay off the CPUs that others have alone.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use knarr_kubelet_core::config::POD_UID_LABEL;
+use knarr_kubelet_core::cpu_manager::CpuManagerPolicy;
+use knarr_oci_core::cri::{ContainerFilter, ContainerState, LinuxContainerResources};
+use tracing::warn;
+
+use crate::agent::Node;
+
+/// How often it is tried again what the runtime refused (upstream's `cpuManagerReconcilePeriod`).
+const PERIOD: Duration = Duration::from_secs(10);
+
+/// Has running containers leave the CPUs that others get, and use those that are free again, for as
+/// long as the node runs.
+pub(crate) async fn reconcile(node: Arc<Node>) {
+    if node.config.cpu_manager.policy == CpuManagerPolicy::None {
+        return;
+    }
+    let mut applied = BTreeMap::new();
+    loop {
+        update(&node, &mut applied).await;
+        tokio::select! {
+            () = node.containers.cpus_changed.notified() => {}
+            () = tokio::time::sleep(PERIOD) => {}
+        }
+    }
+}
+
+/// Tells the runtime what is not `applied` yet, by the containers' ids.
+async fn update(node: &Node, applied: &mut BTreeMap<String, String>) {
+    let running = ContainerFilter { state: Some(ContainerState::Running), ..Default::default() };
+    let running = match node.runtime.list_containers(&running).await {
+        Ok(running) => running,
+        Err(error) => return warn!(%error, "containers stay on the CPUs that they have"),
+    };
+    applied.retain(|id, _| running.iter().any(|run| run.id == *id));
+    for run in running {
+        let Some(uid) = run.labels.get(POD_UID_LABEL) else { continue };
+        let cpuset_cpus = node.containers.cpus.manager().affinity(uid, &run.metadata.name).cpus;
+        if applied.get(&run.id) == Some(&cpuset_cpus) {
+            continue;
+        }
+        let limits =
+            LinuxContainerResources { cpuset_cpus: cpuset_cpus.clone(), ..Default::default() };
+        match node.runtime.update_container_resources(&run.id, &limits).await {
+            Ok(()) => drop(applied.insert(run.id, cpuset_cpus)),
+            Err(error) => {
+                warn!(id = run.id, cpuset_cpus, %error, "a container stays on the CPUs it has");
+            }
+        }
+    }
+}

@@ -1,0 +1,232 @@
+//! Asks credential provider plugins for the credentials of registries.
+//!
+//! What they are told and what their answers mean is decided by [`knarr_kubelet_core`]. Neither
+//! what a plugin answers nor a Pod's token is ever logged.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, Shared, WeakShared};
+use knarr_api_core::ObjectKey;
+use knarr_kubelet_core::credential_provider::{
+    Answer, Cache, CredentialProvider, Identity, ServiceAccount, TokenAttributes,
+};
+use knarr_kubelet_core::tokens::Token;
+use knarr_kubelet_core::volumes::Need;
+use knarr_oci_core::credentials::Keyring;
+use knarr_typed_core::Pod;
+use tokio::process::Command;
+use tracing::warn;
+
+use crate::agent::Node;
+use crate::pull_records::Holder;
+use crate::pulls::PullCredentials;
+use crate::secret_configmap_manager::{ACCOUNTS, request_token};
+use crate::{now, worker};
+
+/// How long a plugin may take, as upstream has it.
+const PATIENCE: Duration = Duration::from_secs(60);
+/// How long a Pod's token is good; the default of a TokenRequest.
+const TOKEN_SECONDS: i64 = 3600;
+/// How much is logged of what a plugin complains of.
+const MAX_COMPLAINT: usize = 1000;
+
+/// The plugins of a node.
+#[derive(Clone, Debug, Default)]
+pub struct CredentialProviderConfig {
+    /// Where their programs are.
+    pub bin_dir: PathBuf,
+    /// What they are asked for, in this order.
+    pub providers: Vec<CredentialProvider>,
+    /// The home directory whose Docker configuration holds credentials for the whole node.
+    pub home: Option<PathBuf>,
+}
+
+/// What a program has written, to all who wait for it.
+type Written = Result<Arc<[u8]>, String>;
+
+struct Plugin {
+    provider: CredentialProvider,
+    program: PathBuf,
+    cache: Mutex<Cache>,
+    /// Programs that run, by what they were told.
+    running: Mutex<BTreeMap<String, WeakShared<BoxFuture<'static, Written>>>>,
+    /// Tokens by the uids of Pod and service account.
+    tokens: Mutex<BTreeMap<(String, String), Token>>,
+}
+
+/// The plugins, and what they have answered.
+pub(crate) struct CredentialProviders(Vec<Arc<Plugin>>);
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn account_name(pod: &Pod) -> Option<&str> {
+    let name = pod.spec.as_ref()?.service_account_name.as_deref()?;
+    (!name.is_empty()).then_some(name)
+}
+
+impl CredentialProviders {
+    pub(crate) fn new(config: &CredentialProviderConfig) -> Self {
+        let plugin = |provider: &CredentialProvider| {
+            Arc::new(Plugin {
+                provider: provider.clone(),
+                program: config.bin_dir.join(&provider.name),
+                cache: Mutex::default(),
+                running: Mutex::default(),
+                tokens: Mutex::default(),
+            })
+        };
+        Self(config.providers.iter().map(plugin).collect())
+    }
+
+    fn of<'a>(&'a self, image: &'a str) -> impl Iterator<Item = &'a Arc<Plugin>> {
+        self.0.iter().filter(move |plugin| plugin.provider.knows(image))
+    }
+
+    /// What plugins know for an image, the most specific first. Without one that fails, the others
+    /// count.
+    pub(crate) async fn lookup(&self, node: &Node, pod: &Pod, image: &str) -> Vec<PullCredentials> {
+        let mut keyring = Keyring::default();
+        for plugin in self.of(image) {
+            match plugin.credentials(node, pod, image).await {
+                Ok(found) => found.into_iter().for_each(|(at, own)| keyring.insert(&at, own)),
+                Err(error) => {
+                    let (pod, provider) = (worker::key(pod), &plugin.provider.name);
+                    warn!(%pod, image, provider, error, "a credential provider is of no use");
+                }
+            }
+        }
+        keyring.lookup(image)
+    }
+
+    /// A Pod's service account, where a plugin would be told of it.
+    pub(crate) async fn holder(&self, node: &Node, pod: &Pod, image: &str) -> Option<Holder> {
+        let name = account_name(pod)?;
+        let attributes = self.of(image).find_map(|own| own.provider.token_attributes.as_ref())?;
+        let account = account(node, pod, name, attributes).await.ok()??;
+        Some(Holder::of_account(&account))
+    }
+}
+
+/// A Pod's service account as a plugin gets to know it, unless that lacks something.
+async fn account(
+    node: &Node,
+    pod: &Pod,
+    name: &str,
+    attributes: &TokenAttributes,
+) -> Result<Option<ServiceAccount>, String> {
+    let key = ObjectKey::new(worker::key(pod).namespace, name);
+    let object = node.client.get(ACCOUNTS, &key).await;
+    let object = object.map_err(|error| format!("failed to get service account: {error}"))?;
+    Ok(attributes.account(&object))
+}
+
+impl Plugin {
+    /// Credentials by the registries that they are for.
+    async fn credentials(
+        self: &Arc<Self>,
+        node: &Node,
+        pod: &Pod,
+        image: &str,
+    ) -> Result<Vec<(String, PullCredentials)>, String> {
+        let mut identity = None;
+        if let Some(attributes) = &self.provider.token_attributes {
+            match account_name(pod) {
+                None if attributes.require_service_account => return Ok(Vec::new()),
+                None => {}
+                Some(name) => {
+                    let account = account(node, pod, name, attributes).await?;
+                    let Some(account) = account else { return Ok(Vec::new()) };
+                    let token = self.token(node, pod, &account, &attributes.audience).await?;
+                    identity = Some(Identity { account, token });
+                }
+            }
+        }
+        let answer = self.answer(image, identity.as_ref()).await?;
+        let holder = identity.map(|identity| Holder::of_account(&identity.account));
+        let tracked = |(at, auth)| (at, PullCredentials { auth, holder: holder.clone() });
+        Ok(answer.credentials.into_iter().map(tracked).collect())
+    }
+
+    /// A token of the Pod's account, the same until it is to be renewed.
+    async fn token(
+        &self,
+        node: &Node,
+        pod: &Pod,
+        account: &ServiceAccount,
+        audience: &str,
+    ) -> Result<String, String> {
+        let key = (pod.metadata.uid.clone().unwrap_or_default(), account.uid.clone());
+        let known = locked(&self.tokens).get(&key).cloned();
+        if let Some(known) = known.filter(|token| now() < token.renew_at(0)) {
+            return Ok(known.text);
+        }
+        let need = Need::Token(audience.to_owned(), TOKEN_SECONDS);
+        let token = request_token(node, pod, &need).await;
+        let token =
+            token.map_err(|error| format!("failed to get service account token: {error}"))?;
+        let mut tokens = locked(&self.tokens);
+        tokens.retain(|_, token| token.is_good(now()));
+        tokens.insert(key, token.clone());
+        Ok(token.text)
+    }
+
+    async fn answer(
+        self: &Arc<Self>,
+        image: &str,
+        identity: Option<&Identity>,
+    ) -> Result<Answer, String> {
+        let provider = &self.provider;
+        if let Some(known) = locked(&self.cache).lookup(provider, image, identity, now()) {
+            return Ok(known.clone());
+        }
+        let request = provider.request(image, identity).to_string();
+        let written = self.run(request, identity.map(|own| own.token.clone())).await?;
+        let answer = provider.answer(&written, image, identity)?;
+        locked(&self.cache).insert(provider, identity, answer.clone(), now());
+        Ok(answer)
+    }
+
+    /// Runs the program; who asks the same while it runs gets the same answer.
+    fn run(
+        self: &Arc<Self>,
+        request: String,
+        token: Option<String>,
+    ) -> Shared<BoxFuture<'static, Written>> {
+        let mut running = locked(&self.running);
+        if let Some(known) = running.get(&request).and_then(WeakShared::upgrade) {
+            return known;
+        }
+        running.retain(|_, other| other.upgrade().is_some());
+        let (this, input) = (self.clone(), request.clone());
+        let run = async move { this.execute(&input, token).await }.boxed().shared();
+        running.extend(run.downgrade().map(|run| (request, run)));
+        run
+    }
+
+    async fn execute(&self, request: &str, token: Option<String>) -> Written {
+        let mut command = Command::new(&self.program);
+        command.args(&self.provider.args);
+        // It has the node's environment, but for what is the node's alone.
+        let own = std::env::vars_os().map(|(name, _)| name);
+        own.filter(|name| name.as_encoded_bytes().starts_with(b"KNARR_")).for_each(|name| {
+            command.env_remove(name);
+        });
+        command.envs(self.provider.env.iter().map(|own| (&own.name, &own.value)));
+        let ended = knarr_exec::run(command, request.as_bytes(), PATIENCE).await?;
+        if ended.status.success() {
+            return Ok(ended.stdout.into());
+        }
+        let mut complaint = String::from_utf8_lossy(&ended.stderr).into_owned();
+        if let Some(token) = token {
+            complaint = complaint.replace(&token, "…");
+        }
+        let complaint: String = complaint.trim().chars().take(MAX_COMPLAINT).collect();
+        Err(format!("{}: {complaint}", ended.status))
+    }
+}

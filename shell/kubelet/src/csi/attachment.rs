@@ -1,0 +1,118 @@
+//! Waits until volumes are attached to this node, and tells the cluster when they may be detached.
+//!
+//! Upstream's protocol between a node and the attach/detach controller: first the Node's status
+//! says that a volume is in use here, and only what it says is attached after that is mounted. So
+//! nothing is detached that a Pod begins to use.
+
+use std::collections::BTreeMap;
+
+use knarr_api_core::{ObjectKey, Reason, Resource};
+use knarr_client::{ClientError, PatchType};
+use knarr_csi_core::{Volume, attachment_name, is_attached_to, publish_context, unique_name};
+use serde_json::{Value, json};
+use tracing::warn;
+
+use super::InUse;
+use crate::NODES;
+use crate::agent::Node;
+use crate::node_status::own_key;
+
+const ATTACHMENTS: Resource = Resource::new("storage.k8s.io/v1", "volumeattachments");
+
+/// Takes up which volumes may be mounted here since an agent before this one. The Node may be
+/// another than the one that it told of them.
+pub(crate) async fn adopt(node: &Node, live: &Value) -> Result<(), ClientError> {
+    let mut in_use = node.csi.in_use.lock().await;
+    match node.csi.volumes.records().await {
+        Ok(records) => {
+            for (dir, record) in records.iter().filter(|(_, record)| record.is_persistent()) {
+                let uid = dir.ancestors().nth(3).and_then(|pod| pod.file_name());
+                let name = unique_name(&record.driver_name, &record.volume_handle);
+                let pods = in_use.entry(name).or_default();
+                pods.extend(uid.map(|uid| uid.to_string_lossy().into_owned()));
+            }
+        }
+        Err(why) => {
+            warn!(why, "volumes may be mounted that nobody knows of: they stay attached");
+            // For no Pod that could let go of them.
+            in_use.extend(told(live).map(|name| (name.to_owned(), [String::new()].into())));
+        }
+    }
+    tell(node, &in_use).await.map(drop)
+}
+
+/// The volumes that the Node's status says are in use.
+fn told(live: &Value) -> impl Iterator<Item = &str> {
+    let told = live.pointer("/status/volumesInUse").and_then(Value::as_array);
+    told.into_iter().flatten().filter_map(Value::as_str)
+}
+
+/// Has the Node's status say what is in use, whatever it says now: a request without an answer may
+/// have been carried out, and one that was given up may be still.
+async fn tell(node: &Node, in_use: &InUse) -> Result<Value, ClientError> {
+    let names: Vec<&String> = in_use.keys().collect();
+    let patch = json!({"status": {"volumesInUse": names}});
+    node.client.patch(NODES, &own_key(node), "status", PatchType::Merge, &patch).await
+}
+
+/// Puts right what the Node's status says is in use, if that is not so.
+pub(crate) async fn correct(node: &Node, live: &Value) {
+    let in_use = node.csi.in_use.lock().await;
+    if !told(live).eq(in_use.keys().map(String::as_str))
+        && let Err(error) = tell(node, &in_use).await
+    {
+        warn!(%error, "the Node's status does not say which volumes are in use");
+    }
+}
+
+async fn live(node: &Node) -> Result<Value, String> {
+    node.client.get(NODES, &own_key(node)).await.map_err(|error| error.to_string())
+}
+
+/// Has the Node's status say that a Pod uses a volume here; the Node as it is then.
+async fn claim(node: &Node, name: &str, uid: &str) -> Result<Value, String> {
+    let mut in_use = node.csi.in_use.lock().await;
+    // Before it is told: this may be given up while the request is on its way.
+    in_use.entry(name.to_owned()).or_default().insert(uid.to_owned());
+    tell(node, &in_use).await.map_err(|error| error.to_string())
+}
+
+/// Lets go of the volumes that only this Pod has used: they are unmounted.
+pub(crate) async fn release(node: &Node, uid: &str) -> Result<(), String> {
+    let mut in_use = node.csi.in_use.lock().await;
+    in_use.retain(|_, pods| {
+        pods.remove(uid);
+        !pods.is_empty()
+    });
+    match tell(node, &in_use).await {
+        // Nothing is mounted for a node that the cluster does not have any more.
+        Err(error) if !error.is(Reason::NotFound) => Err(error.to_string()),
+        _ => Ok(()),
+    }
+}
+
+/// Waits until a volume is attached to this node; what the driver's controller has said of it.
+/// Cancel safe.
+///
+/// # Errors
+/// Text for people.
+pub(super) async fn attached(
+    node: &Node,
+    volume: &Volume,
+    uid: &str,
+) -> Result<BTreeMap<String, String>, String> {
+    let name = unique_name(&volume.driver, &volume.handle);
+    let mut changes = node.csi.node_changes.subscribe();
+    let mut now = claim(node, &name, uid).await?;
+    while !is_attached_to(&now, &name) {
+        changes.changed().await.map_err(|error| error.to_string())?;
+        now = live(node).await?;
+    }
+    let id = attachment_name(&volume.driver, &volume.handle, &node.config.name);
+    let attachment = node.client.get(ATTACHMENTS, &ObjectKey::new("", &*id)).await;
+    let attachment = attachment.map_err(|error| {
+        let handle = &volume.handle;
+        format!("volume {handle} has GET error for volume attachment {id}: {error}")
+    })?;
+    publish_context(&attachment, &volume.handle)
+}

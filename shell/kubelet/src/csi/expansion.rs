@@ -1,0 +1,120 @@
+//! Has drivers make larger what is on a volume that has become larger. `knarr_csi_core::Expansion`
+//! decides when, and what the claim says of it.
+
+use std::path::Path;
+
+use knarr_api_core::{ObjectKey, Resource};
+use knarr_client::{ClientError, PatchType};
+use knarr_csi::ExpandError;
+use knarr_csi_core::{
+    Capabilities, CsiDriver, Expansion, LifecycleMode, MountContext, MountRequest, volume_size,
+};
+use serde_json::Value;
+use tracing::warn;
+
+use super::pod_mounts::VolumeMounter;
+use crate::{node_status, now, stamp};
+
+const CLAIMS: Resource = Resource::new("v1", "persistentvolumeclaims");
+const VOLUMES: Resource = Resource::new("v1", "persistentvolumes");
+
+/// What a node knows of a volume's size.
+#[derive(Default)]
+pub(super) struct Growth {
+    /// What its driver can do.
+    pub(super) capabilities: Capabilities,
+    /// The size with which it is mounted here.
+    size: Option<i64>,
+    /// It cannot grow any more while it is used here.
+    is_over: bool,
+}
+
+impl VolumeMounter {
+    /// Has a volume that is mounted grow, if that is due; whether it may have to again.
+    pub(super) async fn grow(&mut self) -> bool {
+        let is_persistent = self.volume.mode == LifecycleMode::Persistent;
+        if !is_persistent || !self.growth.capabilities.expand_volume || self.growth.is_over {
+            return false;
+        }
+        if let Err(why) = self.expand().await {
+            warn!(volume = self.volume.spec_name, why, "a volume does not become larger yet");
+        }
+        !self.growth.is_over
+    }
+
+    async fn expand(&mut self) -> Result<(), String> {
+        let told = |error: ClientError| error.to_string();
+        let client = self.node.client.clone();
+        let key = ObjectKey::new("", &*self.volume.spec_name);
+        let volume = client.get(VOLUMES, &key).await.map_err(told)?;
+        let word = |name: &str| volume["spec"]["claimRef"][name].as_str().unwrap_or_default();
+        let key = ObjectKey::new(word("namespace"), word("name"));
+        let mut claim = client.get(CLAIMS, &key).await.map_err(told)?;
+        let had = self.growth.size.unwrap_or(i64::MAX);
+        let Some(expansion) = Expansion::needed(&claim, &volume, had) else {
+            self.growth.size.get_or_insert(volume_size(&volume));
+            return Ok(());
+        };
+        if self.volume.read_only {
+            self.growth.is_over = true;
+            self.tell(
+                &claim,
+                "FileSystemResizeFailed",
+                "failed",
+                "requested read-only file system",
+            );
+            return Ok(());
+        }
+        let patch = async |change: Value| {
+            client.patch(CLAIMS, &key, "status", PatchType::Merge, &change).await.map_err(told)
+        };
+        if expansion.is_awaited {
+            claim = patch(Expansion::begun(&claim)).await?;
+        }
+        match self.call_expand(expansion.bytes).await {
+            Ok(()) => {
+                self.growth.size = Some(expansion.bytes);
+                let node = self.node.config.name.clone();
+                self.tell(&claim, "FileSystemResizeSuccessful", "succeeded", &node);
+                if expansion.is_awaited {
+                    patch(expansion.done(&claim)).await?;
+                }
+                Ok(())
+            }
+            Err(error) => {
+                let is_infeasible = matches!(error, ExpandError::Infeasible(_));
+                self.growth.is_over = matches!(error, ExpandError::InUse(_));
+                let (ExpandError::InUse(why)
+                | ExpandError::Infeasible(why)
+                | ExpandError::Other(why)) = error;
+                let why = format!("Expander.NodeExpand failed to expand the volume : {why}");
+                let at = stamp(now());
+                patch(Expansion::failed(&claim, &why, is_infeasible, &at)).await?;
+                Err(why)
+            }
+        }
+    }
+
+    async fn call_expand(&self, bytes: i64) -> Result<(), ExpandError> {
+        let Self { node, pod, info, volume, .. } = self;
+        let secrets = self.secrets("NodeExpandSecretRef", volume.expand_secret.as_ref()).await;
+        let (driver, fs_group) = (&CsiDriver::default(), None);
+        let capabilities = self.growth.capabilities;
+        let context = MountContext { volume, driver, capabilities, pod: info, fs_group };
+        let secrets = secrets.map_err(ExpandError::Other)?;
+        let request = MountRequest { secrets, ..context.stage_request() };
+        let client = self.client().map_err(ExpandError::Other)?;
+        let pod_dir = node.paths(pod).pod;
+        let mounted = (volume, Path::new(&pod_dir));
+        node.csi.volumes.expand(client, mounted, &request, bytes).await
+    }
+
+    /// Tells the Pod and the claim how it went.
+    fn tell(&self, claim: &Value, reason: &str, how: &str, more: &str) {
+        let name = &self.volume.spec_name;
+        let text = format!("MountVolume.NodeExpandVolume {how} for volume {name:?} {more}");
+        let is_failure = how == "failed";
+        node_status::event(&self.node, &self.pod, is_failure, reason, &text);
+        node_status::claim_event(&self.node, claim, is_failure, reason, &text);
+    }
+}

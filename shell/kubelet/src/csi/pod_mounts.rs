@@ -1,0 +1,314 @@
+//! A Pod's volumes that drivers mount: a task for all of them, as long as the Pod needs them.
+//!
+//! What fails is told in an Event and tried again, later each time; what a driver wants to be asked
+//! for again and again is. The task never gives up a call that a driver is at: it ends after it.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use knarr_api_core::{ObjectKey, Reason, Resource};
+use knarr_csi::{Driver, Mount};
+use knarr_csi_core::{
+    CsiDriver, LifecycleMode, MountContext, MountRequest, PodInfo, Token, Volume, credentials,
+};
+use knarr_kubelet_core::tokens::Token as CachedToken;
+use knarr_kubelet_core::volumes::{Need, fs_group, group_change, pod_info};
+use knarr_typed_core::Pod;
+use serde::Deserialize;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+use super::attachment::attached;
+use super::expansion::Growth;
+use crate::agent::{Node, blocking};
+use crate::secret_configmap_manager::{SECRETS, request_token, seed};
+use crate::{files, node_status, now, stamp};
+
+const DRIVERS: Resource = Resource::new("storage.k8s.io/v1", "csidrivers");
+/// What failed is tried again after this, and twice as long each time.
+const FIRST_RETRY: Duration = Duration::from_millis(500);
+const LAST_RETRY: Duration = Duration::from_secs(122);
+/// How often a driver is asked anew that wants to be (`requiresRepublish`).
+const REPUBLISH: Duration = Duration::from_secs(60);
+/// How often it is looked whether a volume has become larger; upstream's kubelet does that whenever
+/// it looks at a Pod.
+pub(crate) const GROWTH: Duration = Duration::from_secs(30);
+/// What a token is good for if the driver does not say.
+const TOKEN_SECONDS: i64 = 3600;
+
+/// Names and values.
+type Texts = BTreeMap<String, String>;
+/// Host paths by the volumes' names.
+type Paths = BTreeMap<String, String>;
+
+/// The task.
+pub(crate) struct PodMounts {
+    mounted: watch::Receiver<Paths>,
+    wanted: usize,
+    stop: watch::Sender<bool>,
+    task: JoinHandle<()>,
+}
+
+impl PodMounts {
+    /// Begins to mount.
+    pub(crate) fn start(node: &Arc<Node>, pod: &Pod, volumes: Vec<Volume>) -> Self {
+        let wanted = volumes.len();
+        let (tell, mounted) = watch::channel(Paths::new());
+        let stop = watch::Sender::new(false);
+        let mounters = volumes.into_iter().map(|volume| VolumeMounter {
+            node: node.clone(),
+            pod: pod.clone(),
+            info: pod_info(pod),
+            volume,
+            mounted: tell.clone(),
+            stop: stop.subscribe(),
+            tokens: BTreeMap::new(),
+            growth: Growth::default(),
+        });
+        let all = join_all(mounters.map(VolumeMounter::run));
+        let task = tokio::spawn(async move { drop(all.await) });
+        Self { mounted, wanted, stop, task }
+    }
+
+    /// Where they are, once all are mounted.
+    pub(crate) fn paths(&self) -> Option<Paths> {
+        let mounted = self.mounted.borrow();
+        (mounted.len() == self.wanted).then(|| mounted.clone())
+    }
+
+    /// Waits until one more is mounted. Cancel safe.
+    pub(crate) async fn changed(&mut self) {
+        if self.mounted.changed().await.is_err() {
+            std::future::pending().await
+        }
+    }
+
+    /// Ends the task, once no driver is at work for it.
+    pub(crate) async fn end(self) {
+        self.stop.send_replace(true);
+        self.task.await.ok();
+    }
+}
+
+/// One volume of a Pod.
+pub(super) struct VolumeMounter {
+    pub(super) node: Arc<Node>,
+    pub(super) pod: Pod,
+    pub(super) info: PodInfo,
+    pub(super) volume: Volume,
+    mounted: watch::Sender<Paths>,
+    stop: watch::Receiver<bool>,
+    tokens: BTreeMap<Need, CachedToken>,
+    pub(super) growth: Growth,
+}
+
+async fn stopped(stop: &watch::Receiver<bool>) {
+    stop.clone().wait_for(|stop| *stop).await.ok();
+}
+
+impl VolumeMounter {
+    async fn run(mut self) {
+        let (mut retry, mut next) = (FIRST_RETRY, Next::Again);
+        loop {
+            let mounted = match next {
+                Next::Again => self.mount().await,
+                Next::Done => Ok(Next::Done),
+            };
+            let wait = match mounted {
+                Ok(mounted) => {
+                    (next, retry) = (mounted, FIRST_RETRY);
+                    let may_grow = self.grow().await;
+                    match next {
+                        Next::Again => REPUBLISH,
+                        Next::Done if may_grow => GROWTH,
+                        Next::Done => return,
+                    }
+                }
+                Err(why) => {
+                    node_status::event(&self.node, &self.pod, true, "FailedMount", &why);
+                    let wait = retry;
+                    retry = (retry * 2).min(LAST_RETRY);
+                    wait
+                }
+            };
+            tokio::select! {
+                () = tokio::time::sleep(wait) => {}
+                () = stopped(&self.stop) => return,
+            }
+        }
+    }
+
+    fn failed(&self, step: &str) -> impl Fn(String) -> String {
+        let (step, name) = (step.to_owned(), self.volume.spec_name.clone());
+        move |why| format!("MountVolume.{step} failed for volume {name:?} : {why}")
+    }
+
+    async fn mount(&mut self) -> Result<Next, String> {
+        let driver = self.driver().await.map_err(self.failed("SetUp"))?;
+        let is_persistent = self.volume.mode == LifecycleMode::Persistent;
+        let publish_context = match is_persistent && driver.requires_attach() {
+            false => BTreeMap::new(),
+            true => tokio::select! {
+                context = attached(&self.node, &self.volume, &self.info.uid) => {
+                    context.map_err(self.failed("WaitForAttach"))?
+                }
+                () = stopped(&self.stop) => return Ok(Next::Done),
+            },
+        };
+        let path = self.call_driver(&driver, publish_context).await?;
+        let (name, path) = (self.volume.name.clone(), path.display().to_string());
+        self.mounted.send_if_modified(|mounted| mounted.insert(name, path).is_none());
+        Ok(if driver.requires_republish() { Next::Again } else { Next::Done })
+    }
+
+    /// The driver's object, if it has one and serves such volumes.
+    async fn driver(&self) -> Result<CsiDriver, String> {
+        let found = self.node.client.get(DRIVERS, &ObjectKey::new("", &*self.volume.driver)).await;
+        let driver = match found {
+            Ok(found) => CsiDriver::deserialize(found).map_err(|error| error.to_string())?,
+            Err(error) if error.is(Reason::NotFound) => CsiDriver::default(),
+            Err(error) => return Err(error.to_string()),
+        };
+        let refused = |why| {
+            format!(
+                "kubernetes.io/csi: mounter.SetupAt failed to check volume lifecycle mode: {why}"
+            )
+        };
+        driver.supports(&self.volume).map_err(refused)?;
+        Ok(driver)
+    }
+
+    /// The driver, if it is registered.
+    pub(super) fn client(&self) -> Result<Driver, String> {
+        let (step, what) = match self.volume.mode {
+            LifecycleMode::Persistent => {
+                ("MountDevice", "attacher.MountDevice failed to create newCsiDriverClient")
+            }
+            LifecycleMode::Ephemeral => ("SetUp", "mounter.SetUpAt failed to get CSI client"),
+        };
+        let found = self.node.csi.drivers.get(&self.volume.driver);
+        found.map_err(|why| self.failed(step)(format!("kubernetes.io/csi: {what}: {why}")))
+    }
+
+    async fn call_driver(
+        &mut self,
+        driver: &CsiDriver,
+        publish_context: Texts,
+    ) -> Result<PathBuf, String> {
+        let mut client = self.client()?;
+        let capabilities = client.node_get_capabilities().await.map_err(self.failed("SetUp"))?;
+        self.growth.capabilities = capabilities;
+        let tokens = self.tokens(driver).await.map_err(self.failed("SetUp"))?;
+        let Self { node, pod, info, volume, .. } = &*self;
+        let fs_group = fs_group(pod);
+        let context = MountContext { volume, driver, capabilities, pod: info, fs_group };
+        let pod_dir = node.paths(pod).pod;
+        let mount = Mount {
+            volume,
+            pod_dir: Path::new(&pod_dir),
+            node: &node.config.name,
+            stage: self.stage_request(context, &publish_context).await?,
+            publish: self.publish_request(context, &tokens, publish_context).await?,
+        };
+        let path = node.csi.volumes.mount(client, &mount).await?;
+        if let Some(group) = context.group_to_give() {
+            self.give(path.clone(), group).await?;
+        }
+        Ok(path)
+    }
+
+    /// What the driver is told to stage the volume, if it is to.
+    async fn stage_request(
+        &self,
+        context: MountContext<'_>,
+        publish_context: &Texts,
+    ) -> Result<Option<MountRequest>, String> {
+        let is_persistent = self.volume.mode == LifecycleMode::Persistent;
+        if !is_persistent || !context.capabilities.stage_unstage_volume {
+            return Ok(None);
+        }
+        let secret = self.volume.stage_secret.as_ref();
+        let secrets = self.secrets("NodeStageSecretRef", secret).await;
+        let secrets = secrets.map_err(self.failed("MountDevice"))?;
+        let publish_context = publish_context.clone();
+        Ok(Some(MountRequest { secrets, publish_context, ..context.stage_request() }))
+    }
+
+    async fn publish_request(
+        &self,
+        context: MountContext<'_>,
+        tokens: &BTreeMap<String, Token>,
+        publish_context: Texts,
+    ) -> Result<MountRequest, String> {
+        let secret = self.volume.publish_secret.as_ref();
+        let secrets = self.secrets("NodePublishSecretRef", secret).await;
+        let secrets = secrets.map_err(self.failed("SetUp"))?;
+        Ok(MountRequest { publish_context, ..context.publish_request(secrets, tokens) })
+    }
+
+    /// Gives what is mounted to the Pod's group.
+    async fn give(&self, path: PathBuf, group: u32) -> Result<(), String> {
+        let change = group_change(&self.pod);
+        let given = blocking(move || files::give(&path, group, change));
+        let handle = &self.volume.handle;
+        let failed =
+            |error: std::io::Error| format!("applyFSGroup failed for vol {handle}: {error}");
+        given.await.map_err(failed).map_err(self.failed("SetUp"))
+    }
+
+    /// A Secret that the volume names, if it does.
+    pub(super) async fn secrets(
+        &self,
+        field: &str,
+        secret: Option<&ObjectKey>,
+    ) -> Result<Texts, String> {
+        let Some(key) = secret else { return Ok(BTreeMap::new()) };
+        let found = self.node.client.get(SECRETS, key).await.map_err(|error| error.to_string());
+        let read = found.and_then(|secret| credentials(&secret));
+        read.map_err(|why| format!("fetching {field} {key} failed: {why}"))
+    }
+
+    /// The tokens that a driver wants, by audience.
+    async fn tokens(&mut self, driver: &CsiDriver) -> Result<BTreeMap<String, Token>, String> {
+        let mut tokens = BTreeMap::new();
+        for wanted in driver.token_requests() {
+            let seconds = wanted.expiration_seconds.unwrap_or(TOKEN_SECONDS);
+            let need = Need::Token(wanted.audience.clone(), seconds);
+            let token = self.token(need).await.map_err(|why| {
+                format!(
+                    "kubernetes.io/csi: mounter.SetUpAt failed to get service account token \
+                     attributes: {why}"
+                )
+            })?;
+            tokens.insert(wanted.audience.clone(), token);
+        }
+        Ok(tokens)
+    }
+
+    async fn token(&mut self, need: Need) -> Result<Token, String> {
+        let is_fresh = |token: &&CachedToken| now() < token.renew_at(seed(&self.pod));
+        let known = self.tokens.get(&need).filter(is_fresh).cloned();
+        let token = match known {
+            Some(known) => known,
+            None => {
+                let granted = request_token(&self.node, &self.pod, &need).await;
+                granted.map_err(|error| error.to_string())?
+            }
+        };
+        let (text, expires) = (token.text.clone(), stamp(token.expires));
+        self.tokens.insert(need, token);
+        Ok(Token { token: text, expiration_timestamp: expires })
+    }
+}
+
+/// What is to be done about a volume that is mounted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Next {
+    /// Nothing.
+    Done,
+    /// The driver wants to be asked anew.
+    Again,
+}

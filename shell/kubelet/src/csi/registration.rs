@@ -1,0 +1,110 @@
+//! Tells the cluster which drivers serve here: CSINode, and labels and an annotation of the Node.
+
+use std::sync::Arc;
+
+use knarr_api_core::{Reason, Resource};
+use knarr_client::{ClientError, PatchType};
+use knarr_csi::Announcement;
+use knarr_csi_core::{
+    CAPABILITIES, MANAGED_ATTACH, NodeInfo, csi_node, is_owned_by, node_patch, with_capabilities,
+    with_driver, without_driver,
+};
+use serde_json::{Value, json};
+use tokio::sync::mpsc;
+use tracing::warn;
+
+use crate::NODES;
+use crate::agent::Node;
+use crate::node_status::own_key;
+
+const CSI_NODES: Resource = Resource::new("storage.k8s.io/v1", "csinodes");
+/// How often something is written that others write to at the same time.
+const TRIES: usize = 5;
+
+/// Has the node's volumes attached by the cluster, and a CSINode that belongs to this Node.
+pub(crate) async fn register(node: &Node, live: &Value) -> Result<(), ClientError> {
+    if live["metadata"]["annotations"][MANAGED_ATTACH] != "true" {
+        let patch = json!({"metadata": {"annotations": {MANAGED_ATTACH: "true"}}});
+        node.client.patch(NODES, &own_key(node), "", PatchType::Merge, &patch).await?;
+    }
+    own_csi_node(node, live).await.map(drop)
+}
+
+/// The node's CSINode, made if there is none.
+async fn own_csi_node(node: &Node, live: &Value) -> Result<Value, ClientError> {
+    let (key, uid) = (own_key(node), live["metadata"]["uid"].as_str().unwrap_or_default());
+    match node.client.get(CSI_NODES, &key).await {
+        Ok(found) if is_owned_by(&found, uid) => return Ok(found),
+        Ok(found) => {
+            // Of a Node with the same name that is gone.
+            let options = json!({"preconditions": {"uid": found["metadata"]["uid"]}});
+            node.client.delete(CSI_NODES, &key, &options).await?;
+        }
+        Err(error) if error.is(Reason::NotFound) => {}
+        Err(error) => return Err(error),
+    }
+    node.client.create(CSI_NODES, "", &csi_node(&node.config.name, uid)).await
+}
+
+/// Passes on which drivers come and go, in that order.
+pub(crate) async fn tell(node: Arc<Node>, mut announcements: mpsc::Receiver<Announcement>) {
+    while let Some(Announcement { driver, info, done }) = announcements.recv().await {
+        let mut told = Ok(());
+        for _ in 0..TRIES {
+            told = tell_of(&node, &driver, info.as_ref()).await;
+            if !matches!(&told, Err(TellError::Api(error)) if error.is(Reason::Conflict)) {
+                break;
+            }
+        }
+        let told = told.map_err(|error| match error {
+            TellError::Api(error) => format!("error updating CSINode object: {error}"),
+            TellError::Collision(why) => format!("error updating Node object: {why}"),
+        });
+        if let Err(error) = &told {
+            warn!(driver, error, "the cluster has not heard of a CSI driver");
+        }
+        done.send(told).ok();
+    }
+}
+
+enum TellError {
+    Api(ClientError),
+    Collision(String),
+}
+
+impl From<ClientError> for TellError {
+    fn from(error: ClientError) -> Self {
+        Self::Api(error)
+    }
+}
+
+async fn tell_of(node: &Node, driver: &str, info: Option<&NodeInfo>) -> Result<(), TellError> {
+    let key = own_key(node);
+    let live = node.client.get(NODES, &key).await?;
+    if let Some(mut patch) = node_patch(&live, driver, info).map_err(TellError::Collision)? {
+        patch["metadata"]["resourceVersion"] = live["metadata"]["resourceVersion"].clone();
+        node.client.patch(NODES, &key, "", PatchType::Merge, &patch).await?;
+    }
+    let known = own_csi_node(node, &live).await?;
+    let changed = match info {
+        Some(info) => with_driver(&known, driver, info),
+        None => without_driver(&known, driver),
+    };
+    let capabilities = match info.map(|info| info.capabilities.as_ref()) {
+        // What it said before holds until it says something else.
+        Some(None) => None,
+        own => with_capabilities(&known, driver, own.flatten()),
+    };
+    if changed.is_none() && capabilities.is_none() {
+        return Ok(());
+    }
+    let mut patch = json!({"metadata": {"resourceVersion": known["metadata"]["resourceVersion"]}});
+    if let Some(changed) = changed {
+        patch["spec"] = changed["spec"].clone();
+    }
+    if let Some(capabilities) = capabilities {
+        patch["metadata"]["annotations"] = json!({CAPABILITIES: capabilities});
+    }
+    node.client.patch(CSI_NODES, &key, "", PatchType::Merge, &patch).await.map(drop)?;
+    Ok(())
+}

@@ -1,0 +1,184 @@
+//! Devices of plugins for the containers of this node. `knarr_kubelet_core::devices` decides which
+//! a container gets, and what the node says that it has.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use knarr_csi::device_wire::{ContainerAllocateResponse, Device};
+use knarr_csi::{DeviceNews, DevicePlugins, serve_registration};
+use knarr_kubelet_core::devices::{
+    DeviceCheckpoint, DeviceCounts, DeviceManager, DeviceOptions, DeviceRequest, PluginDevice,
+};
+use knarr_kubelet_core::topology_manager::containers;
+use knarr_oci_core::cri;
+use knarr_typed_core::{Container, Pod};
+use tokio::sync::{Mutex as AsyncMutex, mpsc, watch};
+use tracing::warn;
+
+use crate::agent::{Node, NodeConfig, blocking};
+use crate::pod_workers::Look;
+use crate::{files, machine, now};
+
+/// News of plugins that wait.
+const MAX_NEWS: usize = 64;
+/// How often what has been away for long is looked for.
+const PERIOD: Duration = Duration::from_secs(60);
+
+/// What all Pods of the node share.
+pub(crate) struct Devices {
+    manager: Mutex<DeviceManager>,
+    /// Held while that is written down.
+    writing: AsyncMutex<()>,
+    plugins: DevicePlugins,
+    /// Where it is written down who has what.
+    file: PathBuf,
+    /// What the node's status is to say.
+    pub(crate) counts: watch::Sender<DeviceCounts>,
+}
+
+fn device(own: Device) -> (String, PluginDevice) {
+    let nodes = own.topology.unwrap_or_default().nodes;
+    let numa_nodes = nodes.into_iter().map(|node| node.id).collect();
+    (own.id, PluginDevice { is_healthy: own.health == "Healthy", numa_nodes })
+}
+
+fn options(answer: ContainerAllocateResponse) -> DeviceOptions {
+    let mounts = answer.mounts.into_iter().map(|own| cri::Mount {
+        container_path: own.container_path,
+        host_path: own.host_path,
+        readonly: own.read_only,
+        ..cri::Mount::default()
+    });
+    let devices = answer.devices.into_iter().map(|own| cri::Device {
+        container_path: own.container_path,
+        host_path: own.host_path,
+        permissions: own.permissions,
+    });
+    DeviceOptions {
+        envs: answer.envs,
+        mounts: mounts.collect(),
+        devices: devices.collect(),
+        annotations: answer.annotations,
+        cdi_devices: answer.cdi_devices.into_iter().map(|own| own.name).collect(),
+    }
+}
+
+impl Devices {
+    /// With what an agent before this one has written down.
+    pub(crate) fn open(config: &NodeConfig) -> io::Result<Self> {
+        let file = config.state_dir.join("node/devices.json");
+        let nodes = machine::numa_nodes(Path::new("/sys/devices/system/node"))?;
+        let nodes = nodes.iter().map(|node| node.id).collect();
+        // As upstream's kubelet: a node without its devices is better than none.
+        let checkpoint: DeviceCheckpoint = files::read_rebuildable(&file).unwrap_or_default();
+        let mut manager = DeviceManager::restore(checkpoint, nodes, now());
+        let here = files::pod_uids(config);
+        manager.retain(|uid| here.iter().any(|own| own == uid));
+        let counts = watch::Sender::new(manager.counts(now()));
+        let (manager, plugins) = (Mutex::new(manager), DevicePlugins::default());
+        Ok(Self { manager, writing: AsyncMutex::default(), plugins, file, counts })
+    }
+
+    pub(crate) fn manager(&self) -> MutexGuard<'_, DeviceManager> {
+        self.manager.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) async fn write_down(&self) -> io::Result<()> {
+        let _writing = self.writing.lock().await;
+        let bytes = serde_json::to_vec(&self.manager().checkpoint())?;
+        let file = self.file.clone();
+        blocking(move || knarr_pki::write_public(&file, &bytes).map_err(io::Error::other)).await
+    }
+
+    /// Has plugins make the devices ready that a Pod has.
+    pub(crate) async fn allocate(&self, pod: &Pod) -> Result<(), String> {
+        let mut is_changed = false;
+        for container in containers(pod) {
+            let pending = self.manager().pending(pod, container)?;
+            for request in &pending {
+                self.allocate_one(pod, container, request).await?;
+                is_changed = true;
+            }
+        }
+        match is_changed {
+            true => self.write_down().await.map_err(|error| error.to_string()),
+            false => Ok(()),
+        }
+    }
+
+    async fn allocate_one(
+        &self,
+        pod: &Pod,
+        container: &Container,
+        request: &DeviceRequest,
+    ) -> Result<(), String> {
+        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let DeviceRequest { resource, available, must_include, count, .. } = request;
+        let mut preferred = BTreeSet::new();
+        if request.is_open() {
+            let asked = self.plugins.preferred(resource, available, must_include, *count);
+            preferred = asked.await?;
+        }
+        let devices = self.manager().choose(pod, container, resource, &preferred)?;
+        let answer = self.plugins.allocate(resource, &devices).await?;
+        match self.manager().answered(uid, &container.name, resource, options(answer)) {
+            true => Ok(()),
+            false => Err("the Pod has ended".to_owned()),
+        }
+    }
+
+    /// What a container gets with its devices, once their plugins know that it begins.
+    pub(crate) async fn of(&self, uid: &str, container: &str) -> Result<DeviceOptions, String> {
+        let own = self.manager().of_container(uid, container);
+        for (resource, devices) in &own {
+            self.plugins.pre_start(resource, devices).await?;
+        }
+        Ok(self.manager().options(uid, container))
+    }
+
+    fn recount(&self) {
+        let counts = self.manager().counts(now());
+        self.counts.send_if_modified(|told| {
+            let is_new = *told != counts;
+            *told = counts;
+            is_new
+        });
+    }
+}
+
+/// Lets plugins register and follows them, for as long as the node runs.
+pub(crate) async fn serve(node: Arc<Node>, looks: mpsc::Sender<Look>) {
+    let (send, mut news) = mpsc::channel(MAX_NEWS);
+    let folder = node.config.pods_dir.join("device-plugins");
+    let registration = async {
+        let plugins = node.devices.plugins.clone();
+        if let Err(error) = serve_registration(folder, plugins, send).await {
+            warn!(%error, "no device plugins can register on this node");
+        }
+    };
+    let following = async {
+        loop {
+            let next = tokio::time::timeout(PERIOD, news.recv()).await;
+            match next {
+                Ok(Some(DeviceNews::Devices(resource, devices))) => {
+                    let devices: BTreeMap<_, _> = devices.into_iter().map(device).collect();
+                    let affected = node.devices.manager().update(&resource, devices);
+                    for uid in affected {
+                        // Nobody listens when everything ends.
+                        looks.send(Look::Pod(uid)).await.ok();
+                    }
+                }
+                Ok(Some(DeviceNews::Gone(resource))) => {
+                    node.devices.manager().stop(&resource, now());
+                }
+                Ok(None) => return,
+                Err(_) => {}
+            }
+            node.devices.recount();
+        }
+    };
+    tokio::join!(registration, following);
+}

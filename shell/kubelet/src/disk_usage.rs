@@ -1,0 +1,98 @@
+//! What the Pods here take of the node's disk: measured for those that have a limit, every ten
+//! seconds, as upstream's kubelet does.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use jiff::{SignedDuration, Timestamp};
+use knarr_cri::Code;
+use knarr_kubelet_core::config::Paths;
+use knarr_kubelet_core::ephemeral_storage::{Usage, exceeded, is_bounded};
+use knarr_kubelet_core::eviction::{Cause, Eviction, IMMEDIATE_GRACE_SECONDS, is_critical};
+use knarr_mount::disk_usage;
+use knarr_oci_core::cri::ContainerStatus;
+use knarr_typed_core::Pod;
+use tracing::warn;
+
+use crate::agent::{Node, blocking};
+use crate::worker::key;
+use crate::{files, now};
+
+/// How often a Pod is measured.
+const PERIOD: SignedDuration = SignedDuration::from_secs(10);
+
+/// What is known of a Pod's use of the disk.
+#[derive(Debug, Default)]
+pub(crate) struct DiskUsage {
+    next: Option<Timestamp>,
+    /// How the Pod is evicted when it took more than it may.
+    pub(crate) eviction: Option<Eviction>,
+}
+
+impl DiskUsage {
+    /// When the Pod is to be measured again.
+    pub(crate) fn wake(&self) -> Option<Timestamp> {
+        self.next.filter(|_| self.eviction.is_none())
+    }
+
+    /// Measures a Pod that has a limit, if it is time.
+    pub(crate) async fn look(&mut self, node: &Node, pod: &Pod, runs: &[ContainerStatus]) {
+        let due = self.next.is_none_or(|next| next <= now());
+        if !due || self.eviction.is_some() || !is_bounded(pod) || is_critical(pod) {
+            return;
+        }
+        let paths = node.paths(pod);
+        let volumes = Path::new(&paths.pod).join("volumes");
+        let spec = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+        // What is in memory is bounded by the kernel.
+        let on_disk = spec.filter(|v| {
+            v.empty_dir.as_ref().is_some_and(|dir| dir.medium.as_deref() != Some("Memory"))
+        });
+        let volumes: Vec<_> = on_disk.map(|v| (v.name.clone(), volumes.join(&v.name))).collect();
+        match usage(node, &paths, volumes, runs).await {
+            Ok(usage) => {
+                self.eviction = exceeded(pod, &usage).map(|message| Eviction {
+                    message,
+                    grace_seconds: IMMEDIATE_GRACE_SECONDS,
+                    cause: Cause::StorageLimit,
+                });
+            }
+            Err(error) => warn!(pod = %key(pod), %error, "its use of the disk cannot be measured"),
+        }
+        self.next = Some(now() + PERIOD);
+    }
+}
+
+fn bytes(path: &Path) -> io::Result<i64> {
+    disk_usage(path).map(|usage| usage.bytes)
+}
+
+async fn usage(
+    node: &Node,
+    paths: &Paths,
+    volumes: Vec<(String, PathBuf)>,
+    runs: &[ContainerStatus],
+) -> Result<Usage, Box<dyn std::error::Error + Send + Sync>> {
+    let mut containers = BTreeMap::new();
+    for run in runs {
+        let stats = match node.runtime.container_stats(&run.id).await {
+            Err(error) if error.code == Code::NotFound => continue,
+            stats => stats?,
+        };
+        let layer = stats.writable_layer.used_bytes.unwrap_or(0);
+        let layer = i64::try_from(layer).unwrap_or(i64::MAX);
+        let folder = Path::new(&run.log_path).parent().map(Path::to_owned);
+        let logs = blocking(move || folder.map_or(Ok(0), |folder| bytes(&folder))).await?;
+        let taken: &mut i64 = containers.entry(run.metadata.name.clone()).or_default();
+        // The logs of all runs of a container lie together.
+        *taken = (*taken).max(layer.saturating_add(logs));
+    }
+    let measured = |(name, path): (String, PathBuf)| Ok((name, bytes(&path)?));
+    let volumes = blocking(move || volumes.into_iter().map(measured).collect::<io::Result<_>>());
+    let writable = files::writable(paths);
+    let sizes = move || writable.iter().map(|path| bytes(path)).collect::<io::Result<_>>();
+    let sizes: Vec<i64> = blocking(sizes).await?;
+    let files = sizes.into_iter().fold(0, i64::saturating_add);
+    Ok(Usage { volumes: volumes.await?, containers, files })
+}

@@ -1,0 +1,309 @@
+//! Devices of resource claims: DRA drivers prepare them for the Pods of the node.
+//!
+//! A Pod's claims have a task of their own ([`PodClaims`]), whose end is news for its worker. What
+//! fails is told in an Event and tried again, later each time, and when a driver comes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::pending;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use knarr_api_core::{Method, ObjectKey, Resource, encoded};
+use knarr_csi::{ClaimRecord, Claims, DraDriver, Drivers};
+use knarr_dra_core::{
+    ClaimName, EXTENDED_CLAIM, HealthInfo, PreparedDevice, claim_names, drivers_to_prepare,
+    extended_claim_name,
+};
+use knarr_typed_core::{Container, ContainerExtendedResourceRequest, Pod};
+use serde_json::Value;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, sleep_until};
+use tracing::{info, warn};
+
+use crate::agent::Node;
+use crate::{PODS, node_status, worker};
+
+const RESOURCE_CLAIMS: Resource = Resource::new("resource.k8s.io/v1", "resourceclaims");
+const RESOURCE_SLICES: Resource = Resource::new("resource.k8s.io/v1", "resourceslices");
+const FIRST_RETRY: Duration = Duration::from_millis(500);
+const LAST_RETRY: Duration = Duration::from_secs(32);
+/// How long a driver may be away until its devices are not offered any more.
+const WIPING_DELAY: Duration = Duration::from_secs(30);
+
+/// What is ready for a Pod, by the names in its `spec.resourceClaims`.
+type Prepared = BTreeMap<String, Vec<PreparedDevice>>;
+
+/// What all Pods of the node share.
+pub(crate) struct Dra {
+    pub(crate) drivers: Drivers<DraDriver>,
+    pub(crate) claims: Claims,
+    /// What is ready, by the Pods' uids.
+    prepared: Mutex<BTreeMap<String, PodDevices>>,
+    health: Mutex<HealthInfo>,
+    began: Instant,
+}
+
+/// What drivers have made ready for a Pod.
+#[derive(Clone, Default)]
+pub(crate) struct PodDevices {
+    /// The claims' names, by those in its `spec.resourceClaims`.
+    pub(crate) claims: BTreeMap<String, String>,
+    pub(crate) devices: Prepared,
+}
+
+impl Dra {
+    /// With the kubelet's folder.
+    pub(crate) fn new(dir: &Path) -> Self {
+        let drivers = Drivers::default();
+        Self {
+            claims: Claims::new(dir.to_owned(), drivers.clone()),
+            drivers,
+            prepared: Mutex::default(),
+            health: Mutex::default(),
+            began: Instant::now(),
+        }
+    }
+
+    fn prepared(&self) -> MutexGuard<'_, BTreeMap<String, PodDevices>> {
+        self.prepared.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn health(&self) -> MutexGuard<'_, HealthInfo> {
+        self.health.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The time by which devices' health is judged.
+    pub(crate) fn now(&self) -> Duration {
+        self.began.elapsed()
+    }
+
+    /// What a Pod has.
+    pub(crate) fn of_pod(&self, uid: &str) -> PodDevices {
+        self.prepared().get(uid).cloned().unwrap_or_default()
+    }
+
+    /// A Pod has ended.
+    pub(crate) fn forget(&self, uid: &str) {
+        self.prepared().remove(uid);
+    }
+
+    /// The uids of Pods that have one of some devices, which are known by pool and name.
+    pub(crate) fn users(&self, driver: &str, devices: &BTreeSet<(String, String)>) -> Vec<String> {
+        let is_one = |own: &PreparedDevice| {
+            own.driver == driver && devices.contains(&(own.pool.clone(), own.device.clone()))
+        };
+        let prepared = self.prepared();
+        let users = prepared.iter().filter(|(_, own)| own.devices.values().flatten().any(is_one));
+        users.map(|(uid, _)| uid.clone()).collect()
+    }
+
+    /// Whether the devices of a Pod's claims work, by the containers' names.
+    pub(crate) fn health_of(&self, pod: &Pod) -> BTreeMap<String, Vec<Value>> {
+        let own = self.of_pod(pod.metadata.uid.as_deref().unwrap_or_default());
+        if own.devices.is_empty() {
+            return BTreeMap::new();
+        }
+        let (health, now) = (self.health(), self.now());
+        let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
+        let of = |container: &Container| {
+            (container.name.clone(), health.of_container(&own.devices, uses(container), now))
+        };
+        containers.map(of).filter(|(_, own)| !own.is_empty()).collect()
+    }
+}
+
+/// The claims that a container uses, each with a request, or an empty one.
+pub(crate) fn uses(container: &Container) -> impl Iterator<Item = (&str, &str)> + Clone {
+    let claims = container.resources.iter().flat_map(|own| own.claims.iter().flatten());
+    claims.map(|own| (&*own.name, own.request.as_deref().unwrap_or_default()))
+}
+
+/// The same with the claim for extended resources.
+pub(crate) fn all_uses<'a>(
+    extended: &'a [ContainerExtendedResourceRequest],
+    container: &'a Container,
+) -> impl Iterator<Item = (&'a str, &'a str)> + Clone {
+    let extended = extended.iter().filter(|own| own.container_name == container.name);
+    let extended = extended.map(|own| (EXTENDED_CLAIM, &*own.request_name));
+    uses(container).chain(extended)
+}
+
+/// Has the claims of a Pod prepared, for as long as it needs them.
+pub(crate) struct PodClaims {
+    prepared: watch::Receiver<Option<Prepared>>,
+    stop: watch::Sender<bool>,
+    task: JoinHandle<()>,
+    /// Who uses which requests of the claim for extended resources.
+    extended: Vec<ContainerExtendedResourceRequest>,
+}
+
+impl PodClaims {
+    /// Begins, if the Pod has claims.
+    pub(crate) fn start(node: &Arc<Node>, pod: &Pod) -> Option<Self> {
+        let claims = pod.spec.as_ref()?.resource_claims.iter().flatten();
+        let extended =
+            pod.status.as_ref().and_then(|own| own.extended_resource_claim_status.as_ref());
+        let extended = extended.map(|own| own.request_mappings.clone());
+        if claims.count() == 0 && extended.is_none() {
+            return None;
+        }
+        let extended = extended.unwrap_or_default();
+        let (tell, prepared) = watch::channel(None);
+        let stop = watch::Sender::new(false);
+        let task = tokio::spawn(run(node.clone(), pod.clone(), tell, stop.subscribe()));
+        Some(Self { prepared, stop, task, extended })
+    }
+
+    /// Whether all are ready.
+    pub(crate) fn is_done(&self) -> bool {
+        self.prepared.borrow().is_some()
+    }
+
+    /// The devices that a container sees, as the runtime is told of them.
+    pub(crate) fn cdi_devices(&self, container: &Container) -> Vec<String> {
+        let uses = all_uses(&self.extended, container);
+        let prepared = self.prepared.borrow();
+        prepared.iter().flat_map(|all| knarr_dra_core::cdi_devices(all, uses.clone())).collect()
+    }
+
+    /// Waits until all are ready. Cancel safe.
+    pub(crate) async fn changed(&mut self) {
+        if self.prepared.changed().await.is_err() {
+            pending().await
+        }
+    }
+
+    /// Ends the task, once no driver is at work for it.
+    pub(crate) async fn end(self) {
+        self.stop.send_replace(true);
+        self.task.await.ok();
+    }
+}
+
+async fn run(
+    node: Arc<Node>,
+    pod: Pod,
+    tell: watch::Sender<Option<Prepared>>,
+    mut stop: watch::Receiver<bool>,
+) {
+    let mut drivers = node.dra.drivers.subscribe();
+    let mut wait = FIRST_RETRY;
+    loop {
+        drivers.borrow_and_update();
+        match prepare(&node, &pod).await {
+            Ok(prepared) => {
+                let uid = pod.metadata.uid.clone().unwrap_or_default();
+                node.dra.prepared().insert(uid, prepared.clone());
+                return drop(tell.send_replace(Some(prepared.devices)));
+            }
+            Err(why) => {
+                let why = format!(
+                    "Failed to prepare dynamic resources: prepare dynamic resources: {why}"
+                );
+                node_status::event(&node, &pod, true, "FailedPrepareDynamicResources", &why);
+            }
+        }
+        tokio::select! {
+            () = sleep(wait) => wait = (wait * 2).min(LAST_RETRY),
+            Ok(()) = drivers.changed() => {}
+            _ = stop.wait_for(|stop| *stop) => return,
+        }
+    }
+}
+
+/// All claims are looked at before the first driver is asked. The Pod's status names those that
+/// were made for it, maybe since it came here.
+async fn prepare(node: &Node, pod: &Pod) -> Result<PodDevices, String> {
+    let key = worker::key(pod);
+    let object = node.client.get(PODS, &key).await.map_err(|error| error.to_string())?;
+    if object["metadata"]["uid"].as_str() != pod.metadata.uid.as_deref() {
+        return Err(format!("pod {key} is another one by now"));
+    }
+    let ObjectKey { namespace, name: pod_name } = key;
+    let mut records = Vec::new();
+    for (entry, name) in claim_names(&object).chain(extended_claim_name(&object)) {
+        let (name, is_generated) = match name {
+            ClaimName::Given(name) => (name, false),
+            ClaimName::Generated(name) => (name, true),
+            ClaimName::Nothing => continue,
+            ClaimName::Pending => {
+                return Err(format!(
+                    "pod \"{namespace}/{pod_name}\": ResourceClaim not created yet"
+                ));
+            }
+        };
+        let claim = node.client.get(RESOURCE_CLAIMS, &ObjectKey::new(&*namespace, name)).await;
+        let claim = claim.map_err(|error| format!("fetch ResourceClaim {name}: {error}"))?;
+        let record = ClaimRecord {
+            namespace: namespace.clone(),
+            name: name.to_owned(),
+            uid: claim["metadata"]["uid"].as_str().unwrap_or_default().to_owned(),
+            drivers: drivers_to_prepare(&object, &claim, is_generated)?.into_iter().collect(),
+        };
+        records.push((entry.to_owned(), record));
+    }
+    let (pod_dir, mut prepared) = (node.paths(pod).pod, PodDevices::default());
+    for (entry, record) in records {
+        let devices = node.dra.claims.prepare(Path::new(&pod_dir), &record).await?;
+        prepared.claims.insert(entry.clone(), record.name);
+        prepared.devices.insert(entry, devices);
+    }
+    Ok(prepared)
+}
+
+/// Removes the ResourceSlices of drivers that have gone from this node, for as long as it runs: no
+/// Pod is to be sent after their devices. Nobody is registered at first; who still serves then
+/// publishes anew.
+pub(crate) async fn wipe_resource_slices(node: Arc<Node>) {
+    let mut drivers = node.dra.drivers.subscribe();
+    let mut known = BTreeSet::new();
+    // An empty name is all of them.
+    let mut due = BTreeMap::from([(String::new(), Instant::now())]);
+    loop {
+        let here: BTreeSet<String> = drivers.borrow_and_update().keys().cloned().collect();
+        for gone in known.difference(&here) {
+            due.insert(String::clone(gone), Instant::now() + WIPING_DELAY);
+        }
+        due.retain(|name, _| !here.contains(name));
+        known = here;
+        let next = due.iter().min_by_key(|(_, at)| **at);
+        let next = next.map(|(name, at)| (name.clone(), *at));
+        let wait = async {
+            match next {
+                Some((name, at)) => {
+                    sleep_until(at).await;
+                    name
+                }
+                None => pending().await,
+            }
+        };
+        let driver = tokio::select! {
+            driver = wait => driver,
+            changed = drivers.changed() => match changed {
+                Ok(()) => continue,
+                Err(_) => return,
+            },
+        };
+        match wipe(&node, &driver).await {
+            Ok(()) => drop(due.remove(&driver)),
+            Err(error) => {
+                warn!(driver, %error, "the devices of a driver that is away are still offered");
+                due.insert(driver, Instant::now() + LAST_RETRY);
+            }
+        }
+    }
+}
+
+async fn wipe(node: &Node, driver: &str) -> Result<(), knarr_client::ClientError> {
+    let mut selector = format!("spec.nodeName={}", node.config.name);
+    if !driver.is_empty() {
+        selector += &format!(",spec.driver={driver}");
+        info!(driver, "the devices of a driver that is away are not offered any more");
+    }
+    let target = format!("{}?fieldSelector={}", RESOURCE_SLICES.path(""), encoded(&selector));
+    let wiped = node.client.send(Method::Delete, &target, "application/json", Bytes::new()).await;
+    wiped.map(drop)
+}

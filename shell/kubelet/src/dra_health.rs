@@ -1,0 +1,91 @@
+//! Whether the devices of DRA drivers work: they tell it for as long as they are registered, and
+//! the Pods that have such devices show it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use knarr_csi::DraDriver;
+use knarr_csi::dra_health_wire::{DeviceHealth as WireHealth, HealthStatus as WireStatus};
+use knarr_dra_core::{DeviceHealth, HealthStatus};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tonic::Code;
+use tracing::debug;
+
+use crate::agent::Node;
+use crate::pod_workers::Look;
+
+/// When a driver is asked again that has stopped to tell.
+const RETRY: Duration = Duration::from_secs(5);
+
+/// Follows all drivers for as long as the node runs.
+pub(crate) async fn follow(node: Arc<Node>, looks: mpsc::Sender<Look>) {
+    let mut drivers = node.dra.drivers.subscribe();
+    let mut followed: BTreeMap<String, JoinSet<()>> = BTreeMap::new();
+    loop {
+        let here = drivers.borrow_and_update().clone();
+        followed.retain(|name, _| here.contains_key(name));
+        for (name, driver) in here {
+            let task = || {
+                let mut task = JoinSet::new();
+                task.spawn(follow_one(node.clone(), looks.clone(), name.clone(), driver));
+                task
+            };
+            followed.entry(name.clone()).or_insert_with(task);
+        }
+        if drivers.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+fn health(own: WireHealth) -> ((String, String), DeviceHealth) {
+    let health = match own.health() {
+        WireStatus::Unknown => HealthStatus::Unknown,
+        WireStatus::Healthy => HealthStatus::Healthy,
+        WireStatus::Unhealthy => HealthStatus::Unhealthy,
+    };
+    let timeout = u64::try_from(own.health_check_timeout_seconds).ok().filter(|own| *own > 0);
+    let device = own.device.unwrap_or_default();
+    let timeout = timeout.map(Duration::from_secs);
+    ((device.pool_name, device.device_name), DeviceHealth { health, timeout, message: own.message })
+}
+
+async fn follow_one(
+    node: Arc<Node>,
+    looks: mpsc::Sender<Look>,
+    name: String,
+    mut driver: DraDriver,
+) {
+    loop {
+        match driver.watch_health().await {
+            Ok(mut stream) => {
+                while let Ok(Some(told)) = stream.message().await {
+                    let devices = told.devices.into_iter().map(health);
+                    let changed = node.dra.health().update(&name, devices, node.dra.now());
+                    look(&node, &looks, &name, &changed).await;
+                }
+            }
+            // It has nothing to tell.
+            Err(error) if error.code() == Code::Unimplemented => return,
+            Err(error) => debug!(driver = name, %error, "it is not known whether devices work"),
+        }
+        let changed = node.dra.health().clear(&name);
+        look(&node, &looks, &name, &changed).await;
+        tokio::time::sleep(RETRY).await;
+    }
+}
+
+/// Has the Pods look again that have one of some devices.
+async fn look(
+    node: &Node,
+    looks: &mpsc::Sender<Look>,
+    driver: &str,
+    changed: &BTreeSet<(String, String)>,
+) {
+    for uid in node.dra.users(driver, changed) {
+        // Nobody listens when everything ends.
+        looks.send(Look::Pod(uid)).await.ok();
+    }
+}

@@ -1,0 +1,24 @@
+//! The contents of a Pod's `hostname`, `hosts` and `resolv.conf`, from the node's own files.
+
+use std::path::Path;
+
+use knarr_kubelet_core::config;
+use knarr_kubelet_core::dns_config::{self, NodeResolvers};
+use knarr_typed_core::Pod;
+
+use crate::agent::NodeConfig;
+use crate::files::Names;
+
+/// The servers that systemd-resolved itself asks.
+const RESOLVED_UPLINK: &str = "/run/systemd/resolve/resolv.conf";
+
+pub(crate) fn of(node: &NodeConfig, pod: &Pod, addresses: &[String]) -> Names {
+    let read = |path: &Path| std::fs::read_to_string(path).unwrap_or_default();
+    let (resolv_conf, uplink) = (read(&node.resolv_conf), read(Path::new(RESOLVED_UPLINK)));
+    let resolvers = NodeResolvers { resolv_conf: &resolv_conf, resolved_uplink: &uplink };
+    Names {
+        hostname: config::hostname(pod),
+        hosts: dns_config::hosts(pod, addresses, &node.cluster_dns, &read(Path::new("/etc/hosts"))),
+        resolv_conf: dns_config::resolv_conf(pod, &node.cluster_dns, resolvers),
+    }
+}

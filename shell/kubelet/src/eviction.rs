@@ -1,0 +1,205 @@
+//! Looks every ten seconds whether the node runs out of memory, disk or process ids, and does about
+//! it what podlife says.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use knarr_kubelet_core::config::CONTAINER_NAME_LABEL;
+use knarr_kubelet_core::eviction::{
+    Candidate, ContainerUsage, DiskUse, Manager, Observations, PodStats, Shortage, Signal,
+};
+use knarr_mount::{DiskUsage, disk_usage};
+use knarr_oci_core::cri::{ContainerState, PodSandboxFilter, PodSandboxStats};
+use knarr_typed_core::Pod;
+use tokio::sync::mpsc;
+use tracing::{info, warn};
+
+use crate::agent::{Node, blocking};
+use crate::container_lifecycle::{Logs, remove};
+use crate::machine::{self, FileSystem};
+use crate::pod_status::PodStatus;
+use crate::pod_workers::{LocalPod, PodsRequest, has_ended, local_pods};
+use crate::worker::key;
+use crate::{cgroups, image_gc, node_status, now};
+
+/// How often the node is observed.
+const PERIOD: Duration = Duration::from_secs(10);
+/// How long an evicted Pod may take to give everything back before the next goes.
+const CLEANUP: Duration = Duration::from_secs(30);
+/// How often it is looked whether it has.
+const CLEANUP_PERIOD: Duration = Duration::from_secs(1);
+
+/// What goes wrong is for people.
+type Error = Box<dyn std::error::Error + Send + Sync>;
+
+/// Evicts Pods for as long as the node runs.
+pub(crate) async fn run(node: Arc<Node>, pods: mpsc::Sender<PodsRequest>) {
+    let mut manager = Manager::new(node.config.eviction.clone());
+    loop {
+        match synchronize(&node, &pods, &mut manager).await {
+            Ok(Some(evicted)) => {
+                // Whoever comes next is judged by what is left then.
+                tokio::time::timeout(CLEANUP, cleaned_up(&node, evicted)).await.ok();
+                continue;
+            }
+            Ok(None) => {}
+            Err(error) => warn!(%error, "it is not known whether the node is short of anything"),
+        }
+        tokio::time::sleep(PERIOD).await;
+    }
+}
+
+/// A look at the node; the Pod that was evicted.
+async fn synchronize(
+    node: &Node,
+    pods: &mpsc::Sender<PodsRequest>,
+    manager: &mut Manager,
+) -> Result<Option<LocalPod>, Error> {
+    let shortage = manager.synchronize(&observe(node).await?, now());
+    let conditions = manager.conditions(now());
+    node.pressure.send_if_modified(|held| {
+        let is_news = *held != conditions;
+        *held = conditions;
+        is_news
+    });
+    let Some(shortage) = shortage else { return Ok(None) };
+    let resource = shortage.signal.resource();
+    let text = format!("Attempting to reclaim {resource}");
+    node_status::node_event(node, true, "EvictionThresholdMet", &text);
+    let pods = local_pods(pods).await.unwrap_or_default();
+    let (ended, active): (Vec<LocalPod>, Vec<LocalPod>) =
+        pods.into_iter().partition(|own| has_ended(&own.pod()));
+    if shortage.is_of_images() {
+        delete_unused(node, &ended).await;
+        if manager.is_resolved(&observe(node).await?) {
+            info!(resource, "there is enough again without evicting Pods");
+            return Ok(None);
+        }
+    }
+    evict(node, &shortage, active).await
+}
+
+async fn observe(node: &Node) -> Result<Observations, Error> {
+    let node_fs = machine::file_system(&node.config.pods_dir)?;
+    let images = node.images.image_fs_info().await?;
+    let images = images.first().ok_or("the runtime does not say where images are")?;
+    let image_fs = machine::file_system(Path::new(&images.fs_id.mountpoint))?;
+    let has_image_fs = node_fs.device != image_fs.device;
+    let mut signals = BTreeMap::from([(Signal::MemoryAvailable, machine::memory())]);
+    let of_pods = cgroups::allocatable_memory(node);
+    signals.extend(of_pods.map(|seen| (Signal::AllocatableMemoryAvailable, seen)));
+    signals.extend(machine::pids().map(|pids| (Signal::PidAvailable, pids)));
+    let mut see = |fs: FileSystem, bytes, inodes| {
+        signals.insert(bytes, fs.bytes);
+        signals.extend(fs.inodes.map(|seen| (inodes, seen)));
+    };
+    see(node_fs, Signal::NodeFsAvailable, Signal::NodeFsInodesFree);
+    see(image_fs, Signal::ImageFsAvailable, Signal::ImageFsInodesFree);
+    Ok(Observations { signals, has_image_fs })
+}
+
+/// Removes containers of Pods that have ended, and images that nobody uses.
+async fn delete_unused(node: &Node, ended: &[LocalPod]) {
+    for pod in ended.iter().map(LocalPod::pod) {
+        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let containers = PodStatus::of(&*node.runtime, uid).await.unwrap_or_default().containers;
+        for run in containers.iter().filter(|run| run.state != ContainerState::Running) {
+            match remove(node, &run.id, Logs::Remove).await {
+                Ok(()) => info!(pod = %key(&pod), id = run.id, "dead container removed"),
+                Err(error) => warn!(pod = %key(&pod), %error, "a dead container stays"),
+            }
+        }
+    }
+    if let Err(error) = image_gc::delete_unused(node).await {
+        warn!(error, "unused images stay");
+    }
+}
+
+/// Evicts one Pod.
+async fn evict(
+    node: &Node,
+    shortage: &Shortage,
+    active: Vec<LocalPod>,
+) -> Result<Option<LocalPod>, Error> {
+    let stats = node.runtime.list_pod_sandbox_stats(&PodSandboxFilter::default()).await?;
+    let mut candidates = Vec::new();
+    for local in &active {
+        let pod = local.pod();
+        let own = stats
+            .iter()
+            .find(|own| Some(&own.attributes.metadata.uid) == pod.metadata.uid.as_ref());
+        if own.is_none() && local.is_evicted() {
+            // It does not run any more: only its end has not been told yet.
+            continue;
+        }
+        let mut stats = own.map(used);
+        if let Some(own) = stats.as_mut().filter(|_| shortage.is_of_disk())
+            && let Err(error) = measure(node, &pod, own).await
+        {
+            // Nobody stays by what cannot be measured.
+            warn!(pod = %key(&pod), %error, "its use of the disk is not known");
+            stats = None;
+        }
+        candidates.push(Candidate { pod, stats });
+    }
+    let resource = shortage.signal.resource();
+    let Some(victim) = shortage.evict(candidates) else {
+        warn!(resource, "there is no Pod that could be evicted");
+        return Ok(None);
+    };
+    let (pod, message) = (victim.candidate.pod, &victim.eviction.message);
+    warn!(pod = %key(&pod), resource, message, "a Pod is evicted");
+    node_status::annotated_event(node, &pod, "Evicted", message, victim.annotations);
+    let evicted = active.into_iter().find(|own| own.pod().metadata.uid == pod.metadata.uid);
+    evicted.iter().for_each(|own| own.evict(victim.eviction.clone()));
+    Ok(evicted)
+}
+
+fn used(stats: &PodSandboxStats) -> PodStats {
+    let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
+    let containers = stats.containers.iter().filter_map(|own| {
+        let memory = Some(number(own.memory.working_set_bytes));
+        let usage = ContainerUsage { memory, ..ContainerUsage::default() };
+        Some((own.attributes.labels.get(CONTAINER_NAME_LABEL)?.clone(), usage))
+    });
+    PodStats {
+        memory: number(stats.memory.working_set_bytes),
+        processes: number(stats.process_count),
+        containers: containers.collect(),
+        volumes: DiskUse::default(),
+    }
+}
+
+/// Adds what a Pod has on the disk.
+async fn measure(node: &Node, pod: &Pod, stats: &mut PodStats) -> Result<(), Error> {
+    let paths = node.paths(pod);
+    let taken = |usage: DiskUsage| DiskUse { bytes: usage.bytes, inodes: usage.inodes };
+    let folder = paths.pod.clone();
+    stats.volumes = taken(blocking(move || disk_usage(Path::new(&folder))).await?);
+    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    for run in PodStatus::of(&*node.runtime, uid).await?.containers {
+        let own = stats.containers.entry(run.metadata.name.clone()).or_default();
+        let logs = Path::new(&paths.logs).join(&run.metadata.name);
+        // The logs of all runs of a container lie together.
+        own.logs = taken(blocking(move || disk_usage(&logs)).await?);
+        let Ok(found) = node.runtime.container_stats(&run.id).await else { continue };
+        let number = |value: Option<u64>| i64::try_from(value.unwrap_or(0)).unwrap_or(i64::MAX);
+        let layer = found.writable_layer;
+        let (bytes, inodes) = (number(layer.used_bytes), number(layer.inodes_used));
+        own.writable_layer = own.writable_layer.plus(DiskUse { bytes, inodes });
+    }
+    Ok(())
+}
+
+/// Waits until nothing is left of a Pod on the node, and everybody knows.
+async fn cleaned_up(node: &Node, evicted: LocalPod) {
+    let uid = evicted.pod().metadata.uid.clone().unwrap_or_default();
+    let is_empty = async || {
+        PodStatus::of(&*node.runtime, &uid).await.is_ok_and(|own| own.sandboxes.is_empty())
+    };
+    while !has_ended(&evicted.pod()) || !is_empty().await {
+        tokio::time::sleep(CLEANUP_PERIOD).await;
+    }
+}

@@ -1,0 +1,458 @@
+//! A Pod's folders, volumes and the files that all its containers see.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use knarr_kubelet_core::allocation::Allocation;
+use knarr_kubelet_core::config::Paths;
+use knarr_kubelet_core::mounts::{SubPathStep, sub_path_failed};
+use knarr_kubelet_core::termination;
+use knarr_kubelet_core::volumes::{Content, File, GroupChange, Medium};
+use knarr_mount::{beneath, give_all, give_folder, quota, remove_dir_all, unmount_below};
+use knarr_oci_core::cri::Mount;
+use knarr_typed_core::Container;
+use rustix::mount::MountFlags;
+use tracing::warn;
+
+use crate::agent::NodeConfig;
+use crate::atomic;
+
+pub(crate) fn dir(path: &Path, mode: u32) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(mode).create(path)
+}
+
+fn volume_dir(paths: &Paths, name: &str) -> PathBuf {
+    Path::new(&paths.pod).join("volumes").join(name)
+}
+
+fn failed(name: &str) -> impl Fn(String) -> String {
+    move |why| format!("MountVolume.SetUp failed for volume {name:?} : {why}")
+}
+
+/// Makes a Pod's folders and volumes, for a group if one is named; the host path of each volume by
+/// name. Safe to repeat.
+///
+/// # Errors
+/// The text says which volume and why.
+pub(crate) fn prepare_pod(
+    paths: &Paths,
+    contents: &[(String, Content)],
+    group: Option<u32>,
+) -> Result<BTreeMap<String, String>, String> {
+    let folders =
+        dir(Path::new(&paths.pod), 0o750).and_then(|()| dir(Path::new(&paths.logs), 0o755));
+    folders.map_err(|error| error.to_string())?;
+    let mut made = BTreeMap::new();
+    for (name, content) in contents {
+        let path = volume(&volume_dir(paths, name), content, group).map_err(failed(name))?;
+        made.insert(name.clone(), path.display().to_string());
+    }
+    Ok(made)
+}
+
+/// Writes anew what changed of a Pod's volumes; the names of those volumes.
+///
+/// # Errors
+/// The text says which volume and why.
+pub(crate) fn rewrite(
+    paths: &Paths,
+    contents: &[(String, Content)],
+    group: Option<u32>,
+) -> Result<Vec<String>, String> {
+    let mut changed = Vec::new();
+    for (name, content) in contents {
+        let Content::Files(_, files, _) = content else { continue };
+        let written = atomic::replace(&volume_dir(paths, name), files, group, crate::now());
+        if written.map_err(|error| failed(name)(error.to_string()))? {
+            changed.push(name.clone());
+        }
+    }
+    Ok(changed)
+}
+
+fn volume(own: &Path, content: &Content, group: Option<u32>) -> Result<PathBuf, String> {
+    let made = match content {
+        Content::Host(path, kind) => {
+            host_path(Path::new(path), kind)?;
+            return Ok(PathBuf::from(path));
+        }
+        Content::Local { path, limit, is_unused, change } => {
+            let path = PathBuf::from(path);
+            let made = local(&path, *limit, *is_unused);
+            let given = made.and_then(|()| group.map_or(Ok(()), |own| give(&path, own, *change)));
+            return given.map(|()| path).map_err(|error| error.to_string());
+        }
+        Content::Nfs { source, options } => nfs(own, source, options),
+        Content::HugePages(size) => huge_pages(own, *size, group),
+        Content::Empty { memory, limit } => empty(own, memory.then_some(*limit), group),
+        Content::Files(medium, files, folders) => {
+            let memory = if *medium == Medium::Memory { in_memory(own, 0) } else { Ok(()) };
+            memory.and_then(|()| written(own, files, folders, group))
+        }
+    };
+    made.map_err(|error| error.to_string())?;
+    Ok(own.to_owned())
+}
+
+/// A folder that outlives the Pod; everybody may write to one that is made.
+fn local(own: &Path, limit: Option<u64>, is_unused: bool) -> io::Result<()> {
+    if !own.try_exists()? {
+        if !is_unused {
+            return Err(io::Error::other(format!(
+                "path {own:?} does not exist: mount its disk or restore it from a backup, or \
+                 create it to start with an empty volume"
+            )));
+        }
+        dir(own, 0o777)?;
+        fs::set_permissions(own, fs::Permissions::from_mode(0o777))?;
+    }
+    limit.map_or(Ok(()), |bytes| quota::limit(own, bytes))
+}
+
+/// An empty folder, in memory when a bound is given (0 for none).
+fn empty(own: &Path, memory: Option<i64>, group: Option<u32>) -> io::Result<()> {
+    let made = match memory {
+        Some(_) => own.exists() && is_mount(own)?,
+        None => own.exists(),
+    };
+    if made {
+        return Ok(());
+    }
+    dir(own, 0o777)?;
+    if let Some(limit) = memory {
+        in_memory(own, limit)?;
+    }
+    fs::set_permissions(own, fs::Permissions::from_mode(0o777))?;
+    group.map_or(Ok(()), |group| give_all(own, group, 0o660))
+}
+
+/// An empty folder of huge pages of that many bytes.
+fn huge_pages(own: &Path, size: i64, group: Option<u32>) -> io::Result<()> {
+    dir(own, 0o777)?;
+    if is_mount(own)? {
+        return Ok(());
+    }
+    let data = std::ffi::CString::new(format!("pagesize={size}")).expect("digits have no NUL");
+    let flags = MountFlags::NOSUID | MountFlags::NODEV;
+    rustix::mount::mount("nodev", own, "hugetlbfs", flags, data.as_c_str())?;
+    fs::set_permissions(own, fs::Permissions::from_mode(0o777))?;
+    group.map_or(Ok(()), |group| give_all(own, group, 0o660))
+}
+
+/// Has a folder in memory, with a bound in bytes (0 for none), where it is not yet.
+fn in_memory(own: &Path, limit: i64) -> io::Result<()> {
+    dir(own, 0o755)?;
+    if is_mount(own)? {
+        return Ok(());
+    }
+    let data = if limit > 0 { format!("size={limit}") } else { String::new() };
+    let data = std::ffi::CString::new(data).expect("digits have no NUL");
+    let flags = MountFlags::NOSUID | MountFlags::NODEV;
+    Ok(rustix::mount::mount("tmpfs", own, "tmpfs", flags, data.as_c_str())?)
+}
+
+/// Mounts a folder of an NFS server as the machine does: with its program and that one's helper.
+fn nfs(own: &Path, source: &str, options: &[String]) -> io::Result<()> {
+    dir(own, 0o750)?;
+    if is_mount(own)? {
+        return Ok(());
+    }
+    let mut command = Command::new("mount");
+    command.args(["-t", "nfs"]);
+    if !options.is_empty() {
+        command.arg("-o").arg(options.join(","));
+    }
+    // Whoever writes Pods names the server: that is no option.
+    let done = command.arg("--").arg(source).arg(own).output()?;
+    if done.status.success() {
+        return Ok(());
+    }
+    let text = String::from_utf8_lossy(&done.stderr);
+    Err(io::Error::other(format!("mount failed: {}\nOutput: {}", done.status, text.trim())))
+}
+
+fn is_mount(path: &Path) -> io::Result<bool> {
+    let above = path.parent().unwrap_or(path);
+    Ok(fs::metadata(path)?.dev() != fs::metadata(above)?.dev())
+}
+
+fn written(own: &Path, files: &[File], folders: &[String], group: Option<u32>) -> io::Result<()> {
+    dir(own, 0o755)?;
+    atomic::replace(own, files, group, crate::now())?;
+    folders.iter().try_for_each(|folder| dir(&own.join(folder), 0o755))?;
+    group.map_or(Ok(()), |group| give_folder(own, group, 0o440))
+}
+
+/// Gives a volume that outlives its Pod to the Pod's group.
+pub(crate) fn give(path: &Path, group: u32, change: GroupChange) -> io::Result<()> {
+    match change == GroupChange::OnRootMismatch && is_given(path, group)? {
+        true => Ok(()),
+        false => give_all(path, group, 0o660),
+    }
+}
+
+/// Whether a folder is a group's already, as [`give_all`] leaves it.
+fn is_given(path: &Path, group: u32) -> io::Result<bool> {
+    let found = fs::metadata(path)?;
+    Ok(found.gid() == group && found.mode() & 0o2770 == 0o2770)
+}
+
+/// Checks (or makes) what a hostPath volume asks for.
+fn host_path(path: &Path, kind: &str) -> Result<(), String> {
+    let is = |wanted: &str, found: bool| {
+        let shown = path.display();
+        if found {
+            Ok(())
+        } else {
+            Err(format!("hostPath type check failed: {shown} is not a {wanted}"))
+        }
+    };
+    let text = |error: io::Error| error.to_string();
+    let kind_of = fs::metadata(path).ok().map(|metadata| metadata.file_type());
+    match kind {
+        "DirectoryOrCreate" if !path.exists() => dir(path, 0o755).map_err(text),
+        "FileOrCreate" if !path.exists() => fs::File::create(path).map(drop).map_err(text),
+        "Directory" | "DirectoryOrCreate" => is("directory", path.is_dir()),
+        "File" | "FileOrCreate" => is("file", path.is_file()),
+        "Socket" => is("socket file", kind_of.is_some_and(|kind| kind.is_socket())),
+        "CharDevice" => is("character device", kind_of.is_some_and(|kind| kind.is_char_device())),
+        "BlockDevice" => is("block device", kind_of.is_some_and(|kind| kind.is_block_device())),
+        "" => Ok(()),
+        other => Err(format!("{other} is an invalid volume type")),
+    }
+}
+
+/// Makes the parts of volumes that a container mounts, as far as they are missing.
+///
+/// # Errors
+/// Such a part cannot be had; the text tells nothing of the node.
+pub(crate) fn prepare_sub_paths(container: &Container, mounts: &[Mount]) -> Result<(), String> {
+    let of_volumes = mounts.iter().filter(|mount| mount.image.is_none());
+    for mount in of_volumes.filter(|mount| !mount.sub_path.is_empty()) {
+        let (volume, sub_path) = (Path::new(&mount.host_path), &mount.sub_path);
+        let missing = matches!(beneath::check(volume, sub_path),
+            Err(error) if error.kind() == io::ErrorKind::NotFound);
+        let (step, result) = match missing {
+            true => (SubPathStep::Make, beneath::make_dir(volume, sub_path)),
+            false => (SubPathStep::Open, beneath::check(volume, sub_path)),
+        };
+        result.map_err(|error| {
+            warn!(container = container.name, sub_path, %error, "a part of a volume is of no use");
+            sub_path_failed(container, mount, step)
+        })?;
+    }
+    Ok(())
+}
+
+fn allocation_file(paths: &Paths) -> PathBuf {
+    Path::new(&paths.pod).join("allocation.json")
+}
+
+/// Writes down what a Pod was promised, for an agent that starts anew.
+pub(crate) fn write_allocation(paths: &Paths, allocation: &Allocation) -> io::Result<()> {
+    dir(Path::new(&paths.pod), 0o750)?;
+    let file = allocation_file(paths);
+    let next = file.with_extension("next");
+    fs::write(&next, serde_json::to_vec(allocation)?)?;
+    fs::rename(next, file)
+}
+
+/// What a Pod was promised by an agent before.
+pub(crate) fn read_allocation(paths: &Paths) -> Option<Allocation> {
+    read_rebuildable(&allocation_file(paths))
+}
+
+/// Reads a JSON state file that is rebuilt when it is missing or damaged. A damaged one is kept
+/// beside the new one.
+pub(crate) fn read_rebuildable<T: serde::de::DeserializeOwned>(file: &Path) -> Option<T> {
+    let parsed = fs::read(file).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
+    match parsed.map_err(absent) {
+        Ok(state) => return Some(state),
+        Err(Err(error)) => {
+            let kept = file.with_extension("damaged");
+            let kept = fs::copy(file, &kept).map(|_| kept).ok();
+            warn!(file = %file.display(), ?kept, %error, "failed to read; rebuilding it");
+        }
+        Err(Ok(())) => {}
+    }
+    None
+}
+
+pub(crate) fn absent(error: io::Error) -> io::Result<()> {
+    if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) }
+}
+
+/// What a Pod's containers find below `/etc`.
+pub(crate) struct Names {
+    pub(crate) hostname: String,
+    pub(crate) hosts: String,
+    pub(crate) resolv_conf: String,
+}
+
+/// Writes `/etc/hosts`, `/etc/hostname` and `/etc/resolv.conf` of a Pod's containers.
+pub(crate) fn write_names(paths: &Paths, names: &Names) -> io::Result<()> {
+    let pod = Path::new(&paths.pod);
+    fs::write(pod.join("hosts"), &names.hosts)?;
+    fs::write(pod.join("hostname"), format!("{}\n", names.hostname))?;
+    fs::write(pod.join("resolv.conf"), &names.resolv_conf)
+}
+
+/// The files that every container of a Pod sees: (path inside, path outside).
+pub(crate) fn shared(paths: &Paths) -> Vec<(String, String)> {
+    [("/etc/hosts", "hosts"), ("/etc/hostname", "hostname"), ("/etc/resolv.conf", "resolv.conf")]
+        .map(|(inside, name)| (inside.to_owned(), format!("{}/{name}", paths.pod)))
+        .to_vec()
+}
+
+/// The uids of all Pods that have a folder here.
+pub(crate) fn pod_uids(config: &NodeConfig) -> Vec<String> {
+    let entries = fs::read_dir(config.pods_dir.join("pods")).into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
+}
+
+/// Where the things of a Pod lie of which only the uid is known.
+pub(crate) fn orphan_paths(config: &NodeConfig, uid: &str) -> Paths {
+    let (ending, nowhere) = (format!("_{uid}"), config.logs_dir.join(uid));
+    let mut logs = fs::read_dir(&config.logs_dir).into_iter().flatten().flatten();
+    let logs = logs.find(|entry| entry.file_name().to_string_lossy().ends_with(&ending));
+    Paths {
+        pod: config.pods_dir.join("pods").join(uid).display().to_string(),
+        logs: logs.map_or(nowhere, |logs| logs.path()).display().to_string(),
+        cgroup: String::new(),
+    }
+}
+
+/// What the node has made for a Pod's containers to write to, besides volumes and logs.
+pub(crate) fn writable(paths: &Paths) -> Vec<PathBuf> {
+    let shared = shared(paths).into_iter().map(|(_, outside)| outside);
+    shared.chain([termination::message_dir(paths)]).map(PathBuf::from).collect()
+}
+
+/// Removes a Pod's folders, volumes and logs. Safe to repeat.
+pub(crate) fn remove_pod(paths: &Paths) -> io::Result<()> {
+    // Volumes in memory, and what containers mounted in theirs for the node to see: nothing below
+    // a mount is the Pod's to remove.
+    unmount_below(Path::new(&paths.pod))?;
+    remove_dir_all(&paths.pod)?;
+    remove_dir_all(&paths.logs)
+}
+
+#[cfg(test)]
+mod tests {
+    use knarr_mount::disk_usage;
+
+    use super::*;
+
+    #[test]
+    fn a_host_path_is_what_it_is_said_to_be() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let place = |name: &str| dir.path().join(name);
+        fs::write(place("file"), "").expect("written");
+        let _socket = std::os::unix::net::UnixListener::bind(place("socket")).expect("bound");
+        let (file, socket) = (place("file"), place("socket"));
+        let null = PathBuf::from("/dev/null");
+        for (path, kind, wrong) in [
+            (dir.path(), "Directory", None),
+            (dir.path(), "DirectoryOrCreate", None),
+            (dir.path(), "File", Some("a file")),
+            (&file, "File", None),
+            (&file, "FileOrCreate", None),
+            (&file, "Directory", Some("a directory")),
+            (&file, "DirectoryOrCreate", Some("a directory")),
+            (dir.path(), "FileOrCreate", Some("a file")),
+            (&socket, "Socket", None),
+            (&file, "Socket", Some("a socket file")),
+            (&null, "CharDevice", None),
+            (&file, "CharDevice", Some("a character device")),
+            (&null, "BlockDevice", Some("a block device")),
+            (&place("none"), "", None),
+            (&place("none"), "Directory", Some("a directory")),
+            (&place("new/folder"), "DirectoryOrCreate", None),
+            (&place("new/folder"), "Directory", None),
+            (&place("new/file"), "FileOrCreate", None),
+            (&place("new/file"), "File", None),
+        ] {
+            let shown = path.display();
+            let text = |wrong| format!("hostPath type check failed: {shown} is not {wrong}");
+            assert_eq!(host_path(path, kind).err(), wrong.map(text), "{shown} {kind}");
+        }
+        assert_eq!(host_path(&file, "Odd").unwrap_err(), "Odd is an invalid volume type");
+        assert!(!place("none").exists());
+    }
+
+    #[test]
+    fn what_is_a_group_s_is_known() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let own = fs::metadata(dir.path()).expect("there").gid();
+        assert!(!is_given(dir.path(), own).expect("there"));
+        give_all(dir.path(), own, 0o440).expect("given");
+        assert!(!is_given(dir.path(), own).expect("there"), "it cannot be written to");
+        give_all(dir.path(), own, 0o660).expect("given");
+        assert!(is_given(dir.path(), own).expect("there"));
+    }
+
+    #[test]
+    fn a_volume_that_is_the_group_s_keeps_what_is_in_it_if_the_pod_says_so() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let paths = Paths {
+            pod: format!("{}/pod", dir.path().display()),
+            logs: format!("{}/logs", dir.path().display()),
+            cgroup: String::new(),
+        };
+        let volume = dir.path().join("volume");
+        let group = fs::metadata(dir.path()).expect("there").gid();
+        let mode = |path: &Path| fs::metadata(path).expect("there").mode() & 0o777;
+        for (change, kept) in [(GroupChange::OnRootMismatch, 0o600), (GroupChange::Always, 0o660)] {
+            let path = volume.display().to_string();
+            let local = Content::Local { path, limit: Some(1 << 20), is_unused: true, change };
+            let contents = [("data".to_owned(), local)];
+            prepare_pod(&paths, &contents, Some(group)).expect("made for the first Pod");
+            let file = volume.join("file");
+            fs::write(&file, "").expect("written");
+            fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).expect("changed");
+            prepare_pod(&paths, &contents, Some(group)).expect("made for the second Pod");
+            assert_eq!(mode(&file), kept, "{change:?}");
+        }
+    }
+
+    #[test]
+    fn all_that_containers_may_write_is_measured() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let pod = dir.path().display().to_string();
+        let paths = Paths { logs: format!("{pod}/logs"), cgroup: String::new(), pod };
+        let size =
+            || writable(&paths).iter().map(|path| disk_usage(path).expect("measured").bytes).sum();
+        let names =
+            || Names { hostname: "a".to_owned(), hosts: String::new(), resolv_conf: String::new() };
+        write_names(&paths, &names()).expect("written");
+        let before: i64 = size();
+        for (_, outside) in shared(&paths) {
+            fs::write(outside, vec![1; 1 << 20]).expect("written");
+        }
+        let container = Container {
+            name: "c".to_owned(),
+            termination_message_path: Some("/dev/termination-log".to_owned()),
+            ..Container::default()
+        };
+        let message = termination::message_file(&paths, &container, 0).expect("a file").host_path;
+        fs::create_dir_all(Path::new(&message).parent().expect("a folder")).expect("made");
+        fs::write(message, vec![1; 1 << 20]).expect("written");
+        let after: i64 = size();
+        assert!(after - before > (4 << 20) - (1 << 16), "{before} {after}");
+    }
+
+    #[test]
+    fn a_folder_in_memory_has_its_bound() {
+        assert!(rustix::process::geteuid().is_root(), "this test needs root");
+        let dir = tempfile::tempdir().expect("a folder");
+        let own = dir.path().join("volume");
+        empty(&own, Some(1 << 20), None).expect("made");
+        let found = rustix::fs::statvfs(&own).expect("there");
+        rustix::mount::unmount(&own, rustix::mount::UnmountFlags::empty()).expect("unmounted");
+        assert_eq!(found.f_blocks * found.f_frsize, 1 << 20);
+    }
+}

@@ -1,0 +1,149 @@
+//! Has the images of archives that lie in a folder of the node.
+//!
+//! What is there at the start is read before Pods need it: those whose image is missing wait for
+//! that. Nothing else does, and a damaged archive holds up none of the others.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, UNIX_EPOCH};
+use std::{fs, io};
+
+use knarr_kubelet_core::image_archives::{FileVersion, ImageArchives, is_archive};
+use rustix::fs::inotify::WatchFlags;
+use tokio::sync::watch;
+use tracing::{info, warn};
+
+use crate::agent::{Node, blocking};
+use crate::logs::watch_folder_for;
+use crate::node_status;
+use crate::static_pods::changed;
+
+/// How often the folder is looked at though nothing was heard of it.
+const PERIOD: Duration = Duration::from_secs(60);
+/// How long Pods wait for the archives of the start; then they ask registries.
+const PATIENCE: Duration = Duration::from_secs(600);
+
+/// What is known of the archives.
+pub(crate) struct Archives {
+    known: Mutex<ImageArchives>,
+    /// Where that is kept.
+    file: PathBuf,
+    /// Whether those of the start were read.
+    pub(crate) are_read: watch::Sender<bool>,
+}
+
+impl Archives {
+    /// Takes up what is known. If that is lost, all are read again.
+    pub(crate) fn open(file: PathBuf) -> Self {
+        let known = Mutex::new(crate::files::read_rebuildable(&file).unwrap_or_default());
+        Self { known, file, are_read: watch::Sender::new(false) }
+    }
+
+    fn known(&self) -> MutexGuard<'_, ImageArchives> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Has Pods wait for archives no longer.
+    fn end_wait(&self) {
+        self.are_read.send_if_modified(|are_read| !std::mem::replace(are_read, true));
+    }
+
+    /// Whether an image belongs to an archive.
+    pub(crate) fn pins(&self, id: &str) -> bool {
+        self.known().pins(id)
+    }
+
+    fn note(&self, name: &str, version: FileVersion, images: Option<BTreeSet<String>>) {
+        let text = {
+            let mut known = self.known();
+            known.note(name, version, images);
+            serde_json::to_vec(&*known).expect("it is plain data")
+        };
+        if let Err(error) = knarr_pki::write_private(&self.file, &text) {
+            warn!(%error, "the next start reads image archives again");
+        }
+    }
+}
+
+/// Reads what is in the folder, and what comes there.
+pub(crate) async fn run(node: Arc<Node>) {
+    let folder = node.config.images.archives_dir.clone();
+    let mut changes = watch_folder_for(&folder, WatchFlags::CLOSE_WRITE | WatchFlags::MOVED_TO);
+    if let Err(error) = &changes {
+        warn!(folder = %folder.display(), %error, "new image archives are seen later");
+    }
+    let reading = async {
+        loop {
+            if let Err(error) = read_all(&node, &folder).await {
+                warn!(folder = %folder.display(), error, "image archives are not known");
+            }
+            node.archives.end_wait();
+            tokio::select! {
+                () = tokio::time::sleep(PERIOD) => {}
+                () = changed(&mut changes) => {}
+            }
+        }
+    };
+    let impatient = async {
+        tokio::time::sleep(PATIENCE).await;
+        node.archives.end_wait();
+    };
+    tokio::join!(reading, impatient);
+}
+
+async fn read_all(node: &Node, folder: &Path) -> Result<(), String> {
+    let place = folder.to_owned();
+    let files = blocking(move || files(&place)).await.map_err(|error| error.to_string())?;
+    let here = node.images.list_images().await.map_err(|error| error.to_string())?;
+    let here = here.into_iter().map(|image| image.id).collect();
+    let wanted = node.archives.known().wanted(&files, &here);
+    for name in wanted {
+        read(node, &folder.join(&name), &name, files[&name]).await;
+    }
+    Ok(())
+}
+
+async fn read(node: &Node, path: &Path, name: &str, version: FileVersion) {
+    info!(archive = name, "an image archive is read");
+    match node.images.import_images(path).await {
+        Ok(images) => {
+            let names: Vec<&String> = images.iter().flat_map(|image| &image.repo_tags).collect();
+            info!(archive = name, ?names, "the images of an archive are here");
+            let ids = images.into_iter().map(|image| image.id).collect();
+            node.archives.note(name, version, Some(ids));
+        }
+        // It is still being written. The end of that is heard of.
+        Err(_) if file_version(path).ok().flatten() != Some(version) => {}
+        Err(error) => {
+            warn!(archive = name, %error, "an image archive is of no use");
+            let text = format!("Failed to import the image archive {}: {error}", path.display());
+            node_status::node_event(node, true, "FailedImageImport", &text);
+            node.archives.note(name, version, None);
+        }
+    }
+}
+
+/// The archives of a folder.
+fn files(folder: &Path) -> io::Result<BTreeMap<String, FileVersion>> {
+    let mut files = BTreeMap::new();
+    for entry in fs::read_dir(folder)? {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if is_archive(&name) {
+            files.extend(file_version(&entry.path())?.map(|version| (name, version)));
+        }
+    }
+    Ok(files)
+}
+
+/// What a regular file, or a link to one, is now.
+fn file_version(path: &Path) -> io::Result<Option<FileVersion>> {
+    let found = match fs::metadata(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        found => found?,
+    };
+    let modified = found.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
+    let modified = i64::try_from(modified.as_nanos()).unwrap_or(i64::MAX);
+    Ok(found.is_file().then_some(FileVersion { size: found.len(), modified }))
+}

@@ -1,0 +1,104 @@
+//! Keeps the disk from filling up with images: looks now and then, and removes what podlife says.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use knarr_cri::{Code, CriError};
+use knarr_kubelet_core::image_gc::{Disk, Present};
+use knarr_oci_core::cri::{ContainerFilter, Image, ImageSpec};
+use tracing::{info, warn};
+
+use crate::agent::Node;
+use crate::{node_status, now};
+
+/// How often the disk is looked at; the kubelet's period.
+const PERIOD: Duration = Duration::from_secs(300);
+
+/// Collects images for as long as the node runs.
+pub(crate) async fn collect(node: Arc<Node>) {
+    let mut failed_before = false;
+    loop {
+        let outcome = round(&node).await;
+        if let Err(error) = &outcome {
+            warn!(error, "images could not be collected");
+            // Once may be chance.
+            if failed_before {
+                node_status::node_event(&node, true, "ImageGCFailed", error);
+            }
+        }
+        failed_before = outcome.is_err();
+        tokio::time::sleep(PERIOD).await;
+    }
+}
+
+/// Removes all images that nobody uses.
+pub(crate) async fn delete_unused(node: &Node) -> Result<(), String> {
+    let mut history = node.image_history.lock().await;
+    let images = images(node).await.map_err(|error| error.to_string())?;
+    history.note(&images, now());
+    remove(node, &history.unused(&images, node.config.images.gc, now())).await
+}
+
+async fn remove(node: &Node, ids: &[String]) -> Result<(), String> {
+    for id in ids {
+        let removed = node.images.remove_image(&ImageSpec::from(id.as_str())).await;
+        removed.map_err(|error| error.to_string())?;
+        info!(id, "image removed: the disk fills up");
+    }
+    Ok(())
+}
+
+async fn round(node: &Node) -> Result<(), String> {
+    let mut history = node.image_history.lock().await;
+    let images = images(node).await.map_err(|error| error.to_string())?;
+    history.note(&images, now());
+    let here = images.iter().map(|image| image.id.as_str()).collect();
+    node.pull_records.retain(&here).map_err(|error| error.to_string())?;
+    let disk = disk(node).await?;
+    let removal = history.decide(&images, disk, node.config.images.gc, now());
+    remove(node, &removal.images).await?;
+    match removal.shortage {
+        Some(why) => {
+            node_status::node_event(node, true, "FreeDiskSpaceFailed", &why);
+            Err(why)
+        }
+        None => Ok(()),
+    }
+}
+
+/// The disk that the images are on.
+async fn disk(node: &Node) -> Result<Disk, String> {
+    let info = node.images.image_fs_info().await.map_err(|error| error.to_string())?;
+    let images = info.first().ok_or("the runtime does not say where images are")?;
+    let disk = rustix::fs::statvfs(images.fs_id.mountpoint.as_str());
+    let disk = disk.map_err(|error| error.to_string())?;
+    let (capacity, available) = (disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize);
+    Ok(Disk { capacity, available })
+}
+
+/// The images that are here, and which of them a container was made of or mounts.
+async fn images(node: &Node) -> Result<Vec<Present>, CriError> {
+    let mut used = BTreeSet::new();
+    for container in node.runtime.list_containers(&ContainerFilter::default()).await? {
+        if container.image_id.is_empty() {
+            // Containers of record version 1 and of older CRI runtimes have only the reference.
+            let image = node.images.image_status(&container.image_ref.as_str().into()).await?;
+            used.extend(image.map(|image| image.id));
+        }
+        used.insert(container.image_id);
+        match node.runtime.container_status(&container.id).await {
+            Err(error) if error.code == Code::NotFound => {}
+            status => {
+                let mounted = status?.mounts.into_iter().filter_map(|mount| mount.image);
+                used.extend(mounted.map(|image| image.image));
+            }
+        }
+    }
+    let present = |image: Image| {
+        let used = used.contains(&image.id);
+        let pinned = node.archives.pins(&image.id);
+        Present { id: image.id, size: image.size, used, pinned }
+    };
+    Ok(node.images.list_images().await?.into_iter().map(present).collect())
+}

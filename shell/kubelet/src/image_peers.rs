@@ -1,0 +1,161 @@
+//! Nodes that give each other layers of images. Each proves by its certificate which node it is,
+//! and by [`proof`] that it may have a layer; what comes is judged by who pulls.
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::fs::File;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use http::header::HOST;
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt, Empty};
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
+use knarr_api_core::names::node_server_name;
+use knarr_client::Client;
+use knarr_informer::{Scope, reflect};
+use knarr_kubelet_core::image_peers::{ImagePeer, ImagePeers as Nodes, proof};
+use knarr_pki::Trust;
+use knarr_reconcile_core::Change;
+use rustls::pki_types::ServerName;
+use serde_json::Value;
+use tokio::net::TcpStream;
+use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::task::JoinSet;
+use tokio_rustls::TlsConnector;
+use tracing::debug;
+
+use crate::agent::{Node, blocking};
+use crate::serve::{Answer, answer};
+use crate::system_logs::content;
+use crate::{Certificates, NODES};
+
+/// Where a node's server has them.
+pub(crate) const PATH: &str = "/images/blobs/";
+/// How long another node may take to answer.
+const PATIENCE: Duration = Duration::from_secs(2);
+/// How long one is not asked whose answer was of no use.
+const BLAMED: Duration = Duration::from_secs(600);
+/// How many layers are sent at a time; whoever else asks goes to the registry.
+static PLACES: Semaphore = Semaphore::const_new(8);
+/// Watch items that wait.
+const MAX_ITEMS: usize = 256;
+
+/// The other nodes, as one that pulls asks them.
+pub struct ImagePeers {
+    name: String,
+    ca: String,
+    certificates: watch::Receiver<Certificates>,
+    nodes: Arc<Mutex<Nodes>>,
+    /// Since when nodes are not asked.
+    blamed: Mutex<BTreeMap<String, Instant>>,
+    _watch: JoinSet<()>,
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn read(object: &Bytes) -> Value {
+    serde_json::from_slice(object).unwrap_or_default()
+}
+
+impl ImagePeers {
+    /// Begins to learn which images other nodes have.
+    pub fn start(
+        name: &str,
+        ca: &str,
+        certificates: watch::Receiver<Certificates>,
+        client: Client,
+    ) -> Self {
+        let nodes = Arc::<Mutex<Nodes>>::default();
+        let (send, mut items) = mpsc::channel(MAX_ITEMS);
+        let (known, mut watch) = (nodes.clone(), JoinSet::new());
+        watch.spawn(reflect(client, Scope::all(NODES), Arc::default(), send));
+        watch.spawn(async move {
+            while let Some((_, change)) = items.recv().await {
+                let mut nodes = locked(&known);
+                match change {
+                    Change::Restarted(_) => *nodes = Nodes::default(),
+                    Change::Put(node, _) => nodes.put(&read(&node)),
+                    Change::Deleted(node, _) => nodes.remove(&read(&node)),
+                    Change::Synced(_) => {}
+                }
+            }
+        });
+        let (name, ca) = (name.to_owned(), ca.to_owned());
+        Self { name, ca, certificates, nodes, blamed: Mutex::default(), _watch: watch }
+    }
+
+    /// A layer of an image (`registry/repository@digest`) from a node that says it has that: the
+    /// node's name, and what it sends.
+    pub async fn fetch(
+        &self,
+        image: &str,
+        digest: &str,
+    ) -> Option<(String, UnsyncBoxBody<Bytes, hyper::Error>)> {
+        let nodes = locked(&self.nodes).clone();
+        for peer in nodes.having(image, &self.name) {
+            if locked(&self.blamed).get(&peer.name).is_some_and(|at| at.elapsed() < BLAMED) {
+                continue;
+            }
+            match tokio::time::timeout(PATIENCE, self.ask(peer, digest)).await {
+                Ok(Ok(Some(body))) => return Some((peer.name.clone(), body)),
+                // It is busy, or has the layer no more.
+                Ok(Ok(None)) => {}
+                Ok(Err(error)) => {
+                    debug!(peer = peer.name, error, "a node does not give images");
+                    self.blame(&peer.name);
+                }
+                Err(_) => self.blame(&peer.name),
+            }
+        }
+        None
+    }
+
+    /// Asks a node no more for a while.
+    pub fn blame(&self, name: &str) {
+        locked(&self.blamed).insert(name.to_owned(), Instant::now());
+    }
+
+    async fn ask(
+        &self,
+        peer: &ImagePeer,
+        digest: &str,
+    ) -> Result<Option<UnsyncBoxBody<Bytes, hyper::Error>>, Box<dyn Error + Send + Sync>> {
+        let name = ServerName::try_from(node_server_name(&peer.name))?;
+        let stream = TcpStream::connect((peer.address.as_str(), peer.port)).await?;
+        let own = self.certificates.borrow().client.clone();
+        let tls = knarr_pki::client_config(Trust::Nodes(&self.ca), Some(&own))?;
+        let stream = TlsConnector::from(tls).connect(name, stream).await?;
+        let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+        tokio::spawn(connection);
+        let target = format!("{PATH}{}", proof(digest, &self.name));
+        let request = http::Request::get(target).header(HOST, &peer.name);
+        let response = sender.send_request(request.body(Empty::<Bytes>::new())?).await?;
+        let is_given = response.status() == http::StatusCode::OK;
+        Ok(is_given.then(|| response.into_body().boxed_unsync()))
+    }
+}
+
+/// Gives another node the layer that it proves to know.
+pub(crate) async fn give(
+    node: &Node,
+    caller: Option<&(String, Vec<String>)>,
+    wanted: &str,
+) -> Answer {
+    let caller = caller.filter(|(_, groups)| groups.iter().any(|group| group == "system:nodes"));
+    let Some(asker) = caller.and_then(|(name, _)| name.strip_prefix("system:node:")) else {
+        return answer(403, "images are for other nodes only");
+    };
+    if !node.config.images.are_shared {
+        return answer(404, "this node gives no images");
+    }
+    let Ok(place) = PLACES.try_acquire() else { return answer(503, "others are served") };
+    let blobs = node.images.blobs().await;
+    let found = blobs.into_iter().find(|(digest, _)| proof(digest, asker) == wanted);
+    let opened = blocking(move || found.and_then(|(_, path)| File::open(path).ok())).await;
+    opened.map_or_else(|| answer(404, "there is no such layer"), |file| content(file, place))
+}

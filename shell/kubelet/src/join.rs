@@ -1,0 +1,178 @@
+//! How a node gets its identity: by bootstrap token and CertificateSigningRequest (TLS bootstrap).
+
+use std::fmt;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use knarr_api_core::names::node_server_name;
+use knarr_api_core::{ObjectKey, Reason, Status, node_key};
+use knarr_client::{Client, ClientError, PatchType, StreamItem};
+use knarr_pki::{Identity, Kubeconfig, PkiError, Signed};
+use serde_json::{Value, json};
+use tracing::info;
+
+use crate::{NODES, REQUESTS, now};
+
+const CLIENT_SIGNER: &str = "kubernetes.io/kube-apiserver-client-kubelet";
+const SERVING_SIGNER: &str = "kubernetes.io/kubelet-serving";
+/// Somebody has to approve; in a cluster of ours a controller does, at once.
+const PATIENCE: Duration = Duration::from_secs(120);
+
+/// Why a node got no certificates.
+#[derive(Debug)]
+pub enum JoinError {
+    /// Keys could not be made or used.
+    Pki(PkiError),
+    /// The API server refused.
+    Api(ClientError),
+    /// A request was denied, or nobody approved it.
+    NotSigned(String),
+}
+
+impl std::error::Error for JoinError {}
+
+impl fmt::Display for JoinError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Pki(error) => error.fmt(f),
+            Self::Api(error) => write!(f, "requesting the node's certificates: {error}"),
+            Self::NotSigned(why) => write!(f, "requesting the node's certificates: {why}"),
+        }
+    }
+}
+
+/// A node's certificates.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Certificates {
+    /// For the API server and other nodes.
+    pub client: Signed,
+    /// For the node's own server.
+    pub serving: Signed,
+}
+
+/// Gets a node's first certificates with the bootstrap token in `bootstrap`. The client certificate
+/// is for `node_key` (PEM), which is how the API server recognises a machine that joins again.
+///
+/// # Errors
+/// [`JoinError`].
+pub async fn join(
+    bootstrap: &Kubeconfig,
+    name: &str,
+    node_key: &str,
+) -> Result<Certificates, JoinError> {
+    request_both(bootstrap, name, node_key.to_owned()).await
+}
+
+/// Gets new keys and certificates with the client certificate in `current`, as a kubelet does.
+///
+/// # Errors
+/// [`JoinError`].
+pub async fn renew(current: &Kubeconfig, name: &str) -> Result<Certificates, JoinError> {
+    request_both(current, name, knarr_pki::new_key().map_err(JoinError::Pki)?).await
+}
+
+async fn request_both(
+    config: &Kubeconfig,
+    name: &str,
+    client_key: String,
+) -> Result<Certificates, JoinError> {
+    let identity = Identity {
+        name: format!("system:node:{name}"),
+        groups: vec!["system:nodes".to_owned()],
+        ..Identity::default()
+    };
+    let first = Client::connect(config).map_err(JoinError::Pki)?.named("kubelet");
+    let client = signed(&first, &identity, client_key, CLIENT_SIGNER, "client auth").await?;
+    info!(node = name, "the node has its client certificate");
+    let config = Kubeconfig { client: Some(client.clone()), token: None, ..config.clone() };
+    let own = first.with_credentials(&config).map_err(JoinError::Pki)?;
+    // API servers know a node by its name; for that alone nobody has to be asked.
+    let identity = match name.parse() {
+        Ok(address) => Identity { addresses: vec![address], ..identity },
+        Err(_) => Identity { dns: vec![node_server_name(name)], ..identity },
+    };
+    let key = knarr_pki::new_key().map_err(JoinError::Pki)?;
+    let serving = signed(&own, &identity, key, SERVING_SIGNER, "server auth").await?;
+    Ok(Certificates { client, serving })
+}
+
+/// Records the machine's key on an existing Node, unless that is bound to another machine.
+pub(crate) async fn claim_name(client: &Client, name: &str, key: &str) -> Result<(), ClientError> {
+    let object = ObjectKey::new("", name);
+    loop {
+        let node = client.get(NODES, &object).await?;
+        if node_key::is_bound_to_other(&node, key) {
+            let status = Status::new(Reason::Forbidden, node_key::name_taken(name));
+            return Err(ClientError::Refused(status));
+        }
+        if node_key::recorded(&node) == Some(key) {
+            return Ok(());
+        }
+        let patch = json!({"metadata": {"annotations": {node_key::ANNOTATION: key},
+            "resourceVersion": node["metadata"]["resourceVersion"]}});
+        match client.patch(NODES, &object, "", PatchType::Merge, &patch).await {
+            Err(error) if error.is(Reason::Conflict) => {}
+            result => return result.map(drop),
+        }
+    }
+}
+
+/// Has the cluster sign a certificate for a key.
+async fn signed(
+    client: &Client,
+    identity: &Identity,
+    key: String,
+    signer: &str,
+    usage: &str,
+) -> Result<Signed, JoinError> {
+    let request = knarr_pki::request_for_key(identity, &key).map_err(JoinError::Pki)?;
+    let name = format!("node-csr-{:x}", now().as_nanosecond());
+    let object = json!({
+        "apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest",
+        "metadata": {"name": name},
+        "spec": {"request": STANDARD.encode(request), "signerName": signer,
+            "usages": ["digital signature", usage]},
+    });
+    client.create(REQUESTS, "", &object).await.map_err(JoinError::Api)?;
+    let waited = tokio::time::timeout(PATIENCE, certificate(client, &name)).await;
+    let certificate = waited.map_err(|_| {
+        JoinError::NotSigned(format!("nobody signed the certificate request {name} in time"))
+    })??;
+    Ok(Signed { certificate, key })
+}
+
+/// Waits for a request's certificate.
+async fn certificate(client: &Client, name: &str) -> Result<String, JoinError> {
+    let fields = format!("fieldSelector=metadata.name%3D{name}");
+    loop {
+        let watch = client.watch(REQUESTS, "", &fields).await;
+        let mut watch = watch.map_err(JoinError::Api)?;
+        while let Ok(item) = watch.next().await {
+            let StreamItem::Event { object, .. } = item else { continue };
+            let request: Value = serde_json::from_slice(&object).unwrap_or_default();
+            if let Some(found) = verdict(&request, name)? {
+                return Ok(found);
+            }
+        }
+        // The watch ended; the request may have been answered meanwhile.
+        let key = ObjectKey::new("", name);
+        let request = client.get(REQUESTS, &key).await.map_err(JoinError::Api)?;
+        if let Some(found) = verdict(&request, name)? {
+            return Ok(found);
+        }
+    }
+}
+
+fn verdict(request: &Value, name: &str) -> Result<Option<String>, JoinError> {
+    let conditions = request.pointer("/status/conditions").and_then(Value::as_array);
+    for condition in conditions.into_iter().flatten() {
+        if matches!(condition["type"].as_str(), Some("Denied" | "Failed")) {
+            let why = condition["message"].as_str().unwrap_or("denied");
+            return Err(JoinError::NotSigned(format!("certificate request {name}: {why}")));
+        }
+    }
+    let certificate = request.pointer("/status/certificate").and_then(Value::as_str);
+    let decoded = certificate.and_then(|text| STANDARD.decode(text).ok());
+    Ok(decoded.and_then(|bytes| String::from_utf8(bytes).ok()))
+}

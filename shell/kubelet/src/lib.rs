@@ -1,0 +1,93 @@
+//! The node agent: pumps podlife against the runtime, and reports.
+//!
+//! One task per Pod asks [`knarr_kubelet_core::decide`] what to do, does it, and asks again; it
+//! sleeps until its Pod changes, its containers do, or a time that the decision named. What runs
+//! belongs to the runtime, so an agent that is stopped or killed leaves its Pods running and adopts
+//! them when it is back. It knows containers, images and the Pods' network by CRI alone.
+
+mod agent;
+mod atomic;
+mod authorization;
+mod cgroups;
+mod container_lifecycle;
+mod container_manager;
+mod cpus;
+mod credential_providers;
+mod csi;
+mod device_allocation;
+mod devices;
+mod disk_usage;
+mod docker_config;
+mod dra;
+mod dra_health;
+mod etc_files;
+mod eviction;
+mod files;
+mod image_archives;
+mod image_gc;
+mod image_peers;
+mod join;
+mod local_volumes;
+mod log_rotation;
+mod logs;
+mod machine;
+mod networks;
+mod node_shutdown;
+mod node_status;
+mod pod_resources;
+mod pod_status;
+mod pod_workers;
+mod probe_tls;
+mod prober;
+mod pull_records;
+mod pulls;
+mod query;
+mod resume;
+mod runtime_class;
+mod secret_configmap_manager;
+mod serve;
+mod service_links;
+mod single_pod_volumes;
+mod static_pods;
+mod stats;
+mod streams;
+mod system_logs;
+mod worker;
+
+pub use agent::{AgentError, Cri, ImageConfig, NodeConfig, run};
+pub use credential_providers::CredentialProviderConfig;
+pub use docker_config::node_credentials;
+pub use image_peers::ImagePeers;
+pub use join::{Certificates, JoinError, join, renew};
+pub use knarr_kubelet_core::cpu_manager::CpuManagerConfig;
+pub use knarr_kubelet_core::eviction::Config as EvictionConfig;
+pub use knarr_kubelet_core::image_gc::Policy as ImageGcPolicy;
+pub use knarr_kubelet_core::log_rotation::Policy as LogRotationPolicy;
+pub use knarr_kubelet_core::memory_manager::MemoryManagerConfig;
+pub use knarr_kubelet_core::node_resources::Reservations;
+pub use knarr_kubelet_core::node_shutdown::{GracePeriod, grace_periods};
+pub use knarr_kubelet_core::sysctls::Allowlist as SysctlAllowlist;
+pub use knarr_kubelet_core::topology_manager::TopologyManagerConfig;
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use jiff::Timestamp;
+use knarr_api_core::Resource;
+
+pub(crate) const PODS: Resource = Resource::new("v1", "pods");
+pub(crate) const NODES: Resource = Resource::new("v1", "nodes");
+pub(crate) const EVENTS: Resource = Resource::new("v1", "events");
+pub(crate) const LEASES: Resource = Resource::new("coordination.k8s.io/v1", "leases");
+pub(crate) const REQUESTS: Resource =
+    Resource::new("certificates.k8s.io/v1", "certificatesigningrequests");
+
+/// The wall clock.
+pub(crate) fn now() -> Timestamp {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    Timestamp::from_nanosecond(since.as_nanos() as i128).unwrap_or(Timestamp::MAX)
+}
+
+/// RFC 3339 in whole seconds.
+pub(crate) fn stamp(at: Timestamp) -> String {
+    at.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
+}

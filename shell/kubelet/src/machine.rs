@@ -1,0 +1,242 @@
+//! What the machine has, and how much of it is left.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io;
+use std::path::Path;
+
+use knarr_api_core::quantity::Quantity;
+use knarr_kubelet_core::cpu_manager::{CpuInfo, CpuTopology, parse_cpus};
+use knarr_kubelet_core::eviction::Observation;
+use knarr_kubelet_core::node_resources::{PIDS, ResourceList};
+use knarr_kubelet_core::topology_manager::NumaNode;
+
+use crate::NodeConfig;
+
+/// All that the node has.
+///
+/// # Errors
+/// Nothing is known of the disk with Pods' volumes.
+pub(crate) fn capacity(config: &NodeConfig) -> io::Result<ResourceList> {
+    let cpus = std::thread::available_parallelism().map_or(1, |count| count.get() as i64);
+    let disk = file_system(&config.pods_dir)?.bytes.capacity;
+    let amounts = [
+        ("cpu", Quantity::from_units(cpus)),
+        ("memory", Quantity::from_bytes(memory().capacity)),
+        ("ephemeral-storage", Quantity::from_bytes(disk)),
+        ("pods", Quantity::from_units(config.max_pods.into())),
+    ];
+    let pids = pids().map(|pids| (PIDS, Quantity::from_units(pids.capacity)));
+    let amounts = amounts.into_iter().chain(pids).map(|(name, amount)| (name.to_owned(), amount));
+    let huge_pages = huge_pages(Path::new("/sys/kernel/mm/hugepages")).into_iter();
+    let bytes = |bytes| Quantity::from_bytes(i64::try_from(bytes).unwrap_or(i64::MAX));
+    Ok(amounts.chain(huge_pages.map(|(name, all)| (name, bytes(all)))).collect())
+}
+
+/// The CPUs that are online, from where the kernel tells of them.
+pub(crate) fn cpu_topology(folder: &Path) -> io::Result<CpuTopology> {
+    let cpus = |file: &Path| {
+        let text = fs::read_to_string(file)?;
+        parse_cpus(text.trim()).map_err(io::Error::other)
+    };
+    let mut found = BTreeMap::new();
+    for cpu in cpus(&folder.join("online"))? {
+        let own = folder.join(format!("cpu{cpu}"));
+        let siblings = cpus(&own.join("topology/thread_siblings_list"))?;
+        let socket = fs::read_to_string(own.join("topology/physical_package_id"))?;
+        // Some firmware does not say.
+        let socket = socket.trim().parse().unwrap_or(0);
+        let numa_node = fs::read_dir(&own)?
+            .flatten()
+            .find_map(|entry| entry.file_name().to_str()?.strip_prefix("node")?.parse().ok());
+        let core = siblings.first().copied().unwrap_or(cpu);
+        let uncore_cache = last_cache(&own).unwrap_or(socket);
+        let numa_node = numa_node.unwrap_or(socket);
+        found.insert(cpu, CpuInfo { numa_node, socket, core, uncore_cache });
+    }
+    Ok(CpuTopology::new(found))
+}
+
+/// The cache of the third level that a CPU has, which it may share with others.
+fn last_cache(cpu: &Path) -> Option<u32> {
+    let word = |file: &Path| Some(fs::read_to_string(file).ok()?.trim().to_owned());
+    let caches = fs::read_dir(cpu.join("cache")).ok()?.flatten().map(|entry| entry.path());
+    let last = { caches }.find(|cache| word(&cache.join("level")).as_deref() == Some("3"))?;
+    word(&last.join("id"))?.parse().ok()
+}
+
+/// The NUMA nodes, from where the kernel tells of them. Without that the machine is one.
+pub(crate) fn numa_nodes(folder: &Path) -> io::Result<Vec<NumaNode>> {
+    let online = match fs::read_to_string(folder.join("online")) {
+        Ok(online) => parse_cpus(online.trim()).map_err(io::Error::other)?,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            let memory = u64::try_from(memory().capacity).unwrap_or(0);
+            return Ok([NumaNode { memory, ..NumaNode::default() }].into());
+        }
+        Err(error) => return Err(error),
+    };
+    let node = |id: &u32| -> io::Result<NumaNode> {
+        let own = folder.join(format!("node{id}"));
+        let meminfo = fs::read_to_string(own.join("meminfo"))?;
+        let total =
+            meminfo.lines().find_map(|line| line.split_once("MemTotal:")).map_or("0", |own| own.1);
+        let kib = total.trim().trim_end_matches("kB").trim().parse::<u64>().unwrap_or(0);
+        let distances = fs::read_to_string(own.join("distance")).unwrap_or_default();
+        let distances = distances.split_whitespace().filter_map(|own| own.parse().ok());
+        Ok(NumaNode {
+            id: *id,
+            memory: kib * 1024,
+            huge_pages: huge_pages(&own.join("hugepages")),
+            distances: online.iter().copied().zip(distances).collect(),
+        })
+    };
+    online.iter().map(node).collect()
+}
+
+/// Bytes of huge pages by their resource. Their folders are called `hugepages-2048kB`.
+fn huge_pages(folder: &Path) -> BTreeMap<String, u64> {
+    let pages = |entry: fs::DirEntry| {
+        let name = entry.file_name();
+        let size: i64 =
+            name.to_str()?.strip_prefix("hugepages-")?.strip_suffix("kB")?.parse().ok()?;
+        let count = fs::read_to_string(entry.path().join("nr_hugepages")).ok()?;
+        let bytes = count.trim().parse::<u64>().ok()?.checked_mul(size.unsigned_abs() * 1024)?;
+        Some((format!("hugepages-{}", Quantity::from_bytes(size * 1024)), bytes))
+    };
+    fs::read_dir(folder).into_iter().flatten().flatten().filter_map(pages).collect()
+}
+
+/// The machine's memory. What could be had back just like that is available: all that is not in
+/// the working set, as upstream measures it.
+pub(crate) fn memory() -> Observation {
+    meminfo(&fs::read_to_string("/proc/meminfo").unwrap_or_default())
+}
+
+fn meminfo(text: &str) -> Observation {
+    let bytes = |name: &str| {
+        let line = text.lines().find_map(|line| line.strip_prefix(name));
+        let kib = line.and_then(|line| line.trim().strip_suffix("kB")?.trim().parse::<i64>().ok());
+        kib.unwrap_or(0) * 1024
+    };
+    let capacity = bytes("MemTotal:");
+    // What the root control group counts: pages of processes and of files, not the kernel's own.
+    let usage = ["AnonPages:", "Cached:", "Buffers:", "SwapCached:"].map(bytes).iter().sum::<i64>();
+    Observation { available: capacity - usage + bytes("Inactive(file):"), capacity }
+}
+
+/// How many processes and threads the machine can have. `None` where the kernel does not tell.
+pub(crate) fn pids() -> Option<Observation> {
+    let limits = ["/proc/sys/kernel/pid_max", "/proc/sys/kernel/threads-max"];
+    let limit = |file| fs::read_to_string(file).ok()?.trim().parse::<i64>().ok();
+    let capacity = limits.into_iter().filter_map(limit).min()?;
+    let load = fs::read_to_string("/proc/loadavg").ok()?;
+    Some(Observation { available: capacity - tasks(&load)?, capacity })
+}
+
+/// Of `1.36 3.49 4.53 2/3518 3715089`, the 3518.
+fn tasks(load: &str) -> Option<i64> {
+    load.split(' ').nth(3)?.split_once('/')?.1.parse().ok()
+}
+
+/// A file system: its bytes and its inodes, if it counts them.
+pub(crate) struct FileSystem {
+    pub(crate) bytes: Observation,
+    pub(crate) inodes: Option<Observation>,
+    /// Tells it from others.
+    pub(crate) device: u64,
+}
+
+/// The file system that a folder is on.
+pub(crate) fn file_system(folder: &Path) -> io::Result<FileSystem> {
+    let found = rustix::fs::statvfs(folder)?;
+    let number = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
+    let bytes = |blocks: u64| number(blocks.saturating_mul(found.f_frsize));
+    let inodes = Observation { available: number(found.f_favail), capacity: number(found.f_files) };
+    Ok(FileSystem {
+        bytes: Observation { available: bytes(found.f_bavail), capacity: bytes(found.f_blocks) },
+        inodes: (inodes.capacity > 0).then_some(inodes),
+        device: rustix::fs::stat(folder)?.st_dev,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cpus_that_are_close_together_are_known() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let write = |file: &str, text: &str| {
+            let file = dir.path().join(file);
+            fs::create_dir_all(file.parent().expect("a folder")).expect("made");
+            fs::write(file, text).expect("written");
+        };
+        write("online", "0-3\n");
+        let info = |cpu| CpuInfo {
+            numa_node: cpu % 2 + 4,
+            socket: cpu % 2,
+            core: cpu % 2,
+            uncore_cache: cpu % 2 + 7,
+        };
+        for cpu in 0..4 {
+            let siblings = format!("{},{}\n", cpu % 2, cpu % 2 + 2);
+            write(&format!("cpu{cpu}/topology/thread_siblings_list"), &siblings);
+            write(&format!("cpu{cpu}/topology/physical_package_id"), &format!("{}\n", cpu % 2));
+            write(&format!("cpu{cpu}/node{}/cpulist", cpu % 2 + 4), "");
+            write(&format!("cpu{cpu}/cache/index2/level"), "2\n");
+            write(&format!("cpu{cpu}/cache/index3/level"), "3\n");
+            write(&format!("cpu{cpu}/cache/index3/id"), &format!("{}\n", cpu % 2 + 7));
+        }
+        let expected = CpuTopology::new((0..4).map(|cpu| (cpu, info(cpu))).collect());
+        assert_eq!(cpu_topology(dir.path()).expect("read"), expected);
+        let own = cpu_topology(Path::new("/sys/devices/system/cpu")).expect("Linux tells");
+        assert!(!own.cpus().is_empty());
+    }
+
+    #[test]
+    fn numa_nodes_are_known() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let write = |file: &str, text: &str| {
+            let file = dir.path().join(file);
+            fs::create_dir_all(file.parent().expect("a folder")).expect("made");
+            fs::write(file, text).expect("written");
+        };
+        write("online", "0,2\n");
+        for id in [0, 2] {
+            write(
+                &format!("node{id}/meminfo"),
+                "Node 0 MemTotal:       2097152 kB\nNode 0 MemFree: 1 kB\n",
+            );
+            write(&format!("node{id}/distance"), if id == 0 { "10 21\n" } else { "21 10\n" });
+            write(&format!("node{id}/hugepages/hugepages-2048kB/nr_hugepages"), "3\n");
+            write(&format!("node{id}/hugepages/hugepages-1048576kB/nr_hugepages"), "1\n");
+        }
+        let nodes = numa_nodes(dir.path()).expect("read");
+        let pages = [("hugepages-2Mi".to_owned(), 6 << 20), ("hugepages-1Gi".to_owned(), 1 << 30)];
+        let expected = NumaNode {
+            id: 2,
+            memory: 2 << 30,
+            huge_pages: pages.into(),
+            distances: [(0, 21), (2, 10)].into(),
+        };
+        assert_eq!((nodes.len(), &nodes[1]), (2, &expected));
+        let own = numa_nodes(Path::new("/sys/devices/system/node")).expect("Linux tells");
+        assert!(own.iter().all(|node| node.memory > 0), "{own:?}");
+        assert_eq!(numa_nodes(&dir.path().join("none")).expect("one").len(), 1);
+    }
+
+    #[test]
+    fn the_kernels_words_are_understood() {
+        let text = "MemTotal:       99 kB\nMemFree:  4 kB\nBuffers: 1 kB\nCached: 20 kB\n\
+                    SwapCached: 2 kB\nInactive(anon): 9 kB\nInactive(file):    7 kB\n\
+                    AnonPages: 30 kB\n";
+        // 99 - (30 + 20 + 1 + 2) + 7
+        assert_eq!(meminfo(text), Observation { available: 53 * 1024, capacity: 99 * 1024 });
+        assert_eq!(tasks("1.36 3.49 4.53 2/3518 3715089\n"), Some(3518));
+        assert_eq!(tasks(""), None);
+        let own = pids().expect("Linux tells");
+        assert!(0 < own.available && own.available < own.capacity, "{own:?}");
+        let root = file_system(Path::new("/")).expect("there is one");
+        assert!(root.bytes.available <= root.bytes.capacity && root.bytes.capacity > 0);
+    }
+}

@@ -1,0 +1,161 @@
+//! Stops the node's Pods before the machine shuts down, in the order that
+//! [`knarr_kubelet_core::node_shutdown`] says: under an inhibitor lock of logind with
+//! `--shutdown-grace-period`, otherwise when the service manager stops the process.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::join_all;
+use knarr_csi_core::pod_volumes_dir;
+use knarr_kubelet_core::node_shutdown::{
+    GracePeriod, grace_periods, period_of, stop_for_reboot, termination,
+};
+use knarr_oci_core::cri::PodSandboxState;
+use tokio::sync::{mpsc, watch};
+use tracing::{info, warn};
+use zbus::OwnedFd;
+
+use crate::agent::Node;
+use crate::node_status;
+use crate::pod_status::PodStatus;
+use crate::pod_workers::{LocalPod, PodsRequest, has_ended, local_pods};
+
+/// After logind was not there, or has gone.
+const RECONNECT: Duration = Duration::from_secs(10);
+/// How often it is looked whether a Pod has ended.
+const PERIOD: Duration = Duration::from_millis(100);
+/// The longest grace period at a reboot, in seconds: of most Pods, and then of critical ones.
+const REBOOT_GRACE: (u64, u64) = (30, 10);
+/// Time to remove a Pod's network and unmount its volumes after its containers were killed.
+const TEARDOWN: Duration = Duration::from_secs(10);
+
+/// <https://www.freedesktop.org/software/systemd/man/org.freedesktop.login1.html>
+#[zbus::proxy(
+    interface = "org.freedesktop.login1.Manager",
+    default_service = "org.freedesktop.login1",
+    default_path = "/org/freedesktop/login1"
+)]
+trait Logind {
+    fn inhibit(&self, what: &str, who: &str, why: &str, mode: &str) -> zbus::Result<OwnedFd>;
+    #[zbus(signal)]
+    fn prepare_for_shutdown(&self, start: bool) -> zbus::Result<()>;
+    #[zbus(property, name = "InhibitDelayMaxUSec")]
+    fn inhibit_delay_max(&self) -> zbus::Result<u64>;
+}
+
+/// Ends Pods in order whenever the machine is shut down, if there is a time for that.
+pub(crate) async fn run(node: Arc<Node>, pods: mpsc::Sender<PodsRequest>) {
+    while !node.config.shutdown_grace_periods.is_empty() {
+        if let Err(error) = follow(&node, &pods).await {
+            warn!(%error, "nobody says when this machine is shut down");
+        }
+        tokio::time::sleep(RECONNECT).await;
+    }
+}
+
+async fn follow(node: &Node, pods: &mpsc::Sender<PodsRequest>) -> zbus::Result<()> {
+    let bus = zbus::Connection::system().await?;
+    let logind = LogindProxy::new(&bus).await?;
+    let seconds: u64 = node.config.shutdown_grace_periods.iter().map(|own| own.seconds).sum();
+    let longest = logind.inhibit_delay_max().await.map(Duration::from_micros);
+    if let Ok(longest) = longest
+        && longest < Duration::from_secs(seconds)
+    {
+        warn!(
+            seconds,
+            ?longest,
+            "logind does not wait that long: set InhibitDelayMaxSec in logind.conf"
+        );
+    }
+    let mut signals = logind.receive_prepare_for_shutdown().await?;
+    let inhibit = || {
+        let why = "Kubelet needs time to handle node shutdown";
+        logind.inhibit("shutdown", "kubelet", why, "delay")
+    };
+    let mut lock = Some(inhibit().await?);
+    while let Some(signal) = signals.next().await {
+        let begins = *signal.args()?.start();
+        node.shuts_down.send_replace(begins);
+        let what = if begins { "event" } else { "cancellation" };
+        let text = format!("Shutdown manager detected shutdown {what}");
+        node_status::node_event(node, false, "NodeShutdown", &text);
+        if begins {
+            end_pods(node, pods).await;
+            lock = None;
+        } else if lock.is_none() {
+            lock = Some(inhibit().await?);
+        }
+    }
+    Ok(())
+}
+
+async fn end_pods(node: &Node, pods: &mpsc::Sender<PodsRequest>) {
+    let periods = &node.config.shutdown_grace_periods;
+    let mut pods = local_pods(pods).await.unwrap_or_default();
+    pods.retain(|own| !has_ended(&own.pod()));
+    for (number, period) in periods.iter().enumerate() {
+        let group = pods.iter().filter(|own| period_of(&own.pod(), periods) == number);
+        let group: Vec<&LocalPod> = group.collect();
+        end_group(node, *period, &group).await;
+    }
+}
+
+async fn end_group(node: &Node, period: GracePeriod, pods: &[&LocalPod]) {
+    let GracePeriod { priority, seconds } = period;
+    info!(priority, seconds, count = pods.len(), "Pods end, as the machine is shut down");
+    pods.iter().for_each(|own| own.evict(termination(period)));
+    let all = join_all(pods.iter().map(|own| ended(node, own)));
+    if tokio::time::timeout(Duration::from_secs(seconds), all).await.is_err() {
+        warn!(priority, seconds, "not all Pods have ended in time");
+    }
+}
+
+/// Waits until a Pod has ended and no driver has a volume mounted for it.
+async fn ended(node: &Node, local: &LocalPod) {
+    let dir = Path::new(&node.paths(&local.pod()).pod).join(pod_volumes_dir());
+    while !has_ended(&local.pod()) || dir.exists() {
+        tokio::time::sleep(PERIOD).await;
+    }
+}
+
+/// Stops all Pods when `request` becomes true, and then drops it.
+pub(crate) async fn stop_on_request(
+    node: Arc<Node>,
+    pods: mpsc::Sender<PodsRequest>,
+    mut request: watch::Receiver<bool>,
+) {
+    if request.wait_for(|stop| *stop).await.is_err() {
+        return;
+    }
+    let (regular, critical) = REBOOT_GRACE;
+    let periods = grace_periods(regular + critical, critical);
+    node.reboot.get_or_init(|| stop_for_reboot(periods[0]));
+    let pods = local_pods(&pods).await.unwrap_or_default();
+    info!(count = pods.len(), "the machine is shutting down; stopping Pods");
+    for (number, period) in periods.iter().enumerate() {
+        let group = pods.iter().filter(|own| period_of(&own.pod(), &periods) == number);
+        let group: Vec<&LocalPod> = group.collect();
+        let running = group.iter().filter(|own| !own.is_evicted() && !has_ended(&own.pod()));
+        running.for_each(|own| own.evict(stop_for_reboot(*period)));
+        let all = join_all(group.iter().map(|own| stopped(&node, own)));
+        let limit = Duration::from_secs(period.seconds) + TEARDOWN;
+        if tokio::time::timeout(limit, all).await.is_err() {
+            warn!(priority = period.priority, ?limit, "timed out stopping Pods");
+        }
+    }
+}
+
+/// Waits until a Pod has no ready sandbox and no volume of a CSI driver.
+async fn stopped(node: &Node, local: &LocalPod) {
+    let pod = local.pod();
+    let volumes = Path::new(&node.paths(&pod).pod).join(pod_volumes_dir());
+    let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+    let is_stopped = |status: PodStatus| {
+        status.sandboxes.iter().all(|sandbox| sandbox.state != PodSandboxState::Ready)
+    };
+    while volumes.exists() || !PodStatus::of(&*node.runtime, uid).await.is_ok_and(is_stopped) {
+        tokio::time::sleep(PERIOD).await;
+    }
+}

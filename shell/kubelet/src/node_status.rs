@@ -1,0 +1,452 @@
+//! What the node tells the API server of itself, and asks it for its Pods.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use knarr_api_core::{ObjectKey, Reason, node_key};
+use knarr_client::{Client, ClientError, PatchType};
+use knarr_cri::CriError;
+use knarr_informer::{Scope, reflect};
+use knarr_kubelet_core::PodEvent;
+use knarr_kubelet_core::eviction::node_conditions;
+use knarr_kubelet_core::image_gc::reported;
+use knarr_kubelet_core::node_resources::{PIDS, ResourceList};
+use knarr_oci_core::cri::{
+    NETWORK_READY, NetworkConfig, RUNTIME_READY, RuntimeConfig, RuntimeHandler,
+    RuntimeHandlerFeatures, StatusResponse,
+};
+use knarr_reconcile_core::Change;
+use knarr_typed_core::Pod;
+use serde_json::{Value, json};
+use tokio::io::AsyncReadExt;
+use tokio::net::unix::pipe;
+use tokio::sync::mpsc;
+use tracing::{debug, warn};
+
+use crate::agent::Node;
+use crate::join::claim_name;
+use crate::logs::watch_folder;
+use crate::{EVENTS, LEASES, NODES, csi, local_volumes, now, stamp};
+
+const LEASE_SECONDS: u64 = 40;
+/// A quarter of the lease, as upstream's kubelet renews it.
+const RENEW_EVERY: Duration = Duration::from_secs(10);
+/// The status is told again this often even when nothing changed.
+const REPORT_EVERY: u32 = 30;
+
+fn architecture() -> &'static str {
+    match std::env::consts::ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        other => other,
+    }
+}
+
+fn resources(list: &ResourceList, devices: &BTreeMap<String, usize>) -> Value {
+    let told = list.iter().filter(|(name, _)| *name != PIDS);
+    let told = told.map(|(name, amount)| (name.clone(), amount.to_string()));
+    let devices = devices.iter().map(|(name, count)| (name.clone(), count.to_string()));
+    told.chain(devices).map(|(name, amount)| (name, Value::from(amount))).collect()
+}
+
+fn first_line(path: &str) -> String {
+    let text = std::fs::read_to_string(path).unwrap_or_default();
+    text.lines().next().unwrap_or_default().trim().to_owned()
+}
+
+fn os_image() -> String {
+    let text = std::fs::read_to_string("/etc/os-release").unwrap_or_default();
+    let name = text.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="));
+    name.map_or("Linux".to_owned(), |name| name.trim_matches('"').to_owned())
+}
+
+fn conditions(node: &Node, trouble: Option<&str>) -> Value {
+    let at = stamp(now());
+    let condition = |kind: &str, holds: bool, reason: &str, message: &str| {
+        let status = if holds { "True" } else { "False" };
+        json!({"type": kind, "status": status, "reason": reason, "message": message,
+            "lastHeartbeatTime": at, "lastTransitionTime": at})
+    };
+    let pressure = node_conditions(&node.pressure.borrow());
+    let pressure =
+        pressure.iter().map(|own| condition(own.name, own.holds, own.reason, own.message));
+    let ready = match trouble {
+        None => condition("Ready", true, "KubeletReady", "kubelet is posting ready status"),
+        Some(why) => condition("Ready", false, "KubeletNotReady", why),
+    };
+    pressure.chain([ready]).collect()
+}
+
+/// Why the node can run no Pods, as upstream's kubelet says it.
+fn trouble(node: &Node, runtime: &Result<StatusResponse, CriError>) -> Option<String> {
+    let conditions = match runtime {
+        Ok(StatusResponse { conditions, .. }) => conditions,
+        Err(error) => return Some(format!("container runtime is down: {error}")),
+    };
+    let unmet =
+        [(RUNTIME_READY, "container runtime"), (NETWORK_READY, "container runtime network")];
+    let unmet = unmet.iter().filter_map(|(kind, what)| {
+        let condition = conditions.iter().find(|condition| condition.r#type == *kind)?;
+        let (reason, message) = (&condition.reason, &condition.message);
+        let text = format!("{what} not ready: {kind}=false reason:{reason} message:{message}");
+        (!condition.status).then_some(text)
+    });
+    let shuts_down = node.shuts_down.borrow().then(|| "node is shutting down".to_owned());
+    let unmet: Vec<String> = unmet.chain(shuts_down).collect();
+    (!unmet.is_empty()).then(|| unmet.join(", "))
+}
+
+/// What the runtime can do, in the words of a Node's status.
+fn features(runtime: &StatusResponse) -> [(&'static str, Value); 2] {
+    let handler = |own: &RuntimeHandler| {
+        let RuntimeHandlerFeatures { recursive_read_only_mounts, user_namespaces } = own.features;
+        json!({"name": own.name, "features": {
+            "recursiveReadOnlyMounts": recursive_read_only_mounts,
+            "userNamespaces": user_namespaces,
+        }})
+    };
+    let groups = runtime.features.supplemental_groups_policy;
+    [
+        ("features", json!({"supplementalGroupsPolicy": groups})),
+        ("runtimeHandlers", runtime.runtime_handlers.iter().map(handler).collect()),
+    ]
+}
+
+fn status(node: &Node, trouble: Option<&str>) -> Value {
+    let (config, runtime) = (&node.config, &node.runtime_version);
+    let runtime = format!("{}://{}", runtime.runtime_name, runtime.runtime_version);
+    let internal = config.addresses().map(|ip| json!({"type": "InternalIP", "address": ip}));
+    let mut addresses: Vec<Value> = internal.collect();
+    addresses.push(json!({"type": "Hostname", "address": config.name}));
+    let devices = node.devices.counts.borrow();
+    json!({
+        "capacity": resources(&node.capacity, &devices.capacity),
+        "allocatable": resources(&node.allocatable, &devices.allocatable),
+        "conditions": conditions(node, trouble),
+        "addresses": addresses,
+        "daemonEndpoints": {"kubeletEndpoint": {"Port": config.port}},
+        "declaredFeatures": ["RestartAllContainersOnContainerExits"],
+        "nodeInfo": {
+            "machineID": first_line("/etc/machine-id"),
+            "systemUUID": first_line("/etc/machine-id"),
+            "bootID": first_line("/proc/sys/kernel/random/boot_id"),
+            "kernelVersion": first_line("/proc/sys/kernel/osrelease"),
+            "osImage": os_image(),
+            "containerRuntimeVersion": runtime,
+            "kubeletVersion": config.version, "kubeProxyVersion": "",
+            "operatingSystem": "linux", "architecture": architecture(),
+        },
+    })
+}
+
+pub(crate) fn own_key(node: &Node) -> ObjectKey {
+    ObjectKey::new("", &node.config.name)
+}
+
+/// Makes the Node object, or takes it over after a restart.
+pub(crate) async fn register(node: &Arc<Node>) -> Result<(), ClientError> {
+    let name = &node.config.name;
+    let mut labels = json!({"kubernetes.io/hostname": name});
+    for prefix in ["kubernetes.io", "beta.kubernetes.io"] {
+        labels[format!("{prefix}/os")] = "linux".into();
+        labels[format!("{prefix}/arch")] = architecture().into();
+    }
+    for (key, value) in &node.config.labels {
+        labels[key] = value.as_str().into();
+    }
+    let mut spec = json!({});
+    if !node.config.taints.is_empty() {
+        spec["taints"] = node.config.taints.clone().into();
+    }
+    let key = &node.config.node_key;
+    let annotations = json!({node_key::ANNOTATION: key});
+    let object = json!({"apiVersion": "v1", "kind": "Node",
+        "metadata": {"name": name, "labels": labels, "annotations": annotations}, "spec": spec});
+    match node.client.create(NODES, "", &object).await {
+        Ok(_) => {}
+        Err(error) if error.is(Reason::AlreadyExists) => {
+            claim_name(&node.client, name, key).await?
+        }
+        Err(error) => return Err(error),
+    }
+    let live = update_node_status(node).await?;
+    update_pod_cidr(node, &live).await;
+    csi::adopt(node, &live).await?;
+    csi::register(node, &live).await
+}
+
+/// Tells the whole status; transition times of conditions that did not change are kept.
+async fn update_node_status(node: &Arc<Node>) -> Result<Value, ClientError> {
+    let live = node.client.get(NODES, &own_key(node)).await?;
+    let runtime = node.runtime.status().await;
+    let mut status = status(node, trouble(node, &runtime).as_deref());
+    for (name, value) in runtime.iter().flat_map(features) {
+        status[name] = value;
+    }
+    match node.images.list_images().await {
+        Ok(images) => status["images"] = reported(images),
+        Err(error) => warn!(%error, "the images cannot be listed"),
+    }
+    let old = live.pointer("/status/conditions").and_then(Value::as_array);
+    for condition in status["conditions"].as_array_mut().into_iter().flatten() {
+        let same =
+            |old: &&Value| old["type"] == condition["type"] && old["status"] == condition["status"];
+        match old.into_iter().flatten().find(same) {
+            Some(old) => condition["lastTransitionTime"] = old["lastTransitionTime"].clone(),
+            None => transition_event(node, condition),
+        }
+    }
+    let annotations = local_volumes::annotations(&node.config);
+    // Conditions merge by type, so that those of other components stay; addresses are replaced.
+    if let Some(addresses) = status["addresses"].as_array_mut() {
+        addresses.push(json!({"$patch": "replace"}));
+    }
+    let patch = json!({"metadata": {"annotations": annotations}, "status": status});
+    node.client.patch(NODES, &own_key(node), "status", PatchType::Strategic, &patch).await
+}
+
+/// Has a change of what the node is short of recorded.
+fn transition_event(node: &Node, condition: &Value) {
+    let reason = condition["reason"].as_str().unwrap_or_default();
+    if condition["type"] != "Ready" {
+        let reason = reason.replace("Kubelet", "Node");
+        let text = format!("Node {} status is now: {reason}", node.config.name);
+        node_event(node, false, &reason, &text);
+    }
+}
+
+/// Tells the runtime the node's Pod address ranges; whether it has them.
+async fn update_pod_cidr(node: &Node, live: &Value) -> bool {
+    let ranges = live.pointer("/spec/podCIDRs").and_then(Value::as_array);
+    let ranges: Vec<&str> = ranges.into_iter().flatten().filter_map(Value::as_str).collect();
+    let pod_cidr = ranges.join(",");
+    if pod_cidr.is_empty() {
+        return false;
+    }
+    let config = RuntimeConfig { network_config: NetworkConfig { pod_cidr } };
+    let told = node.runtime.update_runtime_config(&config).await;
+    if let Err(error) = &told {
+        warn!(?ranges, %error, "the Pod address range is of no use");
+    }
+    told.is_ok()
+}
+
+/// Renews the node's lease and now and then its status, and does what the Node object asks for.
+pub(crate) async fn heartbeat(node: Arc<Node>) {
+    tokio::join!(follow_node(&node), report_status(&node), local_volumes::grow(&node));
+}
+
+/// Takes up the Pod address range once there is one, and removes volumes that are released.
+async fn follow_node(node: &Node) {
+    let mut has_range = false;
+    let (send, mut items) = mpsc::channel(1);
+    let scope = Scope::with_field(NODES, "metadata.name", &node.config.name);
+    let watching = reflect(node.client.clone(), scope, Arc::default(), send);
+    let taking = async {
+        while let Some((_, change)) = items.recv().await {
+            let Change::Put(object, _) = change else { continue };
+            let live = serde_json::from_slice(&object).unwrap_or_default();
+            node.csi.node_changes.send_modify(|count| *count += 1);
+            has_range = has_range || update_pod_cidr(node, &live).await;
+            local_volumes::remove_released(node, &live).await;
+            csi::correct(node, &live).await;
+        }
+    };
+    tokio::select! {
+        () = watching => {}
+        () = taking => {}
+    }
+}
+
+async fn report_status(node: &Arc<Node>) {
+    let mut images = watch_images(node).await;
+    if let Err(error) = &images {
+        warn!(%error, "new images are told of later");
+    }
+    let (mut told, mut pressure) = (None, node.pressure.subscribe());
+    let mut shuts_down = node.shuts_down.subscribe();
+    let mut devices = node.devices.counts.subscribe();
+    for beat in 0_u32.. {
+        if let Err(error) = renew_lease(node).await {
+            warn!(%error, "the node's lease was not renewed");
+        }
+        let trouble = trouble(node, &node.runtime.status().await);
+        if trouble != told || beat % REPORT_EVERY == 0 || is_unready(node).await {
+            trouble.iter().for_each(|why| warn!(why, "no Pods can be connected"));
+            try_update_node_status(node).await;
+            told = trouble;
+        }
+        let next = tokio::time::sleep(RENEW_EVERY);
+        tokio::pin!(next);
+        loop {
+            tokio::select! {
+                () = &mut next => break,
+                () = news(&mut images) => try_update_node_status(node).await,
+                Ok(()) = pressure.changed() => try_update_node_status(node).await,
+                Ok(()) = shuts_down.changed() => try_update_node_status(node).await,
+                Ok(()) = devices.changed() => try_update_node_status(node).await,
+            }
+        }
+    }
+}
+
+/// Something to read whenever images come or go.
+async fn watch_images(node: &Node) -> io::Result<pipe::Receiver> {
+    let info = node.images.image_fs_info().await.map_err(io::Error::other)?;
+    watch_folder(info.first().map_or("", |images| &images.fs_id.mountpoint).as_ref())
+}
+
+/// Waits until something happened in a folder, whoever did it.
+async fn news(folder: &mut io::Result<pipe::Receiver>) {
+    let mut events = [0; 4096];
+    let read = match folder {
+        Ok(receiver) => receiver.read(&mut events).await.is_ok(),
+        Err(_) => false,
+    };
+    if !read {
+        std::future::pending().await
+    }
+}
+
+/// Whether the cluster believes that this node is not ready, as after it was not heard for long.
+async fn is_unready(node: &Node) -> bool {
+    let live = node.client.get(NODES, &own_key(node)).await.unwrap_or_default();
+    let conditions = live.pointer("/status/conditions").and_then(Value::as_array);
+    conditions.into_iter().flatten().any(|c| c["type"] == "Ready" && c["status"] != "True")
+}
+
+async fn try_update_node_status(node: &Arc<Node>) {
+    if let Err(error) = update_node_status(node).await {
+        warn!(%error, "the node's status was not taken");
+    }
+}
+
+async fn renew_lease(node: &Node) -> Result<(), ClientError> {
+    const NAMESPACE: &str = "kube-node-lease";
+    let name = &node.config.name;
+    let at = now().strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string();
+    let patch = json!({"spec": {"holderIdentity": name, "leaseDurationSeconds": LEASE_SECONDS,
+        "renewTime": at}});
+    let key = ObjectKey::new(NAMESPACE, name);
+    match node.client.patch(LEASES, &key, "", PatchType::Merge, &patch).await {
+        Err(error) if error.is(Reason::NotFound) => {
+            let mut object = patch;
+            object["apiVersion"] = "coordination.k8s.io/v1".into();
+            object["kind"] = "Lease".into();
+            object["metadata"] = json!({"name": name, "namespace": NAMESPACE});
+            node.client.create(LEASES, NAMESPACE, &object).await.map(drop)
+        }
+        other => other.map(drop),
+    }
+}
+
+/// Records events as they come; one that is refused is not worth a retry.
+pub(crate) async fn record(client: Client, mut events: mpsc::Receiver<(String, Value)>) {
+    while let Some((namespace, event)) = events.recv().await {
+        let name = event["metadata"]["name"].as_str().unwrap_or_default();
+        let recorded = match event["count"].as_u64() {
+            Some(2..) => {
+                let key = ObjectKey::new(&namespace, name);
+                client.patch(EVENTS, &key, "", PatchType::Merge, &event).await
+            }
+            _ => client.create(EVENTS, &namespace, &event).await,
+        };
+        if let Err(error) = recorded {
+            debug!(%error, reason = %event["reason"], "an event was not taken");
+        }
+    }
+}
+
+/// Has a decision's event recorded.
+pub(crate) fn pod_event(node: &Node, pod: &Pod, told: &PodEvent) {
+    event(node, pod, told.warning, &told.reason, &told.message);
+}
+
+/// Has an event about the node itself recorded.
+pub(crate) fn node_event(node: &Node, warning: bool, reason: &str, message: &str) {
+    let name = &node.config.name;
+    let about = json!({"apiVersion": "v1", "kind": "Node", "name": name, "uid": name});
+    record_event(node, ObjectKey::new("default", name), about, (warning, reason), message);
+}
+
+/// Has an event about a Pod recorded.
+pub(crate) fn event(node: &Node, pod: &Pod, warning: bool, reason: &str, message: &str) {
+    record_event(node, crate::worker::key(pod), about(pod), (warning, reason), message);
+}
+
+/// Has something recorded that happens again and again: one event, which `told` keeps, counts it.
+pub(crate) fn repeated_event(node: &Node, pod: &Pod, news: &PodEvent, told: &mut Option<Value>) {
+    let key = crate::worker::key(pod);
+    let kind = (news.warning, &*news.reason);
+    let mut event = event_object(node, &key, about(pod), kind, &news.message);
+    if let Some(told) = told {
+        event["count"] = (told["count"].as_u64().unwrap_or_default() + 1).into();
+        event["metadata"]["name"] = told["metadata"]["name"].take();
+        event["firstTimestamp"] = told["firstTimestamp"].take();
+    }
+    *told = Some(event.clone());
+    send_event(node, &key, event);
+}
+
+/// Has a warning about a Pod recorded that programs read, too.
+pub(crate) fn annotated_event(
+    node: &Node,
+    pod: &Pod,
+    reason: &str,
+    message: &str,
+    annotations: BTreeMap<String, String>,
+) {
+    let key = crate::worker::key(pod);
+    let mut event = event_object(node, &key, about(pod), (true, reason), message);
+    event["metadata"]["annotations"] = json!(annotations);
+    send_event(node, &key, event);
+}
+
+/// Has an event about a claim recorded.
+pub(crate) fn claim_event(node: &Node, claim: &Value, warning: bool, reason: &str, message: &str) {
+    let word = |name: &str| claim["metadata"][name].as_str().unwrap_or_default();
+    let key = ObjectKey::new(word("namespace"), word("name"));
+    let about = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "name": key.name,
+        "namespace": key.namespace, "uid": word("uid")});
+    record_event(node, key, about, (warning, reason), message);
+}
+
+fn about(pod: &Pod) -> Value {
+    let key = crate::worker::key(pod);
+    json!({"apiVersion": "v1", "kind": "Pod", "name": key.name, "namespace": key.namespace,
+        "uid": pod.metadata.uid})
+}
+
+fn record_event(node: &Node, key: ObjectKey, about: Value, kind: (bool, &str), message: &str) {
+    send_event(node, &key, event_object(node, &key, about, kind, message));
+}
+
+fn event_object(
+    node: &Node,
+    key: &ObjectKey,
+    about: Value,
+    (warning, reason): (bool, &str),
+    message: &str,
+) -> Value {
+    let at = now();
+    let name = format!("{}.{:x}", key.name, at.as_nanosecond());
+    let source = json!({"component": "kubelet", "host": node.config.name});
+    json!({
+        "apiVersion": "v1", "kind": "Event",
+        "metadata": {"name": name, "namespace": key.namespace},
+        "involvedObject": about,
+        "type": if warning { "Warning" } else { "Normal" },
+        "reason": reason, "message": message, "count": 1, "source": source,
+        "reportingComponent": "kubelet", "reportingInstance": node.config.name,
+        "firstTimestamp": stamp(at), "lastTimestamp": stamp(at),
+    })
+}
+
+fn send_event(node: &Node, key: &ObjectKey, event: Value) {
+    let reason = event["reason"].to_string();
+    if node.events.try_send((key.namespace.clone(), event)).is_err() {
+        debug!(%key, reason, "too many events: one is dropped");
+    }
+}

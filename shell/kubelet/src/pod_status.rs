@@ -1,0 +1,61 @@
+//! What the runtime has of a Pod.
+
+use std::collections::BTreeMap;
+
+use knarr_cri::{Code, CriError, RuntimeService};
+use knarr_kubelet_core::config::POD_UID_LABEL;
+use knarr_oci_core::cri::{ContainerFilter, ContainerStatus, PodSandboxFilter, PodSandboxStatus};
+
+/// A Pod's sandboxes and containers.
+#[derive(Debug, Default)]
+pub(crate) struct PodStatus {
+    pub(crate) sandboxes: Vec<PodSandboxStatus>,
+    pub(crate) containers: Vec<ContainerStatus>,
+    /// The sandbox of each container, by its id.
+    pub(crate) sandbox_of: BTreeMap<String, String>,
+}
+
+impl PodStatus {
+    /// Asks the runtime.
+    ///
+    /// # Errors
+    /// It does not answer; nothing is known then.
+    pub(crate) async fn of(runtime: &dyn RuntimeService, uid: &str) -> Result<Self, CriError> {
+        let label_selector = BTreeMap::from([(POD_UID_LABEL.to_owned(), uid.to_owned())]);
+        let mut status = Self::default();
+        let filter = PodSandboxFilter {
+            label_selector: label_selector.clone(),
+            ..PodSandboxFilter::default()
+        };
+        for sandbox in runtime.list_pod_sandbox(&filter).await? {
+            status.sandboxes.extend(there(runtime.pod_sandbox_status(&sandbox.id).await)?);
+        }
+        let filter = ContainerFilter { label_selector, ..ContainerFilter::default() };
+        for container in runtime.list_containers(&filter).await? {
+            status.containers.extend(there(runtime.container_status(&container.id).await)?);
+            status.sandbox_of.insert(container.id, container.pod_sandbox_id);
+        }
+        Ok(status)
+    }
+
+    /// The addresses of its sandbox, the first before the others.
+    pub(crate) fn addresses(&self) -> Vec<String> {
+        let mut all = self.sandboxes.iter().map(addresses);
+        all.find(|own| !own.is_empty()).unwrap_or_default()
+    }
+}
+
+/// The addresses of a sandbox.
+pub(crate) fn addresses(sandbox: &PodSandboxStatus) -> Vec<String> {
+    let network = &sandbox.network;
+    let all = [&network.ip].into_iter().chain(&network.additional_ips);
+    all.filter(|ip| !ip.is_empty()).cloned().collect()
+}
+
+/// Nothing for what was removed since it was listed.
+fn there<T>(status: Result<T, CriError>) -> Result<Option<T>, CriError> {
+    match status {
+        Err(error) if error.code == Code::NotFound => Ok(None),
+        other => other.map(Some),
+    }
+}

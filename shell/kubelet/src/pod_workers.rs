@@ -1,0 +1,609 @@
+//! A task for each Pod, and the dispatch of what happens to those whom it concerns.
+
+use std::collections::{HashMap, HashSet};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use knarr_api_core::reserved_ports::{self, ReservedPorts};
+use knarr_api_core::{ClientError, ObjectKey, Reason, Resource};
+use knarr_kubelet_core::allocation::{Allocation, PendingReason, PendingResize};
+use knarr_kubelet_core::eviction::{self, CRITICAL_PRIORITY, Eviction};
+use knarr_kubelet_core::static_pods::{from_api, is_static, mirrored_uid, static_pod};
+use knarr_kubelet_core::{Rejection, node_shutdown};
+use knarr_oci_core::cri::{
+    ContainerEventResponse, ContainerEventType, PodSandboxFilter, PodSandboxMetadata,
+};
+use knarr_reconcile_core::Change;
+use knarr_scheduler_core::AdmissionFailure;
+use knarr_typed_core::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use knarr_typed_core::{Pod, PodSpec, Typed};
+use serde_json::Value;
+use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
+use tracing::{info, warn};
+
+use crate::agent::{Node, blocking};
+use crate::container_manager::Admission;
+use crate::node_status::own_key;
+use crate::secret_configmap_manager::let_go;
+use crate::static_pods::{self, MirrorPod};
+use crate::worker::{Worker, key};
+use crate::{NODES, csi, files, now};
+
+/// After the runtime did not answer.
+const RUNTIME_RETRY: Duration = Duration::from_secs(1);
+/// A driver that cannot unmount is asked again after this, and later each time.
+const FIRST_RETRY: Duration = Duration::from_secs(1);
+const LAST_RETRY: Duration = Duration::from_secs(120);
+/// Seconds that a Pod has to end which the API does not have any more.
+const ORPHAN_GRACE: i64 = 2;
+/// How long a new Pod waits for what such Pods have.
+const FREED_WITHIN: Duration = Duration::from_secs(10);
+
+/// Who is to look again at what the runtime has.
+pub(crate) enum Look {
+    /// The Pod of this uid.
+    Pod(String),
+    /// All Pods.
+    All,
+}
+
+/// Follows the runtime's events for as long as the node runs. While nobody listens some may be
+/// missed, so all Pods look again when that begins.
+pub(crate) async fn follow_events(node: Arc<Node>, send: mpsc::Sender<Look>) {
+    loop {
+        match node.runtime.get_container_events().await {
+            Ok(mut events) => {
+                let mut look = Look::All;
+                loop {
+                    node.exits.send_modify(|count| *count += 1);
+                    if send.send(look).await.is_err() {
+                        return;
+                    }
+                    let Some(event) = next_end(&mut events).await else { break };
+                    let sandbox = event.pod_sandbox_status;
+                    look = Look::Pod(sandbox.map_or_else(String::new, |own| own.metadata.uid));
+                }
+            }
+            Err(error) => warn!(%error, "the container runtime does not answer"),
+        }
+        tokio::time::sleep(RUNTIME_RETRY).await;
+    }
+}
+
+/// The next container that ended: what the node makes, starts and removes itself is no news.
+async fn next_end(
+    events: &mut mpsc::Receiver<ContainerEventResponse>,
+) -> Option<ContainerEventResponse> {
+    loop {
+        let event = events.recv().await?;
+        if event.container_event_type == ContainerEventType::Stopped {
+            return Some(event);
+        }
+    }
+}
+
+/// A Pod, and what the node has decided about its place here.
+#[derive(Clone, Default)]
+pub(crate) struct AdmittedPod {
+    /// It asks for the resources that the node has promised it.
+    pub(crate) pod: Arc<Pod>,
+    /// The generation that it asked for them in.
+    pub(crate) allocated_generation: Option<i64>,
+    /// Other resources that it waits for.
+    pub(crate) pending_resize: Option<PendingResize>,
+    /// Why the node has no place for it.
+    pub(crate) rejection: Option<Rejection>,
+    /// Whether a critical Pod takes its place.
+    pub(crate) preempted: bool,
+    /// How it makes room on a node that is short of something.
+    pub(crate) eviction: Option<Eviction>,
+}
+
+/// A Pod's task.
+struct Running {
+    /// The Pod as the API server has it.
+    latest: Arc<Pod>,
+    /// What the node has promised it.
+    allocation: Allocation,
+    /// Whether it asks for other resources, and may still get them.
+    is_resized: bool,
+    /// The Pod as its task sees it.
+    admitted: watch::Sender<AdmittedPod>,
+    news: Arc<Notify>,
+}
+
+impl Running {
+    /// Takes in what the API server has. Its task hears of that now, or when its resize is judged.
+    fn update(&mut self, pod: Pod) {
+        self.latest = Arc::new(pod);
+        let going = has_ended(&self.latest) || self.latest.metadata.deletion_timestamp.is_some();
+        let stays = !going && self.admitted.borrow().rejection.is_none();
+        self.is_resized = stays && self.allocation.differs(&self.latest);
+        if !self.is_resized {
+            self.show(None);
+        }
+    }
+
+    /// Tells its task what it is now: both at once, so that no resize looks as if it was done.
+    fn show(&self, pending_resize: Option<PendingResize>) {
+        let pod = match self.allocation.differs(&self.latest) {
+            true => Arc::new(self.allocation.applied(&self.latest)),
+            false => self.latest.clone(),
+        };
+        self.admitted.send_modify(|admitted| {
+            (admitted.pod, admitted.pending_resize) = (pod, pending_resize);
+            admitted.allocated_generation = self.allocation.generation;
+        });
+        self.news.notify_one();
+    }
+}
+
+/// A Pod of this node, in the hands of who may evict it.
+pub(crate) struct LocalPod {
+    admitted: watch::Sender<AdmittedPod>,
+    news: Arc<Notify>,
+}
+
+impl LocalPod {
+    /// The Pod as its task sees it.
+    pub(crate) fn pod(&self) -> Arc<Pod> {
+        self.admitted.borrow().pod.clone()
+    }
+
+    pub(crate) fn is_evicted(&self) -> bool {
+        self.admitted.borrow().eviction.is_some()
+    }
+
+    /// Has its task end it.
+    pub(crate) fn evict(&self, eviction: Eviction) {
+        self.admitted.send_modify(|admitted| admitted.eviction = Some(eviction));
+        self.news.notify_one();
+    }
+}
+
+/// Who wants to know which Pods are here.
+pub(crate) type PodsRequest = oneshot::Sender<Vec<LocalPod>>;
+
+/// Asks for the Pods that are here; `None` when the node is about to end.
+pub(crate) async fn local_pods(requests: &mpsc::Sender<PodsRequest>) -> Option<Vec<LocalPod>> {
+    let (send, answer) = oneshot::channel();
+    requests.send(send).await.ok()?;
+    answer.await.ok()
+}
+
+/// Whether a final phase was reported for a Pod.
+pub(crate) fn has_ended(pod: &Pod) -> bool {
+    let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
+    matches!(phase, Some("Succeeded" | "Failed"))
+}
+
+/// A Pod for the node's account, in which it has what it asks for.
+fn accounted(pod: &Pod) -> Vec<u8> {
+    let mut pod = pod.clone();
+    if let Some(status) = &mut pod.status {
+        (status.container_statuses, status.init_container_statuses) = (None, None);
+        (status.resources, status.allocated_resources) = (None, None);
+    }
+    pod.to_tree().to_string().into_bytes()
+}
+
+/// All of them, by the Pods' uids.
+pub(crate) struct PodWorkers {
+    node: Arc<Node>,
+    running: HashMap<String, Running>,
+    tasks: JoinSet<String>,
+    /// The Pods of a list that is not complete yet.
+    listed: Option<Vec<(Pod, Bytes)>>,
+}
+
+impl PodWorkers {
+    pub(crate) fn new(node: Arc<Node>) -> Self {
+        Self { node, running: HashMap::new(), tasks: JoinSet::new(), listed: None }
+    }
+
+    /// Follows the Pods of the API server and the events of the runtime.
+    pub(crate) async fn run(
+        mut self,
+        mut pods: mpsc::Receiver<(Resource, Change)>,
+        mut looks: mpsc::Receiver<Look>,
+        mut requests: mpsc::Receiver<PodsRequest>,
+    ) {
+        let mut static_pods = self.node.static_pods.subscribe();
+        loop {
+            tokio::select! {
+                Ok(()) = static_pods.changed() => self.end_static_pods(),
+                item = pods.recv() => match item {
+                    Some((_, change)) => {
+                        self.handle_change(change).await;
+                        self.node.pods_changed.notify_one();
+                    }
+                    None => return,
+                },
+                Some(look) = looks.recv() => {
+                    let is_meant = |uid: &String| match &look {
+                        Look::Pod(own) => own == uid,
+                        Look::All => true,
+                    };
+                    let meant = self.running.iter().filter(|(uid, _)| is_meant(uid));
+                    meant.for_each(|(_, worker)| worker.news.notify_one());
+                }
+                Some(request) = requests.recv() => {
+                    let local = |own: &Running| {
+                        LocalPod { admitted: own.admitted.clone(), news: own.news.clone() }
+                    };
+                    // Whoever asked may have ended meanwhile.
+                    request.send(self.running.values().map(local).collect()).ok();
+                }
+                Some(Ok(uid)) = self.tasks.join_next(), if !self.tasks.is_empty() => {
+                    let ended = self.running.remove(&uid);
+                    self.begin_again(ended).await;
+                }
+            }
+        }
+    }
+
+    async fn handle_change(&mut self, change: Change) {
+        match change {
+            Change::Put(bytes, _) => match Pod::decode(&bytes) {
+                Ok(pod) => match &mut self.listed {
+                    Some(listed) => listed.push((pod, bytes)),
+                    None => self.handle_pod(pod, &bytes).await,
+                },
+                Err(error) => warn!(%error, "a Pod that cannot be read"),
+            },
+            Change::Deleted(bytes, _) => {
+                let Ok(pod) = Pod::decode(&bytes) else { return };
+                if let Some(uid) = mirrored_uid(&pod) {
+                    if let Some(mirror) = self.node.mirrors().get_mut(uid) {
+                        mirror.is_going |= Some(&mirror.uid) == pod.metadata.uid.as_ref();
+                    }
+                    self.node.mirrors_changed.notify_one();
+                } else if let Some(uid) = &pod.metadata.uid {
+                    self.abandon(&key(&pod), uid);
+                    self.resize().await;
+                }
+            }
+            Change::Restarted(_) => self.listed = Some(Vec::new()),
+            Change::Synced(_) => self.handle_list().await,
+        }
+    }
+
+    /// Takes in all Pods that there are. Those that went while no watch told of it make room first.
+    async fn handle_list(&mut self) {
+        let Some(listed) = self.listed.take() else { return };
+        let uids: HashSet<&String> = listed.iter().flat_map(|(pod, _)| &pod.metadata.uid).collect();
+        let of_api = self.running.iter().filter(|(_, own)| !is_static(&own.latest));
+        let gone = of_api.filter(|(uid, _)| !uids.contains(uid));
+        let gone: Vec<_> = gone.map(|(uid, own)| (key(&own.latest), uid.clone())).collect();
+        gone.iter().for_each(|(key, uid)| self.abandon(key, uid));
+        for mirror in self.node.mirrors().values_mut().filter(|it| !uids.contains(&it.uid)) {
+            mirror.is_going = true;
+            self.node.mirrors_changed.notify_one();
+        }
+        for (pod, bytes) in listed {
+            self.handle_pod(pod, &bytes).await;
+        }
+        self.remove_orphans().await;
+    }
+
+    async fn handle_pod(&mut self, pod: Pod, bytes: &[u8]) {
+        if mirrored_uid(&pod).is_some() {
+            return self.handle_mirror(pod).await;
+        }
+        let pod = from_api(pod);
+        let rejection = self.admit(&pod, bytes).await;
+        self.update(pod, rejection);
+        self.resize().await;
+    }
+
+    /// Runs what a mirror Pod shows. Whoever may write Pods can say that one is a mirror: without a
+    /// file that has it, it goes, and nothing else is done for it.
+    async fn handle_mirror(&mut self, mirror: Pod) {
+        if !self.is_own_mirror(&mirror) {
+            let node = self.node.clone();
+            tokio::spawn(async move { static_pods::remove_mirror(&node, &mirror).await });
+            return;
+        }
+        let is_going = mirror.metadata.deletion_timestamp.is_some();
+        let pod = self.mirrored_pod(mirror);
+        if is_going {
+            self.node.mirrors_changed.notify_one();
+        }
+        // Others make room for what the node cannot do without.
+        let mut judged = pod.to_tree();
+        judged["spec"]["priority"] = CRITICAL_PRIORITY.into();
+        let rejection = self.admit(&pod, judged.to_string().as_bytes()).await;
+        self.update(pod, rejection);
+        self.resize().await;
+    }
+
+    /// Whether a file has the Pod that a mirror Pod names, or had it until now.
+    fn is_own_mirror(&self, mirror: &Pod) -> bool {
+        let Some(uid) = mirrored_uid(mirror) else { return false };
+        let name = key(mirror);
+        let is_named = |shown: &Value| {
+            let word = |field: &str| shown["metadata"][field].as_str().unwrap_or_default();
+            word("namespace") == name.namespace && word("name") == name.name
+        };
+        let runs = |own: &Running| is_static(&own.latest) && key(&own.latest) == name;
+        self.node.static_pods.borrow().get(uid).is_some_and(is_named)
+            || self.running.get(uid).is_some_and(runs)
+    }
+
+    /// The Pod that a mirror Pod shows; it ends if its file is gone.
+    fn mirrored_pod(&self, mirror: Pod) -> Pod {
+        let is_going = mirror.metadata.deletion_timestamp.is_some();
+        let shown = MirrorPod { uid: mirror.metadata.uid.clone().unwrap_or_default(), is_going };
+        let mut pod = static_pod(mirror);
+        let uid = pod.metadata.uid.clone().unwrap_or_default();
+        if !self.node.static_pods.borrow().contains_key(&uid) {
+            pod.metadata.deletion_timestamp = Some(Time(now()));
+        }
+        self.node.mirrors().insert(uid, shown);
+        pod
+    }
+
+    /// Ends Pods whose files are gone.
+    fn end_static_pods(&mut self) {
+        let wanted = self.node.static_pods.borrow();
+        let gone = |(uid, own): &(&String, &mut Running)| {
+            is_static(&own.latest) && !wanted.contains_key(*uid)
+        };
+        for (_, own) in self.running.iter_mut().filter(gone) {
+            let mut pod = Pod::clone(&own.latest);
+            pod.metadata.deletion_timestamp.get_or_insert(Time(now()));
+            own.update(pod);
+        }
+    }
+
+    /// A file may have come back while its Pod ended.
+    async fn begin_again(&mut self, ended: Option<Running>) {
+        let is_wanted = |own: &Running| {
+            is_static(&own.latest) && own.latest.metadata.deletion_timestamp.is_none()
+        };
+        if let Some(own) = ended.filter(is_wanted) {
+            let rejection = self.admit(&own.latest, &accounted(&own.latest)).await;
+            self.update(Pod::clone(&own.latest), rejection);
+        }
+    }
+
+    /// Why the node does not take a new Pod, if it does not.
+    async fn admit(&self, pod: &Pod, bytes: &[u8]) -> Option<Rejection> {
+        let known = pod.metadata.uid.as_ref().is_none_or(|uid| self.running.contains_key(uid));
+        if known || has_ended(pod) || pod.metadata.deletion_timestamp.is_some() {
+            return None;
+        }
+        self.report_reserved_ports(pod).await;
+        // What was begun before a restart goes on.
+        if pod.status.as_ref().is_some_and(|status| status.start_time.is_some()) {
+            let promised = self.allocation(pod).applied(pod);
+            self.node.admission().add_pod(&accounted(&promised));
+            return self.node.allocate(&promised, Admission::Begun).await.err();
+        }
+        let shuts_down = self.node.shuts_down.borrow().then(node_shutdown::rejection);
+        let refused =
+            shuts_down.or_else(|| eviction::admit(pod, &self.node.pressure.borrow()).err());
+        if refused.is_some() {
+            return refused;
+        }
+        if let Err(AdmissionFailure { reason, message }) = self.take(bytes).await {
+            return Some(Rejection { reason: reason.into(), message });
+        }
+        let allocated = self.allocate(pod).await;
+        match &allocated {
+            Ok(()) => self.checkpoint(&Allocation::of(pod), pod),
+            Err(_) => {
+                let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+                self.node.admission().remove_pod(&key(pod), uid);
+            }
+        }
+        allocated.err()
+    }
+
+    /// The Pod runs without those ports. Rejecting it would make its controller replace it forever.
+    async fn report_reserved_ports(&self, pod: &Pod) {
+        if !knarr_kubelet_core::config::forwards_host_ports(pod) {
+            return;
+        }
+        let reserved = reserved_ports(&self.node).await.unwrap_or_else(|error| {
+            warn!(pod = %key(pod), %error, "failed to read the reserved ports");
+            ReservedPorts::default()
+        });
+        for why in reserved.host_port_problems(&pod.to_tree()["spec"]) {
+            crate::node_status::event(&self.node, pod, true, reserved_ports::REASON, &why);
+        }
+    }
+
+    /// Gives a new Pod what it needs for itself. The scheduler does not know of Pods that were
+    /// deleted by force and still end: what these have is free in a moment.
+    async fn allocate(&self, pod: &Pod) -> Result<(), Rejection> {
+        let until = Instant::now() + FREED_WITHIN;
+        let ends = |(uid, own): (&String, &Running)| {
+            let grace = own.latest.metadata.deletion_grace_period_seconds;
+            grace.is_some_and(|grace| grace <= ORPHAN_GRACE) && self.node.has_own(uid)
+        };
+        loop {
+            let is_ending = self.running.iter().any(ends);
+            let allocated = self.node.allocate(pod, Admission::New).await;
+            let freed = self.node.containers.freed.notified();
+            if allocated.is_ok() || !is_ending || timeout_at(until, freed).await.is_err() {
+                return allocated;
+            }
+        }
+    }
+
+    /// Counts a Pod on the node with what it asks for, and has others make room for it if need be.
+    async fn take(&self, bytes: &[u8]) -> Result<(), AdmissionFailure> {
+        match self.node.client.get(NODES, &own_key(&self.node)).await {
+            Ok(live) => self.node.admission().handle_node(live.to_string().as_bytes()),
+            Err(error) => warn!(%error, "a Pod is judged by the node as it was"),
+        }
+        let victims = self.node.admission().admit(bytes)?;
+        for worker in victims.iter().filter_map(|uid| self.running.get(uid)) {
+            worker.admitted.send_modify(|admitted| admitted.preempted = true);
+            worker.news.notify_one();
+        }
+        Ok(())
+    }
+
+    /// What a Pod was promised, also by an agent before this one.
+    fn allocation(&self, pod: &Pod) -> Allocation {
+        files::read_allocation(&self.node.paths(pod)).unwrap_or_else(|| Allocation::of(pod))
+    }
+
+    fn checkpoint(&self, allocation: &Allocation, pod: &Pod) {
+        if let Err(error) = files::write_allocation(&self.node.paths(pod), allocation) {
+            warn!(pod = %key(pod), %error, "what it was promised is known to this agent only");
+        }
+    }
+
+    /// Gives Pods the resources that they ask for by now, as far as there are any: upstream's
+    /// `retryPendingResizes`. Whatever happens to one may make room for another.
+    async fn resize(&mut self) {
+        let waiting = self.running.iter().filter(|(_, own)| own.is_resized);
+        let mut waiting: Vec<_> = waiting
+            .map(|(uid, own)| {
+                let pending = own.admitted.borrow().pending_resize.clone();
+                (own.allocation.turn(&own.latest, pending.as_ref()), uid.clone(), pending)
+            })
+            .collect();
+        waiting.sort_by(|(one, ..), (other, ..)| one.cmp(other));
+        for (_, uid, pending) in waiting {
+            let wanted = self.running[&uid].latest.clone();
+            let refused = self.refuse_resize(&uid, &wanted).await;
+            let Some(own) = self.running.get_mut(&uid) else { continue };
+            let allocation = Allocation::of(&wanted);
+            let Some((reason, message)) = refused else {
+                (own.allocation, own.is_resized) = (allocation.clone(), false);
+                own.show(None);
+                self.checkpoint(&allocation, &wanted);
+                continue;
+            };
+            let since = pending.map_or_else(now, |pending| pending.since);
+            own.show(Some(PendingResize { wanted: allocation, reason, message, since }));
+        }
+    }
+
+    /// Why a Pod does not get other resources now; else they are its own.
+    async fn refuse_resize(&self, uid: &str, wanted: &Pod) -> Option<(PendingReason, String)> {
+        let promised = &self.running.get(uid)?.allocation;
+        let own = &self.node.containers;
+        let of_cpus = own.cpus.manager().refuse_resize(promised, wanted);
+        let of_memory = || own.memory.manager().refuse_resize(promised, wanted);
+        if let Some(message) = of_cpus.or_else(of_memory) {
+            return Some((PendingReason::Infeasible, message));
+        }
+        let refused = self.take(&accounted(wanted)).await.err()?;
+        Some((PendingReason::Deferred, refused.message))
+    }
+
+    fn update(&mut self, pod: Pod, rejection: Option<Rejection>) {
+        let Some(uid) = pod.metadata.uid.clone() else { return };
+        if let Some(known) = self.running.get_mut(&uid) {
+            return known.update(pod);
+        }
+        let news = Arc::new(Notify::new());
+        let eviction = self.node.reboot.get().cloned();
+        let admitted =
+            watch::Sender::new(AdmittedPod { rejection, eviction, ..AdmittedPod::default() });
+        let worker = Worker::new(self.node.clone(), admitted.subscribe(), news.clone());
+        let (latest, allocation, is_resized) = (Arc::default(), self.allocation(&pod), false);
+        let mut running = Running { latest, allocation, is_resized, admitted, news };
+        running.update(pod);
+        self.running.insert(uid.clone(), running);
+        let node = self.node.clone();
+        self.tasks.spawn(async move {
+            worker.run().await;
+            // Its sandbox may have stopped before this agent began.
+            node.tell_stopped(&uid).await;
+            uid
+        });
+    }
+
+    /// A Pod that the API no longer has is taken down, as if deleted with a short grace period.
+    fn abandon(&mut self, key: &ObjectKey, uid: &str) {
+        // The next may come at once, though this one's containers still end.
+        self.node.admission().remove_pod(key, uid);
+        let Some(known) = self.running.get_mut(uid) else { return };
+        known.update(deleted(Pod::clone(&known.latest)));
+    }
+
+    /// Whether a Pod runs, or will when its mirror Pod is there again.
+    fn is_known(&self, uid: &str) -> bool {
+        self.running.contains_key(uid) || self.node.static_pods.borrow().contains_key(uid)
+    }
+
+    /// What is left of Pods that nobody knows any more is taken down.
+    async fn remove_orphans(&mut self) {
+        let sandboxes = self.node.runtime.list_pod_sandbox(&PodSandboxFilter::default()).await;
+        let sandboxes = match sandboxes {
+            Ok(sandboxes) => sandboxes,
+            Err(error) => {
+                return warn!(%error, "what is left of Pods may stay until the next start");
+            }
+        };
+        for sandbox in sandboxes {
+            let PodSandboxMetadata { name, uid, namespace, .. } = sandbox.metadata;
+            // Paths are made of the uid, and any CRI client may have chosen it.
+            let is_uid = !uid.is_empty() && !uid.contains(['/', '.']);
+            if self.is_known(&uid) || !is_uid {
+                continue;
+            }
+            info!(pod = name, namespace, uid, "a Pod that the API does not have is taken down");
+            let mut pod = Pod { spec: Some(PodSpec::default()), ..Pod::default() };
+            pod.metadata.name = Some(name);
+            pod.metadata.namespace = Some(namespace);
+            pod.metadata.uid = Some(uid);
+            self.update(deleted(pod), None);
+        }
+        // Those without a sandbox have folders, and volumes that were being mounted.
+        for uid in files::pod_uids(&self.node.config) {
+            if !self.is_known(&uid) {
+                self.tasks.spawn(remove_folders(self.node.clone(), uid));
+            }
+        }
+    }
+}
+
+/// Removes the folders of a Pod, once drivers have nothing of it any more: they may come later.
+async fn remove_folders(node: Arc<Node>, uid: String) -> String {
+    let paths = files::orphan_paths(&node.config, &uid);
+    let mut wait = FIRST_RETRY;
+    while let Err(why) = let_go(&node, Path::new(&paths.pod)).await {
+        warn!(uid, why, "drivers still have volumes or devices of a Pod that is gone");
+        tokio::time::sleep(wait).await;
+        wait = (wait * 2).min(LAST_RETRY);
+    }
+    if let Err(error) = csi::release(&node, &uid).await {
+        warn!(uid, error, "volumes that are not in use any more stay attached");
+    }
+    match blocking(move || files::remove_pod(&paths)).await {
+        Ok(()) => info!(uid, "the folders of a Pod that is gone are removed"),
+        Err(error) => warn!(uid, %error, "the folders of a Pod that is gone stay"),
+    }
+    uid
+}
+
+/// The Pod as if it was deleted now.
+fn deleted(mut pod: Pod) -> Pod {
+    pod.metadata.deletion_timestamp.get_or_insert(Time(now()));
+    pod.metadata.deletion_grace_period_seconds = Some(ORPHAN_GRACE);
+    pod
+}
+
+/// The ports that the cluster needs on this node.
+pub(crate) async fn reserved_ports(node: &Node) -> Result<ReservedPorts, ClientError> {
+    let services = Resource::new("v1", "services");
+    let service = match node.client.get(services, &reserved_ports::key()).await {
+        // Upstream's server has no such Service.
+        Err(error) if error.is(Reason::NotFound) => Value::Null,
+        result => result?,
+    };
+    let mut ports = ReservedPorts::of_service(&service);
+    ports.add_kubelet(node.config.port);
+    Ok(ports)
+}

@@ -1,0 +1,237 @@
+//! Who may use an image that is here: a Pod that could have pulled it.
+//!
+//! An image that came with a secret is not for everybody on the node (KEP-2535). For each image
+//! and repository it is kept which credentials brought it, as hashes; a Pod without any of those
+//! has to ask the registry itself. Images that no Pod's pull brought are for all. What is about to
+//! be pulled is noted before, so that a crash opens nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use knarr_kubelet_core::credential_provider::ServiceAccount;
+use knarr_oci_core::credentials::AuthConfig;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+use tracing::warn;
+
+/// For whom an image is.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum Grant {
+    /// For everybody.
+    All,
+    /// For these.
+    Holders(BTreeSet<Holder>),
+}
+
+/// Who may use an image: whoever has certain credentials, or Pods of a service account.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Holder(String);
+
+impl Holder {
+    /// Those who have these credentials, which are kept as a hash.
+    pub(crate) fn of(credentials: &AuthConfig) -> Self {
+        let hash = Sha256::new_with_prefix(credentials.basic()).finalize();
+        Self(hash.iter().map(|byte| format!("{byte:02x}")).collect())
+    }
+
+    /// The Pods of a service account.
+    pub(crate) fn of_account(account: &ServiceAccount) -> Self {
+        Self(format!("serviceaccount {}", account.uid))
+    }
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Records {
+    /// Image id, then repository.
+    grants: BTreeMap<String, BTreeMap<String, Grant>>,
+    /// Repositories that are being pulled from, and by how many.
+    intents: BTreeMap<String, u32>,
+}
+
+/// A pull on its way; dropped, it is over.
+pub(crate) struct Intent<'a> {
+    access: &'a PullRecords,
+    repository: &'a str,
+}
+
+impl Drop for Intent<'_> {
+    fn drop(&mut self) {
+        if let Err(error) = self.access.end(self.repository) {
+            warn!(%error, "the end of a pull could not be noted");
+        }
+    }
+}
+
+/// The node's records.
+pub(crate) struct PullRecords {
+    file: PathBuf,
+    records: Mutex<Records>,
+}
+
+impl PullRecords {
+    /// Opens the records; without a file there are none. `here` are the images of the store, by
+    /// (id, name): of those that a pull may have brought when the agent died, nobody is sure.
+    pub(crate) fn open(file: PathBuf, here: &[(String, String)]) -> io::Result<PullRecords> {
+        let mut records: Records = match fs::read(&file) {
+            Ok(bytes) => {
+                serde_json::from_slice(&bytes).map_err(|e| unreadable(&file, &e.into()))?
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Records::default(),
+            Err(error) => return Err(unreadable(&file, &error)),
+        };
+        for repository in std::mem::take(&mut records.intents).into_keys() {
+            let named = |name: &str| {
+                name.strip_prefix(&repository).is_some_and(|rest| rest.starts_with([':', '@']))
+            };
+            for (id, _) in here.iter().filter(|(_, name)| named(name)) {
+                let grants = records.grants.entry(id.clone()).or_default();
+                grants.entry(repository.clone()).or_insert(Grant::Holders(BTreeSet::new()));
+            }
+        }
+        Ok(PullRecords { file, records: Mutex::new(records) })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Records> {
+        self.records.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether it takes no credentials at all to use an image of a repository.
+    pub(crate) fn is_for_all(&self, id: &str, repository: &str) -> bool {
+        let records = self.lock();
+        match records.grants.get(id) {
+            Some(grants) => grants.get(repository) == Some(&Grant::All),
+            None => !records.intents.contains_key(repository),
+        }
+    }
+
+    /// Whether the credentials of one of these brought the image once.
+    pub(crate) fn is_for(&self, id: &str, repository: &str, own: &[Holder]) -> bool {
+        let records = self.lock();
+        match records.grants.get(id).and_then(|grants| grants.get(repository)) {
+            Some(Grant::All) => true,
+            Some(Grant::Holders(holders)) => own.iter().any(|own| holders.contains(own)),
+            None => false,
+        }
+    }
+
+    /// Notes that a pull begins.
+    pub(crate) fn intend<'a>(&'a self, repository: &'a str) -> io::Result<Intent<'a>> {
+        let mut records = self.lock();
+        let count = records.intents.entry(repository.to_owned()).or_default();
+        *count += 1;
+        if *count == 1 {
+            self.write(&records)?;
+        }
+        Ok(Intent { access: self, repository })
+    }
+
+    fn end(&self, repository: &str) -> io::Result<()> {
+        let mut records = self.lock();
+        match records.intents.get_mut(repository) {
+            Some(count) if *count > 1 => {
+                *count -= 1;
+                Ok(())
+            }
+            _ => {
+                records.intents.remove(repository);
+                self.write(&records)
+            }
+        }
+    }
+
+    /// Notes what a pull brought, and for whom; for all without a holder.
+    pub(crate) fn grant(
+        &self,
+        id: &str,
+        repository: &str,
+        holder: Option<Holder>,
+    ) -> io::Result<()> {
+        let mut records = self.lock();
+        let grants = records.grants.entry(id.to_owned()).or_default();
+        let grant = grants.entry(repository.to_owned()).or_insert(Grant::Holders(BTreeSet::new()));
+        match (holder, grant) {
+            (None, grant) => *grant = Grant::All,
+            (Some(holder), Grant::Holders(holders)) => drop(holders.insert(holder)),
+            (Some(_), Grant::All) => {}
+        }
+        self.write(&records)
+    }
+
+    /// Forgets images that are gone.
+    pub(crate) fn retain(&self, here: &BTreeSet<&str>) -> io::Result<()> {
+        let mut records = self.lock();
+        let before = records.grants.len();
+        records.grants.retain(|id, _| here.contains(id.as_str()));
+        if records.grants.len() == before { Ok(()) } else { self.write(&records) }
+    }
+
+    fn write(&self, records: &Records) -> io::Result<()> {
+        let next = self.file.with_extension("next");
+        let dir = self.file.parent().unwrap_or(&self.file);
+        fs::create_dir_all(dir)?;
+        fs::write(&next, serde_json::to_vec(records)?)?;
+        fs::File::open(&next)?.sync_all()?;
+        fs::rename(next, &self.file)?;
+        // An intent that a power cut undoes would open a private image to all Pods.
+        fs::File::open(dir)?.sync_all()
+    }
+}
+
+/// Without the records, private images would be open to all Pods. That is the operator's decision.
+fn unreadable(file: &Path, error: &io::Error) -> io::Error {
+    let text = format!(
+        "cannot read {}: {error}; if you delete it, all Pods may use the images that are on this \
+         node, so first remove private ones (`knarr images rm`)",
+        file.display()
+    );
+    io::Error::new(error.kind(), text)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)] // a test fails by panicking
+mod tests {
+    use super::*;
+
+    #[test]
+    fn damaged_records_are_an_error_with_path_and_remedy() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let error = PullRecords::open(file.path().into(), &[]).err().unwrap().to_string();
+        assert!(error.contains(file.path().to_str().unwrap()), "{error}");
+        assert!(error.contains("if you delete it"), "{error}");
+    }
+
+    #[test]
+    fn only_who_could_have_pulled_may_use_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let here = [("x".to_owned(), "r/a:1".to_owned()), ("y".to_owned(), "r/ab:1".to_owned())];
+        let open = || PullRecords::open(dir.path().join("node/pulled.json"), &here).unwrap();
+        let access = open();
+        let credentials = AuthConfig::parse("a:1").unwrap();
+        let own = Holder::of(&credentials);
+        let other = Holder::of(&AuthConfig::parse("a:2").unwrap());
+        assert!(access.is_for_all("x", "r/a"), "nobody's pull brought it");
+        let intent = access.intend("r/a").unwrap();
+        assert!(!access.is_for_all("x", "r/a"));
+        assert!(!open().is_for_all("x", "r/a"), "a crash now opens nothing");
+        assert!(open().is_for_all("y", "r/ab"), "another repository is not meant");
+        drop(intent);
+        assert!(access.is_for_all("x", "r/a") && open().is_for_all("x", "r/a"), "it failed");
+        access.grant("x", "r/a", Some(own.clone())).unwrap();
+        let access = open();
+        assert!(!access.is_for_all("x", "r/a"));
+        assert!(access.is_for("x", "r/a", std::slice::from_ref(&own)));
+        assert!(!access.is_for("x", "r/a", std::slice::from_ref(&other)));
+        assert!(!access.is_for("x", "r/b", std::slice::from_ref(&own)), "another repository");
+        let text = fs::read_to_string(dir.path().join("node/pulled.json")).unwrap();
+        assert!(!text.contains(&credentials.basic()), "credentials are on the disk");
+        access.grant("x", "r/a", None).unwrap();
+        assert!(access.is_for_all("x", "r/a"));
+        access.grant("x", "r/a", Some(own.clone())).unwrap();
+        assert!(access.is_for_all("x", "r/a"), "what is for all stays so");
+        access.retain(&BTreeSet::new()).unwrap();
+        assert!(open().is_for_all("x", "r/a"));
+    }
+}

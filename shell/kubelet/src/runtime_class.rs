@@ -1,0 +1,17 @@
+//! Which of its handlers a runtime runs a Pod by.
+
+use knarr_api_core::{ObjectKey, Resource};
+use knarr_client::ClientError;
+use knarr_typed_core::Pod;
+
+use crate::agent::Node;
+
+const RUNTIME_CLASSES: Resource = Resource::new("node.k8s.io/v1", "runtimeclasses");
+
+/// What a Pod's RuntimeClass has it run by; nothing without one.
+pub(crate) async fn runtime_handler(node: &Node, pod: &Pod) -> Result<String, ClientError> {
+    let class = pod.spec.as_ref().and_then(|spec| spec.runtime_class_name.as_deref());
+    let Some(class) = class.filter(|class| !class.is_empty()) else { return Ok(String::new()) };
+    let found = node.client.get(RUNTIME_CLASSES, &ObjectKey::new("", class)).await?;
+    Ok(found["handler"].as_str().unwrap_or_default().to_owned())
+}

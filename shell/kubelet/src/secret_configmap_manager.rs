@@ -1,0 +1,516 @@
+//! What Pods refer to, as it is now, and the volumes that show it.
+//!
+//! Each ConfigMap and Secret is watched once, by its name, for all Pods of the node that refer to
+//! it, and no longer than the last of them: the watch ends when nobody listens to it any more.
+//! Nothing is polled; a token names the time at which it is to be replaced.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use futures_util::future::select_all;
+use jiff::{SignedDuration, Timestamp};
+use knarr_api_core::{ObjectKey, Resource};
+use knarr_client::{Client, ClientError, EventType, StreamItem, WatchStream};
+use knarr_csi::CLAIMS_DIR;
+use knarr_csi_core::pod_volumes_dir;
+use knarr_kubelet_core::DriverMounts;
+use knarr_kubelet_core::config::Paths;
+use knarr_kubelet_core::env::{DownwardContext, Sources};
+use knarr_kubelet_core::tokens::Token;
+use knarr_kubelet_core::volumes::{
+    Need, contents, csi_volumes, ephemeral_claims, fs_group, needs, shown, single_pod_volumes,
+};
+use knarr_typed_core::{Container, Pod};
+use serde_json::{Value, json};
+use tokio::sync::watch;
+use tracing::{debug, info, warn};
+
+use crate::agent::{Node, blocking};
+use crate::csi::{self, PodMounts};
+use crate::dra::PodClaims;
+use crate::{files, node_status, now, single_pod_volumes as single_pod, worker};
+
+const CONFIG_MAPS: Resource = Resource::new("v1", "configmaps");
+pub(crate) const SECRETS: Resource = Resource::new("v1", "secrets");
+const CLAIMS: Resource = Resource::new("v1", "persistentvolumeclaims");
+const VOLUMES: Resource = Resource::new("v1", "persistentvolumes");
+pub(crate) const ACCOUNTS: Resource = Resource::new("v1", "serviceaccounts");
+
+const FIRST_RETRY: Duration = Duration::from_millis(50);
+const LAST_RETRY: Duration = Duration::from_secs(10);
+/// A Pod waits no longer for what it refers to; it is told apart from what does not exist.
+const PATIENCE: Duration = Duration::from_secs(10);
+/// A token that was not granted is asked for again after this.
+const TOKEN_RETRY: SignedDuration = SignedDuration::from_secs(10);
+
+/// What is known of an object.
+#[derive(Clone, Debug, PartialEq)]
+enum CachedObject {
+    /// Nothing yet.
+    Unknown,
+    /// The API server does not let the node see it.
+    Refused(String),
+    /// There is none.
+    Absent,
+    /// Its newest version.
+    Here(Arc<Value>),
+}
+
+/// The objects that the node's Pods refer to, by namespace and name.
+#[derive(Default)]
+pub(crate) struct ObjectCache(Mutex<BTreeMap<(String, Need), watch::Sender<CachedObject>>>);
+
+impl ObjectCache {
+    /// Follows an object; the watch of it ends when the last that follows it stops.
+    fn follow(
+        self: &Arc<Self>,
+        client: &Client,
+        key: (String, Need),
+    ) -> watch::Receiver<CachedObject> {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(known) = all.get(&key) {
+            return known.subscribe();
+        }
+        let (send, receive) = watch::channel(CachedObject::Unknown);
+        all.insert(key.clone(), send.clone());
+        tokio::spawn(self.clone().keep(client.clone(), key, send));
+        receive
+    }
+
+    async fn keep(
+        self: Arc<Self>,
+        client: Client,
+        key: (String, Need),
+        send: watch::Sender<CachedObject>,
+    ) {
+        loop {
+            tokio::select! {
+                () = send.closed() => {}
+                never = watch_one(&client, &key, &send) => match never {},
+            }
+            let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            if send.receiver_count() == 0 {
+                all.remove(&key);
+                return;
+            }
+        }
+    }
+}
+
+async fn watch_one(
+    client: &Client,
+    (namespace, need): &(String, Need),
+    send: &watch::Sender<CachedObject>,
+) -> std::convert::Infallible {
+    let (resource, name) = match need {
+        Need::Secret(name) => (SECRETS, name),
+        Need::ConfigMap(name) | Need::Token(name, _) | Need::Volume(name) => (CONFIG_MAPS, name),
+    };
+    let query = format!(
+        "sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true\
+         &fieldSelector=metadata.name%3D{name}"
+    );
+    let mut wait = FIRST_RETRY;
+    loop {
+        match client.watch(resource, namespace, &query).await {
+            Ok(stream) => {
+                wait = FIRST_RETRY;
+                follow_one(stream, send).await;
+            }
+            Err(error) => {
+                debug!(%resource, namespace, name, %error, "a watch was not granted");
+                tell(send, CachedObject::Refused(error.to_string()));
+            }
+        }
+        tokio::time::sleep(wait).await;
+        wait = (wait * 2).min(LAST_RETRY);
+    }
+}
+
+/// Passes on what a watch tells until it ends. What cannot change needs no watch.
+async fn follow_one(mut stream: WatchStream, send: &watch::Sender<CachedObject>) {
+    let mut found = false;
+    while let Ok(item) = stream.next().await {
+        match item {
+            StreamItem::Event { event: EventType::Deleted, .. } => tell(send, CachedObject::Absent),
+            StreamItem::Event { object, .. } => {
+                found = true;
+                let object: Value = serde_json::from_slice(&object).unwrap_or_default();
+                let immutable = object["immutable"] == true;
+                tell(send, CachedObject::Here(Arc::new(object)));
+                if immutable {
+                    drop(stream);
+                    return std::future::pending().await;
+                }
+            }
+            StreamItem::Bookmark { initial_end: true, .. } if !found => {
+                tell(send, CachedObject::Absent)
+            }
+            StreamItem::Bookmark { .. } => {}
+        }
+    }
+}
+
+/// What was seen stays while the API server is away.
+fn tell(send: &watch::Sender<CachedObject>, now: CachedObject) {
+    send.send_if_modified(|seen| {
+        let news = match (&*seen, &now) {
+            (CachedObject::Here(_) | CachedObject::Absent, CachedObject::Refused(_)) => false,
+            (seen, now) => *seen != *now,
+        };
+        if news {
+            *seen = now;
+        }
+        news
+    });
+}
+
+/// A Pod's volumes, and what they and its containers' environments are made of.
+#[derive(Default)]
+pub(crate) struct PodVolumes {
+    followed: BTreeMap<Need, watch::Receiver<CachedObject>>,
+    news: bool,
+    tokens: BTreeMap<Need, Token>,
+    /// A token was refused: when it is asked for again.
+    ask_again: Option<Timestamp>,
+    shown: [BTreeMap<String, String>; 2],
+    /// What the Pod referred to when that was last brought together.
+    needs: BTreeSet<Need>,
+    sources: Sources,
+    paths: BTreeMap<String, String>,
+    /// Those that drivers mount.
+    driver_mounts: Option<PodMounts>,
+    /// Devices that drivers prepare.
+    claims: Option<PodClaims>,
+    last_error: String,
+}
+
+impl PodVolumes {
+    /// The objects that the Pod refers to.
+    pub(crate) fn sources(&self) -> &Sources {
+        &self.sources
+    }
+
+    /// Host paths by the volumes' names.
+    pub(crate) fn paths(&self) -> BTreeMap<String, String> {
+        self.paths.clone()
+    }
+
+    /// Lets go of everything: the Pod needs no more news.
+    pub(crate) fn rest(&mut self) {
+        self.followed.clear();
+        self.tokens.clear();
+        (self.news, self.ask_again) = (false, None);
+    }
+
+    /// The devices that a container sees, as the runtime is told of them.
+    pub(crate) fn cdi_devices(&self, container: &Container) -> Vec<String> {
+        self.claims.as_ref().map(|claims| claims.cdi_devices(container)).unwrap_or_default()
+    }
+
+    /// Waits until something changed that the Pod refers to, or a driver has done its part.
+    /// Cancel safe.
+    pub(crate) async fn changed(&mut self) {
+        let followed = async {
+            if self.followed.is_empty() {
+                return std::future::pending().await;
+            }
+            let changes = self.followed.values_mut().map(|seen| Box::pin(seen.changed()));
+            select_all(changes).await.0.ok();
+        };
+        let mounted = async {
+            match &mut self.driver_mounts {
+                Some(mounts) => mounts.changed().await,
+                None => std::future::pending().await,
+            }
+        };
+        let prepared = async {
+            match &mut self.claims {
+                Some(claims) => claims.changed().await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            () = followed => {}
+            () = mounted => {}
+            () = prepared => {}
+        }
+        self.news = true;
+    }
+
+    /// How far drivers are with the Pod's volumes and devices; also those that an agent before this
+    /// one had. Volumes that no other Pod may have meanwhile are let go of with them.
+    pub(crate) fn driver_mounts(&self, paths: &Paths) -> DriverMounts {
+        // What cannot be looked at may be there.
+        let is_there = |dir: &str| Path::new(&paths.pod).join(dir).try_exists().unwrap_or(true);
+        let volumes = pod_volumes_dir();
+        let dirs = [&*volumes, CLAIMS_DIR, single_pod::DIR];
+        let mounts = self.driver_mounts.as_ref().map(|mounts| mounts.paths().is_some());
+        let claims = self.claims.as_ref().map(PodClaims::is_done);
+        match (mounts, claims) {
+            (Some(false), _) | (_, Some(false)) => DriverMounts::Pending,
+            (None, None) if !dirs.into_iter().any(is_there) => DriverMounts::None,
+            _ => DriverMounts::Present,
+        }
+    }
+
+    /// Has drivers let go of the Pod's volumes and devices.
+    ///
+    /// # Errors
+    /// They may have some still; the text is for people.
+    pub(crate) async fn unmount(&mut self, node: &Node, pod: &Pod) -> Result<(), String> {
+        if let Some(mounts) = self.driver_mounts.take() {
+            mounts.end().await;
+        }
+        if let Some(claims) = self.claims.take() {
+            claims.end().await;
+        }
+        let_go(node, Path::new(&node.paths(pod).pod)).await?;
+        csi::release(node, pod.metadata.uid.as_deref().unwrap_or_default()).await
+    }
+
+    /// When a token is to be replaced.
+    pub(crate) fn wake(&self, pod: &Pod) -> Option<Timestamp> {
+        let renewals = self.tokens.values().map(|token| token.renew_at(seed(pod)));
+        match self.ask_again {
+            Some(again) => Some(again),
+            None => renewals.min(),
+        }
+    }
+
+    /// Whether there is something new to show.
+    pub(crate) fn stale(&self, pod: &Pod) -> bool {
+        self.news
+            || self.followed.values().any(|seen| seen.has_changed().unwrap_or(false))
+            || self.shown != shown(pod)
+            || self.needs != needs(pod)
+            || self.wake(pod).is_some_and(|at| at <= now())
+    }
+
+    /// Makes the volumes; whether all are there, or drivers still mount some.
+    ///
+    /// # Errors
+    /// Something is missing; the text is for a FailedMount event.
+    pub(crate) async fn prepare(
+        &mut self,
+        node: &Arc<Node>,
+        pod: &Pod,
+        downward: &DownwardContext,
+    ) -> Result<bool, String> {
+        self.gather(node, pod).await;
+        let contents = contents(pod, &self.sources, downward)?;
+        let (paths, group) = (node.paths(pod), fs_group(pod));
+        let (own, single) = (node.clone(), single_pod_volumes(pod, &self.sources));
+        let made = blocking(move || {
+            own.single_pod_volumes.take(Path::new(&paths.pod), &single)?;
+            files::prepare_pod(&paths, &contents, group)
+        });
+        self.paths = made.await?;
+        if self.claims.is_none() {
+            self.claims = PodClaims::start(node, pod);
+        }
+        let has_devices = self.claims.as_ref().is_none_or(PodClaims::is_done);
+        let volumes = csi_volumes(pod, &self.sources);
+        if volumes.is_empty() {
+            return Ok(has_devices);
+        }
+        let start = || PodMounts::start(node, pod, volumes);
+        let mounted = self.driver_mounts.get_or_insert_with(start).paths();
+        let is_done = has_devices && mounted.is_some();
+        self.paths.extend(mounted.into_iter().flatten());
+        Ok(is_done)
+    }
+
+    /// Shows what is new. What cannot be shown leaves the volumes as they are, with an event.
+    pub(crate) async fn refresh(
+        &mut self,
+        node: &Arc<Node>,
+        pod: &Pod,
+        downward: &DownwardContext,
+    ) {
+        self.gather(node, pod).await;
+        let written = match contents(pod, &self.sources, downward) {
+            Ok(contents) => {
+                let (paths, group) = (node.paths(pod), fs_group(pod));
+                blocking(move || files::rewrite(&paths, &contents, group)).await
+            }
+            Err(error) => Err(error),
+        };
+        let why = match written {
+            Ok(changed) if changed.is_empty() => String::new(),
+            Ok(changed) => {
+                info!(pod = %worker::key(pod), ?changed, "volumes written anew");
+                String::new()
+            }
+            Err(error) => error,
+        };
+        if !why.is_empty() && why != self.last_error {
+            node_status::event(node, pod, true, "FailedMount", &why);
+        }
+        self.last_error = why;
+    }
+
+    /// Brings together what the Pod refers to; what is not there is left out.
+    async fn gather(&mut self, node: &Arc<Node>, pod: &Pod) {
+        let namespace = pod.metadata.namespace.clone().unwrap_or_default();
+        let needs = needs(pod);
+        for need in needs.iter().filter(|need| !matches!(need, Need::Token(..) | Need::Volume(_))) {
+            self.followed.entry(need.clone()).or_insert_with(|| {
+                node.objects.follow(&node.client, (namespace.clone(), need.clone()))
+            });
+        }
+        let known = async {
+            for seen in self.followed.values_mut() {
+                seen.wait_for(|seen| *seen != CachedObject::Unknown).await.ok();
+            }
+        };
+        tokio::time::timeout(PATIENCE, known).await.ok();
+        self.news = false;
+        self.shown = shown(pod);
+        self.needs.clone_from(&needs);
+        let mut sources = Sources::default();
+        for (need, seen) in &mut self.followed {
+            take(&mut sources, need, seen.borrow_and_update().clone());
+        }
+        self.ask_again = None;
+        for need in needs {
+            if let Need::Volume(claim) = &need {
+                match self.volume(node, pod, ObjectKey::new(&*namespace, &**claim)).await {
+                    Ok(volume) => drop(sources.volumes.insert(claim.clone(), volume)),
+                    Err(why) => drop(sources.unknown.insert(need, why)),
+                }
+                continue;
+            }
+            if let Need::Token(audience, seconds) = &need {
+                match self.token(node, pod, &need).await {
+                    Ok(text) => drop(sources.tokens.insert((audience.clone(), *seconds), text)),
+                    Err(why) => drop(sources.unknown.insert(need, why)),
+                }
+            }
+        }
+        self.sources = sources;
+    }
+
+    /// The volume that a claim is bound to: it stays the same for as long as the Pod lives.
+    async fn volume(&mut self, node: &Node, pod: &Pod, claim: ObjectKey) -> Result<Value, String> {
+        if let Some(known) = self.sources.volumes.get(&claim.name) {
+            return Ok(known.clone());
+        }
+        let failed = |error: ClientError| format!("failed to fetch PVC from API server: {error}");
+        let found = node.client.get(CLAIMS, &claim).await.map_err(failed)?;
+        if found["metadata"]["deletionTimestamp"].is_string() {
+            return Err("can't start pod because PVC is being deleted".to_owned());
+        }
+        if ephemeral_claims(pod).contains(&claim.name) && !is_controlled_by(&found, pod) {
+            let ObjectKey { namespace, name } = claim;
+            let pod = pod.metadata.name.as_deref().unwrap_or_default();
+            return Err(format!(
+                "PVC {namespace}/{name} was not created for pod {namespace}/{pod} (pod is not \
+                 owner)"
+            ));
+        }
+        if found["status"]["phase"] != "Bound" {
+            return Err("PVC is not bound".to_owned());
+        }
+        let name = found["spec"]["volumeName"].as_str().unwrap_or_default();
+        let volume = node.client.get(VOLUMES, &ObjectKey::new("", name)).await;
+        let volume = volume.map_err(|error| format!("failed to get PV {name}: {error}"))?;
+        if volume["spec"]["claimRef"]["uid"] != found["metadata"]["uid"] {
+            return Err(format!("PV {name} is bound to another claim"));
+        }
+        Ok(volume)
+    }
+
+    /// The token to use: a new one when it is time, the last one while no other is granted.
+    async fn token(&mut self, node: &Node, pod: &Pod, need: &Need) -> Result<String, String> {
+        let last = self.tokens.get(need);
+        if let Some(last) = last.filter(|last| now() < last.renew_at(seed(pod))) {
+            return Ok(last.text.clone());
+        }
+        match request_token(node, pod, need).await {
+            Ok(token) => {
+                let text = token.text.clone();
+                self.tokens.insert(need.clone(), token);
+                Ok(text)
+            }
+            Err(error) => {
+                self.ask_again = Some(now() + TOKEN_RETRY);
+                warn!(pod = %worker::key(pod), %error, "a service account token was refused");
+                match last {
+                    Some(last) if last.is_good(now()) => Ok(last.text.clone()),
+                    Some(_) => Err(format!("token expired and refresh failed: {error}")),
+                    None => Err(format!("failed to fetch token: {error}")),
+                }
+            }
+        }
+    }
+}
+
+/// Has drivers let go of what they have for a Pod, and lets others have its volumes; also for an
+/// agent before this one.
+pub(crate) async fn let_go(node: &Node, pod_dir: &Path) -> Result<(), String> {
+    node.csi.volumes.unmount(pod_dir).await?;
+    node.dra.claims.unprepare(pod_dir).await?;
+    let dir = pod_dir.to_owned();
+    blocking(move || single_pod::release(&dir)).await.map_err(|error| error.to_string())
+}
+
+fn take(sources: &mut Sources, need: &Need, seen: CachedObject) {
+    let why = match (need, seen) {
+        (Need::ConfigMap(name), CachedObject::Here(object)) => {
+            sources.config_maps.insert(name.clone(), Value::clone(&object));
+            return;
+        }
+        (Need::Secret(name), CachedObject::Here(object)) => {
+            sources.secrets.insert(name.clone(), Value::clone(&object));
+            return;
+        }
+        (_, CachedObject::Refused(why)) => why,
+        (Need::ConfigMap(_), CachedObject::Unknown) => {
+            "failed to sync configmap cache: timed out waiting for the condition".to_owned()
+        }
+        (_, CachedObject::Unknown) => {
+            "failed to sync secret cache: timed out waiting for the condition".to_owned()
+        }
+        _ => return,
+    };
+    sources.unknown.insert(need.clone(), why);
+}
+
+/// Tells Pods apart, so that they do not all ask at once.
+pub(crate) fn seed(pod: &Pod) -> u64 {
+    pod.metadata.uid.iter().flat_map(|uid| uid.bytes()).map(u64::from).sum()
+}
+
+fn is_controlled_by(object: &Value, pod: &Pod) -> bool {
+    let mut owners = object["metadata"]["ownerReferences"].as_array().into_iter().flatten();
+    owners.any(|owner| {
+        owner["controller"] == true && owner["uid"].as_str() == pod.metadata.uid.as_deref()
+    })
+}
+
+/// Asks for a service account token.
+pub(crate) async fn request_token(
+    node: &Node,
+    pod: &Pod,
+    need: &Need,
+) -> Result<Token, ClientError> {
+    let (Need::Token(audience, seconds), spec) = (need, pod.spec.as_ref()) else {
+        return Err(ClientError::Unknown("no token is needed".to_owned()));
+    };
+    let account = spec.and_then(|spec| spec.service_account_name.clone());
+    let key = worker::key(pod);
+    let bound = json!({"apiVersion": "v1", "kind": "Pod", "name": key.name,
+        "uid": pod.metadata.uid});
+    let audiences: Vec<&str> = [audience.as_str()].into_iter().filter(|a| !a.is_empty()).collect();
+    let request = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest",
+        "spec": {"audiences": audiences, "expirationSeconds": seconds, "boundObjectRef": bound}});
+    let account = ObjectKey::new(key.namespace, account.unwrap_or("default".to_owned()));
+    let answer = node.client.create_sub(ACCOUNTS, &account, "token", &request).await?;
+    let word = |at: &str| answer.pointer(at).and_then(Value::as_str).unwrap_or_default().to_owned();
+    let expires = word("/status/expirationTimestamp").parse();
+    let expires = expires.map_err(|error| ClientError::Unknown(format!("{error}")))?;
+    Ok(Token { text: word("/status/token"), granted: now(), expires, seconds: *seconds })
+}

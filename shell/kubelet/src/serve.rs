@@ -1,0 +1,274 @@
+//! The node's own server: logs, sessions, health, and what everything uses. Who calls it needs the
+//! rights to the node's subresources that upstream asks for.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::{self, Stream};
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt, Full, StreamBody};
+use hyper::body::{Frame, Incoming};
+use knarr_api_core::ObjectKey;
+use knarr_kubelet_core::logs::{Run, log_of};
+use knarr_kubelet_core::stats::{self, NodeStats};
+use knarr_typed_core::{Pod, Typed};
+use serde_json::{Value, json};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{mpsc, watch};
+use tokio_rustls::TlsAcceptor;
+use tracing::{debug, warn};
+
+use crate::agent::Node;
+use crate::authorization::{Authorizer, NodeAttributes, Refusal};
+use crate::logs::{Follow, Log, LogOptions};
+use crate::pod_workers::{PodsRequest, local_pods};
+use crate::query::{self, Query};
+use crate::stats::{Detail, look};
+use crate::streams::PodName;
+use crate::{PODS, csi, image_peers, now, streams, system_logs};
+
+const API_SERVER: &str = "kube-apiserver-kubelet-client";
+const ADMINISTRATORS: &str = "system:masters";
+/// After a connection could not be accepted.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const HANDSHAKE: Duration = Duration::from_secs(10);
+
+/// What goes out.
+pub(crate) type Answer = http::Response<UnsyncBoxBody<Bytes, Infallible>>;
+
+/// An answer in words.
+pub(crate) fn answer(code: u16, text: impl Into<Bytes>) -> Answer {
+    let mut answer = http::Response::new(Full::new(text.into()).boxed_unsync());
+    *answer.status_mut() = http::StatusCode::from_u16(code).expect("codes are valid");
+    answer
+}
+
+/// What all requests share.
+#[derive(Clone)]
+pub(crate) struct Server {
+    node: Arc<Node>,
+    pods: mpsc::Sender<PodsRequest>,
+    authorizer: Arc<Authorizer>,
+}
+
+/// What Prometheus wants to hear of a page of metrics.
+const TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
+pub(crate) const JSON: &str = "application/json";
+
+/// An answer with its type.
+pub(crate) fn typed(kind: &'static str, mut answer: Answer) -> Answer {
+    let kind = http::HeaderValue::from_static(kind);
+    answer.headers_mut().insert(http::header::CONTENT_TYPE, kind);
+    answer
+}
+
+/// Serves until `drain` says so.
+pub(crate) async fn serve(server: Server, listener: TcpListener, mut drain: watch::Receiver<bool>) {
+    let mut certificates = server.node.config.certificates.clone();
+    let mut acceptor = match tls_acceptor(&mut certificates, &server.node.config.ca) {
+        Ok(acceptor) => acceptor,
+        Err(error) => return warn!(%error, "the node's server has no usable certificate"),
+    };
+    loop {
+        let accepted = tokio::select! {
+            accepted = listener.accept() => accepted,
+            _ = drain.wait_for(|drain| *drain) => return,
+        };
+        if certificates.has_changed().unwrap_or(false) {
+            match tls_acceptor(&mut certificates, &server.node.config.ca) {
+                Ok(renewed) => acceptor = renewed,
+                Err(error) => warn!(%error, "failed to load the renewed serving certificate"),
+            }
+        }
+        match accepted {
+            Ok((stream, _)) => {
+                drop(tokio::spawn(connection(server.clone(), stream, acceptor.clone())))
+            }
+            Err(error) => {
+                // Out of descriptors, most likely: connections have to end first.
+                warn!(%error, "accepting a connection failed");
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+            }
+        }
+    }
+}
+
+fn tls_acceptor(
+    certificates: &mut watch::Receiver<crate::Certificates>,
+    ca: &str,
+) -> Result<TlsAcceptor, knarr_pki::PkiError> {
+    let serving = certificates.borrow_and_update().serving.clone();
+    knarr_pki::server_config(&serving, knarr_pki::Clients::MayShow(ca)).map(TlsAcceptor::from)
+}
+
+async fn connection(server: Server, stream: TcpStream, acceptor: TlsAcceptor) {
+    let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE, acceptor.accept(stream)).await else {
+        return;
+    };
+    let peer = knarr_pki::peer_identity(stream.get_ref().1.peer_certificates());
+    let handle = move |request: http::Request<Incoming>| {
+        let (server, peer) = (server.clone(), peer.clone());
+        async move {
+            let path = request.uri().path().to_owned();
+            if matches!(path.as_str(), "/healthz" | "/livez" | "/readyz") {
+                return answer(200, "ok");
+            }
+            if let Some(wanted) = path.strip_prefix(image_peers::PATH) {
+                return image_peers::give(&server.node, peer.as_ref(), wanted).await;
+            }
+            match server.check(peer.as_ref(), &request).await {
+                Ok(()) => server.page(&path, request).await,
+                Err(Refusal::Unauthorized) => answer(401, "Unauthorized"),
+                Err(Refusal::Forbidden(why)) => answer(403, why),
+                Err(Refusal::Unknown(why)) => answer(500, why),
+            }
+        }
+    };
+    if let Err(error) = knarr_http::serve_connection(stream, handle, std::future::pending()).await {
+        debug!(%error, "connection ended");
+    }
+}
+
+impl Server {
+    pub(crate) fn new(node: Arc<Node>, pods: mpsc::Sender<PodsRequest>) -> Self {
+        Self { node, pods, authorizer: Arc::default() }
+    }
+
+    /// Whether somebody may ask that. The API server may anything, also while it does not answer.
+    async fn check(
+        &self,
+        peer: Option<&(String, Vec<String>)>,
+        request: &http::Request<Incoming>,
+    ) -> Result<(), Refusal> {
+        let is_trusted = |(name, groups): &(String, Vec<String>)| {
+            name == API_SERVER || groups.iter().any(|group| group == ADMINISTRATORS)
+        };
+        if peer.is_some_and(is_trusted) {
+            return Ok(());
+        }
+        let wanted = NodeAttributes::of(request.method(), request.uri().path());
+        let (client, name) = (&self.node.client, &self.node.config.name);
+        self.authorizer.check(client, name, (peer, request.headers()), &wanted).await
+    }
+
+    async fn page(&self, path: &str, request: http::Request<Incoming>) -> Answer {
+        let query = Query::parse(request.uri().query().unwrap_or_default());
+        match path.trim_matches('/') {
+            "stats/summary" => {
+                let only = query.flag("only_cpu_and_memory");
+                let detail = if only { Detail::Usage } else { Detail::Disks };
+                let page = |stats: &NodeStats| stats::summary(stats, only).to_string();
+                typed(JSON, self.stats(detail, page).await)
+            }
+            "metrics" => {
+                let version = self.node.config.version.clone();
+                typed(TEXT, self.stats(Detail::Claims, |own| stats::kubelet(own, &version)).await)
+            }
+            "metrics/resource" => typed(TEXT, self.stats(Detail::Usage, stats::resource).await),
+            "metrics/cadvisor" => typed(TEXT, self.stats(Detail::Usage, stats::cadvisor).await),
+            "metrics/probes" => typed(TEXT, answer(200, self.node.usage.probes().page())),
+            "pods" => {
+                let pods = local_pods(&self.pods).await.unwrap_or_default();
+                let pods: Vec<Value> = pods.iter().map(|own| own.pod().to_tree()).collect();
+                let list =
+                    json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": pods});
+                typed(JSON, answer(200, list.to_string()))
+            }
+            "configz" => {
+                let own = json!({"kubeletconfig": self.node.config.configuration});
+                typed(JSON, answer(200, own.to_string()))
+            }
+            "logs" => system_logs::read(&self.node.config.system_logs_dir, "").await,
+            other => match other.strip_prefix("logs/") {
+                Some(file) => {
+                    let file = query::decode(file);
+                    system_logs::read(&self.node.config.system_logs_dir, &file).await
+                }
+                None => session(&self.node, path, request).await,
+            },
+        }
+    }
+
+    async fn stats(&self, detail: Detail, page: impl Fn(&NodeStats) -> String) -> Answer {
+        match look(&self.node, &self.pods, detail).await {
+            Ok(stats) => answer(200, page(&stats)),
+            Err(error) => answer(500, error.to_string()),
+        }
+    }
+}
+
+async fn session(node: &Arc<Node>, path: &str, mut request: http::Request<Incoming>) -> Answer {
+    let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
+    match parts[..] {
+        [verb @ ("exec" | "attach"), namespace, name, ref uid @ .., container] if uid.len() < 2 => {
+            let pod = PodName { namespace, name, uid: uid.first().copied() };
+            streams::remote_command(node, request, verb, (pod, container)).await
+        }
+        ["portForward", namespace, name, ref uid @ ..] if uid.len() < 2 => {
+            let pod = PodName { namespace, name, uid: uid.first().copied() };
+            streams::port_forward(node, request, pod).await
+        }
+        ["csi", driver, service, method] if request.method() == http::Method::POST => {
+            csi::call(node, driver, &format!("{service}/{method}"), request).await
+        }
+        ["containerLogs", namespace, pod, container] => {
+            let query = Query::parse(request.uri().query().unwrap_or_default());
+            let options = LogOptions::parse(&query, now());
+            let pod = ObjectKey::new(namespace, pod);
+            let log = container_logs(node, &pod, container, options).await;
+            streams::over_socket(&mut request, log)
+        }
+        _ => answer(404, "404 page not found"),
+    }
+}
+
+/// The log of a container: which run of it, the Pod's status says.
+async fn container_logs(
+    node: &Arc<Node>,
+    pod: &ObjectKey,
+    container: &str,
+    options: LogOptions,
+) -> Answer {
+    let run = if options.previous { Run::Previous } else { Run::Latest };
+    let found = match node.client.get(PODS, pod).await {
+        Ok(tree) => Pod::decode(&serde_json::to_vec(&tree).expect("a tree has a JSON form")),
+        Err(error) => return answer(404, format!("pod {:?} not found: {error}", pod.name)),
+    };
+    let id = found.map_err(|error| error.to_string()).and_then(|pod| log_of(&pod, container, run));
+    let id = match id {
+        Ok(id) => id.rsplit("://").next().unwrap_or_default().to_owned(),
+        Err(why) => return answer(400, why),
+    };
+    let exits = node.exits.subscribe();
+    let follow = options.follow;
+    let opened = node.runtime.container_status(&id).await.map_err(|error| error.to_string());
+    let opened = opened.and_then(|status| {
+        Log::open(status.log_path.as_ref(), options).map_err(|error| error.to_string())
+    });
+    match (opened, follow) {
+        (Ok(log), false) => body(stream::unfold(log, |mut log| async {
+            let bytes = log.read().ok()??;
+            Some((Ok(Frame::data(bytes)), log))
+        })),
+        (Ok(log), true) => match Follow::new(log, exits) {
+            Ok(follow) => followed(node.clone(), id, follow),
+            Err(error) => answer(500, format!("failed to follow the log: {error}")),
+        },
+        (Err(error), _) => answer(500, format!("failed to read the log: {error}")),
+    }
+}
+
+fn followed(node: Arc<Node>, id: String, follow: Follow) -> Answer {
+    body(stream::unfold((node, id, follow), |(node, id, mut follow)| async {
+        let bytes = follow.next(|| node.runs(&id)).await?;
+        Some((Ok(Frame::data(bytes)), (node, id, follow)))
+    }))
+}
+
+pub(crate) fn body(
+    frames: impl Stream<Item = Result<Frame<Bytes>, Infallible>> + Send + 'static,
+) -> Answer {
+    http::Response::new(StreamBody::new(frames).boxed_unsync())
+}

@@ -1,0 +1,173 @@
+//! Pods from files of the node: reads them, and has the API server show each as a mirror Pod. What
+//! comes back from there is run.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fs, future};
+
+use knarr_api_core::{ObjectKey, Reason};
+use knarr_client::ClientError;
+use knarr_kubelet_core::static_pods::{self, MIRROR, Owner};
+use knarr_typed_core::Pod;
+use rustix::fs::inotify::WatchFlags;
+use serde_json::{Value, json};
+use tokio::io::AsyncReadExt;
+use tokio::net::unix::pipe;
+use tracing::{info, warn};
+
+use crate::agent::{Node, blocking};
+use crate::files::read_rebuildable;
+use crate::logs::watch_folder_for;
+use crate::node_status::own_key;
+use crate::worker::key;
+use crate::{NODES, PODS, now};
+
+/// How often the files are read though nothing was heard of them.
+const PERIOD: Duration = Duration::from_secs(20);
+/// Bytes of a file.
+const MAX_FILE: u64 = 10 << 20;
+
+/// The mirror Pods that there should be, by the uids of the files' Pods.
+pub(crate) type StaticPods = BTreeMap<String, Value>;
+
+/// What shows a Pod of a file in the API.
+pub(crate) struct MirrorPod {
+    pub(crate) uid: String,
+    /// Whether it is gone, or about to be.
+    pub(crate) is_going: bool,
+}
+
+/// Reads the files again and again, whenever something happened to them or to a mirror Pod.
+pub(crate) async fn run(node: Arc<Node>, folder: PathBuf) {
+    let events = WatchFlags::CLOSE_WRITE | WatchFlags::DELETE | WatchFlags::MOVE;
+    let mut changes = watch_folder_for(&folder, events);
+    if let Err(error) = &changes {
+        warn!(folder = %folder.display(), %error, "changes of static Pods are seen later");
+    }
+    loop {
+        match read_files(&node, &folder).await {
+            Ok(pods) => show_all(&node, &pods).await,
+            Err(error) => warn!(%error, "static Pods are not known"),
+        }
+        tokio::select! {
+            () = tokio::time::sleep(PERIOD) => {}
+            () = changed(&mut changes) => {}
+            () = node.mirrors_changed.notified() => {}
+        }
+    }
+}
+
+/// Waits until something happened in a watched folder.
+pub(crate) async fn changed(changes: &mut io::Result<pipe::Receiver>) {
+    let mut events = [0; 4096];
+    let read = match changes {
+        Ok(receiver) => receiver.read(&mut events).await.is_ok(),
+        Err(_) => false,
+    };
+    if !read {
+        future::pending().await
+    }
+}
+
+/// Makes the mirror Pods that are missing. One that is refused holds up no other.
+async fn show_all(node: &Node, pods: &StaticPods) {
+    for (uid, mirror) in pods {
+        if let Err(error) = show(node, uid, mirror).await {
+            let name = &mirror["metadata"]["name"];
+            warn!(pod = %name, %error, "a static Pod is not taken by the API server");
+        }
+    }
+}
+
+/// Reads the files, and tells which Pods they have.
+pub(crate) async fn read_files(node: &Arc<Node>, folder: &Path) -> Result<StaticPods, ClientError> {
+    let live = node.client.get(NODES, &own_key(node)).await?;
+    let uid = live["metadata"]["uid"].as_str().unwrap_or_default().to_owned();
+    let (folder, name) = (folder.to_owned(), node.config.name.clone());
+    let cache = node.config.state_dir.join("node/static-pods.json");
+    let found = blocking(move || read(&folder, &cache, Owner { name: &name, uid: &uid })).await;
+    let is_same = |old: &StaticPods| old.keys().eq(found.keys());
+    node.static_pods.send_if_modified(|old| {
+        let is_news = !is_same(old);
+        old.clone_from(&found);
+        is_news
+    });
+    Ok(found)
+}
+
+/// The Pods of a directory's manifests. A manifest that cannot be read keeps its last valid Pod,
+/// which `cache` holds across restarts: only removing or replacing a manifest stops a Pod.
+fn read(folder: &Path, cache: &Path, owner: Owner<'_>) -> StaticPods {
+    let mirror = |path: &str, pod: &Value| static_pods::mirror_pod(pod.clone(), path, owner, now());
+    let cached: BTreeMap<String, Value> = read_rebuildable(cache).unwrap_or_default();
+    let paths = manifest_paths(folder).unwrap_or_else(|error| {
+        warn!(%error, "failed to list static Pod manifests; keeping the running Pods");
+        cached.keys().cloned().collect()
+    });
+    let load = |path: String| {
+        let text = text(Path::new(&path)).map_err(|error| error.to_string());
+        let pod = text.and_then(|text| knarr_pki::yaml::<Value>(&text));
+        let pod = pod.and_then(|pod| mirror(&path, &pod).map(|_| pod)).inspect_err(|why| {
+            warn!(file = path, why, "invalid static Pod manifest; keeping its last valid Pod");
+        });
+        pod.ok().or_else(|| cached.get(&path).cloned()).map(|pod| (path, pod))
+    };
+    let manifests: BTreeMap<_, _> = paths.into_iter().filter_map(load).collect();
+    if manifests != cached
+        && let Err(error) = knarr_pki::write_private(cache, json!(manifests).to_string().as_bytes())
+    {
+        warn!(%error, "failed to save the static Pod manifests");
+    }
+    manifests.iter().filter_map(|(path, pod)| mirror(path, pod).ok()).collect()
+}
+
+fn manifest_paths(folder: &Path) -> io::Result<Vec<String>> {
+    let entries = match fs::read_dir(folder) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?.collect::<io::Result<Vec<_>>>()?,
+    };
+    let visible = entries.iter().filter(|it| !it.file_name().to_string_lossy().starts_with('.'));
+    let files = visible.map(fs::DirEntry::path).filter(|path| path.is_file());
+    Ok(files.map(|path| path.display().to_string()).collect())
+}
+
+fn text(path: &Path) -> io::Result<String> {
+    let mut text = String::new();
+    fs::File::open(path)?.take(MAX_FILE).read_to_string(&mut text)?;
+    Ok(text)
+}
+
+/// Removes a mirror Pod that shows none of this node's.
+pub(crate) async fn remove_mirror(node: &Node, mirror: &Pod) {
+    let options = json!({"gracePeriodSeconds": 0, "preconditions": {"uid": mirror.metadata.uid}});
+    let key = key(mirror);
+    match node.client.delete(PODS, &key, &options).await {
+        Ok(_) => info!(pod = %key, "a mirror Pod without a file is removed"),
+        Err(error) if error.is(Reason::NotFound) => {}
+        Err(error) => warn!(pod = %key, %error, "a mirror Pod without a file stays"),
+    }
+}
+
+/// Makes a mirror Pod that is missing, or that somebody deletes. One of another Pod goes when that
+/// has ended.
+async fn show(node: &Node, uid: &str, mirror: &Value) -> Result<(), ClientError> {
+    if node.mirrors().get(uid).is_some_and(|own| !own.is_going) {
+        return Ok(());
+    }
+    let word = |key: &str| mirror["metadata"][key].as_str().unwrap_or_default();
+    let key = ObjectKey::new(word("namespace"), word("name"));
+    match node.client.create(PODS, &key.namespace, mirror).await {
+        Err(error) if error.is(Reason::AlreadyExists) => {}
+        made => return made.map(|_| info!(pod = %key, uid, "a static Pod is shown")),
+    }
+    let live = node.client.get(PODS, &key).await?["metadata"].take();
+    if live["deletionTimestamp"].is_null() || live["annotations"][MIRROR] != uid {
+        return Ok(());
+    }
+    let options = json!({"gracePeriodSeconds": 0, "preconditions": {"uid": live["uid"]}});
+    node.client.delete(PODS, &key, &options).await?;
+    node.client.create(PODS, &key.namespace, mirror).await.map(drop)
+}

@@ -1,0 +1,315 @@
+//! Looks at what the node, its Pods and their containers use.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use jiff::Timestamp;
+use knarr_cri::{CgroupManager, Code, CriError};
+use knarr_kubelet_core::config;
+use knarr_kubelet_core::eviction::Observation;
+use knarr_kubelet_core::stats::{
+    ContainerStats, CpuRates, FsStats, FsUsage, GroupStats, Measure, NodeStats, PodStats,
+    ProbeCounts, VolumeStats, measure,
+};
+use knarr_kubelet_core::volumes::claim_name;
+use knarr_mount::disk_usage;
+use knarr_oci_core::cgroup_stats::{InterfaceStats, interfaces};
+use knarr_oci_core::cri::{
+    Container, ContainerFilter, ContainerState, PodSandbox, PodSandboxFilter, PodSandboxState,
+};
+use knarr_typed_core::Pod;
+use knarr_typed_core::k8s_openapi::api::core::v1::Volume;
+use tokio::sync::{OwnedMutexGuard, mpsc};
+use tokio::time::timeout;
+
+use crate::agent::{Node, blocking};
+use crate::machine::{self, FileSystem};
+use crate::now;
+use crate::pod_workers::{PodsRequest, local_pods};
+
+/// What the kernel counts time in, per second.
+const TICKS: u64 = 100;
+
+/// How long a look at volumes waits for the one before it.
+const TURN_WITHIN: Duration = Duration::from_secs(10);
+
+/// How closely is looked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Detail {
+    /// At control groups.
+    Usage,
+    /// At volumes of claims, too.
+    Claims,
+    /// At all folders on the disk, too, which takes a while.
+    Disks,
+}
+
+/// What is kept between looks.
+#[derive(Default)]
+pub(crate) struct Usage {
+    volumes: Mutex<VolumePaths>,
+    rates: Mutex<CpuRates>,
+    probes: Mutex<ProbeCounts>,
+    /// Held by who looks at volumes.
+    turn: Arc<tokio::sync::Mutex<()>>,
+}
+
+/// Host paths of volumes by their names, by the uid of their Pod.
+type VolumePaths = BTreeMap<String, BTreeMap<String, String>>;
+
+fn locked<T>(own: &Mutex<T>) -> MutexGuard<'_, T> {
+    own.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Usage {
+    /// Says where a Pod's volumes are.
+    pub(crate) fn note_volumes(&self, uid: &str, paths: BTreeMap<String, String>) {
+        locked(&self.volumes).insert(uid.to_owned(), paths);
+    }
+
+    /// How often probes have come out how.
+    pub(crate) fn probes(&self) -> MutexGuard<'_, ProbeCounts> {
+        locked(&self.probes)
+    }
+
+    /// Forgets a Pod that is gone.
+    pub(crate) fn forget(&self, uid: &str) {
+        locked(&self.volumes).remove(uid);
+        self.probes().forget(uid);
+    }
+}
+
+/// What is to be looked at of a Pod.
+struct Target {
+    pod: Arc<Pod>,
+    uid: String,
+    group: String,
+    logs: String,
+    sandbox: PodSandbox,
+    containers: Vec<Container>,
+    /// Host paths by volume.
+    volumes: BTreeMap<String, String>,
+}
+
+/// The node as it is now.
+///
+/// # Errors
+/// The container runtime does not answer.
+pub(crate) async fn look(
+    node: &Arc<Node>,
+    pods: &mpsc::Sender<PodsRequest>,
+    detail: Detail,
+) -> Result<NodeStats, CriError> {
+    let targets = targets(node, pods).await?;
+    let mut written = BTreeMap::new();
+    if detail == Detail::Disks {
+        for stats in node.runtime.list_container_stats(&ContainerFilter::default()).await? {
+            let (layer, id) = (stats.writable_layer, stats.attributes.id);
+            let used = |own: Option<u64>| own.unwrap_or(0);
+            let (bytes, inodes) = (used(layer.used_bytes), used(layer.inodes_used));
+            written.insert(id, FsUsage { bytes, inodes });
+        }
+    }
+    // A volume whose server has gone holds up whoever looks at it: one thread, and not another each
+    // time.
+    let turn = match detail {
+        Detail::Usage => None,
+        Detail::Claims | Detail::Disks => Some(turn(node).await?),
+    };
+    let own = node.clone();
+    Ok(blocking(move || {
+        let _turn = turn;
+        let mut stats = machine_stats(&own);
+        let pods = targets.iter().map(|target| pod_stats(&own, target, detail, &written));
+        stats.pods = pods.collect();
+        rate(&own, &mut stats);
+        stats
+    })
+    .await)
+}
+
+/// The right to look at volumes; one at a time has it.
+async fn turn(node: &Node) -> Result<OwnedMutexGuard<()>, CriError> {
+    let turn = timeout(TURN_WITHIN, node.usage.turn.clone().lock_owned()).await;
+    let late = |_| CriError {
+        code: Code::DeadlineExceeded,
+        message: "an earlier look at the volumes has not come to its end".to_owned(),
+    };
+    turn.map_err(late)
+}
+
+/// The Pods that run, with what runs in them.
+async fn targets(node: &Node, pods: &mpsc::Sender<PodsRequest>) -> Result<Vec<Target>, CriError> {
+    let sandboxes = node.runtime.list_pod_sandbox(&PodSandboxFilter::default()).await?;
+    let mut containers = BTreeMap::<String, Vec<Container>>::new();
+    for container in node.runtime.list_containers(&ContainerFilter::default()).await? {
+        if container.state == ContainerState::Running {
+            containers.entry(container.pod_sandbox_id.clone()).or_default().push(container);
+        }
+    }
+    let pods = local_pods(pods).await.unwrap_or_default();
+    let volumes = locked(&node.usage.volumes);
+    let target = |pod: Arc<Pod>| {
+        let own_uid = pod.metadata.uid.clone()?;
+        let of_pod = |sandbox: &&PodSandbox| {
+            sandbox.metadata.uid == own_uid && sandbox.state == PodSandboxState::Ready
+        };
+        let sandbox = sandboxes.iter().find(of_pod)?.clone();
+        let paths = node.paths(&pod);
+        Some(Target {
+            uid: node.api_uid(&pod)?,
+            group: config::cgroup(&pod, &paths),
+            logs: paths.logs,
+            containers: containers.remove(&sandbox.id).unwrap_or_default(),
+            volumes: volumes.get(&own_uid).cloned().unwrap_or_default(),
+            sandbox,
+            pod,
+        })
+    };
+    Ok(pods.iter().map(|own| own.pod()).filter_map(target).collect())
+}
+
+fn machine_stats(node: &Node) -> NodeStats {
+    let Observation { available, capacity } = machine::memory();
+    let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
+    let number = |value: i64| u64::try_from(value).unwrap_or(0);
+    let processes = machine::pids();
+    let fs = file_system(&node.config.pods_dir);
+    NodeStats {
+        name: node.config.name.clone(),
+        at: now(),
+        started_at: boot_time(&stat),
+        cpus: std::thread::available_parallelism().map_or(1, |count| count.get() as u64),
+        cpu: busy(&stat),
+        memory: number(capacity),
+        memory_available: number(available),
+        interfaces: links("self"),
+        image_fs: file_system(&node.config.state_dir),
+        fs,
+        processes: processes
+            .map_or((0, 0), |own| (number(own.capacity), number(own.capacity - own.available))),
+        ..NodeStats::default()
+    }
+}
+
+/// Nanoseconds that processors were busy, of `/proc/stat`.
+fn busy(stat: &str) -> u64 {
+    let ticks = stat.lines().next().unwrap_or_default().split_whitespace().skip(1);
+    let ticks: Vec<u64> = ticks.filter_map(|ticks| ticks.parse().ok()).collect();
+    // user nice system idle iowait irq softirq steal; guests are counted as users.
+    let busy: u64 = [0, 1, 2, 5, 6].iter().filter_map(|at| ticks.get(*at)).sum();
+    busy * (1_000_000_000 / TICKS)
+}
+
+fn boot_time(stat: &str) -> Timestamp {
+    let line = stat.lines().find_map(|line| line.strip_prefix("btime "));
+    let seconds = line.and_then(|line| line.trim().parse().ok());
+    seconds.and_then(|seconds| Timestamp::from_second(seconds).ok()).unwrap_or_default()
+}
+
+/// The links that a process sees.
+fn links(process: &str) -> Vec<InterfaceStats> {
+    interfaces(&fs::read_to_string(format!("/proc/{process}/net/dev")).unwrap_or_default())
+}
+
+fn file_system(folder: &Path) -> FsStats {
+    let Ok(FileSystem { bytes, inodes, .. }) = machine::file_system(folder) else {
+        return FsStats::default();
+    };
+    let number = |value: i64| u64::try_from(value).unwrap_or(0);
+    let inodes = inodes.map_or((0, 0), |own| (number(own.capacity), number(own.available)));
+    FsStats { capacity: number(bytes.capacity), available: number(bytes.available), inodes }
+}
+
+/// What a folder takes; nothing of one that is gone.
+fn taken(folder: &Path) -> FsUsage {
+    let number = |value: i64| u64::try_from(value).unwrap_or(0);
+    disk_usage(folder).map_or(FsUsage::default(), |own| FsUsage {
+        bytes: number(own.bytes),
+        inodes: number(own.inodes),
+    })
+}
+
+fn group(cgroups: &dyn CgroupManager, path: String) -> GroupStats {
+    GroupStats { usage: cgroups.stats(&path), path, cpu_rate: None }
+}
+
+fn created(nanos: i64) -> Timestamp {
+    Timestamp::from_nanosecond(nanos.into()).unwrap_or_default()
+}
+
+fn pod_stats(
+    node: &Node,
+    target: &Target,
+    detail: Detail,
+    written: &BTreeMap<String, FsUsage>,
+) -> PodStats {
+    let cgroups = &*node.cgroups;
+    let own_links = || {
+        let process = cgroups.processes(&target.group).into_iter().next();
+        process.map_or(Vec::new(), |process| links(&process.to_string()))
+    };
+    let container = |own: &Container| {
+        let logs = Path::new(&target.logs).join(&own.metadata.name);
+        ContainerStats {
+            name: own.metadata.name.clone(),
+            id: own.id.clone(),
+            image: own.image.image.clone(),
+            started_at: created(own.created_at),
+            group: group(cgroups, format!("{}/{}", target.group, own.id)),
+            rootfs: written.get(&own.id).copied().unwrap_or_default(),
+            logs: if detail == Detail::Disks { taken(&logs) } else { FsUsage::default() },
+        }
+    };
+    let metadata = &target.pod.metadata;
+    PodStats {
+        namespace: metadata.namespace.clone().unwrap_or_default(),
+        name: metadata.name.clone().unwrap_or_default(),
+        uid: target.uid.clone(),
+        started_at: created(target.sandbox.created_at),
+        group: group(cgroups, target.group.clone()),
+        interfaces: if config::host_network(&target.pod) { Vec::new() } else { own_links() },
+        volumes: volumes(target, detail),
+        containers: target.containers.iter().map(container).collect(),
+    }
+}
+
+fn volumes(target: &Target, detail: Detail) -> Vec<VolumeStats> {
+    let spec = target.pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    let stats = |volume: &Volume| {
+        let path = Path::new(target.volumes.get(&volume.name)?);
+        let measure = measure(&target.pod, volume)?;
+        let claim = claim_name(&target.pod, volume);
+        // A block device has no files.
+        if !path.is_dir() || claim.is_none() && detail != Detail::Disks {
+            return None;
+        }
+        let fs = file_system(path);
+        let usage = match measure {
+            Measure::Files => taken(path),
+            Measure::FileSystem => fs.used(),
+        };
+        let is_ephemeral = measure == Measure::Files;
+        Some(VolumeStats { name: volume.name.clone(), claim, is_ephemeral, fs, usage })
+    };
+    if detail == Detail::Usage { Vec::new() } else { spec.filter_map(stats).collect() }
+}
+
+/// Says how busy everything keeps the processors, by what was seen before.
+fn rate(node: &Node, stats: &mut NodeStats) {
+    let mut rates = locked(&node.usage.rates);
+    let at = stats.at;
+    stats.cpu_rate = rates.rate("/", at, stats.cpu);
+    let groups = stats.pods.iter_mut().flat_map(|pod| {
+        [&mut pod.group].into_iter().chain(pod.containers.iter_mut().map(|own| &mut own.group))
+    });
+    let mut seen = std::collections::BTreeSet::from(["/".to_owned()]);
+    for group in groups {
+        group.cpu_rate = rates.rate(&group.path, at, group.usage.cpu);
+        seen.insert(group.path.clone());
+    }
+    rates.retain(|group| seen.contains(group));
+}

@@ -1,0 +1,106 @@
+//! What a node streams to a client: commands, attachments and forwarded ports, which the runtime
+//! serves by URLs, and logs.
+//!
+//! The API server passes a client's WebSocket on untouched, and so does the node.
+
+mod log;
+mod proxy;
+
+use hyper::body::Incoming;
+use knarr_cri::CriError;
+use knarr_oci_core::cri::{
+    AttachRequest, Container, ContainerFilter, ContainerState, ExecRequest, PodSandbox,
+    PodSandboxFilter, PodSandboxState, PortForwardRequest,
+};
+
+use crate::agent::Node;
+use crate::query::Query;
+use crate::serve::{Answer, answer};
+pub(crate) use log::over_socket;
+
+/// A Pod as the kubelet's paths name it. Without a uid it may also be an earlier one of this name
+/// that still ends.
+#[derive(Clone, Copy)]
+pub(crate) struct PodName<'a> {
+    pub(crate) namespace: &'a str,
+    pub(crate) name: &'a str,
+    pub(crate) uid: Option<&'a str>,
+}
+
+/// Serves `exec` or `attach` in a container.
+pub(crate) async fn remote_command(
+    node: &Node,
+    request: http::Request<Incoming>,
+    verb: &str,
+    (pod, container): (PodName<'_>, &str),
+) -> Answer {
+    let query = Query::parse(request.uri().query().unwrap_or_default());
+    let container_id = match running(node, pod, container).await {
+        Ok(Some(found)) => found.id,
+        Ok(None) => return answer(500, format!("container not found ({container:?})")),
+        Err(error) => return answer(500, error.to_string()),
+    };
+    let (tty, stdin) = (query.flag("tty"), query.flag("input"));
+    let (stdout, stderr) = (query.flag("output"), query.flag("error") && !tty);
+    let url = if verb == "exec" {
+        let cmd = query.all("command").map(str::to_owned).collect();
+        let exec = ExecRequest { container_id, cmd, tty, stdin, stdout, stderr };
+        node.runtime.exec(&exec).await
+    } else {
+        let attach = AttachRequest { container_id, stdin, tty, stdout, stderr };
+        node.runtime.attach(&attach).await
+    };
+    pass_on(url, request).await
+}
+
+/// Serves `port-forward` to a Pod.
+pub(crate) async fn port_forward(
+    node: &Node,
+    request: http::Request<Incoming>,
+    pod: PodName<'_>,
+) -> Answer {
+    let query = Query::parse(request.uri().query().unwrap_or_default());
+    let port = query.all("port").flat_map(|list| list.split(',')).flat_map(str::parse).collect();
+    let sandboxes = match sandboxes(node, pod).await {
+        Ok(sandboxes) => sandboxes,
+        Err(error) => return answer(500, error.to_string()),
+    };
+    let Some(sandbox) = sandboxes.into_iter().find(|own| own.state == PodSandboxState::Ready)
+    else {
+        let full_name = format!("{}_{}", pod.name, pod.namespace);
+        return answer(500, format!("pod not found ({full_name:?})"));
+    };
+    let forward = PortForwardRequest { pod_sandbox_id: sandbox.id, port };
+    pass_on(node.runtime.port_forward(&forward).await, request).await
+}
+
+async fn pass_on(url: Result<String, CriError>, request: http::Request<Incoming>) -> Answer {
+    let passed = match url {
+        Ok(url) => proxy::pass_on(&url, request).await.map_err(|error| error.to_string()),
+        Err(error) => Err(error.to_string()),
+    };
+    passed.unwrap_or_else(|why| answer(500, why))
+}
+
+async fn sandboxes(node: &Node, pod: PodName<'_>) -> Result<Vec<PodSandbox>, CriError> {
+    let uid = pod.uid.map(|uid| node.own_uid(uid));
+    let mut list = node.runtime.list_pod_sandbox(&PodSandboxFilter::default()).await?;
+    list.retain(|own| {
+        own.metadata.namespace == pod.namespace
+            && own.metadata.name == pod.name
+            && uid.as_ref().is_none_or(|uid| own.metadata.uid == *uid)
+    });
+    Ok(list)
+}
+
+/// The run of a container that is alive.
+async fn running(node: &Node, pod: PodName<'_>, name: &str) -> Result<Option<Container>, CriError> {
+    let sandboxes = sandboxes(node, pod).await?;
+    let is_ours = |run: &Container| {
+        run.metadata.name == name
+            && run.state == ContainerState::Running
+            && sandboxes.iter().any(|sandbox| sandbox.id == run.pod_sandbox_id)
+    };
+    let containers = node.runtime.list_containers(&ContainerFilter::default()).await?;
+    Ok(containers.into_iter().find(is_ours))
+}

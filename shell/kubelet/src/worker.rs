@@ -1,0 +1,798 @@
+//! One Pod's task: look, decide, do, look again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use jiff::{SignedDuration, Timestamp};
+use knarr_api_core::ObjectKey;
+use knarr_client::PatchType;
+use knarr_cri::CriError;
+use knarr_kubelet_core::config::{self, RunContainerOptions, Seccomp};
+use knarr_kubelet_core::env::{self, DownwardContext};
+use knarr_kubelet_core::env_file::{self, EnvFiles};
+use knarr_kubelet_core::handlers::Hook;
+use knarr_kubelet_core::probes::{self, Outcome, ProbeKind};
+use knarr_kubelet_core::volumes::{image_volumes, relabelled};
+use knarr_kubelet_core::{
+    Action, Decision, END_FAILED, Failure, ImageState, Memory, Observed, PodEndpoints, apparmor,
+    containers, decide, dns_config, huge_pages, resize, target_id, termination,
+};
+use knarr_mount::beneath;
+use knarr_network_policy::{NewPod, SandboxEvent};
+use knarr_oci_core::cri::{
+    ContainerState, ContainerStatus, Image, ImageSpec, LinuxContainerResources, PodSandboxConfig,
+};
+use knarr_oci_core::reference::Reference;
+use knarr_typed_core::{Container, Pod};
+use serde_json::{Value, json};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::task::JoinSet;
+use tracing::{debug, info, warn};
+
+use crate::agent::{Node, blocking};
+use crate::container_lifecycle::{self, ContainerLifecycle, End, Logs, Start, remove};
+use crate::device_allocation::DeviceAllocation;
+use crate::disk_usage::DiskUsage;
+use crate::pod_status::{self, PodStatus};
+use crate::pod_workers::{AdmittedPod, has_ended};
+use crate::pulls::{Pulls, may_use};
+use crate::runtime_class::runtime_handler;
+use crate::secret_configmap_manager::PodVolumes;
+use crate::{PODS, files, networks, node_status, now, prober, service_links};
+
+/// A step that failed: the container's waiting reason, and what went wrong.
+pub(crate) struct StepError {
+    reason: &'static str,
+    message: String,
+}
+
+/// The result of a task that a Pod's worker has spawned.
+enum TaskResult {
+    /// A container began, or not.
+    Started(String, Result<(), StepError>),
+    /// A container ended, or not.
+    Ended(String, Result<(), StepError>),
+    /// A probe of a container (name, which, id) came out.
+    Probed((String, ProbeKind, String), Outcome),
+}
+
+/// News that wait for a Pod's task.
+const MAX_NEWS: usize = 64;
+/// When a report that did not get through is made again.
+const TELL_AGAIN: SignedDuration = SignedDuration::from_secs(1);
+/// After the runtime did not answer.
+const RUNTIME_RETRY: Duration = Duration::from_secs(1);
+/// How long a new Pod waits for its network policies before that is an error.
+const POLICIES: Duration = Duration::from_secs(10);
+/// Bytes of a file that variables come from.
+const MAX_ENV_FILE: u64 = 1 << 20;
+/// How often a probe that could not be made is tried.
+const PROBE_TRIES: u32 = 3;
+/// Why a container has not got other resources.
+const RESIZE_ERROR: &str = "ResizeError";
+
+pub(crate) fn step(reason: &'static str) -> impl Fn(&dyn std::fmt::Display) -> StepError {
+    move |error| StepError { reason, message: error.to_string() }
+}
+
+/// The task of one Pod.
+pub(crate) struct Worker {
+    node: Arc<Node>,
+    admitted: watch::Receiver<AdmittedPod>,
+    /// The generation whose resources the Pod had at the last look.
+    allocated_generation: Option<i64>,
+    news: Arc<Notify>,
+    memory: Memory,
+    /// Tasks that this worker has spawned; they end with it.
+    tasks: JoinSet<()>,
+    done: (mpsc::Sender<TaskResult>, mpsc::Receiver<TaskResult>),
+    /// Names of containers whose start is under way.
+    starting: BTreeSet<String>,
+    /// Tells those starts that their containers are to end.
+    halt: watch::Sender<bool>,
+    /// Ids of containers whose end is under way, and when they are killed.
+    stopping: BTreeMap<String, Timestamp>,
+    /// The images that its containers may be made of, by the Pod's names.
+    images: BTreeMap<String, Image>,
+    /// Termination messages of containers that ended, by id.
+    termination_messages: BTreeMap<String, String>,
+    failures: BTreeMap<String, Failure>,
+    disk_usage: DiskUsage,
+    pulls: Pulls,
+    /// Whether it is known of all images if they are here.
+    archives_are_read: watch::Receiver<bool>,
+    volumes: PodVolumes,
+    endpoints: watch::Receiver<PodEndpoints>,
+    prepared: bool,
+    devices: DeviceAllocation,
+    reported: Value,
+    /// The last report did not get through.
+    report_pending: bool,
+}
+
+impl Worker {
+    pub(crate) fn new(
+        node: Arc<Node>,
+        admitted: watch::Receiver<AdmittedPod>,
+        news: Arc<Notify>,
+    ) -> Self {
+        Self {
+            endpoints: node.endpoints.subscribe(),
+            archives_are_read: node.archives.are_read.subscribe(),
+            node,
+            admitted,
+            allocated_generation: None,
+            news,
+            memory: Memory::default(),
+            tasks: JoinSet::new(),
+            done: mpsc::channel(MAX_NEWS),
+            starting: BTreeSet::new(),
+            halt: watch::Sender::new(false),
+            stopping: BTreeMap::new(),
+            images: BTreeMap::new(),
+            termination_messages: BTreeMap::new(),
+            failures: BTreeMap::new(),
+            disk_usage: DiskUsage::default(),
+            pulls: Pulls::default(),
+            volumes: PodVolumes::default(),
+            prepared: false,
+            devices: DeviceAllocation::default(),
+            reported: Value::Null,
+            report_pending: false,
+        }
+    }
+
+    /// Works until nothing is left of the Pod.
+    pub(crate) async fn run(mut self) {
+        // Nothing is known of the Pod before it is shown.
+        self.admitted.changed().await.ok();
+        let mut last_error = None;
+        loop {
+            let admitted = self.take_admitted();
+            let pod = admitted.pod.clone();
+            self.devices.allocate(&self.node, &admitted).await;
+            while let Ok(done) = self.done.1.try_recv() {
+                self.handle(&pod, done);
+            }
+            while self.tasks.try_join_next().is_some() {}
+            self.refresh(&pod).await;
+            let observed = match self.observe(admitted).await {
+                Ok(observed) => observed,
+                Err(error) => {
+                    let message = format!("error determining status: {error}");
+                    if last_error.as_ref() != Some(&message) {
+                        warn!(pod = %key(&pod), %error, "failed to get the Pod's runtime status");
+                        node_status::event(&self.node, &pod, true, "FailedSync", &message);
+                        last_error = Some(message);
+                    }
+                    tokio::time::sleep(RUNTIME_RETRY).await;
+                    continue;
+                }
+            };
+            last_error = None;
+            let Some(decision) = decide(&pod, &observed, &mut self.memory, now()) else { return };
+            self.report(&pod, &observed, &decision).await;
+            if decision.actions.is_empty() {
+                self.wait(&pod, &decision).await;
+                continue;
+            }
+            if self.act(&pod, &observed, &decision).await {
+                return;
+            }
+        }
+    }
+
+    /// The Pod as it is now. With other resources it is resized at once, whatever failed before.
+    fn take_admitted(&mut self) -> AdmittedPod {
+        let admitted = self.admitted.borrow_and_update().clone();
+        if self.allocated_generation != admitted.allocated_generation {
+            self.allocated_generation = admitted.allocated_generation;
+            self.failures.retain(|_, failure| failure.reason != RESIZE_ERROR);
+        }
+        admitted
+    }
+
+    /// Has the Pod's volumes show what they are made of as it is now.
+    async fn refresh(&mut self, pod: &Pod) {
+        if pod.metadata.deletion_timestamp.is_some() || has_ended(pod) {
+            self.volumes.rest();
+        } else if self.prepared && self.volumes.stale(pod) {
+            let downward = self.downward_context(Vec::new());
+            self.volumes.refresh(&self.node, pod, &downward).await;
+            self.failures.retain(|_, failure| failure.reason != "CreateContainerConfigError");
+        } else if self.volumes.stale(pod) {
+            // What was missing may be there now.
+            self.failures.retain(|_, failure| failure.reason != "FailedMount");
+        }
+    }
+
+    async fn wait(&mut self, pod: &Pod, decision: &Decision) {
+        let again = self.report_pending.then(|| now() + TELL_AGAIN);
+        let renewal = self.volumes.wake(pod).filter(|_| self.prepared);
+        let measured = self.disk_usage.wake().filter(|_| !has_ended(pod));
+        let wake = decision.wake.into_iter().chain(again).chain(renewal).chain(measured).min();
+        let asleep = async {
+            match wake {
+                Some(at) => {
+                    let wait = Duration::try_from(at.duration_since(now())).unwrap_or_default();
+                    tokio::time::sleep(wait).await;
+                }
+                None => std::future::pending().await,
+            }
+        };
+        let leaving = pod.metadata.deletion_timestamp.is_some();
+        tokio::select! {
+            () = self.news.notified() => {}
+            _ = self.endpoints.changed(), if leaving => {}
+            () = self.volumes.changed() => {}
+            Ok(()) = self.archives_are_read.changed() => {}
+            () = asleep => {}
+            Some(done) = self.done.1.recv() => self.handle(pod, done),
+        }
+    }
+
+    /// Takes in the result of a spawned task.
+    fn handle(&mut self, pod: &Pod, done: TaskResult) {
+        match done {
+            TaskResult::Started(name, result) => {
+                self.starting.remove(&name);
+                match result {
+                    Ok(()) => drop(self.failures.remove(&name)),
+                    Err(error) => self.fail(pod, name, error),
+                }
+            }
+            TaskResult::Ended(id, result) => {
+                self.stopping.remove(&id);
+                match result {
+                    Ok(()) => drop(self.failures.remove(&id)),
+                    Err(error) => self.fail(pod, id, error),
+                }
+            }
+            TaskResult::Probed((name, kind, id), outcome) => {
+                self.node.usage.probes().count(pod, &name, kind, &outcome);
+                let event = self.memory.probes.handle_outcome(pod, (&name, kind, &id), &outcome);
+                event.iter().for_each(|event| node_status::pod_event(&self.node, pod, event));
+            }
+        }
+    }
+
+    async fn observe(&mut self, admitted: AdmittedPod) -> Result<Observed, CriError> {
+        let pod = &*admitted.pod;
+        let uid = pod.metadata.uid.clone().unwrap_or_default();
+        let status = PodStatus::of(&*self.node.runtime, &uid).await?;
+        if !has_ended(pod) {
+            self.disk_usage.look(&self.node, pod, &status.containers).await;
+        }
+        let node_addresses: Vec<String> = self.node.config.addresses().collect();
+        let addresses = match config::host_network(pod) {
+            true => node_addresses.clone(),
+            false => status.addresses(),
+        };
+        let containers = self.with_termination_messages(status.containers).await;
+        let images = self.images(pod).await;
+        let shown = self.node.api_uid(pod).unwrap_or_default();
+        let endpoint_state = self.endpoints.borrow_and_update().state(&shown);
+        Ok(Observed {
+            runtime_name: self.node.runtime_version.runtime_name.clone(),
+            images,
+            pulls: self.pulls.seen(),
+            failures: self.failures.clone(),
+            prepared: self.prepared,
+            driver_mounts: self.volumes.driver_mounts(&self.node.paths(pod)),
+            starting: self.starting.clone(),
+            stopping: self.stopping.clone(),
+            endpoint_state,
+            eviction: self.disk_usage.eviction.clone().or(admitted.eviction),
+            preempted: admitted.preempted,
+            rejection: admitted
+                .rejection
+                .or_else(|| self.devices.refused.clone())
+                .or_else(|| self.node.config.sysctls.reject(pod))
+                .or_else(|| apparmor::reject(pod, self.node.config.has_apparmor)),
+            device_health: self.devices.health(&self.node, pod),
+            allocated_generation: admitted.allocated_generation,
+            pending_resize: admitted.pending_resize,
+            sandboxes: status.sandboxes,
+            containers,
+            sandbox_of: status.sandbox_of,
+            addresses,
+            node_addresses,
+        })
+    }
+
+    /// Adds the termination messages of containers that ended.
+    async fn with_termination_messages(
+        &mut self,
+        mut runs: Vec<ContainerStatus>,
+    ) -> Vec<ContainerStatus> {
+        let ended = |run: &ContainerStatus| run.state == ContainerState::Exited;
+        self.termination_messages.retain(|id, _| runs.iter().any(|run| run.id == *id));
+        for run in runs.iter_mut().filter(|run| ended(run)) {
+            if !self.termination_messages.contains_key(&run.id) {
+                let asked = run.clone();
+                let message =
+                    blocking(move || container_lifecycle::termination_message(&asked)).await;
+                self.termination_messages.insert(run.id.clone(), message);
+            }
+            run.message = termination::combined(&run.message, &self.termination_messages[&run.id]);
+        }
+        runs
+    }
+
+    async fn images(&mut self, pod: &Pod) -> BTreeMap<String, ImageState> {
+        let mut states = BTreeMap::new();
+        self.images.clear();
+        let own = containers(pod).map(|c| c.image.clone().unwrap_or_default());
+        for image in own.chain(image_volumes(pod).map(|(_, image)| image.to_owned())) {
+            let state = match self.find_image(pod, &image).await {
+                Ok(Some(found)) => {
+                    self.images.insert(image.clone(), found);
+                    ImageState::Present
+                }
+                // An archive of the node may bring it.
+                Ok(None) if !*self.archives_are_read.borrow_and_update() => continue,
+                Ok(None) => ImageState::Absent,
+                Err((reason, message)) => ImageState::Unusable(reason, message),
+            };
+            states.insert(image, state);
+        }
+        states
+    }
+
+    /// An image that is here and that the Pod may use; or why it cannot be looked for.
+    async fn find_image(
+        &self,
+        pod: &Pod,
+        image: &str,
+    ) -> Result<Option<Image>, (&'static str, String)> {
+        Reference::parse(image).map_err(|why| {
+            let text = format!("Failed to apply default image tag {image:?}: {why}");
+            ("InvalidImageName", text)
+        })?;
+        let found = self.node.images.image_status(&ImageSpec::from(image)).await;
+        let found = found.map_err(|error| {
+            ("ImageInspectError", format!("Failed to inspect image {image:?}: {error}"))
+        })?;
+        let Some(found) = found else { return Ok(None) };
+        Ok(may_use(&self.node, pod, image, &found.id).await.then_some(found))
+    }
+
+    /// Tells the API server, when there is something new to tell.
+    async fn report(&mut self, pod: &Pod, observed: &Observed, decision: &Decision) {
+        for event in &decision.events {
+            node_status::pod_event(&self.node, pod, event);
+        }
+        self.report_pending = false;
+        let gone = decision.actions.contains(&Action::Forget);
+        let phase = &decision.status["phase"];
+        if gone || phase == "Succeeded" || phase == "Failed" {
+            // Before anybody hears of it, and sends another Pod here.
+            let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+            self.node.admission().remove_pod(&key(pod), uid);
+            self.node.free(uid).await;
+            self.devices.are_freed = true;
+        }
+        let metadata = networks::metadata(pod, self.node.api_uid(pod), &observed.sandboxes);
+        let patch = json!({"metadata": metadata, "status": decision.status});
+        if patch == self.reported || gone && self.reported.is_null() {
+            return;
+        }
+        let key = key(pod);
+        let sent = self.node.client.patch(PODS, &key, "status", PatchType::Merge, &patch).await;
+        match sent {
+            Ok(_) => self.reported = patch,
+            Err(error) => {
+                debug!(pod = %key, %error, "the status was not taken");
+                self.report_pending = true;
+            }
+        }
+    }
+
+    /// Carries out a decision until a step fails; whether the Pod is over and done with.
+    async fn act(&mut self, pod: &Arc<Pod>, observed: &Observed, decision: &Decision) -> bool {
+        let mut starts = Vec::new();
+        for action in &decision.actions {
+            let result = match action {
+                Action::Probe { name, kind, id } => {
+                    self.probe(pod, observed, (name.clone(), *kind, id.clone()));
+                    continue;
+                }
+                Action::Kill { id, name, grace, after } => {
+                    let (id, name, after) = (id.clone(), name.clone(), after.clone());
+                    let grace = Duration::from_secs(*grace);
+                    self.kill(pod, observed, End { id, name, grace, after, hook: None });
+                    continue;
+                }
+                Action::StartContainer { name, .. } => {
+                    match self.begin(pod, observed, action).await {
+                        Ok(start) => starts.extend(start),
+                        // The other containers of the Pod are not held up by this one.
+                        Err(error) => self.fail(pod, name.clone(), error),
+                    }
+                    continue;
+                }
+                Action::UpdateContainerResources { id, resources }
+                | Action::UpdatePodSandboxResources { id, resources } => {
+                    let name = resize::failure_name(id);
+                    match self.update_resources(observed, id, resources).await {
+                        Ok(()) => drop(self.failures.remove(&name)),
+                        Err(error) => self.fail(pod, name, error),
+                    }
+                    continue;
+                }
+                Action::Pull { image, name, attempt } => {
+                    self.pulls.begin((&self.node, pod, &self.news), image, name, *attempt);
+                    continue;
+                }
+                // The rest waits until drivers have mounted their volumes, which is news.
+                Action::Prepare => match self.prepare(pod).await {
+                    Ok(()) if !self.prepared => break,
+                    done => done,
+                },
+                Action::Forget => {
+                    self.forget(pod).await;
+                    return true;
+                }
+                other => self.other(pod, other).await,
+            };
+            match result {
+                Ok(()) => drop(self.failures.remove("")),
+                Err(error) => {
+                    self.fail(pod, String::new(), error);
+                    break;
+                }
+            }
+        }
+        self.start(pod, observed, starts);
+        false
+    }
+
+    fn fail(&mut self, pod: &Pod, name: String, error: StepError) {
+        let StepError { reason, message } = error;
+        let times = self.failures.get(&name).map_or(0, |failure| failure.times) + 1;
+        // That message is the hook's output, which may hold secrets.
+        let detail = if reason == "PostStartHookError" { "" } else { &message };
+        warn!(pod = %key(pod), container = name, reason, detail, "error syncing pod");
+        match reason {
+            "RunContainerError" | "CreateContainerError" | "CreateContainerConfigError" => {
+                let text = format!("Error: {message}");
+                node_status::event(&self.node, pod, true, "Failed", &text);
+            }
+            // Told when it happened, without what may be secret.
+            "PostStartHookError" => {}
+            // Told with what the Pod is to have.
+            RESIZE_ERROR => {}
+            other => node_status::event(&self.node, pod, true, other, &message),
+        }
+        let failure = Failure { reason: reason.to_owned(), message, at: now(), times };
+        self.failures.insert(name, failure);
+    }
+
+    /// Changes the limits of a sandbox or a container, unless it uses more memory than these allow.
+    async fn update_resources(
+        &self,
+        observed: &Observed,
+        id: &str,
+        resources: &LinuxContainerResources,
+    ) -> Result<(), StepError> {
+        let (runtime, failed) = (&self.node.runtime, step(RESIZE_ERROR));
+        if observed.sandboxes.iter().any(|sandbox| sandbox.id == id) {
+            let updated = runtime.update_pod_sandbox_resources(id, resources).await;
+            return updated.map_err(|error| failed(&error));
+        }
+        let run = observed.containers.iter().find(|run| run.id == id);
+        if let Some(run) = run.filter(|run| resize::lowers_memory(run, resources)) {
+            let stats = runtime.container_stats(id).await.map_err(|error| failed(&error))?;
+            let (limit, usage) = (resources.memory_limit_in_bytes, stats.memory.usage_bytes);
+            let refused = resize::below_usage(run, limit, usage);
+            refused.map_or(Ok(()), |why| Err(failed(&why)))?;
+        }
+        let updated = runtime.update_container_resources(id, resources).await;
+        updated.map_err(|error| failed(&error))
+    }
+
+    /// Runs a probe in a task of its own.
+    fn probe(&mut self, pod: &Pod, observed: &Observed, which: (String, ProbeKind, String)) {
+        let (node, done) = (self.node.clone(), self.done.0.clone());
+        let check = probes::check(pod, &which.0, which.1, &observed.addresses);
+        self.tasks.spawn(async move {
+            let outcome = match check {
+                Ok((check, seconds)) => {
+                    let within = Duration::from_secs(seconds);
+                    let mut outcome = prober::probe(&node, &which.2, &check, within).await;
+                    for _ in 1..PROBE_TRIES {
+                        if let Outcome::Error(_) = outcome {
+                            outcome = prober::probe(&node, &which.2, &check, within).await;
+                        }
+                    }
+                    outcome
+                }
+                Err(why) => Outcome::Error(why),
+            };
+            done.send(TaskResult::Probed(which, outcome)).await.ok();
+        });
+    }
+
+    /// Ends a container in a task of its own.
+    fn kill(&mut self, pod: &Arc<Pod>, observed: &Observed, mut end: End) {
+        let by = now().saturating_add(SignedDuration::try_from(end.grace).unwrap_or_default());
+        let under_way = self.stopping.insert(end.id.clone(), by.unwrap_or(Timestamp::MAX));
+        if self.starting.contains(&end.name) {
+            self.halt.send_replace(true);
+        }
+        // A hook runs once, however often the grace period becomes shorter.
+        end.hook = under_way.is_none().then_some(Hook::PreStop);
+        let (lifecycle, done) = (self.lifecycle(pod, observed), self.done.0.clone());
+        self.tasks.spawn(async move {
+            let id = end.id.clone();
+            let ended = lifecycle.end(end).await;
+            done.send(TaskResult::Ended(id, ended)).await.ok();
+        });
+    }
+
+    /// Starts containers one after the other in a task of their own.
+    fn start(&mut self, pod: &Arc<Pod>, observed: &Observed, starts: Vec<Start>) {
+        if starts.is_empty() {
+            return;
+        }
+        self.starting.extend(starts.iter().map(|start| start.name.clone()));
+        self.halt.send_replace(false);
+        let (lifecycle, done) = (self.lifecycle(pod, observed), self.done.0.clone());
+        let mut halt = self.halt.subscribe();
+        self.tasks.spawn(async move {
+            for start in starts {
+                let name = start.name.clone();
+                let started = lifecycle.start(start, &mut halt).await;
+                done.send(TaskResult::Started(name, started)).await.ok();
+            }
+        });
+    }
+
+    fn lifecycle(&self, pod: &Arc<Pod>, observed: &Observed) -> ContainerLifecycle {
+        let (node, news) = (self.node.clone(), self.news.clone());
+        ContainerLifecycle { node, pod: pod.clone(), addresses: observed.addresses.clone(), news }
+    }
+
+    async fn other(&mut self, pod: &Pod, action: &Action) -> Result<(), StepError> {
+        let failed = step(END_FAILED);
+        match action {
+            Action::RunSandbox { attempt } => self.run_sandbox(pod, *attempt).await,
+            Action::RemoveContainer { id } => {
+                remove(&self.node, id, Logs::Remove).await.map_err(|error| failed(&error))
+            }
+            Action::ResetContainer { id } => {
+                remove(&self.node, id, Logs::Keep).await.map_err(|error| failed(&error))
+            }
+            Action::StopSandbox { id } => {
+                let stopped = self.node.runtime.stop_pod_sandbox(id).await;
+                stopped.map_err(|error| failed(&error))?;
+                self.node.tell_stopped(pod.metadata.uid.as_deref().unwrap_or_default()).await;
+                Ok(())
+            }
+            Action::RemoveSandbox { id } => {
+                self.node.runtime.remove_pod_sandbox(id).await.map_err(|error| failed(&error))
+            }
+            Action::Unmount => {
+                self.volumes.unmount(&self.node, pod).await.map_err(|error| failed(&error))
+            }
+            Action::CleanUp => {
+                // Nothing may be mounted where files are removed.
+                let unmounted = self.volumes.unmount(&self.node, pod).await;
+                unmounted.map_err(|error| failed(&error))?;
+                self.node.usage.forget(pod.metadata.uid.as_deref().unwrap_or_default());
+                let paths = self.node.paths(pod);
+                let removed = blocking(move || files::remove_pod(&paths)).await;
+                removed.map_err(|error| failed(&error))
+            }
+            Action::Prepare
+            | Action::StartContainer { .. }
+            | Action::Kill { .. }
+            | Action::UpdateContainerResources { .. }
+            | Action::UpdatePodSandboxResources { .. }
+            | Action::Probe { .. }
+            | Action::Pull { .. }
+            | Action::Forget => Ok(()),
+        }
+    }
+
+    async fn prepare(&mut self, pod: &Pod) -> Result<(), StepError> {
+        let downward = self.downward_context(Vec::new());
+        let made = self.volumes.prepare(&self.node, pod, &downward).await;
+        self.prepared = made.map_err(|error| step("FailedMount")(&error))?;
+        let uid = pod.metadata.uid.clone().unwrap_or_default();
+        self.node.usage.note_volumes(&uid, self.volumes.paths());
+        Ok(())
+    }
+
+    fn downward_context(&self, addresses: Vec<String>) -> DownwardContext {
+        DownwardContext {
+            addresses,
+            node_addresses: self.node.config.addresses().collect(),
+            allocatable: self.node.downward_allocatable(),
+            ..DownwardContext::default()
+        }
+    }
+
+    async fn run_sandbox(&mut self, pod: &Pod, attempt: u32) -> Result<(), StepError> {
+        let failed = |error: &dyn std::fmt::Display| {
+            let message = format!("Failed to create pod sandbox: {error}");
+            step("FailedCreatePodSandBox")(&message)
+        };
+        let runtime = &self.node.runtime;
+        let mut wanted = self.sandbox_config(pod, attempt).map_err(|error| failed(&error))?;
+        if config::forwards_host_ports(pod) {
+            let reserved = crate::pod_workers::reserved_ports(&self.node).await;
+            config::drop_reserved_ports(&mut wanted, &reserved.map_err(|error| failed(&error))?);
+        }
+        let networks = networks::of(&self.node, pod).await;
+        wanted.networks = networks.map_err(|error| failed(&error))?;
+        let handler = runtime_handler(&self.node, pod).await.map_err(|error| failed(&error))?;
+        let made = runtime.run_pod_sandbox(&wanted, &handler).await;
+        let id = made.map_err(|error| failed(&error))?;
+        let status = runtime.pod_sandbox_status(&id).await.map_err(|error| failed(&error))?;
+        let addresses = pod_status::addresses(&status);
+        self.isolate(pod, &addresses).await.map_err(|error| failed(&error))?;
+        let names = crate::etc_files::of(&self.node.config, pod, &addresses);
+        let written = files::write_names(&self.node.paths(pod), &names);
+        written.map_err(|error| failed(&error))
+    }
+
+    /// Waits until the network policies of a new Pod are in force.
+    async fn isolate(&self, pod: &Pod, addresses: &[String]) -> Result<(), &'static str> {
+        let Some(events) = &self.node.config.sandbox_events else { return Ok(()) };
+        if config::host_network(pod) {
+            return Ok(());
+        }
+        let addresses = addresses.iter().filter_map(|address| address.parse().ok()).collect();
+        let (ready, is_ready) = oneshot::channel();
+        let new = NewPod { pod: Arc::new(pod.clone()), addresses, ready };
+        let unknown = "network policies are not known yet";
+        events.send(SandboxEvent::Started(new)).await.map_err(|_| unknown)?;
+        let in_force = tokio::time::timeout(POLICIES, is_ready).await;
+        in_force.ok().and_then(Result::ok).ok_or(unknown)
+    }
+
+    fn sandbox_config(&self, pod: &Pod, attempt: u32) -> Result<PodSandboxConfig, String> {
+        let mut wanted = config::sandbox(pod, &self.node.paths(pod), attempt);
+        if let Some(limit) = self.node.config.pod_pids_limit {
+            wanted.linux.resources.get_or_insert_default().pids_limit = limit.into();
+        }
+        config::check_runtime(pod, &self.node.runtime_version.runtime_name)?;
+        if !config::host_network(pod) {
+            wanted.hostname = dns_config::kernel_hostname(pod, &self.node.config.cluster_dns)?;
+        }
+        Ok(wanted)
+    }
+
+    /// All that a container needs to begin.
+    async fn begin(
+        &mut self,
+        pod: &Pod,
+        observed: &Observed,
+        action: &Action,
+    ) -> Result<Option<Start>, StepError> {
+        let Action::StartContainer { name, sandbox, attempt } = action else { return Ok(None) };
+        let Some(container) = containers(pod).find(|c| c.name == *name) else { return Ok(None) };
+        let image = container.image.clone().unwrap_or_default();
+        let services = service_links::variables(&self.node, pod).await;
+        let services = services.map_err(|why| step("CreateContainerConfigError")(&why))?;
+        let env_files = self.env_files(&container).await;
+        let target_id = target_id(pod, name, observed);
+        let downward = DownwardContext {
+            services,
+            env_files,
+            ..self.downward_context(observed.addresses.clone())
+        };
+        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        let devices = self.node.devices.of(uid, name).await;
+        let message = termination::message_file(&self.node.paths(pod), &container, *attempt);
+        let options = RunContainerOptions {
+            files: message
+                .iter()
+                .map(|m| (m.container_path.clone(), m.host_path.clone()))
+                .collect(),
+            image: self.images.get(&image).cloned().unwrap_or_default(),
+            image_volumes: self.image_volumes(pod),
+            devices: devices.map_err(|why| step("CreateContainerConfigError")(&why))?,
+            cpus: self.node.containers.cpus.manager().affinity(uid, name),
+            memory_nodes: self.node.containers.memory.manager().numa_nodes(uid, name),
+            target_id: target_id.map_err(|why| step("CreateContainerConfigError")(&why))?,
+            ..RunContainerOptions::default()
+        };
+        let runtime = &self.node.runtime_version.runtime_name;
+        if let Some(warning) = knarr_kubelet_core::nvidia::warning(runtime, name, &options.devices)
+        {
+            node_status::pod_event(&self.node, pod, &warning);
+        }
+        let mut config = self.container_config(pod, &container, *attempt, &downward, options)?;
+        let parts = files::prepare_sub_paths(&container, &config.mounts);
+        parts.map_err(|error| step("CreateContainerConfigError")(&error))?;
+        config.annotations.extend(message.iter().flat_map(|m| m.annotations.clone()));
+        if !self.pulls.were_for(&image, name, *attempt) {
+            node_status::pod_event(&self.node, pod, &knarr_kubelet_core::pulls::present(&image));
+        }
+        let own = observed.sandboxes.iter().find(|own| own.id == *sandbox);
+        let sandbox_config = self.sandbox_config(pod, own.map_or(0, |own| own.metadata.attempt));
+        Ok(Some(Start {
+            name: name.clone(),
+            sandbox: sandbox.clone(),
+            sandbox_config: sandbox_config
+                .map_err(|why| step("CreateContainerConfigError")(&why))?,
+            config,
+            message: message.map(|m| m.host_path),
+        }))
+    }
+
+    /// The images that are volumes, by the volumes' names.
+    fn image_volumes(&self, pod: &Pod) -> BTreeMap<String, ImageSpec> {
+        let here = |(volume, image): (&str, &str)| {
+            Some((volume.to_owned(), ImageSpec::from(self.images.get(image)?.id.as_str())))
+        };
+        image_volumes(pod).filter_map(here).collect()
+    }
+
+    /// What init containers have written down for this container's environment.
+    async fn env_files(&self, container: &Container) -> EnvFiles {
+        let volumes = self.volumes.paths();
+        let files: Vec<(String, String)> = env_file::files(container).collect();
+        if files.is_empty() {
+            return EnvFiles::new();
+        }
+        let read = move |(volume, path): (String, String)| {
+            let text = match volumes.get(&volume) {
+                Some(at) => beneath::read(Path::new(at), &path, MAX_ENV_FILE),
+                None => Err(std::io::ErrorKind::NotFound.into()),
+            };
+            ((volume, path), text.map_err(|error| error.to_string()))
+        };
+        blocking(move || files.into_iter().map(read).collect()).await
+    }
+
+    fn container_config(
+        &self,
+        pod: &Pod,
+        container: &Container,
+        attempt: u32,
+        downward: &DownwardContext,
+        options: RunContainerOptions,
+    ) -> Result<knarr_oci_core::cri::ContainerConfig, StepError> {
+        let failed = step("CreateContainerConfigError");
+        let own = &self.node.config;
+        let envs = env::environment(pod, container, self.volumes.sources(), downward);
+        let mut shared = files::shared(&self.node.paths(pod));
+        shared.extend(options.files);
+        let options = RunContainerOptions {
+            envs: envs.map_err(|error| failed(&error))?,
+            volumes: self.volumes.paths(),
+            relabelled: relabelled(pod, self.volumes.sources()),
+            files: shared,
+            node_memory: self.node.capacity["memory"].value(),
+            huge_pages: huge_pages::resources(self.node.capacity.keys()),
+            cdi_devices: self.volumes.cdi_devices(container),
+            unified: crate::cgroups::unified_settings(&self.node),
+            seccomp: Seccomp {
+                profiles: own.pods_dir.join("seccomp").display().to_string(),
+                default: own.seccomp_default.clone(),
+            },
+            ..options
+        };
+        config::container(pod, container, attempt, &options).map_err(|error| failed(&error))
+    }
+
+    /// The last step: the API server forgets the Pod.
+    async fn forget(&self, pod: &Pod) {
+        let options =
+            json!({"gracePeriodSeconds": 0, "preconditions": {"uid": self.node.api_uid(pod)}});
+        match self.node.client.delete(PODS, &key(pod), &options).await {
+            Ok(_) => info!(pod = %key(pod), "Pod gone"),
+            Err(error) => debug!(pod = %key(pod), %error, "the Pod is gone already"),
+        }
+    }
+}
+
+pub(crate) fn key(pod: &Pod) -> ObjectKey {
+    let word = |text: &Option<String>| text.clone().unwrap_or_default();
+    ObjectKey::new(word(&pod.metadata.namespace), word(&pod.metadata.name))
+}

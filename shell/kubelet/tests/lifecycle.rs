@@ -1,0 +1,630 @@
+//! Pods from their binding to their end, on a real API server in this process and a runtime
+//! without containers: what the node asks of CRI, and what it tells of it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use jiff::SignedDuration;
+use knarr_api_core::{ObjectKey, Resource};
+use knarr_apiserver::{Server, ServerConfig};
+use knarr_apiserver_core::{Access, Config, Plugins, PodSecurity, User};
+use knarr_client::{Client, EventType, PatchType, StreamItem};
+use knarr_kubelet::{Cri, EvictionConfig, ImageConfig, LogRotationPolicy, NodeConfig};
+use knarr_kubelet_core::eviction::ThresholdConfig;
+use knarr_network_policy::{NewPod, SandboxEvent};
+use knarr_pki::{Authority, Usage};
+use knarr_store::sim::{SimClock, SimDisk};
+use knarr_store::{Store, StoreConfig};
+use serde_json::{Value, json};
+use tokio::sync::{mpsc, watch};
+
+use crate::support::FakeRuntime;
+
+const PODS: Resource = Resource::new("v1", "pods");
+const EVENTS: Resource = Resource::new("v1", "events");
+const NODES: Resource = Resource::new("v1", "nodes");
+const VOLUMES: Resource = Resource::new("v1", "persistentvolumes");
+const CLAIMS: Resource = Resource::new("v1", "persistentvolumeclaims");
+const ACCOUNTS: Resource = Resource::new("v1", "serviceaccounts");
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// A node's agent, on threads of its own: it can die at any moment.
+struct Agent(Option<tokio::runtime::Runtime>);
+
+impl Agent {
+    fn start(config: NodeConfig, runtime: Arc<FakeRuntime>, client: Client) -> Self {
+        let threads = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
+        threads.spawn(async move {
+            let cri = Cri { runtime: runtime.clone(), images: runtime.clone() };
+            let (_drain, drained) = watch::channel(false);
+            knarr_kubelet::run(config, cri, runtime, client, drained).await.unwrap();
+        });
+        Self(Some(threads))
+    }
+}
+
+impl Drop for Agent {
+    fn drop(&mut self) {
+        self.0.take().unwrap().shutdown_background();
+    }
+}
+
+/// A cluster of one node.
+struct World {
+    client: Client,
+    runtime: Arc<FakeRuntime>,
+    agent: Agent,
+    config: NodeConfig,
+    dir: tempfile::TempDir,
+}
+
+impl World {
+    async fn new() -> Self {
+        Self::with_policies(None).await
+    }
+
+    async fn with_policies(sandbox_events: Option<mpsc::Sender<SandboxEvent>>) -> Self {
+        Self::with(sandbox_events, ThresholdConfig::default()).await
+    }
+
+    async fn with(
+        sandbox_events: Option<mpsc::Sender<SandboxEvent>>,
+        thresholds: ThresholdConfig,
+    ) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let authority = Authority::load_or_create(&dir.path().join("pki")).unwrap();
+        let client = api_server(&authority).await;
+        let config = NodeConfig {
+            stop_pods: None,
+            sandbox_events,
+            name: "node".to_owned(),
+            labels: Vec::new(),
+            taints: Vec::new(),
+            instance: "test".to_owned(),
+            state_dir: dir.path().join("state"),
+            pods_dir: dir.path().join("pods"),
+            logs_dir: dir.path().join("logs"),
+            system_logs_dir: dir.path().join("log"),
+            configuration: Value::Null,
+            images: ImageConfig { archives_dir: dir.path().join("archives"), ..Default::default() },
+            sysctls: Default::default(),
+            has_apparmor: false,
+            seccomp_default: Default::default(),
+            eviction: EvictionConfig {
+                thresholds: thresholds.thresholds().unwrap(),
+                pressure_transition_period: SignedDuration::from_mins(5),
+                max_pod_grace_seconds: 0,
+            },
+            reservations: Default::default(),
+            cpu_manager: Default::default(),
+            memory_manager: Default::default(),
+            topology_manager: Default::default(),
+            max_pods: 110,
+            static_pod_path: Some(dir.path().join("manifests")),
+            pod_pids_limit: None,
+            shutdown_grace_periods: Vec::new(),
+            log_rotation: LogRotationPolicy { max_size: 1 << 20, max_files: 2 },
+            cluster_dns: Default::default(),
+            resolv_conf: "/etc/resolv.conf".into(),
+            address: [127, 0, 0, 1].into(),
+            second_address: None,
+            port: 0,
+            ca: authority.certificate().to_owned(),
+            certificates: certificates(&authority),
+            node_key: "key".to_owned(),
+            version: "v1".to_owned(),
+        };
+        std::fs::create_dir(&config.pods_dir).unwrap();
+        let runtime = Arc::new(FakeRuntime::default());
+        std::fs::create_dir(dir.path().join("manifests")).unwrap();
+        let agent = Agent::start(config.clone(), runtime.clone(), client.clone());
+        Self { client, runtime, agent, config, dir }
+    }
+
+    /// Has another agent take the place of this one, which dies.
+    fn replace_agent(&mut self) {
+        self.agent = Agent::start(self.config.clone(), self.runtime.clone(), self.client.clone());
+    }
+
+    async fn create(&self, name: &str, restart_policy: &str) {
+        self.create_with(name, restart_policy, json!({"name": "c"})).await;
+    }
+
+    async fn create_with(&self, name: &str, restart_policy: &str, mut container: Value) {
+        container["image"] = "registry/i:1".into();
+        let pod = json!({"metadata": {"name": name}, "spec": {
+            "nodeName": "node", "restartPolicy": restart_policy,
+            "automountServiceAccountToken": false, "terminationGracePeriodSeconds": 1,
+            "containers": [container]}});
+        self.client.create(PODS, "default", &pod).await.unwrap();
+    }
+
+    /// Waits until a Pod is as wanted; `None` is one that is gone.
+    async fn wait(&self, name: &str, wanted: impl Fn(Option<&Value>) -> bool) -> Value {
+        let waiting = async {
+            let query = format!(
+                "sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true\
+                 &fieldSelector=metadata.name%3D{name}"
+            );
+            let mut stream = self.client.watch(PODS, "default", &query).await.unwrap();
+            let mut pod = None;
+            loop {
+                match stream.next().await.unwrap() {
+                    StreamItem::Event { event: EventType::Deleted, .. } => pod = None,
+                    StreamItem::Event { object, .. } => {
+                        pod = Some(serde_json::from_slice(&object).unwrap());
+                    }
+                    StreamItem::Bookmark { .. } => {}
+                }
+                if wanted(pod.as_ref()) {
+                    return pod.unwrap_or_default();
+                }
+            }
+        };
+        match tokio::time::timeout(PATIENCE, waiting).await {
+            Ok(pod) => pod,
+            Err(_) => {
+                let pod = self.client.get(PODS, &ObjectKey::new("default", name)).await;
+                panic!("{name}: {pod:#?}\n{:#?}", self.runtime.state().calls)
+            }
+        }
+    }
+
+    async fn wait_for_phase(&self, name: &str, phase: &str) -> Value {
+        self.wait(name, |pod| pod.is_some_and(|pod| pod["status"]["phase"] == phase)).await
+    }
+}
+
+async fn api_server(authority: &Authority) -> Client {
+    let (disk, clock) = (Arc::new(SimDisk::default()), Arc::new(SimClock::default()));
+    let store = Store::open(disk, clock, StoreConfig::default()).unwrap();
+    let node_client = authority.issue(&Default::default(), Usage::Client).unwrap();
+    let pipeline = Config {
+        version: "v1".to_owned(),
+        issuer: "https://issuer".to_owned(),
+        advertise: "127.0.0.1:6443".to_owned(),
+        service_cidrs: vec!["10.43.0.0/16".parse().unwrap()],
+        node_ports: 30_000..=32_767,
+        plugins: Plugins::default(),
+        external_ips: Default::default(),
+        pod_security: PodSecurity::default(),
+        access: Access::default(),
+    };
+    let server =
+        Server::new(store, authority, ServerConfig::new(pipeline, node_client)).await.unwrap();
+    server.bootstrap().await.unwrap();
+    let client = server.client(User::new("system:apiserver", &["system:masters"]));
+    let account = json!({"metadata": {"name": "default"}});
+    client.create(ACCOUNTS, "default", &account).await.unwrap();
+    client
+}
+
+#[tokio::test]
+async fn containers_get_group_oom_kills_and_no_swap_where_the_kernel_has_them() {
+    let world = World::new().await;
+    let (oom, swap) = (("memory.oom.group", "1"), ("memory.swap.max", "0"));
+    for (name, expected) in [("v1", &[][..]), ("no-swap", &[oom]), ("v2", &[oom, swap])] {
+        world.runtime.state().v2_files = expected.iter().map(|(file, _)| *file).collect();
+        world.create_with(name, "Never", json!({"name": name})).await;
+        world.wait_for_phase(name, "Running").await;
+        let unified = world.runtime.state().last_resources.unified.clone();
+        let unified: Vec<_> = unified.iter().map(|(file, value)| (&**file, &**value)).collect();
+        assert_eq!(unified, expected);
+    }
+}
+
+#[tokio::test]
+async fn a_pod_runs_and_goes() {
+    let world = World::new().await;
+    world.create("p", "Never").await;
+    let pod = world.wait_for_phase("p", "Running").await;
+    assert_eq!(pod["status"]["podIP"], "10.0.0.7");
+    let container = &pod["status"]["containerStatuses"][0];
+    assert_eq!(container["imageID"], "registry/i:1@sha256:0");
+    assert_eq!(container["containerID"], "fake://c-0");
+    let key = ObjectKey::new("default", "p");
+    world.client.delete(PODS, &key, &json!({})).await.unwrap();
+    world.wait("p", |pod| pod.is_none()).await;
+    let state = world.runtime.state();
+    assert!(state.sandboxes.is_empty() && state.containers.is_empty());
+    let calls = [
+        "run sandbox p-0",
+        "pull registry/i:1",
+        "create c-0 of id-of-registry/i:1",
+        "start c-0",
+        "stop c-0",
+        "stop sandbox p-0",
+        "remove c-0",
+        "remove sandbox p-0",
+    ];
+    assert_eq!(state.calls, calls);
+}
+
+impl World {
+    /// Waits until a Pod is as wanted. If the agent dies before, another one goes on.
+    async fn outlive(&mut self, wanted: impl Fn(Option<&Value>) -> bool) {
+        tokio::select! {
+            _ = self.wait("p", &wanted) => return,
+            () = self.runtime.death.notified() => {}
+        }
+        self.runtime.state().death = None;
+        self.replace_agent();
+        self.wait("p", wanted).await;
+    }
+
+    /// A volume of the node for the claim `data`; its folder.
+    async fn create_folder(&self) -> std::path::PathBuf {
+        let path = self.dir.path().join("volume");
+        let made_by = json!({"pv.kubernetes.io/provisioned-by": "knarr.io/local-path",
+                "local-path.knarr.io/unused": "true"});
+        let volume = json!({"metadata": {"name": "pv", "annotations": made_by}, "spec": {
+            "capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"],
+            "local": {"path": path}, "nodeAffinity": {"required": {"nodeSelectorTerms": [
+                {"matchExpressions": [{"key": "kubernetes.io/os", "operator": "Exists"}]}]}}}});
+        self.bind(volume).await;
+        path
+    }
+}
+
+/// How a Pod comes and goes whose agent dies at some point of that; how many points there are.
+async fn live_through(death: Option<usize>) -> usize {
+    let mut world = World::new().await;
+    let folder = world.create_folder().await;
+    world.runtime.state().death = death;
+    let volumes = json!([{"name": "data", "persistentVolumeClaim": {"claimName": "data"}},
+        {"name": "empty", "emptyDir": {}}, {"name": "self", "downwardAPI": {"items": [
+            {"path": "name", "fieldRef": {"fieldPath": "metadata.name"}}]}}]);
+    let pod = json!({"metadata": {"name": "p"}, "spec": {"nodeName": "node", "volumes": volumes,
+        "automountServiceAccountToken": false, "terminationGracePeriodSeconds": 1,
+        "containers": [{"name": "c", "image": "registry/i:1"}]}});
+    world.client.create(PODS, "default", &pod).await.unwrap();
+    world.outlive(|pod| pod.is_some_and(|pod| pod["status"]["phase"] == "Running")).await;
+    std::fs::write(folder.join("note"), "kept").unwrap();
+    world.client.delete(PODS, &ObjectKey::new("default", "p"), &json!({})).await.unwrap();
+    world.outlive(|pod| pod.is_none()).await;
+    assert_eq!(std::fs::read_to_string(folder.join("note")).unwrap(), "kept");
+    let left = std::fs::read_dir(world.dir.path().join("pods/pods")).unwrap().count();
+    let state = world.runtime.state();
+    assert_eq!((left, state.sandboxes.len(), state.containers.len()), (0, 0, 0), "{death:?}");
+    2 * state.calls.len()
+}
+
+#[tokio::test]
+async fn an_agent_may_die_before_and_after_each_step() {
+    let points = live_through(None).await;
+    assert!(points >= 16, "{points}");
+    for point in 0..points {
+        live_through(Some(point)).await;
+    }
+}
+
+async fn started(events: &mut mpsc::Receiver<SandboxEvent>) -> NewPod {
+    match events.recv().await {
+        Some(SandboxEvent::Started(new)) => new,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[tokio::test]
+async fn network_policies_hear_when_the_sandbox_of_a_pod_without_an_object_has_stopped() {
+    let (send, mut events) = mpsc::channel(1);
+    let world = World::with_policies(Some(send)).await;
+    world.create("p", "Never").await;
+    let new = started(&mut events).await;
+    new.ready.send(()).unwrap();
+    world.wait_for_phase("p", "Running").await;
+    let at_once = json!({"gracePeriodSeconds": 0});
+    world.client.delete(PODS, &ObjectKey::new("default", "p"), &at_once).await.unwrap();
+    let Some(SandboxEvent::Stopped(uid)) = events.recv().await else { panic!("not stopped") };
+    assert_eq!(Some(uid), new.pod.metadata.uid);
+    let calls = world.runtime.state().calls.clone();
+    assert!(calls.contains(&"stop sandbox p-0".to_owned()), "{calls:?}");
+}
+
+#[tokio::test]
+async fn no_container_starts_before_its_pods_network_policies_are_in_force() {
+    let (send, mut events) = mpsc::channel(1);
+    let world = World::with_policies(Some(send)).await;
+    world.create("held", "Never").await;
+    let held = started(&mut events).await;
+    assert_eq!(held.addresses, ["10.0.0.7".parse::<std::net::IpAddr>().unwrap()]);
+    // Another Pod's whole start is time enough for one that does not wait.
+    world.create("other", "Never").await;
+    started(&mut events).await.ready.send(()).unwrap();
+    world.wait_for_phase("other", "Running").await;
+    let starts =
+        || world.runtime.state().calls.iter().filter(|call| call.starts_with("start")).count();
+    assert_eq!(starts(), 1);
+    held.ready.send(()).unwrap();
+    world.wait_for_phase("held", "Running").await;
+    assert_eq!(starts(), 2);
+}
+
+#[tokio::test]
+async fn what_happened_while_nobody_listened_is_seen() {
+    let world = World::new().await;
+    world.create("p", "Never").await;
+    world.wait_for_phase("p", "Running").await;
+    world.runtime.exit_unheard("c-0", 3);
+    let pod = world.wait_for_phase("p", "Failed").await;
+    let ended = &pod["status"]["containerStatuses"][0]["state"]["terminated"];
+    assert_eq!(ended["exitCode"], 3);
+}
+
+#[tokio::test]
+async fn a_runtime_that_does_not_say_what_it_has_is_not_taken_for_an_empty_one() {
+    let world = World::new().await;
+    world.create("p", "Never").await;
+    world.wait_for_phase("p", "Running").await;
+    world.runtime.refuse_lists(true);
+    // The Pod is looked at, though nothing is to be seen.
+    let patch = json!({"metadata": {"labels": {"a": "b"}}});
+    let key = ObjectKey::new("default", "p");
+    world.client.patch(PODS, &key, "", PatchType::Merge, &patch).await.unwrap();
+    world.runtime.refused.notified().await;
+    world.runtime.refuse_lists(false);
+    world.runtime.exit_unheard("c-0", 0);
+    world.wait_for_phase("p", "Succeeded").await;
+    let state = world.runtime.state();
+    let made = state.calls.iter().filter(|call| call.starts_with("run sandbox")).count();
+    assert_eq!(made, 1, "{:?}", state.calls);
+}
+
+fn is_resizing(pod: &Value) -> bool {
+    let conditions = pod["status"]["conditions"].as_array().into_iter().flatten();
+    { conditions }.any(|condition| condition["type"].as_str().unwrap().starts_with("PodResize"))
+}
+
+impl World {
+    /// Waits until the Node's status says what is looked for.
+    async fn node_says<T>(&self, what: impl Fn(&Value) -> Option<T>) -> T {
+        let known = async {
+            loop {
+                let node = self.client.get(NODES, &ObjectKey::new("", "node")).await;
+                if let Some(found) = what(&node.unwrap_or_default()["status"]) {
+                    return found;
+                }
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        tokio::time::timeout(PATIENCE, known).await.unwrap()
+    }
+
+    /// How many CPUs the node says that it has.
+    async fn cpus(&self) -> i64 {
+        self.node_says(|status| status["allocatable"]["cpu"].as_str()?.parse().ok()).await
+    }
+
+    /// A claim `data` with a volume of the driver `d`, which calls it `h`.
+    async fn create_volume(&self) {
+        let volume = json!({"metadata": {"name": "pv"}, "spec": {"accessModes": ["ReadWriteOnce"],
+            "capacity": {"storage": "1Gi"}, "csi": {"driver": "d", "volumeHandle": "h"}}});
+        self.bind(volume).await;
+    }
+
+    /// Makes the volume `pv`, and the claim `data` that has it.
+    async fn bind(&self, volume: Value) {
+        let volume = self.client.create(VOLUMES, "", &volume).await.unwrap();
+        assert_eq!(volume["metadata"]["name"], "pv");
+        let claim = json!({"metadata": {"name": "data"}, "spec": {"accessModes": ["ReadWriteOnce"],
+            "volumeName": "pv", "resources": {"requests": {"storage": "1Gi"}}}});
+        let claim = self.client.create(CLAIMS, "default", &claim).await.unwrap();
+        let uid = &claim["metadata"]["uid"];
+        let bound = json!({"spec": {"claimRef": {"namespace": "default", "name": "data",
+            "uid": uid}}});
+        let (key, form) = (ObjectKey::new("", "pv"), PatchType::Merge);
+        self.client.patch(VOLUMES, &key, "", form, &bound).await.unwrap();
+        let (key, bound) =
+            (ObjectKey::new("default", "data"), json!({"status": {"phase": "Bound"}}));
+        self.client.patch(CLAIMS, &key, "status", form, &bound).await.unwrap();
+    }
+
+    /// Asks for other resources, and waits until the node has seen that.
+    async fn resize(&self, name: &str, resources: Value) -> Value {
+        let patch = json!({"spec": {"containers": [{"name": "c", "resources": resources}]}});
+        let key = ObjectKey::new("default", name);
+        let sent = self.client.patch(PODS, &key, "resize", PatchType::Strategic, &patch).await;
+        let generation = sent.unwrap()["metadata"]["generation"].clone();
+        self.wait(name, |pod| {
+            pod.is_some_and(|pod| pod["status"]["observedGeneration"] == generation)
+        })
+        .await
+    }
+}
+
+#[tokio::test]
+async fn a_running_container_gets_other_resources() {
+    let world = World::new().await;
+    let resources = json!({"requests": {"cpu": "100m", "memory": "64Mi"}});
+    world.create_with("p", "Never", json!({"name": "c", "resources": resources})).await;
+    world.wait_for_phase("p", "Running").await;
+    let wanted = json!({"requests": {"cpu": "200m", "memory": "96Mi"}});
+    world.resize("p", wanted.clone()).await;
+    let pod = world.wait("p", |pod| pod.is_some_and(|pod| !is_resizing(pod))).await;
+    let container = &pod["status"]["containerStatuses"][0];
+    assert_eq!(container["resources"], wanted);
+    assert_eq!(container["allocatedResources"], wanted["requests"]);
+    assert_eq!(container["restartCount"], 0);
+    let calls = world.runtime.state().calls.clone();
+    assert_eq!(calls.last().unwrap(), "resize c-0: 204 shares, 0 bytes");
+}
+
+/// Requests of the node that nobody has answered, or that were given up, may come to this.
+#[tokio::test]
+async fn the_node_says_which_volumes_are_in_use_whatever_it_said_before() {
+    let world = World::new().await;
+    world.create_volume().await;
+    let volumes = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]);
+    let pod = json!({"metadata": {"name": "p"}, "spec": {"nodeName": "node", "volumes": volumes,
+        "automountServiceAccountToken": false, "terminationGracePeriodSeconds": 1,
+        "containers": [{"name": "c", "image": "registry/i:1"}]}});
+    world.client.create(PODS, "default", &pod).await.unwrap();
+    let in_use = async |wanted: &[&str]| {
+        let is_told = |status: &Value| {
+            let told = status["volumesInUse"].as_array().into_iter().flatten();
+            told.filter_map(Value::as_str).eq(wanted.iter().copied()).then_some(())
+        };
+        world.node_says(is_told).await;
+    };
+    in_use(&["kubernetes.io/csi/d^h"]).await;
+    for wrong in [json!([]), json!(["kubernetes.io/csi/d^h", "kubernetes.io/csi/d^old"])] {
+        let (key, status) =
+            (ObjectKey::new("", "node"), json!({"status": {"volumesInUse": wrong}}));
+        world.client.patch(NODES, &key, "status", PatchType::Merge, &status).await.unwrap();
+        in_use(&["kubernetes.io/csi/d^h"]).await;
+    }
+    world.client.delete(PODS, &ObjectKey::new("default", "p"), &json!({})).await.unwrap();
+    in_use(&[]).await;
+}
+
+#[tokio::test]
+async fn a_resize_waits_until_there_is_room() {
+    let world = World::new().await;
+    let cpus = world.cpus().await;
+    let requests = |milli: i64| json!({"requests": {"cpu": format!("{milli}m")}});
+    let container = |name: &str, milli| json!({"name": name, "resources": requests(milli)});
+    world.create_with("other", "Never", container("o", cpus * 500)).await;
+    world.create_with("p", "Never", container("c", 100)).await;
+    world.wait_for_phase("other", "Running").await;
+    world.wait_for_phase("p", "Running").await;
+    let pod = world.resize("p", requests(cpus * 1000)).await;
+    let conditions = pod["status"]["conditions"].as_array().unwrap();
+    let pending = conditions.iter().find(|own| own["type"] == "PodResizePending").unwrap();
+    assert_eq!(
+        (&pending["reason"], &pending["observedGeneration"]),
+        (&json!("Deferred"), &json!(2))
+    );
+    let container = &pod["status"]["containerStatuses"][0];
+    assert_eq!(container["allocatedResources"], json!({"cpu": "100m"}));
+    world.client.delete(PODS, &ObjectKey::new("default", "other"), &json!({})).await.unwrap();
+    let pod = world.wait("p", |pod| pod.is_some_and(|pod| !is_resizing(pod))).await;
+    let allocated = &pod["status"]["containerStatuses"][0]["allocatedResources"];
+    assert_eq!(*allocated, json!({"cpu": cpus.to_string()}));
+}
+
+#[tokio::test]
+async fn an_ephemeral_container_runs_beside_the_others() {
+    let world = World::new().await;
+    world.create("p", "Never").await;
+    world.wait_for_phase("p", "Running").await;
+    let shell = json!({"name": "shell", "image": "registry/shell:1", "targetContainerName": "c"});
+    let patch = json!({"spec": {"ephemeralContainers": [shell]}});
+    let key = ObjectKey::new("default", "p");
+    let sub = "ephemeralcontainers";
+    world.client.patch(PODS, &key, sub, PatchType::Strategic, &patch).await.unwrap();
+    let running = |pod: &Value| {
+        pod["status"]["ephemeralContainerStatuses"][0]["state"]["running"].is_object()
+    };
+    world.wait("p", |pod| pod.is_some_and(running)).await;
+    world.runtime.exit_unheard("c-0", 0);
+    world.wait_for_phase("p", "Succeeded").await;
+}
+
+#[tokio::test]
+async fn a_node_without_memory_evicts_pods_and_takes_none_that_asked_for_none() {
+    // More than any machine has; a hard threshold of that would leave nothing to ask for.
+    let thresholds = ThresholdConfig {
+        soft: [("memory.available".to_owned(), "1000Ti".to_owned())].into(),
+        soft_grace_period: [("memory.available".to_owned(), SignedDuration::from_millis(1))].into(),
+        ..ThresholdConfig::default()
+    };
+    let world = World::with(None, thresholds).await;
+    let held = world.node_says(|status| {
+        let conditions = status["conditions"].as_array()?.iter();
+        { conditions }.find(|one| one["reason"] == "KubeletHasInsufficientMemory").cloned()
+    });
+    assert_eq!(held.await["status"], "True");
+    world.create("best-effort", "Never").await;
+    let refused = world.wait_for_phase("best-effort", "Failed").await;
+    let why = "Pod was rejected: The node had condition: [MemoryPressure]. ";
+    assert_eq!(
+        (&refused["status"]["reason"], &refused["status"]["message"]),
+        (&"Evicted".into(), &why.into())
+    );
+    let resources = json!({"requests": {"memory": "64Mi"}});
+    world.create_with("p", "Always", json!({"name": "c", "resources": resources})).await;
+    world.wait_for_phase("p", "Running").await;
+    let evicted = world.wait_for_phase("p", "Failed").await;
+    let status = &evicted["status"];
+    let message = status["message"].as_str().unwrap();
+    assert!(
+        message.starts_with("The node was low on resource: memory. Threshold quantity: 1000Ti")
+    );
+    let conditions = status["conditions"].as_array().unwrap();
+    let target = conditions.iter().find(|own| own["type"] == "DisruptionTarget").unwrap();
+    assert_eq!(
+        (&target["reason"], &target["message"]),
+        (&"TerminationByKubelet".into(), &status["message"])
+    );
+    let events = world.client.list(EVENTS, "default", "").await.unwrap();
+    let events = events["items"].as_array().unwrap();
+    let told = |reason: &str| events.iter().any(|event| event["reason"] == reason);
+    assert!(told("Evicted") && told("EvictionThresholdMet") && told("NodeHasInsufficientMemory"));
+}
+
+#[tokio::test]
+async fn pods_share_what_is_not_reserved() {
+    let world = World::new().await;
+    let limits = |cpu: &str| json!({"requests": {"cpu": cpu}});
+    world.create_with("p", "Never", json!({"name": "c", "resources": limits("100m")})).await;
+    world.wait_for_phase("p", "Running").await;
+    let shares = |group: &str| {
+        let groups = &world.runtime.state().groups;
+        groups.get(&format!("/knarr-test/kubepods{group}")).map(|limits| limits.cpu_shares)
+    };
+    let shared = async {
+        // One is set after the other.
+        while (shares("/burstable"), shares("/besteffort")) != (Some(102), Some(2)) {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, shared).await.unwrap();
+    let (cpus, memory) =
+        (world.cpus().await, |status: &Value| status["capacity"]["memory"].clone());
+    assert_eq!(shares(""), Some(cpus * 1024));
+    let (all, rest) = world
+        .node_says(|status| Some((memory(status), status["allocatable"]["memory"].clone())))
+        .await;
+    assert_eq!(all, rest, "nothing is reserved, and there is no threshold");
+}
+
+#[tokio::test]
+async fn a_pod_of_a_file_runs_as_long_as_that_is_there() {
+    let world = World::new().await;
+    let file = world.dir.path().join("manifests/web.yaml");
+    let text = "apiVersion: v1\nkind: Pod\nmetadata: {name: web}\n\
+                spec: {terminationGracePeriodSeconds: 1, containers: [{name: c, image: 'r/i:1'}]}";
+    std::fs::write(&file, text).unwrap();
+    let first = world.wait_for_phase("web-node", "Running").await;
+    let annotations = &first["metadata"]["annotations"];
+    assert_eq!(annotations["kubernetes.io/config.source"], "file");
+    assert_eq!(
+        annotations["kubernetes.io/config.mirror"],
+        annotations["kubernetes.io/config.hash"]
+    );
+
+    // Who deletes what is shown ends nothing.
+    let key = ObjectKey::new("default", "web-node");
+    world.client.delete(PODS, &key, &json!({})).await.unwrap();
+    let is_other = |pod: &Value| pod["metadata"]["uid"] != first["metadata"]["uid"];
+    let is_shown = |pod: &Value| is_other(pod) && pod["status"]["phase"] == "Running";
+    world.wait("web-node", |pod| pod.is_some_and(is_shown)).await;
+    let starts = || {
+        let state = world.runtime.state();
+        state.calls.iter().filter(|call| call.starts_with("start")).count()
+    };
+    assert_eq!(starts(), 1, "{:?}", world.runtime.state().calls);
+
+    std::fs::remove_file(&file).unwrap();
+    world.wait("web-node", |pod| pod.is_none()).await;
+    let state = world.runtime.state();
+    assert!(state.sandboxes.is_empty() && state.containers.is_empty(), "{:?}", state.calls);
+}
+
+fn certificates(
+    authority: &Authority,
+) -> tokio::sync::watch::Receiver<knarr_kubelet::Certificates> {
+    let issue = |usage| authority.issue(&Default::default(), usage).unwrap();
+    let (client, serving) = (issue(Usage::Client), issue(Usage::Server));
+    tokio::sync::watch::channel(knarr_kubelet::Certificates { client, serving }).1
+}

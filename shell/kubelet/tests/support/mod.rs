@@ -1,0 +1,408 @@
+//! A container runtime without containers: what it is asked for it has done at once.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Mutex, MutexGuard};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use knarr_cri::{CgroupManager, Code, CriError, ImageExtensions, ImageService, RuntimeService};
+use knarr_oci_core::cgroup_stats::CgroupStats;
+use knarr_oci_core::credentials::AuthConfig;
+use knarr_oci_core::cri::{
+    AttachRequest, Container, ContainerConfig, ContainerEventResponse, ContainerFilter,
+    ContainerState, ContainerStats, ContainerStatus, ExecRequest, ExecSyncResponse,
+    FilesystemIdentifier, FilesystemUsage, Image, ImageSpec, LinuxContainerResources, MemoryUsage,
+    NETWORK_READY, PodSandbox, PodSandboxConfig, PodSandboxFilter, PodSandboxNetworkStatus,
+    PodSandboxState, PodSandboxStats, PodSandboxStatus, PortForwardRequest, RUNTIME_READY,
+    RuntimeCondition, RuntimeConfig, StatusResponse, VersionResponse,
+};
+use knarr_oci_core::generate::updated;
+use tokio::sync::{Notify, mpsc};
+
+type Cri<T> = Result<T, CriError>;
+
+/// What it has, and what it was asked for.
+#[derive(Default)]
+pub(crate) struct State {
+    pub(crate) sandboxes: BTreeMap<String, PodSandboxStatus>,
+    pub(crate) containers: BTreeMap<String, (Container, ContainerStatus)>,
+    /// The calls that changed something, in order.
+    pub(crate) calls: Vec<String>,
+    /// What Pods are said to use.
+    pub(crate) stats: Vec<PodSandboxStats>,
+    /// Control groups above those of Pods, with their limits.
+    pub(crate) groups: BTreeMap<String, LinuxContainerResources>,
+    /// The files of cgroup v2 that the kernel is said to have.
+    pub(crate) v2_files: Vec<&'static str>,
+    /// The resources of the container that was created last.
+    pub(crate) last_resources: LinuxContainerResources,
+    images: BTreeMap<String, Image>,
+    listeners: Vec<mpsc::Sender<ContainerEventResponse>>,
+    refuses_lists: bool,
+    /// Where whoever calls dies: twice the number of the call before that, and one more if it is to
+    /// have its effect.
+    pub(crate) death: Option<usize>,
+}
+
+/// The runtime, in the hands of a node and of a test.
+#[derive(Default)]
+pub(crate) struct FakeRuntime {
+    state: Mutex<State>,
+    /// Told when a list was refused.
+    pub(crate) refused: Notify,
+    /// Told when it is time for whoever calls to die.
+    pub(crate) death: Notify,
+}
+
+fn not_found(id: &str) -> CriError {
+    CriError { code: Code::NotFound, message: format!("{id} not found") }
+}
+
+impl FakeRuntime {
+    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap()
+    }
+
+    /// Notes a call that changes something, before it does.
+    async fn begin(&self, call: String) {
+        let point = {
+            let mut state = self.state();
+            state.calls.push(call);
+            2 * state.calls.len() - 2
+        };
+        self.pass(point).await;
+    }
+
+    /// When it has.
+    async fn end(&self) {
+        let point = 2 * self.state().calls.len() - 1;
+        self.pass(point).await;
+    }
+
+    /// Nobody comes past the point where they are to die.
+    async fn pass(&self, point: usize) {
+        if self.state().death == Some(point) {
+            self.death.notify_one();
+            std::future::pending().await
+        }
+    }
+
+    /// The state for a list, unless lists are refused.
+    fn listed(&self) -> Cri<MutexGuard<'_, State>> {
+        let state = self.state();
+        if state.refuses_lists {
+            self.refused.notify_one();
+            return Err(CriError { code: Code::Unknown, message: "too busy".to_owned() });
+        }
+        Ok(state)
+    }
+
+    /// Forgets who listens, and ends the first process of a container.
+    pub(crate) fn exit_unheard(&self, id: &str, code: i32) {
+        let mut state = self.state();
+        state.listeners.clear();
+        state.exit(id, code);
+    }
+
+    pub(crate) fn refuse_lists(&self, refuse: bool) {
+        self.state().refuses_lists = refuse;
+    }
+}
+
+impl State {
+    fn exit(&mut self, id: &str, code: i32) {
+        let (container, status) = self.containers.get_mut(id).unwrap();
+        (container.state, status.state) = (ContainerState::Exited, ContainerState::Exited);
+        (status.exit_code, status.finished_at) = (code, 2_000_000_000);
+        let pod_sandbox_status = self.sandboxes.get(&container.pod_sandbox_id).cloned();
+        let event = ContainerEventResponse {
+            container_id: id.to_owned(),
+            pod_sandbox_status,
+            ..ContainerEventResponse::default()
+        };
+        self.listeners.retain(|listener| listener.try_send(event.clone()).is_ok());
+    }
+
+    fn start(&mut self, id: &str) -> Cri<()> {
+        let (container, status) = self.containers.get_mut(id).ok_or_else(|| not_found(id))?;
+        (container.state, status.state) = (ContainerState::Running, ContainerState::Running);
+        status.started_at = 1_000_000_000;
+        Ok(())
+    }
+
+    fn remove(&mut self, id: &str) {
+        self.stop(id);
+        self.containers.remove(id);
+    }
+
+    fn stop(&mut self, id: &str) {
+        if self.containers.get(id).is_some_and(|(own, _)| own.state == ContainerState::Running) {
+            self.exit(id, 137);
+        }
+    }
+}
+
+#[async_trait]
+impl RuntimeService for FakeRuntime {
+    async fn version(&self) -> Cri<VersionResponse> {
+        let (name, version) = ("fake".to_owned(), "1.0".to_owned());
+        Ok(VersionResponse { runtime_name: name, runtime_version: version })
+    }
+
+    async fn status(&self) -> Cri<StatusResponse> {
+        let condition = |kind: &str| RuntimeCondition {
+            r#type: kind.to_owned(),
+            status: true,
+            ..RuntimeCondition::default()
+        };
+        let conditions = [RUNTIME_READY, NETWORK_READY].map(condition).into();
+        Ok(StatusResponse { conditions, ..StatusResponse::default() })
+    }
+
+    async fn update_runtime_config(&self, _: &RuntimeConfig) -> Cri<()> {
+        Ok(())
+    }
+
+    async fn get_container_events(&self) -> Cri<mpsc::Receiver<ContainerEventResponse>> {
+        let (send, receive) = mpsc::channel(100);
+        self.state().listeners.push(send);
+        Ok(receive)
+    }
+
+    async fn run_pod_sandbox(&self, config: &PodSandboxConfig, _: &str) -> Cri<String> {
+        let id = format!("{}-{}", config.metadata.name, config.metadata.attempt);
+        self.begin(format!("run sandbox {id}")).await;
+        let status = PodSandboxStatus {
+            id: id.clone(),
+            metadata: config.metadata.clone(),
+            state: PodSandboxState::Ready,
+            created_at: 1_000_000_000,
+            network: PodSandboxNetworkStatus { ip: "10.0.0.7".to_owned(), ..Default::default() },
+            resources: config.linux.resources.clone(),
+            labels: config.labels.clone(),
+            annotations: config.annotations.clone(),
+        };
+        self.state().sandboxes.insert(id.clone(), status);
+        self.end().await;
+        Ok(id)
+    }
+
+    async fn stop_pod_sandbox(&self, id: &str) -> Cri<()> {
+        self.begin(format!("stop sandbox {id}")).await;
+        let stop = |sandbox: &mut PodSandboxStatus| sandbox.state = PodSandboxState::NotReady;
+        self.state().sandboxes.get_mut(id).into_iter().for_each(stop);
+        self.end().await;
+        Ok(())
+    }
+
+    async fn remove_pod_sandbox(&self, id: &str) -> Cri<()> {
+        self.begin(format!("remove sandbox {id}")).await;
+        self.state().sandboxes.remove(id);
+        self.end().await;
+        Ok(())
+    }
+
+    async fn pod_sandbox_status(&self, id: &str) -> Cri<PodSandboxStatus> {
+        self.state().sandboxes.get(id).cloned().ok_or_else(|| not_found(id))
+    }
+
+    async fn list_pod_sandbox(&self, filter: &PodSandboxFilter) -> Cri<Vec<PodSandbox>> {
+        let state = self.listed()?;
+        let listed = state.sandboxes.values().cloned().map(|own| PodSandbox {
+            id: own.id,
+            metadata: own.metadata,
+            state: own.state,
+            created_at: own.created_at,
+            labels: own.labels,
+            annotations: own.annotations,
+        });
+        Ok(listed.filter(|own| filter.admits(own)).collect())
+    }
+
+    async fn create_container(
+        &self,
+        sandbox: &str,
+        config: &ContainerConfig,
+        _: &PodSandboxConfig,
+    ) -> Cri<String> {
+        if !self.state().images.contains_key(&config.image.image) {
+            return Err(not_found(&config.image.image));
+        }
+        let id = format!("{}-{}", config.metadata.name, config.metadata.attempt);
+        self.begin(format!("create {id} of {}", config.image.image)).await;
+        self.state().last_resources = config.linux.resources.clone();
+        let container = Container {
+            id: id.clone(),
+            pod_sandbox_id: sandbox.to_owned(),
+            metadata: config.metadata.clone(),
+            image_id: config.image.image.clone(),
+            labels: config.labels.clone(),
+            ..Container::default()
+        };
+        let status = ContainerStatus {
+            id: id.clone(),
+            metadata: config.metadata.clone(),
+            image_ref: format!("{}@sha256:0", config.image.user_specified_image),
+            labels: config.labels.clone(),
+            annotations: config.annotations.clone(),
+            resources: config.linux.resources.clone(),
+            ..ContainerStatus::default()
+        };
+        self.state().containers.insert(id.clone(), (container, status));
+        self.end().await;
+        Ok(id)
+    }
+
+    async fn start_container(&self, id: &str) -> Cri<()> {
+        self.begin(format!("start {id}")).await;
+        self.state().start(id)?;
+        self.end().await;
+        Ok(())
+    }
+
+    async fn stop_container(&self, id: &str, _: Duration) -> Cri<()> {
+        self.begin(format!("stop {id}")).await;
+        self.state().stop(id);
+        self.end().await;
+        Ok(())
+    }
+
+    async fn remove_container(&self, id: &str) -> Cri<()> {
+        self.begin(format!("remove {id}")).await;
+        self.state().remove(id);
+        self.end().await;
+        Ok(())
+    }
+
+    async fn list_containers(&self, filter: &ContainerFilter) -> Cri<Vec<Container>> {
+        let state = self.listed()?;
+        let all = state.containers.values().map(|(container, _)| container);
+        Ok(all.filter(|own| filter.admits(own)).cloned().collect())
+    }
+
+    async fn container_status(&self, id: &str) -> Cri<ContainerStatus> {
+        let state = self.state();
+        state.containers.get(id).map(|(_, status)| status.clone()).ok_or_else(|| not_found(id))
+    }
+
+    async fn update_pod_sandbox_resources(
+        &self,
+        id: &str,
+        resources: &LinuxContainerResources,
+    ) -> Cri<()> {
+        let mut state = self.state();
+        let (shares, memory) = (resources.cpu_shares, resources.memory_limit_in_bytes);
+        state.calls.push(format!("resize {id}: {shares} shares, {memory} bytes"));
+        let status = state.sandboxes.get_mut(id).ok_or_else(|| not_found(id))?;
+        status.resources = Some(resources.clone());
+        Ok(())
+    }
+
+    async fn update_container_resources(
+        &self,
+        id: &str,
+        linux: &LinuxContainerResources,
+    ) -> Cri<()> {
+        let mut state = self.state();
+        let (shares, memory) = (linux.cpu_shares, linux.memory_limit_in_bytes);
+        state.calls.push(format!("resize {id}: {shares} shares, {memory} bytes"));
+        let (_, status) = state.containers.get_mut(id).ok_or_else(|| not_found(id))?;
+        status.resources = updated(&status.resources, linux);
+        Ok(())
+    }
+
+    async fn container_stats(&self, _: &str) -> Cri<ContainerStats> {
+        Ok(ContainerStats::default())
+    }
+
+    async fn list_container_stats(&self, _: &ContainerFilter) -> Cri<Vec<ContainerStats>> {
+        Ok(Vec::new())
+    }
+
+    async fn list_pod_sandbox_stats(&self, _: &PodSandboxFilter) -> Cri<Vec<PodSandboxStats>> {
+        Ok(self.state().stats.clone())
+    }
+
+    async fn reopen_container_log(&self, _: &str) -> Cri<()> {
+        Ok(())
+    }
+
+    async fn exec_sync(&self, _: &str, _: &[String], _: Duration) -> Cri<ExecSyncResponse> {
+        Ok(ExecSyncResponse::default())
+    }
+
+    async fn exec(&self, _: &ExecRequest) -> Cri<String> {
+        Err(not_found("a streaming server"))
+    }
+
+    async fn attach(&self, _: &AttachRequest) -> Cri<String> {
+        Err(not_found("a streaming server"))
+    }
+
+    async fn port_forward(&self, _: &PortForwardRequest) -> Cri<String> {
+        Err(not_found("a streaming server"))
+    }
+}
+
+impl CgroupManager for FakeRuntime {
+    fn apply(&self, group: &str, limits: &LinuxContainerResources) -> io::Result<()> {
+        self.state().groups.insert(group.to_owned(), limits.clone());
+        Ok(())
+    }
+
+    fn memory_usage(&self, _: &str) -> io::Result<MemoryUsage> {
+        Ok(MemoryUsage::default())
+    }
+
+    fn stats(&self, _: &str) -> CgroupStats {
+        CgroupStats::default()
+    }
+
+    fn has_v2_file(&self, _: &str, file: &str) -> bool {
+        self.state().v2_files.contains(&file)
+    }
+
+    fn processes(&self, _: &str) -> Vec<i32> {
+        Vec::new()
+    }
+
+    fn remove_if_empty(&self, group: &str) {
+        self.state().groups.remove(group);
+    }
+}
+
+impl ImageExtensions for FakeRuntime {}
+
+#[async_trait]
+impl ImageService for FakeRuntime {
+    async fn list_images(&self) -> Cri<Vec<Image>> {
+        Ok(self.state().images.values().cloned().collect())
+    }
+
+    async fn image_status(&self, image: &ImageSpec) -> Cri<Option<Image>> {
+        let state = self.state();
+        let fits = |own: &&Image| own.id == image.image || own.repo_tags.contains(&image.image);
+        Ok(state.images.values().find(fits).cloned())
+    }
+
+    async fn pull_image(&self, image: &ImageSpec, _: Option<&AuthConfig>) -> Cri<String> {
+        self.begin(format!("pull {}", image.image)).await;
+        let id = format!("id-of-{}", image.image);
+        let repo_tags = vec![image.image.clone()];
+        let image = Image { id: id.clone(), repo_tags, ..Image::default() };
+        self.state().images.insert(id.clone(), image);
+        self.end().await;
+        Ok(id)
+    }
+
+    async fn remove_image(&self, image: &ImageSpec) -> Cri<()> {
+        self.state().images.remove(&image.image);
+        Ok(())
+    }
+
+    async fn image_fs_info(&self) -> Cri<Vec<FilesystemUsage>> {
+        let fs_id = FilesystemIdentifier { mountpoint: "/".to_owned() };
+        Ok(vec![FilesystemUsage { fs_id, ..FilesystemUsage::default() }])
+    }
+}

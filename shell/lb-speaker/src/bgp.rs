@@ -1,0 +1,298 @@
+//! Tells routers where addresses are: a task for each router, which connects and keeps connecting.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use knarr_api_core::bgp_peer::{BgpPeer, PASSWORDS};
+use knarr_api_core::{ObjectKey, Resource};
+use knarr_client::Client;
+use knarr_lb_speaker_core::Cluster;
+use knarr_lb_speaker_core::bgp::{Ended, Problem, Routes, Session, Speaker};
+use knarr_net::{NetError, Network, sign_segments};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpSocket;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+use tracing::{info, warn};
+
+/// How long a router may take to answer or to take what it is told.
+const PATIENCE: Duration = Duration::from_secs(10);
+/// Before a router is connected with again.
+const RETRY: Duration = Duration::from_secs(5);
+
+/// For how long a router keeps the routes of a node where knarr restarts.
+const RESTART_SECONDS: u16 = 120;
+const SECRETS: Resource = Resource::new("v1", "secrets");
+
+/// What is told to a router.
+#[derive(Clone, Debug, PartialEq)]
+enum Told {
+    Routes(Routes),
+    /// This node has no more to do with it: it is to drop the routes at once.
+    Farewell,
+    /// This node stops: it may keep the routes for a while, if that was agreed.
+    Restart,
+}
+
+impl Told {
+    fn is_last(&self) -> bool {
+        !matches!(self, Self::Routes(_))
+    }
+}
+
+/// Where passwords are.
+#[derive(Clone)]
+pub(crate) struct Passwords {
+    pub(crate) client: Client,
+    /// Where the client works.
+    pub(crate) runtime: Handle,
+}
+
+impl Passwords {
+    /// The password under a key, as it is now.
+    async fn get(&self, key: String) -> io::Result<Vec<u8>> {
+        let client = self.client.clone();
+        let read = async move {
+            let secret = client.get(SECRETS, &ObjectKey::new("kube-system", PASSWORDS)).await;
+            let secret = secret.map_err(io::Error::other)?;
+            let value = secret["data"][&key].as_str().and_then(|text| STANDARD.decode(text).ok());
+            value.ok_or_else(|| io::Error::other(format!("Secret {PASSWORDS} has no key {key:?}")))
+        };
+        self.runtime.spawn(read).await?
+    }
+}
+
+/// The routers that have this node's Pod CIDRs by a session that is established, by name.
+pub type PodRouters = watch::Sender<BTreeMap<String, IpAddr>>;
+
+/// The routers that this node speaks with.
+pub(crate) struct Speakers {
+    passwords: Passwords,
+    pod_routers: PodRouters,
+    speakers: BTreeMap<String, Speaking>,
+    /// Those that take leave, by the router's name.
+    leaving: BTreeMap<String, Speaking>,
+}
+
+/// The task that speaks with a router.
+struct Speaking {
+    router: Router,
+    told: watch::Sender<Told>,
+    task: JoinSet<()>,
+}
+
+/// A router, and who speaks with it.
+#[derive(Clone, Debug)]
+struct Router {
+    name: String,
+    peer: BgpPeer,
+    own: Vec<IpAddr>,
+    pod_routers: PodRouters,
+}
+
+impl Speakers {
+    pub(crate) fn new(passwords: Passwords, pod_routers: PodRouters) -> Self {
+        Self { passwords, pod_routers, speakers: BTreeMap::new(), leaving: BTreeMap::new() }
+    }
+
+    /// Speaks with the routers there are, and tells them what there is to tell.
+    pub(crate) fn follow(&mut self, cluster: &Cluster) {
+        if !cluster.is_synced() {
+            return;
+        }
+        let wanted: BTreeMap<&str, &BgpPeer> = cluster.routers().collect();
+        // A router that has changed is another: its connection ends, and its routes with it.
+        let gone = self.speakers.extract_if(.., |name, speaking| {
+            wanted.get(&**name).is_none_or(|peer| **peer != speaking.router.peer)
+                || speaking.router.own != cluster.addresses()
+        });
+        for (name, speaking) in gone {
+            speaking.told.send_replace(Told::Farewell);
+            self.leaving.insert(name, speaking);
+        }
+        self.leaving.retain(|_, speaking| speaking.task.try_join_next().is_none());
+        let routes = cluster.routes();
+        for (name, peer) in wanted {
+            let speaking = self.speakers.entry(name.to_owned()).or_insert_with(|| {
+                let (own, pod_routers) = (cluster.addresses().to_vec(), self.pod_routers.clone());
+                let router = Router { name: name.to_owned(), peer: peer.clone(), own, pod_routers };
+                router.start(self.leaving.remove(name), self.passwords.clone())
+            });
+            let routes =
+                Told::Routes(routes.clone().into_iter().chain(cluster.pod_routes(peer)).collect());
+            speaking.told.send_if_modified(|told| {
+                let differs = *told != routes;
+                *told = routes;
+                differs
+            });
+        }
+    }
+
+    /// Ends all sessions.
+    pub(crate) async fn finish(self) {
+        for speaking in self.speakers.values() {
+            speaking.told.send_replace(Told::Restart);
+        }
+        for mut speaking in self.speakers.into_values().chain(self.leaving.into_values()) {
+            speaking.task.join_next().await;
+        }
+    }
+}
+
+impl Router {
+    /// Speaks with it once who did before has taken leave: routers take one connection of a node.
+    fn start(self, before: Option<Speaking>, passwords: Passwords) -> Speaking {
+        let (told, hear) = watch::channel(Told::Routes(Routes::new()));
+        let speaks = self.clone().speak(hear, passwords);
+        let mut task = JoinSet::new();
+        task.spawn(async move {
+            if let Some(mut before) = before {
+                before.task.join_next().await;
+            }
+            speaks.await;
+        });
+        Speaking { router: self, told, task }
+    }
+
+    async fn speak(self, mut told: watch::Receiver<Told>, passwords: Passwords) {
+        while !told.borrow().is_last() {
+            let password = match &self.peer.password_key {
+                Some(key) => passwords.get(key.clone()).await.map(Some),
+                None => Ok(None),
+            };
+            let ended = match password {
+                Ok(password) => self.converse(&mut told, password.as_deref()).await,
+                Err(error) => Err(error),
+            };
+            // A node that stops changes its routes no more, so others must not change theirs.
+            if *told.borrow() != Told::Restart {
+                self.pod_routers.send_if_modified(|all| all.remove(&self.name).is_some());
+            }
+            if told.borrow().is_last() {
+                return;
+            }
+            if let Err(why) = ended {
+                warn!(router = self.name, address = %self.peer.address, %why, "no BGP session");
+            }
+            tokio::select! {
+                () = tokio::time::sleep(RETRY) => {}
+                Ok(_) = told.wait_for(Told::is_last) => return,
+            }
+        }
+    }
+
+    /// One connection, from its beginning to its end.
+    async fn converse(
+        &self,
+        told: &mut watch::Receiver<Told>,
+        password: Option<&[u8]>,
+    ) -> io::Result<()> {
+        let to = SocketAddr::new(self.peer.address, self.peer.port);
+        let socket = if to.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+        if let Some(password) = password {
+            sign_segments(&socket, to, password)?;
+        }
+        let mut stream = tokio::select! {
+            connected = timeout(PATIENCE, socket.connect(to)) => connected??,
+            Ok(_) = told.wait_for(Told::is_last) => return Ok(()),
+        };
+        stream.set_nodelay(true)?;
+        let began = Instant::now();
+        let local = stream.local_addr()?.ip();
+        if let Err(error) = let_in(local).await {
+            warn!(%error, "packets from outside may not reach Pods");
+        }
+        let mut session = Session::new(self.speaker(local), began.elapsed());
+        told.mark_changed();
+        let mut buffer = [0; 4096];
+        let mut established = false;
+        loop {
+            timeout(PATIENCE, stream.write_all(&session.take_output())).await??;
+            if session.is_established() && !established {
+                established = true;
+                self.established();
+            }
+            let deadline = session.deadline().map(|deadline| began + deadline);
+            let step = tokio::select! {
+                length = stream.read(&mut buffer) => match length? {
+                    0 => return Err(io::ErrorKind::ConnectionReset.into()),
+                    length => session.receive(&buffer[..length], began.elapsed()),
+                },
+                Ok(()) = told.changed() => match &*told.borrow_and_update() {
+                    Told::Routes(routes) => { session.set_routes(routes); Ok(()) }
+                    Told::Farewell => Err(session.close(Problem::SHUTDOWN)),
+                    Told::Restart => Err(session.leave()),
+                },
+                () = sleep_until(deadline) => session.handle_timeout(began.elapsed()),
+            };
+            if let Err(ended) = step {
+                timeout(PATIENCE, stream.write_all(&session.take_output())).await??;
+                return Err(why(ended));
+            }
+        }
+    }
+
+    fn established(&self) {
+        let (name, address) = (self.name.clone(), self.peer.address);
+        info!(router = name, %address, "a BGP session is there");
+        if self.peer.advertise_pod_cidrs {
+            self.pod_routers.send_modify(|all| all.extend([(name, address)]));
+        }
+    }
+
+    /// This side of a connection from an address of its own. Routes lead there, and for the other
+    /// family to the node's first address of that.
+    fn speaker(&self, local: IpAddr) -> Speaker {
+        let other = self.own.iter().find(|ip| ip.is_ipv4() != local.is_ipv4());
+        let next_hops: Vec<IpAddr> = [local].into_iter().chain(other.copied()).collect();
+        let v4 = next_hops.iter().find_map(|ip| match ip {
+            IpAddr::V4(v4) => Some(*v4),
+            IpAddr::V6(_) => None,
+        });
+        Speaker {
+            asn: self.peer.my_asn,
+            peer_asn: self.peer.peer_asn,
+            router_id: v4.unwrap_or_else(|| identifier(local)),
+            hold_seconds: self.peer.hold_seconds,
+            next_hops,
+            restart_seconds: self.peer.graceful_restart.then_some(RESTART_SECONDS),
+        }
+    }
+}
+
+/// Lets packets from routers be forwarded to Pods: they come in by the link with this address.
+async fn let_in(local: IpAddr) -> Result<(), NetError> {
+    let network = Network::open()?;
+    let links = network.ethernet_links().await?;
+    let link = links.iter().find(|link| link.has(local));
+    link.map_or(Ok(()), |link| network.forward_from(&link.name))
+}
+
+/// An identifier for a node without IPv4: the end of its address, which tells it from neighbours.
+fn identifier(address: IpAddr) -> Ipv4Addr {
+    match address {
+        IpAddr::V4(v4) => v4,
+        IpAddr::V6(v6) => Ipv4Addr::from_bits((v6.to_bits() as u32).max(1)),
+    }
+}
+
+fn why(ended: Ended) -> io::Error {
+    io::Error::other(ended)
+}
+
+async fn sleep_until(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => tokio::time::sleep_until(deadline).await,
+        None => std::future::pending().await,
+    }
+}
+
+#[cfg(test)]
+#[path = "bgp_tests.rs"]
+mod tests;

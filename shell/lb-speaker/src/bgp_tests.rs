@@ -1,0 +1,202 @@
+//! Sessions with a real router (BIRD), each side in a network namespace. Needs root.
+#![allow(clippy::unwrap_used)] // a test fails by panicking
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+
+use knarr_api_core::bgp_peer::BGP_PEERS;
+use knarr_api_core::ip_pool::IP_POOLS;
+use knarr_lb_speaker_core::bgp::Routes;
+use knarr_net::Namespace;
+use knarr_pki::{Authority, Kubeconfig};
+use knarr_reconcile_core::Change;
+
+use super::*;
+
+/// Waits for sessions of the node, which are signed.
+const BIRD: &str = "router id 192.0.2.1;
+protocol device {}
+protocol direct { ipv4; }
+protocol bgp node {
+  local 192.0.2.1 as 64512;
+  neighbor 192.0.2.2 as 64513;
+  passive;
+  password \"knock\";
+  ipv4 { import all; export none; };
+  ipv6 { import all; export none; };
+}
+";
+
+fn run(line: &str) {
+    let mut words = line.split(' ');
+    let done = Command::new(words.next().unwrap()).args(words).output().unwrap();
+    assert!(done.status.success(), "{line}: {}", String::from_utf8_lossy(&done.stderr));
+}
+
+/// A router on a link with this node.
+struct Bird {
+    dir: tempfile::TempDir,
+    own: Namespace,
+    node: Namespace,
+    process: Child,
+}
+
+impl Drop for Bird {
+    fn drop(&mut self) {
+        self.process.kill().unwrap();
+        self.process.wait().unwrap();
+        self.own.remove().unwrap();
+        self.node.remove().unwrap();
+    }
+}
+
+impl Bird {
+    fn new(conf: &str) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let space = |name: &str| Namespace::open_or_make(&dir.path().join(name)).unwrap();
+        let (own, node) = (space("router"), space("node"));
+        std::fs::write(dir.path().join("conf"), conf).unwrap();
+        let path = own.path().display().to_string();
+        let inside = |space: &Namespace, lines: &[&str]| {
+            let space = File::open(space.path()).unwrap();
+            knarr_net::inside(&space, || lines.iter().for_each(|line| run(line))).unwrap();
+        };
+        let cable = format!("ip link add eth0 type veth peer name eth0 netns {path}");
+        inside(&node, &[&cable, "ip addr add 192.0.2.2/24 dev eth0", "ip link set eth0 up"]);
+        inside(&own, &["ip addr add 192.0.2.1/24 dev eth0", "ip link set eth0 up"]);
+        let mut command = Command::new("bird");
+        command.arg("-f").arg("-c").arg(dir.path().join("conf"));
+        let process = own.spawn({
+            command.arg("-s").arg(dir.path().join("socket"));
+            command
+        });
+        Self { process: process.unwrap(), dir, own, node }
+    }
+
+    fn socket(&self) -> PathBuf {
+        self.dir.path().join("socket")
+    }
+
+    /// Speaks with it as a node does, until something is done; then it is told the last thing.
+    fn speak(&self, graceful_restart: bool, done: impl Future<Output = ()> + Send, last: Told) {
+        let text = r#"{"spec": {"peerAddress": "192.0.2.1", "peerASN": 64512, "myASN": 64513}}"#;
+        let peer: BgpPeer = serde_json::from_str(text).unwrap();
+        let peer = BgpPeer { graceful_restart, ..peer };
+        let router = Router {
+            name: "bird".into(),
+            peer,
+            own: Vec::new(),
+            pod_routers: PodRouters::default(),
+        };
+        knarr_net::inside(&File::open(self.node.path()).unwrap(), || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            runtime.unwrap().block_on(async {
+                let route = ("203.0.113.10/32".parse().unwrap(), Default::default());
+                let (tell, mut told) = watch::channel(Told::Routes(Routes::from([route])));
+                let speaks = async {
+                    while !told.borrow().is_last() {
+                        // BIRD listens a moment after it has begun.
+                        router.converse(&mut told, Some(b"knock")).await.ok();
+                        tokio::time::sleep(Duration::from_millis(50)).await;
+                    }
+                };
+                let ends = async {
+                    done.await;
+                    tell.send_replace(last);
+                };
+                tokio::join!(speaks, ends);
+            });
+        })
+        .unwrap();
+    }
+}
+
+fn ask(socket: &Path, question: &str) -> String {
+    let asked = Command::new("birdc").arg("-s").arg(socket).args(question.split(' ')).output();
+    String::from_utf8(asked.unwrap().stdout).unwrap()
+}
+
+fn has_route(socket: &Path) -> bool {
+    ask(socket, "show route").contains("203.0.113.10")
+}
+
+fn has_session(socket: &Path) -> bool {
+    ask(socket, "show protocols node").contains("Established")
+}
+
+async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
+    let end = Instant::now() + PATIENCE * 2;
+    while !is_so() {
+        assert!(Instant::now() < end, "never: {what}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+#[test]
+fn a_router_with_a_password_keeps_routes_while_a_node_restarts() {
+    let bird = Bird::new(BIRD);
+    let (socket, runtime) = (bird.socket(), tokio::runtime::Runtime::new().unwrap());
+    let meets = || async {
+        until("a session with a route", || has_session(&socket) && has_route(&socket)).await;
+    };
+    bird.speak(true, meets(), Told::Restart);
+    runtime.block_on(until("the end of the session", || !has_session(&socket)));
+    assert!(has_route(&socket), "{}", ask(&socket, "show protocols all node"));
+    // Nor does it keep what is taken back for good.
+    for (graceful_restart, last) in [(true, Told::Farewell), (false, Told::Restart)] {
+        bird.speak(graceful_restart, meets(), last);
+        runtime.block_on(until("no route", || !has_route(&socket)));
+    }
+}
+
+const ROUTER: &str = r#"{"metadata": {"name": "bird"}, "spec": {"peerAddress": "192.0.2.1",
+    "peerASN": 64512, "myASN": 64513, "gracefulRestart": true}}"#;
+
+/// What a node knows that is to speak with the router.
+fn cluster() -> Cluster {
+    let mut cluster = Cluster::new("node");
+    let pool = r#"{"metadata": {"name": "public"},
+        "spec": {"addresses": ["203.0.113.0/24"], "announcement": "BGP"}}"#;
+    cluster.apply(IP_POOLS, &Change::Put(pool.into(), 1)).unwrap();
+    for resource in cluster.resources().collect::<Vec<_>>() {
+        cluster.apply(resource, &Change::Synced(1)).unwrap();
+    }
+    let node = r#"{"metadata": {"name": "node"},
+        "status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.2"}]}}"#;
+    cluster.apply(Resource::new("v1", "nodes"), &Change::Put(node.into(), 1)).unwrap();
+    cluster.apply(BGP_PEERS, &Change::Put(ROUTER.into(), 1)).unwrap();
+    cluster
+}
+
+/// A client of nobody: there is no password to ask for.
+fn client(dir: &Path) -> Client {
+    let ca = Authority::load_or_create(dir).unwrap().certificate().to_owned();
+    let server = "https://127.0.0.1:1".to_owned();
+    let namespace = String::new();
+    Client::connect(&Kubeconfig { server, ca, client: None, token: None, namespace }).unwrap()
+}
+
+#[test]
+fn a_router_that_is_taken_back_is_told() {
+    let bird = Bird::new(&BIRD.replace("password \"knock\";", ""));
+    let (socket, client) = (bird.socket(), client(bird.dir.path()));
+    let speaks = async {
+        let (mut cluster, runtime) = (cluster(), Handle::current());
+        let mut speakers = Speakers::new(Passwords { client, runtime }, PodRouters::default());
+        until("a router that listens", || socket.exists()).await;
+        speakers.follow(&cluster);
+        until("a session", || has_session(&socket)).await;
+        cluster.apply(BGP_PEERS, &Change::Deleted(ROUTER.into(), 2)).unwrap();
+        speakers.follow(&cluster);
+        until("no session", || !has_session(&socket)).await;
+        let said = ask(&socket, "show protocols all node");
+        assert!(said.contains("Received: Administrative shutdown"), "{said}");
+        speakers.finish().await;
+    };
+    knarr_net::inside(&File::open(bird.node.path()).unwrap(), || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        runtime.unwrap().block_on(speaks);
+    })
+    .unwrap();
+}

@@ -1,0 +1,246 @@
+//! Announces addresses by ARP and NDP, and tells the nodes that would take over that this one
+//! lives.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use knarr_lb_speaker_core::{Cluster, Duties, Heartbeat, INTERVAL, Peer, Peers, Time};
+use knarr_net::{EthernetLink, NearSocket, NetError, Network};
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use tracing::{info, warn};
+
+use crate::port::{Frame, Port};
+
+/// Frames waiting to be answered.
+const MAX_FRAMES: usize = 256;
+/// How often links are looked at: they come and go, and get other addresses.
+const LOOK: Duration = Duration::from_secs(5);
+
+/// What happened.
+pub(crate) enum Event {
+    /// A frame came in.
+    Frame(Frame),
+    /// A node told that it lives, or leaves.
+    Heartbeat(IpAddr, Heartbeat),
+    /// It is time to look at everything.
+    Tick,
+}
+
+/// The addresses that a node announces on its links.
+pub(crate) struct Announcer {
+    began: Instant,
+    network: Network,
+    peers: Peers,
+    duties: Duties,
+    ports: BTreeMap<u32, Port>,
+    frames: (mpsc::Sender<Frame>, mpsc::Receiver<Frame>),
+    heartbeats: Option<(Peer, NearSocket)>,
+    /// When everything is looked at next.
+    next: Option<Instant>,
+    /// When links were looked at.
+    looked: Option<Instant>,
+}
+
+impl Announcer {
+    pub(crate) fn new() -> Result<Self, NetError> {
+        Ok(Self {
+            began: Instant::now(),
+            network: Network::open()?,
+            peers: Peers::default(),
+            duties: Duties::default(),
+            ports: BTreeMap::new(),
+            frames: mpsc::channel(MAX_FRAMES),
+            heartbeats: None,
+            next: None,
+            looked: None,
+        })
+    }
+
+    fn now(&self) -> Time {
+        self.began.elapsed()
+    }
+
+    /// Looks at everything at once: the cluster has changed.
+    pub(crate) fn look_again(&mut self) {
+        self.next = Some(Instant::now());
+    }
+
+    /// What happens next. Nothing is lost when it is dropped.
+    pub(crate) async fn next(&mut self) -> Event {
+        let next = self.next;
+        let tick = async {
+            match next {
+                Some(next) => tokio::time::sleep_until(next).await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            Some(frame) = self.frames.1.recv() => Event::Frame(frame),
+            (from, heartbeat) = hear(self.heartbeats.as_ref()) => Event::Heartbeat(from, heartbeat),
+            () = tick => Event::Tick,
+        }
+    }
+
+    pub(crate) async fn handle(&mut self, event: Event, cluster: &Cluster) {
+        let now = self.now();
+        match event {
+            Event::Frame((link, frame)) => {
+                if let Some(port) = self.ports.get_mut(&link) {
+                    port.handle(&frame);
+                }
+            }
+            Event::Heartbeat(from, heartbeat) => {
+                let lived = self.peers.is_alive(from, now);
+                self.peers.hear(from, heartbeat, now);
+                if lived != self.peers.is_alive(from, now) {
+                    self.look_again();
+                }
+            }
+            Event::Tick => self.look(cluster).await,
+        }
+    }
+
+    /// Tells the nodes that take over that this one leaves.
+    pub(crate) fn leave(&self) {
+        self.tell(Heartbeat::Leaving);
+    }
+
+    fn tell(&self, heartbeat: Heartbeat) {
+        let Some((_, socket)) = &self.heartbeats else { return };
+        for peer in &self.duties.successors {
+            // Nobody there is no news: the API knows it, too.
+            socket.send(&heartbeat.encode(), SocketAddr::new(peer.address, peer.port)).ok();
+        }
+    }
+
+    /// Does what there is to do now, and says when to look again.
+    async fn look(&mut self, cluster: &Cluster) {
+        self.next = None;
+        if !cluster.is_synced() {
+            return;
+        }
+        self.catch_up();
+        let now = self.now();
+        if !cluster.is_ready(cluster.own()) {
+            // Others wait until it is silent, since it may not know.
+            self.leave();
+        }
+        let duties = Duties::of(cluster, &self.peers, now);
+        let is_new = duties != self.duties;
+        for address in duties.addresses.difference(&self.duties.addresses) {
+            info!(%address, "this node answers for the address from now on");
+        }
+        for address in self.duties.addresses.difference(&duties.addresses) {
+            info!(%address, "this node does not answer for the address any more");
+        }
+        self.duties = duties;
+        if self.duties == Duties::default() {
+            self.ports.clear();
+            self.heartbeats = None;
+            return;
+        }
+        let expected = |ip| self.duties.predecessors.iter().any(|peer| peer.address == ip);
+        self.peers.retain(expected);
+        if is_new || self.looked.is_none_or(|looked| looked.elapsed() >= LOOK) {
+            self.look_at_links(cluster, now).await;
+        }
+        self.tell(Heartbeat::Alive);
+        self.ports.values_mut().for_each(|port| port.announce(now));
+        self.next = Some(Instant::now() + self.pause(now));
+    }
+
+    /// How long nothing has to be done, unless something happens.
+    fn pause(&self, now: Time) -> Duration {
+        let is_alone = self.duties.successors.is_empty() && self.duties.predecessors.is_empty();
+        let due = self.ports.values().filter_map(Port::deadline).min();
+        let due = due.map_or(LOOK, |due| due.saturating_sub(now));
+        if is_alone { due.min(LOOK) } else { due.min(INTERVAL) }
+    }
+
+    /// Takes in what has been said while this process had no time to listen: it must not take
+    /// others for dead because it was late itself.
+    fn catch_up(&mut self) {
+        let now = self.now();
+        let mut buffer = [0; 16];
+        while let Some((_, socket)) = &self.heartbeats
+            && let Some((length, from)) = socket.try_receive(&mut buffer)
+        {
+            if let Some(heartbeat) = Heartbeat::decode(&buffer[..length]) {
+                self.peers.hear(from, heartbeat, now);
+            }
+        }
+    }
+
+    /// Brings the addresses to the links where they belong.
+    async fn look_at_links(&mut self, cluster: &Cluster, now: Time) {
+        let links = match self.network.ethernet_links().await {
+            Ok(links) => links,
+            Err(error) => return warn!(%error, "links cannot be listed"),
+        };
+        self.looked = Some(Instant::now());
+        let own = cluster.addresses();
+        self.listen(cluster.peer(cluster.own()), &links);
+        let mut wanted = BTreeMap::<u32, BTreeSet<IpAddr>>::new();
+        for address in &self.duties.addresses {
+            match home(&links, own, *address) {
+                Some(link) => drop(wanted.entry(link.index).or_default().insert(*address)),
+                None => warn!(%address, "no link is there to announce the address on"),
+            }
+        }
+        let is_same = |port: &Port| links.contains(&port.link);
+        self.ports.retain(|index, port| wanted.contains_key(index) && is_same(port));
+        for link in links {
+            let Some(addresses) = wanted.get(&link.index) else { continue };
+            if !self.ports.contains_key(&link.index)
+                && let Err(error) = self.network.forward_from(&link.name)
+            {
+                warn!(%error, "packets from outside may not reach Pods");
+            }
+            let name = link.name.clone();
+            let port = self.ports.entry(link.index).or_insert_with(|| Port::new(link));
+            if let Err(error) = port.set(addresses, now, &self.frames.0) {
+                warn!(link = name, %error, "addresses cannot be announced");
+            }
+        }
+    }
+
+    /// Listens for heartbeats where other nodes send them.
+    fn listen(&mut self, own: Option<Peer>, links: &[EthernetLink]) {
+        if self.heartbeats.as_ref().map(|(peer, _)| *peer) == own {
+            return;
+        }
+        self.heartbeats = None;
+        let Some(own) = own else { return };
+        let Some(link) = links.iter().find(|link| link.has(own.address)) else { return };
+        match NearSocket::bind(SocketAddr::new(own.address, own.port), &link.name) {
+            Ok(socket) => self.heartbeats = Some((own, socket)),
+            Err(error) => warn!(%error, "no heartbeats: addresses move slowly when a node dies"),
+        }
+    }
+}
+
+async fn hear(socket: Option<&(Peer, NearSocket)>) -> (IpAddr, Heartbeat) {
+    let Some((_, socket)) = socket else { return std::future::pending().await };
+    let mut buffer = [0; 16];
+    loop {
+        // Errors are about datagrams that were sent.
+        if let Ok((length, from)) = socket.receive(&mut buffer).await
+            && let Some(heartbeat) = Heartbeat::decode(&buffer[..length])
+        {
+            return (from, heartbeat);
+        }
+    }
+}
+
+/// The link where an address is a neighbour's, or else the one with the node's own address.
+fn home<'a>(
+    links: &'a [EthernetLink],
+    own: &[IpAddr],
+    address: IpAddr,
+) -> Option<&'a EthernetLink> {
+    let near = links.iter().filter_map(|link| Some((link.nearness(address)?, link)));
+    let near = near.max_by_key(|(nearness, _)| *nearness).map(|(_, link)| link);
+    near.or_else(|| links.iter().find(|link| own.iter().any(|ip| link.has(*ip))))
+}

@@ -1,0 +1,166 @@
+//! Load balancer addresses of IPPools, announced by a node: watches in, frames and heartbeats out,
+//! or routes to routers.
+//!
+//! `core/lb-speaker` decides. Without a pool no Services are watched. The packets that come in for
+//! an address are the Service proxy's work, on every node.
+
+mod bgp;
+mod layer2;
+mod port;
+mod virtual_ip;
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::Arc;
+
+use knarr_api_core::Resource;
+use knarr_client::Client;
+use knarr_informer::{Scope, reflect};
+use knarr_lb_speaker_core::Cluster;
+use knarr_net::NetError;
+use knarr_reconcile_core::Change;
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinSet;
+use tracing::warn;
+
+pub use bgp::PodRouters;
+use bgp::{Passwords, Speakers};
+use layer2::Announcer;
+pub use virtual_ip::{VirtualIp, VirtualIpError};
+
+/// Watch items waiting.
+const MAX_ITEMS: usize = 1024;
+
+/// What is told.
+#[derive(Clone, Debug)]
+pub struct AnnounceConfig {
+    /// The node it is on.
+    pub node_name: String,
+    /// Where it says which routers know the way to the node's Pods.
+    pub pod_routers: PodRouters,
+}
+
+/// How much more of the processor its thread gets than others, as `nice` has it.
+const PRIORITY: i32 = -10;
+
+/// Why nothing is announced.
+#[derive(Debug)]
+pub enum AnnounceError {
+    /// There is no netlink.
+    Network(NetError),
+    /// There is no thread for it.
+    Thread(std::io::Error),
+}
+
+impl std::error::Error for AnnounceError {}
+
+impl fmt::Display for AnnounceError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("load balancer addresses cannot be announced: ")?;
+        match self {
+            Self::Network(error) => error.fmt(f),
+            Self::Thread(error) => error.fmt(f),
+        }
+    }
+}
+
+/// What the API says, from watches of what has to be known by now.
+struct Watches {
+    cluster: Cluster,
+    client: Client,
+    /// Where the client works.
+    runtime: Handle,
+    send: mpsc::Sender<(Resource, Change)>,
+    items: mpsc::Receiver<(Resource, Change)>,
+    watched: BTreeSet<Resource>,
+    reflectors: JoinSet<()>,
+}
+
+impl Watches {
+    fn new(node: &str, client: Client) -> Self {
+        let (send, items) = mpsc::channel(MAX_ITEMS);
+        let (watched, reflectors) = Default::default();
+        let (cluster, runtime) = (Cluster::new(node), Handle::current());
+        Self { cluster, client, runtime, send, items, watched, reflectors }
+    }
+
+    /// Waits for changes, and takes them in.
+    async fn changed(&mut self) {
+        for resource in self.cluster.resources() {
+            if self.watched.insert(resource) {
+                let (client, send) = (self.client.clone(), self.send.clone());
+                let reflector = reflect(client, Scope::all(resource), Arc::default(), send);
+                self.reflectors.spawn_on(reflector, &self.runtime);
+            }
+        }
+        let mut next = self.items.recv().await;
+        while let Some((resource, change)) = next {
+            if let Err(error) = self.cluster.apply(resource, &change) {
+                warn!(%resource, %error, "an object cannot be read and is left out");
+            }
+            next = self.items.try_recv().ok();
+        }
+    }
+}
+
+/// Waits until everybody is to finish.
+async fn drained(drain: &mut watch::Receiver<bool>) {
+    drain.wait_for(|drain| *drain).await.ok();
+}
+
+/// Announces addresses until `drain` says so. It has a thread of its own, once it is needed:
+/// who is kept waiting by the rest of a node counts as dead with others.
+///
+/// # Errors
+/// [`AnnounceError`], at the start only.
+pub async fn run(
+    config: AnnounceConfig,
+    client: Client,
+    mut drain: watch::Receiver<bool>,
+) -> Result<(), AnnounceError> {
+    let mut watches = Watches::new(&config.node_name, client);
+    while !watches.cluster.is_needed() {
+        tokio::select! {
+            () = watches.changed() => {}
+            () = drained(&mut drain) => return Ok(()),
+        }
+    }
+    let (send, done) = oneshot::channel();
+    let thread = std::thread::Builder::new().name("announce".into());
+    let thread = thread.spawn(move || {
+        // Of this thread only. Without the right to it the node works as well.
+        rustix::process::setpriority_process(None, PRIORITY).ok();
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let announced = runtime
+            .map_err(AnnounceError::Thread)
+            .and_then(|runtime| runtime.block_on(announce(watches, config.pod_routers, drain)));
+        // Nobody waits any more when the caller was dropped.
+        send.send(announced).ok();
+    });
+    thread.map_err(AnnounceError::Thread)?;
+    done.await.unwrap_or(Ok(()))
+}
+
+async fn announce(
+    mut watches: Watches,
+    pod_routers: PodRouters,
+    mut drain: watch::Receiver<bool>,
+) -> Result<(), AnnounceError> {
+    let mut announcer = Announcer::new().map_err(AnnounceError::Network)?;
+    let (client, runtime) = (watches.client.clone(), watches.runtime.clone());
+    let mut speakers = Speakers::new(Passwords { client, runtime }, pod_routers);
+    loop {
+        tokio::select! {
+            () = watches.changed() => {
+                announcer.look_again();
+                speakers.follow(&watches.cluster);
+            }
+            event = announcer.next() => announcer.handle(event, &watches.cluster).await,
+            () = drained(&mut drain) => break,
+        }
+    }
+    announcer.leave();
+    speakers.finish().await;
+    Ok(())
+}

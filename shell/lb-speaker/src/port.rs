@@ -1,0 +1,148 @@
+//! A link on which addresses are announced: its sockets, and who is answered there.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{IpAddr, Ipv6Addr, UdpSocket};
+use std::sync::Arc;
+
+use knarr_lb_speaker_core::{Layer2, Reaction, Time, solicited_node_group};
+use knarr_net::{EthernetLink, Resolution, ResolutionSocket};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tracing::warn;
+
+/// A frame, and the link that it came in by.
+pub(crate) type Frame = (u32, Vec<u8>);
+
+/// A socket, and the task that reads it.
+struct Reader {
+    socket: Arc<ResolutionSocket>,
+    task: JoinSet<()>,
+}
+
+impl Reader {
+    fn open(link: u32, kind: Resolution, frames: mpsc::Sender<Frame>) -> io::Result<Self> {
+        let socket = Arc::new(ResolutionSocket::open(link, kind)?);
+        let mut task = JoinSet::new();
+        let read = socket.clone();
+        task.spawn(async move {
+            while let Ok(frame) = read.receive().await {
+                if frames.send((link, frame)).await.is_err() {
+                    return;
+                }
+            }
+        });
+        Ok(Self { socket, task })
+    }
+
+    /// Whether it still reads: not when its link went down.
+    fn works(&mut self) -> bool {
+        self.task.try_join_next().is_none() && !self.task.is_empty()
+    }
+}
+
+/// The groups at which neighbours ask for IPv6 addresses. Links pass on only what was joined.
+struct Groups {
+    socket: UdpSocket,
+    joined: BTreeSet<Ipv6Addr>,
+}
+
+impl Groups {
+    fn set(&mut self, link: u32, wanted: &BTreeSet<Ipv6Addr>) -> io::Result<()> {
+        for group in self.joined.difference(wanted) {
+            // One that is gone already is gone.
+            self.socket.leave_multicast_v6(group, link).ok();
+        }
+        self.joined.retain(|group| wanted.contains(group));
+        for group in wanted {
+            if !self.joined.contains(group) {
+                self.socket.join_multicast_v6(group, link)?;
+                self.joined.insert(*group);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A link on which addresses are announced.
+pub(crate) struct Port {
+    pub(crate) link: EthernetLink,
+    pub(crate) layer2: Layer2,
+    arp: Option<Reader>,
+    ndp: Option<Reader>,
+    groups: Option<Groups>,
+}
+
+impl Port {
+    pub(crate) fn new(link: EthernetLink) -> Self {
+        Self { link, layer2: Layer2::default(), arp: None, ndp: None, groups: None }
+    }
+
+    /// Answers for these addresses from now on, and for no others.
+    pub(crate) fn set(
+        &mut self,
+        addresses: &BTreeSet<IpAddr>,
+        now: Time,
+        frames: &mpsc::Sender<Frame>,
+    ) -> io::Result<()> {
+        let index = self.link.index;
+        for (reader, kind) in [(&mut self.arp, Resolution::Arp), (&mut self.ndp, Resolution::Ndp)] {
+            let is_own = |ip: &IpAddr| ip.is_ipv4() == (kind == Resolution::Arp);
+            if !addresses.iter().any(is_own) {
+                *reader = None;
+            } else if !reader.as_mut().is_some_and(Reader::works) {
+                *reader = Some(Reader::open(index, kind, frames.clone())?);
+            }
+        }
+        let groups = addresses.iter().filter_map(|address| match address {
+            IpAddr::V6(v6) => Some(solicited_node_group(*v6)),
+            IpAddr::V4(_) => None,
+        });
+        let groups: BTreeSet<Ipv6Addr> = groups.collect();
+        if groups.is_empty() {
+            self.groups = None;
+        } else {
+            if self.groups.is_none() {
+                let socket = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0))?;
+                self.groups = Some(Groups { socket, joined: BTreeSet::new() });
+            }
+            self.groups.iter_mut().try_for_each(|joined| joined.set(index, &groups))?;
+        }
+        self.layer2.set(addresses, now);
+        Ok(())
+    }
+
+    /// Answers a frame, if it asks for one of the addresses.
+    pub(crate) fn handle(&mut self, frame: &[u8]) {
+        match self.layer2.handle(frame, self.link.mac) {
+            Some(Reaction::Answer(answer)) => self.send(&answer),
+            Some(Reaction::Claimed { address, mac }) => {
+                let mac = mac.map(|byte| format!("{byte:02x}")).join(":");
+                warn!(%address, mac, "another machine has the address, too");
+            }
+            None => {}
+        }
+    }
+
+    /// When there is something to announce next.
+    pub(crate) fn deadline(&self) -> Option<Time> {
+        self.layer2.deadline()
+    }
+
+    /// Announces what is due.
+    pub(crate) fn announce(&mut self, now: Time) {
+        for address in self.layer2.due(now) {
+            for frame in Layer2::announcements(address, self.link.mac) {
+                self.send(&frame);
+            }
+        }
+    }
+
+    fn send(&self, frame: &[u8]) {
+        let is_arp = frame.get(12..14) == Some(&[0x08, 0x06]);
+        let reader = if is_arp { &self.arp } else { &self.ndp }.as_ref();
+        if let Some(Err(error)) = reader.map(|reader| reader.socket.send(frame)) {
+            warn!(link = self.link.name, %error, "an address could not be announced");
+        }
+    }
+}

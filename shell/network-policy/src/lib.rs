@@ -1,0 +1,232 @@
+//! NetworkPolicies and ClusterNetworkPolicies of a node: watches in, packet rules out.
+//!
+//! `core/kube-proxy` plans the table ([`Policies`]). Pods are known by the API, but the node tells
+//! of their sandboxes ([`SandboxEvent`]): a new Pod starts its containers when the rules for its
+//! addresses are in force, and these stay until its sandbox has stopped. Without policies there is
+//! no table. A table that another program changes is loaded again.
+//!
+//! When the node's agent ends, the rules stay. Policies that are too large for a node are told of
+//! in the log and by Events.
+
+mod pods;
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use knarr_api_core::Resource;
+use knarr_api_core::cluster_network_policy::CLUSTER_NETWORK_POLICIES;
+use knarr_api_core::network_policy::{NETWORK_POLICIES, PEERS};
+use knarr_client::Client;
+use knarr_informer::{Recorder, RecorderTask, Scope, reflect};
+use knarr_kube_proxy_core::sets::TableKind;
+use knarr_kube_proxy_core::{Key, Policies, Services, TooLarge};
+use knarr_net::{NetfilterError, Table};
+use knarr_reconcile_core::{Change, Event, EventKind, EventSource};
+use knarr_typed_core::Pod;
+use serde_json::json;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinSet;
+use tracing::{info, warn};
+
+use pods::Pods;
+
+const PODS: Resource = Resource::new("v1", "pods");
+/// Watch items waiting to be taken in.
+const MAX_ITEMS: usize = 1024;
+/// After a failed commit.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// A Pod that has its addresses, and whose containers wait for the rules.
+#[derive(Debug)]
+pub struct NewPod {
+    /// The Pod.
+    pub pod: Arc<Pod>,
+    /// Its addresses; the API does not know them yet.
+    pub addresses: Vec<IpAddr>,
+    /// Told when its rules are in force.
+    pub ready: oneshot::Sender<()>,
+}
+
+/// What the node's agent tells of Pods' sandboxes.
+#[derive(Debug)]
+pub enum SandboxEvent {
+    /// One has its network.
+    Started(NewPod),
+    /// That of the Pod with this uid has none any more, whatever the API says of the Pod.
+    Stopped(String),
+}
+
+/// What is told.
+#[derive(Clone, Debug)]
+pub struct PoliciesConfig {
+    /// The node.
+    pub node_name: String,
+    /// What tells its table from others' on the machine.
+    pub instance: String,
+}
+
+/// Enforces the policies of a node's Pods until `drain` says so.
+///
+/// # Errors
+/// Where netfilter cannot be used.
+pub async fn run(
+    config: PoliciesConfig,
+    client: Client,
+    mut sandboxes: mpsc::Receiver<SandboxEvent>,
+    mut drain: watch::Receiver<bool>,
+) -> Result<(), NetfilterError> {
+    let mut enforcer = Enforcer::open(&config.instance)?;
+    let table = enforcer.table.watch()?;
+    let mut complaints = Complaints::new(client.clone(), &config.node_name);
+    let (send, mut items) = mpsc::channel(MAX_ITEMS);
+    let mut reflectors = JoinSet::new();
+    let mut watch = |scope| {
+        drop(reflectors.spawn(reflect(client.clone(), scope, Arc::default(), send.clone())))
+    };
+    watch(Scope::with_field(PODS, "spec.nodeName", &config.node_name));
+    watch(Scope::labelled(Services::SLICES, PEERS));
+    watch(Scope::all(NETWORK_POLICIES));
+    watch(Scope::custom(CLUSTER_NETWORK_POLICIES));
+    let mut namespaces = Some(Scope::all(Policies::NAMESPACES));
+    loop {
+        if enforcer.policies.needs_namespaces() {
+            namespaces.take().into_iter().for_each(&mut watch);
+        }
+        let again = enforcer.retry;
+        let retry = async {
+            match again {
+                Some(at) => tokio::time::sleep_until(at).await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            Some((resource, change)) = items.recv() => {
+                enforcer.take(resource, &change);
+                while let Ok((resource, change)) = items.try_recv() {
+                    enforcer.take(resource, &change);
+                }
+            }
+            Some(event) = sandboxes.recv() => enforcer.handle(event),
+            () = table.drifted() => enforcer.loaded = Loaded::Unknown,
+            () = retry => {}
+            _ = drain.wait_for(|drain| *drain) => return Ok(()),
+        }
+        enforcer.commit();
+        complaints.follow(&enforcer.policies);
+    }
+}
+
+/// Tells people of policies that allow less than they say.
+struct Complaints {
+    client: Client,
+    source: EventSource,
+    recorder: Recorder,
+    _recording: RecorderTask,
+    told: BTreeSet<(Key, TooLarge)>,
+}
+
+impl Complaints {
+    fn new(client: Client, node: &str) -> Self {
+        let source = EventSource { component: "kubelet", host: node.to_owned() };
+        let (recorder, _recording) = Recorder::start();
+        Self { client, source, recorder, _recording, told: BTreeSet::new() }
+    }
+
+    fn follow(&mut self, policies: &Policies) {
+        let now: BTreeSet<(Key, TooLarge)> = policies.too_large().collect();
+        for (policy, why) in now.difference(&self.told) {
+            warn!(%policy, "{why}");
+            let (resource, kind) = match &*policy.namespace {
+                "" => (CLUSTER_NETWORK_POLICIES, "ClusterNetworkPolicy"),
+                _ => (NETWORK_POLICIES, "NetworkPolicy"),
+            };
+            let regarding = json!({"apiVersion": resource.api_version, "kind": kind,
+                "namespace": policy.namespace, "name": policy.name});
+            let (kind, reason) = (EventKind::Warning, "NetworkPolicyTooLarge".into());
+            let event = Event { kind, reason, message: why.to_string(), regarding };
+            self.recorder.record(&self.client, self.source.clone(), event);
+        }
+        self.told = now;
+    }
+}
+
+/// What the kernel has.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Loaded {
+    /// Perhaps a table of an agent before this one.
+    Unknown,
+    /// None.
+    Nothing,
+    /// The table as it is planned.
+    Table,
+}
+
+/// What is known, and what the kernel has of it.
+struct Enforcer {
+    policies: Policies,
+    table: Table,
+    loaded: Loaded,
+    pods: Pods,
+    waiting: Vec<oneshot::Sender<()>>,
+    retry: Option<tokio::time::Instant>,
+}
+
+impl Enforcer {
+    fn open(instance: &str) -> Result<Self, NetfilterError> {
+        Ok(Self {
+            policies: Policies::default(),
+            table: Table::open(instance, TableKind::Policies)?,
+            loaded: Loaded::Unknown,
+            pods: Pods::default(),
+            waiting: Vec::new(),
+            retry: None,
+        })
+    }
+
+    fn take(&mut self, resource: Resource, change: &Change) {
+        if resource == PODS {
+            self.pods.apply(change, &mut self.policies);
+        } else if let Err(error) = self.policies.apply(resource, change) {
+            warn!(%resource, %error, "an object cannot be read and is left out");
+        }
+    }
+
+    fn handle(&mut self, event: SandboxEvent) {
+        match event {
+            SandboxEvent::Started(NewPod { pod, addresses, ready }) => {
+                self.pods.start(&pod, addresses, &mut self.policies);
+                self.waiting.push(ready);
+            }
+            SandboxEvent::Stopped(uid) => self.pods.stop(&uid, &mut self.policies),
+        }
+    }
+
+    /// Brings the kernel up to date, once everything there is has been told.
+    fn commit(&mut self) {
+        if !self.policies.is_synced() || !self.pods.is_synced() {
+            return;
+        }
+        let delta = self.policies.plan();
+        let done = match (self.loaded, self.policies.is_empty()) {
+            (Loaded::Nothing, true) => Ok(()),
+            (_, true) => self.table.remove().map(|()| self.loaded = Loaded::Nothing),
+            (Loaded::Table, false) => self.table.change(&delta),
+            (_, false) => {
+                let all = self.policies.everything();
+                info!(elements = all.add.len(), "network policies are in force");
+                self.table.replace(&all).map(|()| self.loaded = Loaded::Table)
+            }
+        };
+        self.retry = done.err().map(|error| {
+            warn!(%error, "network policies could not be changed; they will be loaded anew");
+            self.loaded = Loaded::Unknown;
+            tokio::time::Instant::now() + RETRY
+        });
+        if self.retry.is_none() {
+            // One whose worker has given up waits for nothing.
+            self.waiting.drain(..).for_each(|ready| ready.send(()).unwrap_or_default());
+        }
+    }
+}

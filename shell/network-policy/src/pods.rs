@@ -1,0 +1,225 @@
+//! The node's Pods, from two sides: the API says what they are, the node's agent whether they still
+//! have a network.
+//!
+//! The API may forget a Pod, or say that it has ended, while its containers run on
+//! (`kubectl delete pod --force`, or a node that was away). Its policies stay in force until its
+//! sandbox has stopped.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use knarr_kube_proxy_core::{LocalPod, Policies};
+use knarr_reconcile_core::Change;
+use knarr_typed_core::{Pod, Typed};
+
+/// Who still knows a Pod; it is told to [`Policies`] while somebody does.
+#[derive(Clone, Copy, Debug, Default)]
+struct Known {
+    /// The API, as one that has not ended.
+    to_api: bool,
+    /// The agent: its sandbox has not stopped.
+    to_agent: bool,
+}
+
+/// All of them, by uid.
+#[derive(Debug, Default)]
+pub(crate) struct Pods {
+    known: BTreeMap<String, Known>,
+    /// Those that the watch has not told of since it began anew.
+    stale: BTreeSet<String>,
+    synced: bool,
+    /// Addresses of new Pods until the API knows them.
+    early: BTreeMap<String, Vec<IpAddr>>,
+}
+
+impl Pods {
+    /// Whether everything there is has been told once.
+    pub(crate) fn is_synced(&self) -> bool {
+        self.synced
+    }
+
+    /// Takes in what the API says.
+    pub(crate) fn apply(&mut self, change: &Change, policies: &mut Policies) {
+        match change {
+            Change::Put(bytes, _) | Change::Deleted(bytes, _) => {
+                let Ok(pod) = Pod::decode(bytes) else { return };
+                if matches!(change, Change::Deleted(..)) || has_ended(&pod) {
+                    self.give_up(&uid(&pod), policies);
+                } else {
+                    self.put(&pod, policies);
+                }
+            }
+            Change::Restarted(_) => self.stale = self.known.keys().cloned().collect(),
+            Change::Synced(_) => {
+                self.synced = true;
+                for uid in std::mem::take(&mut self.stale) {
+                    self.give_up(&uid, policies);
+                }
+            }
+        }
+    }
+
+    /// A Pod has a network from now on.
+    pub(crate) fn start(&mut self, pod: &Pod, addresses: Vec<IpAddr>, policies: &mut Policies) {
+        self.early.insert(uid(pod), addresses);
+        self.put(pod, policies);
+        self.known.entry(uid(pod)).or_default().to_agent = true;
+    }
+
+    /// A Pod has no network any more.
+    pub(crate) fn stop(&mut self, uid: &str, policies: &mut Policies) {
+        self.forget(uid, |known| known.to_agent = false, policies);
+    }
+
+    /// The API does not have a Pod any more, or as one that has ended.
+    fn give_up(&mut self, uid: &str, policies: &mut Policies) {
+        self.stale.remove(uid);
+        self.forget(uid, |known| known.to_api = false, policies);
+    }
+
+    fn forget(&mut self, uid: &str, by: impl Fn(&mut Known), policies: &mut Policies) {
+        let Some(known) = self.known.get_mut(uid) else { return };
+        by(known);
+        if !known.to_api && !known.to_agent {
+            self.known.remove(uid);
+            self.early.remove(uid);
+            policies.set_pod(uid, None);
+        }
+    }
+
+    fn put(&mut self, pod: &Pod, policies: &mut Policies) {
+        let uid = uid(pod);
+        self.stale.remove(&uid);
+        let mut local = LocalPod::of(pod);
+        let early = self.early.get(&uid).cloned().unwrap_or_default();
+        if early.iter().all(|address| local.addresses.contains(address)) {
+            self.early.remove(&uid);
+        }
+        local.addresses.extend(early);
+        // One with addresses when it is first heard of was begun by an agent before this one.
+        let begun = Known { to_api: true, to_agent: !local.addresses.is_empty() };
+        self.known.entry(uid.clone()).or_insert(begun).to_api = true;
+        policies.set_pod(&uid, Some(local));
+    }
+}
+
+fn uid(pod: &Pod) -> String {
+    pod.metadata.uid.clone().unwrap_or_default()
+}
+
+fn has_ended(pod: &Pod) -> bool {
+    let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
+    matches!(phase, Some("Succeeded" | "Failed"))
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use knarr_api_core::network_policy::NETWORK_POLICIES;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    const ADDRESS: &str = "10.42.0.7";
+
+    fn pod(uid: &str, phase: &str) -> Value {
+        json!({"metadata": {"namespace": "a", "name": uid, "uid": uid},
+            "status": {"phase": phase, "podIPs": [{"ip": ADDRESS}]}})
+    }
+
+    fn put(object: &Value) -> Change {
+        Change::Put(Bytes::from(object.to_string()), 1)
+    }
+
+    fn deleted(object: &Value) -> Change {
+        Change::Deleted(Bytes::from(object.to_string()), 1)
+    }
+
+    /// A node where every Pod of a namespace is isolated.
+    #[derive(Default)]
+    struct World {
+        pods: Pods,
+        policies: Policies,
+    }
+
+    impl World {
+        fn new() -> Self {
+            let mut world = Self::default();
+            let policy = json!({"metadata": {"namespace": "a", "name": "deny"},
+                "spec": {"podSelector": {}, "policyTypes": ["Ingress"]}});
+            world.policies.apply(NETWORK_POLICIES, &put(&policy)).expect("a policy");
+            world
+        }
+
+        fn api(&mut self, change: &Change) -> bool {
+            self.pods.apply(change, &mut self.policies);
+            self.isolates()
+        }
+
+        fn start(&mut self, uid: &str) -> bool {
+            let new = json!({"metadata": {"namespace": "a", "name": uid, "uid": uid}});
+            let new = Pod::decode(new.to_string().as_bytes()).expect("a Pod");
+            let addresses = vec![ADDRESS.parse().expect("an address")];
+            self.pods.start(&new, addresses, &mut self.policies);
+            self.isolates()
+        }
+
+        fn stop(&mut self, uid: &str) -> bool {
+            self.pods.stop(uid, &mut self.policies);
+            self.isolates()
+        }
+
+        /// Whether there are rules for the address.
+        fn isolates(&mut self) -> bool {
+            self.policies.plan();
+            !self.policies.is_empty()
+        }
+    }
+
+    #[test]
+    fn a_pod_is_isolated_until_its_sandbox_has_stopped() {
+        for (last, begun_before) in [
+            (deleted(&pod("one", "Running")), false),
+            (put(&pod("one", "Failed")), false),
+            (deleted(&pod("one", "Running")), true),
+        ] {
+            let mut world = World::new();
+            assert!(begun_before || world.start("one"));
+            assert!(world.api(&put(&pod("one", "Running"))));
+            assert!(world.api(&last), "{last:?}");
+            assert!(!world.stop("one"));
+            assert!(world.pods.known.is_empty() && world.pods.early.is_empty());
+        }
+    }
+
+    #[test]
+    fn a_pod_that_was_not_told_of_again_is_isolated_too() {
+        let mut world = World::new();
+        world.start("one");
+        world.api(&put(&pod("one", "Running")));
+        world.api(&Change::Restarted(1));
+        assert!(world.api(&Change::Synced(2)));
+        assert!(!world.stop("one"));
+    }
+
+    #[test]
+    fn a_sandbox_that_has_stopped_needs_nothing_once_the_api_knows() {
+        let mut world = World::new();
+        world.start("one");
+        world.stop("one");
+        world.api(&put(&pod("one", "Running")));
+        assert!(!world.api(&deleted(&pod("one", "Running"))));
+        assert!(!world.api(&put(&pod("old", "Succeeded"))), "it ended before this agent began");
+    }
+
+    #[test]
+    fn the_next_pod_with_the_address_is_judged_by_its_own_policies() {
+        let mut world = World::new();
+        world.start("one");
+        world.api(&deleted(&pod("one", "Running")));
+        let mut next = pod("next", "Running");
+        next["metadata"]["namespace"] = "free".into();
+        assert!(!world.api(&put(&next)));
+        assert!(!world.stop("one"));
+    }
+}

@@ -1,0 +1,234 @@
+//! Real packets under ClusterNetworkPolicies: a node, two Pods and an outside machine, each in a
+//! network namespace of its own. Needs root.
+
+use std::io::{ErrorKind, Read, Write};
+use std::net::{SocketAddr, UdpSocket};
+use std::time::Duration;
+
+use bytes::Bytes;
+use knarr_api_core::Resource;
+use knarr_api_core::cluster_network_policy::{
+    CLUSTER_NETWORK_POLICIES, ClusterNetworkPolicy, SLICES_IN,
+};
+use knarr_api_core::network_policy::{NETWORK_POLICIES, PEERS};
+use knarr_kube_proxy_core::sets::TableKind;
+use knarr_kube_proxy_core::{LocalPod, Policies, Services};
+use knarr_net::Table;
+use knarr_reconcile_core::Change;
+use serde_json::{Value, json};
+use socket2::{Domain, Protocol, Socket, Type};
+
+use crate::namespaces::{Namespace, ip, nft, open};
+
+struct World {
+    node: Namespace,
+    one: Namespace,
+    two: Namespace,
+    policies: Policies,
+    table: Table,
+}
+
+impl World {
+    /// A node with Pods 10.88.0.2 and 10.88.0.3, each in a namespace that is called as it is, and
+    /// 203.0.113.5 outside.
+    fn new() -> Self {
+        let [node, one, two, outside] = [(); 4].map(|()| Namespace::new());
+        node.attach([
+            ("kyone", &one, ["10.88.0.2", "fd88::2"]),
+            ("kytwo", &two, ["10.88.0.3", "fd88::3"]),
+            ("kyout", &outside, ["203.0.113.5", "2001:db8::5"]),
+        ]);
+        for (namespace, name) in [(&one, "one"), (&two, "two"), (&outside, "outside")] {
+            namespace.answer(name);
+        }
+        let table = node.run(|| {
+            ip("route add default dev kyout");
+            Table::open("test", TableKind::Policies).expect("netfilter")
+        });
+        let mut world = Self { node, one, two, policies: Policies::default(), table };
+        for (name, addresses) in
+            [("one", ["10.88.0.2", "fd88::2"]), ("two", ["10.88.0.3", "fd88::3"])]
+        {
+            let addresses = addresses.map(|ip| ip.parse().expect("an address")).into();
+            let pod = LocalPod { namespace: name.into(), addresses, ..LocalPod::default() };
+            world.policies.set_pod(name, Some(pod));
+            let labels = json!({"name": name});
+            world.put(Policies::NAMESPACES, &json!({"metadata": {"name": name, "labels": labels}}));
+        }
+        world
+    }
+
+    fn put(&mut self, resource: Resource, object: &Value) {
+        let change = Change::Put(Bytes::from(object.to_string()), 1);
+        self.policies.apply(resource, &change).expect("it is well formed");
+    }
+
+    /// A policy for the Pod `one`, and all that it knows of others.
+    fn policy(&mut self, name: &str, tier: &str, rules: &Value) {
+        let mut spec = json!({"tier": tier, "priority": 1,
+            "subject": {"namespaces": {"matchLabels": {"name": "one"}}}});
+        spec.as_object_mut().expect("a map").extend(rules.as_object().expect("a map").clone());
+        let object = json!({"metadata": {"name": name}, "spec": spec});
+        let policy: ClusterNetworkPolicy =
+            serde_json::from_value(object.clone()).expect("a policy");
+        for (id, _) in policy.peers() {
+            let slice = json!({"metadata": {"namespace": SLICES_IN, "name": id,
+                "labels": {PEERS: id}}});
+            self.put(Services::SLICES, &slice);
+        }
+        self.put(CLUSTER_NETWORK_POLICIES, &object);
+        self.commit();
+    }
+
+    /// A NetworkPolicy for the Pod `one`.
+    fn isolate(&mut self, ingress: &Value) {
+        let spec = json!({"podSelector": {}, "policyTypes": ["Ingress"], "ingress": ingress});
+        let metadata = json!({"namespace": "one", "name": "p"});
+        self.put(NETWORK_POLICIES, &json!({"metadata": metadata, "spec": spec}));
+        self.commit();
+    }
+
+    fn commit(&mut self) {
+        self.policies.plan();
+        self.table.replace(&self.policies.everything()).expect("the kernel takes it");
+    }
+}
+
+fn from_two(action: &str, port: u16) -> Value {
+    let peer = json!({"namespaces": {"matchLabels": {"name": "two"}}});
+    let port = json!({"tcp": {"destinationPort": {"number": port}}});
+    json!({"ingress": [{"action": action, "from": [peer], "protocols": [port]}]})
+}
+
+#[test]
+fn a_new_rule_ends_connections() {
+    let mut world = World::new();
+    let to: SocketAddr = "10.88.0.2:8080".parse().expect("an address");
+    let (_, mut stream) = world.two.run(move || open(to)).expect("nobody forbids it");
+    world.policy("deny", "Admin", &from_two("Deny", 8080));
+    assert_eq!(world.two.ask("10.88.0.2:8080"), Err(ErrorKind::TimedOut));
+    assert_eq!(world.two.ask("[fd88::2]:8080"), Err(ErrorKind::TimedOut));
+    stream.set_read_timeout(Some(Duration::from_millis(700))).expect("set");
+    stream.write_all(b"x").expect("sent");
+    // Who is reached would close it.
+    assert!(stream.read(&mut [0]).is_err(), "the connection from before goes on");
+    assert_eq!(world.one.ask("10.88.0.3:8080").expect("the other way"), "two 10.88.0.2");
+    let listed = world.node.run(|| nft("list ruleset"));
+    assert!(listed.contains("th dport >= 0 goto ingress-4-namespaces"), "{listed}");
+}
+
+/// Admin, NetworkPolicies, baseline: each decides where those before it do not.
+#[test]
+fn tiers_come_one_after_the_other() {
+    let mut world = World::new();
+    let reached = |world: &World| {
+        let answers = ["10.88.0.2:8080", "[fd88::2]:8080"].map(|to| world.two.ask(to).is_ok());
+        assert_eq!(answers[0], answers[1], "both families are alike");
+        answers[0]
+    };
+    world.policy("last", "Baseline", &from_two("Deny", 8080));
+    assert!(!reached(&world));
+    world.isolate(&json!([{}]));
+    assert!(reached(&world), "a NetworkPolicy counts before the baseline");
+    world.isolate(&json!([]));
+    assert!(!reached(&world));
+    world.policy("first", "Admin", &from_two("Accept", 8080));
+    assert!(reached(&world), "and behind the administrator's");
+    world.policy("first", "Admin", &from_two("Pass", 8080));
+    assert!(!reached(&world));
+}
+
+/// The kernel has a map for ports, one for ranges of them, and one for all others.
+#[test]
+fn ports_are_allowed_one_by_one_in_ranges_and_all() {
+    let mut world = World::new();
+    let outside = json!({"from": [{"ipBlock": {"cidr": "203.0.113.0/24"}}]});
+    let cases = [
+        (json!([{"ports": [{"port": 8080}]}]), true),
+        (json!([{"ports": [{"port": 8000, "endPort": 8080}]}]), true),
+        (json!([{}]), true),
+        (json!([outside, {"ports": [{"port": 8080}]}]), true),
+        (json!([{"ports": [{"port": 8079}, {"port": 8081, "endPort": 8090}]}]), false),
+        (json!([outside, {"ports": [{"port": 8081}]}]), false),
+    ];
+    for (ingress, reached) in cases {
+        world.isolate(&ingress);
+        assert_eq!(world.two.ask("10.88.0.2:8080").is_ok(), reached, "{ingress}");
+    }
+}
+
+#[test]
+fn networks_are_denied_to_pods() {
+    let mut world = World::new();
+    assert!(world.one.ask("203.0.113.5:8080").is_ok());
+    let deny = json!({"egress": [{"action": "Deny", "to": [{"networks": ["203.0.113.0/24"]}]}]});
+    world.policy("deny", "Admin", &deny);
+    assert_eq!(world.one.ask("203.0.113.5:8080"), Err(ErrorKind::TimedOut));
+    assert!(world.two.ask("203.0.113.5:8080").is_ok(), "the policy is about another Pod");
+    assert!(world.one.ask("10.88.0.3:8080").is_ok(), "and another network");
+}
+
+/// A protocol that nobody knows (RFC 3692).
+const UNKNOWN: i32 = 253;
+const SCTP: i32 = 132;
+
+/// Packets of a protocol, which come as they were sent.
+fn raw(protocol: i32) -> UdpSocket {
+    let socket =
+        Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(protocol))).expect("root");
+    socket.set_read_timeout(Some(Duration::from_millis(700))).expect("set");
+    std::os::fd::OwnedFd::from(socket).into()
+}
+
+/// A rule for a port cannot tell what such a packet is; nothing may leave by that.
+#[test]
+fn what_is_too_short_for_ports_does_not_slip_through() {
+    let mut world = World::new();
+    let passes = |world: &World, bytes: &'static [u8]| {
+        let inbox = world.one.run(|| raw(UNKNOWN));
+        world.two.run(move || raw(UNKNOWN).send_to(bytes, "10.88.0.2:0").expect("sent"));
+        inbox.recv(&mut [0; 64]).is_ok()
+    };
+    assert!(passes(&world, b"ab"));
+    world.policy("deny", "Admin", &from_two("Deny", 22));
+    assert!(passes(&world, b"abcd"));
+    assert!(!passes(&world, b"ab"));
+}
+
+/// The first packet of an SCTP association (RFC 9260, 3.1 and 3.3.2).
+fn sctp_init(port: u16) -> Vec<u8> {
+    let chunk = [1, 0, 0, 20, 0, 0, 0, 1, 0, 1, 0, 0, 0, 1, 0, 1, 0, 0, 0, 1];
+    let mut packet = [&5000_u16.to_be_bytes()[..], &port.to_be_bytes(), &[0; 8], &chunk].concat();
+    let bit = |sum: u32, _| (sum >> 1) ^ ((sum & 1) * 0x82F6_3B78);
+    let crc32c = !packet.iter().fold(!0, |sum, byte| (0..8).fold(sum ^ u32::from(*byte), bit));
+    packet[8..12].copy_from_slice(&crc32c.to_le_bytes());
+    packet
+}
+
+/// By raw sockets: not every kernel has those of SCTP.
+#[test]
+fn sctp_is_allowed_by_its_own_ports() {
+    let mut world = World::new();
+    world.isolate(&json!([{"ports": [{"protocol": "TCP", "port": 80},
+        {"protocol": "SCTP", "port": 8080}, {"protocol": "SCTP", "port": 90, "endPort": 92}]}]));
+    for (port, passes) in [(8080, true), (92, true), (93, false), (80, false)] {
+        let inbox = world.one.run(|| raw(SCTP));
+        world.two.run(move || raw(SCTP).send_to(&sctp_init(port), "10.88.0.2:0").expect("sent"));
+        assert_eq!(inbox.recv(&mut [0; 64]).is_ok(), passes, "{port}");
+    }
+    assert_eq!(world.two.ask("10.88.0.2:8080"), Err(ErrorKind::TimedOut));
+}
+
+#[test]
+fn exceptions_of_an_ip_block_are_kept_out() {
+    let mut world = World::new();
+    for (to, cidr, own, around) in [
+        ("10.88.0.2:8080", "10.88.0.0/24", "10.88.0.3/32", ["10.88.0.2/32", "10.88.0.4/30"]),
+        ("[fd88::2]:8080", "::/0", "fd88::3/128", ["fd88::2/128", "fd88::4/126"]),
+    ] {
+        world.isolate(&json!([{"from": [{"ipBlock": {"cidr": cidr, "except": around}}]}]));
+        assert!(world.two.ask(to).is_ok(), "{to}");
+        world.isolate(&json!([{"from": [{"ipBlock": {"cidr": cidr, "except": [own]}}]}]));
+        assert_eq!(world.two.ask(to), Err(ErrorKind::TimedOut), "{to}");
+    }
+}

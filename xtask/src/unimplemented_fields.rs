@@ -1,0 +1,151 @@
+//! Checks that nobody forgets what the API takes and nothing keeps: each field of a Pod is read
+//! somewhere or has a row in `unimplemented_fields.txt`, and the README's "Not yet" is made of
+//! those rows.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::Path;
+
+use crate::tidy::rust_files;
+
+/// Who reads Pods and acts on them.
+const READERS: [&str; 9] = [
+    "core/api/src/placement.rs",
+    "core/api/src/selector.rs",
+    "core/csi/src",
+    "core/kubelet/src",
+    "core/scheduler/src",
+    "core/oci/src",
+    "core/apiserver/src/admission",
+    "shell/kubelet/src",
+    "shell/sandbox/src",
+];
+
+/// Fields that need no reader, and why.
+const EXCUSED: &[(&str, &str)] = &[
+    ("schedulingGroup", "dropped, as its feature gate is off by default"),
+    ("volumeClaimTemplate", "is a claim, whose fields are its own matter"),
+    ("windowsOptions", "for nodes of another system"),
+    ("seLinuxChangePolicy", "files are always relabelled one by one, which both values allow"),
+];
+
+/// Types by name, each with its fields: (name, type).
+type Types = BTreeMap<String, Vec<(String, String)>>;
+
+/// What is broken.
+pub(crate) fn check(root: &Path) -> Vec<String> {
+    let read = |path: &str| fs::read_to_string(root.join(path)).unwrap_or_default();
+    let table = read("core/apiserver/data/unimplemented_fields.txt");
+    let rows: Vec<Vec<&str>> = table
+        .lines()
+        .filter(|line| !line.starts_with('#'))
+        .map(|line| line.split(" | ").collect())
+        .collect();
+    let mut broken = readme(&read("README.md"), &rows);
+    let kept: BTreeSet<String> = rows
+        .iter()
+        .filter_map(|row| row[0].strip_prefix("pods spec."))
+        .map(|field| field.replace("[]", ""))
+        .flat_map(|field| {
+            let lists = ["initContainers.", "ephemeralContainers."];
+            let others = lists.map(|list| field.replace("containers.", list));
+            others.into_iter().chain([field.clone()]).collect::<Vec<_>>()
+        })
+        .collect();
+    let words = words(root);
+    let types = types(&read("core/schema/data/types.txt"));
+    let mut sweep = Sweep { types: &types, words: &words, kept: &kept, unread: Vec::new() };
+    sweep.look("io.k8s.api.core.v1.PodSpec", "", &mut BTreeSet::new());
+    broken.extend(sweep.unread.iter().map(|field| {
+        format!("Pods' spec.{field}: nothing reads it; list it in unimplemented_fields.txt")
+    }));
+    broken
+}
+
+fn readme(text: &str, rows: &[Vec<&str>]) -> Vec<String> {
+    let mut seen = BTreeSet::new();
+    let words = rows.iter().filter_map(|row| row.get(1).copied());
+    let words: Vec<&str> = words.filter(|word| seen.insert(*word)).collect();
+    let wanted = format!("Not yet: {}.", words.join(", "));
+    let flat = text.split_whitespace().collect::<Vec<_>>().join(" ");
+    if flat.contains(&wanted) {
+        return Vec::new();
+    }
+    vec![format!("README.md: has to say, as unimplemented_fields.txt does: {wanted}")]
+}
+
+/// Every word of the code that reads Pods.
+fn words(root: &Path) -> BTreeSet<String> {
+    let files = READERS.iter().flat_map(|dir| rust_files(&root.join(dir)));
+    let texts = files.map(|file| fs::read_to_string(file).unwrap_or_default());
+    let split = |text: String| -> Vec<String> {
+        let words = text.split(|c: char| !c.is_alphanumeric() && c != '_');
+        words.map(str::to_owned).collect()
+    };
+    texts.flat_map(split).collect()
+}
+
+fn types(text: &str) -> Types {
+    let (mut package, mut current, mut types) = (String::new(), String::new(), Types::new());
+    for line in text.lines().filter(|line| !line.starts_with('#')) {
+        let words: Vec<&str> = line.split_whitespace().collect();
+        match (line.starts_with(' '), words.as_slice()) {
+            (false, ["package", name]) => package = (*name).to_owned(),
+            (false, ["type", name, ..]) => current = format!("{package}.{name}"),
+            (true, [name, _, kind, ..]) => {
+                let bare = kind.trim_start_matches("[]").trim_start_matches("{}");
+                let kind = match bare.contains('.') {
+                    true => bare.to_owned(),
+                    false => format!("{package}.{bare}"),
+                };
+                types.entry(current.clone()).or_default().push(((*name).to_owned(), kind));
+            }
+            _ => {}
+        }
+    }
+    types
+}
+
+struct Sweep<'a> {
+    types: &'a Types,
+    words: &'a BTreeSet<String>,
+    kept: &'a BTreeSet<String>,
+    unread: Vec<String>,
+}
+
+impl Sweep<'_> {
+    fn look(&mut self, kind: &str, at: &str, seen: &mut BTreeSet<String>) {
+        if !seen.insert(kind.to_owned()) {
+            return;
+        }
+        for (name, kind) in self.types.get(kind).into_iter().flatten() {
+            let path = if at.is_empty() { name.clone() } else { format!("{at}.{name}") };
+            let excused = |(field, _): &(&str, &str)| name == field;
+            // What the node does not know as a kind of volume is refused there, by its name.
+            let is_volume = at == "volumes";
+            let known = is_volume || self.words.contains(name) || self.words.contains(&snake(name));
+            if self.kept.contains(&path) || EXCUSED.iter().any(excused) {
+                continue;
+            }
+            if !known {
+                self.unread.push(path);
+            } else if !is_volume || self.words.contains(&snake(name)) {
+                self.look(kind, &path, seen);
+            }
+        }
+    }
+}
+
+/// A field's name as k8s-openapi has it.
+fn snake(name: &str) -> String {
+    let mut out = String::new();
+    let letters: Vec<char> = name.chars().collect();
+    for (i, letter) in letters.iter().enumerate() {
+        let after_small = i > 0 && !letters[i - 1].is_uppercase();
+        if letter.is_uppercase() && after_small {
+            out.push('_');
+        }
+        out.extend(letter.to_lowercase());
+    }
+    out
+}
