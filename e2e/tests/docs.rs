@@ -9,18 +9,22 @@ use std::process::{Command, Stdio};
 use knarr_e2e::{Machine, Outcome, alone};
 
 /// The pages, each with a test of its own below.
-const PAGES: [&str; 18] = [
+const PAGES: [&str; 22] = [
     "../README",
     "backup",
+    "certificates",
     "coming-from",
     "compatibility",
     "devices",
+    "differences",
     "etcd",
+    "glossary",
     "high-availability",
     "images",
     "install",
     "monitoring",
     "networking",
+    "nodes",
     "requirements",
     "scheduling",
     "security",
@@ -30,7 +34,7 @@ const PAGES: [&str; 18] = [
     "troubleshooting",
 ];
 /// Pages for those who work on knarr, not with it.
-const INSIDE: [&str; 3] = ["benchmarks", "conformance", "tour"];
+const INSIDE: [&str; 4] = ["benchmarks", "conformance", "feature-tests", "tour"];
 
 fn docs() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().join("docs")
