@@ -1,11 +1,11 @@
-//! Checks that the tests exist which `docs/traffic.md` names for its features.
+//! Checks that the tests exist which `docs/feature-tests.md` names for its features.
 //!
 //! The last cell of a row names files, and tests of the file that was last named in its table.
 
 use std::fs;
 use std::path::Path;
 
-const PAGE: &str = "docs/traffic.md";
+const PAGE: &str = "docs/feature-tests.md";
 const HEADER: &str = "| feature | test |\n| --- | --- |\n";
 
 /// What is wrong with the tables.
