@@ -1,4 +1,4 @@
-//! BGPPeers: routers that nodes tell where the addresses of IPPools and of Pods are.
+//! BGPPeer: a router to which nodes advertise IPPool addresses and Pod routes.
 
 use alloc::string::String;
 use core::net::IpAddr;

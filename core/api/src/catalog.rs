@@ -1,7 +1,7 @@
-//! The Catalog: one row per served (group, version, resource).
+//! The catalog of API resources: one entry per served (group, version, resource).
 //!
-//! An immutable value; a new one is made when a CustomResourceDefinition comes or goes. Rows are
-//! shared, so that a request, a view and a plan can each hold the row they were decided on.
+//! The catalog is immutable and is rebuilt when a CustomResourceDefinition is added or removed.
+//! Entries are shared, so a request, a cache and a plan can each keep the entry they started with.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! What clients ask of the API server, and how that may fail: the same on every transport.
+//! API client requests and errors, independent of the transport.
 
 use alloc::string::{String, ToString};
 use core::fmt;

@@ -1,8 +1,8 @@
-//! ClusterNetworkPolicies (sig-network's network policy API, v1alpha2): what administrators say of
-//! Pods' connections, before and after the NetworkPolicies of namespaces.
+//! ClusterNetworkPolicy (sig-network's network policy API, v1alpha2): administrator rules that are
+//! evaluated before and after namespaced NetworkPolicies.
 //!
-//! Which Pods and nodes a peer means is told to nodes as for those (`network_policy`), by
-//! EndpointSlices in `kube-system`.
+//! As in `network_policy`, the Pods and nodes that a peer selects are distributed to nodes as
+//! EndpointSlices, here in `kube-system`.
 
 use alloc::format;
 use alloc::string::String;

@@ -1,4 +1,4 @@
-//! What a CustomResourceDefinition says of one version of its kind, beside the schema.
+//! Per-version settings of a CustomResourceDefinition, other than the schema.
 
 use alloc::string::String;
 use alloc::vec::Vec;

@@ -1,4 +1,4 @@
-//! What the gateway does with annotations that were written for other ingress controllers.
+//! How the gateway handles annotations written for other ingress controllers.
 //!
 //! Source allow and deny lists are enforced. Any other annotation under a well-known controller's
 //! domain may be what protects the backend, so the Ingress is refused unless [`table`] knows that

@@ -1,7 +1,7 @@
-//! IP addresses and ranges: how they are written, and what each class of them is good for.
+//! IP addresses and CIDRs: parsing, formatting and classification.
 //!
-//! Classes are those of RFC 791 (A to E) and the special-purpose registries of RFC 6890; a field or
-//! flag that takes an address asks [`Class::of`] what it got.
+//! The classes are those of RFC 791 (A to E) and the special-purpose registries of RFC 6890. Fields
+//! and flags that take an address validate it with [`Class::of`].
 
 use alloc::borrow::ToOwned;
 use alloc::format;

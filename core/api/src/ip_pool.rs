@@ -1,5 +1,5 @@
-//! IPPools: addresses that the cluster gives to Services of type LoadBalancer, as those read them
-//! who assign the addresses and those who announce them.
+//! IPPool: addresses for Services of type LoadBalancer, as read by the controller that assigns them
+//! and by the speakers that announce them.
 
 use alloc::boxed::Box;
 use alloc::format;

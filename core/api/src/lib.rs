@@ -1,6 +1,6 @@
-//! The words of the API: the [`Catalog`] of kinds, [`Status`] answers, selectors, names.
+//! Shared API types: the [`Catalog`] of kinds, [`Status`] responses, selectors and names.
 //!
-//! Everything here is a value without IO; nothing here knows a particular kind.
+//! Everything here is a plain value and does no IO.
 #![no_std]
 
 extern crate alloc;

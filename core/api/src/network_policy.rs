@@ -1,8 +1,8 @@
-//! NetworkPolicies, as those read them who work out the peers and those who enforce them.
+//! NetworkPolicy, as read by the controller that resolves peers and the nodes that enforce it.
 //!
-//! Which Pods a peer means is worked out once for the cluster and told to nodes as EndpointSlices,
-//! since no node may read the Pods of others. Policy and slices meet by what the peer says
-//! ([`PodPeers::id`]): a rule that changes never gets the addresses of another one.
+//! A node may not read other nodes' Pods, so peers are resolved once per cluster and distributed as
+//! EndpointSlices. Policies and slices are matched by the peer's content ([`PodPeers::id`]), so an
+//! edited rule never picks up the addresses of another rule.
 
 use alloc::boxed::Box;
 use alloc::format;

@@ -1,6 +1,7 @@
-//! Reads who asks for what in a certificate request (PKCS#10, RFC 2986), and nothing else of it.
+//! Reads only the requested identity from a certificate signing request (PKCS#10, RFC 2986).
 //!
-//! Hostile input: every length is checked, nothing recurses, what is not understood is refused.
+//! The input is untrusted: all lengths are checked, nothing recurses, and anything unrecognised is
+//! rejected.
 
 use alloc::borrow::ToOwned;
 use alloc::string::String;

@@ -1,6 +1,5 @@
-//! Which nodes a Pod may run on: its node selector, its node affinity, and the taints it tolerates.
-//! The scheduler and the controller of DaemonSets ask the same. And what the API server completes
-//! of what a Pod says about other Pods.
+//! Pod placement constraints: node selector, node affinity and tolerations, shared by the scheduler
+//! and the DaemonSet controller. Also the API server's expansion of `matchLabelKeys`.
 
 use alloc::collections::BTreeSet;
 use alloc::string::String;

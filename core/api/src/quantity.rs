@@ -1,8 +1,8 @@
 //! Resource quantities (`500m`, `1.5Gi`, `2e3`): parsed, compared, added, written canonically.
 //!
-//! Upstream's texts are kept: a quantity prints as it was read unless upstream would rewrite it
-//! (`1000m` → `1`, `0.5` → `500m`, `1024Mi` → `1Gi`). Held are 38 digits and a power of ten down
-//! to 10⁻⁹, rounded away from zero below that; longer numbers are refused.
+//! Formatting matches upstream: a quantity prints as it was read unless upstream would rewrite it
+//! (`1000m` → `1`, `0.5` → `500m`, `1024Mi` → `1Gi`). Precision is 38 digits with a power of ten
+//! down to 10⁻⁹. Finer values are rounded away from zero; longer numbers are rejected.
 use alloc::borrow::ToOwned;
 use alloc::format;
 use alloc::string::String;

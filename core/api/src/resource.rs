@@ -1,4 +1,4 @@
-//! A resource at one version: what a client or a controller asks the API for.
+//! A group, version and resource (GVR), as addressed by clients and controllers.
 
 use alloc::format;
 use alloc::string::String;

@@ -1,4 +1,4 @@
-//! Amounts of resources (core/v1 ResourceList), and what a Pod adds up to.
+//! Resource lists (core/v1 ResourceList) and the total requests and limits of a Pod.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;

@@ -1,4 +1,4 @@
-//! Label and field selectors, as they stand in queries and in objects.
+//! Label and field selectors, in query parameters and in objects.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! `Status`: how every failed request answers (metav1.Status).
+//! `Status` (metav1.Status): the response to every failed request.
 //!
 //! Constructors give upstream's reasons, codes and texts, since clients match on all three.
 

@@ -1,4 +1,4 @@
-//! PersistentVolumes, claims and StorageClasses, as far as whoever brings them together reads them.
+//! The fields of PersistentVolumes, PersistentVolumeClaims and StorageClasses that binding reads.
 
 use alloc::borrow::ToOwned;
 use alloc::boxed::Box;

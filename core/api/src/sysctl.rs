@@ -1,4 +1,4 @@
-//! Kernel parameters by name, as sysctl.d(5) writes them: `net.ipv4.ip_forward` or with slashes.
+//! Sysctl names in the syntax of sysctl.d(5): `net.ipv4.ip_forward`, or with slashes.
 
 use alloc::string::{String, ToString};
 

@@ -1,4 +1,4 @@
-//! Who makes a request.
+//! The authenticated user and the authorization attributes of a request.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;

@@ -1,10 +1,10 @@
-//! Aggregated API servers (kube-aggregator): group versions that another server serves.
+//! The aggregation layer (kube-aggregator): group versions served by extension API servers.
 //!
-//! Requests about them are passed on with the caller's identity in headers, which the other server
-//! believes because of the front-proxy certificate. Whether it answers and what it serves the shell
-//! finds out by [`discovery_check`], and tells by [`availability`] and [`Views::discovered`]. A
-//! group version that is served here is never passed on, but for `metrics.k8s.io`: whoever
-//! installs a server for it has that one asked, not the nodes ([`crate::resource_metrics`]).
+//! Requests are proxied with the caller's identity in headers, which the extension server trusts
+//! because of the front-proxy certificate. The shell probes each server with [`discovery_check`]
+//! and reports the result through [`availability`] and [`Views::discovered`]. A locally served
+//! group version is never proxied, except `metrics.k8s.io`: an installed metrics server takes
+//! precedence over [`crate::resource_metrics`].
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;

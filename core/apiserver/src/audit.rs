@@ -1,4 +1,4 @@
-//! What the audit log is told of a request, at the places in its life where it becomes known.
+//! Audit logging hooks: record each detail of a request at the stage where it becomes known.
 
 use alloc::borrow::ToOwned;
 use alloc::string::String;

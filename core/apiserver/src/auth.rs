@@ -1,4 +1,4 @@
-//! Who is asking, and whether they may: authentication and authorization.
+//! Authentication and authorization of requests.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

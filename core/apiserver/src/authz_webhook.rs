@@ -1,8 +1,8 @@
-//! What webhooks say about who may do what.
+//! Webhook authorization: pending SubjectAccessReviews and their results.
 //!
-//! Authorizers are asked from many places that do not wait for anybody. So a question that no
-//! webhook has answered yet is noted and taken as refused for the moment; before anything is
-//! written, the call asks, and begins again with the answers.
+//! Authorizers are called from many places that cannot await. A check without a webhook result is
+//! therefore recorded and provisionally denied. Before it writes anything, the request sends the
+//! recorded checks and restarts with the results.
 
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};

@@ -1,6 +1,7 @@
-//! Requests that are not plain reads and writes of objects: bindings, evictions, reviews of tokens;
-//! other reviews are in `reviews`, new tokens in `token_request`, what only a node or a Pod can
-//! answer in `streams`.
+//! Requests other than plain reads and writes: bindings, evictions and TokenReviews.
+//!
+//! Other reviews are in `reviews`, TokenRequests in `token_request`, and requests proxied to a node
+//! or Pod in `streams`.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

@@ -1,8 +1,8 @@
-//! The objects that every cluster starts with: system namespaces, RBAC, priority classes, kinds
-//! for load balancer addresses and networks, the Services of the API server and of DNS.
+//! Bootstrap objects: system namespaces, RBAC, priority classes, the custom kinds for load balancer
+//! addresses and networks, and the API server and DNS Services.
 //!
-//! They are reconciled at every start, as upstream does: missing ones are made, and others get
-//! what they lack ([`updated`]).
+//! As upstream, they are reconciled at every start: missing objects are created and existing ones
+//! are extended ([`updated`]).
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeSet;

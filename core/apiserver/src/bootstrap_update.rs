@@ -1,6 +1,6 @@
-//! What a newer build adds to bootstrap objects that an older one has made: rules of roles and
-//! subjects of bindings, as upstream's auto-reconciliation does, and fields of knarr's own custom
-//! kinds. Nothing is taken away, so that servers of several builds agree.
+//! Upgrades bootstrap objects created by an older release: adds role rules and binding subjects
+//! (upstream's auto-reconciliation) and fields of knarr's own custom kinds. Nothing is removed, so
+//! servers of different versions converge.
 
 use alloc::vec::Vec;
 

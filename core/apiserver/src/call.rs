@@ -1,4 +1,4 @@
-//! The life of a request, top to bottom, in upstream's order.
+//! The request pipeline (handler chain), top to bottom, in upstream's order.
 
 use alloc::string::String;
 use core::ops::RangeInclusive;

@@ -1,4 +1,4 @@
-//! Conversion webhooks: what a definition with `strategy: Webhook` has its objects converted by.
+//! Conversion webhooks for CustomResourceDefinitions with `strategy: Webhook`.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

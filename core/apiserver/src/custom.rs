@@ -1,9 +1,9 @@
-//! Objects of custom kinds on their way between the store and the versions that are served.
+//! Conversion of custom resources between their stored and served versions.
 //!
-//! They are stored in the storage version of their time, in the form that its schema had then. What
-//! is read is pruned and defaulted by the schema of today, then converted: by a webhook, or else by
-//! its name alone. Nothing is parsed of objects that were written in the version that is asked for
-//! since the schemas are as they are. The rest of the pipeline sees custom objects as served.
+//! An object is stored in the storage version and schema current when it was written. On read it is
+//! pruned and defaulted with the current schema, then converted by webhook or by rewriting its
+//! version. Objects written in the requested version since the last schema change are not parsed.
+//! The rest of the pipeline sees only the served form.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

@@ -1,4 +1,4 @@
-//! Deletes: at once, gracefully, or when the last finalizer is gone.
+//! Deletion: immediate, graceful, or deferred until the last finalizer is removed.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

@@ -1,4 +1,4 @@
-//! Discovery: what a server says about itself. Everything is made from the Catalog.
+//! API discovery documents, all generated from the catalog.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

@@ -1,5 +1,5 @@
-//! Nobody gives what they do not have: who writes a Role or binds one holds its rules already, or
-//! has the verb `escalate` on roles, or `bind` on that role.
+//! RBAC privilege escalation prevention: writing or binding a role requires holding its rules
+//! already, or the verb `escalate` on roles, or `bind` on that role.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::{BTreeMap, BTreeSet};

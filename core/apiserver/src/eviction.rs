@@ -1,7 +1,7 @@
-//! Evictions: deletions that a PodDisruptionBudget may refuse.
+//! The Eviction API: Pod deletions that respect PodDisruptionBudgets.
 //!
-//! A disruption is taken off the budget in the transaction that deletes the Pod, so that no two
-//! evictions can use up the same one.
+//! The budget is decremented in the transaction that deletes the Pod, so two evictions cannot use
+//! the same allowed disruption.
 
 use alloc::format;
 use alloc::vec::Vec;

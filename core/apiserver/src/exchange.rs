@@ -1,7 +1,7 @@
-//! How the life of a request, an `async fn` without IO, speaks with the shell that carries it.
+//! The interface between the request pipeline, an `async fn` without IO, and the shell driving it.
 //!
-//! A [`Call`] is polled only when the shell has an answer to what it last asked. So there is no
-//! waker, and the same answers in the same order give the same requests and the same response.
+//! A [`Call`] is polled only when the shell has the answer to its last IO request. No waker is
+//! needed, and the same answers in the same order yield the same IO requests and response.
 
 use alloc::boxed::Box;
 use alloc::string::String;

@@ -1,7 +1,7 @@
-//! Which objects of a kind a list or watch is about.
+//! Filters the objects of a list or watch.
 //!
-//! Only what selectors name is read of an object: most have far more, and a watcher looks at each
-//! that changes, before and after.
+//! Only the fields that selectors name are decoded: objects are usually far larger, and a watcher
+//! checks both the old and the new version on every change.
 
 use alloc::borrow::{Cow, ToOwned};
 use alloc::format;

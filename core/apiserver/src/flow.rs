@@ -1,4 +1,4 @@
-//! Flow control of a request: which flow it is of, how many seats it takes, and what comes of it.
+//! API Priority and Fairness in the pipeline: a request's flow, its seats, and the outcome.
 
 use alloc::format;
 use alloc::string::String;

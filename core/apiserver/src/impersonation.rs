@@ -1,9 +1,9 @@
-//! Acting as somebody else: the headers `Impersonate-User`, `-Group`, `-Uid`, `-Extra-…`.
+//! User impersonation: the headers `Impersonate-User`, `-Group`, `-Uid`, `-Extra-…`.
 //!
-//! There are several ways to be allowed to (KEP-5284). The constrained ones grant somebody's name
-//! by the verb `impersonate:MODE` and what may be done under it by `impersonate-on:MODE:VERB`; the
-//! old way, `impersonate`, grants both at once. The first that allows it counts; when none does,
-//! the refusal is the first one's.
+//! Several modes can authorize it (KEP-5284). Constrained modes grant the identity with the verb
+//! `impersonate:MODE` and the actions with `impersonate-on:MODE:VERB`; the legacy verb
+//! `impersonate` grants both. The first mode that allows wins. If none does, the first mode's error
+//! is returned.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;

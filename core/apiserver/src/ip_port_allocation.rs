@@ -1,11 +1,10 @@
-//! What an object takes out of a pool beside its own key: a cluster IP, a node port.
+//! Allocation of cluster IPs and node ports as extra keys in an object's transaction.
 //!
-//! The taking is part of the object's own transaction, guarded by the absence of the key that
-//! stands for it; so nothing is given twice and nothing is lost between two writes. A revision is a
-//! watcher's only cursor, so a transaction changes at most one object of a resource that can be
-//! watched: a second cluster IP is taken by a transaction before (if the write then fails, the
-//! address stays behind under the object's name, to be taken by the next attempt or freed by the
-//! controller `service-ip-repair`).
+//! Each allocation is guarded by the absence of its key, so nothing is allocated twice or lost
+//! between two writes. A watcher's only cursor is the revision, so a transaction changes at most
+//! one object per watchable resource. A second cluster IP is therefore allocated in an earlier
+//! transaction. If the main write then fails, the address stays under the object's name until a
+//! retry reuses it or the `service-ip-repair` controller frees it.
 
 use alloc::string::String;
 use alloc::vec::Vec;

@@ -1,13 +1,13 @@
-//! The life of one request, without IO: the only door to the state.
+//! The kube-apiserver request pipeline, without IO. All access to cluster state goes through it.
 //!
-//! `call.rs` reads as one page, top to bottom: request info, authenticate, impersonate, authorize,
-//! body, decode and default, and then per attempt: apply to the live object, admit, prepare,
-//! validate, admit as it is, commit. A lost compare starts a new attempt. It is an `async fn` that
-//! may wait at any point for what only the outside can do ([`Ask`]); [`Call::step`] hands it the
-//! answer and the [`World`] as it is by then.
+//! `call.rs` lists the stages in order: request info, authentication, impersonation, authorization,
+//! body, decoding and defaulting. Then, per attempt: apply to the live object, mutating admission,
+//! prepare, validate, validating admission, commit. A failed compare starts a new attempt. The
+//! pipeline is an `async fn` that can suspend at any point for IO ([`Ask`]); [`Call::step`] resumes
+//! it with the answer and the current [`World`].
 //!
-//! The caller's duties: step again with the answer to every `Ask`, and show a revision to nobody
-//! before the store called it durable.
+//! The caller must step again with the answer to every `Ask`, and must not expose a revision before
+//! the store reports it durable.
 #![no_std]
 
 extern crate alloc;

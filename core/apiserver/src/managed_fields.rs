@@ -1,5 +1,5 @@
-//! Who owns which fields, in the pipeline: what a write tells its [`FieldManager`], and what
-//! clients hear when that refuses.
+//! Managed fields in the pipeline: passes each write to its [`FieldManager`] and turns its errors
+//! into API responses.
 
 use alloc::borrow::{Cow, ToOwned};
 use alloc::format;

@@ -1,4 +1,4 @@
-//! Object metadata: what the server fills in, what may never change, what is wrong with it.
+//! Object metadata: server-populated fields, immutable fields and validation.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

@@ -1,7 +1,7 @@
-//! The Node authorizer: a node reads what the Pods it runs refer to, and writes about itself.
+//! The Node authorizer: a kubelet may read what its Pods reference, and write its own objects.
 //!
-//! What a write may contain is judged by the admission plugin NodeRestriction. Which Pods run where
-//! and what they refer to is a view; what lies behind a claim is looked up when it is asked for.
+//! The NodeRestriction admission plugin checks the content of writes. Pod placement and references
+//! are cached; the objects behind a claim are looked up on demand.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

@@ -1,4 +1,4 @@
-//! The keyspace read as objects.
+//! Reads API objects from the keyspace.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

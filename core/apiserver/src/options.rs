@@ -1,4 +1,4 @@
-//! CreateOptions, UpdateOptions, PatchOptions: what the query of a write says.
+//! CreateOptions, UpdateOptions and PatchOptions, parsed from the query of a write.
 
 use alloc::format;
 use alloc::string::String;

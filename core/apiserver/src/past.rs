@@ -1,11 +1,9 @@
-//! Reading the cluster as it was: which requests may, what they ask of the shell, and what its
-//! answer means.
+//! Point-in-time reads (time travel): which requests qualify, and the exchange with the shell.
 //!
-//! A request says when by a header or a prefix of its path (`/at/WHEN/api/v1/…`). Only plain reads
-//! of stored objects can be answered; who may read is judged by the rules of now, so that nobody
-//! sees through an old role what is closed to them today, or the other way round. A list at an
-//! older revision takes the same way: what the shell found becomes a keyspace of its own for one
-//! answer.
+//! A request gives the time in a header or a path prefix (`/at/WHEN/api/v1/…`). Only plain reads of
+//! stored objects are supported. Authorization uses the current rules, so a past role neither
+//! grants nor withholds access. A list at an older revision takes the same path: the shell's result
+//! becomes a temporary keyspace for one response.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

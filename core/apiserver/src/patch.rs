@@ -1,4 +1,4 @@
-//! Patches as they come in: which of the three forms, and what to do with it.
+//! PATCH requests: detects the patch type and applies the patch.
 
 use alloc::format;
 use alloc::string::{String, ToString};

@@ -1,4 +1,4 @@
-//! Role-based access control: who may do what, from the RBAC objects as they are now.
+//! The RBAC authorizer, evaluated against the current roles and bindings.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;

@@ -1,5 +1,5 @@
-//! Reads: get, list, watch. What is stored is what is sent; nothing is parsed unless a selector,
-//! a table or another version asks for it.
+//! Reads: get, list, watch. Stored bytes are sent as they are, and parsed only for a selector, a
+//! table or a version conversion.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

@@ -1,4 +1,4 @@
-//! Which other objects the spec of a Pod names: what its node has to read to run it.
+//! The objects that a Pod's spec references, which its node must read to run it.
 
 use alloc::string::String;
 use alloc::vec::Vec;

@@ -1,4 +1,4 @@
-//! What came in, and what it means: method and path become verb, kind, namespace, name.
+//! The HTTP request and its `RequestInfo`: verb, resource, namespace and name from method and path.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

@@ -1,5 +1,5 @@
-//! `metrics.k8s.io`: what nodes and Pods use, for `kubectl top` and for scaling. Nobody is asked
-//! before somebody wants to know.
+//! The resource metrics API (`metrics.k8s.io`), for `kubectl top` and autoscaling. Nodes are
+//! scraped only on demand.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! What goes out.
+//! HTTP responses of the pipeline, including proxy targets.
 
 use alloc::string::String;
 use alloc::vec::Vec;

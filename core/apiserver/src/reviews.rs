@@ -1,4 +1,4 @@
-//! Reviews: what somebody may do, asked of the authorizers without doing it.
+//! Access and rules reviews (`kubectl auth can-i`): query the authorizers without acting.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;

@@ -1,8 +1,8 @@
-//! Values as upstream's API server stores them, made what is stored here.
+//! Converts values from kube-apiserver's storage format to knarr's.
 //!
-//! Upstream keeps built-in kinds as protobuf in an envelope, or as JSON if told to, and custom
-//! kinds as JSON or CBOR; here everything is canonical JSON. Keys are the same but for what servers
-//! keep for themselves. Both read what an older server wrote through today's defaults.
+//! Upstream stores built-in kinds as enveloped protobuf (or JSON, if configured) and custom
+//! resources as JSON or CBOR; knarr stores canonical JSON. Keys are identical except for the
+//! servers' internal records. Both apply current defaults to what an older server wrote.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

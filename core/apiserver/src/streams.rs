@@ -1,4 +1,4 @@
-//! Requests that a node or a Pod answers: logs, sessions with containers, proxies. Where they go.
+//! Routes streaming requests to a node or Pod: logs, exec, attach, port-forward and proxy.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

@@ -1,4 +1,4 @@
-//! Subresources that are a part of an object: what they show of it and what they may change.
+//! Subresources that are part of an object: the fields that each exposes and may change.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

@@ -1,6 +1,6 @@
 //! Server-side tables (meta.k8s.io/v1 Table): what `kubectl get` prints.
 //!
-//! Columns are data (`data/columns.txt`); a column that is more than a field has a function here.
+//! Columns are defined in `data/columns.txt`; computed columns have a function here.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

@@ -1,5 +1,5 @@
-//! A whole state of upstream's API server made one of ours: the newest version of every object, at
-//! the revision it had. Older versions stay behind, so every watcher starts anew.
+//! Migration from kube-apiserver: imports the latest version of every object at its original
+//! revision. Older versions are dropped, so every watcher relists.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::{String, ToString};

@@ -1,4 +1,4 @@
-//! TokenRequests: tokens of service accounts, bound to what makes them worthless when it goes.
+//! The TokenRequest API: service account tokens that are invalid once their bound object is gone.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

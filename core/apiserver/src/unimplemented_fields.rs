@@ -1,5 +1,5 @@
-//! Warnings for what the API takes and nothing keeps yet (`data/unimplemented_fields.txt`), and for
-//! fields that upstream has given up (`data/deprecated.txt`).
+//! Warnings for fields that are accepted but not implemented (`data/unimplemented_fields.txt`), and
+//! for fields that upstream has deprecated (`data/deprecated.txt`).
 
 use alloc::borrow::ToOwned;
 use alloc::format;

@@ -1,9 +1,11 @@
-//! What the pipeline keeps derived from the keyspace: RBAC and what the Pods of each node refer to,
-//! ready to be asked; the Catalog with custom kinds. A view is a cursor over the history, so it is
-//! as fresh as the snapshot it is advanced to: a binding just acknowledged counts in the next
-//! request. Requests may hold one for long: what changes meanwhile is copied, the rest is shared.
+//! Caches derived from the keyspace: RBAC, the objects that each node's Pods reference, and the
+//! catalog with custom kinds.
 //!
-//! To add one: a field, and a row of [`SOURCES`] for each resource that it is made of.
+//! A view is a cursor over the history and is as fresh as the snapshot it was advanced to, so an
+//! acknowledged binding applies to the next request. A request may hold a view for a long time;
+//! updates are copy-on-write.
+//!
+//! To add one, add a field, and an entry in [`SOURCES`] for each resource it is derived from.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;

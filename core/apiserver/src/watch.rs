@@ -1,7 +1,7 @@
-//! Watches: which changes a watcher sees, and how.
+//! Watches: event filtering and encoding.
 //!
-//! A watch is a cursor. The shell pumps events from the store through [`WatchSpec::encode`]; an
-//! object that stops matching the selector is shown as deleted.
+//! A watch is a cursor. The shell feeds store events through [`WatchSpec::encode`]; an object that
+//! stops matching the selector is reported as deleted.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

@@ -1,4 +1,4 @@
-//! Webhooks: HTTP servers outside that the API server asks, about admission or for a conversion.
+//! Client configuration, requests and responses for admission and conversion webhooks.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

@@ -1,6 +1,6 @@
-//! Writes: create, update, patch, delete, deletecollection; on objects and on their parts.
+//! Writes to objects and subresources: create, update, patch, delete, deletecollection.
 //!
-//! One engine for all: decide on the live object, commit if it is still live, else decide anew.
+//! All use optimistic concurrency: compute from the live object, commit if unchanged, else retry.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeSet;

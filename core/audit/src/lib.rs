@@ -1,8 +1,8 @@
-//! What an audit log says of requests (audit.k8s.io/v1): a [`Policy`] decides how much, and the
-//! [`Trail`] of a request collects it while the request is served.
+//! Audit logging (audit.k8s.io/v1): a [`Policy`] selects the level, and a [`Trail`] collects the
+//! details while the request is served.
 //!
-//! The caller's duties: [`Trail::take`] the events after every stage and write them down; nobody
-//! waits for that.
+//! The caller must [`Trail::take`] the events after every stage and write them out, without
+//! blocking the request.
 #![no_std]
 
 extern crate alloc;

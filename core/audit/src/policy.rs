@@ -1,4 +1,4 @@
-//! `Policy` (audit.k8s.io/v1): which requests are told of, and how much.
+//! The audit `Policy` (audit.k8s.io/v1): which requests are logged, and at what level.
 
 use alloc::format;
 use alloc::string::{String, ToString};

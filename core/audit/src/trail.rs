@@ -1,4 +1,4 @@
-//! What is noted of one request while it is served.
+//! The audit context of one request, filled in while it is served.
 
 use alloc::borrow::ToOwned;
 use alloc::string::String;

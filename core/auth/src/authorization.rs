@@ -1,5 +1,4 @@
-//! `AuthorizationConfiguration` (apiserver.config.k8s.io/v1): who is asked whether a request may be
-//! carried out, one after the other.
+//! `AuthorizationConfiguration` (apiserver.config.k8s.io/v1): the ordered chain of authorizers.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::{BTreeMap, BTreeSet};

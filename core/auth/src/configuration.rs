@@ -1,4 +1,4 @@
-//! `AuthenticationConfiguration`, read and judged as upstream does.
+//! Parses `AuthenticationConfiguration` and validates it as upstream does.
 
 use alloc::format;
 use alloc::string::{String, ToString};

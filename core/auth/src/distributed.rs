@@ -1,5 +1,5 @@
-//! Claims that another server tells (OpenID Connect Core 1.0, 5.6.2), as issuers have them of users
-//! with more groups than fit into a token.
+//! OIDC distributed claims (OpenID Connect Core 1.0, 5.6.2), which issuers use when a user has more
+//! groups than fit in a token.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

@@ -1,9 +1,9 @@
-//! Who is let in, and who decides what they may do, as an administrator wrote it into files of
-//! apiserver.config.k8s.io/v1: `AuthenticationConfiguration` says which issuers of tokens are
-//! believed and how claims become a user, `AuthorizationConfiguration` who is asked about requests.
+//! Structured authentication and authorization configuration (apiserver.config.k8s.io/v1).
+//! `AuthenticationConfiguration` lists the trusted JWT (OIDC) issuers and maps claims to a user;
+//! `AuthorizationConfiguration` lists the authorizers.
 //!
-//! The caller's duties: a token's signature, issuer, audience and lifetime are checked before
-//! [`Authenticator::user`] is asked.
+//! The caller must verify a token's signature, issuer, audience and lifetime before calling
+//! [`Authenticator::user`].
 #![no_std]
 
 extern crate alloc;

@@ -1,4 +1,4 @@
-//! How the claims of a token become a user.
+//! JWT claim validation and claim mappings: from a token's claims to a user.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! What expressions of webhooks and admission policies may refer to (upstream's `plugin/cel`).
+//! The CEL environments of webhooks and admission policies (upstream's `plugin/cel`).
 
 use alloc::borrow::ToOwned;
 use alloc::format;

@@ -1,4 +1,4 @@
-//! Expressions as trees. Macros are expanded; after the check, names are resolved.
+//! The abstract syntax tree. Macros are already expanded; type checking resolves names.
 
 use alloc::boxed::Box;
 use alloc::sync::Arc;

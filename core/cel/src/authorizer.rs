@@ -1,4 +1,4 @@
-//! What expressions ask an authorizer, and what it says.
+//! Attributes and decisions for the CEL `authorizer` variable.
 
 use alloc::string::String;
 

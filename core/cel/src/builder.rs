@@ -1,4 +1,4 @@
-//! Makes expressions, with a bound on how many and how deep.
+//! Builds syntax tree nodes, with limits on their number and depth.
 
 use alloc::boxed::Box;
 use alloc::sync::Arc;

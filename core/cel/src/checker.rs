@@ -1,5 +1,4 @@
-//! The type checker, after cel-go's: finds out the type of each expression, what names stand for,
-//! and which signatures of functions fit.
+//! The type checker, modelled on cel-go's: infers types, resolves names and selects overloads.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;

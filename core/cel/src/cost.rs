@@ -1,7 +1,7 @@
-//! What a call costs at run time, in the units of cel-go and Kubernetes.
+//! The runtime cost of function calls, in the units of cel-go and Kubernetes.
 //!
-//! Different from there: what is made by joining large lists counts, and so does a regular
-//! expression that is not written in the expression itself. Without it, work would have no bound.
+//! Unlike there, concatenating large lists is charged, and so is a regular expression that is not a
+//! literal. Otherwise the work would be unbounded.
 
 use crate::extension::Extension;
 use crate::value::Value;

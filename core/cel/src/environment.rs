@@ -1,4 +1,4 @@
-//! What an expression may refer to, and what becomes of it: checked, estimated, run.
+//! The CEL environment: declarations, compilation, cost estimation and evaluation.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;

@@ -1,4 +1,4 @@
-//! Why an evaluation has no value.
+//! Evaluation errors.
 
 use alloc::borrow::Cow;
 use alloc::string::String;

@@ -1,4 +1,4 @@
-//! Names of fields as identifiers, after upstream's `Escape`.
+//! Escapes field names as CEL identifiers, like upstream's `Escape`.
 
 use alloc::format;
 use alloc::string::String;

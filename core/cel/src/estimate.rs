@@ -1,5 +1,5 @@
-//! What an expression costs at least and at most, before there are values: from the greatest sizes
-//! that variables may have. After cel-go's and Kubernetes' estimators, unit by unit.
+//! Static cost estimation: the minimum and maximum cost of an expression, from the maximum sizes of
+//! its variables. Matches the estimators of cel-go and Kubernetes exactly.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;

@@ -1,5 +1,4 @@
-//! Evaluation, with cel-go's costs: what leads into a value costs one unit for the whole way and
-//! one for each step.
+//! The evaluator, with cel-go's costs: a chain of selections costs one unit, plus one per step.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

@@ -1,4 +1,4 @@
-//! What is wrong with an expression, and where, as cel-go writes it.
+//! Compilation errors with source positions, formatted as in cel-go.
 
 use alloc::string::String;
 use alloc::vec::Vec;

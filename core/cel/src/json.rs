@@ -1,4 +1,4 @@
-//! Values as JSON, for what expressions make rather than judge.
+//! Converts CEL values to JSON, for expressions that produce data.
 
 use alloc::format;
 use alloc::string::String;

@@ -1,4 +1,4 @@
-//! Expressions cut into tokens.
+//! The CEL lexer.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

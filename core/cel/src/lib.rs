@@ -1,13 +1,12 @@
-//! The Common Expression Language as Kubernetes uses it: conditions and rules that users write into
-//! objects.
+//! The Common Expression Language (CEL), as Kubernetes uses it for conditions and validation rules.
 //!
-//! An [`Environment`] says what an expression may refer to and compiles it: `parser` with `macros`,
-//! `checker`, `validate`. An [`Ast`] can tell what it will cost at most and becomes a [`Program`],
-//! which is run with the values of variables and a limit on its cost. Texts of errors, costs and
-//! results are those of cel-go 0.26 and of Kubernetes' libraries.
+//! An [`Environment`] holds the declarations and compiles expressions: `parser` with `macros`, then
+//! `checker` and `validate`. An [`Ast`] estimates its maximum cost and becomes a [`Program`], which
+//! runs with variable bindings and a cost limit. Error messages, costs and results match cel-go
+//! 0.26 and the Kubernetes libraries.
 //!
-//! Nothing here does IO or reads a clock; all work is bounded by the length of an expression and by
-//! the limit that it is run with.
+//! Nothing here does IO or reads a clock. All work is bounded by the length of the expression and
+//! the cost limit.
 #![no_std]
 
 extern crate alloc;

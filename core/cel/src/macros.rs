@@ -1,4 +1,4 @@
-//! Macros: calls that stand for loops and other longer expressions.
+//! Macro expansion: calls that stand for comprehensions and other longer expressions.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

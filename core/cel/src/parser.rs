@@ -1,5 +1,4 @@
-//! The grammar of CEL, by recursive descent. Parsing ends at the first mistake; its text is that of
-//! cel-go's parser.
+//! A recursive descent parser for CEL. It stops at the first error and uses cel-go's messages.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

@@ -1,4 +1,4 @@
-//! Regular expressions as Go reads them: those of expressions, and `pattern` in schemas.
+//! Regular expressions in Go's syntax, for CEL and for `pattern` in schemas.
 
 use alloc::format;
 use alloc::string::{String, ToString};

@@ -1,4 +1,4 @@
-//! Expressions and what comes of them, as cel-spec, cel-go and Kubernetes have it in their tests.
+//! Test cases from cel-spec, cel-go and Kubernetes.
 //!
 //! A line is `EXPRESSION`, which is true, or `EXPRESSION => VALUE`, or `EXPRESSION => ! WHY`.
 

@@ -1,4 +1,4 @@
-//! Durations as Go writes them, and moments of RFC 3339.
+//! Go-style durations and RFC 3339 timestamps.
 
 use alloc::format;
 use alloc::string::String;

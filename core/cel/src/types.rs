@@ -1,4 +1,4 @@
-//! Types as the checker knows them.
+//! The type checker's representation of types.
 
 use alloc::boxed::Box;
 use alloc::format;

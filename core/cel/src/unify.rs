@@ -1,4 +1,4 @@
-//! Which types fit where, and what is found out about types that are still to be inferred.
+//! Type unification: assignability and the inference of type parameters.
 
 use alloc::vec::Vec;
 

@@ -1,4 +1,4 @@
-//! URLs as Go's `net/url` reads them.
+//! URL parsing, compatible with Go's `net/url`.
 
 use alloc::format;
 use alloc::string::String;

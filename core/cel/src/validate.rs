@@ -1,4 +1,4 @@
-//! What is wrong with literals, found after the check (cel-go's `ASTValidators`).
+//! Validation of literals after type checking (cel-go's `ASTValidators`).
 
 use alloc::format;
 use alloc::string::String;

@@ -1,4 +1,4 @@
-//! Values that expressions work on.
+//! CEL runtime values.
 
 use alloc::collections::BTreeMap;
 use alloc::collections::btree_map::Entry;

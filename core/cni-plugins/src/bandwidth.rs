@@ -1,4 +1,4 @@
-//! `bandwidth`: how much may flow to a container and from it.
+//! The `bandwidth` plugin: ingress and egress rate limits for a container.
 
 use alloc::format;
 use alloc::string::String;

@@ -1,4 +1,4 @@
-//! What a plugin is told in its environment and on its standard input, and how it refuses.
+//! A plugin invocation: environment variables, configuration on standard input, and errors.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;

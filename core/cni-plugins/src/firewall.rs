@@ -1,4 +1,4 @@
-//! `firewall`: what a host that forwards nothing lets through to containers and from them.
+//! The `firewall` plugin: accepts container traffic on a host that drops forwarded packets.
 
 use alloc::format;
 use alloc::string::String;

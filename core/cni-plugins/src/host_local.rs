@@ -1,4 +1,4 @@
-//! `host-local`: addresses from ranges that this host alone gives out.
+//! The `host-local` IPAM plugin: allocates addresses from ranges that belong to this host.
 
 use alloc::format;
 use alloc::string::{String, ToString};

@@ -1,4 +1,4 @@
-//! Configurations of the plugins that make a container's link.
+//! Configuration of the plugins that create a container's interface.
 
 use alloc::collections::BTreeSet;
 use alloc::string::String;

@@ -1,4 +1,4 @@
-//! An address and how much of it names its network.
+//! An IP address with a prefix length.
 
 use alloc::format;
 use alloc::string::String;

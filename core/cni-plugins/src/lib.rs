@@ -1,9 +1,9 @@
-//! What the built-in CNI plugins decide: what a call asks for, which addresses a Pod gets, which
-//! packet rules it needs, and how the result reads in each version of the specification.
+//! The logic of the built-in CNI plugins: parsing a call, allocating addresses, generating packet
+//! rules, and encoding the result for each version of the specification.
 //!
-//! Follows the CNI specification 0.3.0 to 1.1.0 and the reference plugins
-//! (containernetworking/plugins): their configuration, their results, their rules and their files,
-//! so that either can undo what the other did. `shell/cni-plugins` asks the kernel and tells it.
+//! Follows the CNI specification 0.3.0 to 1.1.0. Configuration, results, rules and files match the
+//! reference plugins (containernetworking/plugins), so either can undo what the other did.
+//! `shell/cni-plugins` talks to the kernel.
 #![no_std]
 
 extern crate alloc;

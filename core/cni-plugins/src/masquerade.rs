@@ -1,4 +1,4 @@
-//! `ipMasq`: what leaves a Pod's network leaves with the host's address.
+//! `ipMasq`: masquerades traffic that leaves the Pod network.
 
 use alloc::format;
 use alloc::string::String;

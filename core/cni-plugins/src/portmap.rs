@@ -1,4 +1,4 @@
-//! `portmap`: ports of the host that lead to a container.
+//! The `portmap` plugin: forwards host ports to a container.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

@@ -1,4 +1,4 @@
-//! Packet rules as `iptables` has them: whoever lists or removes them by that finds what it knows.
+//! Packet rules in `iptables` form, so that tools that list or delete them recognise them.
 
 use alloc::format;
 use alloc::string::String;

@@ -1,4 +1,4 @@
-//! `static`: addresses that the configuration or the caller names.
+//! The `static` IPAM plugin: addresses given by the configuration or the caller.
 
 use alloc::format;
 use alloc::string::String;

@@ -1,4 +1,4 @@
-//! `tuning`: kernel settings and properties of a container's link.
+//! The `tuning` plugin: sysctls and interface attributes of a container.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

@@ -1,4 +1,4 @@
-//! What a plugin answers: a result with addresses, or an error.
+//! Parses a plugin's output: a result with addresses, or an error.
 
 use alloc::format;
 use alloc::string::{String, ToString};

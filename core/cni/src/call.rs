@@ -1,4 +1,4 @@
-//! What a plugin is told: its environment and its standard input.
+//! Builds a plugin's input: environment variables and standard input.
 
 use alloc::format;
 use alloc::string::String;

@@ -1,10 +1,11 @@
-//! CNI's words, from the caller's side: configurations, what a plugin is told, what it answers.
+//! The runtime side of CNI: network configurations, plugin input and plugin results.
 //!
-//! Follows the CNI specification 0.3.0 to 1.1.0. A plugin is a program: it is told what to do in
-//! its environment and on its standard input, and answers on its standard output. Here is what is
-//! said; `shell/cni` runs the programs. The caller's duties: ADD calls the plugins in the list's
-//! order and hands each the result of the one before, DEL calls them backwards and hands each the
-//! last result; DEL follows a failed ADD too, and may be repeated.
+//! Follows the CNI specification 0.3.0 to 1.1.0. A plugin is a program that reads its environment
+//! and standard input and writes to standard output; `shell/cni` executes it.
+//!
+//! For ADD, the caller must run the plugins in list order and pass each the previous result. For
+//! DEL, it runs them in reverse and passes each the final result. DEL also follows a failed ADD,
+//! and may be repeated.
 #![no_std]
 
 extern crate alloc;

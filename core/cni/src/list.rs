@@ -1,4 +1,4 @@
-//! Configurations: which file counts, and what it says.
+//! Parses network configuration lists.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

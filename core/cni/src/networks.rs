@@ -1,9 +1,9 @@
-//! Several networks of one Pod, by the annotations that people know from Multus (the de-facto
-//! standard of the Network Plumbing Working Group).
+//! Multiple networks per Pod, through the annotations of Multus (the de-facto standard of the
+//! Network Plumbing Working Group).
 //!
-//! Whoever writes a Pod chooses among the networks that an administrator defined: those of the
-//! Pod's own namespace and of `default`. Neither ports of the node nor arguments for plugins can be
-//! asked for in this way, as no admission control looks at them.
+//! A Pod selects among the networks that an administrator defined in its namespace or in `default`.
+//! It cannot request host ports or plugin arguments this way, because admission control does not
+//! check them.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeSet;

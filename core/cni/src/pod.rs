@@ -1,4 +1,4 @@
-//! What a sandbox is to have of a network.
+//! The port mappings of a Pod sandbox.
 
 use alloc::format;
 use alloc::string::ToString;

@@ -1,4 +1,4 @@
-//! Which file of the configuration directory is the Pod network.
+//! Selects the Pod network from the CNI configuration directory.
 //!
 //! podman and nerdctl keep the networks of their own containers in the same directory. Those are
 //! not for Pods: their ranges are outside the cluster's, and the same on every node.

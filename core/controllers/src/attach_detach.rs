@@ -1,14 +1,14 @@
-//! Has CSI volumes attached to the nodes of the Pods that use them, and detached after that.
+//! The attach/detach controller: attaches CSI volumes to the nodes whose Pods use them.
 //!
-//! A VolumeAttachment asks the driver's own controller (upstream's external-attacher) for that. The
-//! Node's status says which volumes it may mount (`volumesAttached`), and the node says there which
-//! it uses (`volumesInUse`). A volume is taken out of the first over the very version of the Node
-//! that shows it unused, before its attachment goes: so no node begins to use what is detached.
-//! A node that is not ready, or whose object is gone, may still write to what it has mounted: its
-//! volumes stay attached for a while, and the attachment says since when.
+//! It creates VolumeAttachments for the driver's controller (upstream's external-attacher). A
+//! Node's status lists the volumes that it may mount (`volumesAttached`) and those that it uses
+//! (`volumesInUse`). Before an attachment is deleted, the volume is removed from `volumesAttached`,
+//! conditional on the Node version that shows it unused. A node therefore never starts to use a
+//! volume that is being detached. A node that is not ready or was deleted may still write to its
+//! mounts, so its volumes stay attached for a timeout, whose start is recorded on the attachment.
 //!
-//! The key of a Node attaches what several nodes may have. What only one may have is attached by a
-//! key of the volume's own ([`exclusive`]), whatever nodes wait for it.
+//! Multi-attach volumes are attached under the Node's key. A single-attach volume has its own key
+//! ([`exclusive`]), whichever nodes wait for it.
 
 mod exclusive;
 

@@ -1,5 +1,5 @@
-//! Deletes certificate requests that nobody needs any more: an hour after the answer, a day after
-//! the question if there was none.
+//! The CSR cleaner: deletes CertificateSigningRequests an hour after the decision, or after a day
+//! if they are still pending.
 
 use alloc::vec::Vec;
 use core::time::Duration;

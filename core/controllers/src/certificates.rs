@@ -1,9 +1,7 @@
-//! Certificate requests: nodes get what is theirs without asking a person, approved requests are
-//! signed.
+//! The CSR approver and signer: auto-approves kubelet requests and signs approved requests.
 //!
-//! Approved are client certificates for kubelets, where RBAC lets whoever asks create the
-//! subresource `nodeclient` or `selfnodeclient` of requests, and serving certificates for nodes'
-//! own names.
+//! A kubelet client certificate is approved if RBAC lets the requester create the `nodeclient` or
+//! `selfnodeclient` subresource. A serving certificate is approved for the node's own names.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

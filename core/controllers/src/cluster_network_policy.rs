@@ -1,8 +1,8 @@
-//! Works out which Pods and nodes the peers of ClusterNetworkPolicies mean, and tells the nodes by
-//! EndpointSlices, as for NetworkPolicies (see `network_policy`).
+//! Resolves ClusterNetworkPolicy peers to Pods and nodes and publishes them as EndpointSlices, as
+//! `network_policy` does.
 //!
-//! Every peer has a slice, be it an empty one: a node puts a policy in force once it has been told
-//! of all its peers. Slices that are not wanted any more go last.
+//! Every peer has a slice, even if empty, because a node enforces a policy only once it has all its
+//! peers. Obsolete slices are deleted last.
 
 use alloc::collections::BTreeMap;
 use alloc::string::ToString;

@@ -1,4 +1,4 @@
-//! Aggregated ClusterRoles: the rules of all roles that their selectors find.
+//! The ClusterRole aggregation controller: merges the rules of the roles that the selectors match.
 
 use alloc::string::String;
 use alloc::vec::Vec;

@@ -1,7 +1,7 @@
-//! Adoption and release: a controller owns what its selector matches, and nothing else.
+//! ControllerRef management: a controller adopts what its selector matches and releases the rest.
 //!
-//! Claims are a stage of their own: when there are any, the controller acts on the next view,
-//! which shows them.
+//! Adoption and release are a separate step. After any, the controller waits until the cache shows
+//! them before it acts.
 
 use alloc::vec::Vec;
 

@@ -1,8 +1,8 @@
-//! CustomResourceDefinitions that are deleted take their objects with them (upstream's CRD
-//! finalizer), and those that wait for a name hear of it when one may be free.
+//! The CRD finalizer: deletes the custom resources of a deleted CustomResourceDefinition, and
+//! retries definitions with a name conflict when the name may be free.
 //!
-//! Whether names are free is judged by the API server with every write of a definition: one is
-//! written without its old judgement.
+//! The API server checks names on every write of a definition, so a retry rewrites the definition
+//! without the previous result.
 
 use alloc::format;
 use alloc::string::String;

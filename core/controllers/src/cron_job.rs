@@ -1,6 +1,6 @@
-//! CronJobs: a Job at each time of a schedule.
+//! The CronJob controller: creates a Job at each scheduled time.
 //!
-//! A Job is named by its time, so that no time has two, whoever asks twice.
+//! A Job is named after its scheduled time, so a repeated create cannot produce a duplicate.
 
 use alloc::format;
 use alloc::string::{String, ToString};

@@ -1,7 +1,7 @@
-//! DaemonSets: a Pod on every node that will have it.
+//! The DaemonSet controller: runs a Pod on every eligible node.
 //!
-//! A run first sees to it that each node has what it should; on the next view it lets new templates
-//! take the place of old ones. The scheduler binds the Pods: each names its node.
+//! A reconcile first creates and deletes Pods per node; the rolling update proceeds once the cache
+//! shows that. Each Pod names its node, and the scheduler binds it.
 
 mod rollout;
 

@@ -1,8 +1,8 @@
-//! Deployments: ReplicaSets come and go so that Pods follow the template.
+//! The Deployment controller: creates, scales and deletes ReplicaSets to follow the template.
 //!
-//! A run does the first thing that is to be done (claim, record revisions, scale, create) and
-//! nothing else; the engine runs the key again on a view that shows it. Only when nothing is left
-//! to do is the status written. So no step ever sees half of another.
+//! A reconcile performs only the first pending step (adopt, record revisions, scale, create), and
+//! the engine runs the key again once the cache shows it. The status is written when no step is
+//! left. No step therefore sees another half done.
 
 mod model;
 mod progress;

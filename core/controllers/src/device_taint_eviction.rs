@@ -1,4 +1,5 @@
-//! Pods leave devices whose NoExecute taints their claims do not tolerate, or only for a time.
+//! Device taint eviction: evicts Pods whose claims do not, or no longer, tolerate a device's
+//! NoExecute taint.
 
 use alloc::format;
 use alloc::string::String;

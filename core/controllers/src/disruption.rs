@@ -1,7 +1,7 @@
-//! PodDisruptionBudgets: how many of their Pods may be evicted now.
+//! The disruption controller: computes the allowed disruptions of PodDisruptionBudgets.
 //!
-//! The API server takes one off with each eviction, and notes the Pod in `disruptedPods`, so that
-//! it does not count as healthy until the view shows that it goes.
+//! Each eviction decrements the budget and lists the Pod in `disruptedPods`, so that it is not
+//! counted as healthy before the cache shows its deletion.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

@@ -1,4 +1,4 @@
-//! EndpointSlices: which Pods are behind a Service, and in what state (KEP-752, KEP-1672).
+//! The EndpointSlice controller: a Service's Pods and their conditions (KEP-752, KEP-1672).
 
 use alloc::format;
 use alloc::string::ToString;

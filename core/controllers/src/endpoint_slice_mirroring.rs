@@ -1,5 +1,5 @@
-//! Endpoints that people write for Services without a selector, mirrored into EndpointSlices
-//! (KEP-752).
+//! The EndpointSlice mirroring controller: mirrors the user-managed Endpoints of Services without a
+//! selector (KEP-752).
 
 use alloc::vec::Vec;
 use core::net::IpAddr;

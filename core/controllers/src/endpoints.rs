@@ -1,4 +1,4 @@
-//! Endpoints: the older form of EndpointSlices, one object a Service, at most 1,000 addresses.
+//! The Endpoints controller: the legacy API, with one object per Service and up to 1,000 addresses.
 
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};

@@ -1,4 +1,4 @@
-//! Makes the claims of Pods' ephemeral volumes. They go with the Pod, whose they are.
+//! The generic ephemeral volume controller: creates claims that the Pod owns and that go with it.
 
 use alloc::format;
 use alloc::vec::Vec;

@@ -1,4 +1,4 @@
-//! Fields of objects, and the resources that controllers share.
+//! Field accessors and the resource constants that controllers share.
 
 use alloc::string::{String, ToString};
 

@@ -1,8 +1,9 @@
-//! Objects go when their owners are gone; owners wait for, or let go of, what depends on them.
+//! The garbage collector: cascading deletion by owner references, including foreground deletion and
+//! orphaning.
 //!
-//! A key is an object. What depends on it finds its own keys woken; whether an owner is really gone
-//! is asked of the server before the deletion, because the watch of the owner's kind may lag behind
-//! that of the dependent's. Owners of kinds that are not watched are left alone.
+//! Each key is an object, and a change to it enqueues its dependents. An owner's absence is
+//! confirmed with the API server before a deletion, because the owner's watch may lag behind the
+//! dependent's. Owners of unwatched kinds are ignored.
 
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;

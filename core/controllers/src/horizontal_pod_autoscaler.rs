@@ -1,7 +1,7 @@
-//! HorizontalPodAutoscalers: as many replicas as their metrics want.
+//! The HorizontalPodAutoscaler (HPA) controller.
 //!
-//! One look reads the scale of the target and the metrics, has each metric propose a number
-//! (`replicas`), takes the highest, and holds it to what was recommended and done lately
+//! Each sync reads the target's scale and the metrics, computes a replica count per metric
+//! (`replicas`), takes the highest, and limits it by recent recommendations and scale events
 //! (`behavior`).
 
 use alloc::format;

@@ -1,9 +1,9 @@
-//! Jobs: Pods that run to their end, so many at a time and so many in all.
+//! The Job controller: runs Pods to completion, within `parallelism` and `completions`.
 //!
-//! A Pod that ended is counted exactly once, whatever fails in between: its finalizer keeps it
-//! until its uid stands in the status (`uncountedTerminatedPods`); then the finalizer goes, and
-//! once that is seen the uid becomes a number (KEP-2307). A run does the first of these steps that
-//! is due; the next one sees it.
+//! A finished Pod is counted exactly once, whatever fails in between (KEP-2307). Its finalizer
+//! keeps it until its uid is in `uncountedTerminatedPods`; then the finalizer is removed, and once
+//! that is observed the uid moves into the counters. Each reconcile performs the first pending
+//! step.
 
 mod indexes;
 mod pod;

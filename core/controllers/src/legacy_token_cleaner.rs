@@ -1,8 +1,8 @@
-//! Marks tokens that Kubernetes once made for every ServiceAccount (before v1.24) and that nobody
-//! has used for a year, and deletes them another year later.
+//! The legacy service account token cleaner: marks auto-generated tokens (from before v1.24)
+//! invalid after a year without use, and deletes them a year later.
 //!
-//! Such a token is a Secret that its account lists. Clusters that were taken over may have some; an
-//! API server wrote down there since when it notes their use.
+//! Such a token is a Secret that its ServiceAccount lists. Migrated clusters may have some; their
+//! API server recorded when it began to track usage.
 
 use alloc::string::ToString;
 use alloc::vec::Vec;

@@ -1,4 +1,5 @@
-//! The controllers: each file is one row of the ring, a pure function from the view to a plan.
+//! The controllers of kube-controller-manager. Each is a pure function from the informer cache to a
+//! plan.
 #![no_std]
 
 extern crate alloc;

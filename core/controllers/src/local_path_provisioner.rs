@@ -1,8 +1,8 @@
-//! Makes PersistentVolumes of folders on the node that a claim's first Pod goes to.
+//! The local-path provisioner: backs a claim with a directory on the node of its first Pod.
 //!
-//! A node says in an annotation where its folders are ([`VOLUMES_DIR`]); one that does not gets
-//! none. When a volume is released, the node is told in another one to remove the folder
-//! ([`RELEASED`]), and takes the name out when that is done: only then the volume goes.
+//! A node publishes its volume directory in an annotation ([`VOLUMES_DIR`]); without it, the node
+//! gets no volumes. A released volume is listed in another annotation ([`RELEASED`]). The node
+//! removes the directory and then the entry, and only then is the PersistentVolume deleted.
 //!
 //! A node creates a volume's directory only while the volume is marked [`UNUSED`]. The mark goes
 //! when a Pod has run on it, so that lost data is a failed mount and never an empty directory.

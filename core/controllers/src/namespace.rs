@@ -1,6 +1,7 @@
-//! A namespace on its way out: its content goes first (Pods before all else), then it.
+//! The namespace controller: deletes a terminating namespace's content, Pods first, and then
+//! finalizes it.
 //!
-//! The view may lag behind: before the end the server is asked whether anything is left.
+//! The cache may lag, so the API server is asked for remaining objects before finalizing.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

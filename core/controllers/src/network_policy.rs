@@ -1,8 +1,8 @@
-//! Works out which Pods the peers of NetworkPolicies mean, and tells the nodes by EndpointSlices,
-//! since no node may read the Pods of others.
+//! Resolves NetworkPolicy peers to Pods and publishes them as EndpointSlices, because a node may
+//! not read other nodes' Pods.
 //!
-//! A policy has slices for each of its peers (`knarr_api_core::network_policy`). Pods are grouped
-//! by the ports that they have names for, where rules of egress name ports.
+//! Each peer has its own slices (`knarr_api_core::network_policy`). If egress rules use named
+//! ports, Pods are grouped by their named ports.
 
 mod gateway;
 

@@ -1,10 +1,10 @@
-//! How fast nodes that are not ready lose their Pods (upstream's `--node-eviction-rate`).
+//! Rate limiting of evictions from NotReady nodes (upstream's `--node-eviction-rate`).
 //!
-//! When many nodes fall silent at once, the network between them and the API server has failed
-//! rather than they. So the nodes of a zone are evicted one after the other, in a zone that is
-//! mostly silent slower or not at all, and nobody is while no node of the cluster is heard.
+//! If many nodes stop reporting at once, a network partition is the likely cause. Nodes in a zone
+//! are therefore evicted one at a time, more slowly or not at all if most of the zone is unhealthy,
+//! and never while no node in the cluster reports.
 //!
-//! Nothing is remembered: the taints say when the last one was evicted.
+//! There is no state: the taints record the time of the last eviction.
 
 use alloc::format;
 use alloc::string::{String, ToString};

@@ -1,7 +1,7 @@
-//! Each node gets its own range of Pod addresses: the lowest free /24 (or /64) of the cluster's.
+//! The node IPAM controller: assigns each node the lowest free /24 (or /64) Pod CIDR.
 //!
-//! One key for all nodes: no two runs can give away the same range. A free one is found from the
-//! cluster's range down, sixteen smaller ones at a time; those that are full are not looked into.
+//! All nodes share one key, so two reconciles cannot assign the same range. The search descends
+//! from the cluster CIDR through sixteen subranges per level and skips full ones.
 
 use alloc::boxed::Box;
 use alloc::format;

@@ -1,5 +1,5 @@
-//! What a node says about itself becomes taints; a node that says nothing any more is not ready,
-//! nor are its Pods.
+//! The node lifecycle controller: turns node conditions into taints, and marks a node and its Pods
+//! not ready when its heartbeats stop.
 
 use alloc::format;
 use alloc::vec::Vec;

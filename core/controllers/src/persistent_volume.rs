@@ -1,8 +1,8 @@
-//! Brings PersistentVolumes and claims together.
+//! The PersistentVolume controller: binds volumes and claims.
 //!
-//! A binding is written down four times: the volume names the claim and then says Bound, and so
-//! does the claim. Each step is made on what a watch shows of the one before, so that it may end
-//! anywhere and go on from there.
+//! Binding takes four writes: the volume's reference and its Bound phase, then the same on the
+//! claim. Each step starts from the observed result of the previous one, so binding can be
+//! interrupted and resumed at any point.
 
 use alloc::format;
 use alloc::string::{String, ToString};

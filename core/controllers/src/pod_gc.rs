@@ -1,4 +1,4 @@
-//! Pods whose node is gone have nobody who could stop them: they are removed at once.
+//! The Pod garbage collector: force-deletes Pods whose node is gone, as no kubelet can stop them.
 
 use alloc::vec::Vec;
 

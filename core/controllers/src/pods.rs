@@ -1,4 +1,4 @@
-//! Pods that a controller makes of a template, and takes away.
+//! Pod control: creates Pods from a template and deletes them.
 
 use alloc::format;
 use alloc::string::String;

@@ -1,7 +1,7 @@
-//! ReplicaSets and ReplicationControllers: so many Pods of one template.
+//! The ReplicaSet and ReplicationController controllers.
 //!
-//! One engine for both kinds; a `Form` says where they differ. Pods are created in a slow start
-//! (stages of 1, 2, 4, …), so that a template which is always refused costs one request.
+//! Both share one implementation; `Form` holds the differences. Pods are created in slow-start
+//! batches (1, 2, 4, …), so a template that is always rejected costs one request.
 
 mod ranking;
 

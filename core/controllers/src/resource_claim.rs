@@ -1,5 +1,5 @@
-//! Makes the ResourceClaims that Pods have templates for, and takes claims back from Pods that are
-//! done: what nobody uses gives its devices to others.
+//! The ResourceClaim controller: creates claims from a Pod's templates and releases those of
+//! finished Pods, so that unused devices are deallocated.
 
 use alloc::format;
 use alloc::string::{String, ToString};

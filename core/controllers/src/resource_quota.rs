@@ -1,8 +1,8 @@
-//! ResourceQuotas: counts again what a namespace uses.
+//! The ResourceQuota controller: recalculates a namespace's usage.
 //!
-//! Admission adds to `status.used` what is created; here is taken off what has gone, and a quota
-//! that is new gets its first count. A count holds only if the quota is still as it was: whatever
-//! was created in between has changed it.
+//! Admission adds created objects to `status.used`; this controller subtracts deleted ones and
+//! initializes new quotas. Its update is conditional on the quota's version, which any concurrent
+//! creation changes.
 
 use alloc::vec::Vec;
 

@@ -1,4 +1,5 @@
-//! Every namespace has a ConfigMap `kube-root-ca.crt`: what Pods trust the API server by.
+//! The root CA publisher: keeps the ConfigMap `kube-root-ca.crt` in every namespace, so that Pods
+//! can verify the API server.
 
 use alloc::vec::Vec;
 

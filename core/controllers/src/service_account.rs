@@ -1,4 +1,4 @@
-//! Every namespace that is not on its way out has a ServiceAccount `default`.
+//! The ServiceAccount controller: creates `default` in every namespace that is not terminating.
 
 use alloc::vec::Vec;
 

@@ -1,7 +1,7 @@
-//! Fills Secrets that people make for tokens of ServiceAccounts, and deletes those whose account is
-//! gone.
+//! The token controller: populates manually created service account token Secrets, and deletes
+//! those whose account is gone.
 //!
-//! The API server signs such a token for the Secret: it works as long as that is there.
+//! The API server binds the token to the Secret, so it is valid while the Secret exists.
 
 use alloc::format;
 use alloc::string::{String, ToString};

@@ -1,5 +1,5 @@
-//! ServiceCIDRs and IPAddresses (KEP-1880): ranges are held while addresses of them are in use;
-//! addresses that a write or an import left behind are brought in line with their Services.
+//! The ServiceCIDR and IPAddress repair controllers (KEP-1880): keep a range while its addresses
+//! are in use, and reconcile addresses left by a write or an import with their Services.
 
 use alloc::format;
 use alloc::string::{String, ToString};

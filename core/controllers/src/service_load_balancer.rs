@@ -1,9 +1,9 @@
-//! Load balancer addresses for Services without anybody outside who has some to give: from the
-//! IPPools there are ([`pools`]), or else those of the nodes, which every node's proxy sends on.
+//! The built-in load balancer controller (no cloud provider): assigns addresses from IPPools
+//! ([`pools`]), or else the nodes' addresses, which kube-proxy forwards on every node.
 //!
-//! A port of the nodes goes to one Service only, and never to one that the nodes themselves need.
-//! Whoever has it keeps it ([`precedence`]): otherwise anybody with an old Service could take the
-//! traffic of others. Services with a `loadBalancerClass` are somebody else's.
+//! A port on the nodes goes to one Service, and reserved ports to none. The current holder keeps it
+//! ([`precedence`]); otherwise the owner of an old Service could take over another's traffic.
+//! Services with a `loadBalancerClass` are ignored.
 
 mod pool_status;
 mod pools;

@@ -1,4 +1,4 @@
-//! The Pods behind a Service, and the Services in front of a Pod.
+//! Maps a Service to the Pods that it selects, and a Pod to its Services.
 
 use alloc::borrow::ToOwned;
 use alloc::string::{String, ToString};

@@ -1,8 +1,8 @@
-//! EndpointSlices of one owner: the fewest writes from those there are to those there should be
-//! (KEP-752).
+//! The EndpointSlice reconciler: the fewest writes from an owner's existing slices to the desired
+//! ones (KEP-752).
 //!
-//! An endpoint stays in the slice it is in; new ones fill a slice that changes anyway, then one
-//! with room, then new slices. A slice that nobody needs is turned into one that is wanted.
+//! Endpoints stay in their slice. New ones first fill slices that change anyway, then one with
+//! room, then new slices. An obsolete slice is reused for a new one.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

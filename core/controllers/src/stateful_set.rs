@@ -1,6 +1,6 @@
-//! StatefulSets: Pods with a place of their own, an ordinal, and storage that stays with it.
+//! The StatefulSet controller: Pods with a stable ordinal and stable storage.
 //!
-//! As with Deployments, a run does the first thing that is to be done; the next one sees it.
+//! As with Deployments, each reconcile performs only the first pending step.
 
 mod claims;
 

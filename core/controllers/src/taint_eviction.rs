@@ -1,4 +1,4 @@
-//! Pods leave nodes whose NoExecute taints they do not tolerate, or only for a time.
+//! Taint-based eviction: evicts Pods that do not, or no longer, tolerate a node's NoExecute taint.
 
 use alloc::format;
 use alloc::vec::Vec;

@@ -1,5 +1,5 @@
-//! Tells each node's agent for how many seconds it may keep Secrets and ConfigMaps, by how many
-//! nodes there are. Ours watches them and needs no such time; upstream's goes by it.
+//! The TTL controller: annotates each Node with how long its kubelet may cache Secrets and
+//! ConfigMaps, by cluster size. Upstream's kubelet uses this; knarr's watches them instead.
 
 use alloc::string::String;
 use alloc::vec::Vec;

@@ -1,4 +1,4 @@
-//! Deletes Jobs that have ended, `ttlSecondsAfterFinished` later.
+//! The TTL-after-finished controller: deletes finished Jobs after `ttlSecondsAfterFinished`.
 
 use alloc::vec::Vec;
 use core::time::Duration;

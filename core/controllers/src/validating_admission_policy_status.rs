@@ -1,8 +1,8 @@
-//! Checks the expressions of ValidatingAdmissionPolicies against the types of the objects that they
-//! are about, and tells of mistakes in their status.
+//! Type-checks the expressions of ValidatingAdmissionPolicies against the resources they match, and
+//! reports warnings in their status.
 //!
-//! A policy works as it is written, whatever is found here. Types are those of the API server's
-//! OpenAPI documents, so that custom kinds and aggregated ones are known, too.
+//! The result does not affect enforcement. Types come from the API server's OpenAPI documents, so
+//! custom and aggregated kinds are covered.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;

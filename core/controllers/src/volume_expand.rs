@@ -1,8 +1,8 @@
-//! Has volumes grow whose claims ask for more than they have.
+//! The volume expansion controller: handles claims that request more than their capacity.
 //!
-//! A volume of a CSI driver is made larger by the driver's own controller (upstream's
-//! external-resizer), and its file system then by the node: people are told so. One that this
-//! project has made of a folder only says another size: its node sees that, and lets it hold more.
+//! A CSI volume is expanded by the driver's controller (upstream's external-resizer), then its file
+//! system by the node; this controller reports that to the user. For a local-path volume it only
+//! updates the size, and the node raises the limit.
 
 use alloc::vec::Vec;
 

@@ -1,4 +1,4 @@
-//! Volumes and claims that are in use are not deleted before they are not.
+//! Storage object in use protection: delays the deletion of volumes and claims that are in use.
 
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;

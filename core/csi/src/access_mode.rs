@@ -1,4 +1,4 @@
-//! How a volume is used, as a driver is told it.
+//! Maps access modes to CSI volume capabilities.
 
 use alloc::format;
 use alloc::string::String;

@@ -1,4 +1,4 @@
-//! Whether a volume is attached to a node: first the Node's status says so, then its attachment.
+//! Checks that a volume is attached to a node: first in the Node's status, then in its attachment.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! Calls of a driver's Controller service: where they go, and what comes back.
+//! Routing and errors of calls to a driver's Controller service.
 
 use alloc::format;
 use alloc::string::String;

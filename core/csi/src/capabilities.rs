@@ -1,4 +1,4 @@
-//! What a driver can do, as its node tells the cluster: nobody else need ask it.
+//! A driver's capabilities, which its node publishes so that no other component has to query it.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

@@ -1,5 +1,4 @@
-//! What a new volume is a copy of, as its driver knows that: external-provisioner's checks of
-//! clones and snapshots.
+//! Resolves a new volume's data source, with external-provisioner's checks of clones and snapshots.
 
 use alloc::format;
 use alloc::string::String;

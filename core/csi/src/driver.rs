@@ -1,4 +1,4 @@
-//! What a driver's CSIDriver object says; a driver may have none.
+//! The settings of a CSIDriver object, which is optional.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;

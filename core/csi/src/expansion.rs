@@ -1,5 +1,5 @@
-//! A volume that has become larger: whether its node has to do something about that, and what the
-//! claim says of it (upstream's `NodeExpander`).
+//! Node-side volume expansion: whether it is needed, and the claim's resize status (upstream's
+//! `NodeExpander`).
 
 use alloc::borrow::ToOwned;
 use alloc::format;

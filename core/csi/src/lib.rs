@@ -1,8 +1,8 @@
-//! Volumes of CSI drivers: what a driver is told of them, what is written down, how they are named.
+//! CSI volumes: driver requests, persisted records and names.
 //!
-//! `shell/csi` speaks with the drivers, `shell/kubelet` with the API server; names and records are
-//! upstream's, so that drivers and their sidecars find what they look for. What is said to drivers'
-//! controllers, and written down of that, `controllers::csi` uses.
+//! `shell/csi` talks to the drivers and `shell/kubelet` to the API server. Names and records match
+//! upstream's, so drivers and their sidecars work unchanged. `controllers::csi` uses the Controller
+//! service requests and their records.
 #![no_std]
 
 extern crate alloc;

@@ -1,5 +1,4 @@
-//! What a driver's controller does about a claim with another VolumeAttributesClass, and what the
-//! claim says of that: external-resizer's.
+//! Volume modification by VolumeAttributesClass, and the claim's status, as in external-resizer.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

@@ -1,4 +1,4 @@
-//! Names and folders, as upstream has them: other programs compute the same ones.
+//! Object names and directory paths. They match upstream's, because other programs compute them.
 
 use alloc::format;
 use alloc::string::String;

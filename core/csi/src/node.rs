@@ -1,5 +1,4 @@
-//! What a node tells the cluster of its drivers: its CSINode, and labels and annotations of its
-//! Node.
+//! Publishes a node's CSI drivers in its CSINode and in the Node's labels and annotations.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

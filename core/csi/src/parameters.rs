@@ -1,5 +1,5 @@
-//! The parameters of a StorageClass, as external-provisioner reads them: which Secrets the calls
-//! for a volume get, its file system, and what is left for the driver.
+//! StorageClass parameters, as external-provisioner reads them: Secret references per call, the
+//! file system type, and the rest for the driver.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::{BTreeMap, BTreeSet};

@@ -1,5 +1,5 @@
-//! What a driver is told to make a volume for a claim, and the PersistentVolume that comes of it:
-//! external-provisioner's, so that it can take over, or be taken over from.
+//! The CreateVolume request for a claim and the resulting PersistentVolume. Both match
+//! external-provisioner's, so either can take over from the other.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

@@ -1,5 +1,5 @@
-//! What a driver's controller is told to attach a volume to a node and to detach it, and what the
-//! VolumeAttachment says of that: external-attacher's.
+//! ControllerPublishVolume and ControllerUnpublishVolume requests, and the VolumeAttachment's
+//! status, as in external-attacher.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

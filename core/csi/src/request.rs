@@ -1,4 +1,4 @@
-//! What a driver is told when a volume is staged for a node and published to a Pod.
+//! NodeStageVolume and NodePublishVolume requests.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

@@ -1,5 +1,5 @@
-//! What a driver's controller does about a claim that asks for more than it has, and what the claim
-//! says of that: external-resizer's, so that nodes go on from there ([`crate::Expansion`]).
+//! Controller-side volume expansion and the claim's resize status. Both match external-resizer's,
+//! so nodes can continue from there ([`crate::Expansion`]).
 
 use alloc::collections::BTreeMap;
 use alloc::format;

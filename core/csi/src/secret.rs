@@ -1,4 +1,4 @@
-//! Secrets as drivers get them.
+//! Converts Secrets to the credentials in CSI requests.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

@@ -1,5 +1,5 @@
-//! Where a driver may make a volume, and which nodes can reach it then: upstream's
-//! `GenerateAccessibilityRequirements`, as external-provisioner has it without options.
+//! Volume topology: where to provision, and the resulting node affinity. Follows
+//! `GenerateAccessibilityRequirements` of external-provisioner with default options.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;

@@ -1,4 +1,4 @@
-//! A Pod's volume that a driver serves, and what is written down of it while it may be mounted.
+//! A Pod's CSI volume, and the record that is kept on disk while it may be mounted.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;

@@ -1,4 +1,4 @@
-//! Which network policies keep one Pod from another.
+//! Explains which network policies block a connection between two Pods.
 
 use alloc::format;
 use alloc::string::String;

@@ -1,4 +1,4 @@
-//! What an object waits for that was deleted and is still there.
+//! Explains why an object is stuck in Terminating.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

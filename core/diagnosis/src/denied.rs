@@ -1,4 +1,4 @@
-//! What denied a request, by the words of the refusal, and the smallest change that would allow it.
+//! Explains a denied request from its error message, and suggests the smallest fix.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! What was found, as people and programs read it.
+//! Findings of `knarr why`, with their text and JSON output.
 
 use alloc::string::String;
 use alloc::vec::Vec;

@@ -1,4 +1,4 @@
-//! Why an Ingress is not served, or not as its annotations say.
+//! Explains why an Ingress is not served, or is served without some of its annotations.
 
 use alloc::format;
 

@@ -1,12 +1,11 @@
-//! Why an object is not as people want it, and what would help: `knarr why`. Which way a connection
-//! takes, and where it ends: `knarr trace`.
+//! Troubleshooting: `knarr why` explains why an object is unhealthy and suggests a fix;
+//! `knarr trace` follows the path of a connection.
 //!
-//! [`why`], [`denied`], [`connection`] and [`trace`] are functions of what is known of the cluster.
-//! What they need turns up as they look, so a [`Snapshot`] notes every path that it was asked for
-//! and does not have. The caller's duty: read those, and ask again until nothing is missing.
+//! [`why`], [`denied`], [`connection`] and [`trace`] are pure functions of a [`Snapshot`]. They
+//! discover what they need as they run, so the snapshot records every missing API path. The caller
+//! must fetch those and call again until nothing is missing.
 //!
-//! What is known about a kind is a row of [`EXPLAINERS`]; deletion and conditions are the same for
-//! all kinds.
+//! Each kind has an entry in [`EXPLAINERS`]; deletion and conditions are handled generically.
 #![no_std]
 
 extern crate alloc;

@@ -1,4 +1,4 @@
-//! Why a Pod does not run, or is not Ready.
+//! Explains why a Pod is not running or not Ready.
 
 use alloc::format;
 use alloc::string::String;

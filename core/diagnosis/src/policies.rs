@@ -1,4 +1,4 @@
-//! Which network policies allow or refuse a connection, as the nodes' own packet rules have it.
+//! Evaluates network policies for a connection, using the same packet rules as the nodes.
 
 use alloc::format;
 use alloc::string::{String, ToString};

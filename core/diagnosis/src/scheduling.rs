@@ -1,4 +1,4 @@
-//! Why no node takes a Pod, by the scheduler's own plugins.
+//! Explains why a Pod is unschedulable, using the scheduler's own plugins.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

@@ -1,4 +1,4 @@
-//! What was read of the cluster so far.
+//! The API responses fetched so far.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;

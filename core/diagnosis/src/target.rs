@@ -1,4 +1,4 @@
-//! Which object is meant by `deploy/web`.
+//! Resolves an argument such as `deploy/web` to an object.
 
 use alloc::format;
 use alloc::string::{String, ToString};

@@ -1,4 +1,4 @@
-//! Why nobody answers at a Service.
+//! Explains why a Service has no working endpoints.
 
 use alloc::format;
 use alloc::string::String;

@@ -1,4 +1,4 @@
-//! Why a claim has no volume.
+//! Explains why a PersistentVolumeClaim is not bound.
 
 use alloc::format;
 use alloc::vec::Vec;

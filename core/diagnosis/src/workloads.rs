@@ -1,4 +1,4 @@
-//! Why a workload has fewer Pods than it should.
+//! Explains why a workload has fewer Pods than desired.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

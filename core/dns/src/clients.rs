@@ -1,4 +1,4 @@
-//! Who asks: the namespaces of the Pods on a node, by their addresses.
+//! Maps the IP addresses of a node's Pods to their namespaces, to identify DNS clients.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;

@@ -1,8 +1,8 @@
-//! The cluster's DNS zone (Kubernetes DNS specification 1.1.0): questions in, answers out.
+//! Cluster DNS (Kubernetes DNS specification 1.1.0), without IO.
 //!
-//! [`Query`] is a question off the wire; [`Zone`] holds the Services and says what is known about
-//! a name, or that somebody else has to be asked; [`Reply`] is an answer on its way to the wire.
-//! Sockets, forwarding and the cache of what others answered are the caller's.
+//! [`Query`] is a parsed query. [`Zone`] holds the Services and either resolves a name or reports
+//! that it must be forwarded. [`Reply`] encodes the response. The caller owns the sockets,
+//! forwarding and the cache of upstream responses.
 #![no_std]
 
 extern crate alloc;

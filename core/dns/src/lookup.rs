@@ -1,4 +1,4 @@
-//! What the zone says about a name.
+//! The results of a lookup in the cluster zone.
 
 use alloc::string::String;
 use alloc::vec::Vec;

@@ -1,8 +1,8 @@
-//! The search path in one round.
+//! Autopath: server-side search path resolution, as in CoreDNS.
 //!
-//! A client with `ndots:5` asks for `example.com` as `example.com.<ns>.svc.cluster.local` first,
-//! then down its search path, each a round trip. Whoever knows the client's path can walk it for
-//! the client: the answer is an alias to the name that was found (as CoreDNS's autopath does).
+//! A client with `ndots:5` first tries `example.com` as `example.com.<ns>.svc.cluster.local`, then
+//! the rest of its search path, at one round trip each. A server that knows the search path can
+//! walk it instead, and answer with a CNAME to the name that it found.
 
 use alloc::format;
 use alloc::string::{String, ToString};

@@ -1,4 +1,4 @@
-//! Messages as they go over the wire (RFC 1035, RFC 6891).
+//! The DNS wire format (RFC 1035, RFC 6891).
 
 use alloc::string::String;
 use alloc::vec::Vec;

@@ -1,4 +1,4 @@
-//! The names of Services, of their endpoints and of Pods.
+//! The cluster zone: records for Services, their endpoints and Pods.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;

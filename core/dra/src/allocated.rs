@@ -1,4 +1,4 @@
-//! What is taken of all devices, by the allocations of claims.
+//! The devices and capacity that existing claim allocations consume.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;

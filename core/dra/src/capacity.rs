@@ -1,4 +1,4 @@
-//! Consumable capacity: what a request takes of a device's capacities, and whether that is there.
+//! Consumable capacity: how much of a device a request consumes, and whether it fits.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;

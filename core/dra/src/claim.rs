@@ -1,4 +1,4 @@
-//! ResourceClaims and DeviceClasses as allocation reads them.
+//! The fields of ResourceClaims and DeviceClasses that the allocator reads.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;

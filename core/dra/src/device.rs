@@ -1,4 +1,4 @@
-//! ResourceSlices as allocation reads them: pools of devices, and which nodes see them.
+//! The fields of ResourceSlices that the allocator reads: device pools and their node selection.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;

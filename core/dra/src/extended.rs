@@ -1,5 +1,5 @@
-//! Extended resources that DeviceClasses stand for: a Pod that requests `example.com/gpu: 1` gets a
-//! claim for a device of the class which has that name.
+//! Extended resources backed by DRA: a Pod that requests `example.com/gpu: 1` gets a claim for a
+//! device of the DeviceClass with that extended resource name.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

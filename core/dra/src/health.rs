@@ -1,4 +1,4 @@
-//! Whether devices of drivers work, as these tell it (KEP-4680).
+//! Device health, as reported by DRA drivers (KEP-4680).
 
 use alloc::borrow::ToOwned;
 use alloc::collections::{BTreeMap, BTreeSet};

@@ -1,10 +1,9 @@
-//! Dynamic resource allocation (`resource.k8s.io`): which devices a ResourceClaim gets on a node.
+//! Dynamic resource allocation (DRA, `resource.k8s.io`): allocates devices to ResourceClaims.
 //!
-//! Drivers publish devices in ResourceSlices, and claims ask for them by DeviceClasses and CEL
-//! selectors. The API server checks selectors with [`Selector::check`], the scheduler keeps
-//! [`ResourceSlices`] and [`AllocatedState`], and asks an [`Allocator`]. After upstream's module
-//! `dynamic-resource-allocation`, with the features that are on by default in v1.36; texts of
-//! errors are upstream's.
+//! Drivers publish devices in ResourceSlices, and claims request them through DeviceClasses and CEL
+//! selectors. The API server validates selectors with [`Selector::check`]; the scheduler maintains
+//! [`ResourceSlices`] and [`AllocatedState`] and runs an [`Allocator`]. Follows upstream's
+//! `dynamic-resource-allocation` module and its error messages, with the default features of v1.36.
 #![no_std]
 
 extern crate alloc;

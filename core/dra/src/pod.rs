@@ -1,4 +1,4 @@
-//! Which claims a Pod uses (upstream's package `resourceclaim`).
+//! Resolves the ResourceClaims of a Pod (upstream's package `resourceclaim`).
 
 use alloc::borrow::ToOwned;
 use alloc::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! What is written of an allocation (`status.allocation`).
+//! Builds the allocation result (`status.allocation`).
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;

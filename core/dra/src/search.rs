@@ -1,8 +1,7 @@
-//! The search for devices: one after the other is chosen for each request, and the last choice is
-//! taken back when there is no way on.
+//! The backtracking search that picks devices for each request.
 //!
-//! Upstream's is recursive. Here the choices are a list: how many there are is up to users, and a
-//! stack has an end.
+//! Upstream's is recursive. This one keeps its choices in a list, because users control their
+//! number and could overflow the stack.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;

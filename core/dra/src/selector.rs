@@ -1,4 +1,4 @@
-//! CEL selectors of devices (upstream's `cel` package): what they see, and what they may cost.
+//! CEL device selectors (upstream's `cel` package): their variables and cost limit.
 
 use alloc::boxed::Box;
 use alloc::format;

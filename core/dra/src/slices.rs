@@ -1,4 +1,4 @@
-//! All ResourceSlices, found by the node that sees them and by their pool.
+//! All ResourceSlices, indexed by node and by pool.
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! `EncryptionConfiguration`, read and judged as upstream does.
+//! Parses `EncryptionConfiguration` and validates it as upstream does.
 
 use alloc::collections::BTreeSet;
 use alloc::format;

@@ -1,8 +1,8 @@
-//! Which objects are encrypted at rest, by whom and with which keys: `EncryptionConfiguration`
+//! Encryption at rest: the providers and keys for each resource, from `EncryptionConfiguration`
 //! (apiserver.config.k8s.io/v1).
 //!
-//! An encrypted value begins with the [`Provider::prefix`] of what encrypted it, so that every
-//! provider of a resource can still be read while the first one writes.
+//! An encrypted value starts with its [`Provider::prefix`], so all of a resource's providers can
+//! decrypt while only the first encrypts.
 #![no_std]
 
 extern crate alloc;

@@ -1,4 +1,4 @@
-//! Storage keys read backwards: of which resource is what lies there?
+//! Maps a storage key back to its resource.
 
 use alloc::string::String;
 use alloc::vec::Vec;

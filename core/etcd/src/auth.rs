@@ -1,9 +1,9 @@
-//! Users, roles and permissions, with etcd's rules and error texts.
+//! etcd's authentication and RBAC: users, roles and permissions, with etcd's rules and errors.
 //!
-//! They lie in the keyspace's settings under the names of etcd's buckets (`auth/authEnabled`,
-//! `authUsers/NAME`, `authRoles/NAME`) and in etcd's encoding, so that a backup of either is one of
-//! the other. Every change is judged here, on the settings as they are, and names their version: it
-//! happens on exactly those settings or not at all.
+//! They are stored in the keyspace's settings under etcd's bucket names (`auth/authEnabled`,
+//! `authUsers/NAME`, `authRoles/NAME`) and in etcd's encoding, so backups are interchangeable. Each
+//! change is validated against the current settings and carries their version; it applies to
+//! exactly that version or not at all.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;

@@ -1,9 +1,8 @@
-//! A bbolt database: one file of pages, in which buckets are trees of pairs in key order.
+//! The bbolt file format: a file of pages in which each bucket is a B+tree of sorted pairs.
 //!
-//! Pages 0 and 1 say where the tree of buckets begins; the one with the higher number of a
-//! transaction counts. A page is a header (16 bytes: its number, what it is, how many elements, how
-//! many more pages it fills), a table of elements (16 bytes each), and what these point to. All
-//! numbers are little-endian.
+//! Pages 0 and 1 are meta pages that point to the root bucket; the one with the higher transaction
+//! id is current. A page has a 16-byte header (id, flags, element count, overflow page count), a
+//! table of 16-byte elements, and the data that they point to. All numbers are little-endian.
 
 mod read;
 mod write;

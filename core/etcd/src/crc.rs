@@ -1,4 +1,4 @@
-//! CRC-32 with Castagnoli's polynomial, of which etcd's `HashKV` is made.
+//! CRC-32C (Castagnoli), which etcd's `HashKV` uses.
 
 #[derive(Debug)]
 pub(crate) struct Crc32c(u32);

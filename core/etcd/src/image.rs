@@ -1,12 +1,12 @@
-//! What etcd keeps in its database, and how that is the items of a snapshot of ours.
+//! Converts between etcd's database layout and the items of a knarr snapshot.
 //!
-//! The bucket `key` holds every version of every key since the last compaction, by revision and
-//! place in it; `meta` the numbers, `lease` the leases. A setting of ours is a pair of the bucket
-//! that its name begins with, as [`crate::auth`] has it.
+//! The bucket `key` holds every version since the last compaction, by revision and sub-revision;
+//! `meta` holds the counters and `lease` the leases. A knarr setting maps to a pair in the bucket
+//! named by its prefix, as in [`crate::auth`].
 //!
-//! What etcd can read back begins with one number, its compaction, where we have two (see
-//! [`Keyspace::oldest_readable`](knarr_mvcc_core::Keyspace::oldest_readable)): the higher one is
-//! written, and what is read has both there. A watcher that wants more starts anew.
+//! etcd has one compaction revision where knarr has two bounds (see
+//! [`Keyspace::oldest_readable`](knarr_mvcc_core::Keyspace::oldest_readable)). Export writes the
+//! higher one, and import sets both to it. A watcher that needs older revisions must relist.
 
 mod read;
 

@@ -1,11 +1,11 @@
-//! What etcd has beyond the keyspace: who may do what, and a file for all of it.
+//! etcd compatibility beyond the keyspace: authentication and the snapshot file format.
 //!
-//! Pure: bytes in, values out. A file here is a snapshot without the sha256 that follows it, which
-//! is the shell's to check and to add.
+//! No IO. A file here is a snapshot without its trailing sha256, which the shell checks and
+//! appends.
 //!
-//! * `auth` – users, roles and permissions, kept in the keyspace's settings.
-//! * `bolt` – the database file that etcd's library bbolt makes: pages, trees, buckets.
-//! * `image` – what etcd keeps in it, and how that is the items of a [`knarr_mvcc_core`] snapshot.
+//! * `auth` – users, roles and permissions, stored in the keyspace's settings.
+//! * `bolt` – the bbolt file format: pages, trees, buckets.
+//! * `image` – etcd's layout in that file, and its mapping to a [`knarr_mvcc_core`] snapshot.
 #![no_std]
 
 extern crate alloc;

@@ -1,4 +1,4 @@
-//! The protobuf messages in etcd's database, but for those of `auth`.
+//! The protobuf messages in etcd's database, except those of `auth`.
 
 use bytes::Bytes;
 use knarr_mvcc_core::{Item, KeyValue, LeaseId, Revision};

@@ -1,4 +1,4 @@
-//! What differs between two values, as sets of fields (upstream's `typed.Comparison`).
+//! The difference between two values, as field sets (upstream's `typed.Comparison`).
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;

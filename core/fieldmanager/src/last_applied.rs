@@ -1,5 +1,5 @@
-//! The way from client-side apply: `kubectl apply` without `--server-side` keeps the last
-//! configuration in an annotation.
+//! Migration from client-side apply, where `kubectl apply` keeps the last applied configuration in
+//! an annotation.
 
 use alloc::borrow::ToOwned;
 use alloc::string::String;

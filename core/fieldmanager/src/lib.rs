@@ -1,14 +1,14 @@
-//! Who owns which fields of an object, and server-side apply (KEP-555): upstream's
-//! structured-merge-diff and `apimachinery/pkg/util/managedfields`.
+//! Managed fields and server-side apply (KEP-555): upstream's structured-merge-diff and
+//! `apimachinery/pkg/util/managedfields`.
 //!
-//! Every write goes through a [`FieldManager`], before admission: [`FieldManager::update`] takes
-//! note of what a client has changed, [`FieldManager::apply`] merges a configuration into the live
-//! object and removes what its manager no longer applies and nobody else owns. Both leave the
-//! result in `metadata.managedFields`.
+//! Every write passes through a [`FieldManager`] before admission. [`FieldManager::update`] records
+//! the fields that a client changed. [`FieldManager::apply`] merges a configuration into the live
+//! object, and removes fields that its manager no longer applies and no other manager owns. Both
+//! update `metadata.managedFields`.
 //!
-//! The caller's duties: objects as they would be stored (defaulted, normalised) but for the applied
-//! configuration, which is as it was sent; and [`keep_times`] once the object is complete, so that
-//! a write that changes nothing is none.
+//! The caller must pass objects in stored form (defaulted, normalised), but the applied
+//! configuration as it was sent. It must call [`keep_times`] on the final object, so that a write
+//! without changes stays a no-op.
 
 #![no_std]
 

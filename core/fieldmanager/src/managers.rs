@@ -1,4 +1,4 @@
-//! Entries of `metadata.managedFields`: who owns which fields.
+//! The entries of `metadata.managedFields`: each manager and the fields that it owns.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;

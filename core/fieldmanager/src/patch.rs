@@ -1,5 +1,5 @@
-//! Merging what a mutating admission policy says into an object: nobody owns its fields by that
-//! (upstream's `policy/mutating/patch/smd.go`).
+//! Merges a mutating admission policy's apply configuration into an object without recording
+//! ownership (upstream's `policy/mutating/patch/smd.go`).
 
 use alloc::format;
 use alloc::string::String;

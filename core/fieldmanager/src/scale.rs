@@ -1,5 +1,5 @@
-//! The `scale` subresource shows another kind than its object: `spec.replicas` of both is one
-//! field, and so are its owners.
+//! Field ownership for the `scale` subresource: `spec.replicas` of the Scale and of its parent are
+//! one field with the same managers.
 
 use alloc::borrow::ToOwned;
 use alloc::vec::Vec;

@@ -1,5 +1,5 @@
-//! Sets of fields (upstream's `fieldpath.Set`), in the very form that FieldsV1 has in JSON: what is
-//! stored is worked on as it is, and a write costs what it changes.
+//! Field sets (upstream's `fieldpath.Set`), kept in the JSON form of FieldsV1. Stored sets need no
+//! conversion, so the cost of a write is proportional to what it changes.
 //!
 //! A node is an object from path elements (`f:spec`, `k:{"name":"a"}`, `v:1`) to nodes. A field is
 //! a member of the set when its node is empty or has a `.`.

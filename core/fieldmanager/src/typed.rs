@@ -1,4 +1,4 @@
-//! Which type a value has and how it merges, by the table of types (upstream's `schema.Atom`).
+//! Looks up a value's type and merge strategy in the type table (upstream's `schema.Atom`).
 
 use alloc::borrow::Cow;
 use alloc::format;

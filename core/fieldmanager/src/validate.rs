@@ -1,5 +1,5 @@
-//! What an applied configuration must keep to before it is merged: declared fields, values of their
-//! types, and items of lists that can be told apart.
+//! Validates an applied configuration before the merge: declared fields, matching types and unique
+//! list keys.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeSet;

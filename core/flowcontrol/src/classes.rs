@@ -1,4 +1,4 @@
-//! Which flow a request is of: the first FlowSchema that has a rule for it.
+//! Classifies a request into a flow by the first matching FlowSchema.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;

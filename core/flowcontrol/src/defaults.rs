@@ -1,4 +1,4 @@
-//! The FlowSchemas and priority levels that every cluster has, and how they are kept.
+//! The default FlowSchemas and priority levels, and their reconciliation.
 
 use alloc::vec::Vec;
 

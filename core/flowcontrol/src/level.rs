@@ -1,9 +1,7 @@
-//! One priority level: its flows are spread over queues, and the queues take turns by how much they
-//! have had.
+//! One priority level: flows are shuffle-sharded over queues, which are served by fair queuing.
 //!
-//! That is upstream's fair queuing: each queue has a virtual time at which its next request would
-//! begin if all queues were served at once, and the earliest goes first. Until a request has ended
-//! it counts as a short one.
+//! As upstream, each queue has a virtual start time for its next request, and the earliest is
+//! dispatched first. A request is assumed to be short until it finishes.
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::string::String;

@@ -1,12 +1,12 @@
-//! Priority and fairness of requests (flowcontrol.apiserver.k8s.io/v1).
+//! API Priority and Fairness (APF, flowcontrol.apiserver.k8s.io/v1).
 //!
-//! [`Classes`] says by the FlowSchemas there are which flow a request is of, and [`Seats`] which
-//! requests run and which wait: every priority level has seats of its own, lends those that it does
-//! not need, and shares them fairly among its flows.
+//! [`Classes`] assigns a request to a flow by the FlowSchemas, and [`Seats`] decides whether it
+//! runs or queues. Each priority level has its own seats, lends out idle ones, and shares them
+//! fairly among its flows.
 //!
-//! The caller's duties: every ticket that came in goes out again ([`Seats::leave`]), whatever
-//! became of its request, and once more when its time is over if it lingers; and requests run as
-//! soon as their tickets are called.
+//! The caller must call [`Seats::leave`] for every ticket, whatever the request's outcome, and
+//! again when a lingering ticket expires. It must start a request as soon as its ticket is
+//! dispatched.
 #![no_std]
 
 extern crate alloc;

@@ -1,4 +1,4 @@
-//! The seats of a server, and how its priority levels share them.
+//! The server's concurrency limit in seats, and its division among priority levels.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! What a request costs (upstream's work estimator).
+//! Estimates the cost of a request in seats (upstream's work estimator).
 
 /// So many watches take a seat for as long as an event is sent to them.
 const WATCHES_PER_SEAT: u32 = 10;

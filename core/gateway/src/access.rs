@@ -1,4 +1,4 @@
-//! Which clients a rule of an Ingress serves.
+//! Client access control for Ingress rules.
 
 use alloc::boxed::Box;
 use alloc::sync::Arc;

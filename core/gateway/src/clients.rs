@@ -1,5 +1,4 @@
-//! Certificates that clients of HTTPS listeners have to have, as a Gateway wants it
-//! (`spec.tls.frontend`).
+//! Client certificate validation (mTLS) on a Gateway's HTTPS listeners (`spec.tls.frontend`).
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;

@@ -1,4 +1,4 @@
-//! The objects that rules are made of, as far as they are read.
+//! The cached cluster objects from which routing rules are built.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! Which listeners can be told apart: by their port, and there by hostnames of one protocol.
+//! Listener conflicts: listeners must differ by port, or by hostname within one protocol.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;

@@ -1,12 +1,12 @@
-//! Regular expressions of routes.
+//! Regular expressions in routes, with limits on memory and matching time.
 //!
-//! What one takes, compiled, is known before from how it is written: a route's expressions together
-//! have a limit, and so have those of a namespace's routes, the oldest first. Nothing is compiled
-//! beyond that, and nothing twice while it is in use.
+//! The compiled size is estimated from the pattern. Each route has a budget, and so does each
+//! namespace, where older routes go first. Nothing is compiled beyond the budget, or twice while in
+//! use.
 //!
-//! Of the engines there are, only those are used that take no memory for each text they look at.
-//! They may be at many places of an expression at once, and take a step for each with every letter:
-//! how many is known before, too, and [`Steps`] says whether that is too much.
+//! Only regex engines that need no memory per input are used. They may track many states at once,
+//! at one step per state and character. That number is also known in advance, and [`Steps`]
+//! enforces the limit.
 
 use alloc::borrow::Cow;
 use alloc::boxed::Box;

@@ -1,5 +1,4 @@
-//! What is read of objects of the Gateway API. All kinds of routes are one type: each uses the
-//! fields that it has.
+//! The fields of Gateway API objects that the gateway reads. All route kinds share one type.
 
 use alloc::boxed::Box;
 use alloc::string::String;

@@ -1,5 +1,5 @@
-//! What of the Gateway API is served, by the names that its conformance tests have for it; in their
-//! order, as the status of a GatewayClass wants it.
+//! The supported Gateway API features, by their conformance names, sorted as the GatewayClass
+//! status requires.
 
 pub(crate) const FEATURES: &[&str] = &[
     "BackendTLSPolicy",

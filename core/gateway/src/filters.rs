@@ -1,4 +1,4 @@
-//! What rules change of requests and answers, as texts.
+//! Route filters: header modifiers, path rewrites, redirects and CORS.
 
 use alloc::borrow::ToOwned;
 use alloc::boxed::Box;

@@ -1,7 +1,7 @@
-//! Hostnames as listeners and rules name them.
+//! Hostname matching for listeners and routes.
 //!
-//! In this crate a hostname is a text in lower case: a name (`a.example`), all names below one
-//! (`.example`, written `*.example`), or every name (empty).
+//! In this crate a hostname is a lower-case string: an exact name (`a.example`), a wildcard
+//! (`.example`, written `*.example`), or empty to match every name.
 
 use alloc::borrow::ToOwned;
 use alloc::boxed::Box;

@@ -1,4 +1,4 @@
-//! What an Ingress says, as rules of two ports: that of HTTP and, with `spec.tls`, that of HTTPS.
+//! Translates an Ingress into routing rules for the HTTP port and, with `spec.tls`, the HTTPS port.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;

@@ -1,11 +1,11 @@
-//! Which request goes where: Ingresses and the Gateway API as one set of rules.
+//! The routing logic of the ingress controller and Gateway API implementation.
 //!
-//! A [`Model`] is fed with watch items and gives a [`Router`], a value that is cheap to copy and
-//! never changes: who serves requests asks the one of the moment for a rule, a backend and a
-//! certificate. The model also says what is to be written into the status of objects.
+//! A [`Model`] consumes watch events and produces a [`Router`], an immutable value that is cheap to
+//! clone. The data plane asks the current router for a rule, a backend and a certificate. The model
+//! also computes status updates.
 //!
-//! The caller's duties: to show nobody a router before [`Model::is_synced`]; to read key pairs
-//! and authorities; to watch [`Model::kinds`] and [`RECORD`]; to carry out [`Model::statuses`] and
+//! The caller must not serve from a router before [`Model::is_synced`]. It must parse key pairs and
+//! CA certificates, watch [`Model::kinds`] and [`RECORD`], and write [`Model::statuses`] and
 //! [`Model::record`].
 #![no_std]
 

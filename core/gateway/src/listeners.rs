@@ -1,4 +1,4 @@
-//! Gateways: which of their listeners are served, and why others are not.
+//! Validates a Gateway's listeners: which are served, and why the others are not.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;

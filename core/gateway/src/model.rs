@@ -1,5 +1,5 @@
-//! Objects in, a [`Router`] and statuses out. A change costs what depends on it, however many
-//! objects there are.
+//! Builds a [`Router`] and statuses from objects, incrementally: a change recomputes only its
+//! dependents, however many objects exist.
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};

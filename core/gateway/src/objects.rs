@@ -1,4 +1,4 @@
-//! Objects of one resource, kept from its watch as what is read of them.
+//! A watch-fed cache of the decoded objects of one resource.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;

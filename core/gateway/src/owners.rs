@@ -1,9 +1,9 @@
-//! Which namespace owns a hostname: the one that claimed it, or a wildcard above it, first.
+//! Hostname ownership: the first namespace to claim a hostname, or a wildcard above it, owns it.
 //!
-//! The age of an object does not say since when it names a host, and whatever is in an object its
-//! author can forge. So the order of claims is recorded in a ConfigMap, a line `HOSTNAME NAMESPACE`
-//! for each, which all gateways read and write. Claims that are not recorded yet come after those
-//! that are, in the order in which this gateway saw them.
+//! An object's age does not show when it first named a host, and its author can forge its content.
+//! The order of claims is therefore recorded in a ConfigMap that all gateways read and write, one
+//! `HOSTNAME NAMESPACE` line each. Unrecorded claims rank after recorded ones, in the order in
+//! which this gateway saw them.
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};

@@ -1,5 +1,4 @@
-//! Paths in their normal form (RFC 3986, 6.2.2), so that the endpoint serves the path that a rule
-//! was found for.
+//! Path normalization (RFC 3986, 6.2.2), so that the backend serves the path that the rule matched.
 
 use alloc::borrow::Cow;
 use alloc::format;

@@ -1,4 +1,4 @@
-//! BackendTLSPolicies: Services whose endpoints are spoken to over TLS, and by whom they are known.
+//! BackendTLSPolicy: TLS to a Service's endpoints, and how their certificates are verified.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;

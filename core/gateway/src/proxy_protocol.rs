@@ -1,5 +1,5 @@
-//! The PROXY protocol, versions 1 and 2: a load balancer says before a connection's own bytes whose
-//! connection it is.
+//! The PROXY protocol, versions 1 and 2: a header in which a load balancer passes on the client's
+//! address.
 
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 

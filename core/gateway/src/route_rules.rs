@@ -1,4 +1,4 @@
-//! The rules of routes: matches, filters and backends, and what of them cannot be had.
+//! Translates route rules: matches, filters and backends, and reports unsupported ones.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;

@@ -1,5 +1,5 @@
-//! What requests are judged by: a value that is cheap to copy, so that each change makes a new one
-//! and nobody waits.
+//! The routing table. It is cheap to clone, so each change produces a new one and requests never
+//! block.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;

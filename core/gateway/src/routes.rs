@@ -1,4 +1,4 @@
-//! Routes: to which listeners they belong, under which hostnames, and what is said of that.
+//! Attaches routes to listeners and hostnames, and computes their status.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;

@@ -1,4 +1,4 @@
-//! Rules: which requests they are for, and what becomes of those.
+//! Routing rules: match conditions, precedence and actions.
 
 use alloc::borrow::Cow;
 use alloc::boxed::Box;

@@ -1,4 +1,4 @@
-//! Certificates with their keys, as Secrets hold them.
+//! TLS certificates and keys from Secrets.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;

@@ -1,6 +1,5 @@
-//! Which ListenerSets Gateways take. Whoever may make one can make any number, and each has to be
-//! compared with all that are older, so there is an end to it: a Gateway takes the oldest, but of
-//! each namespace one before any has two, and so on.
+//! Limits the ListenerSets that a Gateway accepts. Users can create any number, and each must be
+//! compared with all older ones. A Gateway accepts the oldest first, round-robin across namespaces.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;

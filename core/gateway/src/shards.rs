@@ -1,5 +1,4 @@
-//! A map that is cheap to copy: a copy shares everything with the original, and a change copies
-//! the part that it is in.
+//! A sharded copy-on-write map: clones share all data, and a change copies only its shard.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;

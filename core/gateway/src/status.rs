@@ -1,5 +1,4 @@
-//! What is written into the status of objects: conditions as the Gateway API words them, merged
-//! with what is there.
+//! Status updates: Gateway API conditions, merged with the existing status.
 
 use alloc::borrow::ToOwned;
 use alloc::string::String;

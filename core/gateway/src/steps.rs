@@ -1,7 +1,7 @@
-//! What it may take to find the rule for a request.
+//! The work budget for matching one request.
 //!
-//! Requests are judged where others wait for the same thread, by whatever conditions the routes of
-//! a hostname have. One of them cannot be given up halfway, so its steps are counted before.
+//! Matching runs user-defined conditions on a thread shared with other requests. A condition cannot
+//! be interrupted, so its steps are counted before it runs.
 
 use core::cell::Cell;
 

@@ -1,4 +1,4 @@
-//! The rules of one hostname, found by the path of a request.
+//! The rules of one hostname, indexed by path.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;

@@ -1,8 +1,8 @@
-//! The chains of the table: the frame that every node has, and the few that Services share.
+//! The nftables chains: the base chains of every node, and the few that Services share.
 //!
-//! No Service has a chain of its own. Where a packet goes is an element of a map; the chain it is
-//! sent to only knows *how many* endpoints there are, draws a number and asks the next map. So a
-//! change of a Service is a change of elements, and ten thousand Services have a handful of chains.
+//! No Service has its own chain. A map element sends a packet to a chain that knows only the
+//! *number* of endpoints, picks a random index and looks it up in the next map. A Service update
+//! therefore changes only elements, and ten thousand Services need a handful of chains.
 
 use alloc::collections::BTreeSet;
 use alloc::format;

@@ -1,7 +1,7 @@
-//! Which tracked UDP flows must be forgotten.
+//! Finds stale UDP conntrack entries to delete.
 //!
-//! A UDP flow never ends by itself while its client sends: one that was begun before its Service
-//! had endpoints, or goes to one that is gone, would stay wrong for good.
+//! A UDP flow never expires while its client sends. One that began before its Service had
+//! endpoints, or that goes to a removed endpoint, would otherwise stay broken.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;

@@ -1,4 +1,4 @@
-//! Objects of the API into the model: only the fields that count are read.
+//! Decodes API objects into the model, reading only the fields that it needs.
 
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};

@@ -1,5 +1,5 @@
-//! Which endpoints of a Service's port this node may choose: readiness, termination (KEP-1669),
-//! traffic policies, topology hints.
+//! Selects the endpoints that this node may use for a Service port: readiness, termination
+//! (KEP-1669), traffic policies, topology hints.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;

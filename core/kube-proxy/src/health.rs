@@ -1,4 +1,4 @@
-//! What a load balancer is told about a Service that only wants nodes with endpoints.
+//! Health check responses for load balancers (`healthCheckNodePort`), based on local endpoints.
 
 use alloc::collections::BTreeSet;
 use alloc::format;

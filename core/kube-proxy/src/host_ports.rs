@@ -1,9 +1,9 @@
-//! Ports of the node that lead to its own Pods (`hostPort`), as a table of packet rules.
+//! The nftables table for `hostPort`, which forwards node ports to local Pods.
 //!
-//! The table is apart from that of Services: it is the node agent's, whoever proxies Services. As
-//! there, what changes are elements of maps only. Connections from the node's loopback address
-//! get the node's other address as their source, and need `route_localnet` on the Pod's link;
-//! what a Pod itself sends with a loopback address is dropped, since that setting lets it in.
+//! It is separate from the Service table because the kubelet owns it, whichever proxy handles
+//! Services. As there, only map elements change. Connections from the node's loopback address are
+//! masqueraded and need `route_localnet` on the Pod's link. That setting would also admit a Pod's
+//! own packets with loopback addresses, so those are dropped.
 
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};

@@ -1,11 +1,11 @@
-//! What Services mean for packets and names: the model that both are planned from.
+//! The logic of kube-proxy: the Service model shared by packet rules and DNS, and nftables rules.
 //!
-//! [`Services`] is fed with watch items and says which Services changed; who plans asks it for a
-//! Service and its endpoints. [`Rules`] holds what the kernel has been told of them and says,
-//! change by change, what is to be added and removed, as values that print like `nft`.
+//! [`Services`] consumes watch events, reports which Services changed, and returns a Service with
+//! its endpoints. [`Rules`] tracks what is programmed in the kernel and computes the additions and
+//! removals for each change, as values that print like `nft`.
 //!
-//! The caller's duties: carry each [`Delta`] out as one transaction, in order; when one fails, load
-//! [`Rules::everything`] anew.
+//! The caller must apply each [`Delta`] as one transaction, in order, and reload
+//! [`Rules::everything`] if one fails.
 #![no_std]
 
 extern crate alloc;

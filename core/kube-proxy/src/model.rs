@@ -1,4 +1,4 @@
-//! Services and their EndpointSlices, compact, as the packet rules and the DNS zone need them.
+//! A compact model of Services and their EndpointSlices, for the packet rules and the DNS zone.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::{String, ToString};

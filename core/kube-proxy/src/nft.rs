@@ -1,7 +1,7 @@
-//! nftables as values: what a table holds, in the words of the kernel, printable as `nft` would.
+//! nftables objects as values, in the kernel's terms and printable in `nft` syntax.
 //!
-//! Only what the packet path needs. A key is kept as the kernel's bytes: every field is padded to
-//! whole registers of four bytes.
+//! Covers only what the packet path needs. Keys are stored in the kernel's layout, with every field
+//! padded to whole four-byte registers.
 
 use alloc::format;
 use alloc::string::{String, ToString};

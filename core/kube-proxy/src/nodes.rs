@@ -1,4 +1,4 @@
-//! What packet rules and routes need to know about the cluster's nodes.
+//! The fields of Nodes that packet rules and routes need.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::{String, ToString};

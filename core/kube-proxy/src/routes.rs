@@ -1,10 +1,10 @@
-//! Which way Pods of other nodes are: each node's Pod ranges by way of its InternalIP (host-gw)
-//! where that is a neighbour on a link of this node, and else in packets to it (VXLAN-GPE, which
-//! has IP packets without frames inside): routers between nodes need not know of Pods. Where both
-//! nodes have told routers of theirs by BGP, packets go to the router as they are.
+//! Routes to the Pods of other nodes. A node on the same link is reached through its InternalIP
+//! (host-gw), others through a tunnel (VXLAN-GPE, which carries IP without Ethernet frames), so
+//! routers need no Pod routes. If both nodes advertise their ranges by BGP, packets go to the
+//! router unencapsulated.
 //!
-//! A node that has a WireGuard key sends other nodes' Pods nothing but what it has encrypted: a
-//! node without a key is not reached. Whether it has one is what its Node says, for all who ask.
+//! A node with a WireGuard key sends only encrypted traffic to remote Pods, so it cannot reach a
+//! node without a key. All nodes decide that from the Node object.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;

@@ -1,10 +1,10 @@
-//! Services into elements of the table, and what changes of them.
+//! Translates Services into nftables elements and computes incremental updates.
 //!
-//! [`Rules`] holds what the kernel has been told. A change of one EndpointSlice plans one Service
-//! anew and compares its elements with those it had; the table is never planned whole again.
-//! Two Services may claim the same element (an external address, say): the older claim counts
-//! until it is given up. Shared chains are made when first needed and stay until the table is
-//! loaded anew; there are only as many as there are different numbers of endpoints.
+//! [`Rules`] tracks what is programmed in the kernel. An EndpointSlice change replans one Service
+//! and diffs its elements; the whole table is never replanned. If two Services claim the same
+//! element (an external IP, say), the older claim wins until it is released. Shared chains are
+//! created on demand and stay until the table is reloaded; there is one per distinct endpoint
+//! count.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;

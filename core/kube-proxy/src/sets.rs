@@ -1,4 +1,4 @@
-//! The sets and maps of the table: a row each, for both families.
+//! The table's sets and maps, each defined once for both IP families.
 
 use alloc::vec::Vec;
 use core::fmt::{self, Display};

@@ -1,11 +1,11 @@
-//! Packet rules that belong to tunnels between nodes.
+//! Packet filter rules for the tunnels between nodes.
 //!
-//! Whoever can send a node's tunnel a packet has one delivered that says it is from any Pod, and
-//! network policies go by that. So only nodes' addresses may, and no Pod may by way of its node's
-//! address. What Pods send to such a node itself goes by the routers between: those need not know
-//! their addresses, so it has their node's.
+//! Anyone who can reach a node's tunnel can inject packets with any Pod's source address, which
+//! network policies trust. Only node addresses may therefore send to it, and Pods may not do so
+//! through their node's address. Pod traffic to a tunnelled node itself crosses routers that need
+//! not know Pod addresses, so it is masqueraded.
 //!
-//! A node that encrypts takes what says it is from other nodes' Pods from its WireGuard link only.
+//! With encryption, a node accepts packets from remote Pod addresses only on its WireGuard link.
 
 use alloc::collections::BTreeMap;
 use alloc::string::ToString;

@@ -1,4 +1,4 @@
-//! Nodes as WireGuard knows them: by a public key, which each says on its Node object.
+//! WireGuard peers: each node publishes its public key on its Node object.
 
 use alloc::string::String;
 use alloc::vec;

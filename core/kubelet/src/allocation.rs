@@ -1,7 +1,7 @@
-//! The resources that a node has promised a Pod's containers (upstream's `pkg/kubelet/allocation`).
+//! The resources allocated to a Pod's containers (upstream's `pkg/kubelet/allocation`).
 //!
-//! They are what the Pod asked for when it was admitted, and change when a resize of it is. Until
-//! then the node goes by them, not by what the Pod asks for by now.
+//! They are the Pod's requests at admission, and change when a resize is admitted. Until then the
+//! kubelet uses them instead of the Pod's current spec.
 
 mod record;
 

@@ -1,4 +1,4 @@
-//! Which AppArmor profile a Pod asks for, and whether its node can do that.
+//! Resolves a Pod's AppArmor profile, and rejects the Pod if the node cannot apply it.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

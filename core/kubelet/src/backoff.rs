@@ -1,8 +1,9 @@
-//! How long a container that ended waits before it is started again: 0, 10 s, 20 s, … 5 min.
+//! Back-off for container restarts (CrashLoopBackOff): 0, 10 s, 20 s, … 5 min. Also image pull
+//! back-off (ImagePullBackOff).
 //!
-//! As upstream's `doBackOff` has it, what counts is the time since a container's last end. For a
-//! run that the node ended for a failed probe that is the end of the run before it, so that the
-//! first two or three restarts after failed probes are at once.
+//! As in upstream's `doBackOff`, the delay counts from the container's last exit. For a run killed
+//! after a failed probe, that is the exit of the previous run, so the first two or three restarts
+//! after failed probes are immediate.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;

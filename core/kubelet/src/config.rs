@@ -1,4 +1,4 @@
-//! What the runtime is asked for: CRI configurations made of a Pod.
+//! Builds the CRI sandbox and container configurations for a Pod.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::{BTreeMap, BTreeSet};

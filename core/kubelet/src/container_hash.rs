@@ -1,4 +1,4 @@
-//! Whether a container is still what its Pod says: of what runs, only the image may change
+//! Detects that a running container differs from its spec, where only the image may change
 //! (upstream's container hash).
 
 use alloc::borrow::ToOwned;

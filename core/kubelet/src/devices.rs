@@ -1,9 +1,8 @@
-//! Devices of plugins: how many a node has, and which a container gets (upstream's device manager).
+//! The device manager: tracks the devices of device plugins and allocates them to containers.
 //!
-//! A Pod gets its devices when the node admits it; which of the possible ones these are, its plugin
-//! may choose before it makes them ready. What a container was given stays its own until its Pod
-//! has ended, whatever becomes of the plugin or of the agent. Devices of an init container that has
-//! to end are its successors' to use.
+//! Devices are allocated at Pod admission; the plugin may state a preference before it prepares
+//! them. A container keeps its devices until the Pod terminates, whatever happens to the plugin or
+//! the kubelet. Later containers can reuse the devices of a non-restartable init container.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::{BTreeMap, BTreeSet};

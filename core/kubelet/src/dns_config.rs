@@ -1,4 +1,4 @@
-//! What a Pod's containers call the world: `resolv.conf` and `hosts`.
+//! A Pod's DNS configuration: generates `resolv.conf` and `hosts`.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

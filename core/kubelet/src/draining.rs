@@ -1,11 +1,10 @@
-//! A Pod that goes is told to end when nobody is sent to it any more.
+//! Connection draining: delays a terminating Pod's stop signal until it receives no new traffic.
 //!
-//! Upstream leaves it to a `preStop` hook that sleeps: the signal and the news that the Pod is
-//! going start at the same moment, and a connection made in between is lost. Here the signal waits
-//! until the EndpointSlices say that the Pod takes no new connections, and a moment more, so that
-//! every node's rules have followed and what was accepted by the kernel has been by the program.
-//! The wait is short and bounded; a Pod that no Service selects has none, nor one whose hooks see
-//! to it.
+//! Upstream sends the signal while the endpoint removal is still propagating, so connections made
+//! in between fail unless a `preStop` hook sleeps. Here the signal waits until the EndpointSlices
+//! show that the Pod takes no new connections, and a little longer, so that every node's rules
+//! catch up and the program accepts its backlog. The wait is short and bounded. It is skipped if no
+//! Service selects the Pod, or if its hooks handle draining.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;

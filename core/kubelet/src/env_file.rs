@@ -1,4 +1,4 @@
-//! Variables that a container reads from a file which an init container wrote (KEP-3721).
+//! Environment variables from a file that an init container wrote (KEP-3721).
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;

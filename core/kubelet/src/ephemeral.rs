@@ -1,5 +1,5 @@
-//! Ephemeral containers: what people add to a Pod that runs, to look into it. They start at once,
-//! whatever the Pod's other containers do, and run once.
+//! Ephemeral containers (`kubectl debug`). They start immediately, regardless of the Pod's other
+//! containers, and are never restarted.
 
 use alloc::borrow::{Cow, ToOwned};
 use alloc::format;

@@ -1,7 +1,7 @@
-//! How much of the node's disk a Pod may take: limits on `ephemeral-storage` and of emptyDirs.
+//! Enforces `ephemeral-storage` limits and emptyDir size limits.
 //!
-//! Upstream: `localStorageEviction` in `pkg/kubelet/eviction`. A Pod that takes more is evicted at
-//! the next look.
+//! Upstream: `localStorageEviction` in `pkg/kubelet/eviction`. A Pod over its limit is evicted at
+//! the next check.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

@@ -1,5 +1,5 @@
-//! What a probe or a lifecycle hook does, resolved to what the node has to do: names of ports are
-//! numbers, and the Pod's address stands where no host is named.
+//! Resolves probe and lifecycle hook handlers: named ports become numbers, and the host defaults to
+//! the Pod's IP.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

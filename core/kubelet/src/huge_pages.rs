@@ -1,4 +1,4 @@
-//! Huge pages: how many a container may use, and volumes that are made of them.
+//! Huge pages: container limits and hugepage-backed volumes.
 
 use alloc::format;
 use alloc::string::String;

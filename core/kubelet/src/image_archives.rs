@@ -1,5 +1,5 @@
-//! Archives of images in a folder of the node: which of them are read, and which images stay
-//! because of them.
+//! Image preloading from a directory on the node: which archives to import, and which images they
+//! protect from removal.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;

@@ -1,7 +1,7 @@
-//! Which images go when the disk fills up: upstream's rules, as a function.
+//! Image garbage collection, with upstream's policy.
 //!
-//! Above the high threshold, images are removed down to the low one: the least recently used
-//! first, none that a container uses or that is pinned, none that came a moment ago.
+//! Above the high threshold, images are removed down to the low one, least recently used first.
+//! Images that are in use, pinned or newly pulled are kept.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;

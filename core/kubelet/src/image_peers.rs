@@ -1,9 +1,9 @@
-//! Which nodes may send the layers of an image, and how one proves to them that it may have them.
+//! Peer-to-peer image distribution: selects the nodes to fetch layers from, and authorizes that.
 //!
-//! Nodes say in their status which images they have; one that lies there is asked, and no more.
-//! Layers are given to whoever knows their digests: these stand in the image's manifest, which only
-//! the registry gives, to those who may pull it. So that nobody learns one by being asked, a node
-//! sends a hash of it that holds for that node alone.
+//! Nodes list their images in their status; a false entry only attracts a request. A layer is
+//! served to any client that knows its digest, because digests come from the manifest, which only
+//! the registry serves, to authorized clients. So that a request does not reveal the digest, the
+//! client sends a hash of it that is valid for that peer only.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;

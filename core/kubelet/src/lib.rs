@@ -1,8 +1,8 @@
-//! The node's half of a Pod: (pod, observed, now) to actions and status.
+//! The kubelet's Pod lifecycle logic: from (Pod, observed state, time) to actions and status.
 //!
-//! [`decide`] is a function of what the API wants, what the runtime shows and the time. The node's
-//! pump carries out the actions in order, stops at the first that fails, observes again and asks
-//! again; so every step is safe to repeat, and a restart of the agent is just another look.
+//! [`decide`] is a pure function of the Pod's spec, the runtime's state and the time. The sync loop
+//! runs the actions in order, stops at the first failure, observes again and repeats. Every step is
+//! therefore idempotent, and a kubelet restart is just another sync.
 #![no_std]
 
 extern crate alloc;

@@ -1,7 +1,7 @@
-//! Which of a container's log files are compressed and which go.
+//! Container log rotation: which files to compress and which to delete.
 //!
-//! Upstream: `pkg/kubelet/logs`. A log that has grown is renamed to `LOG.TIME` and begun anew; the
-//! next rotation compresses it to `LOG.TIME.gz`, so that who reads it can come to its end.
+//! Upstream: `pkg/kubelet/logs`. A full log is renamed to `LOG.TIME` and reopened. It is compressed
+//! to `LOG.TIME.gz` only at the next rotation, so that readers can finish it.
 
 use alloc::format;
 use alloc::string::String;

@@ -1,4 +1,4 @@
-//! Which run of a container a request for its log means.
+//! Selects the container instance, current or previous, for a log request.
 
 use alloc::format;
 use alloc::string::{String, ToString};

@@ -1,4 +1,4 @@
-//! What is mounted into a container, and where.
+//! A container's volume mounts, block devices and subPaths.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeSet;

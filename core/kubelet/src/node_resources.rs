@@ -1,9 +1,7 @@
-//! What a node has, what of it Pods may take, and the control groups that see to that.
+//! Node capacity, node allocatable, and the QoS cgroups that enforce them.
 //!
-//! Upstream: `pkg/kubelet/cm`. The Pods of a node have a group together, with all that is not
-//! reserved for others. Those that only asked for some of what they may use are in one below it,
-//! and those that asked for nothing in another: so the processors are shared by what was asked
-//! for.
+//! Upstream: `pkg/kubelet/cm`. All Pods share a cgroup that has everything not reserved. Burstable
+//! and BestEffort Pods each have a child cgroup, so CPU is shared in proportion to requests.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;

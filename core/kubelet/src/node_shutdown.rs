@@ -1,5 +1,5 @@
-//! How a node's Pods end when its machine is shut down: those of the lowest priority first, each
-//! priority in a time of its own (KEP-2000, KEP-2712).
+//! Graceful node shutdown: terminates Pods from the lowest priority up, with a grace period per
+//! priority (KEP-2000, KEP-2712).
 
 use alloc::borrow::ToOwned;
 use alloc::vec::Vec;

@@ -1,5 +1,5 @@
-//! Which containers a kernel ends first when its node runs out of memory (upstream's
-//! `GetContainerOOMScoreAdjust`): -997 last, 1000 first.
+//! A container's `oom_score_adj` (upstream's `GetContainerOOMScoreAdjust`): the OOM killer picks
+//! 1000 first and -997 last.
 
 use knarr_api_core::quantity::Quantity;
 use knarr_api_core::resources::{Requirement, containers_total, pod_level};

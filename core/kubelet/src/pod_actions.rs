@@ -1,4 +1,4 @@
-//! The decision: what a Pod needs next.
+//! Computes the next actions for a Pod (compare upstream's `computePodActions`).
 
 use alloc::borrow::{Cow, ToOwned};
 use alloc::collections::BTreeMap;

@@ -1,7 +1,7 @@
-//! Probes: when each is due, and what their results say of a container.
+//! Liveness, readiness and startup probes: their schedule and results.
 //!
-//! A probe belongs to one run of a container; the next run begins anew. The status reported of a
-//! run is where a new agent goes on from, so that a restart of the agent makes nothing unready.
+//! Probe state belongs to one run of a container and resets on restart. A restarted kubelet resumes
+//! from the reported status, so its restart makes no container unready.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;

@@ -1,5 +1,4 @@
-//! A container's image: whether it is here, is to be pulled, or must be waited for; and upstream's
-//! words for each.
+//! Image pull decisions: use the local image, pull, or wait, with upstream's reasons and messages.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

@@ -1,8 +1,8 @@
-//! In-place resize (KEP-1287): a running container gets what its Pod asks for.
+//! In-place Pod resize (KEP-1287): applies new resources to running containers.
 //!
-//! The Pod that is decided on asks for what its node has promised ([`crate::allocation`]). Limits
-//! and weight are changed where they hold, in the control group; where the `resizePolicy` of a
-//! resource is `RestartContainer`, the container is made anew.
+//! The input Pod carries its allocated resources ([`crate::allocation`]). Limits and CPU weight are
+//! updated in the cgroup; if a resource's `resizePolicy` is `RestartContainer`, the container is
+//! recreated.
 
 use alloc::format;
 use alloc::string::String;

@@ -1,5 +1,4 @@
-//! The resources that a Pod's status reports: what its node has promised its containers, and what
-//! they have.
+//! The allocated and actual resources that a Pod's status reports.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! Whether a container that ended runs again: its own rules, its own policy, the Pod's policy.
+//! Restart policy: whether an exited container restarts, by its rules, its policy, then the Pod's.
 
 use knarr_typed_core::Container;
 use knarr_typed_core::k8s_openapi::api::core::v1::ContainerRestartRule;

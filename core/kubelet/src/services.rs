@@ -1,4 +1,4 @@
-//! Services as a container's environment shows them: `REDIS_SERVICE_HOST` and the link variables.
+//! Service environment variables: `REDIS_SERVICE_HOST` and the Docker link variables.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::{BTreeMap, BTreeSet};

@@ -1,9 +1,8 @@
-//! Pods that a node has from files of its own (static Pods), and the Pods of the API that show them
-//! (mirror Pods).
+//! Static Pods, defined by files on the node, and their mirror Pods in the API.
 //!
-//! A mirror Pod is the file's Pod as the API server has completed it, so the node runs what it
-//! reads there, under the uid that the file gives it: whoever deletes the mirror Pod ends nothing,
-//! and whoever changes the file gets another Pod.
+//! The kubelet runs the mirror Pod, which is the file's Pod as completed by the API server, under
+//! the uid derived from the file. Deleting the mirror Pod stops nothing, and changing the file
+//! creates a new Pod.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

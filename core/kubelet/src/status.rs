@@ -1,4 +1,4 @@
-//! The Pod's status, as upstream's kubelet words it.
+//! Generates a Pod's status, with the reasons and messages of upstream's kubelet.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;

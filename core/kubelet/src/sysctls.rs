@@ -1,5 +1,5 @@
-//! Which kernel parameters the Pods of a node may set: those that are a Pod's own and touch no
-//! other Pod, and what the node's administrator allows beside them.
+//! The sysctl allowlist: safe sysctls, which affect no other Pod, and the unsafe ones that the
+//! administrator allows.
 
 use alloc::format;
 use alloc::string::{String, ToString};

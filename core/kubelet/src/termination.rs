@@ -1,4 +1,4 @@
-//! Termination messages: the file that a container writes, and the log that stands in for it.
+//! Termination messages: the container's message file, and the fallback to its log.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! Service account tokens: when one is to be replaced.
+//! Decides when to refresh a service account token.
 
 use alloc::string::String;
 

@@ -1,4 +1,4 @@
-//! Volumes: what has to be fetched for a Pod, and what its volumes then hold.
+//! A Pod's volumes: the API objects to fetch, and the resulting contents.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::{BTreeMap, BTreeSet};

@@ -1,7 +1,7 @@
-//! Who may announce which address, from what the API says.
+//! Computes from API objects which nodes may announce each address.
 //!
-//! An address is announced when it is a Service's and in an IPPool. What is known of it is worked
-//! out anew when its Services, their endpoints, the nodes or the pools change, and not before.
+//! An address is announced if it belongs to a Service and lies in an IPPool. It is recomputed only
+//! when its Services, their endpoints, the nodes or the pools change.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::{BTreeMap, BTreeSet};

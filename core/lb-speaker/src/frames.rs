@@ -1,5 +1,5 @@
-//! ARP (RFC 826, 5227) and IPv6's neighbour discovery (RFC 4861) as Ethernet frames: only what says
-//! or asks which machine has an address.
+//! ARP (RFC 826, 5227) and IPv6 neighbour discovery (RFC 4861) as Ethernet frames, limited to
+//! address resolution and announcements.
 
 use alloc::vec::Vec;
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};

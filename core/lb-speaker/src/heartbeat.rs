@@ -1,11 +1,11 @@
-//! Signs of life between the nodes that stand by for the same addresses.
+//! Heartbeats between the candidate nodes for an address, for fast failover.
 //!
-//! A node's lease takes 40 seconds to run out, which is right for its Pods and too long for an
-//! address. So a node tells those that would take over from it, a few times a second, that it still
-//! answers; nobody else hears of it, so the cost does not grow with the cluster. Who was heard and
-//! falls silent counts as dead. Who was never heard is judged by the API alone: a firewall between
-//! two nodes must not make both answer for the same address. Whom the API has given up counts while
-//! it is heard: it may only be cut off from the API.
+//! A node's lease takes 40 seconds to expire, which suits Pods but is too slow for an address. A
+//! node therefore sends heartbeats several times a second, only to its standbys, so the cost does
+//! not grow with the cluster. A peer whose heartbeats stop is dead. A peer that was never heard is
+//! judged by the API alone, so that a firewall between two nodes cannot make both answer for one
+//! address. A peer that the API considers down is alive while it sends heartbeats: it may only be
+//! cut off from the API server.
 
 use alloc::collections::BTreeMap;
 use core::net::IpAddr;

@@ -1,4 +1,4 @@
-//! The addresses that this node answers for on its links.
+//! Layer 2 mode: the addresses for which this node answers ARP and NDP.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;

@@ -1,12 +1,11 @@
-//! Which node announces which load balancer address, and how that is said on the wire.
+//! The load balancer speaker: elects a node per address and announces it by ARP, NDP or BGP.
 //!
-//! [`Cluster`] is fed with watch items and says for each address which nodes may announce it, best
-//! first. [`Peers`] knows which of them live: a dead node is noticed by heartbeats within a second,
-//! while the API says so after forty. [`Layer2`] keeps the addresses that this node announces,
-//! answers ARP and NDP for them, and says when to tell everybody about a change. [`bgp::Session`]
-//! tells a router where addresses are.
+//! [`Cluster`] consumes watch events and ranks the candidate nodes for each address. [`Peers`]
+//! tracks which are alive: heartbeats detect a dead node within a second, the API after forty.
+//! [`Layer2`] holds this node's addresses, answers ARP and NDP for them, and schedules gratuitous
+//! announcements. [`bgp::Session`] advertises addresses to a router.
 //!
-//! Time is an argument: how long it is since some moment, the same for all calls.
+//! Time is passed in as the duration since an arbitrary origin, the same for all calls.
 #![no_std]
 
 extern crate alloc;

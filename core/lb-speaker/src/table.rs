@@ -1,4 +1,4 @@
-//! Objects of a resource, by name, from a watch.
+//! A watch-fed cache of one resource's objects, by name.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;

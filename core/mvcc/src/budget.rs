@@ -1,8 +1,8 @@
-//! Whether there is room for what a command adds, judged before it costs room in the log.
+//! The storage quota check, made before a command is appended to the log.
 //!
-//! New keys are refused where the budget ends. Keys that are there may grow a sixteenth beyond it:
-//! taking an object down begins with changing it (a deletion with grace, a finalizer that goes),
-//! and a full store has to be able to empty itself. What only deletes or compacts always passes.
+//! New keys are rejected at the quota. Existing keys may grow a sixteenth beyond it, because
+//! deleting an object starts with an update (graceful deletion, finalizer removal) and a full store
+//! must be able to empty itself. Deletes and compactions always pass.
 
 use crate::command::Command;
 use crate::keyspace::{Keyspace, weight, weight_of};

@@ -1,8 +1,8 @@
-//! What is refused whatever the state: empty keys, depth, and keys written twice.
+//! Stateless request validation: empty keys, nesting depth and duplicate keys.
 //!
-//! The rule for "twice" is etcd's `checkIntervals`: within one branch a key may be put once, and
-//! may not be put beside a delete that covers it; the two branches of one transaction never meet.
-//! A put in one nested transaction followed by a delete in a later one passes, as it does there.
+//! Duplicates follow etcd's `checkIntervals`: within one branch a key may be put once, and not
+//! alongside a delete that covers it; the two branches of a transaction are independent. As in
+//! etcd, a put in one nested transaction followed by a delete in a later one passes.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;

@@ -1,8 +1,8 @@
-//! The bytes of commands and snapshot items: a version, a tag, then fields in order.
+//! The binary encoding of commands and snapshot items: a version, a tag, then the fields in order.
 //!
-//! Numbers are LEB128 varints, byte strings carry their length. Written by hand, because this
-//! format outlives every library: a record of today must be readable by every later knarr.
-//! Decoding copies, so that a decoded value never keeps the buffer of a whole log segment alive.
+//! Numbers are LEB128 varints and byte strings are length-prefixed. No serialization library is
+//! used, because every later knarr must be able to read these records. Decoding copies, so a
+//! decoded value never keeps a whole log segment's buffer alive.
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;

@@ -1,4 +1,4 @@
-//! What the log holds: commands, and the answers they get when they are applied.
+//! The commands in the log, and the results of applying them.
 
 use alloc::boxed::Box;
 use core::fmt;

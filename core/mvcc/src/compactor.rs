@@ -1,4 +1,4 @@
-//! When to compact without being told, as etcd does: by age or by number of revisions.
+//! Auto-compaction, as in etcd: periodic or by revision count.
 
 use alloc::collections::VecDeque;
 

@@ -1,4 +1,4 @@
-//! The recent past: every change after a floor, in order. A watcher is a cursor into it.
+//! The event history: every change after a floor revision, in order. A watcher is a cursor into it.
 
 use alloc::collections::{VecDeque, vec_deque};
 use alloc::vec::Vec;

@@ -1,9 +1,9 @@
-//! All keys in order, each with its newest version: blocks in blocks in a list, all of them sorted.
+//! The ordered key index with each key's latest version: a sorted list of two-level sorted blocks.
 //!
-//! A map of the standard library would hold every key a second time, stay half empty where keys
-//! come in order, as those of a cluster do, and look at a dozen keys all over the memory to find
-//! one. A block knows what its keys begin with, and of each the bytes that follow, so that only the
-//! key that is found is looked at. The list is short enough to stay in the processor's cache.
+//! A standard map would store every key twice, stay half empty under the sequential inserts that a
+//! cluster produces, and touch a dozen scattered keys per lookup. A block stores its keys' common
+//! prefix and the next bytes of each key, so a lookup touches only the matching key. The top-level
+//! list fits in the CPU cache.
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;

@@ -1,5 +1,5 @@
-//! Leases: keys that end together. Who holds which key is replicated state; deadlines are soft,
-//! because keep-alives stay off the log and a restarted pump renews every lease in full.
+//! Leases: groups of keys that expire together. Key attachment is replicated state. Deadlines are
+//! not, because keep-alives bypass the log and a restart renews every lease to its full TTL.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;

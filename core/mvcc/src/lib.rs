@@ -1,20 +1,18 @@
-//! The revisioned keyspace of opaque values, with etcd's data model.
+//! The MVCC store: a revisioned keyspace of opaque values, with etcd's data model.
 //!
-//! Pure: [`Keyspace::apply`] maps (state, command) to (state, outcome) and nothing else; time comes
-//! in through commands. The store shell makes every command durable in the log before it applies
-//! it, and replays the log through the same function after a crash, so two members with one log
-//! have one state.
+//! [`Keyspace::apply`] is a pure function from (state, command) to (state, outcome); time enters
+//! through commands. The store shell makes each command durable in the log before applying it, and
+//! replays the log through the same function after a crash, so members with the same log have the
+//! same state.
 //!
-//! * `model` – the words; `command` – what the log holds and what it answers; `codec` – its bytes.
-//! * `check` – what is refused whatever the state; `txn` – how a transaction runs.
-//! * `keyspace` – the versions of every key; `keys` – the newest, in order; `version` – one of
-//!   them; `history` – the recent past a watcher reads.
-//! * `mirror` – following another store; `lease` – keys that end together; `settings` – facts
-//!   beside the keys; `snapshot` – the whole state as a stream of items; `query` – how reads are
-//!   answered.
-//! * `time` – when revisions were made; `past` – states that are no longer held; `revert` – the way
-//!   back to them.
-//! * `budget` – whether there is room; `compactor` – when to compact without being told.
+//! * `model` – data types; `command` – log commands and results; `codec` – their encoding.
+//! * `check` – stateless validation; `txn` – transactions; `query` – range reads.
+//! * `keyspace` – all versions of every key; `keys` – the key index; `version` – one version;
+//!   `history` – the events that watchers read.
+//! * `mirror` – following another store; `lease` – leases; `settings` – metadata outside the
+//!   keyspace; `snapshot` – the whole state as a stream of items.
+//! * `time` – revision timestamps; `past` – reconstructing old states; `revert` – restoring them.
+//! * `budget` – the storage quota; `compactor` – auto-compaction.
 #![no_std]
 
 extern crate alloc;

@@ -1,4 +1,4 @@
-//! A keyspace that follows another store: what happened is taken over, not decided.
+//! Mirroring: applies another store's changes as given, without evaluating them.
 
 use alloc::vec::Vec;
 

@@ -1,4 +1,4 @@
-//! The words of the keyspace: revisions, key-values, comparisons, operations, events.
+//! The data model: revisions, key-values, comparisons, operations, events.
 
 use alloc::vec::Vec;
 use bytes::Bytes;

@@ -1,4 +1,4 @@
-//! The state at a revision that is no longer held: a later state, with what came since undone.
+//! Reconstructs the state at a revision that is no longer in memory, by undoing later changes.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;

@@ -1,4 +1,4 @@
-//! How a query is answered: bounds, order, limit, and which part of what is found.
+//! Range queries: bounds, sort order, limit and projection.
 
 use alloc::vec::Vec;
 use core::cmp::Ordering;

@@ -1,4 +1,4 @@
-//! The way back to an earlier state by ordinary writes, which every watcher sees like any others.
+//! Reverts to an earlier state through ordinary writes, which watchers see like any others.
 
 use alloc::vec::Vec;
 

@@ -1,9 +1,9 @@
-//! A few facts beside the keys: users, roles, what a cluster was told once. They have a version of
-//! their own instead of revisions, nobody watches them, and they are not compacted.
+//! Settings stored outside the keyspace: users, roles and one-time cluster configuration. They have
+//! their own version instead of revisions, and are neither watched nor compacted.
 //!
-//! A change names the version it was judged by, so that the rules about what may follow what need
-//! not be here; and so can any command ([`crate::Command::Under`]): who is allowed something is
-//! decided before the log, and holds only if it still does at the command's place in the log.
+//! A change carries the version that it was validated against, so the validation rules can live
+//! elsewhere. Any command can do the same ([`crate::Command::Under`]): authorization happens before
+//! the log, and the command applies only if it still holds at the command's log position.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;

@@ -1,5 +1,4 @@
-//! When revisions were made: marks in the log, one a second at most, that lead from a moment to a
-//! revision and back.
+//! Timestamp marks in the log, at most one per second, that map times to revisions and back.
 
 use alloc::collections::VecDeque;
 

@@ -1,7 +1,7 @@
-//! How a transaction runs: guards first, then the branch taken, all writes at one revision.
+//! Transactions: evaluates the compares, then runs one branch with all writes at one revision.
 //!
-//! As in etcd every guard, those of nested transactions included, is judged on the state before
-//! the transaction; reads inside it see the writes before them.
+//! As in etcd, all compares, including nested ones, see the state before the transaction; reads
+//! inside it see its earlier writes.
 
 use alloc::vec::Vec;
 use core::cmp::Ordering;

@@ -1,10 +1,10 @@
-//! One version of one key, in one allocation that everybody shares: the chain of its key, the
-//! history, and whoever read it.
+//! One version of one key, in a single allocation shared by the key's version chain, the history
+//! and readers.
 //!
-//! Its bytes are four numbers (revision, revision of creation, how many versions, lease), the
-//! length of the key, the key and the value. A deletion is the version with the number 0, as in
-//! etcd. Refused: key and value as handles of their own. They took three allocations and more than
-//! twice the room, and held whatever buffer they had come in.
+//! The layout is four numbers (mod revision, create revision, version, lease), the key length, the
+//! key and the value. As in etcd, a tombstone has version 0. Rejected alternative: separate handles
+//! for key and value, which need three allocations and over twice the memory, and pin their source
+//! buffers.
 
 use alloc::sync::Arc;
 

@@ -1,9 +1,9 @@
-//! Container Device Interface: devices by their qualified names, `VENDOR/CLASS=NAME`, and what
-//! their vendors have changed of a container that gets them.
+//! Container Device Interface (CDI): resolves qualified device names, `VENDOR/CLASS=NAME`, to
+//! container edits.
 //!
-//! A vendor writes files ([`Spec`]) into folders of the node. Hooks are programs that a vendor has
-//! run on the node beside each container: those that change its root file system are. What this
-//! runtime cannot do is refused.
+//! Vendors install [`Spec`] files on the node. Hooks are vendor programs that run on the host for
+//! each container; those that modify its root file system are supported. Edits that this runtime
+//! cannot apply are rejected.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

@@ -1,4 +1,4 @@
-//! Limits as the files of a cgroup: which file gets which text, for version 1 and version 2.
+//! Translates resource limits into cgroup v1 and v2 file contents.
 
 use alloc::format;
 use alloc::string::{String, ToString};

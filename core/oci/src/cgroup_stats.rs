@@ -1,4 +1,4 @@
-//! What a control group has used, from the files of either version.
+//! Parses usage statistics from cgroup v1 and v2 files.
 
 use alloc::string::String;
 use alloc::vec::Vec;

@@ -1,5 +1,5 @@
-//! What a registry asks for before it answers: `WWW-Authenticate`, read; and what the token
-//! service said. RFC 9110 §11.6.1; the distribution specification's token flow.
+//! Registry authentication: parses `WWW-Authenticate` challenges (RFC 9110 §11.6.1) and token
+//! responses (the distribution specification's token flow).
 
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};

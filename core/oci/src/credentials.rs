@@ -1,9 +1,9 @@
-//! Which credentials belong to which image: docker's configuration files, as pull secrets hold
-//! them, and upstream's rules of matching.
+//! Registry credentials: parses the Docker configuration in image pull secrets and matches it to
+//! images by upstream's rules.
 //!
-//! A key names a registry with an optional path (`quay.io/team`), with or without a scheme; in the
-//! host, `*` and `?` stand for parts of one label. Every matching key counts, the more specific
-//! first, because several may be valid while one is being replaced.
+//! A key is a registry with an optional scheme and path (`quay.io/team`); in the host, `*` and `?`
+//! match within one label. All matching keys are returned, most specific first, because several may
+//! be valid during a rotation.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

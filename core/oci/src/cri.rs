@@ -1,9 +1,8 @@
-//! The words of the container runtime interface (CRI v1) as plain values: the seam between the
-//! agent and a runtime, so that the embedded one and a remote one are called alike.
+//! The Container Runtime Interface (CRI v1) as plain types, through which the kubelet calls the
+//! embedded and remote runtimes alike.
 //!
-//! Names and meanings are those of `runtime.v1`; fields that this build does not act on are left
-//! out rather than carried and ignored. Timestamps are nanoseconds since the Unix epoch, 0 means
-//! "not yet". Sizes are bytes.
+//! Names and meanings follow `runtime.v1`; unsupported fields are omitted rather than ignored.
+//! Timestamps are nanoseconds since the Unix epoch, with 0 for "not yet". Sizes are in bytes.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;

@@ -1,4 +1,4 @@
-//! From what CRI asks to what a shim builds: the decisions of a runtime, without doing anything.
+//! Generates container specs for the shim from CRI requests, without IO.
 //!
 //! Defaults are containerd's, so that a Pod finds the same /proc, /dev, environment and
 //! capabilities here as elsewhere.

@@ -1,4 +1,4 @@
-//! What an image archive says: indexes, manifests and configurations, read and judged.
+//! Parses and validates image indexes, manifests and configurations.
 //!
 //! Only the fields that running a container needs are read; the bytes themselves are kept by the
 //! store, so nothing is lost. Spec: OCI image-spec 1.1; docker's schema 2 has the same shapes.

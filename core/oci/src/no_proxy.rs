@@ -1,4 +1,4 @@
-//! `NO_PROXY` as Go reads it (`golang.org/x/net/http/httpproxy`), and so containerd.
+//! `NO_PROXY` matching, as in Go (`golang.org/x/net/http/httpproxy`) and therefore containerd.
 
 use alloc::string::String;
 use alloc::vec::Vec;

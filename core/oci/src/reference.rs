@@ -1,4 +1,4 @@
-//! Image references: what a user writes, and the one full form that images are kept under.
+//! Image references: parsing, and normalization to the full form under which images are stored.
 //!
 //! The grammar and the defaults are docker's: no registry means `docker.io`, no namespace there
 //! means `library`, no tag and no digest means `latest`.

@@ -1,4 +1,4 @@
-//! Filters of system calls: profiles as data, and their translation into classic BPF.
+//! Seccomp profiles and their compilation to classic BPF.
 //!
 //! A [`Profile`] has the JSON shape of the OCI runtime specification (which `localhostProfile`
 //! files have too). [`Profile::compile`] lays the rules out in order, so that the first matching

@@ -1,5 +1,5 @@
-//! SELinux contexts of containers, made of those that the machine's policy has for them: what
-//! go-selinux does for other runtimes.
+//! SELinux labels for containers, derived from the host policy's container contexts as go-selinux
+//! does.
 
 use alloc::format;
 use alloc::string::{String, ToString};

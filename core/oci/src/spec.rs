@@ -1,7 +1,7 @@
-//! What a shim is told to build: the runtime specification of one container, fully decided.
+//! The fully resolved runtime specification from which a shim creates one container.
 //!
-//! Everything here is a choice already made; the shim has nothing left to decide but what only
-//! the root file system can tell (the numbers behind a user's name, see [`crate::user`]).
+//! The shim decides only what depends on the root file system: the ids for a user name (see
+//! [`crate::user`]).
 //!
 //! These types are a stored format ([`crate::record`]) that shims of earlier releases read. A new
 //! field needs a default, and a new enum variant a new version of the shim protocol.

@@ -1,4 +1,4 @@
-//! Who a process runs as: names looked up in the contents of /etc/passwd and /etc/group.
+//! Resolves a container's user and groups from the contents of /etc/passwd and /etc/group.
 
 use alloc::collections::BTreeSet;
 use alloc::format;

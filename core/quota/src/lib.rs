@@ -1,7 +1,7 @@
-//! ResourceQuotas: what an object uses, and which quotas that counts against.
+//! ResourceQuota evaluation: an object's usage, and the quotas that it counts against.
 //!
-//! Admission and the controller that counts again both ask here, so they cannot disagree. Each
-//! resource has an [`Evaluator`], as upstream's has (`pkg/quota/v1/evaluator/core`).
+//! Admission and the quota controller share this code, so they cannot disagree. As upstream
+//! (`pkg/quota/v1/evaluator/core`), each resource has an [`Evaluator`].
 #![no_std]
 
 extern crate alloc;

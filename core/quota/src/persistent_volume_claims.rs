@@ -1,4 +1,4 @@
-//! PersistentVolumeClaims: their number and storage, in all and by StorageClass.
+//! Quota usage of PersistentVolumeClaims: count and storage, in total and per StorageClass.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

@@ -1,4 +1,4 @@
-//! Pods: their number, and what their containers ask for, while they have not ended.
+//! Quota usage of non-terminal Pods: count, requests and limits.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! ResourceClaims: how many devices they may get at most, by DeviceClass.
+//! Quota usage of ResourceClaims: the maximum number of devices per DeviceClass.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

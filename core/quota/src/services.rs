@@ -1,4 +1,4 @@
-//! Services: their number, and those that take ports of the nodes or load balancers.
+//! Quota usage of Services: count, node ports and load balancers.
 
 use alloc::borrow::ToOwned;
 

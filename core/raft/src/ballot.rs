@@ -1,8 +1,8 @@
-//! What a voter has promised. Data members and witnesses keep the same promises by the same code.
+//! A voter's persistent term and vote, shared by data members and witnesses.
 //!
-//! Two promises are made: one vote a term, and no vote at all within an election timeout of the
-//! last heartbeat. The second one makes leases hold, and keeps who was cut off from disturbing the
-//! group. Only a leader that hands over releases voters from it, and only until it gives that up.
+//! A voter grants one vote per term, and none within an election timeout of the last heartbeat. The
+//! second rule makes leader leases safe and keeps a partitioned member from disrupting the group.
+//! Only a leadership transfer lifts it, and only until the transfer is abandoned.
 
 use crate::message::{Body, Campaign, Message};
 use crate::term::{MemberId, Millis, Position, Term};

@@ -1,18 +1,18 @@
-//! When an entry is committed, and what a loss would cost: the rule for witnesses.
+//! The commit rule (quorum with witnesses), and the effect of losing members.
 //!
-//! Raft commits what a majority of voters has. With a witness among them that is not enough: two
-//! members and a witness would commit what lies on one disk. So two things are asked of an entry:
+//! Raft commits an entry once a majority of voters has it. With a witness that is not enough: two
+//! members and a witness could commit an entry that is on one disk. An entry therefore needs:
 //!
-//! 1. a majority of voters has it, witnesses among them (Raft's own rule), and
-//! 2. as many *data* voters have it as a majority has members; or, when fewer than that are in
-//!    sync, all that are, the leader always among them.
+//! 1. a majority of voters, including witnesses (Raft's own rule), and
+//! 2. a quorum's worth of *data* voters or, if fewer are in sync, all that are, always including
+//!    the leader.
 //!
-//! And a witness is told a position only when (2) holds for it. So it is never ahead of the data
-//! members: it would refuse its vote to who is behind it, and after the loss of the one disk that
-//! has more, to everybody for ever.
+//! A witness learns a position only once (2) holds for it, so it is never ahead of the data
+//! members. Otherwise it would refuse to vote for those behind it, and for anyone at all once the
+//! only disk with that entry was lost.
 //!
-//! A voter is in sync while it has everything that the log had an election timeout ago. The leader
-//! goes on without one that is not, and then [`Raft::loss_of`] says so.
+//! A voter is in sync while it has every entry that the log had an election timeout ago. The leader
+//! proceeds without one that is not, which [`Raft::loss_of`] then reports.
 
 use alloc::vec::Vec;
 use core::cmp::Reverse;

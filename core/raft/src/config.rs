@@ -1,4 +1,4 @@
-//! How a member behaves: times, windows and bounds.
+//! Raft configuration: timeouts, flow control windows and limits.
 
 use crate::progress::Window;
 use crate::term::{MemberId, Millis};

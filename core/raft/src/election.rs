@@ -1,4 +1,4 @@
-//! Elections, from the candidate's side and the voter's.
+//! Leader election, on the candidate's and the voter's side.
 
 use bytes::Bytes;
 

@@ -1,10 +1,10 @@
-//! Promotion of a member in another city after the group is lost, and what becomes of the group
-//! if it was not.
+//! Disaster recovery: promotes a member at another site after the group is lost, and fences the old
+//! group if it survived.
 //!
-//! Nobody can know whether the other city is gone or only silent, so a person decides. The promoted
-//! member begins a new epoch: a group of one, whose terms are newer than all that the old group can
-//! reach. Whoever of the old group meets such a term stops by Raft's own rule, and passes it on; it
-//! may not go on in the new epoch either, before it has given up what it committed alone.
+//! A lost site cannot be told from a partitioned one, so an operator decides. The promoted member
+//! starts a new epoch: a group of one, with terms higher than any the old group can reach. An old
+//! member that sees such a term stops by Raft's own rule and propagates it. It cannot join the new
+//! epoch until it has discarded what only the old group committed.
 
 use alloc::vec::Vec;
 use core::fmt;

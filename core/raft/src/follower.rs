@@ -1,4 +1,4 @@
-//! What a follower does with what a leader sends.
+//! The follower: handles AppendEntries, heartbeats and InstallSnapshot.
 
 use alloc::vec::Vec;
 

@@ -1,4 +1,4 @@
-//! What a leader does: it appends, sends, counts, and hands over.
+//! The leader: appends, log replication, commit tracking and leadership transfer.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;

@@ -1,48 +1,47 @@
-//! Consensus: one order of entries for a group of members, by the Raft algorithm, as a pure core.
+//! The Raft consensus algorithm, without IO.
 //!
-//! Messages, times and proposals go in; messages, writes, committed entries and reads come out.
-//! Names are those of Ongaro's dissertation and of etcd's raft; "§" is the dissertation. The
-//! simulator in `tests/` is the judge (`cargo xtask sim`), and a shell in small: `member.rs` and
-//! `world.rs`.
+//! The inputs are messages, time and proposals; the outputs are messages, writes, committed entries
+//! and reads. Names follow Ongaro's dissertation ("§") and etcd's raft. The simulator in `tests/`
+//! checks correctness (`cargo xtask sim`); its `member.rs` and `world.rs` are a minimal example of
+//! a caller.
 //!
-//! # What the caller does
-//! 1. After each input ([`Raft::step`], [`Raft::handle_timeout`], [`Raft::propose`], …) it takes
-//!    [`Raft::ready`] until that is empty, and calls [`Raft::handle_timeout`] at
-//!    [`Raft::poll_timeout`].
-//! 2. `messages` are sent at once, in any order; the network may lose, repeat and delay them. A
-//!    [`Body::Snapshot`] leaves without bytes: the caller reads the piece at its offset from the
-//!    snapshot that it names, or says [`Raft::snapshot_gone`].
-//! 3. `hard_state`, `pieces` and `entries` are written in this order, behind those of every `Ready`
-//!    before, and synced; then [`Raft::persisted`] is called with the number. Nothing has to wait
-//!    for that: what depends on the disk leaves the core only afterwards. After a crash any
-//!    beginning of what was not synced may be there. An entry replaces what the log has from its
-//!    index on. The last piece of a snapshot replaces the log and the state.
-//! 4. `committed` is applied in order, after `pieces`. They are durable here, too. The proposer's
-//!    command succeeded if the entry at its index has its term, otherwise it is lost.
-//! 5. A read is answered from the state once that has reached the read's index.
-//! 6. Proposals and reads may vanish with their leader: callers have timeouts.
-//! 7. Now and then a snapshot of the state is made durable, and [`Raft::compact`] told. One that is
-//!    being sent stays readable, if that can be.
-//! 8. A disk that failed or lost something that was synced is a lost member: it comes back under a
-//!    new id. If the core notices first, [`Ready::amnesia`] says so.
-//! 9. Messages are from members: the caller authenticates them.
+//! # The caller's duties
+//! 1. After each input ([`Raft::step`], [`Raft::handle_timeout`], [`Raft::propose`], …), take
+//!    [`Raft::ready`] until it is empty. Call [`Raft::handle_timeout`] at [`Raft::poll_timeout`].
+//! 2. Send `messages` immediately, in any order; the network may drop, duplicate and delay them. A
+//!    [`Body::Snapshot`] has no data: read the chunk at its offset from the named snapshot, or call
+//!    [`Raft::snapshot_gone`].
+//! 3. Write `hard_state`, `pieces` and `entries` in that order, after those of earlier `Ready`s.
+//!    Sync them, then call [`Raft::persisted`] with the number. Nothing has to block on this: the
+//!    core withholds output that depends on the disk. After a crash, any prefix of the unsynced
+//!    writes may survive. An entry truncates the log from its index. The last chunk of a snapshot
+//!    replaces the log and the state.
+//! 4. Apply `committed` in order, after `pieces`. These entries are also durable locally. A
+//!    proposal succeeded if the entry at its index has its term; otherwise it is lost.
+//! 5. Answer a read once the applied index has reached the read index.
+//! 6. Use timeouts: proposals and reads may be lost with their leader.
+//! 7. Periodically make a snapshot durable and call [`Raft::compact`]. If possible, keep a snapshot
+//!    readable while it is being sent.
+//! 8. Treat a disk that failed or lost synced data as a lost member, which rejoins under a new id.
+//!    If the core detects this first, it sets [`Ready::amnesia`].
+//! 9. Authenticate messages: the core assumes that they come from members.
 //!
-//! A [`Witness`] has one duty: [`Witness::state`] is durable before an answer leaves.
+//! For a [`Witness`], make [`Witness::state`] durable before sending a response.
 //!
-//! # Which losses a group stands
-//! *For a time* (a crash, a partition): any minority of the voters, witnesses among them.
+//! # Fault tolerance
+//! *Temporary failures* (crash, partition): any minority of the voters, including witnesses.
 //!
-//! *For good* (the disk is gone): any minority too, as long as more voters have data, and are in
-//! sync, than a minority has members. So two members and a witness lose nothing with either of
-//! them. But once one of the two has been silent for an election timeout, the other goes on with
-//! the witness alone, and what is written then lies on one disk. If that is lost before the first
-//! one has caught up, those entries are lost, and the group stops rather than go on without them:
-//! the witness knows that they existed. [`Raft::loss_of`] says at any moment what the loss of given
-//! members would cost. `commit.rs` has the rule, and `docs/adr/consensus.md` why it is enough.
+//! *Permanent failures* (disk loss): also any minority, as long as the in-sync data voters
+//! outnumber a minority. Two members and a witness thus survive the loss of either member. But once
+//! one has been unreachable for an election timeout, the other continues with the witness, and new
+//! writes are on one disk. If that disk is lost before the first member catches up, those entries
+//! are lost. The group then stops rather than continue without them, because the witness knows that
+//! they existed. [`Raft::loss_of`] reports what losing given members would cost. The rule is in
+//! `commit.rs` and its justification in `docs/adr/consensus.md`.
 //!
-//! *A whole city*: a member elsewhere is promoted by a person ([`Raft::promote`]). What it had not
-//! received is lost, and [`Raft::members`] shows all the time how much that would be.
-//! [`Restored::force`] does the same to a member that is not running.
+//! *Loss of a site*: an operator promotes a member elsewhere ([`Raft::promote`]). Entries that it
+//! had not received are lost; [`Raft::members`] reports that lag continuously. [`Restored::force`]
+//! promotes a member that is not running.
 #![no_std]
 
 extern crate alloc;

@@ -1,4 +1,4 @@
-//! The end of the log that a member holds in memory, and the memberships that it has seen there.
+//! The in-memory tail of the Raft log, and the membership entries in it.
 
 use alloc::collections::VecDeque;
 use alloc::vec;

@@ -1,7 +1,7 @@
-//! Who belongs to the group, and what a majority of it is.
+//! Cluster membership and quorum.
 //!
-//! A membership is an entry of the log and counts from when it is appended, not from when it is
-//! committed (§4.1 of the dissertation), so that each member goes by the newest one in its own log.
+//! A membership is a log entry and takes effect when appended, not when committed (§4.1 of the
+//! dissertation), so each member uses the latest one in its own log.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;

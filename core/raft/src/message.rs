@@ -1,4 +1,4 @@
-//! What members tell each other, and what a log holds.
+//! Raft messages and log entries.
 
 use alloc::vec::Vec;
 

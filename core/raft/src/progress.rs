@@ -1,5 +1,4 @@
-//! What a leader knows about another member: what it has, what is on the way, and how far behind
-//! it is in time.
+//! The leader's replication progress per member: match index, in-flight appends and time lag.
 
 use alloc::collections::VecDeque;
 

@@ -1,4 +1,4 @@
-//! What a leader is asked to append: commands, and changes of the membership.
+//! Proposals: commands and membership changes.
 
 use core::fmt;
 use core::mem;

@@ -1,4 +1,4 @@
-//! One member that holds the log: its state, its clock, and who handles which message.
+//! The Raft state machine of a data member: state, timers and message dispatch.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;

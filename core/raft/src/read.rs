@@ -1,5 +1,5 @@
-//! Linearizable reads (§6.4 of the dissertation): by index or by lease, at the leader or through
-//! it.
+//! Linearizable reads (§6.4 of the dissertation): ReadIndex or lease reads, served by the leader or
+//! forwarded to it.
 
 use crate::message::Body;
 use crate::raft::{Raft, State};

@@ -1,4 +1,4 @@
-//! What leaves the core, and when: what depends on the disk waits here until the disk is done.
+//! `Ready`, the core's output. Output that depends on a disk write is held until that is durable.
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;

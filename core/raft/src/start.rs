@@ -1,4 +1,4 @@
-//! What a start does with a data directory: the decision that the flags and the disk lead to.
+//! Decides how a member starts, from its flags and the state of its data directory.
 
 /// What a data directory holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

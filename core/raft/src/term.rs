@@ -1,4 +1,4 @@
-//! Terms and positions: the two orders that everything else rests on.
+//! Raft terms and log positions, and their ordering.
 
 use core::fmt;
 

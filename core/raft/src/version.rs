@@ -1,6 +1,6 @@
-//! Which version of its protocol and its records a group uses while its members are upgraded one by
-//! one: the newest that all of them know. It only rises, and only when everybody is there; until
-//! then a member may go back to the build that it had.
+//! The cluster version during a rolling upgrade: the newest protocol and record version that all
+//! members support. It only rises, and only when all members are present; until then a member can
+//! be rolled back.
 
 use core::fmt;
 

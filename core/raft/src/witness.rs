@@ -1,4 +1,4 @@
-//! A witness: a vote in a third room, without the data.
+//! A witness: a voter at a third site that counts towards quorum but stores no data.
 
 use crate::ballot::Ballot;
 use crate::message::{Body, Message};

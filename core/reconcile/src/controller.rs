@@ -1,4 +1,5 @@
-//! What a controller is: a row that says what it watches, whom that wakes, and what it does.
+//! The definition of a controller: its watches, the keys that they enqueue, and its reconcile
+//! function.
 
 use alloc::string::String;
 use alloc::sync::Arc;

@@ -1,6 +1,5 @@
-//! Which Events are written: the same one again is counted, many that differ in their message only
-//! become one, and who tells too much of an object is not heard for a while. What upstream's
-//! `EventCorrelator` does, with its defaults.
+//! Event deduplication, aggregation and spam filtering: upstream's `EventCorrelator` with its
+//! defaults.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

@@ -1,4 +1,4 @@
-//! How far a watch has come, and so how the next one begins.
+//! Tracks a watch's progress, to decide how the next watch resumes.
 
 use alloc::string::{String, ToString};
 

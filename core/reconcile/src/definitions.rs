@@ -1,4 +1,4 @@
-//! Which kinds custom resource definitions declare: the ring watches them like any other.
+//! Tracks the kinds that CRDs declare, so that the controller manager watches them like any other.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;

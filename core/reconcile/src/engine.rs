@@ -1,4 +1,4 @@
-//! Which key runs when.
+//! The controller engine: decides when each key is reconciled.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;

@@ -1,5 +1,5 @@
-//! A plan on its way through the API: which requests come next, and what came of it. The shell
-//! sends the requests, and decides nothing.
+//! Executes a plan: yields the next API requests and interprets their results. The shell only sends
+//! them.
 
 use alloc::collections::BTreeSet;
 use alloc::string::{String, ToString};

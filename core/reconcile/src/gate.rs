@@ -1,4 +1,4 @@
-//! The own-writes gate: what the view must have seen before a key may run again.
+//! The own-writes gate: holds a key back until the informer cache shows its previous writes.
 
 use alloc::string::String;
 use alloc::vec::Vec;

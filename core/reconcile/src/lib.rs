@@ -1,18 +1,17 @@
-//! The ring: event, view, queue, row, plan.
+//! The controller runtime: watch event, informer cache, work queue, reconcile, plan.
 //!
-//! A controller is a row ([`Controller`]) and a pure function from the [`InformerCache`] to a
-//! [`Plan`], a value that can be printed, compared and golden-tested. The [`Engine`] decides when a
-//! key runs; the driver feeds it watch events and carries out its plans. Every write of a plan goes
-//! through the API like anybody's.
+//! A [`Controller`] is a pure function from the [`InformerCache`] to a [`Plan`], a value that can
+//! be printed, compared and golden-tested. The [`Engine`] decides when a key runs; the controller
+//! manager feeds it watch events and executes its plans. All writes go through the API.
 //!
-//! *Own-writes gate*: a key runs again only when, for every object it wrote, the view has come as
-//! far as that write; so no controller ever acts on a picture from before its own last act, and
-//! none needs expectations. After an unknown outcome the view is read anew first.
+//! *Own-writes gate*: a key runs again only once the cache shows every write of its last run. No
+//! controller acts on state older than its own writes, so none needs upstream's expectations. After
+//! a write with an unknown outcome, the cache is relisted first.
 //!
-//! The caller's duties: [`Engine::handle`] every watch item in order (a [`Cursor`] says how a watch
-//! goes on after its end); carry out each [`WorkItem`] as its [`Execution`] says, and report to
-//! [`Engine::finish`], after [`Engine::distrust`] if nobody knows how it went; call
-//! [`Engine::poll`] after each of these and at [`Engine::deadline`]; record the Events.
+//! The caller must pass every watch event to [`Engine::handle`] in order (a [`Cursor`] resumes an
+//! ended watch). It runs each [`WorkItem`] through its [`Execution`] and reports to
+//! [`Engine::finish`], after [`Engine::distrust`] if the outcome is unknown. It calls
+//! [`Engine::poll`] after each of these and at [`Engine::deadline`], and records the Events.
 #![no_std]
 
 extern crate alloc;

@@ -1,5 +1,5 @@
-//! An object as controllers see it: its bytes, its metadata, and what else they read of it, each
-//! decoded once for a version of the object, whoever asks.
+//! A cached object: its bytes, metadata and decoded fields. Each is decoded once per version and
+//! shared by all controllers.
 
 use alloc::borrow::Cow;
 use alloc::boxed::Box;

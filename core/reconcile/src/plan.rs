@@ -1,4 +1,4 @@
-//! What a controller wants to know and to have done, as a value.
+//! The result of a reconcile: the reads and writes that a controller requests, as a value.
 
 use alloc::borrow::{Cow, ToOwned};
 use alloc::string::String;

@@ -1,4 +1,4 @@
-//! One controller's queue: which of its keys is to run, waits for the view, or waits for its time.
+//! A controller's work queue: keys that are ready, waiting for the cache, or delayed.
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::string::String;

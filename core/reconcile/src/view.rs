@@ -1,5 +1,5 @@
-//! What controllers see: the objects of all watched resources, found by name, namespace, or an
-//! index that a controller declares. No reconcile walks all objects of a kind.
+//! The informer cache: the objects of all watched resources, by name, namespace or a controller's
+//! own index. No reconcile scans all objects of a kind.
 
 use alloc::borrow::Borrow;
 use alloc::collections::{BTreeMap, BTreeSet};

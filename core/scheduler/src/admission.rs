@@ -1,8 +1,7 @@
-//! Whether a node takes a Pod that was sent to it: upstream's AdmissionCheck, by the scheduler's
-//! own plugins.
+//! Kubelet admission of a Pod (upstream's AdmissionCheck), using the scheduler's plugins.
 //!
-//! A scheduler knows what its watches told, and who writes `nodeName` asks none. So each node has
-//! the last word about itself.
+//! The scheduler's cache can be stale, and setting `nodeName` bypasses it, so the node makes the
+//! final check.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

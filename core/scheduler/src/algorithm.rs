@@ -1,9 +1,9 @@
-//! The node for a Pod: filter, then score, on as many nodes as upstream looks at.
+//! The scheduling algorithm: filter, then score, on as many nodes as upstream considers.
 //!
-//! What the plugins said about a node holds for all Pods of one signature, until the node changes.
-//! So the second Pod of a template costs one node, the one that the first was given, and a look at
-//! the others' scores. Nothing differs from asking all plugins each time (`tests/reference.rs`).
-//! What depends on other nodes is asked each time.
+//! Plugin results for a node are cached per Pod signature until the node changes. The second Pod of
+//! a template thus re-evaluates only the node chosen for the first, and reuses the other scores.
+//! The outcome is identical to running all plugins each time (`tests/reference.rs`). Results that
+//! depend on other nodes are not cached.
 
 #[cfg(test)]
 mod upstream;

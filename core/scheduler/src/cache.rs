@@ -1,8 +1,7 @@
-//! The cluster as scheduling sees it: nodes with the sums over their Pods, kept up incrementally.
+//! The scheduler cache: nodes with the totals of their Pods, updated incrementally.
 //!
-//! A Pod whose binding was sent is *assumed* to be on its node, and counts there, until a watch
-//! shows it there or the binding has failed. So the next decision is never made from before the
-//! last one, however late the watch is.
+//! Once its binding is sent, a Pod is *assumed* to be on its node until a watch confirms it or the
+//! binding fails. Each decision thus sees the previous one, however late the watch is.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;

@@ -1,6 +1,6 @@
-//! A KubeSchedulerConfiguration: profiles, extenders, and how long Pods wait for another attempt.
+//! KubeSchedulerConfiguration: profiles, extenders and Pod back-off.
 //!
-//! What it can say and nobody here keeps is refused, with the place where it stands.
+//! Unsupported settings are rejected with their field path.
 
 use alloc::format;
 use alloc::string::{String, ToString};

@@ -1,5 +1,4 @@
-//! Which Pods a node ends so that a critical one has room: as few as possible, and those first that
-//! were promised least.
+//! Kubelet preemption for critical Pods: evicts as few Pods as possible, lowest QoS class first.
 
 use alloc::format;
 use alloc::string::String;

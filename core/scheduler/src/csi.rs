@@ -1,4 +1,4 @@
-//! What CSI drivers say of nodes: how many volumes they can attach there, and where there is room.
+//! The CSI objects that the scheduler reads: per-node attach limits and storage capacity.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;

@@ -1,4 +1,4 @@
-//! Why a Pod fits nowhere, in upstream's sentence.
+//! The FailedScheduling message (`FitError`), in upstream's format.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

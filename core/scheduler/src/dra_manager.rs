@@ -1,5 +1,5 @@
-//! Devices, and claims for them (upstream's SharedDRAManager): what watches tell, and what was
-//! decided since.
+//! The cache of DRA devices and claims (upstream's SharedDRAManager), including allocations that
+//! watches do not show yet.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! A node as it would be with other Pods on it.
+//! Simulates a node with Pods added or removed.
 
 use crate::cache::{CachedPod, NodeIndex};
 use crate::framework::{CycleState, Rejection, run_filters};

@@ -1,7 +1,7 @@
-//! Everything that keeps a Pod off each node, for people who want to change that.
+//! Collects every reason why a Pod does not fit each node, for `knarr why`.
 //!
-//! Scheduling needs one objection per node and stops there. Who wants a Pod to run has to know all
-//! of them, and by how much each is missed.
+//! Scheduling stops at a node's first failed filter. A user needs all of them, and the size of each
+//! shortfall.
 
 use alloc::format;
 use alloc::string::{String, ToString};

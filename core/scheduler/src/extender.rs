@@ -1,8 +1,7 @@
-//! Extenders: programs of others that are asked, over HTTP, which nodes will do for a Pod, how good
-//! they are, who may be evicted there, and to bind it.
+//! Scheduler extenders: external HTTP services that filter, prioritize, preempt and bind.
 //!
-//! While one is asked, no other Pod is placed. Each question is asked once for an attempt, so the
-//! search begins anew with every answer, and takes up those that it has ([`Conversation`]).
+//! No other Pod is scheduled during an extender call. Each call is made once per attempt: the
+//! algorithm restarts after every response and reuses the earlier ones ([`Conversation`]).
 
 use alloc::borrow::Cow;
 use alloc::boxed::Box;

@@ -1,8 +1,8 @@
-//! The scheduling framework: what a plugin may have a say in, with upstream's words.
+//! The scheduling framework: extension points and statuses, with upstream's names.
 //!
-//! A plugin is a value of [`Plugin`] with a function for each extension point where it acts, in a
-//! file of its own under `plugins/`, and a row of the table there. What a plugin may look at is in
-//! [`CycleState`]; a further field of Pods or Nodes is added to `PodSpec` or `Node`.
+//! A plugin is a [`Plugin`] value with a function per extension point, in its own file under
+//! `plugins/`, and an entry in the table there. It reads its input from [`CycleState`]; add further
+//! Pod or Node fields to `PodSpec` or `Node`.
 
 use alloc::borrow::Cow;
 use alloc::collections::BTreeSet;

@@ -1,16 +1,15 @@
-//! The scheduler: which Pod goes to which node, without IO.
+//! The logic of kube-scheduler: assigns Pods to nodes, without IO.
 //!
-//! [`Scheduler`] takes what watches tell and what came of its own requests, and gives out what to
-//! do next: bindings, conditions and Events to write. Inside, with upstream's words: the `cache` of
-//! nodes with the Pods on them, the scheduling `queue`, the `algorithm` (filter and score), and the
-//! table of `plugins`, which is where a new one goes.
+//! [`Scheduler`] consumes watch events and the results of its own requests, and emits bindings,
+//! conditions and Events to write. Its parts have upstream's names: the `cache` of nodes and their
+//! Pods, the scheduling `queue`, the `algorithm` (filter and score), and the table of `plugins`.
 //!
-//! The caller's duties:
-//! - watch each [`Kind`], and tell every item in order by [`Scheduler::handle_put`] and
+//! The caller must:
+//! - watch each [`Kind`] and pass every event in order to [`Scheduler::handle_put`] or
 //!   [`Scheduler::handle_deleted`], with [`Scheduler::handle_restarted`] before and
-//!   [`Scheduler::handle_synced`] after what a watch tells from scratch;
-//! - carry out each [`Action`] that [`Scheduler::poll`] gives, and report what came of it;
-//! - call [`Scheduler::poll`] until it gives nothing, after each of these and at
+//!   [`Scheduler::handle_synced`] after a relist;
+//! - execute each [`Action`] from [`Scheduler::poll`] and report its result;
+//! - call [`Scheduler::poll`] until it returns nothing, after each of these and at
 //!   [`Scheduler::deadline`].
 #![no_std]
 

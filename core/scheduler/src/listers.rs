@@ -1,4 +1,4 @@
-//! Objects that say something about Pods by their labels, and volumes: upstream's listers.
+//! Listers for volumes and for the objects that select Pods by label.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;

@@ -1,4 +1,4 @@
-//! A node with what its Pods take of it.
+//! `NodeInfo`: a node and the resources that its Pods use.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;

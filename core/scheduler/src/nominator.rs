@@ -1,6 +1,6 @@
-//! Nodes nominated for Pods that wait for room there: upstream's nominator.
+//! The Pod nominator: tracks the nominated node of each Pod that waits for preemption.
 //!
-//! Pods of a lower priority are not let into the room that others make for a nominated one.
+//! Lower-priority Pods cannot take the room that is freed for a nominated Pod.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;

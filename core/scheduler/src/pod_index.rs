@@ -1,8 +1,8 @@
-//! Pods on nodes by what selectors see of them.
+//! An index of scheduled Pods for label selector queries.
 //!
-//! Pods that share their information are counted together, node by node: a selector is asked once
-//! for all Pods of a template. Who has no affinity, and whom no other Pod's affinity is about,
-//! costs two look-ups, however many Pods there are.
+//! Pods with identical information are counted together per node, so a selector is evaluated once
+//! per template. A Pod that has no affinity, and matches no other Pod's, costs two lookups
+//! regardless of the number of Pods.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::{String, ToString};

@@ -1,9 +1,8 @@
-//! What scheduling needs to know of a Pod, shared by all Pods that plugins cannot tell apart.
+//! The scheduling information of a Pod, shared by all Pods that plugins cannot distinguish.
 //!
-//! The *signature* stands for the JSON of those fields of the spec that plugins read ([`PodSpec`]),
-//! so no plugin can read a field that the signature forgets. Pods of one template have one
-//! signature: what was found out about a node for one of them holds for all. Pods whose metadata
-//! is the same, too ([`PodMeta`]), share all information.
+//! The *signature* stands for the JSON of the spec fields that plugins read ([`PodSpec`]), so no
+//! plugin can read a field that it omits. Pods of one template have one signature and share their
+//! per-node results. Pods that also have the same metadata ([`PodMeta`]) share all information.
 
 use alloc::borrow::ToOwned;
 use alloc::boxed::Box;

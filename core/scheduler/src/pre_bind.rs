@@ -1,4 +1,4 @@
-//! Pods that keep their place on a node while volumes and devices are made ready for them there.
+//! PreBind: keeps a Pod assumed on its node while its volumes and devices are prepared.
 
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;

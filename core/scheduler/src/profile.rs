@@ -1,4 +1,4 @@
-//! Profiles: which plugins count how much for the Pods of a `schedulerName`.
+//! Scheduler profiles: the plugins and weights for each `schedulerName`.
 //!
 //! Each is read from an entry of a KubeSchedulerConfiguration.
 

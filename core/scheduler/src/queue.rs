@@ -1,9 +1,9 @@
-//! Pods that wait: upstream's scheduling queue.
+//! The scheduling queue.
 //!
-//! A Pod is in one of these at a time: `activeQ`, by priority, then by how long it has been there;
-//! `backoffQ`, after a failed attempt, for 1 to 10 s; the unschedulable Pods, until an event that
-//! may help them by the plugin that rejected them, or for 5 minutes. An idle scheduler does not
-//! sit out the back-off of a Pod that a plugin rejected, only that of an error.
+//! A Pod is in exactly one of: `activeQ`, ordered by priority, then by waiting time; `backoffQ`,
+//! for 1 to 10 s after a failed attempt; or the unschedulable pool, for 5 minutes or until an event
+//! relevant to the plugin that rejected it. An idle scheduler skips the back-off after a plugin's
+//! rejection, but not after an error.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;

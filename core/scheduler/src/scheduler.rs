@@ -1,4 +1,4 @@
-//! What happens with a Pod from its first sight to its node.
+//! The scheduling cycle: takes a Pod from the queue to its binding.
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -1,6 +1,6 @@
-//! Objects as CBOR (RFC 8949), by the rules of upstream's serializer
-//! (`apimachinery/pkg/runtime/serializer/cbor`): texts are byte strings, keys are sorted, and what
-//! JSON has no word for is refused.
+//! CBOR encoding (RFC 8949) by the rules of upstream's serializer
+//! (`apimachinery/pkg/runtime/serializer/cbor`): strings are byte strings, keys are sorted, and
+//! values without a JSON equivalent are rejected.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

@@ -1,9 +1,9 @@
-//! Types declared at run time: a definition's openAPIV3Schema becomes types of the same table, so
-//! custom kinds decode, prune, default and encode through the one engine.
+//! Compiles a CRD's openAPIV3Schema into the type table, so that custom resources are decoded,
+//! pruned, defaulted and encoded like built-in kinds.
 //!
-//! What is unknown is pruned unless the schema says `x-kubernetes-preserve-unknown-fields`. Every
-//! field is written exactly when it was set. Values are judged after that (`validation`): what does
-//! not fit its type is decoded as it is.
+//! Unknown fields are pruned unless the schema has `x-kubernetes-preserve-unknown-fields`. A field
+//! is encoded if and only if it was set. A value of the wrong type is decoded unchanged and left to
+//! `validation`.
 use alloc::borrow::ToOwned;
 use alloc::boxed::Box;
 use alloc::format;

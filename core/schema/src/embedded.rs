@@ -1,5 +1,5 @@
-//! Objects inside of custom objects (`x-kubernetes-embedded-resource`): they name their kinds, and
-//! their metadata follow the rules of all objects.
+//! Validation of embedded resources (`x-kubernetes-embedded-resource`): each must name its kind and
+//! have valid object metadata.
 
 use alloc::format;
 use alloc::string::String;

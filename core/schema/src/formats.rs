@@ -1,4 +1,4 @@
-//! What `format` means in the schemas of custom kinds: kube-openapi's strfmt.
+//! The `format` keyword in CRD schemas, as in kube-openapi's strfmt.
 
 use alloc::format;
 use alloc::string::String;

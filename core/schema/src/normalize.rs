@@ -1,4 +1,4 @@
-//! What a round trip through Go's structs leaves: empties out, zero values of required fields in.
+//! Emulates a round trip through Go structs: drops empty fields and adds required zero values.
 use serde_json::{Map, Value};
 
 use crate::scalar;

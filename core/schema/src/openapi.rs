@@ -1,8 +1,8 @@
-//! OpenAPI v3 documents made from the table, per group and version.
+//! Generates OpenAPI v3 documents per group and version from the type table.
 //!
-//! What clients read there is served: kubectl takes types and merge keys from the components,
-//! finds kinds by `x-kubernetes-group-version-kind`, and looks at the patch operation to learn
-//! whether the server knows `fieldValidation`, `dryRun` and strategic merge.
+//! They contain what clients read: kubectl takes types and merge keys from the components, finds
+//! kinds by `x-kubernetes-group-version-kind`, and inspects the patch operation for support of
+//! `fieldValidation`, `dryRun` and strategic merge.
 use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::{String, ToString};

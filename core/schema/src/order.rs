@@ -1,5 +1,5 @@
-//! The order of merged lists: elements that the patch names stand in its order, the others keep
-//! theirs, and the two are woven together by where they stood before.
+//! List order in a strategic merge patch: elements named by the patch follow its order, the others
+//! keep theirs, and the two are interleaved by their original positions.
 use alloc::vec::Vec;
 use alloc::{format, vec};
 

@@ -1,4 +1,4 @@
-//! JSON patch (RFC 6902) and JSON merge patch (RFC 7396), with the words upstream's library uses.
+//! JSON patch (RFC 6902) and JSON merge patch (RFC 7396), with upstream's error messages.
 use alloc::borrow::ToOwned;
 use alloc::format;
 use alloc::string::{String, ToString};

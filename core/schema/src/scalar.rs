@@ -1,4 +1,4 @@
-//! The scalars with a text form of their own, made canonical as Go writes them, and zero values.
+//! Zero values, and Go's canonical forms of scalars with their own text format.
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;

@@ -1,7 +1,6 @@
-//! Objects of custom kinds against the openAPIV3Schema of their definition, with kube-openapi's
-//! texts.
+//! Validates custom resources against their CRD's openAPIV3Schema, with kube-openapi's messages.
 //!
-//! What an update leaves as it was is not judged again (KEP-4008).
+//! Validation ratcheting (KEP-4008): values that an update leaves unchanged are not revalidated.
 
 use alloc::borrow::ToOwned;
 use alloc::boxed::Box;

@@ -1,4 +1,4 @@
-//! The annotations of well-known ingress controllers. One that has no row here restricts access.
+//! Annotations of well-known ingress controllers. An unlisted one is assumed to restrict access.
 
 /// What an annotation means for access to the backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

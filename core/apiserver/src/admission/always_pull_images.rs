@@ -1,4 +1,5 @@
-//! AlwaysPullImages: who has no right to an image gets none that another Pod brought to the node.
+//! The AlwaysPullImages admission plugin: stops a Pod without pull credentials from using an image
+//! that another Pod pulled to the node.
 
 use alloc::format;
 

@@ -1,5 +1,5 @@
-//! CertificateApproval, CertificateSigning, CertificateSubjectRestriction: who may approve and sign
-//! for which signer, and that nobody asks to be a `system:masters`.
+//! The CertificateApproval, CertificateSigning and CertificateSubjectRestriction admission plugins:
+//! authorize approval and signing per signer, and reject requests for `system:masters`.
 
 use alloc::format;
 use alloc::string::String;

@@ -1,4 +1,5 @@
-//! PersistentVolumeClaimResize: a claim grows only where its class can make volumes grow.
+//! The PersistentVolumeClaimResize admission plugin: a claim may grow only if its StorageClass
+//! allows volume expansion.
 
 use alloc::string::String;
 

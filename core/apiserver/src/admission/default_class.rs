@@ -1,5 +1,5 @@
-//! DefaultStorageClass and DefaultIngressClass: claims and Ingresses that name no class get the one
-//! that is marked as the default, the newest should there be several.
+//! The DefaultStorageClass and DefaultIngressClass admission plugins: assign the default class to
+//! claims and Ingresses without one. Of several defaults, the newest wins.
 
 use core::cmp::Reverse;
 

@@ -1,4 +1,5 @@
-//! DefaultTolerationSeconds: a Pod outlives its node's silence by five minutes.
+//! The DefaultTolerationSeconds admission plugin: Pods tolerate a not-ready or unreachable node for
+//! five minutes.
 
 use knarr_api_core::Status;
 use serde_json::{Value, json};

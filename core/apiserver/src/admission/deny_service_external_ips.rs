@@ -1,5 +1,5 @@
-//! DenyServiceExternalIPs: whoever may write Services could take others' traffic by naming their
-//! addresses. What a Service has already it may keep.
+//! The DenyServiceExternalIPs admission plugin. With `externalIPs`, anyone who may write Services
+//! could intercept traffic to any address. Existing entries may stay.
 
 use knarr_api_core::Status;
 use serde_json::Value;

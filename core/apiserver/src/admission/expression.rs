@@ -1,4 +1,4 @@
-//! Expressions of webhooks and policies: how they are run, and what their variables stand for
+//! Evaluation and variable bindings for the CEL expressions of webhooks and admission policies
 //! (upstream's `plugin/cel`).
 
 use alloc::borrow::ToOwned;

@@ -1,5 +1,5 @@
-//! ExtendedResourceToleration: nodes with devices are tainted by the name of their resource, and
-//! whoever asks for it may go there.
+//! The ExtendedResourceToleration admission plugin: a Pod that requests an extended resource
+//! tolerates the taint named after that resource.
 
 use alloc::collections::BTreeSet;
 

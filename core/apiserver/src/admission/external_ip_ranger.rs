@@ -1,7 +1,8 @@
-//! ExternalIPRanger (OpenShift's name; upstream has no such plugin): every node sends a Service the
-//! packets for its `externalIPs`, whoever they were meant for (CVE-2020-8554). So it gets none that
-//! are the cluster's own, and only allowed ones where an administrator names such. What a Service
-//! has already it may keep.
+//! The ExternalIPRanger admission plugin (OpenShift's name; upstream has no such plugin).
+//!
+//! Every node forwards packets for a Service's `externalIPs` to it, whatever their intended
+//! destination (CVE-2020-8554). The cluster's own addresses are therefore rejected, as are those
+//! outside the administrator's allow list, if there is one. Existing entries may stay.
 
 use alloc::collections::BTreeSet;
 use alloc::format;

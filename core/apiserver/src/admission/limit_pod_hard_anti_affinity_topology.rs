@@ -1,4 +1,5 @@
-//! LimitPodHardAntiAffinityTopology: no Pod keeps others out of more than its node.
+//! The LimitPodHardAntiAffinityTopology admission plugin: required anti-affinity is limited to the
+//! Pod's node.
 
 use alloc::format;
 

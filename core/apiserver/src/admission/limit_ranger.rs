@@ -1,5 +1,5 @@
-//! LimitRanger: LimitRanges say what containers get that ask for nothing, and what nobody in their
-//! namespace may go below or beyond.
+//! The LimitRanger admission plugin: applies a namespace's default requests and limits, and
+//! enforces its minimums and maximums.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

@@ -1,5 +1,5 @@
-//! Which requests a webhook or a policy is for (upstream's `plugin/webhook/predicates` and
-//! `plugin/policy/matching`).
+//! Matches requests against the rules of a webhook or policy (upstream's
+//! `plugin/webhook/predicates` and `plugin/policy/matching`).
 
 use alloc::borrow::ToOwned;
 use alloc::string::String;

@@ -1,12 +1,12 @@
-//! Admission: the plugins that a default server has on, after authorization and before the store.
+//! Admission control: the plugins that run after authorization and before storage.
 //!
-//! A plugin is a file named as upstream's, and a row in [`plugins`]. `admit` may change the object
-//! and comes before validation of its fields; `validate` sees it as it will be stored. Both see
-//! every write, and what connects to a Pod or a node, and pick out what concerns them by
-//! [`Attributes`]. A refusal is [`Attributes::forbidden`].
+//! Each plugin is a file with upstream's name and an entry in [`plugins`]. `admit` may mutate the
+//! object and runs before field validation; `validate` sees the object as it will be stored. Both
+//! see every write and every connection to a Pod or node, and filter by [`Attributes`]. They reject
+//! with [`Attributes::forbidden`].
 //!
-//! To add one: the file, its row at upstream's place (`AllOrderedPlugins` in
-//! `pkg/kubeapiserver/options/plugins.go`), a golden script in `tests/golden`.
+//! To add a plugin, add the file, an entry at upstream's position (`AllOrderedPlugins` in
+//! `pkg/kubeapiserver/options/plugins.go`) and a golden script in `tests/golden`.
 
 mod always_pull_images;
 mod certificates;

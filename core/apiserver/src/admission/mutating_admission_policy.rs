@@ -1,5 +1,4 @@
-//! MutatingAdmissionPolicy: changes that users write as expressions (upstream's
-//! `plugin/policy/mutating`).
+//! MutatingAdmissionPolicy: mutations written in CEL (upstream's `plugin/policy/mutating`).
 
 use alloc::borrow::ToOwned;
 use alloc::format;

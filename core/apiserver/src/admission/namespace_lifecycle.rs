@@ -1,5 +1,5 @@
-//! NamespaceLifecycle: nothing is made in a namespace that is not there or on its way out, and some
-//! namespaces stay.
+//! The NamespaceLifecycle admission plugin: rejects creation in missing or terminating namespaces,
+//! and protects system namespaces from deletion.
 
 use alloc::format;
 

@@ -1,7 +1,7 @@
-//! NodeRestriction: what a node may write, so that one that is taken over does not take the rest.
+//! The NodeRestriction admission plugin: limits a kubelet's writes, to contain a compromised node.
 //!
-//! It writes about itself and the Pods it runs. The Pods it makes are mirrors of its own files and
-//! lead to no API object, since the Node authorizer lets a node read what its Pods refer to.
+//! A kubelet may write only its own Node and Pods. It may create only mirror Pods that reference no
+//! API object, because the Node authorizer lets it read whatever its Pods reference.
 
 use alloc::collections::BTreeSet;
 use alloc::format;

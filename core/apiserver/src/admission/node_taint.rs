@@ -1,4 +1,4 @@
-//! TaintNodesByCondition: a new node takes no Pods before it is ready.
+//! The TaintNodesByCondition admission plugin: taints a new node until it is ready.
 
 use knarr_api_core::Status;
 use serde_json::{Value, json};

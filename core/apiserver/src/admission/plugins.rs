@@ -1,5 +1,5 @@
-//! Which plugins are on: those that upstream's server has on by default, and what an administrator
-//! chose (`--enable-admission-plugins`, `--disable-admission-plugins`).
+//! The enabled admission plugins: upstream's defaults, adjusted by `--enable-admission-plugins` and
+//! `--disable-admission-plugins`.
 
 use alloc::format;
 use alloc::string::String;

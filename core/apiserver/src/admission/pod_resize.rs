@@ -1,4 +1,4 @@
-//! PodResizeValidator: a Pod is not resized beyond what its node has.
+//! The PodResizeValidator admission plugin: rejects a resize that exceeds the node's resources.
 
 use alloc::format;
 use alloc::string::String;

@@ -1,4 +1,4 @@
-//! PodTopologyLabels: a Pod says in which zone and region its node is.
+//! The PodTopologyLabels admission plugin: copies a node's zone and region labels to its Pods.
 
 use knarr_api_core::Status;
 use serde_json::Value;

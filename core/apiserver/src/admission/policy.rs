@@ -1,5 +1,5 @@
-//! What validating and mutating admission policies have in common: definitions, bindings and their
-//! parameters (upstream's `plugin/policy/generic`).
+//! Definitions, bindings and parameters, shared by validating and mutating admission policies
+//! (upstream's `plugin/policy/generic`).
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;

@@ -1,4 +1,5 @@
-//! Priority: a Pod's class becomes its number, which nobody gives by hand; there is one default.
+//! The Priority admission plugin: resolves a Pod's PriorityClass to its priority, which users
+//! cannot set directly, and allows only one default class.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

@@ -1,5 +1,5 @@
-//! When an object changes after policies or webhooks were asked about it, those that want to be are
-//! asked a second time (upstream's `admission.ReinvocationContext`).
+//! Reinvocation: policies and webhooks that opt in run a second time if the object changed after
+//! their first call (upstream's `admission.ReinvocationContext`).
 
 use alloc::collections::BTreeSet;
 

@@ -1,7 +1,7 @@
-//! ResourceQuota: nobody gets more than the quotas of their namespace leave.
+//! The ResourceQuota admission plugin: rejects writes that would exceed a namespace's quotas.
 //!
-//! What an object uses is added to `status.used` in the object's own transaction, which succeeds
-//! only if the quota is still as it was judged: no two writers can take the same rest.
+//! Usage is added to `status.used` in the object's own transaction, which commits only if the quota
+//! is unchanged since the check. Two writers therefore cannot both take the remainder.
 
 use alloc::vec::Vec;
 

@@ -1,5 +1,5 @@
-//! RuntimeClass: the class that a Pod names is there, and says what running the Pod costs besides
-//! its containers and which nodes can.
+//! The RuntimeClass admission plugin: checks that a Pod's class exists, and applies its overhead
+//! and scheduling constraints.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;

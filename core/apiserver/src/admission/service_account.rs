@@ -1,4 +1,4 @@
-//! ServiceAccount: every Pod runs as one, and finds its token where clients look for it.
+//! The ServiceAccount admission plugin: gives every Pod a service account and mounts its token.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

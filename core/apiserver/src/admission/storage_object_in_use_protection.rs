@@ -1,5 +1,5 @@
-//! StorageObjectInUseProtection: volumes, claims and VolumeAttributesClasses have a finalizer from
-//! the first, which controllers take away once nobody uses them.
+//! The StorageObjectInUseProtection admission plugin: adds a finalizer to new volumes, claims and
+//! VolumeAttributesClasses. Controllers remove it once the object is unused.
 
 use knarr_api_core::Status;
 use serde_json::Value;

@@ -1,4 +1,4 @@
-//! ValidatingAdmissionPolicy: rules that users write as expressions (upstream's
+//! ValidatingAdmissionPolicy: validation rules written in CEL (upstream's
 //! `plugin/policy/validating`).
 
 use alloc::borrow::ToOwned;

@@ -1,4 +1,4 @@
-//! The object of a request in the versions that webhooks and policies want to see (upstream's
+//! Converts a request's object to the API versions that webhooks and policies expect (upstream's
 //! `admission.VersionedAttributes`).
 
 use alloc::collections::BTreeMap;

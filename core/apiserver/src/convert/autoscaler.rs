@@ -1,6 +1,5 @@
-//! HorizontalPodAutoscalers of autoscaling/v1: of all metrics they have fields for the utilization
-//! of CPUs alone. The rest goes through annotations, so that nobody loses it by writing this
-//! version.
+//! Conversion of autoscaling/v1 HorizontalPodAutoscalers, whose only metric is CPU utilization.
+//! Everything else round-trips through annotations, so a v1 write does not lose it.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

@@ -1,8 +1,8 @@
 //! Defaults for objects that an earlier release stored without them.
 //!
-//! Upstream defaults every object that it reads. Plain reads here send stored bytes, so each
-//! default that was added after a release has a row: a cheap test of the bytes, and the change.
-//! An update applies all defaults to the stored object in any case.
+//! Upstream defaults every object that it reads. Plain reads here send the stored bytes, so each
+//! default added after a release has a table entry: a cheap test on the bytes, and the change. An
+//! update always applies all defaults to the stored object.
 
 use knarr_api_core::Kind;
 use serde_json::Value;

@@ -1,4 +1,4 @@
-//! Who may do what, and who goes first: roles, bindings, priority classes.
+//! Validation of RBAC roles and bindings, and of PriorityClasses.
 
 use alloc::format;
 use alloc::vec::Vec;

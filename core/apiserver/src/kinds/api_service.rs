@@ -1,4 +1,4 @@
-//! APIServices: group versions, and who serves them.
+//! Preparation and validation of APIServices.
 
 use alloc::format;
 use alloc::vec::Vec;

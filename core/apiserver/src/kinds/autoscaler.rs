@@ -1,4 +1,4 @@
-//! HorizontalPodAutoscalers.
+//! Validation of HorizontalPodAutoscalers.
 
 use alloc::format;
 use alloc::vec::Vec;

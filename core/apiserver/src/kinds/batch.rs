@@ -1,4 +1,4 @@
-//! Jobs and CronJobs.
+//! Preparation and validation of Jobs and CronJobs.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeSet;

@@ -1,5 +1,5 @@
-//! CertificateSigningRequests: who asked for what stays as it was; the answer is given in parts, by
-//! those who may approve and by those who may sign.
+//! Preparation and validation of CertificateSigningRequests. The requester and the request are
+//! immutable; approvers and signers each write their own part of the status.
 
 use alloc::collections::BTreeSet;
 use alloc::format;

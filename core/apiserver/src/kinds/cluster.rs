@@ -1,4 +1,4 @@
-//! Nodes.
+//! Validation of Nodes.
 
 use alloc::collections::BTreeSet;
 use alloc::format;

@@ -1,4 +1,4 @@
-//! ConfigMaps and Secrets: keys, sizes, types, immutability.
+//! Validation of ConfigMaps and Secrets: keys, sizes, types, immutability.
 
 use alloc::format;
 use alloc::vec::Vec;

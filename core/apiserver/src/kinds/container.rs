@@ -1,4 +1,4 @@
-//! Containers: names, images, ports, variables, mounts, resources, probes, hooks.
+//! Validation of containers: names, images, ports, variables, mounts, resources, probes, hooks.
 
 use alloc::collections::BTreeSet;
 use alloc::format;

@@ -1,4 +1,4 @@
-//! CustomResourceDefinitions: kinds declared at run time become rows of the Catalog.
+//! CustomResourceDefinitions: turns kinds declared at run time into catalog entries.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

@@ -1,4 +1,4 @@
-//! What is judged of objects of custom kinds beside their schemas: replicas, names of finalizers.
+//! Validation of custom resources beyond their schemas: replicas and finalizer names.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

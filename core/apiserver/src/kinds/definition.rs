@@ -1,4 +1,4 @@
-//! What a CustomResourceDefinition may say.
+//! Validation of CustomResourceDefinitions.
 
 use alloc::collections::BTreeSet;
 use alloc::format;

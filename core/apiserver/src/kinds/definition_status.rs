@@ -1,5 +1,5 @@
-//! The status of a CustomResourceDefinition: which names it has, and what follows from that
-//! (upstream's controllers for naming, establishing, non-structural schemas and API approval).
+//! The status of a CustomResourceDefinition: accepted names and conditions (upstream's naming,
+//! establishing, non-structural schema and API approval controllers).
 
 use alloc::borrow::ToOwned;
 use alloc::collections::{BTreeMap, BTreeSet};

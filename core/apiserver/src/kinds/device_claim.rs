@@ -1,5 +1,4 @@
-//! resource.k8s.io: DeviceClasses, ResourceClaims and their templates; rules for the names of
-//! devices.
+//! Validation of DeviceClasses, ResourceClaims, their templates and device names (resource.k8s.io).
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;

@@ -1,4 +1,4 @@
-//! PodDisruptionBudgets.
+//! Validation of PodDisruptionBudgets.
 
 use alloc::format;
 use alloc::vec::Vec;

@@ -1,4 +1,4 @@
-//! Events, of both groups. What is about objects of today has an `eventTime`.
+//! Validation of Events in both API groups. New-style Events have an `eventTime`.
 
 use alloc::format;
 use alloc::vec::Vec;

@@ -1,4 +1,4 @@
-//! FlowSchemas and PriorityLevelConfigurations.
+//! Validation of FlowSchemas and PriorityLevelConfigurations.
 
 use alloc::format;
 use alloc::vec::Vec;

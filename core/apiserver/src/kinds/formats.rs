@@ -1,4 +1,4 @@
-//! Rules for single values that names alone do not cover: ports, variables, keys, paths.
+//! Validation of single values other than names: ports, environment variables, keys, paths.
 
 use alloc::format;
 use alloc::vec::Vec;

@@ -1,4 +1,4 @@
-//! Ingresses and IngressClasses.
+//! Validation of Ingresses and IngressClasses.
 
 use alloc::format;
 use alloc::vec::Vec;

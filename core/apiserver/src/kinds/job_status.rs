@@ -1,6 +1,6 @@
-//! What the status of a Job may say: upstream's `ValidateJobStatusUpdate`. Others than our own
-//! controller write it where `spec.managedBy` says so. A rule counts only where what it is about
-//! changes, so that a status that was wrong before can be written still.
+//! Validation of a Job's status (upstream's `ValidateJobStatusUpdate`), which an external
+//! controller writes if `spec.managedBy` names one. A rule applies only when its fields change, so
+//! a status that was already invalid can still be updated.
 
 use alloc::format;
 use alloc::vec::Vec;

@@ -1,4 +1,4 @@
-//! LimitRanges: what their writers leave out, and what cannot hold together.
+//! Defaulting and validation of LimitRanges.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeSet;

@@ -1,7 +1,7 @@
-//! What is special about some resources: a row of [`STRATEGIES`] each, as upstream's registry has a
-//! strategy for each. A resource without a row is served by the engine alone.
+//! Per-resource strategies, as in upstream's registry: one entry of [`STRATEGIES`] each. A resource
+//! without an entry gets only the generic handling.
 //!
-//! To add one: the row, and beside it a file with its functions and a golden script.
+//! To add one, add the entry, a file with its functions, and a golden script.
 
 use alloc::borrow::ToOwned;
 use alloc::string::String;

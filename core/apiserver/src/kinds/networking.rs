@@ -1,4 +1,4 @@
-//! Endpoints, EndpointSlices, ServiceCIDRs, IPAddresses.
+//! Validation of Endpoints, EndpointSlices, NetworkPolicies, ServiceCIDRs and IPAddresses.
 
 use alloc::collections::BTreeSet;
 use alloc::format;

@@ -1,4 +1,4 @@
-//! What an openAPIV3Schema of a definition may say (upstream's
+//! Validation of a CustomResourceDefinition's openAPIV3Schema (upstream's
 //! `ValidateCustomResourceDefinitionOpenAPISchema`).
 
 use alloc::borrow::ToOwned;

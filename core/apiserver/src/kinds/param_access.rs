@@ -1,5 +1,5 @@
-//! Who has a policy read parameters must be allowed to read them: its messages and patches would
-//! tell them otherwise.
+//! Requires the author of an admission policy or binding to have read access to its parameters.
+//! Otherwise the policy's messages and patches could leak them.
 
 use alloc::format;
 use alloc::string::String;

@@ -1,4 +1,4 @@
-//! A place in an object: its value and its path, so that a rule says in one word what is wrong.
+//! A value paired with its field path, so that a validation rule can report an error in one call.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

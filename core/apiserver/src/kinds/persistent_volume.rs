@@ -1,4 +1,4 @@
-//! PersistentVolumes and claims for them.
+//! Validation of PersistentVolumes and PersistentVolumeClaims.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

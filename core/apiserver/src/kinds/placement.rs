@@ -1,4 +1,4 @@
-//! What a PodSpec says of where and when its Pod is to run, besides affinity.
+//! Validation of a PodSpec's scheduling fields, other than affinity.
 
 use alloc::collections::BTreeSet;
 use alloc::format;

@@ -1,4 +1,4 @@
-//! Pods: phase and quality of service at creation, and what may change later.
+//! The Pod strategy: initial phase and QoS class, grace period, and update validation.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

@@ -1,4 +1,4 @@
-//! What may change when a Pod is resized in place (`pods/resize`): upstream's `ValidatePodResize`.
+//! Validation of in-place Pod resize (`pods/resize`): upstream's `ValidatePodResize`.
 
 use alloc::string::String;
 use alloc::vec::Vec;

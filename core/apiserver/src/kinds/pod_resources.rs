@@ -1,4 +1,4 @@
-//! What a Pod asks for as a whole (`spec.resources`): upstream's `validatePodResources`.
+//! Validation of Pod-level resources (`spec.resources`): upstream's `validatePodResources`.
 
 use alloc::format;
 use alloc::vec::Vec;

@@ -1,4 +1,4 @@
-//! The rules of a PodSpec, of Pods and of templates alike, in upstream's order.
+//! Validation of a PodSpec, in Pods and templates, in upstream's order.
 
 use alloc::collections::BTreeSet;
 use alloc::format;

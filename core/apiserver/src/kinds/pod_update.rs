@@ -1,4 +1,4 @@
-//! What may change of a Pod's spec, and how: upstream's `ValidatePodUpdate`.
+//! Validation of updates to a Pod's spec: upstream's `ValidatePodUpdate`.
 
 use alloc::collections::BTreeSet;
 use alloc::format;

@@ -1,4 +1,4 @@
-//! Admission policies, validating and mutating, and their bindings.
+//! Validation of validating and mutating admission policies and their bindings.
 
 use alloc::collections::BTreeSet;
 use alloc::format;

@@ -1,5 +1,5 @@
-//! The status of ResourceClaims: what was allocated, to whom, and what drivers say of it. Each of
-//! these is written by somebody else, and the API server asks who may.
+//! Validation of a ResourceClaim's status: allocation, reservations and device status. Each part
+//! has a different writer and is authorized separately.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

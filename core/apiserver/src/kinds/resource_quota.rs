@@ -1,4 +1,4 @@
-//! ResourceQuotas: names, amounts and scopes.
+//! Validation of ResourceQuotas: names, amounts and scopes.
 
 use alloc::collections::BTreeSet;
 use alloc::format;

@@ -1,4 +1,4 @@
-//! ResourceSlices: what drivers say of their devices.
+//! Preparation and validation of ResourceSlices, in which DRA drivers publish devices.
 
 use alloc::format;
 use alloc::string::{String, ToString};

@@ -1,4 +1,4 @@
-//! RuntimeClasses.
+//! Validation of RuntimeClasses.
 
 use alloc::vec::Vec;
 

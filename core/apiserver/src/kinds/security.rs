@@ -1,4 +1,4 @@
-//! Security contexts of Pods and containers, in upstream's order.
+//! Validation of Pod and container security contexts, in upstream's order.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;

@@ -1,4 +1,4 @@
-//! storage.k8s.io: classes, and what CSI drivers say of themselves, of nodes and of volumes.
+//! Validation of storage.k8s.io: classes, CSIDrivers, CSINodes, VolumeAttachments and capacities.
 
 use alloc::collections::BTreeSet;
 use alloc::format;

@@ -1,4 +1,4 @@
-//! Structural schemas: each field has one type, and has it outside of `allOf` and its kin
+//! Structural schemas: each field has one type, declared outside `allOf` and similar keywords
 //! (upstream's `ValidateStructural`).
 
 use alloc::format;

@@ -1,4 +1,4 @@
-//! The rules of volumes, in upstream's order.
+//! Validation of a Pod's volumes, in upstream's order.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;

@@ -1,5 +1,5 @@
-//! What upstream's server warns of beyond single fields (`data/deprecated.txt`), in its words: what
-//! is taken but hardly meant so.
+//! Upstream's API warnings for valid but probably unintended values, with upstream's texts.
+//! Warnings for single deprecated fields are in `data/deprecated.txt`.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! MutatingWebhookConfigurations and ValidatingWebhookConfigurations.
+//! Validation of MutatingWebhookConfigurations and ValidatingWebhookConfigurations.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeSet;

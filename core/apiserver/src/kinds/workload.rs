@@ -1,5 +1,4 @@
-//! What keeps Pods running: Deployments, ReplicaSets, StatefulSets and DaemonSets, and the template
-//! they share.
+//! Validation of Deployments, ReplicaSets, StatefulSets, DaemonSets and their Pod templates.
 
 use alloc::format;
 use alloc::string::{String, ToString};

@@ -1,4 +1,4 @@
-//! Cells that are more than a field.
+//! Computed table cells.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

@@ -1,4 +1,4 @@
-//! Tables of custom kinds: `additionalPrinterColumns` of their definitions.
+//! Tables for custom resources, from `additionalPrinterColumns`.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

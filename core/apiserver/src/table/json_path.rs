@@ -1,5 +1,4 @@
-//! JSONPath as client-go has it (`util/jsonpath`), for printer columns: one expression, without
-//! `range`.
+//! client-go's JSONPath dialect (`util/jsonpath`) for printer columns: one expression, no `range`.
 
 use alloc::borrow::ToOwned;
 use alloc::string::String;

@@ -1,4 +1,4 @@
-//! What expressions may ask an authorizer.
+//! The Kubernetes authorizer library for CEL.
 
 use alloc::string::String;
 use alloc::sync::Arc;

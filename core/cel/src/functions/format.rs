@@ -1,4 +1,4 @@
-//! `string.format`, as cel-go's `ext.Strings` version 2 has it, for `en_US`.
+//! `string.format`, as in cel-go's `ext.Strings` version 2, for `en_US`.
 
 use alloc::format;
 use alloc::string::{String, ToString};

@@ -1,7 +1,7 @@
-//! The functions that expressions may call: a row each, with what it costs, what runs it, and the
-//! signatures in the order in which the checker tries them.
+//! The function table. Each entry has a cost, an implementation, and overloads in the order in
+//! which the checker tries them.
 //!
-//! To add one: a row in the file of its library.
+//! To add a function, add an entry in the file of its library.
 
 mod authz;
 mod format;

@@ -1,4 +1,4 @@
-//! Values that may be missing (cel-go's `OptionalTypes`).
+//! Optional values (cel-go's `OptionalTypes`).
 
 use alloc::vec::Vec;
 

@@ -1,4 +1,4 @@
-//! Texts: the standard library's functions, cel-go's `ext.Strings`, Kubernetes' `find`.
+//! String functions: the standard library, cel-go's `ext.Strings` and Kubernetes' `find`.
 
 use alloc::format;
 use alloc::string::String;

@@ -1,4 +1,4 @@
-//! What a network's configuration says to and wants from DHCP servers.
+//! The `dhcp` plugin's configuration: the options to send and to request.
 
 use alloc::format;
 use alloc::string::String;

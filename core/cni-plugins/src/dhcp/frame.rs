@@ -1,5 +1,5 @@
-//! DHCP messages as Ethernet frames. Everything is sent to all on the link: whoever has no address
-//! knows nobody's, and a server that renews a lease does not mind.
+//! DHCP messages as Ethernet frames. All are broadcast: a client without an address knows no peer's
+//! address, and servers accept broadcast renewals.
 
 use alloc::vec::Vec;
 use core::net::Ipv4Addr;

@@ -1,4 +1,4 @@
-//! From the first question to a lease, its renewal, and its end.
+//! The DHCP client state machine: acquiring, renewing and ending a lease.
 
 use alloc::vec;
 use alloc::vec::Vec;

@@ -1,7 +1,6 @@
-//! A DHCP client (RFC 2131) for links of containers: what a call asks for, what is said to servers,
-//! and when again.
+//! A DHCP client (RFC 2131) for container interfaces: configuration, messages and retries.
 //!
-//! Frames go in and out whole: a link that has no address yet gets no datagrams from the kernel.
+//! It handles raw frames, because the kernel delivers no datagrams on a link without an address.
 
 mod config;
 mod frame;

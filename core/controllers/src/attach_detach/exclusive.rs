@@ -1,8 +1,8 @@
-//! Volumes that only one node may have at a time: each has a key, and that alone has it attached.
+//! Single-attach volumes: each has its own work queue key, and only that key attaches it.
 //!
-//! The key runs again only when the view has its last write: so two nodes that wait for a volume
-//! do not both get it when it comes free. Should there be two attachments all the same (two
-//! controllers at once, a person), only one node is told of its own.
+//! The key is not reconciled again until the cache shows its last write, so two waiting nodes
+//! cannot both get the volume. If two attachments exist anyway (concurrent controllers, a manual
+//! change), only one node's status lists the volume.
 
 use alloc::string::ToString;
 use alloc::vec::Vec;

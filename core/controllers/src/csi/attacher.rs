@@ -1,5 +1,5 @@
-//! Attaches volumes to nodes, and detaches them: external-attacher's part. Which and when, the
-//! attach/detach controller decides.
+//! The built-in external-attacher: attaches and detaches volumes as the attach/detach controller
+//! decides.
 
 use alloc::format;
 use alloc::string::{String, ToString};

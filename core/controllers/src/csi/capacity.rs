@@ -1,5 +1,5 @@
-//! Tells the scheduler how much room there is for volumes of a class, and where, if a driver's
-//! CSIDriver has `storageCapacity`: external-provisioner's `--enable-capacity`.
+//! Storage capacity tracking: publishes capacity per class and topology for the scheduler if the
+//! CSIDriver has `storageCapacity` (external-provisioner's `--enable-capacity`).
 
 use alloc::collections::BTreeSet;
 use alloc::string::{String, ToString};

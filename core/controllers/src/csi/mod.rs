@@ -1,10 +1,10 @@
-//! What external-provisioner, external-attacher and external-resizer do for a CSI driver, for
-//! drivers whose CSIDriver says that the control plane does it.
+//! Built-in CSI sidecars (external-provisioner, external-attacher and external-resizer), for
+//! drivers whose CSIDriver opts in.
 //!
-//! A driver's Controller service is called through a node on which it has registered
-//! ([`Callee`]). Each call may be repeated, by CSI's rules, and is made anew after whatever end of
-//! the controller: what a call may have begun is written down before it. Names, annotations and
-//! finalizers are the sidecars', so that they may take over, or be taken over from.
+//! A driver's Controller service is called through a node on which it has registered ([`Callee`]).
+//! CSI calls are idempotent. The intent is persisted before each call, so that it is retried after
+//! a controller restart. Names, annotations and finalizers match the sidecars', so either can take
+//! over from the other.
 
 pub mod attacher;
 pub mod capacity;

@@ -1,4 +1,4 @@
-//! Gives volumes the VolumeAttributesClasses that their claims ask for: external-resizer's part.
+//! Applies a claim's VolumeAttributesClass to its volume, as external-resizer does.
 
 use alloc::format;
 use alloc::string::{String, ToString};

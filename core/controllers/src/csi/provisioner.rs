@@ -1,8 +1,7 @@
-//! Makes volumes for claims, and deletes them: external-provisioner's part.
+//! The built-in external-provisioner: dynamically provisions and deletes volumes.
 //!
-//! While a driver may be making a volume that nobody else knows of, the claim has a finalizer
-//! ([`PROVISIONING`]): so none is left behind, whoever deletes the claim, and whatever becomes of
-//! the controller.
+//! While the driver may be creating a volume that is not recorded yet, the claim has a finalizer
+//! ([`PROVISIONING`]). No volume leaks if the claim is deleted or the controller restarts.
 
 use alloc::format;
 use alloc::string::{String, ToString};

@@ -1,4 +1,4 @@
-//! Makes volumes larger whose claims ask for that: external-resizer's part. The rest is the nodes'.
+//! The built-in external-resizer: expands volumes in the controller. Nodes do the rest.
 
 use alloc::format;
 use alloc::string::{String, ToString};

@@ -1,6 +1,5 @@
-//! How Pods of a new template take the place of old ones: old ones go first, no more at a time than
-//! may be missing (`maxUnavailable`); or new ones come first, no more than may be too many
-//! (`maxSurge`).
+//! DaemonSet rolling updates: delete old Pods first, up to `maxUnavailable`, or create new Pods
+//! first, up to `maxSurge`.
 
 use alloc::vec::Vec;
 

@@ -1,4 +1,4 @@
-//! A Deployment and its ReplicaSets, read once, and the arithmetic on them.
+//! A decoded Deployment with its ReplicaSets, and the replica arithmetic.
 
 use alloc::format;
 use alloc::string::{String, ToString};

@@ -1,4 +1,4 @@
-//! The status: counts, whether there are Pods enough, and whether the rollout gets on.
+//! Deployment status: replica counts, availability and rollout progress.
 
 use alloc::format;
 use alloc::vec::Vec;

@@ -1,4 +1,4 @@
-//! Revisions: each template that was rolled out has a number, and a ReplicaSet named by its hash.
+//! Deployment revisions: each rolled-out template has a number and a ReplicaSet named by its hash.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

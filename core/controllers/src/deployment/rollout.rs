@@ -1,4 +1,4 @@
-//! Which set gets how many Pods: rolling, recreating, and scaling in the middle of either.
+//! Deployment strategies: RollingUpdate, Recreate, and scaling during a rollout.
 
 use alloc::vec::Vec;
 

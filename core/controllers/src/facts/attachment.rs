@@ -1,4 +1,4 @@
-//! VolumeAttachments: a volume on a node, or on the way there.
+//! The fields of VolumeAttachments that controllers read.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;

@@ -1,7 +1,7 @@
-//! What controllers read of objects, a file for each kind, and the indexes that they are found by.
+//! The decoded fields that controllers read, one file per kind, and their cache indexes.
 //!
-//! Each version of an object is decoded once into these types, for all controllers of a ring; a
-//! controller parses the whole object only to put it back changed.
+//! Each version of an object is decoded once for all controllers of a controller manager. A
+//! controller parses the whole object only to update it.
 
 mod attachment;
 mod node;

@@ -1,4 +1,4 @@
-//! Nodes.
+//! The fields of Nodes that controllers read.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;

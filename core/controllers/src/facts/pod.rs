@@ -1,4 +1,4 @@
-//! Pods.
+//! The fields of Pods that controllers read.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;

@@ -1,8 +1,7 @@
-//! Who selects whom by labels, without looking at everybody in the namespace.
+//! Label selector indexes, which avoid scanning a namespace.
 //!
-//! Objects are found by each of their labels, selectors by the first label that they want. So a
-//! selector meets only objects with that label, and an object only selectors that want one of its
-//! labels; whether the rest fits is looked at then.
+//! Objects are indexed by each label, selectors by their first required label. A lookup in either
+//! direction yields only candidates that share that label; the full selector is checked on those.
 
 use alloc::format;
 use alloc::string::String;

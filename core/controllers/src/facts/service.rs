@@ -1,4 +1,4 @@
-//! Services.
+//! The fields of Services that controllers read.
 
 use alloc::boxed::Box;
 use alloc::format;

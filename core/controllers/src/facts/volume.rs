@@ -1,4 +1,4 @@
-//! How controllers find PersistentVolumes and claims.
+//! Cache indexes of PersistentVolumes and claims.
 
 use alloc::format;
 use alloc::string::ToString;

@@ -1,4 +1,4 @@
-//! What has Pods by a selector and a template: ReplicaSets, ReplicationControllers, Deployments.
+//! The common fields of ReplicaSets, ReplicationControllers and Deployments.
 
 use alloc::string::String;
 

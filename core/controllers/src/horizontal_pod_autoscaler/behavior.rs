@@ -1,4 +1,4 @@
-//! What an autoscaler remembers, and how that holds it back (KEP-853).
+//! HPA scaling behavior: stabilization windows and rate limits (KEP-853).
 
 use alloc::string::String;
 use alloc::vec::Vec;

@@ -1,4 +1,4 @@
-//! MetricSpecs: where their values are asked for, and what a value means.
+//! HPA MetricSpecs: the metrics API request for each, and how to interpret the values.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

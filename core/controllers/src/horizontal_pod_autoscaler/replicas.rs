@@ -1,4 +1,4 @@
-//! How many replicas bring a metric to its target.
+//! The HPA replica calculator: the replica count that brings a metric to its target.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

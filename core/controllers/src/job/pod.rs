@@ -1,4 +1,4 @@
-//! A Pod as its Job sees it.
+//! The fields of a Pod that the Job controller reads.
 
 use alloc::format;
 use alloc::string::String;

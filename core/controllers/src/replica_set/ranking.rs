@@ -1,4 +1,4 @@
-//! Which Pods go first when there are too many: those whose loss costs least.
+//! Scale-down order: the Pods whose loss costs least are deleted first.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;

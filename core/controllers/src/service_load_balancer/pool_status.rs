@@ -1,7 +1,7 @@
-//! Whether an IPPool can be used: its condition `Ready` says so, and why not.
+//! Validates IPPools and sets their `Ready` condition.
 //!
-//! Services get addresses of pools that were judged as they are now. Of two pools with a common
-//! address the older one is used.
+//! Addresses come only from pools whose current spec was validated. Of two overlapping pools, the
+//! older is used.
 
 use alloc::format;
 use alloc::string::String;

@@ -1,8 +1,8 @@
-//! Addresses from IPPools.
+//! Load balancer address allocation from IPPools.
 //!
-//! One key gives addresses to all Services that lack some ([`assign`]), and runs again only when
-//! the view has its last writes: so no two Services get the same one. The key of a Service only
-//! takes away what it may not keep ([`settle`]).
+//! One key allocates for all Services ([`assign`]) and runs again only once the cache shows its
+//! last writes, so no address is assigned twice. A Service's own key only removes addresses that it
+//! may not keep ([`settle`]).
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;

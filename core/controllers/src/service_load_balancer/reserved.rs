@@ -1,4 +1,4 @@
-//! Tells Services that ask for a port that the cluster itself needs. The proxies enforce it.
+//! Records Events on Services that request a reserved port. The proxies enforce the reservation.
 
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;

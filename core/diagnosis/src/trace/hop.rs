@@ -1,4 +1,5 @@
-//! From one Pod to an address: policies at both ends, and the way between their nodes.
+//! Traces one hop from a Pod to an address: network policies at both ends, and the route between
+//! the nodes.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

@@ -1,8 +1,8 @@
-//! Which way a Pod's connection takes, and where it ends: `knarr trace`.
+//! `knarr trace`: follows a Pod's connection to its destination or to the point where it fails.
 //!
-//! Each step is answered by the core that programs the nodes for it, fed with what the API has: the
-//! DNS zone, the Services' packet rules, the tables of network policies, the routes between nodes.
-//! What only a node knows, such as whether somebody listens, is said not to be known.
+//! Each step runs the code that programs the nodes, on data from the API: the DNS zone, the Service
+//! rules, the network policy tables and the routes between nodes. Node-local facts, such as whether
+//! a process listens, are reported as unknown.
 
 mod hop;
 mod names;

@@ -1,5 +1,4 @@
-//! Which addresses a name has for a Pod: by its `resolv.conf`, as its node writes it, and the
-//! cluster's zone.
+//! Traces DNS resolution for a Pod, using its generated `resolv.conf` and the cluster zone.
 
 use alloc::format;
 use alloc::string::{String, ToString};

@@ -1,4 +1,4 @@
-//! What the packet rules make of a Service's address.
+//! Traces a Service address through kube-proxy's rules.
 
 use alloc::format;
 use alloc::string::{String, ToString};

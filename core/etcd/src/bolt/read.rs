@@ -1,5 +1,5 @@
-//! Reading, of files that nobody vouches for: every offset is checked, no page is read twice, and
-//! what a bucket holds is together not longer than the file.
+//! Reads untrusted bbolt files: every offset is checked, no page is read twice, and a bucket's
+//! total content cannot exceed the file size.
 
 use alloc::vec::Vec;
 

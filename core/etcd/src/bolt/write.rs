@@ -1,9 +1,8 @@
-//! Writing, from front to end: every page has its place before the first byte goes out, and none
-//! but the current one is in memory.
+//! Writes a bbolt file as a stream: all pages are laid out before the first byte is written, and
+//! only the current page is in memory.
 //!
-//! Trees are built bottom-up: a bucket's leaves, then the branches above them, level by level. The
-//! bucket of all buckets comes last. No branch has a single child: bbolt would not survive the
-//! deletion of its leaf.
+//! Trees are built bottom-up, leaves first, and the root bucket comes last. No branch has a single
+//! child, because bbolt would fail when that leaf is deleted.
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;

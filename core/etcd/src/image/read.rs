@@ -1,4 +1,4 @@
-//! A file of etcd's read back, one that knarr wrote or any other.
+//! Reads an etcd snapshot file, whether or not knarr wrote it.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;

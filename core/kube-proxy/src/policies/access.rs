@@ -1,5 +1,4 @@
-//! What the planned table makes of one connection: its elements are looked up as the kernel does,
-//! in the order of the chains.
+//! Evaluates a connection against the planned table, with the kernel's lookups in chain order.
 
 use core::net::IpAddr;
 

@@ -1,4 +1,4 @@
-//! The chains of the table: what they look up is told with the policies.
+//! The chains of the network policy table. The policies supply the elements that they look up.
 
 use alloc::format;
 use alloc::string::ToString;

@@ -1,14 +1,13 @@
-//! NetworkPolicies and ClusterNetworkPolicies of a node's own Pods, as a table of packet rules.
+//! NetworkPolicy and ClusterNetworkPolicy enforcement for a node's Pods, as an nftables table.
 //!
-//! What changes are elements of sets and maps. Those of NetworkPolicies are worked out by namespace
-//! (see `namespace`): which Pods are isolated, at which ports they or others are reached
-//! nevertheless, and by whom. ClusterNetworkPolicies, of all namespaces together, count before and
-//! after them (see `cluster`). Each packet that does not answer another is judged, so a connection
-//! that a change forbids ends with it. The node itself reaches its Pods always, and a Pod itself
-//! unless a ClusterNetworkPolicy forbids that. The gateway does not count as the node.
+//! Only set and map elements change. NetworkPolicy elements are computed per namespace (see
+//! `namespace`): the isolated Pods, and the allowed ports and peers. ClusterNetworkPolicies span
+//! namespaces and are evaluated before and after them (see `cluster`). Every packet that is not a
+//! reply is checked, so a policy change also ends established connections. The node can always
+//! reach its Pods, and a Pod can reach itself unless a ClusterNetworkPolicy forbids it. The gateway
+//! does not count as the node.
 //!
-//! Addresses of Pods on the other side come as EndpointSlices (see
-//! `knarr_api_core::network_policy`).
+//! Remote Pod addresses arrive as EndpointSlices (see `knarr_api_core::network_policy`).
 
 mod access;
 mod chains;

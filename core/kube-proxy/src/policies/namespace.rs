@@ -1,9 +1,9 @@
-//! What the policies of one namespace come to on this node.
+//! Compiles one namespace's NetworkPolicies for this node.
 //!
-//! Ports and peers are lists with numbers. A Pod has the number of a list of ports, and each of
-//! those the number of a list of peers: a rule with many ports and many peers is as large as their
-//! sum, and Pods with the same policies share everything. Where rules with different peers have
-//! ports in common, a list has the peers of all of them; what that may come to is limited.
+//! Ports and peers are numbered lists. A Pod refers to a port list, and each port to a peer list. A
+//! rule's size is thus the sum of its ports and peers, not the product, and Pods with the same
+//! policies share everything. Where rules with different peers overlap in ports, a list holds the
+//! union of the peers; that expansion is limited.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::{String, ToString};

@@ -1,4 +1,4 @@
-//! Lists of ranges of numbers, and what several of them come to together.
+//! Set operations on lists of numeric ranges.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;

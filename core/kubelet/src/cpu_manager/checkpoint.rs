@@ -1,5 +1,5 @@
-//! What the CPU manager writes down, in the form of upstream's `cpu_manager_state`: a node may be
-//! taken over from a kubelet, or go back to one.
+//! The CPU manager's checkpoint, in the format of upstream's `cpu_manager_state`, so that a node
+//! can migrate from or to upstream's kubelet.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! Sets of CPUs, and how Linux writes them: `0-3,8`.
+//! CPU sets and the Linux cpuset list format: `0-3,8`.
 
 use alloc::collections::BTreeSet;
 use alloc::format;

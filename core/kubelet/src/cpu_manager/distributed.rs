@@ -1,5 +1,5 @@
-//! CPUs from several NUMA nodes evenly (`distribute-cpus-across-numa`, KEP-2902), for what does not
-//! fit one of them. So no part of a program is slower than the others.
+//! The `distribute-cpus-across-numa` option (KEP-2902): spreads a request that does not fit one
+//! NUMA node evenly, so that no part of a program runs slower than the rest.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;

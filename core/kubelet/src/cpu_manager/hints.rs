@@ -1,4 +1,4 @@
-//! Where the CPUs of containers could come from, for the topology manager.
+//! The CPU manager's topology hints.
 
 use alloc::borrow::ToOwned;
 use alloc::vec::Vec;

@@ -1,8 +1,8 @@
-//! CPUs of their own for containers that ask for whole ones (upstream's CPU manager).
+//! The CPU manager: exclusive CPUs for containers (CPU pinning).
 //!
-//! With the static policy a container of a Guaranteed Pod that asks for whole CPUs has them alone
-//! until its Pod has ended. All others share the rest. What is reserved for the system is always
-//! among that.
+//! With the static policy, a container in a Guaranteed Pod that requests whole CPUs has them
+//! exclusively until the Pod terminates. All other containers use the shared pool, which always
+//! includes the reserved CPUs.
 
 mod checkpoint;
 mod cpu_set;

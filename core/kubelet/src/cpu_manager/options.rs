@@ -1,4 +1,4 @@
-//! How CPUs are chosen: `cpuManagerPolicyOptions`.
+//! CPU manager policy options (`cpuManagerPolicyOptions`).
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;

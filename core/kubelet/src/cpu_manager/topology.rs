@@ -1,4 +1,4 @@
-//! How the CPUs of a machine belong together, and which a container gets.
+//! The machine's CPU topology, and topology-aware CPU assignment.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;

@@ -1,4 +1,4 @@
-//! `CredentialProviderConfig`, read and judged as upstream does.
+//! Parses `CredentialProviderConfig` and validates it as upstream does.
 
 use alloc::collections::BTreeSet;
 use alloc::format;

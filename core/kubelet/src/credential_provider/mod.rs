@@ -1,7 +1,7 @@
-//! Credential provider plugins: which images one is asked for, what it is told, what its answer
-//! means, and how long that holds (upstream: `pkg/credentialprovider/plugin`).
+//! Image credential provider plugins: image matching, requests, responses and caching (upstream's
+//! `pkg/credentialprovider/plugin`).
 //!
-//! An answer is full of secrets: no error here tells any of it.
+//! Responses contain secrets, so errors never quote them.
 
 mod config;
 

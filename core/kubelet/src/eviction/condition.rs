@@ -1,4 +1,4 @@
-//! What a node says of itself while it is short of something, and which Pods it takes then.
+//! Node pressure conditions (MemoryPressure, DiskPressure, PIDPressure) and admission under them.
 
 use alloc::collections::BTreeSet;
 use alloc::format;

@@ -1,8 +1,8 @@
-//! What a node does when it runs out of memory, disk or process ids: upstream's eviction manager.
+//! Node-pressure eviction for memory, disk and PIDs: upstream's eviction manager.
 //!
-//! The pump observes the node every ten seconds and asks [`Manager::synchronize`]. If something is
-//! short, it removes what nobody uses, where that may help, and asks [`Manager::is_resolved`]. If
-//! it does not help, [`Shortage::evict`] chooses the one Pod that goes.
+//! The shell samples the node every ten seconds and calls [`Manager::synchronize`]. Under pressure
+//! it first reclaims unused resources, where that may help, and calls [`Manager::is_resolved`]. If
+//! the pressure remains, [`Shortage::evict`] picks one Pod to evict.
 
 mod condition;
 mod rank;

@@ -1,4 +1,4 @@
-//! Which Pod goes first, and what is said of it.
+//! Ranks Pods for eviction and builds the eviction message.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;

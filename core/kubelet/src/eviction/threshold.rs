@@ -1,4 +1,4 @@
-//! How much of its memory, disk and process ids a node has to have left.
+//! Eviction signals and thresholds for memory, disk and PIDs.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;

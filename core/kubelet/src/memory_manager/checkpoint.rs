@@ -1,4 +1,4 @@
-//! What the memory manager writes down, in the form of upstream's `memory_manager_state`.
+//! The memory manager's checkpoint, in the format of upstream's `memory_manager_state`.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

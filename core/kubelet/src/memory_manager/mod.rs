@@ -1,8 +1,8 @@
-//! Memory near the CPUs that use it (upstream's memory manager).
+//! The memory manager: NUMA-aware memory allocation.
 //!
-//! With the static policy the memory of each container of a Guaranteed Pod is of as few NUMA nodes
-//! as can have it, and it may use no other. A node either has memory for containers that need only
-//! one, or is in a group with others.
+//! With the static policy, each container of a Guaranteed Pod is restricted to the fewest NUMA
+//! nodes that can hold its memory. A NUMA node serves either single-node allocations or one
+//! multi-node group.
 
 mod checkpoint;
 mod state;

@@ -1,5 +1,4 @@
-//! How much memory each NUMA node has, and how much of it is somebody's, in the form of upstream's
-//! `memory_manager_state`.
+//! Total and allocated memory per NUMA node, as in upstream's `memory_manager_state`.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;

@@ -1,6 +1,6 @@
 //! `/metrics`, `/metrics/resource` and `/metrics/cadvisor`, in Prometheus' text format.
 //!
-//! Names and labels are upstream's: a row for each, with what its value is made of.
+//! Names and labels match upstream's. Each metric is a table entry that defines its value.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

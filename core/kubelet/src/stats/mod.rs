@@ -1,5 +1,5 @@
-//! What a node, its Pods and their containers use, as upstream's kubelet tells it: the summary
-//! (`stats/v1alpha1`) and the pages of metrics.
+//! Node, Pod and container usage statistics, as upstream's kubelet serves them: the Summary API
+//! (`stats/v1alpha1`) and the metrics endpoints.
 
 mod metrics;
 mod summary;

@@ -1,4 +1,4 @@
-//! `/stats/summary`.
+//! The Summary API: `/stats/summary`.
 
 use alloc::string::{String, ToString};
 

@@ -1,4 +1,4 @@
-//! One decision out of the hints of all resources.
+//! Merges the topology hints of all resources into one.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;

@@ -1,8 +1,7 @@
-//! Resources of a container that are close together (upstream's topology manager).
+//! The topology manager: aligns a container's resources on NUMA nodes.
 //!
-//! Who gives out CPUs, memory and devices says at which NUMA nodes it could do so
-//! ([`HintProvider`]). All that is merged into one decision, by which everybody then allocates.
-//! What that says of a Pod may be that it does not fit.
+//! The CPU, memory and device managers each offer topology hints ([`HintProvider`]). These are
+//! merged into one hint, which all of them then follow. The policy may reject the Pod.
 
 mod merge;
 mod numa;

@@ -1,4 +1,4 @@
-//! Sets of NUMA nodes, and what a machine has at each.
+//! Sets of NUMA nodes, and the resources of each node.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;

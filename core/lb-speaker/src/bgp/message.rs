@@ -1,6 +1,5 @@
-//! The messages of BGP (RFC 4271) that somebody needs who only announces: with AS numbers of four
-//! octets (RFC 6793), IPv6 routes (RFC 4760) and graceful restarts (RFC 4724). What others announce
-//! is not read.
+//! The BGP messages (RFC 4271) that an announce-only speaker needs, with four-octet AS numbers (RFC
+//! 6793), IPv6 routes (RFC 4760) and graceful restart (RFC 4724). Received routes are not parsed.
 
 use alloc::vec::Vec;
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};

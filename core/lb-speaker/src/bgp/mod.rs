@@ -1,7 +1,7 @@
-//! A BGP speaker that announces routes, and takes none.
+//! A BGP speaker that advertises routes and accepts none.
 //!
-//! One [`Session`] is one connection, from when it is there: bytes in, bytes out, and when to look
-//! again. The caller connects, and connects again when a session has ended.
+//! A [`Session`] is one established connection: bytes in, bytes out, and the next timeout. The
+//! caller connects, and reconnects when a session ends.
 
 mod message;
 mod session;

@@ -1,4 +1,4 @@
-//! A connection with a router: the part of RFC 4271's state machine that begins when it is there.
+//! A BGP session: the part of RFC 4271's state machine after the TCP connection is established.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;

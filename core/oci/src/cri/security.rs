@@ -1,4 +1,4 @@
-//! What a container may do, and what confines it.
+//! CRI security contexts: capabilities, SELinux options and security profiles.
 
 use alloc::string::String;
 use alloc::vec::Vec;

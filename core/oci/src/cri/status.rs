@@ -1,4 +1,4 @@
-//! What a runtime says of itself, in answer to `status`.
+//! The CRI `Status` response: runtime conditions, handlers and features.
 
 use alloc::string::String;
 use alloc::vec::Vec;

@@ -1,14 +1,13 @@
 //! Decisions on random clusters, compared with those of upstream's scheduler (v1.36.2).
 //!
-//! `tests/data/upstream_decisions.txt` holds what upstream's packages said of them: after the words
-//! that follow by their numbers, each cluster has a line with its seed and a sum of its objects,
-//! and a line for each Pod to be placed. That begins with the reason against each node, or nothing
-//! for one that will do; `-` is a reason against all. Then come the plugins' scores for the nodes
-//! that will do, without those that are all 0; or whom to evict, where upstream draws among equals;
-//! or what is said of the Pod.
+//! `tests/data/upstream_decisions.txt` holds upstream's results. After a numbered string table,
+//! each cluster has a line with its seed and a checksum of its objects, and a line per pending Pod.
+//! That line starts with the rejection reason for each node, empty for a feasible one; `-` rejects
+//! all nodes. Then come the plugin scores of the feasible nodes, omitting those that are all 0; or
+//! the preemption victims, where upstream breaks ties randomly; or the Pod's message.
 //!
-//! With `KNARR_CLUSTERS=FILE` the clusters are written there instead, as JSON lines, for upstream's
-//! scheduler to judge.
+//! With `KNARR_CLUSTERS=FILE` the clusters are written there instead, as JSON lines, as input for
+//! upstream's scheduler.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod clusters;

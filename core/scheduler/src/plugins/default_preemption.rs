@@ -1,8 +1,8 @@
-//! DefaultPreemption: makes room for a Pod that fits nowhere by evicting less important ones.
+//! DefaultPreemption: evicts lower-priority Pods to make room for an unschedulable Pod.
 //!
-//! All of lower priority are taken off a node, and as many as possible put back, those first whose
-//! disruption budget allows no eviction. Of the nodes where that works, the one is chosen that
-//! loses least.
+//! On each node, all lower-priority Pods are removed and as many as possible are reprieved,
+//! starting with those whose PodDisruptionBudget allows no eviction. The candidate node with the
+//! least disruption wins.
 
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};

@@ -1,4 +1,4 @@
-//! DynamicResources: a Pod goes where the devices are that its ResourceClaims have, or can get.
+//! DynamicResources: selects nodes where a Pod's ResourceClaims are, or can be, allocated.
 
 use alloc::format;
 use alloc::string::String;

@@ -1,7 +1,7 @@
 //! The part of DynamicResources for Pods that request devices as extended resources.
 //!
-//! Where a node's device plugin does not provide such a resource, and a DeviceClass stands for it,
-//! the Pod gets a claim of its own, made once its node is known.
+//! If a DeviceClass backs the resource and no device plugin on the node provides it, a claim is
+//! created for the Pod once its node is chosen.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;

@@ -1,5 +1,5 @@
-//! ImageLocality: a node that has the Pod's images is good, by their size, and by how many nodes
-//! have them: one alone is not to get all Pods.
+//! ImageLocality: prefers nodes that have the Pod's images, weighted by image size and by how many
+//! nodes have them, so that one node does not attract all Pods.
 
 use crate::framework::{CycleState, MAX_NODE_SCORE, Plugin};
 use crate::node_info::NodeInfo;

@@ -1,8 +1,7 @@
-//! InterPodAffinity: which Pods a Pod wants near or far, in the domains of a topology; and which of
-//! those that run want it so.
+//! InterPodAffinity: Pod affinity and anti-affinity within topology domains, for the incoming Pod
+//! and for existing Pods.
 //!
-//! `matchLabelKeys` and `mismatchLabelKeys` are part of the selectors by now: the API server adds
-//! them when a Pod is created.
+//! The API server has already merged `matchLabelKeys` and `mismatchLabelKeys` into the selectors.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;

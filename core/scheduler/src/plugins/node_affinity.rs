@@ -1,4 +1,4 @@
-//! NodeAffinity: what a Pod says about its node, `nodeSelector` and `affinity.nodeAffinity`.
+//! NodeAffinity: enforces a Pod's `nodeSelector` and `affinity.nodeAffinity`.
 
 use alloc::collections::BTreeSet;
 use alloc::string::String;

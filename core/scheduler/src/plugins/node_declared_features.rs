@@ -1,4 +1,4 @@
-//! NodeDeclaredFeatures: a Pod that needs what not every node's agent can do goes where it can.
+//! NodeDeclaredFeatures: filters out nodes whose kubelet lacks a feature that the Pod needs.
 
 use crate::framework::{ClusterEvent, CycleState, Plugin, QueueingHint, Status};
 use crate::node_info::{Node, NodeInfo};

@@ -1,4 +1,4 @@
-//! NodePorts: a port of a node is taken by one Pod only.
+//! NodePorts: filters out nodes where a requested host port is in use.
 
 use crate::framework::{ClusterEvent, CycleState, Plugin, QueueingHint, Status};
 use crate::node_info::NodeInfo;

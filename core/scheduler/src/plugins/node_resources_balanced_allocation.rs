@@ -1,5 +1,5 @@
-//! NodeResourcesBalancedAllocation: a Pod is good for a node that it lets use as much of its CPU as
-//! of its memory, and of what else the profile names.
+//! NodeResourcesBalancedAllocation: prefers nodes where the Pod evens out the utilization of CPU,
+//! memory and any other resources in the profile.
 
 use crate::framework::{CycleState, MAX_NODE_SCORE, Plugin};
 use crate::node_info::NodeInfo;

@@ -1,5 +1,5 @@
-//! NodeResourcesFit: a node must have what the Pod requests; the more is left, the better, unless
-//! the profile says otherwise.
+//! NodeResourcesFit: filters out nodes with insufficient resources, and prefers the least allocated
+//! unless the profile sets another strategy.
 
 use alloc::format;
 use alloc::vec::Vec;

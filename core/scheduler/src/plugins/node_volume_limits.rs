@@ -1,4 +1,4 @@
-//! NodeVolumeLimits: a node gets no more volumes of a CSI driver than that can attach there.
+//! NodeVolumeLimits: enforces each CSI driver's limit of attached volumes per node.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::{String, ToString};

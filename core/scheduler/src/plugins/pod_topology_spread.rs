@@ -1,8 +1,7 @@
 //! PodTopologySpread: keeps Pods evenly spread over the domains of a topology.
 //!
-//! `matchLabelKeys` are part of the selectors by now: the API server adds them when a Pod is
-//! created. Pods without constraints of their own are spread by the cluster's defaults, as far as
-//! Services or workloads tell which Pods are their like.
+//! The API server has already merged `matchLabelKeys` into the selectors. Pods without constraints
+//! get the cluster defaults, with a selector derived from their Services or workloads, if any.
 
 use alloc::borrow::Cow;
 use alloc::collections::BTreeMap;

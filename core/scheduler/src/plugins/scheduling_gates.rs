@@ -1,4 +1,4 @@
-//! SchedulingGates: a Pod with gates is not looked at until somebody has removed them all.
+//! SchedulingGates: holds a Pod back until all its scheduling gates are removed.
 
 use crate::framework::Plugin;
 

@@ -1,4 +1,4 @@
-//! TaintToleration: taints keep Pods off that do not tolerate them; soft ones count against a node.
+//! TaintToleration: filters out nodes with untolerated taints; PreferNoSchedule lowers the score.
 
 use crate::framework::{
     ClusterEvent, CycleState, Plugin, QueueingHint, Status, normalize_reversed,

@@ -1,7 +1,7 @@
-//! VolumeBinding: a Pod goes where its PersistentVolumes are, or can be.
+//! VolumeBinding: selects nodes where a Pod's PersistentVolumes are, or can be provisioned.
 //!
-//! Claims that wait for their first Pod get a volume once its node is known: a free one there, or a
-//! new one. Until they have it the Pod keeps its place on the node (`Scheduler::assume`).
+//! WaitForFirstConsumer claims get an existing or new volume once the node is chosen. Until they
+//! are bound, the Pod stays assumed on the node (`Scheduler::assume`).
 
 use alloc::borrow::Cow;
 use alloc::format;

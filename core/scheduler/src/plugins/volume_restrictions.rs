@@ -1,7 +1,6 @@
-//! VolumeRestrictions: a claim that only one Pod may have (ReadWriteOncePod) is given to no second
-//! one.
+//! VolumeRestrictions: allows only one Pod per ReadWriteOncePod claim.
 //!
-//! Upstream also keeps Pods apart that name the same disk themselves, which no node here mounts.
+//! Upstream also checks for conflicts between inline disk volumes, which knarr does not mount.
 
 use alloc::collections::BTreeSet;
 use alloc::format;

@@ -1,5 +1,5 @@
-//! What a schema declares for expressions, and objects as expressions see them (upstream's
-//! `SchemaDeclType` and `UnstructuredToVal`).
+//! Maps schemas to CEL types and objects to CEL values (upstream's `SchemaDeclType` and
+//! `UnstructuredToVal`).
 
 use alloc::borrow::ToOwned;
 use alloc::boxed::Box;

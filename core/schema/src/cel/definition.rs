@@ -1,5 +1,5 @@
-//! The rules of a definition when it is written: they compile, refer to what can be compared, and
-//! keep to their estimated costs.
+//! Checks a CRD's validation rules on write: they must compile, refer only to comparable values,
+//! and stay within the estimated cost limits.
 
 use alloc::format;
 use alloc::string::{String, ToString};

@@ -1,5 +1,5 @@
-//! The type that a kind has in expressions, from the OpenAPI document of its group and version
-//! (upstream's `cel/openapi/resolver`).
+//! Derives a kind's CEL type from the OpenAPI document of its group and version (upstream's
+//! `cel/openapi/resolver`).
 
 use alloc::format;
 use alloc::string::String;

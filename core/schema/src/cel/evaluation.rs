@@ -1,5 +1,5 @@
-//! Rules applied to an object: transition rules where there was a value before, everything within
-//! one budget. What a rule says of a part that is as it was, is a warning.
+//! Evaluates validation rules on an object within one cost budget, including transition rules where
+//! there is an old value. A failure on an unchanged value is only a warning (ratcheting).
 
 use alloc::collections::BTreeMap;
 use alloc::format;

@@ -1,4 +1,4 @@
-//! `x-kubernetes-validations`: rules of a schema that are expressions, after upstream's
+//! CRD validation rules in CEL (`x-kubernetes-validations`), modelled on upstream's
 //! `apiserver/schema/cel`.
 
 mod declaration;

@@ -1,4 +1,4 @@
-//! Rules and their costs, as upstream has them in its tests.
+//! Test cases for validation rules and their costs, from upstream.
 
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;

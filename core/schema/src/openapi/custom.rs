@@ -1,4 +1,4 @@
-//! Components of custom kinds: the schemas of their definitions, with what every object has.
+//! OpenAPI components for custom resources: the CRD's schema plus the standard object fields.
 
 use alloc::format;
 use alloc::string::String;

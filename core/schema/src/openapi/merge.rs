@@ -1,5 +1,5 @@
-//! Documents of other servers in ours: `/openapi/v2` is one for all, whoever serves a group
-//! (upstream's kube-openapi, `pkg/aggregator`).
+//! Merges the documents of aggregated API servers into the single `/openapi/v2` (upstream's
+//! kube-openapi, `pkg/aggregator`).
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;

@@ -1,5 +1,5 @@
-//! The older form of the document, `/openapi/v2`: one for all groups. kubectl checks with it what
-//! the server cannot check as a whole, such as a `v1 List`; generators of clients read it too.
+//! OpenAPI v2 (`/openapi/v2`): one document for all groups. kubectl uses it to validate what the
+//! server cannot, such as a `v1 List`; client generators read it too.
 
 use alloc::format;
 use alloc::string::String;

@@ -1,5 +1,5 @@
-//! Answers, which a server has as JSON, as protobuf. Lists are read item by item: the tree of a
-//! long one takes many times its bytes.
+//! Transcodes JSON responses to protobuf. Lists are converted item by item, because the tree of a
+//! long list takes many times its encoded size.
 
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;

@@ -1,5 +1,5 @@
-//! The older OpenAPI document as protobuf, in which kubectl asks for it: a message whose fields are
-//! the keys of the JSON, with maps as lists of names and values, and anything free as YAML.
+//! OpenAPI v2 in protobuf, as kubectl requests it: JSON keys become fields, maps become lists of
+//! names and values, and free-form values become YAML.
 
 use alloc::string::ToString;
 use alloc::vec::Vec;

@@ -1,4 +1,4 @@
-//! Messages to trees. Zero values of what is no pointer are left out, as if never sent.
+//! Decodes protobuf messages into trees. Zero values of non-pointer fields are treated as absent.
 use alloc::string::String;
 use alloc::vec::Vec;
 

@@ -1,4 +1,4 @@
-//! Protobuf's own words: tags, varints, lengths. Nothing here knows of types.
+//! The protobuf wire format: tags, varints and lengths, independent of any schema.
 use alloc::vec::Vec;
 
 use super::ProtobufError;

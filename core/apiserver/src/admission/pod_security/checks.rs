@@ -1,5 +1,5 @@
-//! The checks of the Pod Security Standards, one row each, with the minor version that each
-//! revision of a check begins with.
+//! The table of Pod Security Standards checks, with the minor version that introduced each revision
+//! of a check.
 //!
 //! Upstream: `staging/src/k8s.io/pod-security-admission/policy`. Reasons and details are its texts.
 

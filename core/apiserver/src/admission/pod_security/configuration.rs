@@ -1,5 +1,5 @@
-//! `PodSecurityConfiguration` (pod-security.admission.config.k8s.io/v1): what holds in namespaces
-//! without labels, and who is exempt.
+//! `PodSecurityConfiguration` (pod-security.admission.config.k8s.io/v1): defaults for unlabelled
+//! namespaces, and exemptions.
 
 use alloc::collections::BTreeSet;
 use alloc::format;

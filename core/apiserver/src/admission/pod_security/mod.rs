@@ -1,7 +1,7 @@
-//! PodSecurity admission: the Pod Security Standards, as a namespace's labels ask for them.
+//! Pod Security admission: applies the Pod Security Standards that a namespace's labels select.
 //!
-//! Pods that violate what is enforced are refused; Pods and the workloads that make them are
-//! warned about. A namespace whose policy becomes stricter is told which of its Pods violate it.
+//! Pods that violate the enforced level are rejected; warnings cover both Pods and workloads.
+//! Tightening a namespace's policy returns warnings for its existing Pods that violate it.
 //! Upstream: `plugin/pkg/admission/security/podsecurity`.
 
 use alloc::borrow::ToOwned;

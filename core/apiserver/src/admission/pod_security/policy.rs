@@ -1,4 +1,4 @@
-//! Which level and version of the Pod Security Standards a namespace asks for, by its labels.
+//! Parses the Pod Security level and version from a namespace's labels.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

@@ -1,5 +1,4 @@
-//! MutatingAdmissionWebhook and ValidatingAdmissionWebhook: servers outside that change objects or
-//! judge them.
+//! The MutatingAdmissionWebhook and ValidatingAdmissionWebhook plugins: call admission webhooks.
 
 mod configuration;
 mod review;

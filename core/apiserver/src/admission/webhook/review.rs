@@ -1,4 +1,4 @@
-//! AdmissionReview (admission.k8s.io, v1 and v1beta1): what a webhook is asked and answers.
+//! AdmissionReview (admission.k8s.io, v1 and v1beta1): the request and response of a webhook.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

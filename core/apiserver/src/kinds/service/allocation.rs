@@ -1,5 +1,5 @@
-//! Cluster IPs and node ports: given in the Service's own transaction, out of ServiceCIDR objects
-//! and the port range (KEP-1880, KEP-3070, KEP-3668).
+//! Allocates cluster IPs and node ports in the Service's own transaction, from ServiceCIDRs and the
+//! node port range (KEP-1880, KEP-3070, KEP-3668).
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeSet;

@@ -1,5 +1,5 @@
-//! Which IP families a Service has: from its policy, from the addresses it names, and from what
-//! the cluster offers (KEP-563).
+//! Dual-stack Services: derives the IP families from the policy, the requested addresses and the
+//! cluster's families (KEP-563).
 
 use alloc::borrow::ToOwned;
 use alloc::format;

@@ -1,5 +1,5 @@
-//! What the writer of a Service meant: fields that hang together, or that the server filled in and
-//! the writer did not send back, are brought in line before anything is judged.
+//! Normalizes a Service before validation: reconciles dependent fields, and restores allocated
+//! values that the client did not send back.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! Services and Leases.
+//! Preparation and validation of Services, and validation of Leases.
 
 use alloc::collections::BTreeSet;
 use alloc::format;

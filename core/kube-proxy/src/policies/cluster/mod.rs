@@ -1,10 +1,9 @@
-//! ClusterNetworkPolicies of the node's own Pods.
+//! ClusterNetworkPolicy enforcement for the node's own Pods.
 //!
-//! Rules count in order: the first one that is about a connection decides. Addresses on the other
-//! side that are among the peers of the same rules are of one class. The kernel knows the class of
-//! each address, and for each class and Pod of this node a table of ports, with what the first rule
-//! there says. So an address is told once, however many rules and ports it is met in, and a Pod
-//! that comes or goes elsewhere is one element.
+//! Rules are ordered and the first match decides. Remote addresses that are peers of the same rules
+//! form a class. The kernel maps each address to its class, and each class and local Pod to a port
+//! table with the first rule's verdict. An address is therefore programmed once, however many rules
+//! and ports it appears in, and adding or removing a remote Pod changes one element.
 
 mod scope;
 

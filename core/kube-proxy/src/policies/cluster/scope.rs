@@ -1,4 +1,4 @@
-//! What policies say to the Pods of one node.
+//! The ClusterNetworkPolicy rules that apply to one node's Pods.
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! Random clusters with a bit of everything that plugins look at, and Pods to be placed there.
+//! Generates random clusters and pending Pods that exercise all plugins.
 
 use alloc::string::String;
 use alloc::vec::Vec;
