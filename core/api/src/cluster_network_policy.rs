@@ -166,7 +166,7 @@ impl From<Object> for ClusterNetworkPolicy {
         };
         let mut not_kept = None;
         if subject.is_none() {
-            not_kept = Some("its subject cannot be read: it is about nobody".into());
+            not_kept = Some("its subject is invalid: the policy applies to no Pod".into());
         }
         let mut rules = |direction: &str, raw: Vec<RawRule>| -> Vec<Rule> {
             let read = |(at, raw): (usize, RawRule)| {
@@ -174,8 +174,8 @@ impl From<Object> for ClusterNetworkPolicy {
                     let number = at + 1;
                     not_kept.get_or_insert_with(|| {
                         format!(
-                            "{direction} rule {number} has a peer or a port that is not known \
-                             here: it accepts nobody, or denies everybody"
+                            "{direction} rule {number} has an unknown peer or port: it accepts \
+                             nothing, or denies everything"
                         )
                     });
                     Rule::closed(raw.action)

@@ -128,11 +128,11 @@ impl Class {
     /// Why no machine, Pod or Service can have an address of this class.
     pub fn unusable(self) -> Option<&'static str> {
         Some(match self {
-            Self::Unspecified => "0.0.0.0/8 and :: are no address of anybody",
-            Self::Loopback => "loopback addresses (127.0.0.0/8, ::1) lead to oneself only",
+            Self::Unspecified => "0.0.0.0/8 and :: are unspecified addresses",
+            Self::Loopback => "loopback addresses (127.0.0.0/8, ::1) are local to one host",
             Self::LinkLocal => "link-local addresses (169.254.0.0/16, fe80::/10) are not routed",
             Self::LocalMulticast | Self::Multicast => {
-                "multicast addresses (class D, 224.0.0.0/4, ff00::/8) belong to groups"
+                "multicast addresses (class D, 224.0.0.0/4, ff00::/8) are not unicast"
             }
             Self::Reserved => "class E addresses (240.0.0.0/4) are reserved",
             Self::Broadcast => "255.255.255.255 is everybody's address",

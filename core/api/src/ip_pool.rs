@@ -51,7 +51,7 @@ impl FromStr for AddressRange {
         let read = |text: &str| ip::parse(text.trim()).map_err(|why| wrong(&why));
         let (first, last) = (read(first)?, read(last)?);
         if first.is_ipv4() != last.is_ipv4() {
-            return Err(wrong("has addresses of two families"));
+            return Err(wrong("mixes IPv4 and IPv6 addresses"));
         }
         if first > last {
             return Err(wrong("ends before it begins"));
@@ -141,7 +141,7 @@ fn community(text: &str) -> Result<u32, String> {
     let parts = text.split_once(':').and_then(|(asn, word)| {
         Some(u32::from(asn.parse::<u16>().ok()?) << 16 | u32::from(word.parse::<u16>().ok()?))
     });
-    parts.ok_or_else(|| format!("{text:?} is no community (65000:100)"))
+    parts.ok_or_else(|| format!("{text:?} is not a BGP community (65000:100)"))
 }
 
 /// What a pool says.
@@ -300,7 +300,7 @@ mod tests {
         for (text, why) in [
             ("192.0.2.1", "neither"),
             ("192.0.2.9-192.0.2.1", "ends before"),
-            ("192.0.2.1-2001:db8::1", "two families"),
+            ("192.0.2.1-2001:db8::1", "mixes IPv4 and IPv6"),
             ("192.0.2.1-", "valid IP"),
         ] {
             let error = text.parse::<AddressRange>().expect_err(text);
@@ -314,7 +314,7 @@ mod tests {
         assert_eq!(range("2001:db8::/64").unusable(), None);
         for (text, why) in [
             ("126.0.0.0-128.0.0.0", "loopback"),
-            ("::/0", "no address of anybody"),
+            ("::/0", "unspecified addresses"),
             ("fe00::/8", "link-local"),
             ("223.0.0.0-241.0.0.0", "multicast"),
             ("240.0.0.0/24", "class E"),

@@ -104,7 +104,7 @@ impl ReservedPorts {
     pub fn refusal(&self, protocol: &str, port: u16) -> Option<String> {
         let purpose = self.purpose(protocol, port)?;
         let protocol = protocol.to_ascii_uppercase();
-        Some(format!("the nodes need port {protocol}/{port} themselves ({purpose})"))
+        Some(format!("port {protocol}/{port} is reserved by the cluster ({purpose})"))
     }
 
     /// One message for each `hostPort` of a Pod spec that is not forwarded. Pods on the host's

@@ -62,12 +62,12 @@ impl Verdicts {
             return verdict.clone();
         }
         open.push(question);
-        Verdict::Deny("nobody has been asked yet".to_string())
+        Verdict::Deny("the authorization webhook has not been called yet".to_string())
     }
 
     /// Refuses to go on while a question is open.
     pub(crate) fn settled(&self) -> Result<(), Status> {
-        let why = "an authorizer has not been asked yet";
+        let why = "an authorizer has not been called yet";
         if self.0.lock().open.is_empty() { Ok(()) } else { Err(Status::internal(why)) }
     }
 

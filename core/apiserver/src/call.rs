@@ -127,7 +127,7 @@ pub(crate) async fn serve(exchange: Exchange, mut request: Request) -> Response 
                 return answer;
             }
         }
-        Err(Status::internal("what is asked of authorizers is never the same"))
+        Err(Status::internal("authorization checks changed on every attempt"))
     };
     let mut response = answer.await.unwrap_or_else(Response::from);
     response.flow = flow;

@@ -112,7 +112,9 @@ fn missing(world: &World, user: &User, namespace: &str, rules: &[Rule]) -> Optio
     let held = |part: &Rule| own.iter().any(|rule| rule.covers(part));
     let rules: Vec<&Rule> = rules.iter().filter(|rule| !held(rule)).collect();
     if rules.iter().fold(0, |sum: usize, rule| sum.saturating_add(rule.count())) > MAX_PARTS {
-        return Some("the rules give too much to be compared with those currently held".to_owned());
+        return Some(
+            "the rules grant too many permissions to compare with those currently held".to_owned(),
+        );
     }
     // Those that differ only by their verb are told as one, but for paths.
     let mut lacking: BTreeMap<Rule, Vec<String>> = BTreeMap::new();

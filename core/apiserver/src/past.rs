@@ -54,8 +54,8 @@ impl Moment {
         };
         time.map(Self::Time).ok_or_else(|| {
             format!(
-                "{text:?} is no moment: give a revision, a time such as 2026-11-28T12:00:00Z, or \
-                 how long ago, such as -10m or \"10m ago\""
+                "{text:?} is not a valid point in time: give a revision, a time such as \
+                 2026-11-28T12:00:00Z, or a relative time such as -10m or \"10m ago\""
             )
         })
     }
@@ -107,8 +107,8 @@ pub(crate) async fn serve(
     let moment = Moment::parse(&request.at, now).map_err(Status::bad_request)?;
     if !["get", "list", "head"].contains(&info.verb) {
         return Err(only_reads(match info.verb {
-            "watch" => "the past does not change: it cannot be watched",
-            _ => "the past cannot be changed: only get and list are served",
+            "watch" => "a past state cannot be watched",
+            _ => "a past state is read-only: only get and list are supported",
         }));
     }
     if !info.is_resource() {
@@ -119,7 +119,7 @@ pub(crate) async fn serve(
         return Err(unserved(&kind, &info));
     }
     if Subresource::of(&kind, &info.subresource).is_none() {
-        return Err(only_reads("only stored objects can be read as they were"));
+        return Err(only_reads("only stored objects support point-in-time reads"));
     }
     // A later page goes on where the first one was.
     let moment = read::continued(&info)?.map_or(moment, Moment::Revision);
@@ -157,9 +157,10 @@ pub(crate) async fn list(
 fn refused(refusal: PastRefusal, info: &RequestInfo) -> Status {
     match refusal {
         PastRefusal::Gone(_) => read::gone_list(info),
-        PastRefusal::Future(newest) => {
-            Status::bad_request(format!("that is yet to come: the newest revision is {}", newest.0))
-        }
+        PastRefusal::Future(newest) => Status::bad_request(format!(
+            "that point is in the future: the newest revision is {}",
+            newest.0
+        )),
         PastRefusal::Failed(why) => Status::internal(why),
     }
 }

@@ -25,10 +25,10 @@ const MAX_DEPTH: usize = 120;
 
 /// Keys below these are notes of upstream's servers to themselves; nothing here reads them.
 const NOTES: [(&str, &str); 4] = [
-    ("/registry/masterleases/", "addresses of API servers"),
-    ("/registry/peerserverleases/", "addresses of API servers"),
-    ("/registry/ranges/", "maps of given addresses and ports; made anew from the Services"),
-    ("/registry/health", "a health check's own key"),
+    ("/registry/masterleases/", "API server leases"),
+    ("/registry/peerserverleases/", "API server leases"),
+    ("/registry/ranges/", "IP and port allocation maps; rebuilt from the Services"),
+    ("/registry/health", "health check key"),
 ];
 
 /// Versions that are stored by servers of this day and differ from what is served in nothing but

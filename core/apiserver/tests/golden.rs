@@ -536,7 +536,7 @@ fn a_role_of_a_billion_permissions_is_refused_at_once() {
         "rules": [{"verbs": many, "apiGroups": many, "resources": many}]})
     .to_string();
     let answer = cluster.send(&sent);
-    assert!(answer.starts_with("403") && answer.contains("too much to be compared"), "{answer}");
+    assert!(answer.starts_with("403") && answer.contains("too many permissions"), "{answer}");
 }
 
 #[test]

@@ -94,7 +94,7 @@ impl Policy {
         let policy = Self::deserialize(tree).map_err(|error| error.to_string())?;
         if (&*policy.kind, &*policy.api_version) != ("Policy", API_VERSION) {
             let Self { kind, api_version, .. } = &policy;
-            return Err(format!("{kind} of {api_version:?} is no Policy of {API_VERSION:?}"));
+            return Err(format!("{kind} of {api_version:?} is not a Policy of {API_VERSION:?}"));
         }
         if policy.rules.is_empty() {
             return Err("loaded illegal policy with 0 rules".to_string());

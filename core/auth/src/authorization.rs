@@ -162,7 +162,7 @@ impl Authorizer {
             File::deserialize(tree).map_err(|error| error.to_string())?;
         if kind != "AuthorizationConfiguration" || !api_version.starts_with(GROUP) {
             let wanted = "AuthorizationConfiguration of \"apiserver.config.k8s.io/v1\"";
-            return Err(format!("{kind} of {api_version:?} is no {wanted}"));
+            return Err(format!("{kind} of {api_version:?} is not an {wanted}"));
         }
         if authorizers.is_empty() {
             let why = "at least one authorization mode must be defined";

@@ -98,7 +98,7 @@ impl Configuration {
             File::deserialize(tree).map_err(|error| error.to_string())?;
         if kind != "AuthenticationConfiguration" || !api_version.starts_with(GROUP) {
             let wanted = "AuthenticationConfiguration of \"apiserver.config.k8s.io/v1\"";
-            return Err(format!("{kind} of {api_version:?} is no {wanted}"));
+            return Err(format!("{kind} of {api_version:?} is not an {wanted}"));
         }
         if anonymous.as_ref().is_some_and(|it| !it.enabled && !it.conditions.is_empty()) {
             let why = "enabled should be set to true when conditions are defined";
@@ -137,7 +137,7 @@ impl Issuer {
         match (&audiences[..], &**audience_match_policy) {
             ([], _) => Err("audiences: Required value: at least one is required".to_string()),
             (all, _) if all.iter().any(String::is_empty) => {
-                Err("audiences: Required value: an audience has a name".to_string())
+                Err("audiences: Required value: an audience must not be empty".to_string())
             }
             ([_], "") | (_, "MatchAny") => Ok(()),
             (_, other) => Err(format!(

@@ -260,7 +260,7 @@ impl Authenticator {
         let read = |source: &Source| source.read(claims, &activation);
         let name = match &read(&self.username)?[..] {
             [name] if !name.is_empty() => name.clone(),
-            _ => return Err("oidc: a username is one text that is not empty".to_string()),
+            _ => return Err("oidc: the username must be a non-empty string".to_string()),
         };
         let is_email = matches!(&self.username, Source::Claim { name, .. } if name == "email");
         if is_email && claims.get("email_verified").is_some_and(|verified| *verified != true) {
@@ -338,7 +338,7 @@ impl Source {
         };
         let bad = |why: &str| format!("oidc: parse claim {name:?}: {why}");
         let one = |value: &Value| {
-            let text = value.as_str().ok_or_else(|| bad("it is no text"))?;
+            let text = value.as_str().ok_or_else(|| bad("not a string"))?;
             Ok(format!("{prefix}{text}"))
         };
         match claims.get(name) {

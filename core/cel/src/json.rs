@@ -33,7 +33,7 @@ impl Value {
             Self::Object(made) => object(&made.fields)?,
             Self::Optional(Some(value)) => value.to_json()?,
             Self::Type(_) | Self::Extension(_) => {
-                return Err(format!("{} has no form in JSON", self.type_of().name()));
+                return Err(format!("{} cannot be converted to JSON", self.type_of().name()));
             }
         })
     }

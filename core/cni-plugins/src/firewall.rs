@@ -39,7 +39,7 @@ fn jump(to: &str) -> Target {
 pub fn firewall(call: &Call, previous: &Success) -> Result<[Vec<Chain>; 2], Failure> {
     let config: Config = call.decode()?;
     if config.backend == "firewalld" {
-        let why = "backend \"firewalld\" is not supported: rules are those of iptables";
+        let why = "backend \"firewalld\" is not supported: only iptables is";
         return Err(Failure::new(Failure::UNSUPPORTED, why));
     }
     let admin = match &*config.iptables_admin_chain_name {

@@ -88,7 +88,7 @@ pub fn port_map(call: &Call, previous: &Success) -> Result<Option<PortMap>, Fail
     match config.backend.as_deref() {
         None | Some("iptables") => {}
         Some("nftables") => {
-            let why = "backend \"nftables\" is not supported: rules are those of iptables";
+            let why = "backend \"nftables\" is not supported: only iptables is";
             return Err(Failure::new(Failure::UNSUPPORTED, why));
         }
         Some(other) => return Err(format!("unrecognized backend {other:?}").into()),
@@ -152,7 +152,7 @@ fn conditions(arguments: &[String]) -> Result<Vec<Match>, Failure> {
             "-d" | "--destination" => net().ok().map(|net| Match::Destination(sense, net)),
             _ => None,
         };
-        let why = || format!("a condition that is not supported: {option} {value}");
+        let why = || format!("unsupported condition: {option} {value}");
         found.push(known.ok_or_else(|| Failure::new(Failure::UNSUPPORTED, why()))?);
     }
     Ok(found)

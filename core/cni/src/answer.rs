@@ -17,7 +17,7 @@ pub fn result(version: &str, stdout: &[u8]) -> Result<Value, Refused> {
     let read: Result<Value, _> = serde_json::from_slice(stdout);
     let mut result = match read {
         Ok(result) if result.is_object() => result,
-        Ok(_) => return Err(Refused::unread("it is no object")),
+        Ok(_) => return Err(Refused::unread("not a JSON object")),
         Err(error) => return Err(Refused::unread(&error.to_string())),
     };
     result["cniVersion"] = version.into();

@@ -128,7 +128,7 @@ fn plugins(config: &Map<String, Value>) -> Result<Vec<Plugin>, Refused> {
     }
     let plugin = |plugin: &Value| match plugin {
         Value::Object(config) => Plugin::new(config.clone()),
-        _ => refuse("a plugin's configuration is no object"),
+        _ => refuse("a plugin's configuration is not a JSON object"),
     };
     plugins.iter().map(plugin).collect()
 }
@@ -143,7 +143,7 @@ fn version(config: &Map<String, Value>) -> Result<String, Refused> {
     }
     let spoken = VERSIONS.join(", ");
     match offered.last() {
-        None => refuse(format!("no cniVersion; these are spoken: {spoken}")),
+        None => refuse(format!("no cniVersion; supported versions: {spoken}")),
         Some(other) => refuse(format!("cniVersion {other:?} is not one of {spoken}")),
     }
 }

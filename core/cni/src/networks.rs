@@ -73,7 +73,7 @@ pub fn attachments(annotation: &str, namespace: &str) -> Result<Vec<NetworkAttac
         }
         look(one, namespace)?;
         if !taken.insert(one.interface.clone()) {
-            return refuse(format!("two links are called {}", one.interface));
+            return refuse(format!("duplicate interface name {}", one.interface));
         }
     }
     Ok(all)
@@ -85,10 +85,10 @@ fn look(one: &NetworkAttachment, of: &str) -> Result<(), Refused> {
     // They become parts of a path.
     if [name, namespace].iter().any(|name| knarr_api_core::names::dns1123_subdomain(name).is_err())
     {
-        return refuse(format!("{namespace}/{name} is no name"));
+        return refuse(format!("{namespace}/{name} is not a valid name"));
     }
     if namespace != of && namespace != SHARED {
-        return refuse(format!("{namespace}/{name} is neither of {of} nor of {SHARED}"));
+        return refuse(format!("{namespace}/{name} must be in namespace {of} or {SHARED}"));
     }
     let plain = |c: char| c.is_ascii_alphanumeric() || "_-.".contains(c);
     let begins = interface.starts_with(|c: char| c.is_ascii_alphanumeric());

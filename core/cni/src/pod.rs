@@ -70,7 +70,7 @@ fn bandwidth(config: &PodSandboxConfig) -> Result<Option<Bandwidth>, Refused> {
 fn bits(key: &str, text: &str) -> Result<u64, Refused> {
     let quantity: Quantity = text
         .parse()
-        .map_err(|_| Refused::from(format!("the annotation {key} is no quantity: {text:?}")))?;
+        .map_err(|_| Refused::from(format!("the annotation {key} is not a quantity: {text:?}")))?;
     let bits = u64::try_from(quantity.value()).unwrap_or(0);
     match bits {
         1_000..=1_000_000_000_000_000 => Ok(bits),

@@ -112,8 +112,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
             Peer::Network(_) => Vec::new(),
         };
         let Some(rest) = left.checked_sub(size(&groups)) else {
-            let message = "the policy has too many peers that are Pods: it does not count as it \
-                           is now";
+            let message = "the policy has too many Pod peers: its current version is not enforced";
             return Plan::none().with_event(event(row, "NetworkPolicyTooLarge", message));
         };
         left = rest;

@@ -151,16 +151,14 @@ fn provision(view: &InformerCache, row: &CachedObject) -> Plan {
                 "only volumeMode Filesystem is supported".to_owned()
             }
             // An empty one in place of a clone or a snapshot would pass for lost data.
-            (Some(_), _) if has_data_source(row) => {
-                "volumes are made empty, and not of a data source".to_owned()
-            }
+            (Some(_), _) if has_data_source(row) => "data sources are not supported".to_owned(),
             (Some(class), Some((node, dir))) if !dir.is_empty() => {
                 let volume = volume(row, class, node, (&name, &dir));
                 let done = format!("Successfully provisioned volume {name}");
                 return Plan::writes([Write::create(VOLUMES, "", volume)].into())
                     .with_event(event(EventKind::Normal, "ProvisioningSucceeded", done));
             }
-            _ => format!("node {:?} has no folder for volumes", claim.selected_node),
+            _ => format!("node {:?} has no directory for local volumes", claim.selected_node),
         };
     let why = format!("failed to provision volume: {refused}");
     let plan = Plan::none().with_event(event(EventKind::Warning, "ProvisioningFailed", why));

@@ -218,7 +218,7 @@ impl Policy<'_> {
 }
 
 fn too_large(row: &CachedObject) -> Event {
-    let message = "the policy has too many peers that are Pods: some of them are allowed nothing";
+    let message = "the policy has too many Pod peers: traffic is denied for some of them";
     let (version, kind) = ("networking.k8s.io/v1", "NetworkPolicy");
     Event::about(row, version, kind, EventKind::Warning, "NetworkPolicyTooLarge", message)
 }

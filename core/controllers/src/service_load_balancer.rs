@@ -271,7 +271,7 @@ fn refusal(view: &InformerCache, row: &CachedObject) -> Option<String> {
                 || precedence(view, other) < own && at_nodes(other)
         };
         // Whose it is, in whichever namespace, is nobody's business.
-        others.any(has_it).then(|| format!("port {port} of the nodes is another Service's"))
+        others.any(has_it).then(|| format!("port {port} on the nodes is used by another Service"))
     })
 }
 

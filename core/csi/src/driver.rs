@@ -86,7 +86,7 @@ impl CsiDriver {
         let mut said = CONTROLLERS.into_iter().filter_map(said);
         let (key, mode, nodes) = said.next()?;
         if let Some((other, ..)) = said.next() {
-            return Some(Err(format!("CSIDriver: there is {key} or {other}, not both")));
+            return Some(Err(format!("CSIDriver: {key} and {other} are mutually exclusive")));
         }
         let failed = |error: SelectorError| format!("CSIDriver: {key}: {}", error.0);
         Some(LabelSelector::parse(nodes).map(|nodes| (mode, nodes)).map_err(failed))

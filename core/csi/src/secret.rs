@@ -17,7 +17,8 @@ pub fn credentials(secret: &Value) -> Result<BTreeMap<String, String>, String> {
     let decoded = entries.map(|(key, value)| {
         let bytes = STANDARD.decode(value.as_str().unwrap_or_default()).ok();
         let text = bytes.and_then(|bytes| String::from_utf8(bytes).ok());
-        text.map(|text| (key.clone(), text)).ok_or_else(|| format!("the value of {key} is no text"))
+        text.map(|text| (key.clone(), text))
+            .ok_or_else(|| format!("the value of {key} is not UTF-8 text"))
     });
     decoded.collect()
 }

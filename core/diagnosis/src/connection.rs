@@ -19,7 +19,7 @@ pub fn connection(
     namespace: &str,
     cluster: &Snapshot,
 ) -> Result<Finding, String> {
-    let form = || String::from("which connection? FROM TO:PORT, such as web db:5432");
+    let form = || String::from("expected FROM TO:PORT, such as web db:5432");
     let [from, to] = words else { return Err(form()) };
     let (to, port) = to.rsplit_once(':').ok_or_else(form)?;
     let port: u16 = port.parse().map_err(|_| form())?;
@@ -49,9 +49,9 @@ fn between(
     let whom = format!("TCP port {port} of pod/{}", to.name());
     Ok(match causes.is_empty() {
         true => {
-            let free = format!("is free to connect to {whom}: no network policy forbids it");
+            let free = format!("can connect to {whom}: no network policy denies it");
             from.finding(&free).because(unread)
         }
-        false => from.finding(&format!("may not connect to {whom}")).because(causes),
+        false => from.finding(&format!("is not allowed to connect to {whom}")).because(causes),
     })
 }

@@ -12,12 +12,12 @@ use crate::{Finding, NODES, Object, PODS, Snapshot, text, volumes};
 
 /// Finalizers that belong to Kubernetes, and what each waits for.
 const FINALIZERS: &[(&str, &str)] = &[
-    ("foregroundDeletion", "the objects that it owns are deleted first"),
-    ("orphan", "the objects that it owns are told that they have no owner any more"),
+    ("foregroundDeletion", "waiting for its dependents to be deleted"),
+    ("orphan", "waiting for its dependents to be orphaned"),
     ("kubernetes.io/pvc-protection", "Pods still use it"),
     ("kubernetes.io/pv-protection", "a claim is still bound to it"),
     ("batch.kubernetes.io/job-tracking", "its Job has not counted it yet"),
-    ("service.kubernetes.io/load-balancer-cleanup", "its load balancer is removed first"),
+    ("service.kubernetes.io/load-balancer-cleanup", "waiting for its load balancer to be removed"),
 ];
 
 pub(crate) fn explain(object: &Object<'_>, cluster: &Snapshot) -> Finding {
@@ -31,7 +31,7 @@ pub(crate) fn explain(object: &Object<'_>, cluster: &Snapshot) -> Finding {
     if object.kind == "pod" {
         causes.extend(running(object, cluster));
     }
-    object.finding(&format!("is being deleted; it was to be gone by {end}")).because(causes)
+    object.finding(&format!("is being deleted; its deletion timestamp is {end}")).because(causes)
 }
 
 fn held_by(object: &Object<'_>, finalizer: &str, cluster: &Snapshot) -> Finding {
@@ -45,14 +45,13 @@ fn held_by(object: &Object<'_>, finalizer: &str, cluster: &Snapshot) -> Finding 
     }
     let whose = match writer(object, finalizer) {
         Some(manager) => format!("finalizer {finalizer}, set by {manager}, which has to remove it"),
-        None => format!("finalizer {finalizer}: the controller it belongs to has to remove it"),
+        None => format!("finalizer {finalizer}: its controller has to remove it"),
     };
     let (kind, name, flag) = (object.kind, object.name(), object.flag());
-    Finding::new(whose).remedy("see whether that controller runs, and what it logs").remedy(
+    Finding::new(whose).remedy("check that the controller is running, and read its logs").remedy(
         format!(
-            "only if it will never run again, and what it would have cleaned up may stay: \
-             kubectl patch {kind} {name}{flag} --type=merge \
-             -p '{{\"metadata\":{{\"finalizers\":null}}}}'"
+            "only if the controller is gone for good (this skips its cleanup): kubectl patch \
+             {kind} {name}{flag} --type=merge -p '{{\"metadata\":{{\"finalizers\":null}}}}'"
         ),
     )
 }
@@ -93,9 +92,10 @@ fn running(pod: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let unheard = tree.and_then(|tree| Object::new("node", tree).condition_is("Ready", "Unknown"));
     if unheard.is_some() {
         let (name, flag) = (pod.name(), pod.flag());
-        let why = format!("node/{node} is not heard of, and only it can end the containers");
+        let why =
+            format!("node/{node} is unreachable, and only its kubelet can stop the containers");
         return Some(Finding::new(why).remedy(format!(
-            "only if that machine is off for good: kubectl delete pod {name}{flag} --force"
+            "only if that machine is permanently off: kubectl delete pod {name}{flag} --force"
         )));
     }
     let seconds = pod.count("/metadata/deletionGracePeriodSeconds");
@@ -103,6 +103,6 @@ fn running(pod: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let running = statuses.find(|status| status.pointer("/state/running").is_some())?;
     let name = text(running, "/name");
     Some(Finding::new(format!(
-        "container {name} still runs; it has {seconds}s after the signal before it is killed"
+        "container {name} is still running; its termination grace period is {seconds}s"
     )))
 }

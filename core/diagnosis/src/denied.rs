@@ -104,14 +104,17 @@ fn authorization(message: &str, cluster: &Snapshot) -> Option<Finding> {
     let asked = Attributes::read(message)?;
     let Attributes { user, verb, what, namespace } = &asked;
     let place =
-        namespace.map_or("in the whole cluster".to_owned(), |it| format!("in namespace {it}"));
-    let finding = Finding::new(format!("nothing allows {user} to {verb} {what} {place}"));
+        namespace.map_or("at the cluster scope".to_owned(), |it| format!("in namespace {it}"));
+    let finding = Finding::new(format!("no RBAC rule allows {user} to {verb} {what} {place}"));
     let local = namespace.map(|it| cluster.list(ROLE_BINDINGS, it)).into_iter().flatten();
     let bindings = local.chain(cluster.list(CLUSTER_ROLE_BINDINGS, ""));
     let held = bindings.filter(|binding| asked.is_bound_by(binding)).map(|binding| {
         let [kind, role, name] =
             ["/roleRef/kind", "/roleRef/name", "/metadata/name"].map(|at| text(binding, at));
-        Finding::new(format!("it has {}/{role}, by the binding {name}", kind.to_lowercase()))
+        Finding::new(format!(
+            "the user has {}/{role} through the binding {name}",
+            kind.to_lowercase()
+        ))
     });
     let held: Vec<Finding> = held.collect();
     let name = format!("{verb}-{}", what.trim_start_matches('/').replace(['/', '.'], "-"));
@@ -133,9 +136,9 @@ fn escalation(message: &str, _: &Snapshot) -> Option<Finding> {
     let marker = "is attempting to grant RBAC permissions not currently held";
     let (_, missing) = message.split_once(marker)?;
     let missing = missing.trim_start_matches(':').trim().lines().map(Finding::new);
-    let finding = Finding::new("nobody may grant what they do not have themselves");
+    let finding = Finding::new("RBAC escalation: users cannot grant permissions they lack");
     Some(finding.because(missing).remedy(
-        "have it granted by somebody who has it, or get the verb `escalate` on roles, or `bind`",
+        "ask a user who has these permissions, or get the verb `escalate` or `bind` on roles",
     ))
 }
 
@@ -159,11 +162,11 @@ fn quota(message: &str, _: &Snapshot) -> Option<Finding> {
     let over: Vec<_> = over.collect();
     let causes = over
         .iter()
-        .map(|(resource, missing)| Finding::new(format!("{resource}: {missing} too much")));
+        .map(|(resource, missing)| Finding::new(format!("{resource}: exceeded by {missing}")));
     let remedy = over.iter().map(|(resource, missing)| format!("{missing} of {resource}"));
     let remedy = remedy.collect::<Vec<_>>().join(" and ");
-    let finding = Finding::new(format!("resourcequota/{name} is used up")).because(causes);
-    Some(finding.remedy(format!("free {remedy} in the namespace, or raise the quota by that")))
+    let finding = Finding::new(format!("resourcequota/{name} would be exceeded")).because(causes);
+    Some(finding.remedy(format!("free {remedy} in the namespace, or raise the quota")))
 }
 
 fn pod_security(message: &str, _: &Snapshot) -> Option<Finding> {
@@ -179,8 +182,8 @@ fn pod_security(message: &str, _: &Snapshot) -> Option<Finding> {
         mark == ',' && depth == 0
     });
     let causes = parts.map(|part| Finding::new(part.trim()));
-    let finding = Finding::new(format!("the namespace admits Pods of level {level} only"));
-    Some(finding.because(causes).remedy("set the fields that the lines name"))
+    let finding = Finding::new(format!("the namespace enforces Pod Security level {level}"));
+    Some(finding.because(causes).remedy("set the fields listed above"))
 }
 
 fn webhook(message: &str, cluster: &Snapshot) -> Option<Finding> {
@@ -208,7 +211,7 @@ fn webhook(message: &str, cluster: &Snapshot) -> Option<Finding> {
             false => asked,
         }
     };
-    let what = if failed { "cannot be asked, and nothing passes without it" } else { "refused it" };
+    let what = if failed { "could not be called and fails closed" } else { "denied the request" };
     let told = message.split_once(&format!("\"{name}\"")).map_or("", |(_, told)| told);
     let told = told.trim_start_matches(" denied the request").trim_start_matches(':').trim();
     let told = (!told.is_empty()).then(|| Finding::new(told));
@@ -220,7 +223,7 @@ fn policy(message: &str, cluster: &Snapshot) -> Option<Finding> {
     let name = between(message, "ValidatingAdmissionPolicy '", "'")?;
     let binding = between(message, "with binding '", "'")?;
     let finding = Finding::new(format!(
-        "validatingadmissionpolicy/{name} refused it, in force by the binding {binding}"
+        "validatingadmissionpolicy/{name} denied the request through the binding {binding}"
     ));
     let policy = cluster.object(POLICIES, &ObjectKey::new("", name)).unwrap_or(&Value::Null);
     let rules = list(policy, "/spec/validations").map(|rule| text(rule, "/expression"));
@@ -230,10 +233,10 @@ fn policy(message: &str, cluster: &Snapshot) -> Option<Finding> {
 fn limit_range(message: &str, _: &Snapshot) -> Option<Finding> {
     let (_, rest) = message.split_once(" usage per ")?;
     let kind = rest.split(' ').next().unwrap_or_default();
-    let why = format!("a LimitRange of the namespace bounds what a {kind} may ask for");
+    let why = format!("a LimitRange in the namespace limits the resources of a {kind}");
     Some(
         Finding::new(why)
-            .remedy("kubectl get limitranges -o yaml shows the bounds")
+            .remedy("kubectl get limitranges -o yaml shows the limits")
             .because([Finding::new(message.lines().next().unwrap_or_default().to_string())]),
     )
 }

@@ -150,7 +150,7 @@ pub fn why(target: &Target, cluster: &Snapshot) -> Result<Finding, String> {
     let explainer = EXPLAINERS.iter().find(|(resource, _)| *resource == target.resource);
     let finding = explainer.and_then(|(_, explain)| explain(&object, cluster));
     let finding = finding.or_else(|| unmet_conditions(&object));
-    Ok(finding.unwrap_or_else(|| object.finding("is as it should be, as far as can be seen")))
+    Ok(finding.unwrap_or_else(|| object.finding("has no known problems")))
 }
 
 /// What an object says about itself, where conditions are as the API conventions have them.
@@ -174,8 +174,8 @@ fn node(node: &Object<'_>, _: &Snapshot) -> Option<Finding> {
     let name = node.name();
     let silent = node.condition_is("Ready", "Unknown").map(|_| {
         let since = node.condition("Ready").map_or("", |ready| text(ready, "/lastTransitionTime"));
-        Finding::new(format!("its agent has not been heard of since {since}"))
-            .remedy("see whether the machine runs, reaches the API server, and runs `knarr agent`")
+        Finding::new(format!("its kubelet stopped posting status; unreachable since {since}"))
+            .remedy("check that the machine is up, reaches the API server, and runs `knarr agent`")
     });
     let unready = node.condition_is("Ready", "False").map(Finding::new);
     let pressure = ["MemoryPressure", "DiskPressure", "PIDPressure"].into_iter();
@@ -183,10 +183,10 @@ fn node(node: &Object<'_>, _: &Snapshot) -> Option<Finding> {
     let pressure = pressure.map(|(kind, message)| Finding::new(format!("{kind}: {message}")));
     let cordoned =
         (node.tree.pointer("/spec/unschedulable") == Some(&Value::Bool(true))).then(|| {
-            Finding::new("it is cordoned: no new Pods come to it")
+            Finding::new("it is cordoned: new Pods are not scheduled to it")
                 .remedy(format!("kubectl uncordon {name}"))
         });
     let causes: Vec<Finding> =
         silent.into_iter().chain(unready).chain(pressure).chain(cordoned).collect();
-    (!causes.is_empty()).then(|| node.finding("does not take Pods as it could").because(causes))
+    (!causes.is_empty()).then(|| node.finding("is not fully available for Pods").because(causes))
 }

@@ -51,7 +51,7 @@ fn silent_node(pod: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let node = Object::new("node", cluster.object(NODES, &key)?);
     node.condition_is("Ready", "Unknown")?;
     Some(
-        Finding::new(format!("node/{name} is not heard of"))
+        Finding::new(format!("node/{name} is unreachable"))
             .remedy(format!("knarr why node/{name}")),
     )
 }
@@ -68,7 +68,7 @@ fn here(pod: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
     let unmet = gates.filter(|gate| pod.condition_is(gate, "True").is_none());
     causes.extend(unmet.map(|gate| {
         Finding::new(format!(
-            "its readiness gate {gate:?} is not met: whoever it belongs to sets it"
+            "its readiness gate {gate:?} is not met: the gate's controller has to set it"
         ))
     }));
     causes
@@ -91,9 +91,7 @@ fn missing_volumes(pod: &Object<'_>, cluster: &Snapshot) -> Vec<Finding> {
         let key = ObjectKey::new(pod.namespace(), name);
         cluster.is_absent(resource, &key).then(|| {
             let volume = text(volume, "/name");
-            Finding::new(format!(
-                "volume {volume:?} is made of {word}/{name}, which does not exist"
-            ))
+            Finding::new(format!("volume {volume:?} refers to {word}/{name}, which does not exist"))
         })
     });
     missing.collect()
@@ -119,16 +117,16 @@ fn image(pod: &Object<'_>, status: &Value) -> Finding {
     let [name, image, told, reason] =
         ["/name", "/image", "/state/waiting/message", "/state/waiting/reason"]
             .map(|at| text(status, at));
-    let finding = Finding::new(format!("container {name}: no image {image}: {told}"));
+    let finding = Finding::new(format!("container {name}: image {image} is unavailable: {told}"));
     let node = pod.text("/spec/nodeName");
     let denied = ["unauthorized", "denied", "401", "403"].iter().any(|word| told.contains(word));
     finding.remedy(match reason {
         "ErrImageNeverPull" => {
-            format!("bring it to node/{node} (knarr images import FILE), or allow pulling it")
+            format!("import it on node/{node} (knarr images import FILE), or allow pulling it")
         }
-        "InvalidImageName" => "correct the name".into(),
-        _ if denied => "name a Secret with the registry's credentials in imagePullSecrets".into(),
-        _ => "see whether name and tag are right, and whether the node reaches the registry".into(),
+        "InvalidImageName" => "correct the image name".into(),
+        _ if denied => "add a Secret with the registry's credentials to imagePullSecrets".into(),
+        _ => "check the image name and tag, and that the node can reach the registry".into(),
     })
 }
 
@@ -141,11 +139,12 @@ fn end(pod: &Object<'_>, status: &Value, state: &str) -> Option<Finding> {
     let again = if restarts > 0 { format!(" (restarted {restarts} times)") } else { String::new() };
     if text(ended, "/reason") == "OOMKilled" {
         let limit = limit(pod, name).map_or(String::new(), |limit| format!(" of {limit}"));
-        let why = format!("container {name} took more memory than its limit{limit}{again}");
+        let why =
+            format!("container {name} was OOMKilled: it exceeded its memory limit{limit}{again}");
         return Some(Finding::new(why).remedy("raise resources.limits.memory, or use less"));
     }
     let message = text(ended, "/message").trim();
-    let why = format!("container {name} ended with exit code {code}{again}");
+    let why = format!("container {name} exited with code {code}{again}");
     let logs = format!("kubectl logs {}{} -c {name}", pod.name(), pod.flag());
     let previous = if restarts > 0 { " --previous" } else { "" };
     let finding = Finding::new(why).remedy(format!("{logs}{previous}"));
@@ -169,7 +168,9 @@ fn not_ready(pod: &Object<'_>, status: &Value, cluster: &Snapshot) -> Option<Fin
     let which = match (status["started"] == true, init) {
         (true, _) => "readiness",
         (false, false) => "startup",
-        (false, true) => return Some(Finding::new(format!("init container {name} still runs"))),
+        (false, true) => {
+            return Some(Finding::new(format!("init container {name} is still running")));
+        }
     };
     let why = format!("container {name}: its {which} probe has not succeeded");
     let told = cluster.event(pod, &["Unhealthy"]);

@@ -116,7 +116,7 @@ pub(crate) fn judge(
         Direction::Egress => "egress",
     };
     let (access, finding) = decided(&end, own, side, &of_cluster, &policies);
-    let unread = unread.map(|why| format!("what ClusterNetworkPolicies say is not known: {why}"));
+    let unread = unread.map(|why| format!("cannot read ClusterNetworkPolicies: {why}"));
     Ok((access, finding.because(unread.map(Finding::new))))
 }
 
@@ -150,7 +150,7 @@ fn decided(
         return (Access::NotIsolated, Finding::new(nobody));
     }
     if let Some(first) = end.first(&before) {
-        return by_cluster(first, "change", ", which counts before all network policies");
+        return by_cluster(first, "change", ", which takes precedence over all network policies");
     }
     let isolating = policies.iter().filter(|one| end.access(&[**one]) != Access::NotIsolated);
     let isolating: Vec<(Resource, &Value)> = isolating.copied().collect();
@@ -158,7 +158,7 @@ fn decided(
     match end.access(&isolating) {
         Access::NotIsolated => {
             let first = end.first(&behind).unwrap_or((Access::NotIsolated, ""));
-            by_cluster(first, "allow it in a network policy: that counts before", "")
+            by_cluster(first, "allow it in a network policy, which takes precedence over", "")
         }
         Access::Allowed => {
             let by = isolating.iter().position(|one| end.access(&[*one]) == Access::Allowed);
@@ -168,7 +168,7 @@ fn decided(
         Access::Denied => {
             let finding = restricted(&format!("networkpolicy/{}", names.join(", ")));
             let first: String = names.first().map(ToString::to_string).unwrap_or_default();
-            let remedy = format!("allow it in networkpolicy/{first}, or in one of its own");
+            let remedy = format!("allow it in networkpolicy/{first}, or in a new policy");
             (Access::Denied, finding.remedy(remedy))
         }
     }

@@ -19,12 +19,13 @@ pub(crate) fn explain(pod: &Object<'_>, cluster: &Snapshot) -> Finding {
         pod.list("/spec/schedulingGates").map(|gate| text(gate, "/name")).collect();
     if !gates.is_empty() {
         let why = format!("is held back by scheduling gates: {}", gates.join(", "));
-        return pod.finding(&why).remedy("whoever set a gate removes it when the Pod may start");
+        return pod.finding(&why).remedy("wait for the controller that set each gate to remove it");
     }
-    let finding = pod.finding("has no node yet");
+    let finding = pod.finding("is not scheduled");
     let scheduler = pod.text("/spec/schedulerName");
     if !matches!(scheduler, "" | DEFAULT_SCHEDULER) && pod.condition("PodScheduled").is_none() {
-        let why = format!("it waits for the scheduler {scheduler:?}, which has not looked at it");
+        let why =
+            format!("it is waiting for the scheduler {scheduler:?}, which has not processed it");
         return finding.because([Finding::new(why)]);
     }
     let claims = volumes::unbound_claims(pod, cluster);
@@ -34,7 +35,7 @@ pub(crate) fn explain(pod: &Object<'_>, cluster: &Snapshot) -> Finding {
     // Who may not see the nodes has what the scheduler said.
     let Some(mut model) = scheduler_of(cluster) else {
         let told =
-            pod.condition_is("PodScheduled", "False").unwrap_or("no scheduler has looked at it");
+            pod.condition_is("PodScheduled", "False").unwrap_or("no scheduler has processed it");
         return finding.because([Finding::new(told)]);
     };
     match model.objections(pod.tree.to_string().as_bytes()) {
@@ -60,7 +61,7 @@ fn scheduler_of(cluster: &Snapshot) -> Option<Scheduler> {
 
 fn by_nodes(pod: &Object<'_>, finding: Finding, nodes: &[NodeObjections]) -> Finding {
     if let Some(free) = nodes.iter().find(|node| node.objections.is_empty()) {
-        let why = format!("node/{} would take it now: the scheduler comes to it soon", free.node);
+        let why = format!("it fits node/{} now and should be scheduled soon", free.node);
         return finding.because([Finding::new(why)]);
     }
     let mut groups: BTreeMap<&[Objection], Vec<&str>> = BTreeMap::new();
@@ -86,13 +87,13 @@ fn by_nodes(pod: &Object<'_>, finding: Finding, nodes: &[NodeObjections]) -> Fin
 fn sentence(pod: &Object<'_>, objection: &Objection) -> String {
     match objection {
         Objection::Insufficient { resource, missing } if resource == "pods" => {
-            format!("has its greatest number of Pods ({missing} too many)")
+            format!("is at its Pod limit ({missing} too many)")
         }
         Objection::Insufficient { resource, missing } => format!("{missing} {resource} short"),
         Objection::UntoleratedTaint(taint) => format!("taint {taint} is not tolerated"),
         Objection::Rejection { plugin: "NodeUnschedulable", .. } => "cordoned".into(),
         Objection::Rejection { plugin: "NodeAffinity", reason } => match selector(pod) {
-            Some(labels) => format!("labels are not {labels}"),
+            Some(labels) => format!("labels do not match {labels}"),
             None => reason.trim_start_matches("node(s) ").to_string(),
         },
         Objection::Rejection { reason, .. } => {
@@ -118,7 +119,7 @@ fn remedy(pod: &Object<'_>, objection: &Objection, node: &str) -> String {
             None => format!("change the Pod's nodeAffinity, or the labels of node/{node}"),
         },
         Objection::Rejection { plugin, .. } => {
-            format!("change what {plugin} looks at in the Pod, or in the Pods on node/{node}")
+            format!("change the fields that {plugin} checks, in this Pod or those on node/{node}")
         }
     }
 }

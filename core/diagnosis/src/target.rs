@@ -38,7 +38,7 @@ impl core::error::Error for TargetError {}
 impl fmt::Display for TargetError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Form => f.write_str("which object? KIND/NAME or KIND NAME, such as pod/web"),
+            Self::Form => f.write_str("expected KIND/NAME or KIND NAME, such as pod/web"),
             Self::Kind(word) => write!(f, "the server doesn't have a resource type {word:?}"),
         }
     }

@@ -24,7 +24,7 @@ fn exposure(service: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     let pending = is_pending.then(|| cluster.event(service, &["SyncLoadBalancerFailed"])).flatten();
     let causes = reserved.service_problems(service.tree, |_| false);
     let causes = causes.chain(source_ranges::problem(service.tree)).chain(pending.map(Into::into));
-    let finding = service.finding("is not exposed as it asks").because(causes.map(Finding::new));
+    let finding = service.finding("is not exposed as specified").because(causes.map(Finding::new));
     Some(finding).filter(|finding| !finding.causes.is_empty())
 }
 
@@ -42,14 +42,14 @@ fn endpoints(service: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
             .flatten()
             .map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default()))
             .collect();
-        let why = format!("no Pod of the namespace has the labels {}", labels.join(","));
+        let why = format!("no Pod in the namespace has the labels {}", labels.join(","));
         return Some(finding.because([Finding::new(why)]));
     }
     let unknown = service.list("/spec/ports").filter_map(|port| port["targetPort"].as_str());
     let unknown: Vec<&str> =
         unknown.filter(|name| !pods.iter().any(|pod| has_port(pod, name))).collect();
     if let Some(name) = unknown.first() {
-        let why = format!("targetPort {name:?} is the name of no port of its Pods");
+        let why = format!("targetPort {name:?} matches no named port of its Pods");
         return Some(finding.because([Finding::new(why)]));
     }
     let ready = pods.iter().any(|pod| pod.condition_is("Ready", "True").is_some());

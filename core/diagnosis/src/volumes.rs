@@ -20,7 +20,7 @@ pub(crate) fn claim(claim: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
             let volume = claim.text("/spec/volumeName");
             Some(claim.finding(&format!("has lost its volume: persistentvolume/{volume} is gone")))
         }
-        _ => Some(claim.finding("has no volume yet").because([pending(claim, cluster)])),
+        _ => Some(claim.finding("is not bound").because([pending(claim, cluster)])),
     }
 }
 
@@ -28,15 +28,16 @@ fn pending(claim: &Object<'_>, cluster: &Snapshot) -> Finding {
     let name = claim.text("/spec/storageClassName");
     if name.is_empty() {
         let size = claim.text("/spec/resources/requests/storage");
-        let why = format!("it names no class, and no free PersistentVolume of {size} suits it");
+        let why =
+            format!("it has no StorageClass, and no available PersistentVolume of {size} matches");
         return Finding::new(why).remedy(
-            "make such a volume, or the claim anew with a class: kubectl get storageclass",
+            "create such a volume, or recreate the claim with a class: kubectl get storageclass",
         );
     }
     let key = ObjectKey::new("", name);
     if cluster.is_absent(CLASSES, &key) {
         return Finding::new(format!("storageclass/{name} does not exist")).remedy(
-            "kubectl get storageclass shows those that do; a claim's class cannot be changed",
+            "kubectl get storageclass lists the classes; a claim's class cannot be changed",
         );
     }
     if let Some(message) = cluster.event(claim, FAILURES) {
@@ -44,11 +45,11 @@ fn pending(claim: &Object<'_>, cluster: &Snapshot) -> Finding {
     }
     let mut pods = cluster.list(PODS, claim.namespace());
     if waits_for_consumer(claim, cluster) && !pods.any(|pod| uses(pod, claim.name())) {
-        return Finding::new("it gets one when a Pod uses it (WaitForFirstConsumer)");
+        return Finding::new("it is bound once a Pod uses it (WaitForFirstConsumer)");
     }
     let provisioner = cluster.object(CLASSES, &key).map_or("", |class| text(class, "/provisioner"));
-    Finding::new(format!("the provisioner {provisioner:?} has not made one yet"))
-        .remedy("see whether it runs, and what it logs")
+    Finding::new(format!("the provisioner {provisioner:?} has not created a volume yet"))
+        .remedy("check that the provisioner is running, and read its logs")
 }
 
 fn waits_for_consumer(claim: &Object<'_>, cluster: &Snapshot) -> bool {

@@ -67,7 +67,10 @@ pub(crate) fn job(job: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
         return Some(job.finding("is suspended").remedy(resume));
     }
     let causes = unready_pods(job, 1, cluster);
-    Some(job.finding(if causes.is_empty() { "is running" } else { "is not done" }).because(causes))
+    Some(
+        job.finding(if causes.is_empty() { "is running" } else { "is not complete" })
+            .because(causes),
+    )
 }
 
 pub(crate) fn cron_job(cron: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
@@ -80,7 +83,7 @@ pub(crate) fn cron_job(cron: &Object<'_>, cluster: &Snapshot) -> Option<Finding>
     let jobs = owned(cron, JOBS, cluster).map(|tree| Object::new("job", tree));
     let last = jobs.max_by_key(|job| job.text("/metadata/creationTimestamp"))?;
     let cause = job(&last, cluster)?;
-    Some(cron.finding("has not been done the last time").because([cause]))
+    Some(cron.finding("has not completed its last Job").because([cause]))
 }
 
 fn owned<'a>(

@@ -114,7 +114,7 @@ impl Configuration {
         let Self { kind, api_version, resources } = &read;
         if kind != "EncryptionConfiguration" || !API_VERSIONS.contains(&&**api_version) {
             return Err(format!(
-                "{kind} of {api_version:?} is no EncryptionConfiguration of {:?}",
+                "{kind} of {api_version:?} is not an EncryptionConfiguration of {:?}",
                 API_VERSIONS[0]
             ));
         }

@@ -125,7 +125,7 @@ fn a_branch_that_leads_to_itself_ends() {
     let child = branch * PAGE + 16 + 8;
     bytes[child..child + 8].copy_from_slice(&(branch as u64).to_le_bytes());
     let refused = read(&bytes).unwrap_err();
-    assert!(refused.contains("a tree without end"), "{refused}");
+    assert!(refused.contains("cyclic or too deep"), "{refused}");
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn branches_that_share_their_children_end() {
     let root = (first - 1) * PAGE + 16 + 16 + 3;
     bytes[root..root + 8].copy_from_slice(&(first as u64).to_le_bytes());
     let refused = read(&bytes).unwrap_err();
-    assert!(refused.contains("a tree without end"), "{refused}");
+    assert!(refused.contains("cyclic or too deep"), "{refused}");
 }
 
 /// A page of its own kind behind the others, and the bucket's root there.
@@ -184,7 +184,7 @@ fn values_that_share_their_bytes_are_not_multiplied() {
     let one = with_leaf(empty.clone(), 1, 1 << 20);
     assert_eq!(read(&one).unwrap()[&b"key"[..]].len(), 1, "that alone is nothing to refuse");
     let refused = read(&with_leaf(empty, 10_000, 1 << 20)).unwrap_err();
-    assert!(refused.contains("holds more than the file has"), "{refused}");
+    assert!(refused.contains("holds more data than the file"), "{refused}");
 }
 
 #[test]
@@ -209,7 +209,7 @@ fn the_newer_of_two_states_counts_unless_it_is_damaged() {
     bytes[16 + 56..16 + 64].copy_from_slice(&sum.to_le_bytes());
     assert!(read(&bytes).is_ok());
     bytes[PAGE + 16 + 20] ^= 1;
-    assert_eq!(read(&bytes).unwrap_err(), "page 77 lies behind the end of the file");
+    assert_eq!(read(&bytes).unwrap_err(), "page 77 is beyond the end of the file");
     bytes[20] ^= 1;
-    assert_eq!(read(&bytes).unwrap_err(), "page 0 is not the begin of a database");
+    assert_eq!(read(&bytes).unwrap_err(), "page 0 is not a valid meta page");
 }

@@ -185,7 +185,7 @@ fn entries_without_a_meaning_are_refused() {
     let refused = |bucket: &str, key: &str, value: &'static str| {
         read(&with(&file, bucket, key, value.into())).unwrap_err().to_string()
     };
-    let told = |bucket| format!("an entry of the bucket {bucket} has no meaning");
+    let told = |bucket| format!("invalid entry in the bucket {bucket}");
     let second = "\0\0\0\0\0\0\0\x02_\0\0\0\0\0\0\0\0";
     assert_eq!(refused("key", "short", ""), told("key"));
     assert_eq!(refused("key", &format!("{second}x"), ""), told("key"));
@@ -195,5 +195,5 @@ fn entries_without_a_meaning_are_refused() {
     assert_eq!(refused("meta", "consistent_index", "1"), told("meta"));
     assert_eq!(refused("meta", "finishedCompactRev", "1"), told("meta"));
     let empty: Vec<u8> = Writer::new([]).flatten().collect();
-    assert_eq!(read(&empty).unwrap_err().to_string(), "this is no state of etcd: no bucket meta");
+    assert_eq!(read(&empty).unwrap_err().to_string(), "not an etcd snapshot: no bucket meta");
 }

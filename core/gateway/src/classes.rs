@@ -93,6 +93,6 @@ pub(crate) fn status(class: &Class, definitions: &Objects<Definition>) -> Option
 }
 
 pub(crate) fn invalid_parameters() -> Condition {
-    let message = "neither a Gateway nor its class can have a parametersRef";
+    let message = "parametersRef is not supported on a Gateway or its GatewayClass";
     Condition::bad("Accepted", "InvalidParameters", message)
 }

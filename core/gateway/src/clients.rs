@@ -69,7 +69,7 @@ pub(crate) fn find<C: Clone + PartialEq>(
         }
     }
     if authorities.is_empty() && problem.is_none() {
-        problem = Some(("InvalidCACertificateRef", "no authority is named".into()));
+        problem = Some(("InvalidCACertificateRef", "no CA certificate is referenced".into()));
     }
     let is_required = is_required(validation);
     let clients = ClientTls { authorities: authorities.into(), is_required };
@@ -83,7 +83,7 @@ fn authority<'a, C: Clone + PartialEq>(
     references: &mut BTreeSet<Id>,
 ) -> Result<&'a str, (&'static str, String)> {
     if !reference.is(("", "ConfigMap"), ("", "")) {
-        return Err(("InvalidCACertificateKind", "authorities are in ConfigMaps".into()));
+        return Err(("InvalidCACertificateKind", "CA certificates must be in ConfigMaps".into()));
     }
     let own = &gateway.metadata.namespace;
     let key = reference.key(own);

@@ -161,8 +161,8 @@ impl Expressions {
         self.refused.get(namespace).filter(|refused| refused.contains(id))?;
         let weight = self.weights.get(namespace)?.get(id)?.1;
         Some(match weight > MAX_ROUTE {
-            true => "its regular expressions are too large together",
-            false => "older routes of the namespace leave no room for its regular expressions",
+            true => "its regular expressions exceed the total size limit",
+            false => "older routes have used up the namespace's limit for regular expressions",
         })
     }
 

@@ -154,7 +154,7 @@ pub(crate) fn find<C: Clone + PartialEq>(
             Condition::bad("Programmed", "Invalid", "no listener is served")
         }
         Some(address) => {
-            let message = format!("{address} is no address of the gateway");
+            let message = format!("{address} is not an address of the gateway");
             Condition::bad("Programmed", "AddressNotUsable", message)
         }
         None => Condition::good("Programmed"),
@@ -193,7 +193,7 @@ pub(crate) fn find_set<C: Clone + PartialEq>(
     };
     let allowed = &gateway.spec.allowed_listeners.namespaces;
     if !cluster.selects(allowed, "None", &key.namespace, namespace) {
-        let message = "the Gateway takes no ListenerSets of this namespace";
+        let message = "the Gateway does not allow ListenerSets from this namespace";
         return refused("NotAllowed", "NotAllowed", message, references);
     }
     let of_gateway = cluster.listeners.get(&(Kind::Gateway, key.clone()));
@@ -204,8 +204,8 @@ pub(crate) fn find_set<C: Clone + PartialEq>(
     let origin = set.metadata.origin();
     if !cluster.sets.has_place(&key, &origin) {
         let message = format!(
-            "the Gateway takes {MAX_SETS} ListenerSets, and has older ones or such of namespaces \
-             with fewer"
+            "the Gateway's limit of {MAX_SETS} ListenerSets is reached; older ones and those from \
+             namespaces with fewer take precedence"
         );
         return refused("TooManyListenerSets", "TooManyListenerSets", &message, references);
     }
@@ -309,7 +309,7 @@ fn listener<C: Clone + PartialEq>(
     let mut certificate = None;
     let mut resolved = Condition::good("ResolvedRefs");
     if unknown_kinds {
-        let message = "a kind of routes is not supported by this listener";
+        let message = "a route kind is not supported by this listener";
         resolved = Condition::bad("ResolvedRefs", "InvalidRouteKinds", message);
     }
     if needs_certificate {
@@ -333,7 +333,7 @@ fn listener<C: Clone + PartialEq>(
         None => accepted_listener(spec, spoken, conflict, config),
     };
     if accepted.is_true && refuses_all {
-        let message = "no client could have a certificate that counts";
+        let message = "no valid CA certificate to verify clients";
         accepted = Condition::bad("Accepted", "NoValidCACertificate", message);
     }
     let programmed = match accepted.is_true && resolved.is_true {
@@ -373,9 +373,9 @@ fn accepted_listener(
             Condition::bad("Accepted", "UnsupportedProtocol", message)
         }
         (_, Some(reason), _) => {
-            Condition::bad("Accepted", reason, "another listener is at the same port")
+            Condition::bad("Accepted", reason, "another listener uses the same port")
         }
-        (_, _, 0) => Condition::bad("Accepted", "PortUnavailable", "the port is switched off"),
+        (_, _, 0) => Condition::bad("Accepted", "PortUnavailable", "the port is disabled"),
         (Some(spoken), _, port) if is_taken(config, (port, spoken.protocol)) => {
             let message = format!("port {port} of the node is taken by another process");
             Condition::bad("Accepted", "PortUnavailable", message)
@@ -388,7 +388,7 @@ fn conflicted(conflict: Option<&'static str>) -> Condition {
     match conflict {
         None => Condition::bad("Conflicted", "NoConflicts", ""),
         Some(reason) => {
-            let message = "another listener is at the same port";
+            let message = "another listener uses the same port";
             Condition { is_true: true, ..Condition::bad("Conflicted", reason, message) }
         }
     }
@@ -425,10 +425,10 @@ fn find_certificate<C: Clone + PartialEq>(
 ) -> Result<C, (&'static str, String)> {
     let mut first = None;
     let all = spec.tls.iter().flat_map(|tls| &tls.certificate_refs);
-    let mut why = ("InvalidCertificateRef", String::from("no certificate is named"));
+    let mut why = ("InvalidCertificateRef", String::from("no certificate is referenced"));
     for reference in all {
         if !reference.is(("", "Secret"), ("", "Secret")) {
-            return Err(("InvalidCertificateRef", "certificates are in Secrets".into()));
+            return Err(("InvalidCertificateRef", "certificates must be in Secrets".into()));
         }
         let key = reference.key(own);
         references.insert((Kind::Secret, key.clone()));

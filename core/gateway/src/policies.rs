@@ -70,13 +70,13 @@ pub(crate) fn settings<C: Clone + PartialEq>(
     let mut authorities = String::new();
     for reference in &spec.ca_certificate_refs {
         if !reference.is(("", "ConfigMap"), ("", "")) {
-            return Err(("InvalidKind", "authorities are in ConfigMaps".into()));
+            return Err(("InvalidKind", "CA certificates must be in ConfigMaps".into()));
         }
         let key = Key::new(&policy.metadata.namespace, &reference.name);
         authorities.push_str(cluster.authority(&key)?);
     }
     if authorities.is_empty() && spec.well_known.as_deref() != Some("System") {
-        return Err(("InvalidCACertificateRef", "no authority is named".into()));
+        return Err(("InvalidCACertificateRef", "no CA certificate is referenced".into()));
     }
     let names = spec.subject_alt_names.iter().filter_map(|name| {
         let dns = name.hostname.clone().filter(|name| !name.is_empty()).map(AltName::Dns);
@@ -95,7 +95,7 @@ pub(crate) fn status<C: Clone + PartialEq>(
 ) -> Value {
     let found = match settings(policy, cluster) {
         Ok(_) if !is_used => {
-            let message = "an older policy is for the same port";
+            let message = "an older policy targets the same port";
             vec![Condition::bad("Accepted", "Conflicted", message), Condition::good("ResolvedRefs")]
         }
         Ok(_) => vec![Condition::good("Accepted"), Condition::good("ResolvedRefs")],

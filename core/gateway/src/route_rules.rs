@@ -178,7 +178,7 @@ impl Rules {
         let own = &context.route.metadata.namespace;
         let key = reference.key(own);
         let why = if !reference.is(("", "Service"), ("", "Service")) {
-            Some(("InvalidKind", format!("{} is no Service", reference.name)))
+            Some(("InvalidKind", format!("{} is not a Service", reference.name)))
         } else if key.namespace != *own && !self.is_granted(context, &key) {
             Some(("RefNotPermitted", format!("no ReferenceGrant allows Service {key}")))
         } else {
@@ -187,7 +187,7 @@ impl Rules {
             let has = |port: u16| service.is_some_and(|s| s.ports.iter().any(|p| p.port == port));
             match reference.port {
                 Some(port) if has(port) => None,
-                _ => Some(("BackendNotFound", format!("there is no such port of Service {key}"))),
+                _ => Some(("BackendNotFound", format!("port not found in Service {key}"))),
             }
         };
         if let Some((reason, message)) = why {
@@ -302,7 +302,7 @@ fn grpc_path(spec: &GrpcMethod, expressions: &mut Expressions) -> Result<PathMat
         (_, None, None) => Ok(PathMatch::prefix("/")),
         (kind, ..) => {
             let kind = kind.unwrap_or_default();
-            Err(unsupported(format!("there is no match of type {kind}")))
+            Err(unsupported(format!("unsupported match type {kind}")))
         }
     }
 }
@@ -316,7 +316,7 @@ fn text(
     match kind {
         None | Some("Exact") => Ok(TextMatch::Exact(value.into())),
         Some("RegularExpression") => regex(value, expressions).map(TextMatch::Regex),
-        Some(kind) => Err(unsupported(format!("there is no match of type {kind}"))),
+        Some(kind) => Err(unsupported(format!("unsupported match type {kind}"))),
     }
 }
 
@@ -353,7 +353,7 @@ fn path_edit(spec: &PathModifier) -> Result<PathEdit, Unsupported> {
     match (&spec.replace_full_path, &spec.replace_prefix_match) {
         (Some(full), _) => Ok(PathEdit::Full(full.clone())),
         (None, Some(prefix)) => Ok(PathEdit::Prefix(prefix.clone())),
-        (None, None) => Err(unsupported("there is no such path modifier")),
+        (None, None) => Err(unsupported("unsupported path modifier")),
     }
 }
 
@@ -387,7 +387,7 @@ fn timeout(text: Option<&str>) -> Result<Option<Duration>, Unsupported> {
 
 /// A duration of the Gateway API, such as `1m30s`; none where it is 0.
 fn duration(text: &str) -> Result<Option<Duration>, Unsupported> {
-    let bad = || unsupported(format!("{text} is no duration"));
+    let bad = || unsupported(format!("{text} is not a valid duration"));
     let mut rest = text;
     let mut sum = Duration::ZERO;
     while !rest.is_empty() {

@@ -101,7 +101,10 @@ impl<C: Clone + PartialEq> Context<'_, C> {
         };
         let mut allowed = meant.filter(is_allowed).peekable();
         if allowed.peek().is_none() {
-            return refused("NotAllowedByListeners", "the Gateway's listeners take no such route");
+            return refused(
+                "NotAllowedByListeners",
+                "no listener of the Gateway allows this route",
+            );
         }
         let gateway = self.cluster.gateway_of(id);
         let all = gateway.iter().flat_map(|gateway| self.cluster.merged(gateway));
@@ -111,7 +114,7 @@ impl<C: Clone + PartialEq> Context<'_, C> {
             .filter(|(_, hosts)| !hosts.is_empty())
             .collect();
         match attached.is_empty() {
-            true => refused("NoMatchingListenerHostname", "no listener has one of its hostnames"),
+            true => refused("NoMatchingListenerHostname", "no listener matches its hostnames"),
             false => Ok(attached),
         }
     }

@@ -40,7 +40,7 @@ impl FromStr for PublicKey {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let bytes = STANDARD.decode(text).ok().and_then(|bytes| bytes.try_into().ok());
-        bytes.map(Self).ok_or_else(|| alloc::format!("{text:?} is no key of WireGuard"))
+        bytes.map(Self).ok_or_else(|| alloc::format!("{text:?} is not a WireGuard key"))
     }
 }
 

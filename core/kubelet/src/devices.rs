@@ -266,7 +266,7 @@ impl DeviceManager {
     ) -> Result<BTreeSet<String>, String> {
         let pending = self.pending(pod, container)?;
         let request = pending.iter().find(|own| own.resource == resource);
-        let request = request.ok_or_else(|| format!("{resource} is not asked for any more"))?;
+        let request = request.ok_or_else(|| format!("{resource} is no longer requested"))?;
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         Ok(self.reserve(uid, &container.name, request, preferred))
     }

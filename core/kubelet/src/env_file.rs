@@ -59,11 +59,11 @@ fn parse(text: &str, key: &str) -> Result<String, &'static str> {
         }
         let opened = rest.split_once('=').map_or("", |(_, value)| value);
         let quoted = opened.strip_prefix('\'').ok_or("no quoted value")?;
-        let (value, after) = quoted.split_once('\'').ok_or("a quote that does not end")?;
+        let (value, after) = quoted.split_once('\'').ok_or("unterminated quote")?;
         let (comment, behind) = after.split_once('\n').unwrap_or((after, ""));
         let comment = comment.trim_start_matches(blank);
         if !comment.is_empty() && !comment.starts_with('#') {
-            return Err("something behind the value");
+            return Err("unexpected text after the value");
         }
         if name == key {
             return Ok(value.to_owned());

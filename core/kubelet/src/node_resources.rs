@@ -101,8 +101,8 @@ impl Reservations {
                 "kube-reserved" => (cgroups.kube, &self.kube, "kube-reserved-cgroup"),
                 _ => {
                     return Err(format!(
-                        "{key:?}: there are pods, system-reserved and kube-reserved, the last two \
-                         also with -compressible, each once, or none alone"
+                        "{key:?}: expected pods, system-reserved or kube-reserved (the last two \
+                         optionally with -compressible), each at most once, or only none"
                     ));
                 }
             };
@@ -115,7 +115,7 @@ impl Reservations {
             }
             let limits = limits(&reserved);
             if enforcement.groups.insert(group.to_owned(), limits).is_some() {
-                return Err(format!("{key:?}: the control group {group} has limits already"));
+                return Err(format!("{key:?}: the cgroup {group} already has limits"));
             }
         }
         Ok(enforcement)
@@ -152,7 +152,7 @@ impl Reservations {
     ) -> Result<ResourceList, String> {
         let rest = |(name, all): (&String, &Quantity)| match self.kept(name, all, thresholds) {
             kept if kept > *all => Err(format!(
-                "{name}: {kept} are reserved or a threshold of eviction, and the node has {all}"
+                "{name}: reservations and eviction thresholds total {kept}, but the node has {all}"
             )),
             kept => Ok((name.clone(), all - &kept)),
         };
@@ -265,7 +265,10 @@ mod tests {
         assert_eq!(allocatable["hugepages-2Mi"].to_string(), "1Gi");
         capacity.extend(list(&[("memory", "3Gi")]));
         let why = reservations.allocatable(&capacity, &thresholds).expect_err("too little");
-        assert!(why.starts_with("memory: 3572Mi are reserved"), "{why}");
+        assert!(
+            why.starts_with("memory: reservations and eviction thresholds total 3572Mi"),
+            "{why}"
+        );
         for wrong in [("gpu", "1"), ("memory", "-1Gi"), ("memory", "much")] {
             assert!(reserved(&texts(&[wrong])).is_err(), "{wrong:?}");
         }

@@ -43,7 +43,7 @@ pub fn mirror_pod(
     let name = pod["metadata"]["name"].as_str().unwrap_or_default();
     let is_pod = pod["kind"] == "Pod" && pod["apiVersion"] == "v1" && pod["spec"].is_object();
     if !is_pod || name.is_empty() {
-        return Err("it is no Pod of v1 with a name and a spec".to_owned());
+        return Err("not a v1 Pod with a name and a spec".to_owned());
     }
     let name = format!("{name}-{}", owner.name.to_ascii_lowercase());
     let given = pod["metadata"]["uid"].as_str().map(str::to_owned);

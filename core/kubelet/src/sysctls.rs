@@ -35,7 +35,7 @@ fn allowed(pattern: &str) -> Result<Allowed, String> {
     };
     // A letter stands for what the pattern leaves open.
     if !sysctl::is_name(&if is_prefix { format!("{name}x") } else { name.to_string() }) {
-        return Err(format!("{pattern:?} is no name of a sysctl, nor the beginning of one and *"));
+        return Err(format!("{pattern:?} is not a sysctl name or a prefix followed by *"));
     }
     let namespace = sysctl::namespace(name)
         .ok_or_else(|| format!("the sysctls {name:?} are not known to be namespaced"))?;

@@ -284,7 +284,7 @@ pub fn contents(
             let name = &volume.name;
             return Err(format!(
                 "Unable to attach or mount volumes: unmounted volumes=[{name}], unattached \
-                 volumes=[], failed to process volumes=[{name}]: {kind} volumes are not served yet"
+                 volumes=[], failed to process volumes=[{name}]: {kind} volumes are not supported"
             ));
         }
         let made = context.content(volume);
@@ -437,7 +437,7 @@ impl VolumeContext<'_> {
             });
         }
         let name = text(&volume["metadata"]["name"]);
-        Err(format!("the kind of persistentvolume {name:?} is not served yet"))
+        Err(format!("the type of persistentvolume {name:?} is not supported"))
     }
 
     fn empty(self, empty: &EmptyDirVolumeSource) -> Result<Content, String> {
@@ -478,7 +478,7 @@ impl VolumeContext<'_> {
             } else {
                 "podCertificate"
             };
-            return Err(format!("{kind} projections are not served yet"));
+            return Err(format!("{kind} projections are not supported"));
         };
         let owner = only_user(self.pod);
         let known = owner.is_some() || fs_group(self.pod).is_some();
@@ -643,5 +643,5 @@ impl Sources {
 }
 
 fn not_granted() -> String {
-    "the service account token is not there yet".to_owned()
+    "the service account token is not available yet".to_owned()
 }

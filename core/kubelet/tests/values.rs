@@ -182,7 +182,7 @@ fn what_a_volume_lacks_is_named() {
     assert_eq!(item("configMap", "name", "none"), "configmap \"none\" not found");
     let token = json!({"serviceAccountToken": {"path": "token", "audience": "other"}});
     let token = volume(json!({"projected": {"sources": [token]}}));
-    assert_eq!(token, "the service account token is not there yet");
+    assert_eq!(token, "the service account token is not available yet");
 }
 
 #[test]
@@ -281,13 +281,13 @@ fn what_the_node_cannot_make_is_refused() {
     assert_eq!(
         refused(json!({"iscsi": {"targetPortal": "s", "iqn": "i", "lun": 0}})),
         "Unable to attach or mount volumes: unmounted volumes=[data], unattached volumes=[], \
-         failed to process volumes=[data]: iscsi volumes are not served yet"
+         failed to process volumes=[data]: iscsi volumes are not supported"
     );
     let claim = json!({"persistentVolumeClaim": {"claimName": "c"}});
     assert!(refused(claim).ends_with("persistentvolumeclaim \"c\" not found"));
     let bundle = json!({"clusterTrustBundle": {"path": "x", "name": "x"}});
     let refused = refused(json!({"projected": {"sources": [bundle]}}));
-    assert!(refused.ends_with("clusterTrustBundle projections are not served yet"), "{refused}");
+    assert!(refused.ends_with("clusterTrustBundle projections are not supported"), "{refused}");
 }
 
 #[test]

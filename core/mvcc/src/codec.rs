@@ -591,9 +591,9 @@ impl fmt::Display for CodecError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Version(v) => write!(f, "written in format {v}, this build reads {VERSION}"),
-            Self::Truncated => f.write_str("the bytes end too early"),
-            Self::Trailing => f.write_str("the bytes go on after the end"),
-            Self::Invalid => f.write_str("a tag or number has no meaning"),
+            Self::Truncated => f.write_str("unexpected end of data"),
+            Self::Trailing => f.write_str("unexpected trailing data"),
+            Self::Invalid => f.write_str("invalid tag or number"),
             Self::TooDeep => f.write_str("transactions are nested too deep"),
         }
     }

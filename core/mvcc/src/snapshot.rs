@@ -301,8 +301,8 @@ fn require(holds: bool) -> Result<(), RestoreError> {
 impl fmt::Display for RestoreError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Meta => "the snapshot does not begin with its numbers",
-            Self::Order => "the snapshot contradicts itself",
+            Self::Meta => "the snapshot does not begin with its metadata",
+            Self::Order => "the snapshot is inconsistent",
         })
     }
 }

@@ -164,7 +164,7 @@ impl ContainerEdits {
         let mounts = more.mounts.iter().flat_map(|one| [&one.host_path, &one.container_path]);
         let hooks = more.hooks.iter().map(|own| &own.hook.path);
         if let Some(path) = nodes.chain(mounts).chain(hooks).find(|path| !is_absolute(path)) {
-            return Err(format!("CDI device {device}: {path:?} is no absolute path"));
+            return Err(format!("CDI device {device}: {path:?} is not an absolute path"));
         }
         more.mounts
             .iter()

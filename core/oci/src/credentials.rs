@@ -135,7 +135,7 @@ impl Entry {
         let bytes =
             if text.ends_with('=') { STANDARD.decode(text) } else { STANDARD_NO_PAD.decode(text) };
         let bytes = bytes.map_err(|_| "auth is not base64".to_string())?;
-        let text = String::from_utf8(bytes).map_err(|_| "auth is no text".to_string())?;
+        let text = String::from_utf8(bytes).map_err(|_| "auth is not valid UTF-8".to_string())?;
         AuthConfig::parse(&text).ok_or_else(|| "unable to parse auth field".to_string())
     }
 }

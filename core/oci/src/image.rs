@@ -229,7 +229,7 @@ impl core::fmt::Display for ImageError {
                 f,
                 "the manifest has {layers} layers, but the configuration names {diff_ids}"
             ),
-            ImageError::Digest(text) => write!(f, "{text:?} is no sha256 digest"),
+            ImageError::Digest(text) => write!(f, "{text:?} is not a sha256 digest"),
         }
     }
 }

@@ -80,8 +80,8 @@ fn what_cannot_be_done_is_refused() {
     let hook = |name: &str, path: &str| json!({"hooks": [{"hookName": name, "path": path}]});
     let why = "needs a hook \"prestart\", and only createContainer is supported";
     assert_eq!(refused(hook("prestart", "/bin/x")), format!("CDI device {one} {why}"));
-    assert!(refused(hook("createContainer", "x")).contains("no absolute path"));
-    assert!(refused(json!({"deviceNodes": [{"path": "dev"}]})).contains("no absolute path"));
+    assert!(refused(hook("createContainer", "x")).contains("not an absolute path"));
+    assert!(refused(json!({"deviceNodes": [{"path": "dev"}]})).contains("not an absolute path"));
     assert!(
         refused(json!({"mounts": [{"hostPath": "/a", "containerPath": "/b", "type": "nfs"}]}))
             .contains("not supported")

@@ -58,7 +58,7 @@ impl fmt::Display for Loss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::None => f.write_str("nothing is lost"),
-            Self::Availability => f.write_str("nothing is written until they are back"),
+            Self::Availability => f.write_str("writes are blocked until they are back"),
             Self::Entries { after } => write!(f, "entries after {after} are lost"),
         }
     }

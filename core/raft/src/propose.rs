@@ -125,7 +125,7 @@ impl fmt::Display for ProposeError {
         match self {
             Self::NotLeader(Some(leader)) => write!(f, "the leader is {leader:x}"),
             Self::NotLeader(None) => f.write_str("no leader"),
-            Self::Transferring => f.write_str("the leader is handing over"),
+            Self::Transferring => f.write_str("a leadership transfer is in progress"),
             Self::Busy => f.write_str("too many requests"),
             Self::Changing => f.write_str("a membership change is under way"),
             Self::NotCaughtUp(_) => {

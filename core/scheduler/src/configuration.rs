@@ -59,7 +59,7 @@ impl Configuration {
             "enableContentionProfiling",
         ];
         if tree["kind"] != "KubeSchedulerConfiguration" {
-            return Err("this is no KubeSchedulerConfiguration".to_string());
+            return Err("not a KubeSchedulerConfiguration".to_string());
         }
         fields(tree, "", &[&KEPT[..], &FLAGS].concat())?;
         let extenders = Extender::read_all(&tree["extenders"])?;

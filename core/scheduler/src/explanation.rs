@@ -58,7 +58,7 @@ impl Scheduler {
     pub fn objections(&mut self, pod: &[u8]) -> Result<Vec<NodeObjections>, String> {
         let cache = &mut self.cache;
         let pod = Pod::read(pod, 0, &cache.profiles, &mut self.infos, &mut cache.resources);
-        let pod = pod.ok_or_else(|| String::from("this is no Pod"))?;
+        let pod = pod.ok_or_else(|| String::from("not a Pod"))?;
         let state = CycleState::new(&pod.key, &pod.info, &self.cache);
         let named = pre_filter(&state).map_err(|Rejection { status, .. }| {
             status.reasons.iter().map(|reason| &**reason).collect::<Vec<_>>().join(", ")

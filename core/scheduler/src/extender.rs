@@ -85,10 +85,10 @@ impl Extender {
             let read: Result<Self, _> = serde_json::from_value(tree.clone());
             let extender = read.map_err(|why| format!("extenders[{at}]: {why}"))?;
             if extender.url_prefix.is_empty() {
-                return Err(format!("extenders[{at}].urlPrefix: has to be there"));
+                return Err(format!("extenders[{at}].urlPrefix: is required"));
             }
             if !extender.prioritize_verb.is_empty() && extender.weight <= 0 {
-                return Err(format!("extenders[{at}].weight: has to be positive"));
+                return Err(format!("extenders[{at}].weight: must be positive"));
             }
             all.push(extender);
         }

@@ -242,7 +242,7 @@ impl Profile {
                 self.bind_timeout = args["bindTimeoutSeconds"].as_i64().unwrap_or(600);
                 Ok(())
             }
-            _ => Err(format!("{at}: there is nothing to configure here")),
+            _ => Err(format!("{at}: the plugin takes no arguments")),
         }
     }
 
@@ -259,7 +259,9 @@ impl Profile {
                 };
                 let shape: Vec<(i64, i64)> = shape.into_iter().flatten().map(point).collect();
                 if shape.is_empty() || !shape.is_sorted_by(|one, other| one.0 < other.0) {
-                    return Err(format!("{at}: the shape needs points with growing utilization"));
+                    return Err(format!(
+                        "{at}: the shape needs points with increasing utilization"
+                    ));
                 }
                 ScoringStrategy::RequestedToCapacityRatio(shape)
             }
@@ -327,8 +329,8 @@ fn strings(list: &Value) -> Vec<String> {
 pub(crate) fn fields(tree: &Value, at: &str, known: &[&str]) -> Result<(), String> {
     let mut names = tree.as_object().into_iter().flatten().map(|(name, _)| name);
     match names.find(|name| !known.contains(&name.as_str())) {
-        Some(name) if at.is_empty() => Err(format!("{name} is not kept here")),
-        Some(name) => Err(format!("{at}.{name} is not kept here")),
+        Some(name) if at.is_empty() => Err(format!("{name} is not supported")),
+        Some(name) => Err(format!("{at}.{name} is not supported")),
         None => Ok(()),
     }
 }

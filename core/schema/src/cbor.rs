@@ -269,7 +269,7 @@ impl<'a> Reader<'a> {
                 Head { major: major @ (2 | 3), argument, .. } => {
                     self.text(major, argument, Later::None)?
                 }
-                _ => return Err("cbor: a map key is no string".to_owned()),
+                _ => return Err("cbor: a map key is not a string".to_owned()),
             };
             let value = self.value(later)?;
             if fields.insert(key.clone(), value).is_some() {
@@ -282,7 +282,7 @@ impl<'a> Reader<'a> {
 
     fn tagged(&mut self, tag: u64, later: Later) -> Result<Value, String> {
         let later = match tag {
-            2 | 3 => return Err("cbor: big numbers are not taken".to_owned()),
+            2 | 3 => return Err("cbor: big numbers are not supported".to_owned()),
             21 => Later::Base64Url,
             22 => Later::Base64,
             23 => Later::Base16,
@@ -389,7 +389,7 @@ mod tests {
             ("f97e00", "a number that is none"),
             ("f7", "neither true"),
             ("f0", "neither true"),
-            ("a10102", "a map key is no string"),
+            ("a10102", "a map key is not a string"),
             ("a2416101416102", "duplicate map key \"a\""),
             ("61ff", "UTF-8"),
             ("0000", "extraneous"),

@@ -56,7 +56,7 @@ fn refusal(world: &World, new: &BTreeSet<IpAddr>) -> Option<(IpAddr, &'static st
     let mut inner = ranges(world, "networking.k8s.io", "servicecidrs", "/spec/cidrs");
     inner.extend(cluster_cidrs.iter().copied().map(AddressRange::from));
     let is_inner = |ip| inner.iter().any(|range| range.contains(ip));
-    if let Some(refusal) = first("is in a range of Pods or of cluster IPs", &is_inner) {
+    if let Some(refusal) = first("is in a Pod CIDR or Service CIDR", &is_inner) {
         return Some(refusal);
     }
     if !allowed.is_empty() {
@@ -65,7 +65,7 @@ fn refusal(world: &World, new: &BTreeSet<IpAddr>) -> Option<(IpAddr, &'static st
     }
     let machines = machines(world);
     let pools = ranges(world, "network.knarr.io", "ippools", "/spec/addresses");
-    let why = "is that of a node, an API server or an IPPool: see --service-external-ip-range";
+    let why = "belongs to a node, an API server or an IPPool: see --service-external-ip-range";
     first(why, &|ip| machines.contains(&ip) || pools.iter().any(|range| range.contains(ip)))
 }
 

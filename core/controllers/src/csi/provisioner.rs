@@ -222,7 +222,7 @@ impl<'a> ClaimContext<'a> {
     fn plan(&self, ctx: &Ctx<'_>) -> Result<Plan, String> {
         let callee = self.callee(ctx);
         if self.is_out_of_place(callee.is_ok()) {
-            let why = format!("no volume can be made for node {:?}", self.claim.selected_node);
+            let why = format!("cannot provision a volume for node {:?}", self.claim.selected_node);
             return Ok(self.reschedule(self.event(EventKind::Warning, "ProvisioningFailed", why)));
         }
         let callee = match callee {

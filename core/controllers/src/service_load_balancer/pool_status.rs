@@ -22,7 +22,7 @@ type Refusal = (&'static str, String);
 /// Writes the condition of a pool, if it is another than it has.
 pub(super) fn judge(view: &InformerCache, row: &CachedObject, ctx: &Ctx<'_>) -> Plan {
     let (status, reason, message) = match refusal(view, row, ctx) {
-        None => ("True", "Usable", "Services can get its addresses".into()),
+        None => ("True", "Usable", "the pool is available to Services".into()),
         Some((reason, message)) => ("False", reason, message),
     };
     let tree = row.tree();
@@ -86,6 +86,6 @@ fn older_rival(view: &InformerCache, row: &CachedObject) -> Option<String> {
     older.into_iter().find_map(|other| {
         let mut theirs = other.facts::<IpPool>().ranges.iter();
         let shared = theirs.find_map(|a| pool.ranges.iter().find_map(|b| a.overlap(b)))?;
-        Some(format!("{shared} is in the older IPPool {}, too", other.key.name))
+        Some(format!("{shared} overlaps the older IPPool {}", other.key.name))
     })
 }

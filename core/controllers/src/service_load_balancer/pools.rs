@@ -203,12 +203,12 @@ impl<'a> Assignment<'a> {
         pools: &[&'a CachedObject],
     ) -> Result<Vec<IpAddr>, String> {
         let service = Service::of(row);
-        let wish = service.wish.as_ref().ok_or("it is no load balancer's")?;
+        let wish = service.wish.as_ref().ok_or("the Service is not a LoadBalancer")?;
         if let Some(word) = &wish.unreadable {
-            return Err(format!("{word:?} is no IP address"));
+            return Err(format!("{word:?} is not an IP address"));
         }
         if let (Some(name), []) = (&wish.pool, pools) {
-            return Err(format!("there is no IPPool {name} for this Service that can be used"));
+            return Err(format!("no usable IPPool {name} for this Service"));
         }
         let mut chosen = Vec::new();
         let mut refusal = None;
@@ -219,7 +219,7 @@ impl<'a> Assignment<'a> {
                 (Some(own), _) => Ok(*own),
                 (None, Some(asked)) => self.check(row, pools, *asked),
                 (None, None) if !wish.addresses.is_empty() => {
-                    Err(format!("it asks for no {} address", family.word()))
+                    Err(format!("the Service requests no {} address", family.word()))
                 }
                 (None, None) => self.find(row, pools, family),
             };
@@ -242,7 +242,7 @@ impl<'a> Assignment<'a> {
         address: IpAddr,
     ) -> Result<IpAddr, String> {
         if !pools.iter().any(|pool| pool.facts::<IpPool>().contains(address)) {
-            return Err(format!("{address} is in no IPPool for this Service"));
+            return Err(format!("{address} is not in an IPPool for this Service"));
         }
         // Whose it is, in whichever namespace, is nobody's business.
         let taken = || {

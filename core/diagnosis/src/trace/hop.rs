@@ -140,10 +140,7 @@ impl Client<'_> {
         let own = node_of(&self.pod);
         let node = match place {
             Place::Outside => {
-                return Ok((
-                    Kind::Own,
-                    format!("out of the cluster, with the address of node/{own}"),
-                ));
+                return Ok((Kind::Own, format!("leaves the cluster, masqueraded as node/{own}")));
             }
             Place::Pod(pod) => node_of(pod),
             Place::Node(node) => node,
@@ -153,12 +150,12 @@ impl Client<'_> {
         }
         let ends = format!("from node/{own} to node/{node}");
         if let Place::Node(_) = place {
-            return Ok((Kind::Own, format!("{ends}, as their own packets go")));
+            return Ok((Kind::Own, format!("{ends}, over the host network")));
         }
         let encrypts = |node| self.nodes.wireguard_key(node).flatten().is_some();
         if encrypts(own) != encrypts(node) {
             let (with, without) = if encrypts(own) { (own, node) } else { (node, own) };
-            let why = format!("node/{with} speaks with other nodes by WireGuard only");
+            let why = format!("node/{with} requires WireGuard between nodes");
             return Ok((Kind::Nowhere, format!("{ends}: {why}, and node/{without} does not")));
         }
         let links = self.links(own)?;
@@ -167,23 +164,26 @@ impl Client<'_> {
         let routers = self.nodes.pod_routers(own).unwrap_or_default();
         Ok(match route.map(|route| route.way) {
             Some(Way::Gateway(at)) if routers.contains(&at) => {
-                (Kind::Router, format!("{ends}, by the router {at}, which is told by BGP"))
+                (Kind::Router, format!("{ends}, via the BGP router {at}"))
             }
-            Some(Way::Gateway(at)) => (Kind::Gateway, format!("{ends}, a neighbour at {at}")),
+            Some(Way::Gateway(at)) => (Kind::Gateway, format!("{ends}, directly via {at}")),
             Some(Way::Tunnel(at)) if links.is_some() => {
-                let how = format!("in packets to UDP port {TUNNEL_PORT} of {at}");
-                (Kind::Tunnel, format!("{ends}, which is no neighbour: {how}"))
+                let how = format!("tunnelled to UDP port {TUNNEL_PORT} of {at}");
+                (Kind::Tunnel, format!("{ends}, on another subnet: {how}"))
             }
             Some(Way::Tunnel(at)) => {
-                let unsaid = format!("node/{own} has not said whether that is a neighbour");
+                let unsaid = format!("node/{own} has not reported its local subnets");
                 (Kind::Tunnel, format!("{ends} at {at}; {unsaid}"))
             }
-            Some(Way::WireGuard) => {
-                (Kind::Tunnel, format!("{ends}, encrypted, to its UDP port {WIREGUARD_PORT}"))
-            }
+            Some(Way::WireGuard) => (
+                Kind::Tunnel,
+                format!("{ends}, encrypted by WireGuard, to UDP port {WIREGUARD_PORT}"),
+            ),
             // As below, or it has no address yet.
-            Some(Way::Unreachable) => (Kind::Nowhere, format!("{ends}, which is not ready for it")),
-            None => (Kind::Own, format!("{ends}, by a network of which nothing is known here")),
+            Some(Way::Unreachable) => {
+                (Kind::Nowhere, format!("{ends}, which is not reachable yet"))
+            }
+            None => (Kind::Own, format!("{ends}, over a network that knarr does not manage")),
         })
     }
 
@@ -200,16 +200,16 @@ impl Client<'_> {
         let runs = statuses.any(|status| status["state"]["running"].is_object());
         let unready = pod::explain(to, self.cluster);
         if !runs {
-            let why = unready.unwrap_or_else(|| to.finding("has no container that runs"));
+            let why = unready.unwrap_or_else(|| to.finding("has no running container"));
             return Step::end("pod", why);
         }
         let ports = to.list("/spec/containers").flat_map(|container| list(container, "/ports"));
         let ports: Vec<String> = ports.map(|it| it["containerPort"].to_string()).collect();
         let other = !ports.is_empty() && !ports.contains(&port.to_string());
         let hint = other.then(|| {
-            Finding::new(format!("its containers name other ports: {}", some(ports.into_iter())))
+            Finding::new(format!("its containers declare other ports: {}", some(ports.into_iter())))
         });
-        let text = format!("runs; whether anything listens at its port {port} is not known here");
+        let text = format!("is running; whether a process listens on port {port} is unknown");
         Step::passed("pod", to.finding(&text).because(hint).because(unready))
     }
 }

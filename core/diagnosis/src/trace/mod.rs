@@ -136,8 +136,7 @@ struct Client<'a> {
 /// # Errors
 /// When an object does not exist or may not be read, or `to` is none of these.
 pub fn trace(from: &str, to: &str, namespace: &str, cluster: &Snapshot) -> Result<Trace, String> {
-    let form =
-        || "where to? service/NAME:PORT, pod/NAME:PORT or HOST:PORT, such as service/db:5432";
+    let form = || "expected service/NAME:PORT, pod/NAME:PORT or HOST:PORT, such as service/db:5432";
     let wanted = Wanted::parse(to, namespace).ok_or_else(form)?;
     or_nothing(follow(from, &wanted, namespace, cluster))
 }
@@ -193,7 +192,7 @@ fn follow(
 /// A Pod that has no address.
 fn not_running(pod: &Object<'_>, cluster: &Snapshot) -> Step {
     let why = pod::explain(pod, cluster);
-    Step::end("pod", why.unwrap_or_else(|| pod.finding("does not run")))
+    Step::end("pod", why.unwrap_or_else(|| pod.finding("is not running")))
 }
 
 /// The names that the cluster's DNS has.
@@ -225,7 +224,8 @@ impl Client<'_> {
         };
         let Some(first) = self.pair(&found) else {
             if !steps.iter().any(|step| step.ends) {
-                let text = format!("pod/{} has no address of {host}'s family", self.pod.name());
+                let text =
+                    format!("pod/{} has no address in the IP family of {host}", self.pod.name());
                 steps.push(Step::end("name", Finding::new(text)));
             }
             return Ok(());

@@ -56,7 +56,7 @@ impl Client<'_> {
         };
         let texts: Vec<String> = found.iter().map(ToString::to_string).collect();
         let full = if name == host { String::new() } else { format!(" ({name})") };
-        let text = format!("{host}{full} has the address {}", texts.join(", "));
+        let text = format!("{host}{full} resolves to {}", texts.join(", "));
         steps.push(Step::passed("name", Finding::new(text)));
         Ok(found)
     }
@@ -66,20 +66,20 @@ impl Client<'_> {
         let Some((from, to)) = pair(&self.addresses, &servers(&self.zone)) else { return Ok(None) };
         let question = Connection { from, to, protocol: Protocol::Udp, port: 53 };
         let (access, why) = judge(&self.pod, Direction::Egress, &question, self.cluster)?;
-        let finding = || self.pod.finding("may not ask the cluster's DNS (UDP port 53)");
+        let finding = || self.pod.finding("is not allowed to query cluster DNS (UDP port 53)");
         Ok((access == Access::Denied).then(|| finding().because([why])))
     }
 
     /// Why a name has no address.
     fn unknown(&self, host: &str, asks_cluster: bool) -> Result<Finding, Unknown> {
-        let finding = Finding::new(format!("{host} has no address"));
+        let finding = Finding::new(format!("{host} does not resolve"));
         if !asks_cluster {
-            let why = self.pod.finding("asks its node's name servers, not the cluster's");
+            let why = self.pod.finding("uses its node's name servers, not cluster DNS");
             let policy = match self.pod.tree["spec"]["hostNetwork"] == true {
                 true => "ClusterFirstWithHostNet",
                 false => "ClusterFirst",
             };
-            return Ok(finding.because([why.remedy(format!("give it dnsPolicy: {policy}"))]));
+            return Ok(finding.because([why.remedy(format!("set dnsPolicy: {policy}"))]));
         }
         // A headless Service is a name for its ready endpoints.
         let (name, namespace) = host.split_once('.').unwrap_or((host, self.pod.namespace()));

@@ -30,7 +30,7 @@ impl Client<'_> {
         if let Some((key, _)) = services.iter().find(|(_, service)| outer(service)) {
             let Key { namespace, name } = key;
             let why = format!(
-                "{to} is where clients outside the cluster reach service/{name}: from a Pod, trace \
+                "{to} is an external address of service/{name}: from a Pod, trace \
                  service/{namespace}/{name}:{port}"
             );
             return Err(why.into());
@@ -41,9 +41,7 @@ impl Client<'_> {
             return Ok(None);
         };
         if !service.is_proxied() {
-            return Err(
-                format!("another proxy than knarr's takes care of service/{}", key.name).into()
-            );
+            return Err(format!("service/{} is handled by another service proxy", key.name).into());
         }
         let fits = |it: &&ServicePort| it.port == port && it.protocol == self.protocol;
         let Some(found) = service.ports.iter().find(fits) else {
@@ -57,7 +55,7 @@ impl Client<'_> {
             true => Step::end("service", self.no_endpoints(key, service)?.because(others)),
             false => {
                 let all = chosen.iter().map(|(ip, port)| endpoint(*ip, *port));
-                let text = format!("port {port} of service/{} leads to {}", key.name, some(all));
+                let text = format!("port {port} of service/{} forwards to {}", key.name, some(all));
                 Step::passed("service", Finding::new(text).because(others))
             }
         });
@@ -69,7 +67,7 @@ impl Client<'_> {
         let all = service.ports.iter().map(|it| format!("{} {}", protocol(it), it.port));
         let (name, wanted) = (&key.name, self.protocol.name().to_uppercase());
         let all = all.collect::<Vec<_>>().join(", ");
-        Finding::new(format!("service/{name} has no {wanted} port {port}, but {all}"))
+        Finding::new(format!("service/{name} has no {wanted} port {port}; its ports are {all}"))
     }
 
     /// Why nobody answers for a Service.
@@ -81,7 +79,7 @@ impl Client<'_> {
                 (_, Policy::Local) => {
                     "has no ready endpoints on the Pod's node, and internalTrafficPolicy: Local"
                 }
-                (false, _) => "has no selector, and no EndpointSlice names ready endpoints for it",
+                (false, _) => "has no selector, and no EndpointSlice lists ready endpoints for it",
                 (true, _) => "has no ready endpoints in its EndpointSlices",
             };
             Finding::new(format!("service/{} {why}", key.name))
@@ -114,7 +112,7 @@ fn others(
         (!names.is_empty()).then(|| Finding::new(format!("{why}: {}", some(names.into_iter()))))
     };
     let unready = of(false, "not ready");
-    unready.into_iter().chain(of(true, "left to clients elsewhere")).collect()
+    unready.into_iter().chain(of(true, "ready, but not used from this node")).collect()
 }
 
 pub(super) fn endpoint(address: IpAddr, port: u16) -> String {

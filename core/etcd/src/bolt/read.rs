@@ -79,7 +79,7 @@ impl<'a> Database<'a> {
         let places = core::iter::once(0).chain((9..=16).map(|power| 1 << power));
         let metas = places.filter_map(|at| Meta::at(bytes, at));
         let meta = metas.max_by_key(|meta| meta.transaction);
-        let meta = meta.ok_or(Fault { page: 0, what: "is not the begin of a database" })?;
+        let meta = meta.ok_or(Fault { page: 0, what: "is not a valid meta page" })?;
         Ok(Self { bytes, page_size: meta.page_size, root: meta.root })
     }
 
@@ -92,9 +92,9 @@ impl<'a> Database<'a> {
         let fault = |what| Fault { page: id, what };
         let start = usize::try_from(id).ok().and_then(|id| id.checked_mul(self.page_size));
         let rest = start.and_then(|start| self.bytes.get(start..));
-        let rest = rest.ok_or(fault("lies behind the end of the file"))?;
+        let rest = rest.ok_or(fault("is beyond the end of the file"))?;
         if u64_at(rest, 0) != Some(id) {
-            return Err(fault("has another number"));
+            return Err(fault("has the wrong page id"));
         }
         let pages = u32_at(rest, 12).map_or(0, |more| more as usize + 1);
         let bytes = pages.checked_mul(self.page_size).and_then(|len| rest.get(..len));
@@ -178,10 +178,10 @@ impl<'a> Elements<'a> {
     }
 
     fn descend(&mut self, page: &Page<'a>, at: usize) -> Result<(), Fault> {
-        let child = page.child(at).ok_or(page.fault("has an element outside of it"))?;
+        let child = page.child(at).ok_or(page.fault("has an element out of bounds"))?;
         self.unread = self.unread.saturating_sub(1);
         if self.path.len() == MAX_DEPTH || self.unread == 0 {
-            return Err(page.fault("is part of a tree without end"));
+            return Err(page.fault("is part of a cyclic or too deep tree"));
         }
         self.path.push((self.database.page(child)?, 0));
         Ok(())
@@ -189,20 +189,20 @@ impl<'a> Elements<'a> {
 
     fn element(&mut self, page: &Page<'a>, at: usize) -> Result<Element<'a>, Fault> {
         let (flags, key, value) =
-            page.pair(at).ok_or(page.fault("has an element outside of it"))?;
+            page.pair(at).ok_or(page.fault("has an element out of bounds"))?;
         if self.last.is_some_and(|last| last >= key) {
             return Err(page.fault("has its keys out of order"));
         }
         self.last = Some(key);
         // Elements may lie about where they lie, so that one piece of the file is all of theirs.
         let rest = self.room.checked_sub(ELEMENT + key.len() + value.len());
-        self.room = rest.ok_or(page.fault("holds more than the file has"))?;
+        self.room = rest.ok_or(page.fault("holds more data than the file"))?;
         if flags & NESTED == 0 {
             return Ok(Element::Pair(key, value));
         }
         let (root, inline) = u64_at(value, 0)
             .zip(value.get(HEADER..))
-            .ok_or(page.fault("has a bucket that is cut"))?;
+            .ok_or(page.fault("has a truncated bucket"))?;
         let root = if root == 0 { Root::Inline(inline) } else { Root::Page(root) };
         Ok(Element::Bucket(key, Bucket { database: self.database, root }))
     }

@@ -157,8 +157,8 @@ impl fmt::Display for ReadError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::File(fault) => write!(f, "the database is damaged: {fault}"),
-            Self::Missing(bucket) => write!(f, "this is no state of etcd: no bucket {bucket}"),
-            Self::Entry(bucket) => write!(f, "an entry of the bucket {bucket} has no meaning"),
+            Self::Missing(bucket) => write!(f, "not an etcd snapshot: no bucket {bucket}"),
+            Self::Entry(bucket) => write!(f, "invalid entry in the bucket {bucket}"),
             Self::Twice => f.write_str("the database is damaged: buckets share their entries"),
         }
     }

@@ -62,17 +62,17 @@ impl Display for TooLarge {
                 "a rule with more than {MAX_RANGES} ports and address ranges allows nothing"
             ),
             Self::Together => f.write_str(
-                "the namespace's policies are too large for a node together: Pods that this one \
+                "the namespace's policies exceed a node's size limit: Pods that this policy \
                  selects are isolated, and nothing is allowed",
             ),
             Self::Node => f.write_str(
-                "the policies of all namespaces are too large for a node together, and those of \
-                 this one are among the largest: Pods that this one selects are isolated, and \
-                 nothing is allowed",
+                "all namespaces' policies together exceed a node's size limit, and this \
+                 namespace's are among the largest: Pods that this policy selects are isolated, \
+                 and nothing is allowed",
             ),
             Self::Cluster => f.write_str(
-                "ClusterNetworkPolicies are too large for a node together: rules of this one \
-                 accept nobody, or deny everybody",
+                "ClusterNetworkPolicies exceed a node's size limit: this policy's rules accept \
+                 nothing, or deny everything",
             ),
         }
     }

@@ -22,7 +22,7 @@ pub fn parse_cpus(text: &str) -> Result<CpuSet, String> {
         let number = |text: &str| text.parse::<u32>().ok().filter(|cpu| *cpu < MAX_CPUS);
         match number(first).zip(number(last)) {
             Some((first, last)) if first <= last => cpus.extend(first..=last),
-            _ => return Err(format!("{range:?} is neither a CPU nor a range of them")),
+            _ => return Err(format!("{range:?} is not a CPU number or range")),
         }
     }
     Ok(cpus)

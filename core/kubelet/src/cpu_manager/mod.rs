@@ -62,7 +62,7 @@ impl FromStr for CpuManagerPolicy {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let known = [Self::None, Self::Static].into_iter().find(|policy| policy.name() == text);
-        known.ok_or_else(|| format!("unknown policy {text:?}: there are none and static"))
+        known.ok_or_else(|| format!("unknown policy {text:?}: expected none or static"))
     }
 }
 
@@ -135,9 +135,11 @@ impl CpuManager {
         let reserved = match (config.reserved.is_empty(), count) {
             (false, _) => config.reserved.clone(),
             (true, 0) => {
-                return Err("the static policy needs CPUs that stay shared: set --reserved-cpus, \
-                            or cpu in --system-reserved or --kube-reserved"
-                    .to_owned());
+                return Err(
+                    "the static policy requires reserved CPUs: set --reserved-cpus, or cpu \
+                    in --system-reserved or --kube-reserved"
+                        .to_owned(),
+                );
             }
             _ => topology.take(&all, count, &options)?,
         };

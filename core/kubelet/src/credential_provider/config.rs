@@ -121,7 +121,9 @@ fn read_file(tree: &Value) -> Result<Vec<CredentialProvider>, String> {
     let file = File::deserialize(tree).map_err(|error| error.to_string())?;
     if file.kind != "CredentialProviderConfig" || !VERSIONS.contains(&&*file.api_version) {
         let File { kind, api_version, .. } = file;
-        return Err(format!("{kind} of {api_version:?} is no CredentialProviderConfig of {V1:?}"));
+        return Err(format!(
+            "{kind} of {api_version:?} is not a CredentialProviderConfig of {V1:?}"
+        ));
     }
     let read = |(at, tree): (usize, &Value)| {
         if file.api_version != V1 && tree.get("tokenAttributes").is_some() {
@@ -316,6 +318,6 @@ mod tests {
         let old = read(&[file("v1beta1", &token(""))]).expect_err("v1beta1 has no such field");
         assert!(old.contains("unknown field `tokenAttributes`"), "{old}");
         let unknown = read(&[file("v2", &with(""))]).expect_err("there is no v2");
-        assert!(unknown.contains("is no CredentialProviderConfig"), "{unknown}");
+        assert!(unknown.contains("is not a CredentialProviderConfig"), "{unknown}");
     }
 }

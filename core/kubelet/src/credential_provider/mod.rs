@@ -133,17 +133,17 @@ impl CredentialProvider {
         identity: Option<&Identity>,
     ) -> Result<Answer, &'static str> {
         let response: Response = serde_json::from_slice(written)
-            .map_err(|_| "its answer is no CredentialProviderResponse")?;
+            .map_err(|_| "its response is not a CredentialProviderResponse")?;
         if response.kind != "CredentialProviderResponse" || response.api_version != self.api_version
         {
-            return Err("its answer has another kind or apiVersion than the configuration says");
+            return Err("its response's kind or apiVersion does not match the configuration");
         }
         let [own, registry, all] = scopes(image);
         let scope = match &*response.cache_key_type {
             "Image" => own,
             "Registry" => registry,
             "Global" => all,
-            _ => return Err("its cacheKeyType is none of Image, Registry and Global"),
+            _ => return Err("its cacheKeyType is not Image, Registry or Global"),
         };
         let auth = response.auth.unwrap_or_default().into_iter();
         let credentials: BTreeMap<_, _> = auth
@@ -272,7 +272,7 @@ mod tests {
         let image = "a.example.com/b";
         let pod = identity(&own, "x", "secret");
         for (bytes, identity, why) in [
-            (written(r#""cacheKeyType": "Pod""#), None, "none of Image, Registry and Global"),
+            (written(r#""cacheKeyType": "Pod""#), None, "not Image, Registry or Global"),
             (written(r#""cacheKeyType": "Image", "x": "secret""#), None, "is no Credential"),
             (written(r#""cacheKeyType": "Image", "cacheDuration": 5"#), None, "is no Credential"),
             (b"secret".to_vec(), None, "is no Credential"),

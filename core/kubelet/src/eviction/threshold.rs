@@ -93,7 +93,7 @@ impl ThresholdValue {
         };
         match percent.parse::<f32>() {
             Ok(percent) if percent.is_finite() => Ok(ThresholdValue::Percentage(percent / 100.0)),
-            _ => Err(format!("{text:?} is no percentage")),
+            _ => Err(format!("{text:?} is not a percentage")),
         }
     }
 
@@ -208,7 +208,7 @@ fn thresholds(statements: &BTreeMap<String, String>) -> Result<Vec<Threshold>, S
             ThresholdValue::Percentage(part) => (0.0..=1.0).contains(part),
         };
         if !is_valid {
-            let range = "a threshold is a positive quantity, or from 0% to 100%";
+            let range = "a threshold must be a positive quantity, or from 0% to 100%";
             return Err(format!("{name}: {text:?}: {range}"));
         }
         let (grace_period, min_reclaim) = (SignedDuration::ZERO, None);

@@ -67,7 +67,7 @@ impl FromStr for MemoryManagerPolicy {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let known = [Self::None, Self::Static].into_iter().find(|policy| policy.name() == text);
-        known.ok_or_else(|| format!("unknown policy: {text:?}: there are None and Static"))
+        known.ok_or_else(|| format!("unknown policy: {text:?}: expected None or Static"))
     }
 }
 

@@ -68,7 +68,7 @@ pub(super) fn unused(
             let own = reserved.get(&node.id).and_then(|own| own.get(kind));
             let system_reserved = own.map_or(0, |own| own.value().unsigned_abs());
             let allocatable = usable.checked_sub(system_reserved).ok_or_else(|| {
-                format!("NUMA node {} has less {kind} than is to be reserved", node.id)
+                format!("NUMA node {} has less {kind} than the reservation", node.id)
             })?;
             Ok(MemoryTable { total, system_reserved, allocatable, reserved: 0, free: allocatable })
         };

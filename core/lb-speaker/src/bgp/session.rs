@@ -38,12 +38,12 @@ impl fmt::Display for Ended {
             Self::ByUs(problem) => ("the session was ended", problem),
         };
         let why = match *problem {
-            Problem::BAD_PEER_AS => "one side expects another AS number",
-            Problem::BAD_HOLD_TIME => "the hold time is refused",
-            Problem::HOLD_TIMER_EXPIRED => "the other side fell silent",
+            Problem::BAD_PEER_AS => "AS number mismatch",
+            Problem::BAD_HOLD_TIME => "unacceptable hold time",
+            Problem::HOLD_TIMER_EXPIRED => "the hold timer expired",
             Problem(6, 5) => "the connection was rejected: is this node configured there?",
-            Problem(6, _) => "it goes down, or its configuration changed",
-            _ => "an error in the protocol",
+            Problem(6, _) => "shutdown or configuration change",
+            _ => "protocol error",
         };
         write!(f, "{who}: {why} (code {}, subcode {})", problem.0, problem.1)
     }

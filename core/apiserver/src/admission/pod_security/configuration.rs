@@ -58,7 +58,10 @@ impl PodSecurity {
         let Configuration { kind, api_version, defaults, exemptions } =
             Configuration::deserialize(configuration).map_err(|error| error.to_string())?;
         if kind != KIND || !API_VERSIONS.contains(&api_version.as_str()) {
-            return Err(format!("{kind} of {api_version:?} is no {KIND} of {:?}", API_VERSIONS[0]));
+            return Err(format!(
+                "{kind} of {api_version:?} is not a {KIND} of {:?}",
+                API_VERSIONS[0]
+            ));
         }
         let mut causes = Vec::new();
         let mut mode = |name: &str, level: &str, version: &str| LevelVersion {
@@ -169,7 +172,7 @@ mod tests {
                 json!({"runtimeClasses": [""]}),
                 "exemptions.runtimeClasses[0]: Invalid value",
             ),
-            ("kind", json!("Pod"), "is no PodSecurityConfiguration"),
+            ("kind", json!("Pod"), "is not a PodSecurityConfiguration"),
         ] {
             let refused = with(part, value).unwrap_err();
             assert!(refused.contains(why), "{refused}");
