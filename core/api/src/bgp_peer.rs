@@ -18,7 +18,7 @@ pub const PASSWORDS: &str = "bgp-passwords";
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(from = "Object")]
 pub struct BgpPeer {
-    /// Where it listens.
+    /// The router's address.
     pub address: IpAddr,
     /// The TCP port there.
     pub port: u16,
@@ -30,11 +30,11 @@ pub struct BgpPeer {
     pub hold_seconds: u16,
     /// Whether it keeps a node's routes while knarr restarts there.
     pub graceful_restart: bool,
-    /// Whether nodes tell it their Pod CIDRs, and send it packets for other nodes' Pods.
+    /// Whether nodes advertise their Pod CIDRs to it, and route traffic for remote Pods through it.
     pub advertise_pod_cidrs: bool,
     /// Under which key its password is in [`PASSWORDS`]; `None` where it has none.
     pub password_key: Option<String>,
-    /// Which nodes speak with it; `None` for nobody: their selector cannot be read.
+    /// The nodes that peer with it; `None` selects no node, because the selector is invalid.
     pub nodes: Option<LabelSelector>,
 }
 

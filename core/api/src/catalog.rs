@@ -48,15 +48,15 @@ impl fmt::Display for GroupResource<'_> {
 pub struct Subresource {
     /// Its name, such as `status`.
     pub name: String,
-    /// `apiVersion` of what it takes and answers.
+    /// The `apiVersion` of its requests and responses.
     pub api_version: String,
-    /// Kind of what it takes and answers.
+    /// The kind of its requests and responses.
     pub kind: String,
     /// Verbs it serves.
     pub verbs: Vec<String>,
 }
 
-/// One row of the Catalog.
+/// One entry of the catalog.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Kind {
     /// API group, empty for the core group.
@@ -87,7 +87,7 @@ pub struct Kind {
     pub selectable: Vec<String>,
     /// Whether a CustomResourceDefinition declared it.
     pub custom: bool,
-    /// What that says of this version.
+    /// The CRD's settings for this version.
     pub definition: Arc<DefinitionVersion>,
 }
 
@@ -169,7 +169,7 @@ impl Kind {
     }
 }
 
-/// Which object of a kind.
+/// The namespace and name of an object.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ObjectKey {
     /// Namespace, empty for cluster-wide kinds.
@@ -226,7 +226,7 @@ impl Catalog {
         Self::default().with(rows)
     }
 
-    /// This catalog and more rows; a row of the same group, version and resource is replaced.
+    /// Adds entries, replacing those with the same group, version and resource.
     #[must_use]
     pub fn with(mut self, rows: impl IntoIterator<Item = Kind>) -> Self {
         for row in rows {
@@ -242,23 +242,23 @@ impl Catalog {
         self
     }
 
-    /// Every row, in a fixed order: groups of built-in kinds first.
+    /// All entries in a fixed order, built-in groups first.
     pub fn kinds(&self) -> impl Iterator<Item = &Arc<Kind>> {
         self.kinds.iter()
     }
 
-    /// The row of a resource.
+    /// Looks up a resource by group, version and plural name.
     pub fn resource(&self, group: &str, version: &str, plural: &str) -> Option<&Arc<Kind>> {
         let key = (group.to_owned(), version.to_owned(), plural.to_owned());
         self.by_resource.get(&key).map(|&at| &self.kinds[at])
     }
 
-    /// The first version of a resource, whatever it is.
+    /// The preferred (first) version of a resource.
     pub fn preferred(&self, resource: GroupResource<'_>) -> Option<&Arc<Kind>> {
         self.kinds.iter().find(|kind| kind.group_resource() == resource)
     }
 
-    /// The row of a kind by `apiVersion` and kind.
+    /// Looks up a resource by `apiVersion` and kind.
     pub fn kind(&self, api_version: &str, kind: &str) -> Option<&Arc<Kind>> {
         let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
         self.kinds.iter().find(|k| k.kind == kind && k.group == group && k.version == version)

@@ -75,7 +75,7 @@ impl ApiRequest {
     }
 }
 
-/// Why a request did not do what it was to do.
+/// Why an API request failed.
 #[derive(Clone, Debug)]
 pub enum ClientError {
     /// The server answered, and refused.
@@ -85,7 +85,7 @@ pub enum ClientError {
 }
 
 impl ClientError {
-    /// What an answer with an error code says; a body that is no Status becomes one.
+    /// Parses an error response. A body that is not a Status is wrapped in one.
     pub fn of_answer(code: u16, body: &[u8]) -> Self {
         let tree: Value = serde_json::from_slice(body).unwrap_or_default();
         let reason = tree["reason"].as_str().and_then(Reason::parse).unwrap_or(Reason::Unknown);

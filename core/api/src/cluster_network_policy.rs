@@ -20,7 +20,7 @@ pub const CLUSTER_NETWORK_POLICIES: Resource =
     Resource::new("policy.networking.k8s.io/v1alpha2", "clusternetworkpolicies");
 /// The namespace of the slices with the addresses of peers.
 pub const SLICES_IN: &str = "kube-system";
-/// What the ids of their peers begin with: there are also those of NetworkPolicies.
+/// The prefix of peer ids, which distinguishes them from those of NetworkPolicies.
 pub const ID_PREFIX: &str = "cluster-";
 
 /// When a policy counts.
@@ -29,11 +29,11 @@ pub enum Tier {
     /// Before NetworkPolicies.
     #[default]
     Admin,
-    /// For what no NetworkPolicy is about.
+    /// Applies to connections that no NetworkPolicy covers.
     Baseline,
 }
 
-/// What becomes of a connection.
+/// A rule's verdict on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 pub enum Action {
     /// It is let in, or out.
@@ -44,25 +44,25 @@ pub enum Action {
     Pass,
 }
 
-/// What a policy says.
+/// A parsed ClusterNetworkPolicy.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(from = "Object")]
 pub struct ClusterNetworkPolicy {
     /// When it counts.
     pub tier: Tier,
-    /// Within its tier, those with a lower one count before it.
+    /// Within a tier, lower values are evaluated first.
     pub priority: u16,
-    /// Whom it is about; `None` for nobody.
+    /// The Pods that the policy applies to; `None` for no Pod.
     pub subject: Option<PodPeers>,
-    /// Who connects to them. The first rule that is about a connection decides.
+    /// Rules for incoming connections. The first match decides.
     pub ingress: Vec<Rule>,
-    /// Whom they connect to.
+    /// Rules for outgoing connections.
     pub egress: Vec<Rule>,
-    /// What it says and does not get.
+    /// Describes a part of the policy that cannot be enforced as written.
     pub not_kept: Option<String>,
 }
 
-/// What becomes of some connections.
+/// An action and the connections that it matches.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Rule {
     /// That.
@@ -80,16 +80,16 @@ pub enum Peer {
     Pods(PodPeers),
     /// Nodes.
     Nodes(NodePeers),
-    /// Whoever has an address of this range.
+    /// Any address in this CIDR.
     Network(Cidr),
 }
 
 /// Nodes on the other side.
 #[derive(Clone, Debug, PartialEq)]
 pub struct NodePeers {
-    /// Which.
+    /// Selects the nodes.
     pub nodes: LabelSelector,
-    /// The same for all peers that say the same.
+    /// Equal for peers with equal selectors.
     pub id: String,
 }
 
@@ -99,7 +99,7 @@ impl ClusterNetworkPolicy {
         self.ingress.iter().chain(&self.egress)
     }
 
-    /// All peers whose addresses nodes have to be told, with their ids.
+    /// All peers whose addresses must be distributed to nodes, with their ids.
     pub fn peers(&self) -> impl Iterator<Item = (&str, &Peer)> {
         let peers = self.rules().flat_map(|rule| &rule.peers);
         peers.filter_map(|peer| Some((peer.id()?, peer)))
@@ -107,7 +107,7 @@ impl ClusterNetworkPolicy {
 }
 
 impl Peer {
-    /// Under which id nodes are told its addresses; `None` for a range.
+    /// The id under which its addresses are distributed to nodes; `None` for a CIDR.
     pub fn id(&self) -> Option<&str> {
         match self {
             Self::Pods(peers) => Some(&peers.id),
@@ -118,8 +118,8 @@ impl Peer {
 }
 
 impl Rule {
-    /// What becomes of a rule that cannot be kept, as the API wants it: it accepts nobody, or
-    /// denies everybody.
+    /// The fail-closed form of an unsupported rule, as the API requires: it accepts nothing, or
+    /// denies everything.
     pub fn closed(action: Action) -> Option<Self> {
         let everybody = ["0.0.0.0/0", "::/0"].into_iter().filter_map(|all| all.parse().ok());
         let peers = everybody.map(Peer::Network).collect();

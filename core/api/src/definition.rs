@@ -9,14 +9,13 @@ use core::cmp::Ordering;
 pub struct DefinitionVersion {
     /// `apiVersion` of the version in which objects are stored.
     pub storage_version: String,
-    /// The revision since which the schemas are as they are: what was written after it has the form
-    /// of its schema.
+    /// The revision of the last schema change. Objects written later conform to the schema.
     pub since: u64,
     /// Columns of tables, beside the name.
     pub columns: Vec<PrinterColumn>,
-    /// Where objects have their replicas, if they can be scaled.
+    /// The paths of the `scale` subresource, if it is enabled.
     pub scale: Option<ScalePaths>,
-    /// What whoever uses a deprecated version is told.
+    /// The warning returned to clients of a deprecated version.
     pub deprecation_warning: Option<String>,
     /// The definition is being deleted: nothing new is created.
     pub is_terminating: bool,
@@ -33,7 +32,7 @@ pub struct PrinterColumn {
     pub column_type: String,
     /// OpenAPI's format, or empty.
     pub format: String,
-    /// What it is.
+    /// A human-readable description.
     pub description: String,
     /// Columns above 0 are shown in wide tables only.
     pub priority: i64,
@@ -44,11 +43,11 @@ pub struct PrinterColumn {
 /// `subresources.scale`: names of fields, each inside of the one before.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScalePaths {
-    /// Where `spec.replicas` of the Scale is.
+    /// The path of the Scale's `spec.replicas`.
     pub spec_replicas: Vec<String>,
-    /// Where `status.replicas` is.
+    /// The path of the Scale's `status.replicas`.
     pub status_replicas: Vec<String>,
-    /// Where `status.selector` is; empty when there is none.
+    /// The path of the Scale's `status.selector`; empty if unset.
     pub label_selector: Vec<String>,
 }
 

@@ -10,7 +10,7 @@ use core::fmt;
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use core::str::FromStr;
 
-/// IPv4 or IPv6, in the API's words.
+/// An IP family: IPv4 or IPv6.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Family {
     /// `IPv4`.
@@ -53,7 +53,7 @@ impl Family {
     }
 }
 
-/// What an address is for.
+/// The class of an IP address, by purpose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Class {
     /// 0.0.0.0 and the rest of its network, `::`.
@@ -85,7 +85,7 @@ pub enum Class {
 }
 
 impl Class {
-    /// Which class an address is of.
+    /// Classifies an address.
     pub fn of(address: IpAddr) -> Self {
         match address {
             IpAddr::V4(address) => Self::of_v4(address),
@@ -140,7 +140,7 @@ impl Class {
         })
     }
 
-    /// Why an endpoint or an external address cannot be of this class, in upstream's words.
+    /// Upstream's error message if an endpoint or external IP cannot be of this class.
     pub fn no_endpoint(self) -> Option<&'static str> {
         Some(match self {
             Self::Loopback => "may not be in the loopback range (127.0.0.0/8, ::1/128)",
@@ -175,7 +175,7 @@ pub struct Cidr {
     prefix: u8,
 }
 
-/// The text is no range of addresses.
+/// The error for a string that is not a CIDR.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NoCidr;
 

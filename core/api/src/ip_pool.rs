@@ -101,7 +101,7 @@ impl AddressRange {
         (at <= ip::number(self.last)).then(|| ip::address(self.family(), at))
     }
 
-    /// Why some of its addresses cannot be anybody's.
+    /// Why some of its addresses cannot be assigned, if so.
     pub fn unusable(&self) -> Option<String> {
         let blocks = UNUSABLE.iter().filter_map(|block| block.parse::<Cidr>().ok());
         let shared = blocks.filter_map(|block| self.overlap(&block.into()));
@@ -121,7 +121,7 @@ pub enum Announcement {
     Bgp,
 }
 
-/// What BGP tells about the routes to a pool's addresses.
+/// The BGP path attributes of the routes to a pool's addresses.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BgpPath {
     /// How much routers of the same AS like them.
@@ -144,34 +144,34 @@ fn community(text: &str) -> Result<u32, String> {
     parts.ok_or_else(|| format!("{text:?} is not a BGP community (65000:100)"))
 }
 
-/// What a pool says.
+/// A parsed IPPool.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(from = "Object")]
 pub struct IpPool {
     /// Its addresses, as far as they can be read.
     pub ranges: Vec<AddressRange>,
-    /// What cannot be read.
+    /// The parse error, if the spec is invalid.
     pub error: Option<String>,
-    /// Whether Services get addresses that do not ask for one of this pool.
+    /// Whether it also serves Services that do not request this pool.
     pub auto_assign: bool,
     /// Whether addresses that end in .0 and .255 are left out, which some networks do not carry.
     pub avoid_buggy_ips: bool,
-    /// Which Services it is for.
+    /// Selects the Services that may use it.
     pub services: LabelSelector,
     /// In which namespaces.
     pub namespaces: LabelSelector,
-    /// Which nodes announce its addresses.
+    /// Selects the nodes that announce its addresses.
     pub nodes: LabelSelector,
     /// How they do.
     pub announcement: Announcement,
-    /// What they say about them by BGP.
+    /// The attributes that they advertise by BGP.
     pub path: BgpPath,
-    /// Whether it can be used as it is now; `None` while nobody has judged it.
+    /// Whether its current spec is usable; `None` until the controller has validated it.
     pub ready: Option<bool>,
 }
 
 impl IpPool {
-    /// Which condition of the status says whether it can be used.
+    /// The condition type that reports whether a pool is usable.
     pub const READY: &str = "Ready";
 
     /// Whether an address is one of its own.

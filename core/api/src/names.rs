@@ -25,7 +25,7 @@ characters, '-', '_' or '.', and must start and end with an alphanumeric charact
 /// The gateway, as IngressClasses and GatewayClasses call it.
 pub const GATEWAY_CONTROLLER: &str = "knarr.io/gateway";
 
-/// What is wrong with a name, a line each, or nothing.
+/// The result of validating a name. The error has one line per problem.
 pub type Verdict = Result<(), String>;
 
 /// `[a-z0-9]([-a-z0-9]*[a-z0-9])?`, at most 63 bytes.
@@ -47,16 +47,16 @@ pub fn dns1035_label(name: &str) -> Verdict {
     rule(is_label(name) && name.starts_with(|c: char| c.is_ascii_lowercase()), DNS1035_LABEL)
 }
 
-/// How a node's own server is named in its certificate: as the node, unless that is no DNS name
-/// for TLS, where the last label must not be a number. No node has an underscore in its name, so
-/// none is named as another.
+/// The DNS name in a kubelet's serving certificate: the node name, unless TLS rejects it because
+/// its last label is a number. Node names contain no underscore, so the substitute cannot collide
+/// with another node.
 pub fn node_server_name(node: &str) -> String {
     let last = node.rsplit('.').next().unwrap_or_default();
     let number = last.bytes().all(|c| c.is_ascii_digit()) && node.parse::<IpAddr>().is_err();
     format!("{node}{}", if number { "._node" } else { "" })
 }
 
-/// What may stand as one segment of a URL path (RBAC names are free otherwise).
+/// Validates a name as one segment of a URL path, the only restriction on RBAC names.
 pub fn path_segment(name: &str) -> Verdict {
     match name {
         "." | ".." => Err(format!("may not be '{name}'")),
@@ -88,7 +88,7 @@ pub fn qualified_name(name: &str) -> Verdict {
     rule(is_word(name), QUALIFIED_NAME)
 }
 
-/// A label's value: empty, or a word of at most 63 bytes.
+/// Validates a label value: empty, or a name of at most 63 bytes.
 pub fn label_value(value: &str) -> Verdict {
     within(value, 63)?;
     rule(value.is_empty() || is_word(value), LABEL_VALUE)

@@ -21,24 +21,24 @@ pub const NETWORK_POLICIES: Resource = Resource::new("networking.k8s.io/v1", "ne
 /// The label of slices with the addresses of a peer, by its [`PodPeers::id`].
 pub const PEERS: &str = "networkpolicy.knarr.io/peers";
 
-/// What a policy says.
+/// A parsed NetworkPolicy.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(from = "Object")]
 pub struct NetworkPolicy {
-    /// Whom it is about; `None` for nobody.
+    /// The Pods that the policy applies to; `None` for no Pod.
     pub pods: Option<LabelSelector>,
-    /// Who may connect to them; `None`: it says nothing about that.
+    /// Allowed incoming connections; `None` if the policy does not restrict ingress.
     pub ingress: Option<Vec<Rule>>,
-    /// Whom they may connect to; `None`: it says nothing about that.
+    /// Allowed outgoing connections; `None` if the policy does not restrict egress.
     pub egress: Option<Vec<Rule>>,
 }
 
-/// What is allowed.
+/// One allow rule.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Rule {
-    /// With whom; empty for everybody.
+    /// The allowed peers; empty allows all.
     pub peers: Vec<Peer>,
-    /// Where; empty for all protocols and ports.
+    /// The allowed ports; empty allows all protocols and ports.
     pub ports: Vec<Port>,
 }
 
@@ -54,11 +54,11 @@ pub enum Peer {
 /// Pods on the other side.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PodPeers {
-    /// Which namespaces; `None` for the policy's own.
+    /// The namespace selector; `None` for the policy's own namespace.
     pub namespaces: Option<LabelSelector>,
-    /// Which Pods there.
+    /// The Pod selector within those namespaces.
     pub pods: LabelSelector,
-    /// The same for all peers that say the same.
+    /// Equal for peers with equal selectors.
     pub id: String,
     /// The id of the slices with the gateway's addresses, which exist if the peer selects the
     /// gateway. They are apart because they count for ingress only: the addresses are machines'.
@@ -71,7 +71,7 @@ pub struct PodPeers {
 pub struct Port {
     /// `TCP`, `UDP` or `SCTP`.
     pub protocol: Box<str>,
-    /// Which.
+    /// The port numbers.
     pub numbers: Numbers,
 }
 

@@ -42,7 +42,7 @@ pub struct Request {
 }
 
 impl Request {
-    /// Reads the PEM form; `None` when it is no certificate request.
+    /// Parses PEM; `None` if it is not a certificate request.
     pub fn from_pem(pem: &str) -> Option<Self> {
         const BEGIN: &str = "-----BEGIN CERTIFICATE REQUEST-----";
         const END: &str = "-----END CERTIFICATE REQUEST-----";

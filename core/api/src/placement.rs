@@ -19,7 +19,7 @@ pub struct NodeSelectorTerm {
 }
 
 impl NodeSelectorTerm {
-    /// Reads a term; `None` when nothing satisfies it: upstream says so of an empty one.
+    /// Parses a term; `None` if no node can match it, as upstream defines for an empty term.
     pub fn read(term: &Value) -> Option<Self> {
         let part = |field: &str| {
             let list = term[field].as_array().cloned().unwrap_or_default();
@@ -52,11 +52,11 @@ fn names(fields: &Value) -> Option<BTreeSet<String>> {
     sets.reduce(|all, more| &all & &more)
 }
 
-/// What a Pod demands of its node: `nodeSelector`, and the required part of its node affinity.
+/// A Pod's hard node constraints: `nodeSelector` and required node affinity.
 #[derive(Clone, Debug, Default)]
 pub struct RequiredNodeAffinity {
     selector: LabelSelector,
-    /// Alternatives, of which one must hold; `None`: anything goes.
+    /// At least one term must match; `None` matches every node.
     pub terms: Option<Vec<NodeSelectorTerm>>,
 }
 
@@ -79,8 +79,8 @@ impl RequiredNodeAffinity {
     }
 }
 
-/// Adds what `matchLabelKeys` and `mismatchLabelKeys` name to the selectors beside them, with the
-/// values that the Pod itself has.
+/// Merges `matchLabelKeys` and `mismatchLabelKeys` into their selectors, with the Pod's own label
+/// values.
 pub fn apply_match_label_keys(pod: &mut Value) {
     let labels = pod["metadata"]["labels"].clone();
     let mut each = |path: &str, term: &str| {

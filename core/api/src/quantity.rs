@@ -33,7 +33,7 @@ enum Format {
     DecimalExponent,
 }
 
-/// Why a text is no quantity; Display is upstream's text.
+/// Why a string is not a quantity. `Display` gives upstream's message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QuantityError {
     /// Not a number with a suffix.
@@ -219,7 +219,7 @@ impl Quantity {
         format!("{}e{}", self.mantissa, self.exponent).parse().unwrap_or(f64::NAN)
     }
 
-    /// Drops what is below 10^`exponent`, away from zero. True if nothing was lost.
+    /// Rounds away from zero to a multiple of 10^`exponent`. Returns true if that was exact.
     pub fn round_up(&mut self, exponent: i32) -> bool {
         if self.exponent >= exponent {
             return true;

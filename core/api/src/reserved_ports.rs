@@ -18,7 +18,7 @@ use crate::ObjectKey;
 pub const NAMESPACE: &str = "kube-system";
 /// Its name.
 pub const NAME: &str = "reserved-ports";
-/// The reason of Events about an object that asks for a reserved port.
+/// The reason of Events about an object that requests a reserved port.
 pub const REASON: &str = "ReservedPort";
 
 /// VXLAN-GPE between nodes, UDP.
@@ -94,8 +94,8 @@ impl ReservedPorts {
         self.purpose(protocol, port).is_some()
     }
 
-    /// Whether a port is reserved at every external IP. Nodes capture what they send to such an
-    /// address too, and it may be that of a server, an etcd or a router. Nodes never dial ssh.
+    /// Whether a port is also reserved on every external IP. Nodes capture their own traffic to
+    /// such an address, which may belong to a server, an etcd or a router. Nodes never dial ssh.
     pub fn contains_everywhere(&self, protocol: &str, port: u16) -> bool {
         port != SSH && self.contains(protocol, port)
     }

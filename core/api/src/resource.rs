@@ -52,7 +52,7 @@ impl fmt::Display for Resource {
     }
 }
 
-/// Percent-encodes a word for a query.
+/// Percent-encodes a query parameter value.
 pub fn encoded(word: &str) -> String {
     escape_but(word, b"-._~")
 }

@@ -10,7 +10,7 @@ use crate::quantity::Quantity;
 /// Amounts by resource name.
 pub type ResourceList = BTreeMap<String, Quantity>;
 
-/// Which of a container's two lists is meant.
+/// Requests or limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Requirement {
     /// `requests`.
@@ -29,7 +29,7 @@ impl Requirement {
     }
 }
 
-/// Reads a ResourceList; what is no quantity is left out.
+/// Parses a ResourceList, skipping invalid quantities.
 pub fn resource_list(tree: &Value) -> ResourceList {
     let entries = tree.as_object().into_iter().flatten();
     entries.filter_map(|(name, amount)| Some((name.clone(), quantity(amount)?))).collect()
@@ -56,41 +56,40 @@ pub fn raise(this: &mut ResourceList, other: &ResourceList) {
     }
 }
 
-/// Whether a resource may be asked for by a Pod as a whole (upstream's
-/// `IsSupportedPodLevelResource`).
+/// Whether a resource can be set at Pod level (upstream's `IsSupportedPodLevelResource`).
 pub fn is_pod_level(name: &str) -> bool {
     matches!(name, "cpu" | "memory") || name.starts_with("hugepages-")
 }
 
-/// Whether a spec asks for resources of the Pod as a whole (upstream's `IsPodLevelResourcesSet`).
+/// Whether a spec has Pod-level resources (upstream's `IsPodLevelResourcesSet`).
 pub fn has_pod_level(spec: &Value) -> bool {
     let all = [Requirement::Requests, Requirement::Limits];
     all.into_iter().any(|requirement| !pod_level(spec, requirement).is_empty())
 }
 
-/// What a spec asks for the Pod as a whole.
+/// The Pod-level requests or limits of a spec.
 pub fn pod_level(spec: &Value, requirement: Requirement) -> ResourceList {
     let mut asked = asked(spec, requirement);
     asked.retain(|name, _| is_pod_level(name));
     asked
 }
 
-/// What a Pod of this spec needs at most at one time: its containers run together; init containers
-/// before them, one after the other, each beside the sidecars that came before it. What is asked
-/// for the Pod as a whole overrides what its containers add up to. Overhead is not counted.
+/// A Pod's effective requests or limits: the peak of its containers together, and of each init
+/// container with the sidecars started before it. Pod-level resources override that sum. Overhead
+/// is not included.
 pub fn pod_total(spec: &Value, requirement: Requirement) -> ResourceList {
     let mut total = containers_total(spec, requirement);
     total.extend(pod_level(spec, requirement));
     total
 }
 
-/// The same without what is asked for the Pod as a whole.
+/// Like [`pod_total`], but ignores Pod-level resources.
 pub fn containers_total(spec: &Value, requirement: Requirement) -> ResourceList {
     total(spec, requirement, |container| asked(container, requirement))
 }
 
-/// The same for a Pod that may be resized: a container that lasts counts with the most of what it
-/// asks for, was promised and has. What its node will never give it does not count (upstream's
+/// Like [`pod_total`] during a resize: a long-running container counts with the maximum of its
+/// desired, allocated and actual resources. An infeasible resize is ignored (upstream's
 /// `UseStatusResources`).
 pub fn resized_pod_total(pod: &Value, requirement: Requirement) -> ResourceList {
     let status = &pod["status"];

@@ -125,7 +125,7 @@ impl LabelSelector {
         self.0.is_empty()
     }
 
-    /// Its requirements as a SubjectAccessReview has them, without those that it does not know.
+    /// Its requirements in SubjectAccessReview form, omitting those that the form cannot express.
     pub fn requirements(&self) -> Value {
         let requirement = |Requirement { key, operator, values }: &Requirement| {
             let operator = match operator {
@@ -306,7 +306,7 @@ impl FieldSelector {
         self.0.iter().map(|term| term.path.as_str())
     }
 
-    /// The paths of what is read of an object: those that it names, and where else that may stand.
+    /// The field paths that matching reads: those in the selector, and their fallback locations.
     pub fn places(&self) -> impl Iterator<Item = &str> {
         self.paths().flat_map(|path| {
             match path {

@@ -15,7 +15,7 @@ use crate::{GroupResource, Kind};
 /// Declares the reasons once, as an enum and as a list.
 macro_rules! reasons {
     ($($name:ident)*) => {
-        /// metav1.StatusReason: what a client may decide on.
+        /// metav1.StatusReason: the machine-readable cause of a failure.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         #[allow(missing_docs, reason = "the names are the values that go over the wire")]
         pub enum Reason { $($name),* }
@@ -36,7 +36,7 @@ impl Reason {
         REASONS.iter().copied().find(|reason| format!("{reason:?}") == text)
     }
 
-    /// The HTTP status code that goes with it.
+    /// The corresponding HTTP status code.
     pub fn code(self) -> u16 {
         match self {
             Self::Unauthorized => 401,
@@ -63,9 +63,9 @@ impl Reason {
 pub struct Cause {
     /// metav1.CauseType, such as `FieldValueInvalid`.
     pub kind: &'static str,
-    /// Where, such as `spec.containers[0].name`.
+    /// The field path, such as `spec.containers[0].name`.
     pub field: String,
-    /// What, such as `Invalid value: "x": must be …`.
+    /// The error, such as `Invalid value: "x": must be …`.
     pub message: String,
 }
 
@@ -146,17 +146,17 @@ fn shown(value: &Value) -> String {
 /// A failed request's answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
-    /// What a client may decide on.
+    /// The machine-readable reason.
     pub reason: Reason,
-    /// A reason that is none of these, in the words of a webhook.
+    /// A non-standard reason returned by a webhook.
     pub own_reason: Option<String>,
     /// HTTP status code.
     pub code: u16,
-    /// What a person reads.
+    /// The human-readable message.
     pub message: String,
     /// `details`, when there are any.
     pub details: Option<Value>,
-    /// With what a list that cannot go on as it began may go on all the same.
+    /// A token that resumes an expired paginated list, without consistency.
     pub continue_token: Option<String>,
 }
 
@@ -257,7 +257,7 @@ impl Status {
         Self::new(Reason::MethodNotAllowed, message).about(resource, "")
     }
 
-    /// The revision asked for is no longer (or not yet) to be had.
+    /// The requested revision is no longer, or not yet, available.
     pub fn expired(message: impl Into<String>) -> Self {
         Self::new(Reason::Expired, message)
     }
@@ -275,7 +275,7 @@ impl Status {
         self
     }
 
-    /// As it goes over the wire.
+    /// The wire representation.
     pub fn to_json(&self) -> Value {
         let mut object = json!({
             "kind": "Status",

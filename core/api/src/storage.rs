@@ -18,22 +18,22 @@ use crate::{LabelSelector, ObjectKey};
 pub const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
 /// A claim has been bound once.
 pub const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
-/// Who made a volume for a claim.
+/// The annotation that names a volume's provisioner.
 pub const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 /// The node that the scheduler has chosen for the first Pod of a claim.
 pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
-/// Who is to make a volume for a claim, by both names.
+/// The annotation that names a claim's provisioner, in both spellings.
 pub const STORAGE_PROVISIONER: [&str; 2] =
     ["volume.kubernetes.io/storage-provisioner", "volume.beta.kubernetes.io/storage-provisioner"];
-/// The provisioner of classes whose volumes people make.
+/// The provisioner of classes whose volumes are created manually.
 pub const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
-/// Who makes volumes of folders on nodes, as StorageClasses call it.
+/// The name of the local-path provisioner in StorageClasses.
 pub const LOCAL_PATH_PROVISIONER: &str = "knarr.io/local-path";
-/// A Node's annotation: the folder for its volumes.
+/// A Node annotation: the directory for local-path volumes.
 pub const LOCAL_VOLUMES_DIR: &str = "local-path.knarr.io/volumes-dir";
-/// A Node's annotation: how many bytes there are for more of its volumes, about.
+/// A Node annotation: the approximate bytes available for local-path volumes.
 pub const LOCAL_VOLUMES_AVAILABLE: &str = "local-path.knarr.io/available";
-/// A Node's annotation: the volumes whose folders are to go, with commas between them.
+/// A Node annotation: the comma-separated volumes whose directories are to be removed.
 pub const LOCAL_VOLUMES_RELEASED: &str = "local-path.knarr.io/released";
 /// A PersistentVolume's annotation: no Pod has run on it yet, so its node may create its directory.
 pub const LOCAL_VOLUME_UNUSED: &str = "local-path.knarr.io/unused";
@@ -72,7 +72,7 @@ impl ClaimRef {
         ObjectKey::new(&*self.namespace, &*self.name)
     }
 
-    /// Whether it means exactly this claim.
+    /// Whether it refers to exactly this claim.
     pub fn means(&self, claim: &ObjectKey, uid: &str) -> bool {
         *self.namespace == *claim.namespace
             && *self.name == *claim.name
@@ -80,7 +80,7 @@ impl ClaimRef {
     }
 }
 
-/// What a volume and its claim have to agree on.
+/// The properties that must match between a volume and its claim.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Terms {
     /// Bytes.
@@ -101,9 +101,9 @@ pub struct PersistentVolume {
     pub claim: Option<ClaimRef>,
     /// `storageClassName`
     pub class: Box<str>,
-    /// What it offers.
+    /// The properties that it offers.
     pub terms: Terms,
-    /// Which nodes can reach it.
+    /// The nodes that can access it.
     pub node_affinity: RequiredNodeAffinity,
     /// `status.phase`
     pub phase: Box<str>,
@@ -113,7 +113,7 @@ pub struct PersistentVolume {
     pub bound_by_controller: bool,
     /// [`PROVISIONED_BY`]
     pub provisioned_by: Box<str>,
-    /// The CSI driver that serves it and what that calls it, if one does.
+    /// The CSI driver and volume handle, for a CSI volume.
     pub csi: Option<CsiSource>,
     /// Its labels.
     pub labels: BTreeMap<String, String>,
@@ -121,13 +121,13 @@ pub struct PersistentVolume {
     pub is_deleting: bool,
 }
 
-/// `spec.csi` of a PersistentVolume, as far as it says which volume it is.
+/// The fields of a PersistentVolume's `spec.csi` that identify the volume.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct CsiSource {
     /// The driver's name.
     pub driver: Box<str>,
-    /// What the driver calls the volume.
+    /// The driver's id for the volume.
     pub volume_handle: Box<str>,
 }
 
@@ -137,13 +137,13 @@ pub struct CsiSource {
 pub struct PersistentVolumeClaim {
     /// Its uid.
     pub uid: Box<str>,
-    /// `None`: the default one, once there is one.
+    /// The StorageClass; `None` uses the default class, once there is one.
     pub class: Option<Box<str>>,
-    /// What it wants.
+    /// The properties that it requests.
     pub terms: Terms,
-    /// What it has, in bytes.
+    /// The actual capacity, in bytes.
     pub capacity: i64,
-    /// Which volumes will do, by their labels.
+    /// Restricts the matching volumes by label.
     pub selector: Option<LabelSelector>,
     /// Whether its node cannot make more of a volume that has become larger.
     pub is_infeasible_on_node: bool,
@@ -165,11 +165,11 @@ pub struct PersistentVolumeClaim {
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct StorageClass {
-    /// Who makes its volumes.
+    /// The provisioner's name.
     pub provisioner: Box<str>,
     /// `Immediate` or `WaitForFirstConsumer`.
     pub volume_binding_mode: Box<str>,
-    /// Where volumes may be; empty: anywhere.
+    /// The topologies in which volumes may be provisioned; empty allows all.
     #[serde(deserialize_with = "or_default")]
     pub allowed_topologies: Vec<Value>,
 }
@@ -185,7 +185,7 @@ impl StorageClass {
 const OTHER_CLASS: &str = "storageClassName does not match";
 
 impl PersistentVolumeClaim {
-    /// Why a volume will not do, in upstream's words.
+    /// Why a volume does not match, with upstream's message.
     pub fn objection(&self, volume: &PersistentVolume) -> Option<&'static str> {
         self.objections(volume).next()
     }
@@ -214,8 +214,7 @@ impl PersistentVolumeClaim {
             && selector.is_none_or(|selector| selector.matches_map(&volume.labels))
     }
 
-    /// Whether a volume that is kept for this claim can become its: of which class it is and what
-    /// labels it has does not matter then.
+    /// Whether a volume pre-bound to this claim can be bound. Its class and labels are ignored.
     pub fn takes_own(&self, volume: &PersistentVolume) -> bool {
         !volume.is_deleting && self.objections(volume).all(|why| why == OTHER_CLASS)
     }

@@ -28,7 +28,7 @@ pub fn swapped(name: &str) -> String {
     name.chars().map(swap).collect()
 }
 
-/// The name with dots between its parts: the first of the two signs in it tells how it is written.
+/// The name in dotted form. The first separator in the input determines its notation.
 #[must_use]
 pub fn normalized(name: &str) -> String {
     match name.chars().find(|c| matches!(c, '.' | '/')) {
@@ -57,9 +57,9 @@ pub const SAFE: [&str; 12] = [
 /// Longest name of a parameter.
 const MAX_NAME: usize = 253;
 
-/// Whether a text is parts of lower-case letters, digits, `-` and `_` with a dot or slash between
-/// them, each part beginning and ending with a letter or digit: such a name is no path that leaves
-/// `/proc/sys`.
+/// Whether a string is a valid sysctl name: segments of lower-case letters, digits, `-` and `_`
+/// that begin and end with a letter or digit, separated by dots or slashes. Such a name cannot
+/// escape `/proc/sys`.
 #[must_use]
 pub fn is_name(name: &str) -> bool {
     let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();

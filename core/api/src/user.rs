@@ -19,7 +19,7 @@ pub struct User {
     /// Groups.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub groups: Vec<String>,
-    /// Whatever else the authenticator knows.
+    /// Additional attributes from the authenticator.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub extra: BTreeMap<String, Vec<String>>,
 }
@@ -49,10 +49,10 @@ impl User {
     }
 }
 
-/// What the head of a request says, for whoever judges it by that.
+/// The attributes of a request that are known without its body.
 #[derive(Clone, Copy, Debug)]
 pub struct RequestAttributes<'a> {
-    /// Who asks.
+    /// The authenticated user.
     pub user: &'a User,
     /// `get`, `list`, …
     pub verb: &'a str,
@@ -66,7 +66,7 @@ pub struct RequestAttributes<'a> {
     pub resource: &'a str,
     /// `status`, `log`, …; empty for the object itself.
     pub subresource: &'a str,
-    /// Empty for what is in none.
+    /// Empty if the request is not namespaced.
     pub namespace: &'a str,
     /// Empty for collections.
     pub name: &'a str,

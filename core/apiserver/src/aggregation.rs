@@ -206,7 +206,7 @@ impl Views {
         (!is_ours).then_some(service)
     }
 
-    /// Whether the body of a request for a path is somebody else's to read.
+    /// Whether requests for this path are proxied with their body unread.
     pub fn passes_on(&self, path: &str) -> bool {
         crate::streams::is_proxy(path) || self.aggregated(path).is_some()
     }
@@ -217,14 +217,14 @@ impl Views {
         all.map(|(name, _)| name.clone()).collect()
     }
 
-    /// Takes up what an aggregated API server says that it serves: its APIResourceList.
+    /// Records an aggregated API server's APIResourceList.
     pub fn discovered(&mut self, name: &str, list: &Value) {
         let resources = list["resources"].as_array().cloned().unwrap_or_default();
         Arc::make_mut(&mut self.api_services).discovered(name, resources);
     }
 
-    /// Takes up the answer of an aggregated API server to [`openapi_request`]. Only what it says of
-    /// its own group version counts.
+    /// Records an aggregated API server's response to [`openapi_request`]. Only its own group
+    /// version is used.
     pub fn described(&mut self, name: &str, mut document: Value) {
         let Some(known) = self.api_services.0.get(name) else { return };
         filter_paths(&mut document, &format!("/apis/{}/{}/", known.group, known.version));
@@ -236,8 +236,7 @@ impl Views {
         }
     }
 
-    /// What aggregated API servers say of their paths and types; those that clients are to prefer
-    /// come first.
+    /// The OpenAPI documents of aggregated API servers, in order of preference.
     pub fn openapi_elsewhere(&self) -> Vec<Bytes> {
         let all = self.api_services.by_priority().into_iter();
         let elsewhere = |own: &&ApiService| {
@@ -248,7 +247,7 @@ impl Views {
     }
 }
 
-/// The request for what an aggregated API server says of its paths and types.
+/// The request for an aggregated API server's OpenAPI document.
 pub fn openapi_request(world: &World, name: &str) -> Option<ProxyTarget> {
     let own = world.views.api_services.0.get(name).filter(|own| own.is_available)?;
     let user = User { name: "system:aggregator".to_owned(), ..User::default() };
@@ -300,7 +299,7 @@ impl Availability {
         Self { is_available: false, reason, message }
     }
 
-    /// What an answer to [`discovery_check`]'s request means, or that there was none.
+    /// Interprets the result of a [`discovery_check`] request.
     pub fn of_answer(target: &ProxyTarget, answer: Result<u16, String>) -> Self {
         let url = format!("https://{}{}", target.host, target.target);
         let why = match answer {
@@ -351,7 +350,7 @@ pub fn discovery_check(world: &World, name: &str) -> Result<ProxyTarget, Availab
     })
 }
 
-/// The strategic merge patch of an APIService's status that says how it is, if it does not yet.
+/// The strategic merge patch for an APIService's status; `None` if it is up to date.
 pub fn availability(world: &World, name: &str, now: &Availability) -> Option<Value> {
     let kind = world.catalog().preferred(API_SERVICES)?;
     let object = world.snapshot.tree(kind, &ObjectKey::new("", name))?;

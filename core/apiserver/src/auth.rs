@@ -25,8 +25,8 @@ use crate::{audit, node_authorizer};
 /// What was to be gone so long ago is gone.
 const LEEWAY: SignedDuration = SignedDuration::from_secs(60);
 
-/// What a request brought to show who sends it. Signatures are checked by the shell; whether the
-/// bearer still exists is checked here.
+/// The credential of a request. The shell verifies signatures; this crate checks that the bearer
+/// still exists.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Credential {
     /// Nothing.
@@ -42,8 +42,8 @@ pub enum Credential {
     Token(String),
     /// A service account token whose signature, audience and lifetime are right.
     ServiceAccount(Claims),
-    /// Somebody whom the shell knows: a component of this process, or the bearer of a token that
-    /// others answer for.
+    /// A user that the shell authenticated: an in-process component, or the bearer of an externally
+    /// verified token.
     Component(User),
 }
 
@@ -54,7 +54,7 @@ pub struct Claims {
     pub namespace: String,
     /// Name of the account.
     pub name: String,
-    /// Uid of the account; a later account of the same name is somebody else.
+    /// The account's uid, which distinguishes it from a later account of the same name.
     pub uid: String,
     /// Name and uid of the Pod the token is bound to.
     pub pod: Option<(String, String)>,

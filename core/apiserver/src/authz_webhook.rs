@@ -26,14 +26,14 @@ pub struct Question {
     pub spec: String,
 }
 
-/// What an authorizer says.
+/// An authorizer's decision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Yes, whoever else is asked.
+    /// Allowed; later authorizers are skipped.
     Allow,
-    /// No, whoever else is asked; and why.
+    /// Denied, with the reason; later authorizers are skipped.
     Deny(String),
-    /// Others decide; and what there is to say.
+    /// No opinion, with the reason; the next authorizer decides.
     NoOpinion(String),
 }
 

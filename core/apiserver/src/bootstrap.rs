@@ -80,7 +80,7 @@ fn ingress_class() -> Value {
         "spec": {"controller": GATEWAY_CONTROLLER}})
 }
 
-/// Where the cluster's DNS answers, in each of its families: the tenth address of the range.
+/// The cluster DNS address in each family: the tenth address of the Service CIDR.
 pub fn dns_addresses(config: &Config) -> Vec<IpAddr> {
     config.service_cidrs.iter().filter_map(|range| range.nth(10)).collect()
 }
@@ -120,8 +120,8 @@ fn port(name: &str, protocol: &str, number: u16) -> Value {
     json!({"name": name, "protocol": protocol, "port": number})
 }
 
-/// The addresses behind the Service `kubernetes`, as Endpoints and as an EndpointSlice: they follow
-/// the servers that there are, so they are put, not only made. Those of the own family count.
+/// The Endpoints and EndpointSlice of the Service `kubernetes`, with the addresses in the cluster's
+/// primary family. They track the current servers, so they are updated as well as created.
 pub fn api_server_endpoints(config: &Config, servers: &BTreeSet<IpAddr>) -> Vec<Value> {
     let Ok(own) = config.advertise.parse::<SocketAddr>() else { return Vec::new() };
     let family = Family::of(own.ip());

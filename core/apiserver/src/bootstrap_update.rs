@@ -11,7 +11,7 @@ use crate::references::items;
 /// `"false"` keeps an object as its administrator has it.
 pub(crate) const AUTOUPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
 
-/// The `live` object with what it lacks of a bootstrap object; `None` where it stays as it is.
+/// The `live` object with the missing parts of a bootstrap object; `None` if nothing is missing.
 pub fn updated(live: &Value, wanted: &Value) -> Option<Value> {
     let mut new = live.clone();
     match wanted["kind"].as_str()? {

@@ -28,7 +28,7 @@ use crate::{
     resource_metrics, write,
 };
 
-/// What an administrator chose.
+/// The API server's configuration.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// `gitVersion` of `/version`.
@@ -37,28 +37,28 @@ pub struct Config {
     pub issuer: String,
     /// The address that `/api` names for clients.
     pub advertise: String,
-    /// Where Services get their cluster IPs from, one range per family, the cluster's own first.
+    /// The Service CIDRs, one per family, the primary first.
     pub service_cidrs: Vec<Cidr>,
-    /// Where Services get their node ports from.
+    /// The node port range.
     pub node_ports: RangeInclusive<u16>,
-    /// Which `externalIPs` Services may have.
+    /// Restrictions on the `externalIPs` of Services.
     pub external_ips: ExternalIps,
-    /// Which admission plugins are on.
+    /// The enabled admission plugins.
     pub plugins: Plugins,
-    /// What PodSecurity admission exempts, and what holds without labels.
+    /// The defaults and exemptions of Pod Security admission.
     pub pod_security: PodSecurity,
-    /// Who is let in, and who decides what they may do.
+    /// Authentication and authorization settings.
     pub access: Access,
 }
 
-/// Who is let in, and who decides what they may do.
+/// Authentication and authorization settings.
 #[derive(Clone, Debug)]
 pub struct Access {
-    /// Where nobody in particular is.
+    /// Where anonymous requests are allowed.
     pub anonymous: Anonymous,
-    /// Whether somebody else knows tokens, too.
+    /// Whether an external token authenticator is configured.
     pub has_other_tokens: bool,
-    /// Who is asked about a request, one after the other.
+    /// The authorizers, in order.
     pub authorizers: Vec<Authorizer>,
 }
 
@@ -78,21 +78,20 @@ impl Default for Access {
 pub struct World {
     /// The objects.
     pub snapshot: Snapshot,
-    /// What is derived from them, at the same revision.
+    /// The derived caches, at the same revision.
     pub views: Arc<Views>,
-    /// What the administrator chose.
+    /// The API server's configuration.
     pub config: Arc<Config>,
     /// The time.
     pub now: Timestamp,
     /// Fresh randomness for this step.
     pub seed: u128,
-    /// Randomness for the object that is created: the same until a transaction was decided, so
-    /// that what begins again with the answers to its questions asks no others. A call puts its
-    /// own here.
+    /// Randomness for the object being created. It is stable until a transaction is decided, so a
+    /// restarted attempt repeats the same webhook calls. Set by each call.
     pub object_seed: u128,
-    /// Where the request's audit record is; a call puts its own here.
+    /// The request's audit context. Set by each call.
     pub audit: Trail,
-    /// What webhooks say of what it may do; a call puts its own here.
+    /// The results of authorization webhooks. Set by each call.
     pub verdicts: Verdicts,
 }
 

@@ -275,9 +275,9 @@ fn openapi(
     }
 }
 
-/// The OpenAPI document of the path `/openapi/v3/{api/v1|apis/GROUP/VERSION}`, or for `/openapi/v2`
-/// what [`knarr_schema_core::openapi_v2`] makes one of; `None` where there is none. It has no
-/// descriptions: see [`knarr_schema_core::describe`].
+/// The OpenAPI document for `/openapi/v3/{api/v1|apis/GROUP/VERSION}`, or for `/openapi/v2` the
+/// input to [`knarr_schema_core::openapi_v2`]; `None` if there is none. It has no descriptions: see
+/// [`knarr_schema_core::describe`].
 pub fn openapi_document(views: &Views, path: &str) -> Option<Value> {
     let kinds_of = |group: &str, version: &str| {
         let kinds = served(&views.catalog, group, version);

@@ -30,7 +30,7 @@ use crate::resource_metrics::ResourceMetrics;
 use crate::response::{ProxyTarget, Response};
 use crate::webhook::{WebhookRequest, WebhookResponse};
 
-/// What only the shell can do.
+/// An IO request to the shell.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ask {
     /// Read the request's body, as JSON.
@@ -41,9 +41,9 @@ pub enum Ask {
     Commit(Txn),
     /// Sign a service account token.
     SignToken {
-        /// For whom.
+        /// The token's claims.
         claims: Claims,
-        /// For which audiences; empty means the API server's own.
+        /// The audiences; empty means the API server's own.
         audiences: Vec<String>,
         /// For how long, in seconds.
         seconds: i64,
@@ -52,36 +52,36 @@ pub enum Ask {
     VerifyToken {
         /// The token.
         token: String,
-        /// For which audiences; empty means the API server's own.
+        /// The audiences; empty means the API server's own.
         audiences: Vec<String>,
     },
-    /// Ask webhooks who may do what.
+    /// Call the authorization webhooks.
     Authorize(Vec<Question>),
     /// Send requests to webhooks, all at once.
     Webhooks(Vec<WebhookRequest>),
-    /// Ask nodes, by their names, what they use.
+    /// Scrape resource usage from the named nodes.
     ResourceMetrics(Vec<(String, ProxyTarget)>),
     /// Wait a moment, for others to write something.
     Pause,
-    /// Let others go first: this one takes long.
+    /// Yield to other requests during a long computation.
     Yield,
-    /// Read what was.
+    /// Read a key range at a past revision or time.
     Past {
-        /// Which keys.
+        /// The key range.
         range: KeyRange,
         /// When.
         at: Moment,
-        /// Whether what was compacted away may be told, if it is still on disk.
+        /// Whether compacted revisions may be returned, if they are still on disk.
         compacted: bool,
     },
 }
 
-/// What a request's body holds.
+/// A decoded request body.
 #[derive(Clone, Debug, Default)]
 pub struct Content {
     /// As JSON.
     pub json: Bytes,
-    /// Keys that stand twice in the YAML that it was, in upstream's words; the last value counts.
+    /// Upstream's messages for duplicate keys in a YAML body. The last value wins.
     pub duplicates: Vec<String>,
 }
 
@@ -94,7 +94,7 @@ impl From<Bytes> for Content {
 /// The answer to an [`Ask`].
 #[derive(Clone, Debug)]
 pub enum Answer {
-    /// The body, or what is wrong with it.
+    /// The body, or the error from reading it.
     Body(Result<Content, Status>),
     /// There are seats, or there were none in time.
     Seat(Result<(), ()>),
@@ -102,21 +102,21 @@ pub enum Answer {
     Committed(TxnResponse),
     /// The token that was signed.
     Signed(String),
-    /// Whose the token is, if anybody knows, and for which of the audiences it is.
+    /// The token's credential and valid audiences, if it was authenticated.
     Verified(Option<(Credential, Vec<String>)>),
-    /// What the webhooks say, in the same order.
+    /// The webhooks' decisions, in request order.
     Authorized(Vec<Verdict>),
-    /// What the nodes use that have answered.
+    /// The resource usage of the nodes that responded.
     ResourceMetrics(Arc<ResourceMetrics>),
-    /// What each webhook answered, or why it did not.
+    /// Each webhook's response or error.
     Webhooks(Vec<Result<WebhookResponse, String>>),
     /// The moment is over, or others have had their turn.
     Paused,
-    /// What was, or why nobody knows.
+    /// The past state, or why it is unavailable.
     Past(Result<PastRange, PastRefusal>),
 }
 
-/// What a call wants next.
+/// The result of stepping a call.
 #[derive(Clone, Debug)]
 pub enum Step<T = Response> {
     /// An answer that only the shell can give.
@@ -271,8 +271,8 @@ impl Call {
 }
 
 impl Call<Result<Vec<KeyValue>, Status>> {
-    /// What brings stored objects of a custom kind into the form in which it is served, for a
-    /// watcher. It refuses when there is no such kind any more.
+    /// A call that converts stored custom resources to their served form, for a watcher. It fails
+    /// if the kind no longer exists.
     pub fn served(kind: Arc<Kind>, stored: Vec<KeyValue>) -> Self {
         let exchange = Exchange::default();
         let life = custom::watched(exchange.clone(), kind, stored);
@@ -290,12 +290,12 @@ impl<T> Call<T> {
         Self { life: Box::pin(life), exchange, audit, verdicts, object_seed: 0, unreadable }
     }
 
-    /// What an audit log will be told.
+    /// The request's audit context.
     pub fn audit(&self) -> &Trail {
         &self.audit
     }
 
-    /// Goes on as far as it can; `answer` is the one to what it last asked.
+    /// Runs until the next IO request or the end. `answer` is the result of the previous one.
     pub fn step(&mut self, world: World, answer: Option<Answer>) -> Step<T> {
         let (audit, verdicts) = (self.audit.clone(), self.verdicts.clone());
         if matches!(answer, None | Some(Answer::Committed(_))) {

@@ -48,12 +48,12 @@ pub(crate) async fn seat(
     (Some(flow), seated.map_err(refused))
 }
 
-/// What a request costs.
+/// The input to a request's work estimate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Cost {
     /// So many seats.
     Seats(u32),
-    /// Whoever watches one of these places hears of it (see [`WatchSpec::place`]).
+    /// A write that notifies the watchers of these key prefixes (see [`WatchSpec::place`]).
     ///
     /// [`WatchSpec::place`]: crate::WatchSpec::place
     Watched(Vec<String>),
@@ -96,7 +96,7 @@ fn list_seats(world: &World, info: &RequestInfo) -> u32 {
     loaded.div_ceil(BYTES_PER_SEAT).max(1) as u32
 }
 
-/// What is to be written of flow control's own objects.
+/// A write that maintains the API Priority and Fairness objects.
 #[derive(Clone, Debug, PartialEq)]
 pub enum FlowUpkeep {
     /// An object that every cluster has as it is here.
@@ -105,8 +105,8 @@ pub enum FlowUpkeep {
     Status(String, Value),
 }
 
-/// What is to be written so that the mandatory objects are what they are to be, and every
-/// FlowSchema says whether its priority level is there.
+/// The writes that restore the mandatory objects and update each FlowSchema's condition on whether
+/// its priority level exists.
 pub fn flow_upkeep(world: &World) -> Vec<FlowUpkeep> {
     let kind = |resource| world.catalog().preferred(GroupResource { group: GROUP, resource });
     let (Some(schemas), Some(levels)) = (kind(SCHEMAS), kind(LEVELS)) else { return Vec::new() };

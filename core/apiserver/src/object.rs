@@ -16,8 +16,8 @@ use serde_json::Value;
 
 use crate::convert::{served, served_builtin};
 
-/// The keys of a cluster as they go on changing. Each call sees one state of them, and holds up
-/// writers no longer than it takes.
+/// Read access to the live keyspace. Each call sees one consistent state, and blocks writers only
+/// while it runs.
 pub trait Storage: Send + Sync {
     /// At most `limit` key-values of a range at revision `at` (0: all), in key order.
     ///
@@ -36,7 +36,7 @@ pub trait Storage: Send + Sync {
     /// [`ReadError`] when `at` is not held.
     fn count(&self, range: &KeyRange, at: Revision) -> Result<usize, ReadError>;
 
-    /// What changed in a range with `after < revision <= upto`.
+    /// The changes in a range with `after < revision <= upto`.
     ///
     /// # Errors
     /// [`Compacted`] when that is no longer known.
@@ -50,7 +50,7 @@ pub trait Storage: Send + Sync {
     /// The oldest revision that can be read.
     fn oldest_readable(&self) -> Revision;
 
-    /// Whether a value is to be written anew even if it stays the same, as after a change of keys.
+    /// Whether a value must be rewritten even if unchanged, as after an encryption key rotation.
     fn is_stale(&self, _key: &[u8]) -> bool {
         false
     }

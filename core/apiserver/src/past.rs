@@ -24,7 +24,7 @@ use crate::response::Response;
 use crate::subresource::Subresource;
 use crate::{custom, discovery};
 
-/// When the cluster is to be looked at.
+/// The point in time of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Moment {
     /// As of a revision.
@@ -86,7 +86,7 @@ pub struct PastRange {
     pub kvs: Vec<KeyValue>,
 }
 
-/// Why a range cannot be told.
+/// Why a past range cannot be read.
 #[derive(Clone, Debug)]
 pub enum PastRefusal {
     /// The past does not go back so far; where it begins.

@@ -27,18 +27,18 @@ pub struct Request {
     pub accept: String,
     /// `Content-Type` of the body.
     pub content_type: String,
-    /// `User-Agent`: who owns what is written, unless `fieldManager` says it.
+    /// `User-Agent`: the default field manager.
     pub user_agent: String,
-    /// The body as JSON; `None` leaves it to the shell to read it when it is asked
+    /// The body as JSON. With `None`, the shell reads it on demand
     /// ([`Ask::Body`](crate::Ask::Body)).
     pub body: Option<Bytes>,
-    /// Who says who they are, and how.
+    /// The credential that the client presented.
     pub credential: Credential,
-    /// When the cluster is to be looked at, as the header `Knarr-At` says it; empty is now.
+    /// The point in time to read, from the header `Knarr-At`; empty means now.
     pub at: String,
     /// The headers `Impersonate-…` in their order, names in lower case.
     pub impersonate: Vec<(String, String)>,
-    /// What an audit log will be told.
+    /// The request's audit context.
     pub audit: Trail,
 }
 
@@ -60,9 +60,9 @@ impl Request {
         }
     }
 
-    /// Whether the state as of `have` will do, though others may have been told of a newer one: a
-    /// read that names an older revision asks for no more, and the pages about the process show no
-    /// objects. Everything else, and be it for its authorisation, must see all that came before it.
+    /// Whether a possibly stale state at `have` can serve this request. That holds for reads that
+    /// name an older revision, and for pages about the process, which show no objects. Every other
+    /// request must see all earlier writes, if only for its authorization.
     pub fn content_with(&self, have: Revision) -> bool {
         if self.path.starts_with("/at/") || !self.at.is_empty() {
             return false;
@@ -144,12 +144,12 @@ pub(crate) fn percent_decode(text: &str, plus: Plus) -> String {
     String::from_utf8_lossy(&out).into_owned()
 }
 
-/// What a request is about.
+/// The verb, resource and object of a request.
 #[derive(Clone, Debug)]
 pub struct RequestInfo {
     /// The verb as authorization knows it (`get`, `list`, `watch`, `create`, …).
     pub verb: &'static str,
-    /// The row, for requests about resources that are served.
+    /// The catalog entry, if the request is for a served resource.
     pub kind: Option<Arc<Kind>>,
     /// API group as it stands in the path.
     pub group: String,
@@ -157,11 +157,11 @@ pub struct RequestInfo {
     pub version: String,
     /// Plural resource name as it stands in the path; empty for other paths.
     pub resource: String,
-    /// Which object; the name is empty for collections.
+    /// The namespace and name; the name is empty for collections.
     pub object: ObjectKey,
     /// Subresource, empty for the object itself.
     pub subresource: String,
-    /// What follows the subresource (`proxy/…`).
+    /// The path after the subresource (`proxy/…`).
     pub rest: String,
     /// The whole path, decoded.
     pub path: String,

@@ -22,7 +22,7 @@ use crate::streams::server_of;
 pub(crate) const GROUP: &str = "metrics.k8s.io";
 const API_VERSION: &str = "metrics.k8s.io/v1beta1";
 
-/// What something uses.
+/// A resource usage sample.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Usage {
     /// Billionths of a processor, on average over the window.
@@ -31,7 +31,7 @@ pub struct Usage {
     pub memory_bytes: u64,
 }
 
-/// What all nodes use that have answered.
+/// The resource usage of the nodes that responded.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ResourceMetrics {
     /// When it was measured.

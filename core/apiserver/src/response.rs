@@ -13,54 +13,54 @@ use crate::watch::WatchSpec;
 /// JSON, the media type of nearly every answer.
 pub(crate) const JSON: &str = "application/json";
 
-/// A request that somebody else answers, a node or a Pod; the shell carries it there.
+/// A request that the shell proxies, for example to a node or a Pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProxyTarget {
-    /// Where to, `host:port`.
+    /// The destination, `host:port`.
     pub host: String,
     /// Path and query there.
     pub target: String,
     /// How to get there.
     pub transport: Transport,
-    /// What is passed on.
+    /// Which parts of the request are proxied.
     pub mode: ProxyMode,
 }
 
 /// How the server behind an [`ProxyTarget`] is reached.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Transport {
-    /// A node's own server, with the name that its certificate has to say; TLS with the cluster's
-    /// certificates on both sides.
+    /// A kubelet, with the name that its certificate must have. Uses mutual TLS with the cluster's
+    /// certificates.
     Node(String),
     /// Plain HTTP.
     Http,
-    /// TLS without a look at the certificate: nobody vouches for a Pod's.
+    /// TLS without verification, because there is no CA for a Pod's certificate.
     Https,
     /// TLS to an aggregated API server, with the front-proxy certificate.
     Aggregated {
-        /// The name that its certificate has to say.
+        /// The name that the server's certificate must have.
         name: String,
-        /// Who signed that, in PEM; empty: whom the system trusts.
+        /// The CA bundle in PEM; empty uses the system's roots.
         ca_bundle: Bytes,
         /// Whether its certificate does not matter.
         insecure: bool,
     },
 }
 
-/// What an [`ProxyTarget`] passes on.
+/// Which parts of the request are proxied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProxyMode {
     /// A GET; the answer streams back, a refusal becomes a Status.
     Stream,
     /// An upgraded connection and nothing else.
     Upgrade,
-    /// Method, headers and body, the answer, and an upgrade if one is asked for. Links in the
-    /// answer lead through the proxy again.
+    /// Proxies the method, headers, body, response and any upgrade. Links in the response are
+    /// rewritten to go through the proxy.
     Http {
         /// The path of the proxy itself.
         prefix: String,
     },
-    /// The same as it is, with headers that say who asks.
+    /// Proxies without rewriting, and adds these headers to identify the user.
     Delegate(Vec<(String, String)>),
 }
 
@@ -71,7 +71,7 @@ pub enum Body {
     Chunks(Vec<Bytes>),
     /// A stream of watch events.
     Watch(WatchSpec),
-    /// What somebody else answers.
+    /// The response of a proxied request.
     Proxy(ProxyTarget),
     /// A page that the server process makes: health, metrics, token keys, OpenAPI documents. Its
     /// path.
@@ -89,7 +89,7 @@ pub struct Response {
     pub warnings: Vec<String>,
     /// `Location`, if it leads elsewhere.
     pub location: Option<String>,
-    /// After how many seconds the client may ask again.
+    /// `Retry-After`, in seconds.
     pub retry_after: Option<u64>,
     /// Of which flow the request was.
     pub flow: Option<Flow>,

@@ -58,13 +58,13 @@ pub(crate) fn readable(kv: &KeyValue) -> Result<(), Status> {
 /// An object as it is stored here.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stored {
-    /// Where.
+    /// The storage key.
     pub key: String,
     /// Canonical JSON.
     pub value: Bytes,
-    /// What it is: `Pod`, `Deployment.apps`.
+    /// The kind: `Pod`, `Deployment.apps`.
     pub kind: String,
-    /// Keys that stand for what it holds, to be stored beside it: a Service's node ports.
+    /// Allocation keys to store with it: a Service's node ports.
     pub claims: Vec<(String, Bytes)>,
 }
 
@@ -87,7 +87,7 @@ pub fn note_of_a_server(key: &str) -> Option<&'static str> {
     note.map(|(_, what)| *what)
 }
 
-/// Makes a value what is stored here. What is canonical already stays as it is.
+/// Converts a value to knarr's storage format. A canonical value is unchanged.
 ///
 /// # Errors
 /// [`Unreadable`].

@@ -26,12 +26,12 @@ pub struct Takeover {
     report: Report,
 }
 
-/// What became of a state.
+/// The summary of an import.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
     /// Objects by kind.
     pub kinds: BTreeMap<String, Tally>,
-    /// Keys that have no place here, by what they are.
+    /// The number of skipped keys, by category.
     pub left_out: BTreeMap<&'static str, usize>,
     /// Keys whose values cannot be read here, and why.
     pub unreadable: Vec<(String, String)>,
@@ -61,7 +61,7 @@ impl Takeover {
         }
     }
 
-    /// Takes one key.
+    /// Imports one key.
     pub fn take(&mut self, kv: &KeyValue) {
         let name = String::from_utf8_lossy(&kv.key);
         let Some(rest) = name.strip_prefix(&self.prefix) else {
@@ -99,7 +99,7 @@ impl Takeover {
         self.kept.insert(key.clone(), KeyValue { key, value: stored.value, ..kv.clone() });
     }
 
-    /// What became of it so far.
+    /// The summary so far.
     pub fn report(&self) -> &Report {
         &self.report
     }

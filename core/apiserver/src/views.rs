@@ -165,7 +165,7 @@ pub struct Views {
     pub(crate) mutating_policies: Arc<Policies<Mutations>>,
     pub(crate) validating_policies: Arc<Policies<Validations>>,
     pub(crate) api_services: Arc<ApiServices>,
-    /// How requests are told apart by priority and flow.
+    /// Classifies requests by priority level and flow.
     pub flow: Arc<Classes>,
 }
 
@@ -211,8 +211,8 @@ impl Views {
         !self.lacks_policies
     }
 
-    /// Brings the views to the snapshot's revision; reads everything anew when the history in
-    /// between is gone.
+    /// Advances the views to the snapshot's revision, rebuilding them if the history in between is
+    /// gone.
     pub fn advance(&mut self, snapshot: &Snapshot) {
         for (kind, put) in &*self.sources.clone() {
             let range = KeyRange::prefix(kind.prefix().into_bytes());
@@ -247,7 +247,7 @@ impl Views {
         self.lacks_policies |= kind.group == ADMISSION && is_unreadable;
     }
 
-    /// Reads everything: what was deleted since leaves no trace here.
+    /// Rebuilds the views from the snapshot, dropping deleted objects.
     pub fn begin_anew(&mut self, snapshot: &Snapshot) {
         self.revision = Revision(0);
         self.lacks_policies = false;

@@ -21,19 +21,19 @@ use crate::filter::Filter;
 use crate::object::{Snapshot, pieces};
 use crate::read::{Rendering, render};
 
-/// Where a watch begins.
+/// The starting point of a watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WatchStart {
-    /// With what changed after this revision.
+    /// Starts with the changes after this revision.
     After(Revision),
-    /// With everything there is, as ADDED events, then what changes.
+    /// Starts with an ADDED event for every existing object.
     Initial,
 }
 
 /// One thing a watcher sees.
 #[derive(Clone, Debug)]
 pub struct Seen {
-    /// What happened.
+    /// The event type.
     pub event: EventType,
     /// The object as it is served, without resourceVersion; of a deleted one the last state.
     pub value: Bytes,
@@ -50,9 +50,9 @@ impl Seen {
 /// A watch, as decided by the pipeline.
 #[derive(Clone, Debug)]
 pub struct WatchSpec {
-    /// Which keys.
+    /// The key range.
     pub range: KeyRange,
-    /// Where to begin.
+    /// The starting point of a watch.
     pub start: WatchStart,
     /// Whether to send bookmarks.
     pub bookmarks: bool,
@@ -60,7 +60,7 @@ pub struct WatchSpec {
     pub mark_initial: bool,
     /// For how long, in seconds; `None` leaves it to the server.
     pub timeout: Option<u64>,
-    /// What an audit log will be told when it is over.
+    /// The audit context, logged when the watch ends.
     pub audit: Trail,
     pub(crate) kind: Arc<Kind>,
     pub(crate) filter: Filter,
@@ -73,8 +73,8 @@ impl WatchSpec {
         &self.kind
     }
 
-    /// The start of the keys that it hears of, by which watches are counted. `None` if it hears of
-    /// the Pods of one node only: as upstream, those are found without asking every watch.
+    /// The key prefix under which this watch is counted. `None` for a watch of one node's Pods: as
+    /// upstream, those are indexed and not scanned.
     pub fn place(&self) -> Option<String> {
         let by_node = self.kind.plural == "pods" && self.filter.exact("spec.nodeName").is_some();
         let place = String::from_utf8_lossy(&self.range.start);
@@ -82,7 +82,7 @@ impl WatchSpec {
         (!by_node).then(|| [&*place, name].concat())
     }
 
-    /// What stands for what there is now.
+    /// The initial ADDED events for the current state.
     pub fn initial(&self, snapshot: &Snapshot) -> Vec<Seen> {
         self.select(self.stored(snapshot))
     }
@@ -92,7 +92,7 @@ impl WatchSpec {
         snapshot.all(&self.range)
     }
 
-    /// What of that it begins with; custom objects have to be as they are served
+    /// The initial ADDED events, filtered by the selectors. Custom resources must be in served form
     /// ([`Call::served`](crate::Call::served)).
     pub fn select(&self, found: Vec<KeyValue>) -> Vec<Seen> {
         let seen =
@@ -105,13 +105,13 @@ impl WatchSpec {
         Some(served_builtin(&self.kind, &kv.value)).filter(|value| self.filter.matches(value))
     }
 
-    /// The objects of events that a watcher of a custom kind looks at; [`WatchSpec::put_back`]
-    /// takes them as they are served.
+    /// Extracts the custom resources from events for conversion. Return them with
+    /// [`WatchSpec::put_back`].
     pub fn take_out(&self, events: &mut [Event]) -> Vec<KeyValue> {
         events.iter_mut().flat_map(|event| self.looked_at(event)).map(|kv| kv.clone()).collect()
     }
 
-    /// Puts the objects of events in the place of what [`WatchSpec::take_out`] gave.
+    /// Puts the converted objects from [`WatchSpec::take_out`] back into their events.
     pub fn put_back(&self, events: &mut [Event], objects: Vec<KeyValue>) {
         let places = events.iter_mut().flat_map(|event| self.looked_at(event));
         places.zip(objects).for_each(|(place, object)| *place = object);
@@ -127,8 +127,8 @@ impl WatchSpec {
         old.as_mut().filter(|_| is_old_seen).into_iter().chain(new.as_mut())
     }
 
-    /// One change as its watcher sees it; nothing when it does not concern the selector. An object
-    /// that stops matching is deleted, as far as this watcher goes.
+    /// Maps a change to a watch event; `None` if the selector excludes it. An object that stops
+    /// matching is reported as deleted.
     pub fn see(&self, event: &Event) -> Option<Seen> {
         let selected = |kv: &Option<KeyValue>| self.selected(kv.as_ref()?);
         let (kind, value) = match (selected(&event.old), selected(&event.new)) {
@@ -140,7 +140,7 @@ impl WatchSpec {
         Some(Seen::new(kind, value, event.revision))
     }
 
-    /// What was seen, as it goes over the wire.
+    /// Encodes an event for the wire.
     pub fn encode(&self, seen: &Seen, now: Timestamp, out: &mut Vec<Bytes>) {
         let what = seen.event.name();
         let value = &seen.value;

@@ -45,19 +45,19 @@ fn https() -> u16 {
 /// A POST of JSON that the shell sends to a webhook.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WebhookRequest {
-    /// Where to connect to, `host:port`; another than the URL's for a Service.
+    /// The `host:port` to dial. For a Service it differs from the URL's.
     pub address: String,
     /// `https://host:port/path?timeout=10s`; the certificate has to be of this host.
     pub url: String,
-    /// Who signed the webhook's certificate, in PEM; empty: whom the system trusts.
+    /// The CA bundle in PEM; empty uses the system's roots.
     pub ca_bundle: Bytes,
     /// How long it may take in all.
     pub timeout: Duration,
-    /// What is sent.
+    /// The request body.
     pub body: Bytes,
 }
 
-/// What a webhook answered.
+/// A webhook's HTTP response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WebhookResponse {
     /// HTTP status code.

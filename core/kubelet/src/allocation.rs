@@ -16,11 +16,11 @@ use knarr_typed_core::k8s_openapi::api::core::v1::ResourceRequirements;
 use knarr_typed_core::{Container, Pod, Typed};
 use serde::{Deserialize, Serialize};
 
-/// What is promised to a Pod's containers.
+/// The resources allocated to a Pod's containers.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(from = "record::Record", into = "record::Record")]
 pub struct Allocation {
-    /// The generation of the Pod that asked for it.
+    /// The Pod generation that requested them.
     pub generation: Option<i64>,
     /// By the containers' names.
     containers: BTreeMap<String, ResourceRequirements>,
@@ -31,7 +31,7 @@ pub struct Allocation {
 /// Whether a resize that waits may still be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PendingReason {
-    /// When there is room for it.
+    /// The resize is retried when resources become free.
     Deferred,
     /// Not on this node.
     Infeasible,
@@ -40,7 +40,7 @@ pub enum PendingReason {
 /// A resize that is not done now: the condition `PodResizePending`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PendingResize {
-    /// What is asked for.
+    /// The requested resources.
     pub wanted: Allocation,
     /// Whether that may change.
     pub reason: PendingReason,
@@ -56,7 +56,7 @@ fn resizable(pod: &mut Pod) -> impl Iterator<Item = &mut Container> {
 }
 
 impl Allocation {
-    /// What a Pod asks for.
+    /// The resources that a Pod's spec requests.
     #[must_use]
     pub fn of(pod: &Pod) -> Self {
         let all = pod.spec.iter().flat_map(|spec| {
@@ -71,7 +71,7 @@ impl Allocation {
         }
     }
 
-    /// Whether a Pod asks for anything else.
+    /// Whether a Pod's spec differs from this allocation.
     #[must_use]
     pub fn differs(&self, pod: &Pod) -> bool {
         let wanted = Self::of(pod);
@@ -87,7 +87,7 @@ impl Allocation {
         wanted.iter().any(|(name, own)| self.containers.get(name).and_then(amount) != amount(own))
     }
 
-    /// The Pod as if it asked for this (upstream's `UpdatePodFromAllocation`).
+    /// The Pod with this allocation in its spec (upstream's `UpdatePodFromAllocation`).
     #[must_use]
     pub fn applied(&self, pod: &Pod) -> Pod {
         let mut pod = pod.clone();
@@ -100,8 +100,8 @@ impl Allocation {
         pod
     }
 
-    /// Which of the resizes that wait is judged first: one that needs no more than there is, then
-    /// the more important Pod, then the one of the better class, then the one that waits longest.
+    /// The sort key of pending resizes: those that need no additional resources first, then by
+    /// priority, QoS class and waiting time.
     #[must_use]
     pub fn turn(&self, pod: &Pod, pending: Option<&PendingResize>) -> impl Ord + use<> {
         let requests = |pod: &Pod| pod_total(&pod.to_tree()["spec"], Requirement::Requests);

@@ -38,8 +38,7 @@ fn annotated(pod: &Pod, container: &str) -> Option<SecurityProfile> {
     }
 }
 
-/// Why a node without AppArmor does not take a Pod: one of its containers is to be confined. Those
-/// that run already go on.
+/// Rejects a Pod that needs an AppArmor profile on a node without AppArmor. Running Pods continue.
 #[must_use]
 pub fn reject(pod: &Pod, is_enabled: bool) -> Option<Rejection> {
     let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());

@@ -20,7 +20,7 @@ use crate::env::expand;
 use crate::mounts::{devices, mounts};
 use crate::{apparmor, container_hash, huge_pages, oom, resources};
 
-/// Where a Pod's things lie on the node.
+/// A Pod's directories on the node.
 #[derive(Clone, Debug)]
 pub struct Paths {
     /// `…/pods/UID`.
@@ -33,11 +33,11 @@ pub struct Paths {
 
 /// The label by which sandboxes and containers are known to belong to a Pod.
 pub const POD_UID_LABEL: &str = "io.kubernetes.pod.uid";
-/// The label that says the Pod's name.
+/// The CRI label with the Pod's name.
 pub const POD_NAME_LABEL: &str = "io.kubernetes.pod.name";
-/// The label that says the Pod's namespace.
+/// The CRI label with the Pod's namespace.
 pub const POD_NAMESPACE_LABEL: &str = "io.kubernetes.pod.namespace";
-/// The label that says a container's name in its Pod.
+/// The CRI label with the container's name.
 pub const CONTAINER_NAME_LABEL: &str = "io.kubernetes.container.name";
 
 const CPU_PERIOD_MICROS: i64 = 100_000;
@@ -178,7 +178,7 @@ pub fn sandbox(pod: &Pod, paths: &Paths, attempt: u32) -> cri::PodSandboxConfig 
     }
 }
 
-/// Refuses what no other runtime than the embedded one does.
+/// Rejects features that only the embedded runtime supports.
 ///
 /// # Errors
 /// The text is for people.
@@ -207,7 +207,7 @@ fn privileged(container: &Container) -> bool {
     context.and_then(|context| context.privileged).unwrap_or(false)
 }
 
-/// What a container runs with beside its own fields (upstream's name).
+/// The inputs to a container's configuration other than its spec (upstream's name).
 #[derive(Clone, Debug, Default)]
 pub struct RunContainerOptions {
     /// Its environment, complete and in order.
@@ -228,7 +228,7 @@ pub struct RunContainerOptions {
     pub image_volumes: BTreeMap<String, cri::ImageSpec>,
     /// Devices that drivers have made ready for it, by their qualified names.
     pub cdi_devices: Vec<String>,
-    /// What plugins give it with their devices.
+    /// The container settings that device plugins supply with their devices.
     pub devices: DeviceOptions,
     /// The CPUs that it may run on.
     pub cpus: CpuAffinity,
@@ -236,7 +236,7 @@ pub struct RunContainerOptions {
     pub memory_nodes: CpuSet,
     /// Id of the container whose processes it sees beside its own; empty for none.
     pub target_id: String,
-    /// What the node has for system calls.
+    /// The node's seccomp settings.
     pub seccomp: Seccomp,
     /// Those of [`UNIFIED`] that the node's cgroups have.
     pub unified: BTreeMap<String, String>,
@@ -249,9 +249,9 @@ pub const UNIFIED: [(&str, &str); 2] = [("memory.oom.group", "1"), ("memory.swap
 /// How a node filters system calls.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Seccomp {
-    /// The folder of the profiles that Pods may name.
+    /// The directory of `Localhost` profiles.
     pub profiles: String,
-    /// What holds for containers that ask for nothing: `RuntimeDefault` or `Unconfined`.
+    /// The profile of containers that specify none: `RuntimeDefault` or `Unconfined`.
     pub default: cri::SecurityProfile,
 }
 

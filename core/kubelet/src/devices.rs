@@ -25,7 +25,7 @@ use crate::topology_manager::{
 /// How long a plugin that has gone may take to come back, before the node forgets what it offered.
 const GRACE: SignedDuration = SignedDuration::from_mins(5);
 
-/// A device as its plugin tells of it.
+/// A device, as reported by its plugin.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PluginDevice {
     /// Whether it works.
@@ -34,7 +34,7 @@ pub struct PluginDevice {
     pub numa_nodes: Vec<i64>,
 }
 
-/// What a container gets with its devices.
+/// The container settings that device plugins supply with their devices.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DeviceOptions {
@@ -57,21 +57,21 @@ pub struct DeviceOptions {
 pub struct Allocation {
     /// Their ids.
     pub devices: BTreeSet<String>,
-    /// What the plugin has said of them; `None` before it was asked.
+    /// The plugin's Allocate response; `None` before the call.
     pub options: Option<DeviceOptions>,
     /// The NUMA nodes that they are to be near.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     affinity: Option<NumaNodes>,
 }
 
-/// Devices that a plugin is to be asked for.
+/// A pending allocation request to a device plugin.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeviceRequest {
     /// The resource.
     pub resource: String,
     /// How many.
     pub count: usize,
-    /// Which are given in any case: they are the Pod's already, or near the others.
+    /// Devices that must be included: the Pod already has them, or topology requires them.
     pub must_include: BTreeSet<String>,
     /// Those that the plugin may choose from, the former among them.
     pub available: BTreeSet<String>,
@@ -81,7 +81,7 @@ pub struct DeviceRequest {
 }
 
 impl DeviceRequest {
-    /// Whether there is anything to choose.
+    /// Whether the plugin has a choice of devices.
     pub fn is_open(&self) -> bool {
         self.must_include.len() < self.count
     }
@@ -116,7 +116,7 @@ pub struct DeviceManager {
     pods: BTreeMap<String, BTreeMap<String, ByResource>>,
 }
 
-/// What of it outlives an agent.
+/// The device manager's state that survives a restart.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct DeviceCheckpoint {
     resources: BTreeSet<String>,
@@ -133,14 +133,14 @@ pub struct DeviceCounts {
 }
 
 impl DeviceManager {
-    /// What an agent before this one has left: its plugins have to come again.
+    /// Restores a checkpoint. Plugins must register again.
     pub fn restore(checkpoint: DeviceCheckpoint, nodes: NumaNodes, now: Timestamp) -> Self {
         let stopped = || Resource { stopped: Some(now), ..Resource::default() };
         let resources = checkpoint.resources.into_iter().map(|name| (name, stopped()));
         Self { nodes, resources: resources.collect(), pods: checkpoint.pods }
     }
 
-    /// What the next agent has to know.
+    /// The state to persist across restarts.
     pub fn checkpoint(&self) -> DeviceCheckpoint {
         DeviceCheckpoint {
             resources: self.resources.keys().cloned().collect(),
@@ -148,8 +148,7 @@ impl DeviceManager {
         }
     }
 
-    /// A plugin tells which devices there are. The uids of Pods that have some which work by now,
-    /// or do not any more.
+    /// Records a plugin's device list. Returns the uids of Pods whose devices changed health.
     pub fn update(
         &mut self,
         resource: &str,
@@ -174,7 +173,7 @@ impl DeviceManager {
         device.is_none_or(|device| device.is_healthy)
     }
 
-    /// Whether the devices of containers work, by the containers' names, as their status says it.
+    /// Device health by container name, in the form of the Pod's status.
     pub fn health(&self, uid: &str) -> BTreeMap<String, Vec<Value>> {
         let device = |resource: &str, id: &String| {
             let health = if self.is_healthy(resource, id) { "Healthy" } else { "Unhealthy" };
@@ -188,14 +187,14 @@ impl DeviceManager {
         own.map(|(name, own)| (name.clone(), own.iter().map(of_resource).collect())).collect()
     }
 
-    /// A plugin has gone: nobody gets its devices any more.
+    /// Records that a plugin is gone. Its devices are no longer allocated.
     pub fn stop(&mut self, resource: &str, now: Timestamp) {
         if let Some(own) = self.resources.get_mut(resource) {
             own.stopped.get_or_insert(now);
         }
     }
 
-    /// How many devices there are; those that have been without a plugin for long are forgotten.
+    /// The device counts. Resources that have long been without a plugin are dropped.
     pub fn counts(&mut self, now: Timestamp) -> DeviceCounts {
         let is_over =
             |own: &&mut Resource| own.stopped.is_some_and(|at| now.duration_since(at) >= GRACE);
@@ -239,7 +238,7 @@ impl DeviceManager {
         self.pods.get(uid)?.get(container)?.get(resource)
     }
 
-    /// What plugins have not been asked yet of what a container has.
+    /// The plugin calls still needed for a container's devices.
     ///
     /// # Errors
     /// It cannot have that any more; upstream's words.
@@ -253,7 +252,7 @@ impl DeviceManager {
         pending.map(request).collect()
     }
 
-    /// Makes those devices a container's that its plugin prefers, as far as they are free still.
+    /// Assigns the plugin's preferred devices to a container, if they are still free.
     ///
     /// # Errors
     /// It cannot have any more; upstream's words.
@@ -337,7 +336,7 @@ impl DeviceManager {
     }
 }
 
-/// What a Pod has of devices, by container and resource.
+/// A Pod's devices, by container and resource.
 pub type PodDevices = BTreeMap<String, BTreeMap<String, BTreeSet<String>>>;
 
 impl DeviceManager {
@@ -414,7 +413,7 @@ impl DeviceManager {
         device.map(|device| device.numa_nodes.clone()).unwrap_or_default()
     }
 
-    /// Frees what Pods have had that are gone; whether there was something.
+    /// Releases the allocations of Pods that are gone. Returns whether there were any.
     pub fn retain(&mut self, is_here: impl Fn(&str) -> bool) -> bool {
         let before = self.pods.len();
         self.pods.retain(|uid, _| is_here(uid));

@@ -18,7 +18,7 @@ const MAX_SEARCH_BYTES: usize = 2048;
 /// The address of systemd-resolved's stub resolver.
 const RESOLVED_STUB: &str = "127.0.0.53";
 
-/// Where the cluster's names are answered.
+/// The cluster DNS settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterDns {
     /// The addresses; none when the cluster has no DNS.
@@ -32,7 +32,7 @@ pub struct ClusterDns {
 pub struct NodeResolvers<'a> {
     /// The node's `resolv.conf`.
     pub resolv_conf: &'a str,
-    /// `/run/systemd/resolve/resolv.conf`: the servers that systemd-resolved asks.
+    /// `/run/systemd/resolve/resolv.conf`: the upstream servers of systemd-resolved.
     pub resolved_uplink: &'a str,
 }
 
@@ -194,7 +194,7 @@ fn entry(out: &mut String, address: &str, names: &[String]) {
     writeln!(out, "{address}\t{}", names.join("\t")).expect("a String takes everything");
 }
 
-/// The host name that the kernel tells a Pod's processes: in full where the Pod wants that.
+/// The kernel hostname of a Pod: its FQDN if it sets `setHostnameAsFQDN`.
 ///
 /// # Errors
 /// When it is longer than the kernel takes; upstream's text.

@@ -86,7 +86,7 @@ pub struct PodEndpoints {
 }
 
 impl PodEndpoints {
-    /// Takes in an EndpointSlice as it is now.
+    /// Records an added or updated EndpointSlice.
     ///
     /// # Errors
     /// When it is none.
@@ -107,12 +107,12 @@ impl PodEndpoints {
         Ok(())
     }
 
-    /// Everything is told anew.
+    /// The watch restarted: marks all cached EndpointSlices stale.
     pub fn restarted(&mut self) {
         self.stale = self.by_slice.keys().cloned().collect();
     }
 
-    /// Everything has been told.
+    /// The relist is complete.
     pub fn synced(&mut self, now: Timestamp) {
         for key in core::mem::take(&mut self.stale) {
             self.set(key, BTreeSet::new(), now);

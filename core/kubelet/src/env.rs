@@ -29,7 +29,7 @@ pub struct Sources {
     pub tokens: BTreeMap<(String, i64), String>,
     /// PersistentVolumes by their claims' names.
     pub volumes: BTreeMap<String, Value>,
-    /// What could not be found out, and why.
+    /// The objects that could not be fetched, with the errors.
     pub unknown: BTreeMap<Need, String>,
 }
 
@@ -49,18 +49,18 @@ impl Sources {
     }
 }
 
-/// What the downward API and the node add to a Pod's own fields.
+/// The node's inputs to the downward API.
 #[derive(Clone, Debug, Default)]
 pub struct DownwardContext {
     /// Its addresses.
     pub addresses: Vec<String>,
     /// The node's addresses.
     pub node_addresses: Vec<String>,
-    /// What the node can give, for limits that are not set: (cpu in thousandths, memory in bytes).
+    /// Node allocatable, the default for unset limits: (CPU in millicores, memory in bytes).
     pub allocatable: (i64, i64),
     /// Variables of Services: behind the container's own.
     pub services: BTreeMap<String, String>,
-    /// Files that variables come from.
+    /// The env files that variables refer to.
     pub env_files: EnvFiles,
 }
 

@@ -8,10 +8,10 @@ use alloc::string::String;
 use knarr_typed_core::Container;
 use knarr_typed_core::k8s_openapi::api::core::v1::FileKeySelector;
 
-/// Files by volume and path: what they hold, or why they cannot be read.
+/// Env files by volume and path: their content, or the read error.
 pub type EnvFiles = BTreeMap<(String, String), Result<String, String>>;
 
-/// The files that a container's variables come from: volume and path.
+/// The volume and path of each env file that a container refers to.
 pub fn files(container: &Container) -> impl Iterator<Item = (String, String)> {
     let sources = container.env.iter().flatten().filter_map(|env| env.value_from.as_ref());
     let keys = sources.filter_map(|source| source.file_key_ref.as_ref());

@@ -36,7 +36,7 @@ pub(crate) fn ephemeral_containers(spec: &PodSpec) -> Vec<Container> {
     spec.ephemeral_containers.iter().flatten().map(container).collect()
 }
 
-/// All containers of a Pod: those that initialise it, its own, and ephemeral ones.
+/// All containers of a Pod: init, regular and ephemeral.
 pub fn containers(pod: &Pod) -> impl Iterator<Item = Cow<'_, Container>> {
     pod.spec.iter().flat_map(|spec| {
         let lasting = spec.init_containers.iter().flatten().chain(&spec.containers);
@@ -44,8 +44,8 @@ pub fn containers(pod: &Pod) -> impl Iterator<Item = Cow<'_, Container>> {
     })
 }
 
-/// The id of the container whose processes an ephemeral one is to see; empty if it is to see its
-/// own only.
+/// The id of the container whose PID namespace an ephemeral container joins; empty if it has no
+/// target.
 ///
 /// # Errors
 /// Upstream's text when the other has never run.

@@ -12,7 +12,7 @@ use knarr_typed_core::{Container, Pod};
 
 use crate::volumes::volumes;
 
-/// Bytes that a Pod takes.
+/// A Pod's ephemeral storage usage, in bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
     /// emptyDirs on disk, by volume name.
@@ -24,7 +24,7 @@ pub struct Usage {
     pub files: i64,
 }
 
-/// Whether anything bounds what a Pod takes; others need not be measured.
+/// Whether a Pod has any ephemeral storage limit. Others need not be measured.
 pub fn is_bounded(pod: &Pod) -> bool {
     let volumes = volumes(pod).filter_map(|volume| volume.empty_dir.as_ref());
     let mut limits = apps(pod).filter_map(limit);
@@ -45,7 +45,7 @@ fn bound(text: &str) -> Option<Quantity> {
     text.parse::<Quantity>().ok().filter(|bound| bound.value() > 0)
 }
 
-/// What is said of a Pod that takes more than it may.
+/// The eviction message, if a Pod exceeds a limit.
 pub fn exceeded(pod: &Pod, usage: &Usage) -> Option<String> {
     for volume in volumes(pod) {
         let limit = volume.empty_dir.as_ref().and_then(|dir| dir.size_limit.as_ref());

@@ -34,7 +34,7 @@ pub enum Check {
         host: String,
         /// Port.
         port: u16,
-        /// The service asked about; empty is the server as a whole.
+        /// The gRPC service to check; empty checks the whole server.
         service: String,
     },
     /// Wait that many seconds.
@@ -44,7 +44,7 @@ pub enum Check {
 /// A page to get.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HttpGet {
-    /// Whether it goes over TLS (the certificate is not looked at).
+    /// HTTP or HTTPS. The certificate is not verified.
     pub scheme: Scheme,
     /// Name or address to connect to.
     pub host: String,
@@ -200,11 +200,11 @@ fn of_hook(container: &Container, hook: &LifecycleHandler, address: &str) -> Res
 pub enum Hook {
     /// Right after its process began.
     PostStart,
-    /// Before its process is told to end.
+    /// Before the stop signal is sent.
     PreStop,
 }
 
-/// What a container does at a moment of its life, if anything.
+/// The handler of a container's lifecycle hook, if it has one.
 ///
 /// # Errors
 /// When the hook cannot be run at all, in words.

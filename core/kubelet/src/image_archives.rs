@@ -9,13 +9,13 @@ use serde::{Deserialize, Serialize};
 
 const ENDINGS: [&str; 5] = [".tar", ".tar.gz", ".tgz", ".tar.zst", ".tzst"];
 
-/// Whether a file of the folder is taken for an archive.
+/// Whether a file name is that of an image archive.
 #[must_use]
 pub fn is_archive(name: &str) -> bool {
     !name.starts_with('.') && ENDINGS.iter().any(|ending| name.ends_with(ending))
 }
 
-/// Tells a file from others that had its name.
+/// Distinguishes a file from earlier files of the same name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileVersion {
     /// Bytes.
@@ -31,7 +31,7 @@ struct Imported {
     images: BTreeSet<String>,
 }
 
-/// What is known of the folder's archives, by name.
+/// The known archives in the directory, by name.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct ImageArchives {
     imported: BTreeMap<String, Imported>,
@@ -41,8 +41,7 @@ pub struct ImageArchives {
 }
 
 impl ImageArchives {
-    /// The archives that are to be read: new and changed ones, and those whose images are not
-    /// `here` any more.
+    /// The archives to import: new and changed ones, and those whose images are no longer `here`.
     pub fn wanted(
         &mut self,
         files: &BTreeMap<String, FileVersion>,
@@ -59,7 +58,7 @@ impl ImageArchives {
         wanted.map(|(name, _)| name.clone()).collect()
     }
 
-    /// Takes note of an archive that was read: the ids of its images, or nothing of a damaged one.
+    /// Records an imported archive with its image ids; `None` if it is damaged.
     pub fn note(&mut self, name: &str, version: FileVersion, images: Option<BTreeSet<String>>) {
         match images {
             Some(images) => {
@@ -71,7 +70,7 @@ impl ImageArchives {
         }
     }
 
-    /// Whether an image stays though nobody uses it: without a network it would not come back.
+    /// Whether an image is exempt from garbage collection. It could not be pulled again offline.
     #[must_use]
     pub fn pins(&self, id: &str) -> bool {
         self.imported.values().any(|own| own.images.contains(id))

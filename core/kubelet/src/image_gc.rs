@@ -56,7 +56,7 @@ pub struct Present {
 pub struct Disk {
     /// All of it.
     pub capacity: u64,
-    /// What is free.
+    /// The free space.
     pub available: u64,
 }
 
@@ -86,7 +86,7 @@ struct Record {
 #[derive(Clone, Debug, Default)]
 pub struct History(BTreeMap<String, Record>);
 
-/// What is to be removed.
+/// The images to remove.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Removal {
     /// Ids, in order.
@@ -96,7 +96,7 @@ pub struct Removal {
 }
 
 impl History {
-    /// Takes note of what is here and used now.
+    /// Records which images are present and in use.
     pub fn note(&mut self, images: &[Present], now: Timestamp) {
         let here: BTreeSet<&String> = images.iter().map(|image| &image.id).collect();
         self.0.retain(|id, _| here.contains(id));
@@ -109,7 +109,7 @@ impl History {
         }
     }
 
-    /// Decides what goes. `images` were noted before.
+    /// Selects the images to remove. `images` must have been passed to `note`.
     #[must_use]
     pub fn decide(
         &self,
@@ -134,7 +134,7 @@ impl History {
         Removal { images, shortage }
     }
 
-    /// All images that nobody uses, whatever room there is.
+    /// All unused images, regardless of free space.
     #[must_use]
     pub fn unused(&self, images: &[Present], policy: Policy, now: Timestamp) -> Vec<String> {
         self.oldest(images, u64::MAX, policy.min_age, now).0

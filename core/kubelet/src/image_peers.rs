@@ -21,7 +21,7 @@ const MAX_ASKED: usize = 2;
 pub struct ImagePeer {
     /// Its name.
     pub name: String,
-    /// Where its server is.
+    /// The address of the peer's server.
     pub address: String,
     /// And at which port.
     pub port: u16,
@@ -54,7 +54,7 @@ fn peer(node: &Value) -> Option<ImagePeer> {
 }
 
 impl ImagePeers {
-    /// Takes up a Node as it is now.
+    /// Records an added or updated Node.
     pub fn put(&mut self, node: &Value) {
         self.remove(node);
         self.0.extend(peer(node).map(|peer| (peer.name.clone(), peer)));
@@ -65,8 +65,8 @@ impl ImagePeers {
         self.0.remove(name(node));
     }
 
-    /// Those that `asker` asks for a layer of an image (`registry/repository@digest`). Others ask
-    /// other ones.
+    /// The peers that `asker` fetches an image's layers from (`registry/repository@digest`).
+    /// Different nodes get different peers.
     #[must_use]
     pub fn having(&self, image: &str, asker: &str) -> Vec<&ImagePeer> {
         let others = self.0.values().filter(|peer| peer.name != asker);
@@ -77,7 +77,7 @@ impl ImagePeers {
     }
 }
 
-/// What a node shows to get the blob of a digest.
+/// The token that a node presents to fetch the blob with this digest.
 #[must_use]
 pub fn proof(digest: &str, asker: &str) -> String {
     format!("{:x}", Sha256::digest(format!("{digest} {asker}")))

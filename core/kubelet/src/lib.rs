@@ -79,11 +79,11 @@ pub(crate) enum Replacement {
     Resize,
 }
 
-/// What is remembered of a Pod between looks at it. Soft state: it may be lost at any time.
+/// A Pod's state between syncs. Soft state: it may be lost at any time.
 #[derive(Clone, Debug, Default)]
 pub struct Memory {
     pub(crate) backoffs: Backoffs,
-    /// What is known from its probes.
+    /// The probe results.
     pub probes: Probes,
     /// Since when it is seen to go.
     pub(crate) leaving: Option<Timestamp>,
@@ -99,11 +99,11 @@ pub use pulls::{ImageState, Pull, PullOutcome};
 pub struct Failure {
     /// The container's waiting reason, such as `CreateContainerError`.
     pub reason: String,
-    /// What went wrong.
+    /// The error message.
     pub message: String,
     /// When.
     pub at: Timestamp,
-    /// How often in a row.
+    /// The number of consecutive failures.
     pub times: u32,
 }
 
@@ -112,7 +112,7 @@ pub struct Failure {
 pub struct Rejection {
     /// Upstream's reason, of the Pod's status and the event.
     pub reason: Cow<'static, str>,
-    /// What a person reads.
+    /// The human-readable message.
     pub message: String,
 }
 
@@ -128,10 +128,10 @@ pub enum DriverMounts {
     Present,
 }
 
-/// What the node sees of a Pod.
+/// The observed state of a Pod on the node.
 #[derive(Clone, Debug, Default)]
 pub struct Observed {
-    /// What the runtime calls itself.
+    /// The container runtime's name.
     pub runtime_name: String,
     /// Its sandboxes.
     pub sandboxes: Vec<cri::PodSandboxStatus>,
@@ -150,11 +150,11 @@ pub struct Observed {
     /// Containers that could not be started, by name, or ended, by id, or resized, by
     /// [`resize::failure_name`]; the sandbox itself under the empty name.
     pub failures: BTreeMap<String, Failure>,
-    /// Whether volumes and log folder are there.
+    /// Whether the volumes and the log directory exist.
     pub prepared: bool,
     /// How far drivers are with its volumes and devices.
     pub driver_mounts: DriverMounts,
-    /// Names of containers whose start is under way, with what runs right after it.
+    /// The containers that are starting, including their `postStart` hook.
     pub starting: BTreeSet<String>,
     /// Ids of containers whose end is under way, and when they are killed at the latest.
     pub stopping: BTreeMap<String, Timestamp>,
@@ -162,20 +162,19 @@ pub struct Observed {
     pub endpoint_state: EndpointState,
     /// How its node evicts it.
     pub eviction: Option<Eviction>,
-    /// Whether it has to make room for a critical Pod.
+    /// Whether it is being preempted by a critical Pod.
     pub preempted: bool,
     /// Why the node does not take it.
     pub rejection: Option<Rejection>,
-    /// The generation whose resources the node has promised it, as the Pod asks for them here.
+    /// The Pod generation whose resources are allocated, and appear in the spec passed here.
     pub allocated_generation: Option<i64>,
     /// Other resources that it waits for.
     pub pending_resize: Option<PendingResize>,
-    /// Whether the devices work that its containers have, by the containers' names: what their
-    /// status says as `allocatedResourcesStatus`.
+    /// Device health by container name, as in `allocatedResourcesStatus`.
     pub device_health: BTreeMap<String, Vec<Value>>,
 }
 
-/// What is to be done next.
+/// An action for the sync loop to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Make folders and volumes, and have drivers begin to mount theirs.
@@ -201,17 +200,17 @@ pub enum Action {
     StartContainer {
         /// Its name.
         name: String,
-        /// The sandbox it goes into.
+        /// The sandbox to create it in.
         sandbox: String,
         /// How many of it there were before.
         attempt: u32,
     },
-    /// End a container: its hook, SIGTERM once those of `after` have ended, and SIGKILL after the
-    /// grace period; its end is news of its own.
+    /// Stop a container: run its hook, send SIGTERM once the containers in `after` have exited, and
+    /// SIGKILL after the grace period. The exit is reported separately.
     Kill {
         /// Its id.
         id: String,
-        /// Its name, for people.
+        /// The container's name, for messages.
         name: String,
         /// Seconds.
         grace: u64,
@@ -222,7 +221,7 @@ pub enum Action {
     UpdatePodSandboxResources {
         /// The sandbox.
         id: String,
-        /// What the control group of the Pod is to hold.
+        /// The resources to set on the Pod's cgroup.
         resources: cri::LinuxContainerResources,
     },
     /// Change the limits of a container while it runs.
@@ -236,17 +235,17 @@ pub enum Action {
     Probe {
         /// The container's name.
         name: String,
-        /// Which probe.
+        /// The probe type.
         kind: ProbeKind,
         /// The container's id.
         id: String,
     },
-    /// Remove what is left of a container, and its logs.
+    /// Remove an exited container and its logs.
     RemoveContainer {
         /// Its id.
         id: String,
     },
-    /// Remove a container that begins anew with its Pod: its logs stay as long as that.
+    /// Remove a container that restarts with its whole Pod. Its logs are kept as long as the Pod.
     ResetContainer {
         /// Its id.
         id: String,
@@ -256,7 +255,7 @@ pub enum Action {
         /// Its id.
         id: String,
     },
-    /// Remove what is left of a sandbox.
+    /// Remove a stopped sandbox.
     RemoveSandbox {
         /// Its id.
         id: String,
@@ -274,19 +273,19 @@ pub struct PodEvent {
     pub warning: bool,
     /// Upstream's reason.
     pub reason: Cow<'static, str>,
-    /// What a person reads.
+    /// The human-readable message.
     pub message: String,
 }
 
-/// What comes of a look at a Pod.
+/// The result of one Pod sync.
 #[derive(Clone, Debug, Default)]
 pub struct Decision {
-    /// What to do, in order.
+    /// The actions to perform, in order.
     pub actions: Vec<Action>,
     /// The Pod's status as it should be reported.
     pub status: Value,
     /// When to look again although nothing happens.
     pub wake: Option<Timestamp>,
-    /// What to tell people.
+    /// The Events to record.
     pub events: Vec<PodEvent>,
 }

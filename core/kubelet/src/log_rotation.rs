@@ -23,7 +23,7 @@ pub struct Policy {
     pub max_files: usize,
 }
 
-/// What is to be done with the files of former rotations.
+/// The actions on previously rotated log files.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rotation {
     /// Names of files to remove.
@@ -32,7 +32,7 @@ pub struct Rotation {
     pub compress: Vec<String>,
 }
 
-/// Makes room for one more; `rotated` are the names of a log's former files.
+/// Makes room for one more rotated file. `rotated` holds the names of the existing ones.
 pub fn rotation(policy: Policy, mut rotated: Vec<String>) -> Rotation {
     // Their names begin with the same log and a time: the oldest comes first.
     rotated.sort();

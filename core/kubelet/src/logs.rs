@@ -6,7 +6,7 @@ use alloc::string::{String, ToString};
 use knarr_typed_core::Pod;
 use knarr_typed_core::k8s_openapi::api::core::v1::{ContainerState, ContainerStateTerminated};
 
-/// Which run is wanted.
+/// The container instance whose log is requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Run {
     /// The one that runs, or else the last.
@@ -15,7 +15,7 @@ pub enum Run {
     Previous,
 }
 
-/// The id (`scheme://id`) of the container whose log is meant, by what the Pod's status says.
+/// The id (`scheme://id`) of the container with the requested log, from the Pod's status.
 ///
 /// # Errors
 /// Upstream's sentence when there is none.

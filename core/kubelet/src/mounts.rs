@@ -145,7 +145,7 @@ fn recursive_read_only(mount: &VolumeMount) -> Result<bool, ConfigError> {
     }
 }
 
-/// What a person reads when a part of a volume cannot be mounted; nothing of the node is told.
+/// The message for a failed subPath mount. It reveals nothing about the node.
 pub fn sub_path_failed(container: &Container, mount: &cri::Mount, step: SubPathStep) -> String {
     let own = container.volume_mounts.iter().flatten();
     let own = { own }.find(|own| own.mount_path == mount.container_path);
@@ -157,7 +157,7 @@ pub fn sub_path_failed(container: &Container, mount: &cri::Mount, step: SubPathS
     format!("{what} volumeMount {volume:?} of container {:?}", container.name)
 }
 
-/// What is done about a part of a volume before it is mounted.
+/// A step in preparing a subPath mount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SubPathStep {
     /// It is made, where it is missing.

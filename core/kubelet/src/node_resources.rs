@@ -18,28 +18,28 @@ use crate::resources;
 /// Amounts by the resources' names.
 pub type ResourceList = BTreeMap<String, Quantity>;
 
-/// A resource that no Pod can ask for, so that the node does not tell of it.
+/// The PID resource. Pods cannot request it, so the node does not report it.
 pub const PIDS: &str = "pid";
 /// What can be reserved.
 const RESERVABLE: [&str; 4] = ["cpu", "memory", "ephemeral-storage", PIDS];
 /// The kernel's least and most.
 const SHARES: core::ops::RangeInclusive<i64> = 2..=262_144;
 
-/// What is kept from Pods.
+/// The resources reserved from Pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reservations {
     /// For the system (`systemReserved`).
     pub system: ResourceList,
-    /// For what runs of Kubernetes beside Pods (`kubeReserved`).
+    /// Reserved for Kubernetes daemons (`kubeReserved`).
     pub kube: ResourceList,
-    /// Who is held to it.
+    /// The cgroups on which the reservations are enforced.
     pub enforcement: Enforcement,
 }
 
-/// Who cannot take more than is meant for them (`enforceNodeAllocatable`).
+/// The cgroups on which node allocatable is enforced (`enforceNodeAllocatable`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Enforcement {
-    /// Whether Pods together leave what is reserved for others.
+    /// Whether all Pods together are limited to the unreserved resources.
     pub pods: bool,
     /// Limits of the control groups that something is reserved for.
     pub groups: BTreeMap<String, LinuxContainerResources>,
@@ -51,16 +51,16 @@ impl Default for Enforcement {
     }
 }
 
-/// The control groups of what is reserved; empty for none.
+/// The cgroups of the reservations; empty if unset.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReservedCgroups<'a> {
     /// Of the system.
     pub system: &'a str,
-    /// Of what runs of Kubernetes beside Pods.
+    /// The cgroup of the Kubernetes daemons.
     pub kube: &'a str,
 }
 
-/// Reads what is reserved.
+/// Parses a reservation.
 ///
 /// # Errors
 /// What is wrong, for people.
@@ -80,7 +80,7 @@ pub fn reserved(config: &BTreeMap<String, String>) -> Result<ResourceList, Strin
 }
 
 impl Reservations {
-    /// Reads who is to be held to what is reserved.
+    /// Parses `enforceNodeAllocatable`.
     ///
     /// # Errors
     /// What is wrong, for people.
@@ -127,7 +127,7 @@ impl Reservations {
         own.fold(Quantity::default(), |sum, amount| &sum + amount)
     }
 
-    /// How much of a resource Pods may not ask for: what is reserved, and where they are evicted.
+    /// The non-allocatable part of a resource: the reservations plus the eviction threshold.
     #[must_use]
     pub fn kept(&self, name: &str, all: &Quantity, thresholds: &[Threshold]) -> Quantity {
         let signal = match name {
@@ -140,8 +140,8 @@ impl Reservations {
         &self.amount(name) + &hard
     }
 
-    /// What Pods may ask for: less than they could take, so that none is evicted who takes no more
-    /// than that. Memory of huge pages is not for others.
+    /// Node allocatable. It is below the enforced limit, so that Pods within their requests are not
+    /// evicted. Huge pages are subtracted from memory.
     ///
     /// # Errors
     /// The node has less than is to be kept from them.
@@ -182,8 +182,8 @@ fn cpu_shares(cpu: &Quantity) -> i64 {
     (cpu.milli_value().saturating_mul(1024) / 1000).clamp(*SHARES.start(), *SHARES.end())
 }
 
-/// The control groups above those of Pods, with their limits: that of all Pods first. The one that
-/// it lies in must not have less of the processors.
+/// The parent cgroups of Pods with their limits, starting with that of all Pods. Its own parent
+/// must not have less CPU.
 #[must_use]
 pub fn groups<'a>(
     root: &str,

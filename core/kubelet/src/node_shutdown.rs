@@ -22,21 +22,20 @@ pub struct GracePeriod {
     pub seconds: u64,
 }
 
-/// The periods of Pods that are not critical and of those that are, which have the last part of the
-/// whole.
+/// The grace periods of regular and of critical Pods. Critical Pods get the last part of `whole`.
 pub fn grace_periods(whole: u64, critical: u64) -> Vec<GracePeriod> {
     let others = GracePeriod { priority: 0, seconds: whole.saturating_sub(critical) };
     let critical = GracePeriod { priority: CRITICAL_PRIORITY, seconds: critical };
     if whole == 0 { Vec::new() } else { [others, critical].into() }
 }
 
-/// Which of some periods, in order of their priorities, is a Pod's.
+/// The index of a Pod's period in `periods`, which are sorted by priority.
 pub fn period_of(pod: &Pod, periods: &[GracePeriod]) -> usize {
     let priority = pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
     periods.partition_point(|own| own.priority <= priority).saturating_sub(1)
 }
 
-/// What ends a Pod.
+/// The eviction that terminates a Pod at shutdown.
 pub fn termination(period: GracePeriod) -> Eviction {
     let (message, cause) = (MESSAGE.to_owned(), Cause::NodeShutdown);
     Eviction { message, grace_seconds: period.seconds, cause }

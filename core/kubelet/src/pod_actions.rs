@@ -26,7 +26,7 @@ use crate::{
 };
 
 const DEFAULT_GRACE_SECONDS: i64 = 30;
-/// Why a Pod is not gone yet that is to end.
+/// The reason reported when a Pod could not be stopped.
 pub const END_FAILED: &str = "FailedKillPod";
 /// The exit code of a process that was killed.
 const KILLED: i32 = 137;
@@ -43,7 +43,7 @@ pub(crate) struct PodView<'a> {
     pub(crate) replaced: &'a BTreeMap<String, Replacement>,
 }
 
-/// Decides what a Pod needs next and what is to be reported of it. `None` when the Pod has no spec.
+/// Computes a Pod's next actions and status. `None` if the Pod has no spec.
 pub fn decide(
     pod: &Pod,
     observed: &Observed,

@@ -19,14 +19,14 @@ use crate::handlers::{self, Check};
 use crate::pod_actions::is_sidecar;
 use crate::{Action, Observed, PodEvent};
 
-/// What is asked of a container.
+/// The type of a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ProbeKind {
     /// Whether it is through with starting; the others wait for that.
     Startup,
     /// Whether it works at all.
     Liveness,
-    /// Whether it takes requests.
+    /// Whether the container can serve requests.
     Readiness,
 }
 
@@ -36,7 +36,7 @@ impl fmt::Display for ProbeKind {
     }
 }
 
-/// What came of a probe.
+/// The result of a probe.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// Well.
@@ -45,7 +45,7 @@ pub enum Outcome {
     Warning(String),
     /// Not well, and why.
     Failure(String),
-    /// The probe itself could not be made; it says nothing of the container.
+    /// The probe could not be run, which says nothing about the container.
     Error(String),
 }
 
@@ -67,7 +67,7 @@ struct Record {
     next: Timestamp,
 }
 
-/// What is known from probes. Soft state: lost, it goes on from what the API was told.
+/// Probe results. Soft state: if lost, it is rebuilt from the Pod's reported status.
 #[derive(Clone, Debug, Default)]
 pub struct Probes {
     records: BTreeMap<(String, ProbeKind), Record>,
@@ -96,7 +96,7 @@ fn after(at: Timestamp, wait: SignedDuration) -> Timestamp {
     at.saturating_add(wait).unwrap_or(at)
 }
 
-/// What a probe does, and within how many seconds it must be through.
+/// A probe's handler and its timeout in seconds.
 ///
 /// # Errors
 /// When it cannot be made, in words.
@@ -239,7 +239,7 @@ impl Probes {
         }
     }
 
-    /// Takes in what came of a probe of the run with that id; what people are told of it.
+    /// Records a probe result for the container with that id. Returns the Event to record, if any.
     pub fn handle_outcome(
         &mut self,
         pod: &Pod,

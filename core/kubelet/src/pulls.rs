@@ -39,11 +39,11 @@ pub struct Pull {
     pub name: String,
     /// How many runs of that there were before.
     pub attempt: u32,
-    /// How it went.
+    /// The state of the pull.
     pub outcome: PullOutcome,
-    /// How many pulls of the image failed in a row.
+    /// The number of consecutive failed pulls of the image.
     pub failures: u32,
-    /// Why the last of those failed.
+    /// The error of the last failure.
     pub error: String,
 }
 
@@ -184,34 +184,34 @@ fn normal(reason: &'static str, message: String) -> PodEvent {
     PodEvent { warning: false, reason: reason.into(), message }
 }
 
-/// What people are told when a pull begins.
+/// The Event for the start of a pull.
 #[must_use]
 pub fn begun(image: &str) -> PodEvent {
     normal("Pulling", format!("Pulling image {image:?}"))
 }
 
-/// How long a pull goes on before people are told how far it is for the `times`th time.
+/// The time from the start of a pull to its `times`th progress Event.
 #[must_use]
 pub fn progress_after(times: u32) -> SignedDuration {
     FIRST_PROGRESS.saturating_mul(1 << times.saturating_sub(1).min(4)).min(LAST_PROGRESS)
 }
 
-/// What people are told of a pull that takes long, in bytes.
+/// The progress Event for a slow pull. Sizes are in bytes.
 #[must_use]
 pub fn progress(image: &str, fetched: u64, total: u64) -> PodEvent {
     let text = format!("Pulling image {image:?}: {fetched} of {total} bytes");
     normal("PullProgress", text)
 }
 
-/// What people are told of an image that needed no pull.
+/// The Event for an image that is already present.
 #[must_use]
 pub fn present(image: &str) -> PodEvent {
     let text = "already present on machine and can be accessed by the pod";
     normal("Pulled", format!("Container image {image:?} {text}"))
 }
 
-/// What people are told when a pull is done: how long it took, and took with its wait for others,
-/// in milliseconds, and how many bytes the image has.
+/// The Event for a finished pull. `took` excludes queueing and `waited` includes it, both in
+/// milliseconds; `size` is in bytes.
 #[must_use]
 pub fn done(image: &str, took: u64, waited: u64, size: u64) -> PodEvent {
     let (took, waited) = (duration(took), duration(waited));
@@ -222,7 +222,7 @@ pub fn done(image: &str, took: u64, waited: u64, size: u64) -> PodEvent {
     normal("Pulled", text)
 }
 
-/// What people are told when a pull failed.
+/// The Events for a failed pull.
 #[must_use]
 pub fn failed(image: &str, why: &str) -> [PodEvent; 2] {
     let text = format!("Failed to pull image {image:?}: {why}");

@@ -17,7 +17,7 @@ pub const UNREAD: &str = "services have not yet been read at least once, cannot 
 
 type Key = (String, String);
 
-/// The Services of a cluster, as far as containers are told of them.
+/// The Service fields needed for environment variables.
 #[derive(Clone, Debug, Default)]
 pub struct Services {
     services: BTreeMap<Key, Service>,
@@ -59,7 +59,7 @@ impl Service {
 }
 
 impl Services {
-    /// Takes in a Service that is new or different.
+    /// Records an added or updated Service.
     pub fn put(&mut self, object: &Value) {
         let key = key(object);
         self.stale.remove(&key);
@@ -69,12 +69,12 @@ impl Services {
         }
     }
 
-    /// Takes in that a Service is gone.
+    /// Records a deleted Service.
     pub fn remove(&mut self, object: &Value) {
         self.services.remove(&key(object));
     }
 
-    /// The list begins anew: what is not put until [`Self::synced`] is gone.
+    /// A relist begins: Services not put before [`Self::synced`] are removed.
     pub fn restarted(&mut self) {
         self.stale = self.services.keys().cloned().collect();
     }

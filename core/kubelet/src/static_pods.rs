@@ -89,8 +89,7 @@ pub fn mirrored_uid(pod: &Pod) -> Option<&str> {
     pod.metadata.annotations.as_ref()?.get(MIRROR).map(String::as_str)
 }
 
-/// A Pod of the API that is no mirror Pod. What it says of where it comes from is its owner's word
-/// only.
+/// Sanitizes an API Pod that is not a mirror Pod. Its claims about its source are untrusted.
 #[must_use]
 pub fn from_api(mut pod: Pod) -> Pod {
     if let Some(source) = pod.metadata.annotations.as_mut().and_then(|all| all.get_mut(SOURCE)) {
@@ -99,7 +98,7 @@ pub fn from_api(mut pod: Pod) -> Pod {
     pod
 }
 
-/// Whether a Pod is a file's. Of the API's only those that went through [`from_api`] may be asked.
+/// Whether a Pod is a static Pod. An API Pod must pass through [`from_api`] first.
 #[must_use]
 pub fn is_static(pod: &Pod) -> bool {
     let annotations = pod.metadata.annotations.as_ref();

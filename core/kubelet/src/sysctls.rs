@@ -55,7 +55,7 @@ impl Allowlist {
         Ok(list)
     }
 
-    /// Why the node does not take a Pod, if it asks for something that is not allowed.
+    /// Rejects a Pod that sets a forbidden sysctl.
     #[must_use]
     pub fn reject(&self, pod: &Pod) -> Option<Rejection> {
         let spec = pod.spec.as_ref()?;

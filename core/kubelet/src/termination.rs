@@ -22,23 +22,23 @@ const FILE: &str = "io.knarr.termination-message";
 /// The annotation of one whose log stands in.
 const FALLBACK: &str = "io.knarr.termination-log";
 
-/// Where a container writes its message.
+/// A container's termination message file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MessageFile {
     /// The path that it sees.
     pub container_path: String,
     /// The file on the node.
     pub host_path: String,
-    /// What the container's record has to say of it.
+    /// The CRI annotations that record it on the container.
     pub annotations: BTreeMap<String, String>,
 }
 
-/// The folder of all such files of a Pod.
+/// The directory of a Pod's termination message files.
 pub fn message_dir(paths: &Paths) -> String {
     format!("{}/containers", paths.pod)
 }
 
-/// Where a run of a container writes its message.
+/// The termination message file of one run of a container.
 pub fn message_file(paths: &Paths, container: &Container, attempt: u32) -> Option<MessageFile> {
     let path = container.termination_message_path.as_ref().filter(|path| !path.is_empty())?;
     let container_path = if path.starts_with('/') { path.clone() } else { format!("/{path}") };

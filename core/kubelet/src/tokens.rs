@@ -25,8 +25,8 @@ pub struct Token {
 }
 
 impl Token {
-    /// When a new one is to be asked for: at 80 % of its life, at the latest after a day; `seed`
-    /// brings that forward by less than ten seconds.
+    /// When to refresh the token: at 80 % of its lifetime, or after a day at the latest. `seed`
+    /// adds up to ten seconds of early jitter.
     pub fn renew_at(&self, seed: u64) -> Timestamp {
         let jitter = SignedDuration::from_secs((seed % MAX_JITTER_SECONDS).cast_signed());
         let life = SignedDuration::from_secs(self.seconds);

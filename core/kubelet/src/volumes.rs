@@ -48,21 +48,21 @@ pub enum GroupChange {
     OnRootMismatch,
 }
 
-/// What a volume is made of.
+/// The source or content of a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Content {
-    /// An empty folder that lives as long as the Pod; in memory if asked, at most that large.
+    /// An emptyDir, optionally in memory and with a size limit.
     Empty {
         /// Whether it is a tmpfs.
         memory: bool,
         /// Bound in bytes, 0 for none.
         limit: i64,
     },
-    /// An empty folder of huge pages, of that many bytes each.
+    /// An emptyDir backed by huge pages of this size in bytes.
     HugePages(i64),
-    /// A folder of the node that outlives the Pod.
+    /// A directory on the node that outlives the Pod.
     Local {
-        /// Where it is.
+        /// The path on the node.
         path: String,
         /// How many bytes it may hold, if it was provisioned on this node.
         limit: Option<u64>,
@@ -71,9 +71,9 @@ pub enum Content {
         /// When it is given to the Pod's group.
         change: GroupChange,
     },
-    /// A path of the node and what it must be (`Directory`, `FileOrCreate`, …; empty: anything).
+    /// A hostPath and its type (`Directory`, `FileOrCreate`, …; empty is unchecked).
     Host(String, String),
-    /// A folder of an NFS server, and how it is mounted.
+    /// An NFS export and its mount options.
     Nfs {
         /// `SERVER:PATH`.
         source: String,
@@ -84,7 +84,7 @@ pub enum Content {
     Files(Medium, Vec<File>, Vec<String>),
 }
 
-/// Where the files of a volume are kept.
+/// The storage medium of a volume's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Medium {
     /// On the node's disk.
@@ -164,7 +164,7 @@ fn projection_need(source: &VolumeProjection) -> Option<Need> {
     })
 }
 
-/// The group that owns a Pod's volumes (`fsGroup`), but not those of the node.
+/// The group that owns a Pod's volumes (`fsGroup`), except host paths.
 pub fn fs_group(pod: &Pod) -> Option<u32> {
     let group = pod.spec.as_ref()?.security_context.as_ref()?.fs_group?;
     u32::try_from(group).ok()
@@ -191,7 +191,7 @@ fn only_user(pod: &Pod) -> Option<u32> {
     u32::try_from(first).ok()
 }
 
-/// The Pod as drivers of its volumes hear of it.
+/// The Pod information passed to CSI drivers.
 pub fn pod_info(pod: &Pod) -> PodInfo {
     let word = |text: &Option<String>| text.clone().unwrap_or_default();
     let account = pod.spec.as_ref().map(|spec| word(&spec.service_account_name));
@@ -217,8 +217,7 @@ fn csi_volume(pod: &Pod, volume: &Volume, sources: &Sources) -> Option<csi::Volu
     csi::Volume::persistent(&volume.name, persistent, is_claimed_read_only(volume))
 }
 
-/// The PersistentVolumes of a Pod that no other may have at the same time, but for those of CSI
-/// drivers.
+/// The Pod's non-CSI PersistentVolumes that no other Pod may use at the same time.
 pub fn single_pod_volumes(pod: &Pod, sources: &Sources) -> BTreeSet<String> {
     let all = volumes(pod).filter_map(|volume| sources.volumes.get(&claim_name(pod, volume)?));
     let is_single = |volume: &&Value| {
@@ -267,8 +266,8 @@ pub(crate) fn is_read_only(pod: &Pod, name: &str) -> bool {
     })
 }
 
-/// What each volume of a Pod holds, by name; images are mounted by the runtime, others by their
-/// drivers ([`csi_volumes`]).
+/// The content of each volume of a Pod, by name. The runtime mounts image volumes, and drivers
+/// mount CSI volumes ([`csi_volumes`]).
 ///
 /// # Errors
 /// When something is missing or not served; the text is for a FailedMount event.
@@ -296,8 +295,7 @@ pub fn contents(
     volumes(pod).filter(is_ours).map(content).collect()
 }
 
-/// The volumes whose files get the SELinux context of the Pod: all but those that are the node's or
-/// another machine's own.
+/// The volumes to relabel with the Pod's SELinux context: all except host and remote ones.
 pub fn relabelled(pod: &Pod, sources: &Sources) -> BTreeSet<String> {
     let is_foreign = |volume: &&Volume| {
         let claimed = claim_name(pod, volume).and_then(|claim| sources.volumes.get(&claim));
@@ -605,7 +603,7 @@ impl Files {
     }
 }
 
-/// What of a Pod itself its volumes show: they are written anew when this changes.
+/// The Pod metadata that its volumes expose. They are rewritten when it changes.
 pub fn shown(pod: &Pod) -> [BTreeMap<String, String>; 2] {
     [&pod.metadata.labels, &pod.metadata.annotations].map(|map| map.clone().unwrap_or_default())
 }

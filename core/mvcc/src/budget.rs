@@ -24,8 +24,8 @@ impl Keyspace {
         self.live_bytes() + self.history_bytes()
     }
 
-    /// Whether a command fits into a budget of bytes, beside `pending` bytes that were let in and
-    /// are not applied yet. What it takes is added to them.
+    /// Whether a command fits in a quota of `budget` bytes, given `pending` bytes that are admitted
+    /// but not yet applied. Adds the command's size to `pending`.
     pub fn admits(&self, command: &Command, budget: usize, pending: &mut usize) -> bool {
         // Most of the time there is room even if every key were new: nothing is looked up then.
         let most = growth(command, &fresh).map_or(0, |growth| growth.bytes);

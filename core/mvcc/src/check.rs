@@ -21,7 +21,7 @@ struct Writes<'a> {
 }
 
 impl Command {
-    /// Refuses what can never succeed, before it costs room in the log.
+    /// Rejects a command that can never succeed, before it is appended to the log.
     ///
     /// # Errors
     /// [`Refusal::EmptyKey`], [`Refusal::DuplicateKey`], [`Refusal::TooDeep`],
@@ -39,7 +39,7 @@ impl Command {
 }
 
 impl Txn {
-    /// Refuses what can never succeed: both branches and everything below them.
+    /// Rejects a transaction that can never succeed. Checks both branches recursively.
     ///
     /// # Errors
     /// As [`Command::check`].

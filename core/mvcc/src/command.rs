@@ -6,7 +6,7 @@ use core::fmt;
 use crate::model::{LeaseId, Revision, Txn, TxnResponse};
 use crate::settings::Change;
 
-/// The longest time to live a lease may ask for, in seconds (etcd's limit).
+/// The maximum lease TTL, in seconds (etcd's limit).
 pub const MAX_LEASE_TTL_SECS: i64 = 9_000_000_000;
 
 /// One entry of the replicated log.
@@ -25,37 +25,37 @@ pub enum Command {
         id: LeaseId,
         /// Time to live in seconds.
         ttl_secs: i64,
-        /// The pump's clock in milliseconds; the lease first ends at `now + ttl`.
+        /// The store's clock in milliseconds. The lease first expires at `now + ttl`.
         now: u64,
     },
-    /// Ends a lease and deletes its keys. Expiry is this command too, sent by the pump.
+    /// Revokes a lease and deletes its keys. The store also sends this on expiry.
     LeaseRevoke {
-        /// Which lease.
+        /// The lease id.
         id: LeaseId,
     },
     /// Changes the few facts beside the keys.
     Settings(Change),
-    /// A command that counts only while the settings are still those it was judged by.
+    /// A command that applies only if the settings still have the version that authorized it.
     Under {
         /// Their version.
         settings: u64,
-        /// What to do then; not another `Under`.
+        /// The guarded command; not another `Under`.
         command: Box<Command>,
     },
-    /// What the clock on the wall says before the next command.
+    /// The wall-clock time before the next command.
     Time {
         /// Milliseconds since 1970.
         wall_ms: u64,
     },
-    /// Has revisions go on from a newer one, and everything before it count as compacted: somebody
-    /// may have seen revisions up to there that another state had.
+    /// Bumps the revision and marks everything before it compacted, because clients may have seen
+    /// those revisions from another state.
     Advance {
         /// The newest revision from then on.
         revision: Revision,
     },
 }
 
-/// What an applied command answers.
+/// The result of an applied command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
     /// The transaction ran.
@@ -101,9 +101,9 @@ pub enum Refusal {
     Compacted(Revision),
     /// The revision is not there yet; the current revision.
     FutureRevision(Revision),
-    /// A key that is to be amended is not there.
+    /// The key to amend does not exist.
     KeyNotFound,
-    /// The settings are no longer those the command was judged by; their version. Judge again.
+    /// The settings changed since the command was authorized. Holds their version; authorize again.
     SettingsChanged(u64),
 }
 

@@ -4,13 +4,13 @@ use alloc::collections::VecDeque;
 
 use crate::model::Revision;
 
-/// What is kept when nobody compacts.
+/// The retention policy of auto-compaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AutoCompaction {
     /// Everything; the budgets aside.
     #[default]
     Off,
-    /// What is younger than so many milliseconds.
+    /// Keeps the history of this many milliseconds.
     Periodic(u64),
     /// So many revisions.
     Revisions(u64),
@@ -56,13 +56,13 @@ impl Compactor {
         }
     }
 
-    /// When to ask again.
+    /// When to call `tick` next.
     pub fn deadline(&self) -> Option<u64> {
         (self.mode != AutoCompaction::Off).then_some(self.next)
     }
 
-    /// Which revision to compact at, if any. Whether it could be done is told to
-    /// [`Compactor::done`]; otherwise it is wanted again next time.
+    /// The revision to compact at, if any. It is returned again until [`Compactor::done`] is
+    /// called.
     pub fn tick(&mut self, now: u64, revision: Revision) -> Option<Revision> {
         if self.mode == AutoCompaction::Off || now < self.next {
             return None;
@@ -86,7 +86,7 @@ impl Compactor {
         oldest.filter(|_| now >= self.due)
     }
 
-    /// The compaction that was wanted is done, or was by somebody else.
+    /// Records that the compaction is done, by this or another caller.
     pub fn done(&mut self, now: u64, at: Revision) {
         self.last = at;
         if let AutoCompaction::Periodic(period) = self.mode {

@@ -29,8 +29,8 @@ pub(crate) struct History {
     bytes: usize,
 }
 
-/// A change. The changes of one key are linked, latest first: what a key was is found from what it
-/// is, and forgetting the oldest changes is all that forgetting takes.
+/// One change. A key's changes are linked, latest first, so old versions are found from the current
+/// one and trimming only drops the oldest changes.
 #[derive(Clone, Debug)]
 pub struct Change {
     revision: Revision,
@@ -51,13 +51,13 @@ pub struct EventBatch {
     pub next: Revision,
 }
 
-/// Changes in a row, as they are held. It never splits one revision.
+/// A run of consecutive changes in stored form. It never splits a revision.
 #[derive(Debug)]
 pub struct Piece<'a> {
     changes: vec_deque::Iter<'a, Change>,
     /// Everything up to it, inclusive, is in it.
     pub upto: Revision,
-    /// What its changes weigh.
+    /// The memory cost of its changes.
     pub weight: usize,
 }
 
@@ -73,7 +73,7 @@ impl<'a> Piece<'a> {
     }
 }
 
-/// The asked part of history is no longer held.
+/// The requested history has been compacted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Compacted {
     /// The oldest revision whose changes are all still known: a watch can start there.
@@ -99,7 +99,7 @@ impl Keyspace {
         self.held(range, after, upto, budget)
     }
 
-    /// [`Keyspace::events`], whatever was compacted: all that is still held.
+    /// Like [`Keyspace::events`], but ignores compaction and returns all that is still in memory.
     ///
     /// # Errors
     /// [`Compacted`] when changes after `after` were forgotten.
@@ -330,7 +330,7 @@ impl Change {
 }
 
 impl Event {
-    /// What holding it costs beyond the newest versions, in bytes.
+    /// Its memory cost beyond the latest versions, in bytes.
     pub fn weight(&self) -> usize {
         let old = self.old.as_ref().map(|old| old.value.len());
         weight_of(self.key.len(), self.new.is_some(), old)

@@ -37,7 +37,7 @@ pub struct Keyspace {
 /// Why a revision cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadError {
-    /// It is no longer held; the oldest revision that is.
+    /// The revision is compacted. Holds the oldest readable one.
     Compacted(Revision),
     /// It does not exist yet; the newest that does.
     FutureRevision(Revision),
@@ -144,8 +144,8 @@ impl Keyspace {
         Ok(self.keys.get(key).and_then(|key| self.history.at(key, at)).map(Version::kv))
     }
 
-    /// The key-values of a range at revision `at` (0: the newest), in key order. They share what
-    /// the keyspace holds.
+    /// The key-values of a range at revision `at` (0 for the latest), in key order. They share
+    /// memory with the keyspace.
     ///
     /// # Errors
     /// [`ReadError`] when `at` is not held.
@@ -209,8 +209,7 @@ impl Keyspace {
         (found, last.map(|key| Bytes::copy_from_slice(key.newest.key())))
     }
 
-    /// The key-values of a range at a revision that is not below the [`Keyspace::floor`], whatever
-    /// was compacted.
+    /// The key-values of a range at a revision not below [`Keyspace::floor`], ignoring compaction.
     pub fn held_at(&self, range: &KeyRange, at: Revision) -> Vec<KeyValue> {
         self.versions_at(range, at).map(Version::kv).collect()
     }
@@ -304,10 +303,9 @@ impl Keyspace {
         Ok(Answer::Compact(self.revision))
     }
 
-    /// Forgets history that was compacted away or is over `budget` bytes, oldest first, at most
-    /// `limit` changes of it; whether there is more to forget. What is gone can no longer be read
-    /// here and answers "compacted". Which of it goes when is memory policy and no part of the
-    /// replicated state.
+    /// Trims up to `limit` changes that are compacted or exceed `budget` bytes, oldest first.
+    /// Returns whether more remain. Reads of trimmed history fail as compacted. Trimming is local
+    /// memory policy, not replicated state.
     pub fn forget(&mut self, budget: usize, limit: usize) -> bool {
         // A watcher may still start at the compaction revision itself, as with etcd.
         let wanted = Revision(self.compacted.0.saturating_sub(1));
@@ -330,7 +328,7 @@ impl Keyspace {
         self.forget(budget, usize::MAX);
     }
 
-    /// Nothing above `revision` is forgotten from now on: somebody still has to copy it.
+    /// Pins the history above `revision`, which a reader still has to copy.
     pub fn hold(&mut self, revision: Revision) {
         self.history.hold(revision);
     }

@@ -17,7 +17,7 @@ pub struct Lease {
     pub id: LeaseId,
     /// The granted time to live in seconds.
     pub ttl_secs: i64,
-    /// When it ends, on the pump's clock, in milliseconds.
+    /// The expiry time on the store's clock, in milliseconds.
     pub deadline: u64,
     /// The keys that end with it.
     pub keys: BTreeSet<Bytes>,
@@ -41,20 +41,20 @@ impl Keyspace {
         self.leases.by_id.values()
     }
 
-    /// When the next lease ends, in milliseconds on the pump's clock.
+    /// The next lease expiry on the store's clock, in milliseconds.
     pub fn next_expiry(&self) -> Option<u64> {
         self.leases.by_deadline.first().map(|(deadline, _)| *deadline)
     }
 
-    /// The leases that have ended at `now`, in the order they did. The pump sends a
+    /// The leases expired at `now`, in order of expiry. The caller sends a
     /// [`crate::Command::LeaseRevoke`] for each.
     pub fn expired(&self, now: u64) -> Vec<LeaseId> {
         let ended = self.leases.by_deadline.iter().take_while(|(deadline, _)| *deadline <= now);
         ended.map(|(_, id)| *id).collect()
     }
 
-    /// Renews a lease; its time to live in seconds, or `None` when there is no such lease or it has
-    /// ended already. Not replicated.
+    /// Renews a lease and returns its TTL in seconds; `None` if it is unknown or expired. Not
+    /// replicated.
     pub fn keep_alive(&mut self, id: LeaseId, now: u64) -> Option<i64> {
         let lease = self.leases.by_id.get(&id).filter(|lease| lease.deadline > now)?;
         let ttl_secs = lease.ttl_secs;
@@ -62,7 +62,7 @@ impl Keyspace {
         Some(ttl_secs)
     }
 
-    /// Renews every lease in full: deadlines of a former pump mean nothing on this one's clock.
+    /// Renews every lease to its full TTL. Deadlines from another process's clock are meaningless.
     pub fn renew_all(&mut self, now: u64) {
         let ids: Vec<LeaseId> = self.leases.by_id.keys().copied().collect();
         ids.into_iter().for_each(|id| self.leases.set_deadline(id, now));

@@ -9,8 +9,8 @@ use crate::model::{KeyValue, Revision};
 use crate::version::Version;
 
 impl Keyspace {
-    /// Takes over what another store did: `changes` up to `revision`, in its order; `None` deletes.
-    /// What was taken over already is passed over, so that a stream may begin again before its end.
+    /// Applies another store's `changes` up to `revision`, in order; `None` deletes. Changes
+    /// already applied are skipped, so the stream may restart from an earlier point.
     ///
     /// Leases are the other store's: keys name them, and are deleted by it.
     pub fn mirror(&mut self, revision: Revision, changes: Vec<(Bytes, Option<KeyValue>)>) {

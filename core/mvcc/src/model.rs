@@ -47,7 +47,7 @@ pub struct KeyValue {
 pub struct KeyRange {
     /// First key.
     pub start: Bytes,
-    /// Where it ends.
+    /// The end of the range.
     pub end: RangeEnd,
 }
 
@@ -62,7 +62,7 @@ pub enum RangeEnd {
     Unbounded,
 }
 
-/// What a comparison looks at. A missing key compares as version, revisions and lease 0.
+/// The field that a comparison tests. A missing key has version, revisions and lease 0.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CompareTarget {
     /// Number of versions since creation.
@@ -93,7 +93,7 @@ pub enum CompareOp {
 /// A guard of a transaction: holds when every key of the range satisfies it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Compare {
-    /// Which keys.
+    /// The key range.
     pub range: KeyRange,
     /// `key OP target`.
     pub op: CompareOp,
@@ -101,14 +101,14 @@ pub struct Compare {
     pub target: CompareTarget,
 }
 
-/// What a read looks for.
+/// A range request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Query {
-    /// Which keys.
+    /// The key range.
     pub range: KeyRange,
     /// As of this revision; 0: the newest.
     pub at: Revision,
-    /// At most this many, after all else; 0 means all.
+    /// The maximum number of results, applied last; 0 means no limit.
     pub limit: usize,
     /// In which order, if not that of the keys.
     pub order: Option<Order>,
@@ -116,20 +116,20 @@ pub struct Query {
     pub modified: (Revision, Revision),
     /// Only key-values created within these revisions, both inclusive; 0 is no bound.
     pub created: (Revision, Revision),
-    /// How much of what is found.
+    /// The projection of the results.
     pub part: Part,
 }
 
 /// An order of key-values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Order {
-    /// By what.
+    /// The sort field.
     pub by: OrderBy,
     /// Largest first.
     pub descending: bool,
 }
 
-/// What key-values can be ordered by.
+/// The sort field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OrderBy {
     /// The key.
@@ -152,7 +152,7 @@ pub enum Part {
     Whole,
     /// All but the values.
     Keys,
-    /// Only how many there are.
+    /// Only the count.
     Count,
 }
 
@@ -170,10 +170,10 @@ pub enum Op {
     },
     /// Deletes every key of the range.
     Delete {
-        /// Which keys.
+        /// The key range.
         range: KeyRange,
     },
-    /// Changes a key that must be there, and keeps what is `None` (etcd's `ignore_value` and
+    /// Updates an existing key, keeping the fields that are `None` (etcd's `ignore_value` and
     /// `ignore_lease`).
     Amend {
         /// Key.
@@ -200,10 +200,10 @@ pub struct Txn {
     pub failure: Vec<Op>,
 }
 
-/// What a read found.
+/// The result of a range request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RangeResult {
-    /// The key-values, at most the asked number.
+    /// The key-values, up to the limit.
     pub kvs: Vec<KeyValue>,
     /// How many keys the range holds, limit and bounds aside.
     pub count: usize,
@@ -211,14 +211,14 @@ pub struct RangeResult {
     pub more: bool,
 }
 
-/// What one operation answered.
+/// The result of one operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OpResponse {
     /// The version that was replaced, if any; of a put and of an amendment.
     Put(Option<Version>),
     /// The versions that were deleted, in key order.
     Delete(Vec<Version>),
-    /// What was read.
+    /// The result of a range request.
     Range(RangeResult),
     /// The answer of a nested transaction.
     Txn(TxnResponse),

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::model::{Event, KeyRange, KeyValue};
 
-/// What a range was before the changes this has seen.
+/// Reconstructs a range's state before a sequence of changes.
 #[derive(Clone, Debug)]
 pub struct Undo {
     range: KeyRange,
@@ -21,14 +21,14 @@ impl Undo {
         Self { range, before: BTreeMap::new() }
     }
 
-    /// Takes the next change, oldest first.
+    /// Adds the next change, oldest first.
     pub fn push(&mut self, event: Event) {
         if self.range.contains(&event.key) {
             self.before.entry(event.key).or_insert(event.old);
         }
     }
 
-    /// The key-values before all the changes, in key order, from those after them.
+    /// Given the key-values after all the changes, returns those before them, in key order.
     pub fn finish(self, after: impl IntoIterator<Item = KeyValue>) -> Vec<KeyValue> {
         let mut state: BTreeMap<Bytes, Option<KeyValue>> =
             after.into_iter().map(|kv| (kv.key.clone(), Some(kv))).collect();

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use crate::model::{KeyValue, Order, OrderBy, Part, Query, RangeResult, Revision};
 
 impl Query {
-    /// Answers it from the key-values of its range, which come in key order. What is counted is the
-    /// whole range: as in etcd, neither limit nor bounds matter to the count.
+    /// Evaluates the query on the key-values of its range, given in key order. As in etcd, the
+    /// count covers the whole range and ignores the limit and revision bounds.
     pub fn answer<'a>(&self, found: impl Iterator<Item = &'a KeyValue>) -> RangeResult {
         self.answer_with(found, KeyValue::clone)
     }

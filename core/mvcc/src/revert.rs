@@ -6,12 +6,12 @@ use crate::keyspace::Keyspace;
 use crate::model::{KeyRange, KeyValue, LeaseId, Op, Revision, Txn};
 use crate::version::Version;
 
-/// What takes a state back to an earlier one.
+/// The writes that revert a state to an earlier one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Revert {
     /// To be run in order.
     pub txns: Vec<Txn>,
-    /// How many keys come back that were deleted.
+    /// The number of deleted keys that are recreated.
     pub created: usize,
     /// How many get another value.
     pub changed: usize,
@@ -19,9 +19,9 @@ pub struct Revert {
     pub deleted: usize,
 }
 
-/// What is special about keys and values.
+/// Application-specific rules for reverting keys and values.
 pub trait RevertPolicy {
-    /// Whether a key says something about the present, and stays as it is.
+    /// Whether a key describes the present and must not be reverted.
     fn stays(&self, key: &[u8]) -> bool;
     /// Whether two values of a key are of one object. If not, the first one is deleted before the
     /// second one is put.
@@ -36,9 +36,8 @@ struct Put {
 }
 
 impl Keyspace {
-    /// What takes this state back to another one, in transactions that are encoded in at most so
-    /// many `bytes`, unless one value alone needs more. A key whose lease has ended since does not
-    /// come back.
+    /// The transactions that revert this state to `then`. Each is at most `bytes` when encoded,
+    /// unless a single value is larger. Keys whose lease has since expired are not restored.
     pub fn revert(&self, then: &Self, meaning: &impl RevertPolicy, bytes: usize) -> Revert {
         let (all, mut revert) = (KeyRange::prefix(""), Revert::default());
         let mut puts = Vec::new();

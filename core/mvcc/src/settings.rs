@@ -23,7 +23,7 @@ pub struct Settings {
 /// A change of some facts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
-    /// The version it was judged by.
+    /// The settings version that it was validated against.
     pub expect: u64,
     /// New values; `None` removes.
     pub entries: Vec<(Bytes, Option<Bytes>)>,

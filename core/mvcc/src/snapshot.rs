@@ -60,19 +60,19 @@ pub enum Item {
     Change {
         /// When.
         revision: Revision,
-        /// Which key.
+        /// The key.
         key: Bytes,
         /// The new version; `None` when deleted.
         new: Option<KeyValue>,
     },
     /// When revisions were made.
     Mark(Mark),
-    /// A change with what it replaced: archives of the past consist of these and of marks. In a
-    /// snapshot the version before is there already.
+    /// A change with its previous version. History archives consist of these and of marks; a
+    /// snapshot already contains the previous version.
     Past(Event),
 }
 
-/// How far a snapshot has come that is taken in pieces, while the state goes on.
+/// The cursor of an incremental snapshot, taken while writes continue.
 #[derive(Clone, Debug)]
 pub struct Walk {
     meta: Meta,
@@ -105,7 +105,7 @@ pub struct Restore {
 /// The items do not form a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RestoreError {
-    /// The first item is not the numbers, or they come twice.
+    /// The metadata item is not first, or appears twice.
     Meta,
     /// A key-value contradicts the numbers or the order.
     Order,
@@ -118,8 +118,8 @@ impl Keyspace {
         core::iter::from_fn(move || self.walk_on(&mut walk)).flatten()
     }
 
-    /// Begins a snapshot that is taken in pieces, with `budget` bytes of history and what must not
-    /// be forgotten yet. The history is held where that begins until [`Keyspace::end_walk`].
+    /// Begins an incremental snapshot, with `budget` bytes of history plus any that is pinned. That
+    /// history stays pinned until [`Keyspace::end_walk`].
     pub fn begin_walk(&mut self, budget: usize) -> Walk {
         let walk = self.walk(self.history.floor_within(budget));
         self.history.enter(walk.meta.floor);
@@ -222,7 +222,7 @@ impl Restore {
         Self::default()
     }
 
-    /// Takes the next item.
+    /// Adds the next snapshot item.
     ///
     /// # Errors
     /// [`RestoreError`] when it cannot come here.
@@ -268,8 +268,7 @@ impl Restore {
         self.state.as_ref().map_or(0, |(_, state)| state.held_bytes())
     }
 
-    /// The state, once every item has been taken. Its leases have no deadline yet: the pump calls
-    /// [`Keyspace::renew_all`].
+    /// The restored state. Its leases have no deadline until [`Keyspace::renew_all`] is called.
     ///
     /// # Errors
     /// [`RestoreError::Meta`] when there was no item.

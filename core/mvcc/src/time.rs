@@ -5,7 +5,7 @@ use alloc::collections::VecDeque;
 use crate::keyspace::Keyspace;
 use crate::model::Revision;
 
-/// What the clock on the wall said between two revisions.
+/// The wall-clock time between two revisions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mark {
     /// Everything up to it was made before.
@@ -19,8 +19,8 @@ pub struct Mark {
 pub struct Marks(VecDeque<Mark>);
 
 impl Marks {
-    /// Takes the next mark. A clock that was set back stands until it has caught up, and of marks
-    /// without a revision between them the last one counts.
+    /// Appends a mark. If the clock was set back, time stands still until it catches up. Of marks
+    /// with no revision between them, the last wins.
     pub fn push(&mut self, mark: Mark) {
         let newest = self.newest();
         let revision = newest.map_or(mark.revision, |newest| newest.revision.max(mark.revision));

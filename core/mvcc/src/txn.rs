@@ -60,8 +60,8 @@ impl Keyspace {
         }
     }
 
-    /// Refuses a command that may read what is no longer held here though nobody compacted it. It
-    /// must not come into the log: what it reads could not be told.
+    /// Rejects a command that may read a revision that was trimmed from memory but not compacted.
+    /// It must not enter the log, because its reads could not be answered.
     ///
     /// # Errors
     /// [`Refusal::Compacted`].

@@ -102,7 +102,7 @@ impl Version {
         &self.0[HEAD + self.key_len()..]
     }
 
-    /// What others are shown; it shares key and value, also of a deletion.
+    /// The public form of this version, also for a tombstone. It shares the key and value.
     pub fn kv(&self) -> KeyValue {
         let mut value = Bytes::from_owner(self.0.clone());
         value.advance(HEAD);

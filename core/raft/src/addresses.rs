@@ -23,7 +23,7 @@ impl<A> Default for AddressBook<A> {
 }
 
 impl<A: Clone + PartialEq> AddressBook<A> {
-    /// A member has connected, and says that it listens at these addresses.
+    /// Records the addresses that a connected member advertises.
     pub fn announce(&mut self, member: MemberId, addresses: Vec<A>) {
         self.announced.insert(member, addresses);
     }

@@ -24,12 +24,12 @@ use crate::progress::{Progress, ProgressState};
 use crate::raft::{Raft, State};
 use crate::term::{MemberId, Millis};
 
-/// What the loss of some members costs.
+/// The effect of losing some members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loss {
     /// Nothing: the others go on by themselves.
     None,
-    /// Nothing but time: the others wait until enough of the lost come back with their disks.
+    /// No data is lost, but the group is unavailable until enough of them return with their disks.
     Availability,
     /// If their disks are lost too, so are committed entries.
     Entries {
@@ -41,9 +41,9 @@ pub enum Loss {
 /// How another member, or this one, keeps up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemberStatus {
-    /// Who.
+    /// The member's id.
     pub id: MemberId,
-    /// What it is for.
+    /// The member's role.
     pub role: Role,
     /// It has everything up to here.
     pub match_index: u64,
@@ -158,8 +158,8 @@ impl Raft {
         }
     }
 
-    /// What it would cost to lose these members now, on top of those that do not answer. Only a
-    /// leader knows.
+    /// The effect of losing these members now, in addition to the unresponsive ones. `None` unless
+    /// this member is the leader.
     pub fn loss_of(&self, lost: &[MemberId]) -> Option<Loss> {
         let membership = self.membership();
         let remaining = || membership.ids().filter(|id| !lost.contains(id));
@@ -184,7 +184,7 @@ impl Raft {
         })
     }
 
-    /// How everybody keeps up; empty unless this member leads.
+    /// The replication status of all members; empty unless this member is the leader.
     pub fn members(&self) -> Vec<MemberStatus> {
         let status = |id| {
             let role = self.membership().role(id)?;

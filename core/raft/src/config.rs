@@ -6,11 +6,12 @@ use crate::term::{MemberId, Millis};
 /// How a leader knows that it still leads when it answers a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadMode {
-    /// A majority says so after the read came: one round trip, and no clock is trusted.
+    /// ReadIndex: a quorum confirms leadership after the read arrives. Costs one round trip and
+    /// trusts no clock.
     Index,
-    /// A majority said so a short while ago, and will not vote before that is over. The clocks of
-    /// two members may differ in speed by so many percent. A clock that stands still (a machine
-    /// that is suspended) breaks this.
+    /// Lease reads: a quorum confirmed leadership recently and will not vote until the lease ends.
+    /// Holds the tolerated clock drift in percent. Unsafe if a clock stops, as on a suspended
+    /// machine.
     Lease {
         /// The bound.
         drift_percent: u8,
@@ -20,13 +21,13 @@ pub enum ReadMode {
 /// A member's configuration. All members have the same times.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Who it is.
+    /// This member's id.
     pub id: MemberId,
     /// Chooses its election timeouts; no two members should have the same.
     pub seed: u64,
     /// Without a leader for this long and up to twice as long, it campaigns.
     pub election_timeout: Millis,
-    /// A leader is heard of this often.
+    /// The interval between a leader's heartbeats.
     pub heartbeat_interval: Millis,
     /// How reads are made linearizable.
     pub reads: ReadMode,

@@ -23,16 +23,16 @@ pub struct HashReport {
     pub hash: [u8; 32],
 }
 
-/// What a check has found out about a member.
+/// The result of a failed corruption check for a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Alarm {
-    /// Its state differs from another member's, and no majority says which is right. It serves.
+    /// Its state differs from another member's, and no majority decides. It keeps serving.
     Mismatch,
     /// A majority agrees on another state. It serves no clients until it agrees with a majority.
     Corrupt,
 }
 
-/// What a member knows from the checks so far.
+/// A member's results from the corruption checks so far.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CheckStatus {
     /// The members whose state differs from others'.
@@ -50,7 +50,7 @@ pub struct CorruptionCheck {
 }
 
 impl CorruptionCheck {
-    /// Starts without reports. `alarm` is what this member knew of itself before its restart.
+    /// Starts without reports. `alarm` is this member's own alarm from before its restart.
     pub fn new(own: MemberId, alarm: Option<Alarm>) -> Self {
         let alarms = alarm.map(|alarm| (own, alarm)).into_iter().collect();
         Self { own, rounds: BTreeMap::new(), alarms }

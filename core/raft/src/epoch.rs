@@ -16,16 +16,16 @@ use crate::raft::{Raft, Restored, State};
 use crate::ready::HardState;
 use crate::term::{MemberId, Millis, Position, Term};
 
-/// A newer epoch began without this member. It takes part again once its state is what it was at
-/// `fork`, and it starts with [`Fence::restored`].
+/// A newer epoch began without this member. To rejoin, it must roll its state back to `fork` and
+/// start with [`Fence::restored`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fence {
     /// The last entry that both have committed and this member applied. Position 0 if the log
     /// begins after it: then everything has to be copied.
     pub fork: Position,
-    /// What this member's log has after this index, the new epoch never received. Up to there the
-    /// two are the same, and all of it counts there: who makes its state of the log may begin with
-    /// this as the fork.
+    /// The new epoch never received this member's entries after this index. Up to it, the logs are
+    /// identical and valid in the new epoch, so a caller that rebuilds its state from the log may
+    /// use it as the fork.
     pub received: u64,
     /// The new epoch's term.
     pub term: Term,
@@ -34,15 +34,15 @@ pub struct Fence {
 /// Why a member cannot be promoted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PromoteError {
-    /// It is no member, or a newer epoch has stopped it.
+    /// It is not a member, or a newer epoch has fenced it.
     NotMember,
-    /// It leads, or has heard of the leader a moment ago.
+    /// It is the leader, or heard from the leader recently.
     LeaderLives,
 }
 
 impl Fence {
-    /// What a member starts with whose state was taken back to the fork. It has no members until it
-    /// is sent them.
+    /// The initial state of a member that was rolled back to the fork. Its membership is empty
+    /// until it receives one.
     pub fn restored(&self) -> Restored {
         let Self { fork, term, .. } = *self;
         let hard_state = HardState { term, vote: None, commit: fork.index, epoch: term.epoch() };
@@ -61,8 +61,8 @@ impl Restored {
         in_log.unwrap_or(&self.snapshot.membership)
     }
 
-    /// The members that must be off before [`Restored::force`]; `None` if there is nothing to
-    /// force. `former` are those that have left the membership without being removed.
+    /// The members that must be stopped before [`Restored::force`]; `None` if there is nothing to
+    /// force. `former` lists those that left the membership without being removed.
     pub fn rivals(&self, own: MemberId, former: Vec<MemberId>) -> Option<Vec<MemberId>> {
         let membership = self.membership();
         if !membership.is_only(own) {
@@ -74,8 +74,8 @@ impl Restored {
         (is_fenced || epoch == 0 && !former.is_empty()).then_some(former)
     }
 
-    /// What [`Raft::promote`] writes, for a member that is not running: to be made durable
-    /// together. It is never refused, not even for a member that was removed or fenced.
+    /// The writes of [`Raft::promote`] for a member that is not running, to be persisted
+    /// atomically. It never fails, even for a removed or fenced member.
     pub fn force(self, own: MemberId) -> (HardState, Entry) {
         let mut raft = Raft::new(Config::new(own, 0), self, 0);
         // After a force without a new epoch, equal positions may name different entries: the
@@ -95,7 +95,7 @@ impl Raft {
         self.term().epoch() != self.epoch
     }
 
-    /// The epoch it takes part in.
+    /// The member's current epoch.
     pub fn epoch(&self) -> u32 {
         self.epoch
     }
@@ -126,10 +126,10 @@ impl Raft {
         }
     }
 
-    /// Makes this member a group of its own, in a new epoch. What the lost group had committed and
-    /// not sent is lost: [`Raft::last`] and [`Raft::leader_commit`] tell how much that is, as far
-    /// as this member heard. The caller makes sure that the group is off, and that only one member
-    /// is promoted.
+    /// Makes this member a single-member group in a new epoch. Entries that the lost group
+    /// committed but did not send are lost; [`Raft::last`] and [`Raft::leader_commit`] show how
+    /// many, as far as this member knows. The caller must ensure that the old group is stopped and
+    /// that only one member is promoted.
     ///
     /// # Errors
     /// [`PromoteError`].
@@ -162,13 +162,13 @@ impl Raft {
         self.become_leader(Payload::Membership(membership));
     }
 
-    /// Tells a member of an earlier epoch this one's term, which stops it. Without that a learner,
-    /// or a member that was promoted too, would never hear of it: they call nobody.
+    /// Sends this member's term to a member of an earlier epoch, which stops it. A learner or
+    /// another promoted member initiates no contact and would otherwise never find out.
     pub fn fence(&mut self, former: MemberId) {
         self.reply(former, Body::HeartbeatResponse { beat: Beat::default() });
     }
 
-    /// The newest commit index that it has heard of.
+    /// The highest commit index that it has received.
     pub fn leader_commit(&self) -> u64 {
         self.leader_commit.max(self.commit)
     }

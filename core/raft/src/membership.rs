@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 
 use crate::term::{MemberId, Position, Term};
 
-/// What a member is for.
+/// The member's role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// Has everything, votes, and may lead.
@@ -22,7 +22,7 @@ pub enum Role {
 /// One member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// What it is for.
+    /// The member's role.
     pub role: Role,
     /// A leader hands over to a voter with a higher priority.
     pub priority: u8,
@@ -31,12 +31,12 @@ pub struct Member {
 /// Members by id.
 pub type Members = BTreeMap<MemberId, Member>;
 
-/// Where an epoch began: what the promoted follower had of the log before.
+/// The start of an epoch: the promoted follower's log position at that time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EpochStart {
     /// The epoch's first term.
     pub term: Term,
-    /// What the promoted member knew to be committed.
+    /// The promoted member's commit index.
     pub committed: u64,
     /// The end of its log.
     pub last: Position,
@@ -49,18 +49,18 @@ impl EpochStart {
     }
 }
 
-/// The members, and those before them while a change is under way.
+/// The current members and, during joint consensus, the previous ones.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Membership {
-    /// Who belongs to the group.
+    /// The current members.
     pub members: Members,
-    /// Who belonged to it before a joint change; empty otherwise. Both majorities are needed.
+    /// The members before a joint change; empty otherwise. Both majorities are needed.
     pub outgoing: Members,
     /// All epochs but the first.
     pub epochs: Vec<EpochStart>,
 }
 
-/// Why bytes are no membership.
+/// The error for an undecodable membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Damaged;
 
@@ -80,13 +80,13 @@ impl Membership {
         [&self.members, &self.outgoing].into_iter().filter(|half| !half.is_empty())
     }
 
-    /// Everybody, once.
+    /// All member ids, without duplicates.
     pub fn ids(&self) -> impl Iterator<Item = MemberId> {
         let before = self.outgoing.keys().filter(|id| !self.members.contains_key(id));
         self.members.keys().chain(before).copied()
     }
 
-    /// What a member is: the more of two roles while a change is under way.
+    /// A member's role. During a joint change, the higher of its two roles.
     pub fn role(&self, id: MemberId) -> Option<Role> {
         let roles = || self.halves().filter_map(|half| half.get(&id)).map(|member| member.role);
         roles().find(|role| *role != Role::Learner).or_else(|| roles().next())
@@ -108,7 +108,7 @@ impl Membership {
         self.role(id) == Some(Role::Voter)
     }
 
-    /// Whether those for whom `agrees` holds are a majority.
+    /// Whether the members for which `agrees` holds form a quorum.
     pub fn has_quorum(&self, agrees: impl Fn(MemberId) -> bool) -> bool {
         let mut halves = self.halves().peekable();
         halves.peek().is_some()
@@ -120,7 +120,7 @@ impl Membership {
         !voters(&self.members).eq(voters(members))
     }
 
-    /// As bytes: numbers of 8 bytes, little endian. Counts come before lists.
+    /// Encodes as 8-byte little-endian numbers, with each list preceded by its length.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         let mut put = |number: u64| out.extend_from_slice(&number.to_le_bytes());

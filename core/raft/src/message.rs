@@ -7,12 +7,12 @@ use bytes::Bytes;
 use crate::membership::{EpochStart, Membership};
 use crate::term::{MemberId, Millis, Position, Term};
 
-/// What an entry says.
+/// The content of a log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Payload {
     /// A command for the state machine. An empty one does nothing: each leader begins with it.
     Command(Bytes),
-    /// Who the members are from here on. The state machine passes it over.
+    /// The membership from this entry on. The state machine skips it.
     Membership(Membership),
 }
 
@@ -29,35 +29,35 @@ impl Payload {
 /// One entry of the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Where it stands.
+    /// The entry's term and index.
     pub position: Position,
-    /// What it says.
+    /// The content of a log entry.
     pub payload: Payload,
 }
 
 /// A message from one member to another. The shell encodes it, and may lose, repeat and reorder it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
-    /// Who sends it.
+    /// The sender.
     pub from: MemberId,
-    /// Whom it is for.
+    /// The recipient.
     pub to: MemberId,
     /// The sender's term; of a pre-vote, the term it would campaign in.
     pub term: Term,
-    /// What it says.
+    /// The content of a message.
     pub body: Body,
 }
 
 /// Whether a campaign is one yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Campaign {
-    /// Asks who would vote. Nobody's term moves.
+    /// PreVote: polls the voters without changing any term.
     PreVote,
-    /// Asks for votes.
+    /// A real election.
     Vote,
 }
 
-/// Names a round of heartbeats. Who answers gives it back.
+/// Identifies a heartbeat round. Responses echo it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Beat {
     /// Counts the leader's rounds.
@@ -71,41 +71,41 @@ pub struct Beat {
 /// A piece of a snapshot's bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotPiece {
-    /// Which snapshot.
+    /// The snapshot's metadata.
     pub snapshot: Snapshot,
-    /// Where the piece begins.
+    /// The chunk's offset in bytes.
     pub offset: u64,
     /// The bytes. They are empty when the message leaves the core: the shell reads them.
     pub data: Bytes,
-    /// Whether nothing comes after it; the shell says so too.
+    /// Whether this is the last chunk. Also set by the shell.
     pub is_last: bool,
 }
 
-/// What a snapshot stands for.
+/// Snapshot metadata.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Snapshot {
     /// The last entry that is applied in it.
     pub position: Position,
-    /// Who the members were then.
+    /// The membership at that position.
     pub membership: Membership,
 }
 
-/// What a message says.
+/// The content of a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Body {
-    /// Asks for a vote.
+    /// Requests a vote or pre-vote.
     RequestVote {
         /// Whether it counts.
         campaign: Campaign,
         /// The end of the candidate's log.
         last: Position,
-        /// The leader asked for this campaign, after giving up so many transfers: voters are not
-        /// bound to it.
+        /// Set for a leadership transfer, to the number of transfers that the leader abandoned
+        /// before. It releases voters from the leader's lease.
         transfer: Option<u64>,
     },
     /// Answers it.
     Vote {
-        /// What was asked.
+        /// The campaign that this answers.
         campaign: Campaign,
         /// Whether the candidate has the vote.
         granted: bool,
@@ -139,25 +139,25 @@ pub enum Body {
     },
     /// The leader lives.
     Heartbeat {
-        /// Which round.
+        /// The heartbeat round.
         beat: Beat,
-        /// What the receiver may commit.
+        /// The index up to which the receiver may commit.
         commit: u64,
-        /// What the leader has committed.
+        /// The leader's commit index.
         leader_commit: u64,
-        /// Where the group's epochs began.
+        /// The starts of the group's epochs.
         epochs: Vec<EpochStart>,
     },
     /// Answers it.
     HeartbeatResponse {
-        /// Which round.
+        /// The heartbeat round.
         beat: Beat,
     },
-    /// A piece of a snapshot, for who is behind the log.
+    /// InstallSnapshot: one chunk, for a member that is behind the start of the log.
     Snapshot(SnapshotPiece),
     /// So much of a snapshot is durable.
     SnapshotReceived {
-        /// Which one.
+        /// The snapshot's position.
         position: Position,
         /// The next byte that is wanted.
         offset: u64,
@@ -167,7 +167,7 @@ pub enum Body {
         /// How many transfers the leader had given up before.
         transfers: u64,
     },
-    /// A follower asks for a linearizable read.
+    /// A follower requests a read index for a linearizable read.
     ReadIndex {
         /// Names the request.
         context: u64,

@@ -15,7 +15,7 @@ use crate::term::{MemberId, Millis, Position};
 /// Why nothing was appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProposeError {
-    /// Another member leads, or nobody knows who does.
+    /// This member is not the leader. Holds the leader, if known.
     NotLeader(Option<MemberId>),
     /// The leader is handing over: try again in a moment.
     Transferring,
@@ -42,9 +42,8 @@ impl Raft {
         }
     }
 
-    /// Appends commands. The position is the last one's; those before stand in front of it. A
-    /// command is carried out when it is given out with its own position, and lost when another
-    /// entry is given out with its index.
+    /// Appends commands and returns the position of the last one. A command succeeded if it is
+    /// committed at its position, and is lost if another entry is committed at its index.
     ///
     /// # Errors
     /// [`ProposeError`]; nothing was appended.
@@ -61,8 +60,8 @@ impl Raft {
         Ok(self.log.last())
     }
 
-    /// Changes who belongs to the group. When voters change, both the old and the new majority
-    /// decide until the change is committed; the leader ends that by itself.
+    /// Changes the membership. A change of voters uses joint consensus: both majorities decide
+    /// until it is committed, and the leader then leaves the joint state automatically.
     ///
     /// # Errors
     /// [`ProposeError`]; nothing was appended.

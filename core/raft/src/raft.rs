@@ -13,38 +13,38 @@ use crate::message::{Body, Campaign, Entry, Message, Snapshot};
 use crate::ready::{HardState, Outbox};
 use crate::term::{MemberId, Millis, Position, Term};
 
-/// What a member does for the group.
+/// The member's Raft state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
-    /// Takes what a leader sends.
+    /// Replicates from a leader.
     Follower,
-    /// Asks whether it would be elected.
+    /// Runs a pre-vote.
     PreCandidate,
-    /// Asks for votes.
+    /// Runs an election.
     Candidate,
-    /// Decides what the log holds.
+    /// Appends and replicates entries.
     Leader,
 }
 
-/// What a disk had when a member starts. The default is a member that has nothing yet.
+/// The persisted state at startup. The default is a new, empty member.
 #[derive(Clone, Debug, Default)]
 pub struct Restored {
     /// The last one that was persisted.
     pub hard_state: HardState,
     /// The newest complete one; of a new group, the members and position 0.
     pub snapshot: Snapshot,
-    /// What the log has after it.
+    /// The log entries after the snapshot.
     pub entries: Vec<Entry>,
     /// A snapshot that was being received.
     pub received: Option<Received>,
 }
 
-/// How much of a snapshot has come.
+/// The progress of an incoming snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Received {
-    /// Who sends it.
+    /// The sender.
     pub from: MemberId,
-    /// Which one.
+    /// The snapshot's position.
     pub position: Position,
     /// The next byte that is missing.
     pub offset: u64,
@@ -80,8 +80,8 @@ pub struct Raft {
 }
 
 impl Raft {
-    /// A member that starts with what its disk had. The state machine is as the snapshot left it:
-    /// entries after it are given out again.
+    /// Starts a member from its persisted state. The state machine must be at the snapshot; later
+    /// entries are delivered again.
     pub fn new(config: Config, restored: Restored, now: Millis) -> Self {
         let Restored { hard_state, snapshot, entries, received } = restored;
         let HardState { term, vote, commit, epoch } = hard_state;
@@ -139,7 +139,7 @@ impl Raft {
         if self.state == State::Leader { self.lead.heartbeat_at } else { self.campaign_at }
     }
 
-    /// Does what is due.
+    /// Runs the timers that are due.
     pub fn handle_timeout(&mut self, now: Millis) {
         self.pass(now);
         if self.now < self.poll_timeout() {
@@ -154,7 +154,7 @@ impl Raft {
         }
     }
 
-    /// Takes a message.
+    /// Handles a message from another member.
     pub fn step(&mut self, now: Millis, message: Message) {
         self.pass(now);
         if message.to != self.config.id {
@@ -208,13 +208,13 @@ impl Raft {
         self.send_durable(message);
     }
 
-    /// What a snapshot of the state after an applied entry stands for.
+    /// The metadata for a snapshot taken after applying the entry at `index`.
     pub fn snapshot(&self, index: u64) -> Option<Snapshot> {
         self.log.snapshot(index).filter(|_| index <= self.applied)
     }
 
-    /// A snapshot is durable. The log forgets entries up to `to`: fewer than the snapshot has, so
-    /// that who is a little behind needs no snapshot.
+    /// Records a durable snapshot and drops log entries up to `to`. Keep `to` below the snapshot's
+    /// index, so that a slightly lagging follower needs no snapshot.
     pub fn compact(&mut self, snapshot: Snapshot, to: u64) {
         if snapshot.position.index > self.snapshot.position.index {
             self.log.compact(to.min(snapshot.position.index));
@@ -222,12 +222,12 @@ impl Raft {
         }
     }
 
-    /// Who it is.
+    /// This member's id.
     pub fn id(&self) -> MemberId {
         self.config.id
     }
 
-    /// What it does.
+    /// The member's Raft state.
     pub fn state(&self) -> State {
         self.state
     }
@@ -237,7 +237,7 @@ impl Raft {
         self.ballot.term
     }
 
-    /// Who leads, as far as it knows.
+    /// The current leader, if known.
     pub fn leader(&self) -> Option<MemberId> {
         self.ballot.leader
     }

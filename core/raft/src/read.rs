@@ -16,8 +16,8 @@ pub(crate) struct Read {
 }
 
 impl Raft {
-    /// Asks for a linearizable read; a [`ReadState`] with the context answers. It may be lost when
-    /// the leader changes: the caller asks again. False without a leader.
+    /// Requests a linearizable read, answered by a [`ReadState`] with the same context. It may be
+    /// lost on a leader change, so the caller retries. Returns false if there is no leader.
     pub fn read_index(&mut self, now: u64, context: u64) -> bool {
         self.pass(now);
         match self.leader().filter(|_| !self.is_fenced()) {

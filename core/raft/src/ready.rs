@@ -9,16 +9,16 @@ use crate::message::{Body, Entry, Message, SnapshotPiece};
 use crate::raft::Raft;
 use crate::term::{MemberId, Millis, Position, Term};
 
-/// What a member must not forget, beside its log.
+/// The state that must be persisted in addition to the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
     /// The newest term it knows.
     pub term: Term,
-    /// Who has its vote in that term.
+    /// The member that it voted for in that term.
     pub vote: Option<MemberId>,
-    /// What it knew to be committed; an older number does no harm.
+    /// The commit index. A stale value is harmless.
     pub commit: u64,
-    /// The epoch it takes part in; see [`Fence`].
+    /// The member's epoch; see [`Fence`].
     pub epoch: u32,
 }
 
@@ -34,22 +34,22 @@ pub struct ReadState {
 /// A piece of a snapshot to be written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReceivedPiece {
-    /// Who sends it: two members' snapshots of one position may differ in their bytes.
+    /// The sender. Two members' snapshots of one position may differ in their bytes.
     pub from: MemberId,
     /// The piece.
     pub piece: SnapshotPiece,
 }
 
-/// What is to be done. See the crate's documentation for the order.
+/// A batch of work for the caller. See the crate documentation for the order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ready {
-    /// To be given to [`Raft::persisted`], if there is something to persist.
+    /// Pass this to [`Raft::persisted`], if there is something to persist.
     pub number: u64,
     /// To be persisted, first.
     pub hard_state: Option<HardState>,
     /// To be persisted. After the last piece the snapshot replaces state and log.
     pub pieces: Vec<ReceivedPiece>,
-    /// To be persisted. They replace what the log has from the first one's index on.
+    /// Entries to persist. They replace the log from the first one's index on.
     pub entries: Vec<Entry>,
     /// To be sent, without waiting for the disk.
     pub messages: Vec<Message>,
@@ -59,18 +59,18 @@ pub struct Ready {
     pub reads: Vec<ReadState>,
     /// A newer epoch began without this member, which has stopped.
     pub fence: Option<Fence>,
-    /// The disk has lost entries up to this index, which this member had said to have. It must
-    /// stop, and comes back under a new id.
+    /// The disk lost entries up to this index that this member had acknowledged. It must stop and
+    /// rejoin under a new id.
     pub amnesia: Option<u64>,
 }
 
 impl Ready {
-    /// Whether [`Raft::persisted`] must be told when it is durable.
+    /// Whether it has writes, which must be reported to [`Raft::persisted`] once durable.
     pub fn must_persist(&self) -> bool {
         self.hard_state.is_some() || !self.pieces.is_empty() || !self.entries.is_empty()
     }
 
-    /// Whether nothing is to be done.
+    /// Whether it contains no work.
     pub fn is_empty(&self) -> bool {
         *self == Self { number: self.number, ..Self::default() }
     }
@@ -137,7 +137,7 @@ impl Raft {
             || !self.outbox.pieces.is_empty()
     }
 
-    /// What is to be done now. To be called after every input until it is empty.
+    /// Takes the pending work. Call it after every input until the result is empty.
     pub fn ready(&mut self) -> Ready {
         let mut ready = Ready::default();
         if self.is_dirty() {

@@ -1,6 +1,6 @@
 //! Decides how a member starts, from its flags and the state of its data directory.
 
-/// What a data directory holds.
+/// The state of a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DataDir {
     /// No store.
@@ -14,14 +14,14 @@ pub enum DataDir {
     },
 }
 
-/// What the operator asks for.
+/// The start mode requested by flags.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StartOptions {
     /// `--force-new-cluster`.
     pub force: bool,
     /// A newer epoch has stopped this member, and its old data is set aside.
     pub is_superseded: bool,
-    /// It asks to be admitted: `--join`, `--follower`.
+    /// Whether it requests to join a cluster: `--join`, `--follower`.
     pub joins: bool,
     /// `--initial-cluster-state=existing`.
     pub was_added: bool,
@@ -44,9 +44,9 @@ pub enum Start {
     Force,
     /// A superseded member joins the newer epoch under a new id.
     Rejoin,
-    /// A new member asks to be admitted.
+    /// A new member requests to join.
     Join,
-    /// A member that was added asks the others for its id.
+    /// A member that was already added gets its id from the others.
     Introduce,
     /// The named members begin a group together.
     Bootstrap,

@@ -5,7 +5,7 @@ use core::fmt;
 /// A member's id, as in the headers of the store's files.
 pub type MemberId = u64;
 
-/// Milliseconds of a clock that only goes forward. Every member has its own.
+/// Milliseconds on a member's own monotonic clock.
 pub type Millis = u64;
 
 /// Raft's term. The upper half is the *epoch*: it grows when a follower of another city is
@@ -19,7 +19,7 @@ pub struct Term(pub u64);
 const PROMOTED_BITS: u32 = 20;
 
 impl Term {
-    /// How often the group was promoted, and who was last.
+    /// The epoch: encodes the number of promotions and the last promoted member.
     pub const fn epoch(self) -> u32 {
         (self.0 >> 32) as u32
     }
@@ -52,7 +52,7 @@ impl fmt::Display for Term {
     }
 }
 
-/// Where an entry stands. It names the entry and, by log matching, everything before it. The order
+/// A log position. It identifies an entry and, by log matching, all entries before it. The ordering
 /// is Raft's "at least as up-to-date".
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position {

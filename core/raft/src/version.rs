@@ -9,7 +9,7 @@ use core::fmt;
 pub struct Versions {
     /// Of an older group it would not understand the records.
     pub oldest: u32,
-    /// What it knows itself.
+    /// The newest version that it supports.
     pub newest: u32,
 }
 
@@ -33,8 +33,8 @@ pub enum VersionError {
 }
 
 impl Versions {
-    /// Those of this build. Whoever adds a record or a message that older builds do not know raises
-    /// the newest, and has it wait for the group's version.
+    /// The versions of this build. A new record or message raises `newest`, and must not be used
+    /// before the group has reached that version.
     ///
     /// * 1 – all that there was before members agreed on a version;
     /// * 2 – the command that has revisions go on from a newer one;
@@ -56,8 +56,8 @@ impl Versions {
     }
 }
 
-/// The version that a group can go on to: the newest that every member knows. `None` while one of
-/// them has not said what it knows, and when that would not be newer.
+/// The version that the group can advance to: the newest that every member supports. `None` if a
+/// member has not reported yet, or if that version is not newer.
 pub fn next_version(
     group: Option<u32>,
     members: impl IntoIterator<Item = Option<Versions>>,

@@ -9,9 +9,9 @@ use crate::term::{MemberId, Millis, Position, Term};
 pub struct WitnessState {
     /// The newest term it knows.
     pub term: Term,
-    /// Who has its vote in that term.
+    /// The member that it voted for in that term.
     pub vote: Option<MemberId>,
-    /// How far the group's log reaches, as it was told.
+    /// The last log position that the leader reported.
     pub last: Position,
 }
 
@@ -28,18 +28,18 @@ pub struct Witness {
 }
 
 impl Witness {
-    /// A witness that starts with what its disk had.
+    /// Starts a witness from its persisted state.
     pub fn new(id: MemberId, election_timeout: Millis, state: WitnessState, now: Millis) -> Self {
         let WitnessState { term, vote, last } = state;
         Self { now, ballot: Ballot::new(id, (term, vote), now, election_timeout), last }
     }
 
-    /// What must be durable before the answers that were given leave.
+    /// The state to persist before responses are sent.
     pub fn state(&self) -> WitnessState {
         WitnessState { term: self.ballot.term, vote: self.ballot.vote, last: self.last }
     }
 
-    /// Takes a message. The answer may leave once [`Witness::state`] is durable, if that changed.
+    /// Handles a message. If [`Witness::state`] changed, persist it before sending the response.
     pub fn step(&mut self, now: Millis, message: &Message) -> Option<Message> {
         self.now = self.now.max(now);
         let (body, transfers) = match message.body {

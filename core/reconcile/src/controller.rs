@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::plan::{Ask, Plan};
 use crate::view::{Delta, Index, InformerCache};
 
-/// What a controller works on: one object, or whatever its wake functions name.
+/// A work queue key: an object, or any name that a [`Wake`] function returns.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key {
     /// The resource.
@@ -27,7 +27,7 @@ impl Key {
     }
 }
 
-/// Which keys a change of a watched object wakes.
+/// Maps a change of a watched object to the keys to enqueue.
 #[derive(Clone, Copy)]
 pub enum Wake {
     /// None: the controller only looks at these objects.
@@ -38,7 +38,7 @@ pub enum Wake {
     Controller(Resource, &'static str),
     /// The one key of a controller that works on everything at once.
     Everything(Resource),
-    /// What this function says; it sees the view after the change.
+    /// The keys that this function returns. It sees the cache after the change.
     With(fn(&InformerCache, &Delta<'_>) -> Vec<Key>),
 }
 
@@ -66,12 +66,12 @@ impl Wake {
     }
 }
 
-/// A resource that a controller watches, whom its changes wake, and how it finds objects in it.
+/// A resource that a controller watches, with its event handler and indexes.
 #[derive(Clone, Copy)]
 pub struct Watch {
     /// The resource; [`crate::CUSTOM_KINDS`] for all that are defined.
     pub resource: Resource,
-    /// Who wakes.
+    /// The keys that a change enqueues.
     pub wake: Wake,
     /// The indexes that it uses.
     pub indexes: &'static [Index],
@@ -90,16 +90,16 @@ impl Watch {
     }
 }
 
-/// One row of the ring.
+/// The definition of one controller.
 #[derive(Clone)]
 pub struct Controller {
     /// Its name, as upstream has it.
     pub name: &'static str,
     /// The user it acts as.
     pub user: &'static str,
-    /// What it watches.
+    /// The resources that it watches.
     pub watches: Vec<Watch>,
-    /// What it does about a key.
+    /// Computes the plan for one key.
     pub reconcile: fn(&InformerCache, &Key, &Ctx<'_>) -> Plan,
 }
 
@@ -109,31 +109,31 @@ pub struct Controller {
 pub struct KindRow {
     /// `Pod`.
     pub kind: String,
-    /// Where its objects are.
+    /// The resource that serves the kind.
     pub resource: Resource,
     /// Whether they live in namespaces.
     pub namespaced: bool,
 }
 
-/// What the process that runs the controllers was told.
+/// The controller manager's configuration.
 #[derive(Clone, Debug, Default)]
 pub struct Config {
     /// The CA that clients in the cluster trust, PEM.
     pub root_ca: String,
-    /// Where Pod addresses come from, one per family, such as `10.244.0.0/16`.
+    /// The cluster's Pod CIDRs, one per family, such as `10.244.0.0/16`.
     pub cluster_cidrs: Vec<String>,
     /// Every kind that can be watched and deleted, each at one version; the engine adds and removes
     /// custom ones.
     pub kinds: Vec<KindRow>,
-    /// Which controllers run, as upstream's `--controllers` has it: `*`, `NAME`, `-NAME`; nothing
-    /// is all of them.
+    /// The enabled controllers, as in upstream's `--controllers`: `*`, `NAME`, `-NAME`. Empty
+    /// enables all.
     pub controllers: Vec<String>,
     /// How long a node may be silent; `None`: as long as upstream's default.
     pub node_monitor_grace_period: Option<core::time::Duration>,
 }
 
 impl Config {
-    /// Where objects of a kind are, by `apiVersion` (whatever its version) and kind.
+    /// The resource of a kind. The version in `api_version` is ignored.
     pub fn resource(&self, api_version: &str, kind: &str) -> Option<Resource> {
         let group = api_version.split_once('/').map_or("", |(group, _)| group);
         let mut rows = self.kinds.iter();
@@ -142,7 +142,7 @@ impl Config {
     }
 }
 
-/// What a reconcile function may know beside the view.
+/// The inputs of a reconcile function other than the cache.
 #[derive(Clone, Copy, Debug)]
 pub struct Ctx<'a> {
     /// The time.
@@ -151,24 +151,23 @@ pub struct Ctx<'a> {
     pub since: jiff::Timestamp,
     /// Fresh randomness for this run.
     pub seed: u64,
-    /// What the process was told.
+    /// The controller manager's configuration.
     pub config: &'a Config,
-    /// Why the last plan for this key was refused, if it was (lost races are no refusals).
+    /// Why this key's last plan was rejected, if it was. Conflicts do not count.
     pub refused: Option<&'a str>,
-    /// How often plans for this key have come to nothing ([`Plan::back_off`]) since it had nothing
-    /// to do.
+    /// How often this key has backed off ([`Plan::back_off`]) since it last had nothing to do.
     pub setbacks: u32,
-    /// What the last plan for this key asked, with the answers.
+    /// The queries of this key's last plan, with their results.
     pub answers: &'a [(Ask, Value)],
 }
 
 impl<'a> Ctx<'a> {
-    /// The answer to a question, if the last plan for this key asked it.
+    /// The result of a query, if this key's last plan made it.
     pub fn answer(&self, ask: &Ask) -> Option<&'a Value> {
         self.answers.iter().find(|(asked, _)| asked == ask).map(|(_, answer)| answer)
     }
 
-    /// The answers to questions in their order, if the last plan for this key asked them all.
+    /// The results of several queries in order, if this key's last plan made them all.
     pub fn answers_to(&self, asks: &[Ask]) -> Option<Vec<&'a Value>> {
         asks.iter().map(|ask| self.answer(ask)).collect()
     }

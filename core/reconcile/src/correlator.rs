@@ -22,28 +22,28 @@ const AGGREGATE_WITHIN: SignedDuration = SignedDuration::from_mins(10);
 const BURST: u32 = 25;
 const REFILL: SignedDuration = SignedDuration::from_mins(5);
 
-/// Who tells events.
+/// The component that reports Events.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EventSource {
     /// `kubelet`, or the name of a controller.
     pub component: &'static str,
-    /// The node, for who belongs to one.
+    /// The node name, for a component that runs on a node.
     pub host: String,
 }
 
-/// An Event as it is to be written.
+/// An Event ready to be written.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Recording {
-    /// Which Event.
+    /// The Event's namespace and name.
     pub object: ObjectKey,
     /// All of it, its count included.
     pub event: Value,
-    /// What is new since it was written last; `None` when it is the first of its kind.
+    /// The changes since the last write; `None` on the first occurrence.
     pub patch: Option<Value>,
 }
 
 impl Recording {
-    /// The request that writes what is new. Where the Event is gone meanwhile, it is created.
+    /// The request that writes the changes. If the Event has been deleted, it is created again.
     pub fn request(&self) -> ApiRequest {
         match &self.patch {
             Some(patch) => {
@@ -141,7 +141,7 @@ pub struct EventCorrelator {
 }
 
 impl EventCorrelator {
-    /// What is to be written of an event that is told now, if anything.
+    /// Correlates a new event; `None` if nothing is to be written.
     pub fn correlate(
         &mut self,
         source: &EventSource,

@@ -8,16 +8,16 @@ use crate::view::Change;
 const FROM_SCRATCH: &str =
     "sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true";
 
-/// What a watch told.
+/// One event of a watch.
 #[derive(Clone, Debug)]
 pub enum WatchItem {
     /// An object came, changed or went; never [`Change::Restarted`] or [`Change::Synced`].
     Object(Change),
-    /// Everything up to this revision has been told; the marked one closes the first list.
+    /// All changes up to this revision have been sent. A marked bookmark ends the initial list.
     Bookmark {
         /// Up to where.
         revision: u64,
-        /// Whether everything there was at the beginning has been told.
+        /// Whether this bookmark ends the initial list.
         initial_end: bool,
     },
 }
@@ -31,14 +31,13 @@ pub struct Cursor {
 }
 
 impl Cursor {
-    /// The next watch is to begin from scratch: the last one fell out of the history, or what it
-    /// told may be wrong.
+    /// Makes the next watch relist, because the last one expired or its data may be wrong.
     pub fn begin_anew(&mut self) {
         *self = Self::default();
     }
 
-    /// A watch begins. Its query, and what it means for the objects known so far; readings from
-    /// scratch had been `asked` for so often.
+    /// Starts a watch. Returns its query and the change to apply to the cache, if any. `asked` is
+    /// the number of relists requested so far.
     pub fn begin(&mut self, asked: u64) -> (String, Option<Change>) {
         // Only from where everything before is known.
         if self.synced {
@@ -48,7 +47,7 @@ impl Cursor {
         (FROM_SCRATCH.to_string(), Some(Change::Restarted(asked)))
     }
 
-    /// What an item says of the objects, if anything.
+    /// Converts a watch event to a cache change, if it has one.
     pub fn handle(&mut self, item: WatchItem) -> Option<Change> {
         let (revision, change) = match item {
             WatchItem::Object(change) => {

@@ -10,11 +10,11 @@ use serde_json::Value;
 use crate::controller::KindRow;
 use crate::object::CachedObject;
 
-/// Where definitions are.
+/// The CustomResourceDefinition resource.
 pub const DEFINITIONS: Resource =
     Resource::new("apiextensions.k8s.io/v1", "customresourcedefinitions");
-/// Stands for every custom kind in a controller's watches. Nothing waits until those are synced: a
-/// kind whose objects cannot be read must not stop the rest.
+/// A wildcard for all custom kinds in a controller's watches. Their sync is not awaited, so an
+/// unreadable kind cannot block the rest.
 pub const CUSTOM_KINDS: Resource = Resource::new("*", "*");
 
 /// The kinds of the definitions there are.

@@ -26,8 +26,7 @@ const FREE_ROUNDS: u32 = 4;
 /// A key whose function panicked waits as if it had failed so often: ten seconds at first.
 const PANIC_FAILURES: u32 = 12;
 
-/// Runs a function of a controller, and says whether it came to its end: only a shell can catch a
-/// panic.
+/// Runs a controller's function and returns false if it panicked. Only the shell can catch a panic.
 pub type Guard = fn(&mut dyn FnMut()) -> bool;
 
 /// A plan to be carried out.
@@ -37,22 +36,21 @@ pub struct WorkItem {
     pub controller: usize,
     /// The key it is about.
     pub key: Key,
-    /// What to do.
+    /// The plan to execute.
     pub plan: Plan,
 }
 
 /// How carrying out a plan went.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Outcome {
-    /// What it asked is answered, in the order of the questions.
+    /// The results of the plan's queries, in order.
     Answered(Vec<Value>),
     /// Every write succeeded.
     Done(Vec<Written>),
-    /// Something was refused: what was written before that, and what the answer said (`None` for
-    /// a conflict, which is only a lost race).
+    /// A write was rejected: the writes before it, and the error message (`None` for a conflict).
     Failed(Vec<Written>, Option<String>),
-    /// Nobody knows: what is certain to have been written, and the resources that must be read anew
-    /// before the key runs again.
+    /// The outcome is unknown: the confirmed writes, and the resources to relist before the key
+    /// runs again.
     Unknown(Vec<Written>, Vec<Resource>),
 }
 
@@ -75,7 +73,7 @@ pub struct Engine {
 }
 
 impl Engine {
-    /// An engine for these rows; nothing runs before the resources it watches are synced.
+    /// Creates an engine. No controller runs before the resources that it watches have synced.
     pub fn new(controllers: Vec<Controller>, config: Config) -> Self {
         let mut view = InformerCache::default();
         let mut wakes = BTreeMap::<_, Vec<_>>::new();
@@ -118,7 +116,7 @@ impl Engine {
         Self { guard, ..self }
     }
 
-    /// What must be watched for it; that changes with [`DEFINITIONS`].
+    /// The resources to watch. The set changes with [`DEFINITIONS`].
     pub fn resources(&self) -> BTreeSet<Resource> {
         self.view.resources().collect()
     }
@@ -128,12 +126,12 @@ impl Engine {
         &self.view
     }
 
-    /// The rows.
+    /// The registered controllers.
     pub fn controllers(&self) -> &[Controller] {
         &self.controllers
     }
 
-    /// Takes up what a watch told.
+    /// Applies a watch event.
     pub fn handle(&mut self, resource: Resource, change: &Change) {
         if !self.view.watches(resource) {
             return;
@@ -195,8 +193,8 @@ impl Engine {
         kinds.extend(new);
     }
 
-    /// Nobody knows what became of a write to this resource: what is known of it counts again once
-    /// it was read anew, after it was `asked` for so often.
+    /// Marks a resource stale after a write with an unknown outcome. Its cache is trusted again
+    /// once relist number `asked` has completed.
     pub fn distrust(&mut self, resource: Resource, asked: u64) {
         self.view.distrust(resource, asked);
         self.look_what_is_synced();
@@ -247,7 +245,7 @@ impl Engine {
         None
     }
 
-    /// Takes up how a job went; its key may run again once its gate is open.
+    /// Records a work item's outcome. Its key may run again once the cache shows its writes.
     pub fn finish(&mut self, job: &WorkItem, outcome: Outcome, now: Timestamp) {
         if !job.plan.has_requests() {
             return;

@@ -12,7 +12,7 @@ use crate::engine::{Outcome, WorkItem};
 use crate::gate::Written;
 use crate::plan::{Ask, Event, Write};
 
-/// What comes next of a plan; all of it may be requested at the same time.
+/// The next requests of a plan, which may be sent concurrently.
 #[derive(Debug, PartialEq)]
 pub enum Step<'a> {
     /// Answer these.
@@ -21,17 +21,17 @@ pub enum Step<'a> {
     Write(&'a [Write]),
 }
 
-/// What a failed write means for its plan.
+/// The effect of a failed write on its plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// What was wanted has come about without it.
+    /// The desired state already holds.
     Done,
-    /// Somebody else was faster, or the object or its namespace is on its way out: the view will
-    /// show it.
+    /// Another writer was first, or the object or its namespace is terminating. The cache will show
+    /// it.
     Late,
     /// The server does not want it.
     Refused,
-    /// Nobody knows.
+    /// The write may or may not have been applied.
     Unknown,
 }
 
@@ -62,7 +62,7 @@ pub struct Execution {
     outcome: Option<Outcome>,
 }
 
-/// How a job went, and what is to be told of it.
+/// A work item's outcome, and the Events to record.
 #[derive(Debug)]
 pub struct Finished {
     /// The job.
@@ -79,7 +79,7 @@ impl Execution {
         Self { job, stage: 0, written: Vec::new(), outcome: None }
     }
 
-    /// What comes next; `None` when it is over.
+    /// The next step; `None` when the plan is finished.
     pub fn next(&self) -> Option<Step<'_>> {
         let plan = &self.job.plan;
         match &self.outcome {
@@ -89,7 +89,7 @@ impl Execution {
         }
     }
 
-    /// Takes up the answers to what [`Execution::next`] gave, in its order.
+    /// Handles the responses to the requests from [`Execution::next`], in order.
     pub fn handle(&mut self, answers: Vec<Result<Value, ClientError>>) {
         if self.job.plan.asks.is_empty() {
             self.handle_writes(answers);
@@ -145,7 +145,7 @@ impl Execution {
         }
     }
 
-    /// How it went, once [`Execution::next`] has nothing more.
+    /// The outcome, once [`Execution::next`] has returned `None`.
     pub fn finish(self) -> Finished {
         let Self { mut job, written, outcome, .. } = self;
         let outcome = outcome.unwrap_or(Outcome::Done(written));

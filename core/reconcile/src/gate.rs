@@ -7,12 +7,12 @@ use knarr_api_core::{ObjectKey, Resource};
 
 use crate::view::InformerCache;
 
-/// What a write left behind that the view will come to show.
+/// The effect of a write, which the cache must show before the key runs again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Written {
     /// A version at this revision (a deletion has one too).
     At(Resource, u64),
-    /// The object with this uid will be gone; the answer did not say at which revision.
+    /// The object with this uid was deleted, at an unknown revision.
     Gone(Resource, ObjectKey, String),
 }
 

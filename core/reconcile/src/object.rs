@@ -32,7 +32,7 @@ pub struct Owner {
     /// Whether it is the controller.
     #[serde(deserialize_with = "or_default")]
     pub controller: bool,
-    /// Whether it waits for this object before it goes (foreground deletion).
+    /// Whether the owner's foreground deletion waits for this object.
     #[serde(deserialize_with = "or_default")]
     pub block_owner_deletion: bool,
 }
@@ -40,7 +40,7 @@ pub struct Owner {
 /// Labels, as an object or a selector has them.
 pub type Labels = BTreeMap<String, String>;
 
-/// What every object has. Labels and owners are shared with the other objects that have the same.
+/// Object metadata. Objects with equal labels or owners share them.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ObjectMeta {
     /// Uid.
@@ -53,7 +53,7 @@ pub struct ObjectMeta {
     pub finalizers: Vec<String>,
     /// When it was made.
     pub creation_timestamp: Option<Timestamp>,
-    /// When it is to be gone, if it is on its way out.
+    /// The deletion timestamp, if the object is terminating.
     pub deletion_timestamp: Option<Timestamp>,
 }
 
@@ -74,8 +74,8 @@ impl ObjectMeta {
     }
 }
 
-/// What controllers read of the objects of one resource beside their metadata: a type with serde's
-/// `default`, since what cannot be read counts as absent.
+/// The fields that controllers decode from a resource's objects, other than metadata. The type
+/// needs serde's `default`, because undecodable data counts as absent.
 pub trait Facts: DeserializeOwned + Default + Any + Send + Sync {}
 
 impl<T: DeserializeOwned + Default + Any + Send + Sync> Facts for T {}
@@ -83,7 +83,7 @@ impl<T: DeserializeOwned + Default + Any + Send + Sync> Facts for T {}
 /// One version of an object.
 #[derive(Debug)]
 pub struct CachedObject {
-    /// Which object.
+    /// The object's namespace and name.
     pub key: Arc<ObjectKey>,
     /// Its JSON; the resourceVersion may be missing from it.
     pub bytes: Bytes,
@@ -95,7 +95,7 @@ pub struct CachedObject {
 }
 
 impl CachedObject {
-    /// What is read of objects of this resource, decoded when first asked for.
+    /// The object's decoded fields, decoded on first use.
     ///
     /// # Panics
     /// When two controllers read the same resource as different types.
@@ -113,7 +113,7 @@ impl CachedObject {
     }
 }
 
-/// Reads a time of the API for a type of [`Facts`]; what is none is none.
+/// Deserializes an API timestamp in a [`Facts`] type. An invalid one becomes `None`.
 ///
 /// # Errors
 /// When there is something else than a text.

@@ -17,47 +17,47 @@ const LONGEST_LIFE: u64 = 1 << 32;
 /// How long a view may take to show what an answer of the API server said.
 const VIEW_IS_BEHIND: Duration = Duration::from_secs(1);
 
-/// What a controller has to know and no view can tell.
+/// A query for something that the informer cache cannot answer.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Ask {
-    /// An object as it is now, or a part of it; null when there is none. The view of one resource
-    /// may be behind that of another.
+    /// A live read of an object or subresource; null if it does not exist. One resource's cache may
+    /// lag behind another's.
     Get {
-        /// Where.
+        /// The target resource.
         resource: Resource,
-        /// Which.
+        /// The object's namespace and name.
         object: ObjectKey,
         /// A part with an endpoint of its own (`scale`), or empty.
         subresource: &'static str,
     },
-    /// Some object of a namespace; null when there is none.
+    /// Any one object in a namespace; null if there is none.
     Any {
-        /// Of what.
+        /// The target resource.
         resource: Resource,
         /// In which namespace.
         namespace: String,
     },
     /// All objects of a namespace as they are now.
     All {
-        /// Of what.
+        /// The target resource.
         resource: Resource,
         /// In which namespace.
         namespace: String,
     },
-    /// What the API server answers to a GET of this path; a refusal is its Status.
+    /// A GET of this path. An error is returned as its Status.
     Path(String),
-    /// What somebody behind the API server answers to a POST, which changes nothing in the cluster;
-    /// a refusal is its Status. It may take long, and is asked again after a restart.
+    /// A POST that the API server proxies and that changes no cluster state. An error is returned
+    /// as its Status. It may be slow, and is repeated after a restart.
     Post {
-        /// Where.
+        /// The request path.
         path: String,
-        /// What. It may hold secrets: never log it.
+        /// The request body. It may hold secrets: never log it.
         body: Value,
     },
     /// Whether the API server lets a user do something: `status` of a SubjectAccessReview with this
     /// `spec`.
     Access(Value),
-    /// A token of a ServiceAccount that works as long as a Secret is there.
+    /// A service account token that is valid while a Secret exists.
     Token {
         /// The account.
         account: ObjectKey,
@@ -68,19 +68,19 @@ pub enum Ask {
     Certificate {
         /// The request, PKCS#10 in PEM.
         request_pem: String,
-        /// What the certificate is good for.
+        /// The certificate's usage.
         usage: Usage,
         /// How long it is good for.
         seconds: u64,
     },
 }
 
-/// What a certificate is good for.
+/// The extended key usage of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Usage {
-    /// Telling a server who the client is.
+    /// Client authentication.
     Client,
-    /// Telling clients who the server is.
+    /// Server authentication.
     Server,
 }
 
@@ -90,7 +90,7 @@ impl Ask {
         Self::Get { resource, object: object.into(), subresource: "" }
     }
 
-    /// The request that answers it; `None` when the API server is not who knows.
+    /// The API request for this query; `None` if the API server does not answer it.
     pub fn request(&self) -> Option<ApiRequest> {
         let get = |target| ApiRequest::new(Method::Get, target, None);
         Some(match self {
@@ -119,7 +119,7 @@ impl Ask {
         })
     }
 
-    /// The part of a successful answer that was asked for.
+    /// Extracts the requested part of a successful response.
     pub fn read(&self, mut answer: Value) -> Value {
         let part = match self {
             Self::Get { .. } | Self::Path(_) | Self::Post { .. } | Self::Certificate { .. } => "",
@@ -132,37 +132,37 @@ impl Ask {
     }
 }
 
-/// One write. A patch touches only what it names; what is put back whole is put over the version
-/// that it was made from, so fields that this build does not know survive.
+/// One API write. A patch touches only the fields that it names. An update is conditional on the
+/// version it was made from, so fields unknown to this build survive.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Write {
     /// Makes an object.
     Create {
-        /// Where.
+        /// The target resource.
         resource: Resource,
         /// In which namespace; empty for cluster-wide kinds.
         namespace: String,
-        /// What.
+        /// The object to create.
         object: Value,
     },
     /// Changes an object or a part of it.
     Patch {
-        /// Where.
+        /// The target resource.
         resource: Resource,
-        /// Which.
+        /// The object's namespace and name.
         object: ObjectKey,
         /// A part with an endpoint of its own (`status`), or empty.
         subresource: &'static str,
-        /// How `body` is meant.
+        /// The patch type of `body`.
         form: PatchType,
         /// The change.
         body: Value,
     },
     /// Posts to a subresource (`eviction`).
     Post {
-        /// Where.
+        /// The target resource.
         resource: Resource,
-        /// Which.
+        /// The object's namespace and name.
         object: ObjectKey,
         /// The subresource.
         subresource: &'static str,
@@ -171,9 +171,9 @@ pub enum Write {
     },
     /// Puts a whole object or subresource (`status`, `finalize`), with its resourceVersion inside.
     Put {
-        /// Where.
+        /// The target resource.
         resource: Resource,
-        /// Which.
+        /// The object's namespace and name.
         object: ObjectKey,
         /// The subresource, or empty.
         subresource: &'static str,
@@ -182,9 +182,9 @@ pub enum Write {
     },
     /// Deletes an object.
     Delete {
-        /// Where.
+        /// The target resource.
         resource: Resource,
-        /// Which.
+        /// The object's namespace and name.
         object: ObjectKey,
         /// DeleteOptions.
         options: Value,
@@ -233,7 +233,7 @@ impl Write {
         Self::Patch { resource, object, subresource: "", form, body }
     }
 
-    /// A strategic merge patch of the object that the view shows, whatever its version is by now.
+    /// A strategic merge patch of the cached object, regardless of its current version.
     pub fn patch(
         resource: Resource,
         row: &CachedObject,
@@ -245,7 +245,7 @@ impl Write {
         Self::Patch { resource, object, subresource, form, body }
     }
 
-    /// What it writes to.
+    /// The resource that it writes.
     pub fn resource(&self) -> Resource {
         match self {
             Self::Create { resource, .. }
@@ -312,9 +312,9 @@ pub struct Event {
     pub kind: EventKind,
     /// Upstream's reason, such as `ScalingReplicaSet`.
     pub reason: Cow<'static, str>,
-    /// What a person reads.
+    /// The human-readable message.
     pub message: String,
-    /// ObjectReference of what it is about.
+    /// An ObjectReference to the involved object.
     pub regarding: Value,
 }
 
@@ -337,23 +337,22 @@ impl Event {
     }
 }
 
-/// What a controller wants.
+/// The result of a reconcile: queries, writes, Events and requeueing.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Plan {
-    /// What it has to know first: the key runs again at once, with the answers in its
-    /// [`Ctx`](crate::Ctx). Such a plan has nothing else.
+    /// Queries to run first. The key then runs again immediately, with the results in its
+    /// [`Ctx`](crate::Ctx). A plan with queries has nothing else.
     pub asks: Vec<Ask>,
     /// Writes of one stage may run together; the next stage runs only if all of them succeeded.
     pub stages: Vec<Vec<Write>>,
-    /// What to tell people, once the writes are done.
+    /// Events to record once the writes are done.
     pub events: Vec<Event>,
-    /// What to tell people if a write is refused for another reason than a conflict; what the
-    /// server said is put behind the message.
+    /// The Event to record if a write is rejected other than by a conflict. The server's error is
+    /// appended to its message.
     pub on_refusal: Option<Event>,
     /// When to look again although nothing changes.
     pub retry_after: Option<Duration>,
-    /// It did not come to what it was for: how long to wait after the first time, and twice as long
-    /// each further time. What wakes the key ends that.
+    /// Retry with exponential back-off from this initial delay. Enqueueing the key ends the wait.
     pub back_off: Option<Duration>,
 }
 
@@ -401,18 +400,18 @@ impl Plan {
         self
     }
 
-    /// Tries again after `first`, and later each time that this comes to nothing again.
+    /// Retries after `first`, doubling the delay on each consecutive back-off.
     #[must_use]
     pub fn back_off(self, first: Duration) -> Self {
         Self { back_off: Some(first), ..self }
     }
 
-    /// Whether it waits for somebody behind the API server.
+    /// Whether it waits for a request that the API server proxies.
     pub fn waits_for_others(&self) -> bool {
         self.asks.iter().any(|ask| matches!(ask, Ask::Post { .. }))
     }
 
-    /// Whether there is anything to ask or to write; Events are told in passing.
+    /// Whether it has queries or writes. Events do not count.
     pub fn has_requests(&self) -> bool {
         !self.asks.is_empty() || !self.stages.is_empty()
     }

@@ -15,17 +15,17 @@ use knarr_api_core::{ObjectKey, Resource};
 
 use crate::object::{CachedObject, Reader, key_of};
 
-/// What happened on a watch.
+/// A change to the cache, from a watch.
 #[derive(Clone, Debug)]
 pub enum Change {
-    /// The watch begins (again): what is not told until [`Change::Synced`] is gone. How often
-    /// somebody had asked for that by then.
+    /// A relist begins: objects not seen before [`Change::Synced`] are deleted. Holds the number of
+    /// relists requested by then.
     Restarted(u64),
-    /// An object is there, in this version.
+    /// An object was added or updated, at this revision.
     Put(Bytes, u64),
     /// An object is gone; its last version.
     Deleted(Bytes, u64),
-    /// Everything up to this revision has been told.
+    /// All changes up to this revision have been delivered.
     Synced(u64),
 }
 
@@ -39,8 +39,8 @@ pub struct Index {
     pub values: fn(&CachedObject) -> Vec<String>,
 }
 
-/// A change of an object: what it was and what it is. An object that takes the place of another one
-/// with its name is told as a deletion and a creation.
+/// The old and new version of an object. A replacement by another object of the same name is
+/// reported as a deletion and a creation.
 #[derive(Clone, Copy, Debug)]
 pub struct Delta<'a> {
     /// Of which resource.
@@ -52,7 +52,7 @@ pub struct Delta<'a> {
 }
 
 impl<'a> Delta<'a> {
-    /// Both versions, as far as there are two.
+    /// The old and the new version, where present.
     pub fn rows(&self) -> impl Iterator<Item = &'a CachedObject> + use<'a> {
         self.old.into_iter().chain(self.new)
     }
@@ -62,7 +62,7 @@ impl<'a> Delta<'a> {
         self.new.or(self.old).expect("something changed")
     }
 
-    /// Whether what `read` reads of the object is another now; it is when the object came or went.
+    /// Whether the value of `read` changed. Always true for a creation or deletion.
     pub fn differs<T: PartialEq>(&self, read: impl Fn(&'a CachedObject) -> T) -> bool {
         self.old.map(&read) != self.new.map(&read)
     }
@@ -201,8 +201,8 @@ impl InformerCache {
         self.tables.contains_key(&resource)
     }
 
-    /// How many objects and counts were looked at so far, by whomever: what the work of controllers
-    /// costs, whatever the machine.
+    /// The number of objects and counts read so far: a machine-independent measure of the
+    /// controllers' work.
     pub fn visited(&self) -> u64 {
         self.visited.get()
     }
@@ -297,18 +297,17 @@ impl InformerCache {
         rows.inspect(|_| self.visit())
     }
 
-    /// How far the view of a resource has come.
+    /// The revision that a resource's cache has reached.
     pub fn revision(&self, resource: Resource) -> u64 {
         self.tables.get(&resource).map_or(0, |table| table.revision)
     }
 
-    /// Whether everything that was there at the beginning has been told.
+    /// Whether the initial list has been received.
     pub fn synced(&self, resource: Resource) -> bool {
         self.tables.get(&resource).is_some_and(|table| table.synced)
     }
 
-    /// What is known of a resource may be wrong until a reading has ended that began after it was
-    /// `asked` for so often.
+    /// Marks a resource stale until a relist completes that began after request number `asked`.
     pub fn distrust(&mut self, resource: Resource, asked: u64) {
         if let Some(table) = self.tables.get_mut(&resource) {
             table.asked = asked;

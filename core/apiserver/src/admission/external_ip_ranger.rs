@@ -19,12 +19,12 @@ use crate::call::World;
 use crate::object::{strings, tree};
 use crate::references::items;
 
-/// What the plugin is told.
+/// The configuration of the ExternalIPRanger plugin.
 #[derive(Clone, Debug, Default)]
 pub struct ExternalIps {
-    /// Where `externalIPs` have to be; empty for anywhere outside the cluster.
+    /// The allowed ranges for `externalIPs`; empty allows anything outside the cluster.
     pub allowed: Vec<Cidr>,
-    /// Where Pods get their addresses from.
+    /// The cluster's Pod CIDRs.
     pub cluster_cidrs: Vec<Cidr>,
     /// The address that all API servers share.
     pub virtual_ip: Option<IpAddr>,

@@ -71,7 +71,7 @@ const ALWAYS: [&str; 5] = [
     "ResourceQuota",
 ];
 
-/// The plugins that are on, a bit each in the order of their rows.
+/// The enabled admission plugins, one bit each in table order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Plugins(u32);
 

@@ -36,13 +36,13 @@ pub use topology::{CpuInfo, CpuTopology};
 /// CPUs by the Pod's uid and the container's name.
 type Assignments = BTreeMap<String, BTreeMap<String, CpuSet>>;
 
-/// Who gets CPUs of their own.
+/// The CPU manager policy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum CpuManagerPolicy {
-    /// Nobody.
+    /// No exclusive CPUs.
     #[default]
     None,
-    /// Containers of Guaranteed Pods that ask for whole ones.
+    /// Exclusive CPUs for containers in Guaranteed Pods that request whole CPUs.
     Static,
 }
 
@@ -66,25 +66,25 @@ impl FromStr for CpuManagerPolicy {
     }
 }
 
-/// What a node's configuration says of its CPUs.
+/// The CPU manager's configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CpuManagerConfig {
-    /// Who gets CPUs of their own.
+    /// The CPU manager policy.
     pub policy: CpuManagerPolicy,
-    /// Which nobody gets; none leaves the choice to the node.
+    /// CPUs that are never assigned exclusively. If empty, the node picks them.
     pub reserved: CpuSet,
     /// `cpuManagerPolicyOptions`
     pub options: BTreeMap<String, String>,
-    /// What the topology manager does: not all options go with it.
+    /// The topology manager policy, which some options conflict with.
     pub topology_policy: TopologyManagerPolicy,
 }
 
-/// Where a container may run.
+/// The CPUs that a container may run on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CpuAffinity {
     /// As CRI has it; empty is anywhere.
     pub cpus: String,
-    /// Whether nobody else runs there.
+    /// Whether the container has them exclusively.
     pub is_exclusive: bool,
 }
 
@@ -157,7 +157,7 @@ impl CpuManager {
         }
     }
 
-    /// Takes over what an agent before this one, or a kubelet, has written down.
+    /// Restores a checkpoint written by knarr or by upstream's kubelet.
     ///
     /// # Errors
     /// It does not fit this node; upstream's words.
@@ -208,7 +208,7 @@ impl CpuManager {
         Ok(())
     }
 
-    /// What the next agent has to know.
+    /// The state to persist across restarts.
     #[must_use]
     pub fn checkpoint(&self) -> CpuCheckpoint {
         CpuCheckpoint::new(self.policy.name(), &self.shared, &self.exclusive)
@@ -307,7 +307,7 @@ impl CpuManager {
         self.exclusive.get(uid)?.get(container)
     }
 
-    /// Where a container may run now.
+    /// A container's current CPU affinity.
     #[must_use]
     pub fn affinity(&self, uid: &str, container: &str) -> CpuAffinity {
         let own = self.of_container(uid, container);
@@ -320,7 +320,7 @@ impl CpuManager {
         &self.topology.cpus() - &self.reserved
     }
 
-    /// Frees what Pods have had that are gone; whether there was something.
+    /// Releases the allocations of Pods that are gone. Returns whether there were any.
     pub fn retain(&mut self, is_here: impl Fn(&str) -> bool) -> bool {
         let before = self.exclusive.len();
         let shared = &mut self.shared;
@@ -334,7 +334,7 @@ impl CpuManager {
         self.exclusive.len() != before
     }
 
-    /// Why a Pod cannot get the CPUs that it asks for by now instead of those that it was promised.
+    /// Why a Pod cannot be resized from its allocated CPUs to the requested ones, if so.
     #[must_use]
     pub fn refuse_resize(&self, promised: &Allocation, pod: &Pod) -> Option<String> {
         let is_refused = self.policy == CpuManagerPolicy::Static

@@ -9,7 +9,7 @@ use super::cpu_set::CpuSet;
 use super::options::{PolicyOption, PolicyOptions};
 use crate::topology_manager::NumaNodes;
 
-/// Where a CPU is. All numbers are those of the whole machine.
+/// A CPU's place in the topology. All ids are machine-wide.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CpuInfo {
     /// The memory node that it is near.

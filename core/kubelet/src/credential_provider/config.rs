@@ -40,13 +40,13 @@ pub struct CredentialProvider {
     pub(super) default_cache_duration: SignedDuration,
     /// How it is spoken to.
     pub(super) api_version: String,
-    /// What it is called with.
+    /// The plugin's command-line arguments.
     #[serde(default)]
     pub args: Vec<String>,
     /// Variables that it has beside the node's own.
     #[serde(default)]
     pub env: Vec<EnvVar>,
-    /// What it is to know of the service accounts of Pods; nothing without.
+    /// The service account information that it receives; none if unset.
     pub token_attributes: Option<TokenAttributes>,
 }
 
@@ -66,15 +66,15 @@ impl fmt::Debug for EnvVar {
     }
 }
 
-/// What a plugin is told of a Pod's service account.
+/// The service account information that a plugin receives.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct TokenAttributes {
-    /// For whom the account's token is.
+    /// The token's audience.
     #[serde(rename = "serviceAccountTokenAudience")]
     pub audience: String,
     pub(super) cache_type: CacheType,
-    /// Whether it is asked only for Pods that have one.
+    /// Whether the plugin is called only for Pods with a service account.
     pub require_service_account: bool,
     #[serde(default, rename = "requiredServiceAccountAnnotationKeys")]
     pub(super) required_annotations: Vec<String>,

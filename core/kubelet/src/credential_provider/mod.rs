@@ -24,16 +24,16 @@ const MAX_ANSWERS: usize = 1000;
 /// A Pod's service account, as far as a plugin gets to know it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ServiceAccount {
-    /// Where it is.
+    /// The account's namespace.
     pub namespace: String,
     /// Its name.
     pub name: String,
-    /// Tells it from others that had its name.
+    /// Distinguishes it from earlier accounts of the same name.
     pub uid: String,
     annotations: BTreeMap<String, String>,
 }
 
-/// What proves to a plugin that a Pod asks.
+/// The identity of a Pod, as presented to a plugin.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Identity {
     /// The Pod's account.
@@ -42,7 +42,7 @@ pub struct Identity {
     pub token: String,
 }
 
-/// What a plugin has answered.
+/// A plugin's response.
 #[derive(Clone)]
 pub struct Answer {
     /// Credentials by the registries that they are for.
@@ -85,8 +85,8 @@ fn scopes(image: &str) -> [&str; 3] {
 }
 
 impl TokenAttributes {
-    /// A Pod's account as the plugin gets to know it; without an annotation that it needs, it is
-    /// not asked.
+    /// The service account as the plugin sees it. `None` if a required annotation is missing; the
+    /// plugin is then not called.
     #[must_use]
     pub fn account(&self, object: &Value) -> Option<ServiceAccount> {
         let word = |at: &str| object["metadata"][at].as_str().unwrap_or_default().to_owned();
@@ -102,13 +102,13 @@ impl TokenAttributes {
 }
 
 impl CredentialProvider {
-    /// Whether it is asked for an image (`registry/repository`).
+    /// Whether the plugin matches an image (`registry/repository`).
     #[must_use]
     pub fn knows(&self, image: &str) -> bool {
         self.match_images.iter().any(|pattern| matches(pattern, image))
     }
 
-    /// What it reads.
+    /// The CredentialProviderRequest for its standard input.
     #[must_use]
     pub fn request(&self, image: &str, identity: Option<&Identity>) -> Value {
         let mut request = json!({"kind": "CredentialProviderRequest",
@@ -122,7 +122,7 @@ impl CredentialProvider {
         request
     }
 
-    /// What it has written.
+    /// Parses the plugin's standard output.
     ///
     /// # Errors
     /// It is no answer, or one that must not be used.
@@ -175,7 +175,7 @@ impl CredentialProvider {
 /// The Pods of an account, or those with a token of this sum; without an account, all.
 type Audience = Option<(ServiceAccount, Option<[u8; 32]>)>;
 
-/// What a plugin has answered and still holds.
+/// A cache of unexpired plugin responses.
 #[derive(Default)]
 pub struct Cache(BTreeMap<(Audience, String), (Answer, Timestamp)>);
 
@@ -195,7 +195,7 @@ impl Cache {
         known.find(|(_, until)| now <= *until).map(|(answer, _)| answer)
     }
 
-    /// Remembers an answer for as long as it says.
+    /// Caches a response for its cache duration.
     pub fn insert(
         &mut self,
         provider: &CredentialProvider,
@@ -273,9 +273,9 @@ mod tests {
         let pod = identity(&own, "x", "secret");
         for (bytes, identity, why) in [
             (written(r#""cacheKeyType": "Pod""#), None, "not Image, Registry or Global"),
-            (written(r#""cacheKeyType": "Image", "x": "secret""#), None, "is no Credential"),
-            (written(r#""cacheKeyType": "Image", "cacheDuration": 5"#), None, "is no Credential"),
-            (b"secret".to_vec(), None, "is no Credential"),
+            (written(r#""cacheKeyType": "Image", "x": "secret""#), None, "not a Credential"),
+            (written(r#""cacheKeyType": "Image", "cacheDuration": 5"#), None, "not a Credential"),
+            (b"secret".to_vec(), None, "not a Credential"),
             (written(r#""cacheKeyType": "Image""#), Some(&pod), "needs cacheType Token"),
         ] {
             let refused = own.answer(&bytes, image, identity).err().expect(why);

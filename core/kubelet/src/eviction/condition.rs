@@ -21,7 +21,7 @@ pub enum NodeConditionType {
     PidPressure,
 }
 
-/// A condition in the words of the node's status.
+/// A pressure condition for the Node's status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NodeCondition {
     /// Its type.
@@ -30,7 +30,7 @@ pub struct NodeCondition {
     pub holds: bool,
     /// Its reason; that of the event is the same with `Node` for `Kubelet`.
     pub reason: &'static str,
-    /// What a person reads.
+    /// The human-readable message.
     pub message: &'static str,
 }
 
@@ -64,7 +64,7 @@ const ROWS: [Row; 3] = [
     ),
 ];
 
-/// All conditions, given those that hold.
+/// All three pressure conditions, given those that are true.
 #[must_use]
 pub fn node_conditions(held: &BTreeSet<NodeConditionType>) -> [NodeCondition; 3] {
     ROWS.map(|(kind, name, [yes, no])| {
@@ -74,8 +74,8 @@ pub fn node_conditions(held: &BTreeSet<NodeConditionType>) -> [NodeCondition; 3]
     })
 }
 
-/// Whether a node with these conditions takes a Pod: a critical one always; others only if memory
-/// is all that it is short of, and they ask for some or put up with that.
+/// Admission under node pressure. Critical Pods are always admitted; others only if the sole
+/// pressure is on memory and they are not BestEffort or tolerate it.
 ///
 /// # Errors
 /// Why it does not.

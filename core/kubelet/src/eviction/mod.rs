@@ -33,7 +33,7 @@ pub const CRITICAL_PRIORITY: i32 = 2_000_000_000;
 /// How a Pod is evicted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Eviction {
-    /// What is said of it.
+    /// The eviction message.
     pub message: String,
     /// Seconds that it has to end at most.
     pub grace_seconds: u64,
@@ -44,7 +44,7 @@ pub struct Eviction {
 /// Why a Pod is evicted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cause {
-    /// It takes more of the disk than it may.
+    /// The Pod exceeds an ephemeral storage limit.
     StorageLimit,
     /// Its node runs out of something.
     NodePressure,
@@ -67,27 +67,27 @@ impl Cause {
 /// When a node evicts Pods.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Config {
-    /// What has to be left.
+    /// The eviction thresholds.
     pub thresholds: Vec<Threshold>,
-    /// How long a node goes on to report a condition that has passed.
+    /// How long a pressure condition stays set after the pressure has ended.
     pub pressure_transition_period: SignedDuration,
     /// Seconds that Pods have to end at most for a soft threshold.
     pub max_pod_grace_seconds: u64,
 }
 
-/// What there is of something.
+/// The observed value of one eviction signal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Observation {
-    /// What is left.
+    /// The available amount.
     pub available: i64,
     /// All of it.
     pub capacity: i64,
 }
 
-/// What a node has.
+/// One sample of the node's eviction signals.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Observations {
-    /// What could be observed.
+    /// The signals that could be measured.
     pub signals: BTreeMap<Signal, Observation>,
     /// Whether images and writable layers have a disk of their own.
     pub has_image_fs: bool,
@@ -96,7 +96,7 @@ pub struct Observations {
 /// Something that a node has too little of, and does something about.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shortage {
-    /// What.
+    /// The eviction signal.
     pub signal: Signal,
     has_image_fs: bool,
     /// How much there has to be, and how much there is.
@@ -144,7 +144,7 @@ impl Manager {
         Manager { config, crossed, unresolved, seen }
     }
 
-    /// Takes in what is observed. Gives what something has to be done about now.
+    /// Processes a sample. Returns the shortage to act on, if any.
     pub fn synchronize(&mut self, observed: &Observations, now: Timestamp) -> Option<Shortage> {
         let is_crossed = |(at, threshold): &(usize, &Threshold)| {
             let is_open = self.unresolved.contains(at);
@@ -181,13 +181,13 @@ impl Manager {
         }
     }
 
-    /// Whether there is enough of everything again, after something was removed.
+    /// Whether all thresholds are satisfied again after reclaiming.
     #[must_use]
     pub fn is_resolved(&self, observed: &Observations) -> bool {
         !self.config.thresholds.iter().any(|one| one.is_crossed(observed, Measure::Reclaim))
     }
 
-    /// The conditions that the node has: those that were seen lately.
+    /// The node's pressure conditions: those observed within the transition period.
     #[must_use]
     pub fn conditions(&self, now: Timestamp) -> BTreeSet<NodeConditionType> {
         let lately =
@@ -208,13 +208,13 @@ impl Shortage {
         }
     }
 
-    /// Whether Pods are judged by what they have on the disk.
+    /// Whether Pods are ranked by disk usage.
     #[must_use]
     pub fn is_of_disk(&self) -> bool {
         self.signal.condition() == NodeConditionType::DiskPressure
     }
 
-    /// Chooses the Pod that goes: the first that is not critical.
+    /// Chooses the Pod to evict: the highest ranked that is not critical.
     #[must_use]
     pub fn evict(&self, mut candidates: Vec<Candidate>) -> Option<Victim> {
         self.rank(&mut candidates);
@@ -229,14 +229,14 @@ impl Shortage {
     }
 }
 
-/// The Pod that goes.
+/// The Pod chosen for eviction.
 #[derive(Clone, Debug)]
 pub struct Victim {
     /// The Pod.
     pub candidate: Candidate,
     /// How.
     pub eviction: Eviction,
-    /// Annotations of the event that tells of it.
+    /// The annotations of the eviction Event.
     pub annotations: BTreeMap<String, String>,
 }
 

@@ -14,7 +14,7 @@ use knarr_typed_core::{Container, Pod};
 use super::{Shortage, Signal};
 use crate::resources;
 
-/// What lies on a disk.
+/// Disk usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskUse {
     /// Bytes.
@@ -34,18 +34,18 @@ impl DiskUse {
     }
 }
 
-/// What a container uses.
+/// A container's resource usage.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ContainerUsage {
     /// Bytes of its working set, if it runs.
     pub memory: Option<i64>,
-    /// What it changed of its image.
+    /// The usage of its writable layer.
     pub writable_layer: DiskUse,
     /// Its logs.
     pub logs: DiskUse,
 }
 
-/// What a Pod uses; only what is short has to be measured.
+/// A Pod's resource usage. Only the starved resource has to be measured.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PodStats {
     /// Bytes of its working set.
@@ -63,7 +63,7 @@ pub struct PodStats {
 pub struct Candidate {
     /// The Pod.
     pub pod: Arc<Pod>,
-    /// What it uses, if that is known.
+    /// The Pod's usage, if known.
     pub stats: Option<PodStats>,
 }
 

@@ -11,12 +11,12 @@ use knarr_api_core::quantity::Quantity;
 
 use super::NodeConditionType;
 
-/// What is observed of a node, in upstream's names.
+/// An eviction signal, with upstream's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Signal {
     /// `memory.available`
     MemoryAvailable,
-    /// `allocatableMemory.available`: what the Pods together may still take.
+    /// `allocatableMemory.available`: the memory still available to all Pods together.
     AllocatableMemoryAvailable,
     /// `nodefs.available`: the disk with Pods' volumes and logs.
     NodeFsAvailable,
@@ -56,7 +56,7 @@ impl Signal {
         self.row().2
     }
 
-    /// What the node is low on then.
+    /// The name of the starved resource.
     #[must_use]
     pub fn resource(self) -> &'static str {
         self.row().3
@@ -75,7 +75,7 @@ impl Signal {
     }
 }
 
-/// An amount, or a part of all there is.
+/// An absolute quantity or a percentage of the capacity.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ThresholdValue {
     /// Bytes, inodes or process ids.
@@ -97,7 +97,7 @@ impl ThresholdValue {
         }
     }
 
-    /// The amount, given all there is.
+    /// The absolute quantity for a given capacity.
     #[must_use]
     pub fn of(&self, capacity: i64) -> Quantity {
         match self {
@@ -109,10 +109,10 @@ impl ThresholdValue {
     }
 }
 
-/// What has to be left of something.
+/// An eviction threshold: the minimum that must stay available.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Threshold {
-    /// Of what.
+    /// The eviction signal.
     pub signal: Signal,
     /// How much.
     pub value: ThresholdValue,
@@ -130,7 +130,7 @@ impl Threshold {
     }
 }
 
-/// Thresholds as they are configured: signals' names with what is said of them.
+/// The configured thresholds, as strings by signal name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ThresholdConfig {
     /// `evictionHard`
@@ -143,7 +143,7 @@ pub struct ThresholdConfig {
     pub minimum_reclaim: BTreeMap<String, String>,
 }
 
-/// The hard thresholds of a node that is not told any.
+/// The default hard eviction thresholds.
 #[must_use]
 pub fn default_hard() -> BTreeMap<String, String> {
     let rows = [
@@ -157,13 +157,13 @@ pub fn default_hard() -> BTreeMap<String, String> {
 }
 
 impl ThresholdConfig {
-    /// Names of signals that are set but do not count: where containers lie is no disk of its own.
+    /// The configured signals that are ignored, because containers have no separate file system.
     pub fn overridden(&self) -> impl Iterator<Item = &str> {
         let names = self.hard.keys().chain(self.soft.keys()).map(String::as_str);
         names.filter(|name| OF_CONTAINER_FS.contains(name))
     }
 
-    /// Reads them; a hard threshold of the node's memory holds for what Pods may take of it, too.
+    /// Parses the thresholds. A hard threshold on node memory also applies to allocatable memory.
     ///
     /// # Errors
     /// What is wrong, for people.

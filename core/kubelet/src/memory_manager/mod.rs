@@ -38,13 +38,13 @@ const MAX_NODES: usize = 16;
 type Assignments = BTreeMap<String, BTreeMap<String, Vec<Block>>>;
 /// Bytes by the kind of memory.
 type Sizes = BTreeMap<String, u64>;
-/// What is kept from containers at each NUMA node.
+/// The reserved memory per NUMA node.
 pub type ReservedMemory = BTreeMap<u32, BTreeMap<String, Quantity>>;
 
-/// Whose memory is of certain NUMA nodes.
+/// The memory manager policy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum MemoryManagerPolicy {
-    /// Nobody's.
+    /// No NUMA pinning.
     #[default]
     None,
     /// That of Guaranteed Pods.
@@ -71,16 +71,16 @@ impl FromStr for MemoryManagerPolicy {
     }
 }
 
-/// What a node's configuration says of its memory.
+/// The memory manager's configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemoryManagerConfig {
-    /// Whose memory is of certain NUMA nodes.
+    /// The memory manager policy.
     pub policy: MemoryManagerPolicy,
-    /// What nobody gets.
+    /// The reserved memory per NUMA node.
     pub reserved: ReservedMemory,
 }
 
-/// Reads what is reserved: `0:memory=1Gi,hugepages-2Mi=4Mi;1:memory=1Gi`.
+/// Parses reserved memory: `0:memory=1Gi,hugepages-2Mi=4Mi;1:memory=1Gi`.
 ///
 /// # Errors
 /// What is wrong, for people.
@@ -121,8 +121,8 @@ pub struct MemoryManager {
 }
 
 impl MemoryManager {
-    /// A node without Pods. `kept` is how much of its memory is no Pod's: the reservations have to
-    /// come to the same.
+    /// Creates a manager without Pods. `kept` is the node's memory that is not allocatable; the
+    /// per-NUMA reservations must add up to it.
     ///
     /// # Errors
     /// They do not, or this machine has not what is reserved; upstream's words.
@@ -142,7 +142,7 @@ impl MemoryManager {
         Ok(Self { policy: config.policy, machine, assignments: Assignments::new() })
     }
 
-    /// Takes over what an agent before this one, or a kubelet, has written down.
+    /// Restores a checkpoint written by knarr or by upstream's kubelet.
     ///
     /// # Errors
     /// It does not fit this node; upstream's words.
@@ -174,7 +174,7 @@ impl MemoryManager {
         Ok(())
     }
 
-    /// What the next agent has to know.
+    /// The state to persist across restarts.
     #[must_use]
     pub fn checkpoint(&self) -> MemoryCheckpoint {
         MemoryCheckpoint::new(self.policy.name(), &self.machine, &self.assignments)
@@ -217,7 +217,7 @@ impl MemoryManager {
         self.machine.iter().flat_map(of_node).collect()
     }
 
-    /// Frees what Pods have had that are gone; whether there was something.
+    /// Releases the allocations of Pods that are gone. Returns whether there were any.
     pub fn retain(&mut self, is_here: impl Fn(&str) -> bool) -> bool {
         let gone = self.assignments.extract_if(.., |uid, _| !is_here(uid));
         let gone: Vec<Block> = gone.flat_map(|(_, own)| own.into_values().flatten()).collect();
@@ -225,7 +225,7 @@ impl MemoryManager {
         !gone.is_empty()
     }
 
-    /// Why a Pod cannot get the memory that it asks for by now instead of what it was promised.
+    /// Why a Pod cannot be resized from its allocated memory to the requested amount, if so.
     #[must_use]
     pub fn refuse_resize(&self, promised: &Allocation, pod: &Pod) -> Option<String> {
         let is_refused = self.policy == MemoryManagerPolicy::Static

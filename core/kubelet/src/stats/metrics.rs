@@ -65,7 +65,7 @@ fn containers(node: &NodeStats) -> impl Iterator<Item = (&PodStats, &ContainerSt
     node.pods.iter().flat_map(|pod| pod.containers.iter().map(move |own| (pod, own)))
 }
 
-/// How often probes have come out how, by the uid of their Pod: `/metrics/probes`.
+/// Probe result counters by Pod uid, for `/metrics/probes`.
 #[derive(Clone, Debug, Default)]
 pub struct ProbeCounts(BTreeMap<String, BTreeMap<String, u64>>);
 
@@ -90,7 +90,7 @@ impl ProbeCounts {
         *self.0.entry(uid).or_default().entry(labels).or_default() += 1;
     }
 
-    /// Forgets those of a Pod that is gone.
+    /// Drops the counters of a deleted Pod.
     pub fn forget(&mut self, uid: &str) {
         self.0.remove(uid);
     }
@@ -105,7 +105,7 @@ impl ProbeCounts {
     }
 }
 
-/// What metrics-server and autoscalers read.
+/// `/metrics/resource`, which metrics-server and autoscalers read.
 #[must_use]
 pub fn resource(node: &NodeStats) -> String {
     let mut page = Page::default();
@@ -138,7 +138,7 @@ pub fn resource(node: &NodeStats) -> String {
     page.0
 }
 
-/// What the agent tells of itself and of volumes.
+/// `/metrics`: the kubelet's own metrics and volume statistics.
 #[must_use]
 pub fn kubelet(node: &NodeStats, version: &str) -> String {
     let mut page = Page::default();
@@ -196,7 +196,7 @@ fn groups(node: &NodeStats) -> Vec<Labelled<'_>> {
     pods.chain(each).collect()
 }
 
-/// What dashboards of containers read; cAdvisor's names.
+/// `/metrics/cadvisor`: container metrics with cAdvisor's names.
 #[must_use]
 pub fn cadvisor(node: &NodeStats) -> String {
     let (mut page, groups) = (Page::default(), groups(node));

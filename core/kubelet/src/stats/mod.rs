@@ -44,7 +44,7 @@ pub struct NodeStats {
     pub fs: FsStats,
     /// That with images.
     pub image_fs: FsStats,
-    /// Most processes, and how many there are.
+    /// The maximum and the current number of processes.
     pub processes: (u64, u64),
     /// The Pods here.
     pub pods: Vec<PodStats>,
@@ -61,13 +61,13 @@ pub struct PodStats {
     pub uid: String,
     /// When its sandbox was made.
     pub started_at: Timestamp,
-    /// Its control group, and what that has used.
+    /// Its cgroup and that cgroup's usage.
     pub group: GroupStats,
     /// Its links; none where it has the node's.
     pub interfaces: Vec<InterfaceStats>,
     /// Its volumes.
     pub volumes: Vec<VolumeStats>,
-    /// What runs in it.
+    /// The statistics of its containers.
     pub containers: Vec<ContainerStats>,
 }
 
@@ -82,11 +82,11 @@ pub struct ContainerStats {
     pub image: String,
     /// When it began.
     pub started_at: Timestamp,
-    /// Its control group, and what that has used.
+    /// Its cgroup and that cgroup's usage.
     pub group: GroupStats,
-    /// What it has written to its root file system.
+    /// The usage of its writable layer.
     pub rootfs: FsUsage,
-    /// What its logs take.
+    /// The disk usage of its logs.
     pub logs: FsUsage,
 }
 
@@ -95,7 +95,7 @@ pub struct ContainerStats {
 pub struct GroupStats {
     /// Its path, the same in each hierarchy.
     pub path: String,
-    /// What it has used.
+    /// The cgroup's usage counters.
     pub usage: CgroupStats,
     /// Thousandths of a millionth of a processor in use.
     pub cpu_rate: Option<u64>,
@@ -112,7 +112,7 @@ pub struct FsStats {
     pub inodes: (u64, u64),
 }
 
-/// What a folder takes.
+/// The disk usage of a directory.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct FsUsage {
     /// Bytes.
@@ -128,20 +128,20 @@ pub struct VolumeStats {
     pub name: String,
     /// The claim that it is of, in the Pod's namespace.
     pub claim: Option<String>,
-    /// Whether it takes of the node's disk, and goes with the Pod.
+    /// Whether it counts as the Pod's ephemeral storage.
     pub is_ephemeral: bool,
     /// The file system that it is on.
     pub fs: FsStats,
-    /// What it takes: all that is used of a file system of its own.
+    /// Its usage. For a dedicated file system, that of the whole file system.
     pub usage: FsUsage,
 }
 
-/// How it is found out what a volume takes.
+/// How a volume's usage is measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Measure {
     /// By its files: they are on the node's disk, and go with the Pod.
     Files,
-    /// By its file system: it has its own, or a server's, which nobody walks through.
+    /// From file system statistics: it is dedicated or remote, and is not walked.
     FileSystem,
 }
 
@@ -161,7 +161,7 @@ pub fn measure(pod: &Pod, volume: &Volume) -> Option<Measure> {
 }
 
 impl FsStats {
-    /// What is used of it.
+    /// The used part of the file system.
     #[must_use]
     pub fn used(&self) -> FsUsage {
         let (inodes, free) = self.inodes;
@@ -172,7 +172,7 @@ impl FsStats {
     }
 }
 
-/// How busy control groups keep the processors: from what they had used before.
+/// CPU usage rates of cgroups, computed from earlier samples.
 #[derive(Clone, Debug, Default)]
 pub struct CpuRates(BTreeMap<String, Samples>);
 

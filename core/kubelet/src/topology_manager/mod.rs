@@ -29,22 +29,22 @@ const DEFAULT_MAX_NODES: usize = 8;
 pub struct TopologyHint {
     /// `None` where it does not matter.
     pub affinity: Option<NumaNodes>,
-    /// Whether there are no more of them than are needed.
+    /// Whether it uses the minimum number of NUMA nodes.
     pub preferred: bool,
 }
 
 /// Hints by resource: `None` has no preference, and without any hint it cannot be had.
 pub type Hints = BTreeMap<String, Option<Vec<TopologyHint>>>;
 
-/// Who allocates a resource that is nearer to some NUMA nodes.
+/// A resource manager that provides topology hints and allocates by them.
 pub trait HintProvider {
-    /// Where a container's resources could come from.
+    /// The possible NUMA placements for a container's resources.
     fn topology_hints(&self, pod: &Pod, container: &Container) -> Hints;
 
-    /// Where those of a whole Pod could come from.
+    /// The possible NUMA placements for a whole Pod's resources.
     fn pod_topology_hints(&self, pod: &Pod) -> Hints;
 
-    /// Makes resources a container's, from where the hint says. What it has stays.
+    /// Allocates a container's resources according to the hint. Existing allocations are kept.
     ///
     /// # Errors
     /// It cannot have them.
@@ -55,14 +55,14 @@ pub trait HintProvider {
         hint: TopologyHint,
     ) -> Result<(), Rejection>;
 
-    /// Frees what a Pod has.
+    /// Releases a Pod's allocations.
     fn release(&mut self, uid: &str);
 }
 
 /// How close together the resources have to be.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TopologyManagerPolicy {
-    /// Nobody asks.
+    /// No alignment: hints are not collected.
     #[default]
     None,
     /// As close as can be.
@@ -73,7 +73,7 @@ pub enum TopologyManagerPolicy {
     SingleNumaNode,
 }
 
-/// Whose resources have to be close together.
+/// The scope of alignment: container or Pod.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TopologyManagerScope {
     /// Those of each container.
@@ -126,12 +126,12 @@ impl FromStr for TopologyManagerScope {
     }
 }
 
-/// What a node's configuration says of it.
+/// The topology manager's configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TopologyManagerConfig {
     /// How close together.
     pub policy: TopologyManagerPolicy,
-    /// Whose.
+    /// The scope of alignment: container or Pod.
     pub scope: TopologyManagerScope,
     /// `topologyManagerPolicyOptions`
     pub options: BTreeMap<String, String>,
@@ -246,8 +246,8 @@ impl TopologyManager {
     }
 }
 
-/// Has the containers of a Pod that was begun get what they miss, wherever it is to be had: what
-/// they have stays.
+/// Completes the allocations of an already started Pod, without alignment. Existing allocations are
+/// kept.
 ///
 /// # Errors
 /// There is too little.
@@ -278,7 +278,7 @@ pub fn containers(pod: &Pod) -> impl Iterator<Item = &Container> {
     spec.flat_map(|spec| spec.init_containers.iter().flatten().chain(&spec.containers))
 }
 
-/// Why an allocation that nobody expected to fail did.
+/// The rejection for an allocation that failed unexpectedly.
 #[must_use]
 pub fn unexpected(why: &dyn ToString) -> Rejection {
     Rejection {

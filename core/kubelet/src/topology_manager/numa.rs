@@ -24,13 +24,13 @@ impl FromIterator<u32> for NumaNodes {
 }
 
 impl NumaNodes {
-    /// How many there are.
+    /// The number of NUMA nodes.
     #[must_use]
     pub fn len(self) -> usize {
         self.0.count_ones() as usize
     }
 
-    /// Whether there is none.
+    /// Whether the set is empty.
     #[must_use]
     pub fn is_empty(self) -> bool {
         self.0 == 0
@@ -87,7 +87,7 @@ fn successor(mut places: Vec<usize>, count: usize) -> Option<Vec<usize>> {
     Some(places)
 }
 
-/// What a machine has at one of its NUMA nodes.
+/// The resources of one NUMA node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NumaNode {
     /// The kernel's number.

@@ -32,7 +32,7 @@ const IGNORED_SUBRESOURCES: [&str; 8] =
 /// `PodSecurityConfiguration` (pod-security.admission.config.k8s.io/v1).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PodSecurity {
-    /// What holds in a namespace without labels.
+    /// The policy of namespaces without labels.
     pub defaults: Policy,
     /// Users whose requests are not checked.
     pub exempt_usernames: Vec<String>,

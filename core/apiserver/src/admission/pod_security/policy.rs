@@ -20,7 +20,7 @@ pub enum Level {
     Privileged,
     /// Refuses known ways out of a container.
     Baseline,
-    /// Asks for hardened Pods.
+    /// Requires hardened Pods.
     Restricted,
 }
 
@@ -39,7 +39,7 @@ impl Level {
     }
 }
 
-/// Which Kubernetes minor version's rules hold; `None` is `latest`.
+/// The Kubernetes minor version whose rules apply; `None` is `latest`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Version(pub(super) Option<u32>);
 
@@ -84,12 +84,12 @@ impl fmt::Display for LevelVersion {
     }
 }
 
-/// What holds in a namespace.
+/// A namespace's Pod Security policy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Policy {
     /// Pods that violate this are refused.
     pub enforce: LevelVersion,
-    /// Pods that violate this are told of in the audit log.
+    /// Violations of this level are recorded in the audit log.
     pub audit: LevelVersion,
     /// Pods and workloads that violate this are warned about.
     pub warn: LevelVersion,
