@@ -12,13 +12,13 @@ use serde_json::{Map, Value};
 
 use crate::policy::Level;
 
-/// How far a request has come.
+/// The audit stage of a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stage {
     /// Before anything is done for it.
     #[default]
     RequestReceived,
-    /// The head of an answer that takes long is sent.
+    /// The response headers of a long-running request were sent.
     ResponseStarted,
     /// It is over.
     ResponseComplete,
@@ -26,7 +26,7 @@ pub enum Stage {
     Panic,
 }
 
-/// What a request is about.
+/// The object that a request targets.
 #[derive(Clone, Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 #[allow(missing_docs, reason = "upstream's fields")]
@@ -49,7 +49,7 @@ pub struct ObjectReference {
     pub subresource: String,
 }
 
-/// How a request ended: a Status, of which little is there where all went well.
+/// The response's Status. It has few fields on success.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[allow(missing_docs, reason = "upstream's fields")]

@@ -12,13 +12,13 @@ use crate::event::Stage;
 
 const API_VERSION: &str = "audit.k8s.io/v1";
 
-/// How much is told of a request.
+/// The audit level.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Level {
     /// Nothing.
     #[default]
     None,
-    /// Who did what, and how it ended.
+    /// Logs the user, the request's attributes and the result, without bodies.
     Metadata,
     /// That and the object in the request.
     Request,

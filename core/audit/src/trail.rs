@@ -19,7 +19,7 @@ pub const MAX_OBJECT: usize = 3 << 20;
 const TRUNCATED: &str = "audit.k8s.io/truncated";
 const MAX_USER_AGENT: usize = 1024;
 
-/// What is known of a request before anybody looks into it.
+/// The details of a request that are known on arrival.
 #[derive(Clone, Debug)]
 pub struct Origin {
     /// The request's own id.
@@ -28,17 +28,17 @@ pub struct Origin {
     pub uri: String,
     /// `User-Agent`.
     pub user_agent: String,
-    /// Whom it came through, the one that connected to us last.
+    /// The client and proxy addresses, with the direct peer last.
     pub source_ips: Vec<String>,
     /// When it came.
     pub received: Timestamp,
 }
 
-/// The record of one request, shared by all that serve it; nothing where there is no policy.
+/// The shared audit context of one request; empty if there is no audit policy.
 #[derive(Clone, Debug, Default)]
 pub struct Trail(Option<Arc<Mutex<Record>>>);
 
-/// What has been noted so far.
+/// The details recorded so far.
 #[derive(Debug)]
 pub struct Record {
     policy: Arc<Policy>,
@@ -64,7 +64,7 @@ impl Trail {
         Self(Some(Arc::new(Mutex::new(record))))
     }
 
-    /// Lets the policy decide, by who asks for what. Who has not proved to be anybody has no name.
+    /// Evaluates the policy for the request's attributes. An unauthenticated user has no name.
     pub fn identify(&self, wanted: &RequestAttributes<'_>) {
         let Some(record) = &self.0 else { return };
         let mut record = record.lock();
@@ -88,7 +88,7 @@ impl Trail {
         }
     }
 
-    /// Adds to the record if so much is told of the request.
+    /// Updates the record if the request is logged at `level` or higher.
     pub fn note(&self, level: Level, note: impl FnOnce(&mut Record)) {
         let Some(record) = &self.0 else { return };
         let mut record = record.lock();
@@ -111,12 +111,13 @@ impl Trail {
         });
     }
 
-    /// The head of an answer goes out, and the rest takes long.
+    /// Records that the response of a long-running request has started.
     pub fn started(&self, at: Timestamp) {
         self.note(Level::Metadata, |record| record.stage(Stage::ResponseStarted, at));
     }
 
-    /// The answer is out. That nobody in particular was refused is told at its beginning.
+    /// Records that the response is complete. A rejected unauthenticated request is logged as
+    /// `ResponseStarted`.
     pub fn completed(&self, at: Timestamp) {
         self.note(Level::Metadata, |record| {
             let stage = match record.authenticated {
@@ -127,7 +128,7 @@ impl Trail {
         });
     }
 
-    /// Nobody will answer any more.
+    /// Records that the handler panicked.
     pub fn panicked(&self, at: Timestamp) {
         self.note(Level::Metadata, |record| {
             let status = record.event.response_status.get_or_insert_default();
@@ -142,21 +143,21 @@ impl Trail {
         });
     }
 
-    /// The events that nobody has taken yet.
+    /// Takes the pending events.
     pub fn take(&self) -> Vec<Event> {
         self.0.as_ref().map(|record| mem::take(&mut record.lock().due)).unwrap_or_default()
     }
 }
 
 impl Record {
-    /// Whom the request is carried out as, and by which verb of constrained impersonation.
+    /// Records the impersonated user and the verb of constrained impersonation.
     pub fn impersonated(&mut self, user: User, constraint: &str) {
         self.event.impersonated_user = Some(user);
         self.event.authentication_metadata = (!constraint.is_empty())
             .then(|| AuthenticationMetadata { impersonation_constraint: constraint.to_owned() });
     }
 
-    /// The object that was sent; it may name what the path does not.
+    /// Records the request's object, which may supply a name that the path lacks.
     pub fn request_object(&mut self, object: Value) {
         let target = self.event.object_ref.get_or_insert_default();
         for (field, key) in [
@@ -174,7 +175,7 @@ impl Record {
         }
     }
 
-    /// What was sent of an object.
+    /// Records the request's patch.
     pub fn request_patch(&mut self, patch: Option<Value>) {
         self.event.request_object = patch;
     }

@@ -39,14 +39,14 @@ const OBJECTS: &[(&str, &str)] = &[
     ),
 ];
 
-/// Somebody who is asked. The first who allows or denies counts.
+/// One authorizer in the chain. The first to allow or deny decides.
 #[derive(Clone, Debug)]
 pub enum Authorizer {
     /// Allows everything.
     AlwaysAllow,
-    /// Denies everything that nobody before allowed.
+    /// Denies everything that no earlier authorizer allowed.
     AlwaysDeny,
-    /// What nodes may do.
+    /// The Node authorizer.
     Node,
     /// Roles and their bindings.
     Rbac,
@@ -59,7 +59,7 @@ pub enum Authorizer {
 pub struct Webhook {
     /// Its name here.
     pub name: String,
-    /// The kubeconfig that says where it is.
+    /// The webhook's kubeconfig.
     pub config: String,
     /// How long it may take.
     pub timeout: Duration,
@@ -248,7 +248,7 @@ impl Webhook {
         })
     }
 
-    /// Whether it is to be asked about a request (the `spec` of a SubjectAccessReview).
+    /// Whether its match conditions select a request (the `spec` of a SubjectAccessReview).
     ///
     /// # Errors
     /// When a condition does not say.

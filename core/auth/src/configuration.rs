@@ -11,16 +11,16 @@ use crate::mapping::{Authenticator, ClaimMappings, ClaimValidationRule, UserVali
 
 const GROUP: &str = "apiserver.config.k8s.io/";
 
-/// Which issuers are believed, and whether requests may come from nobody.
+/// The trusted JWT issuers and the settings for anonymous requests.
 #[derive(Clone, Debug, Default)]
 pub struct Configuration {
     /// One for each issuer.
     pub jwt: Vec<Authenticator>,
-    /// Requests without credentials, if this says anything about them.
+    /// The settings for anonymous requests, if configured.
     pub anonymous: Option<Anonymous>,
 }
 
-/// What becomes of requests without credentials.
+/// The settings for anonymous requests.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
 #[serde(deny_unknown_fields)]
 pub struct Anonymous {
@@ -36,7 +36,7 @@ struct AnonymousCondition {
 }
 
 impl Anonymous {
-    /// Takes them at every path, or at none.
+    /// Allows anonymous requests on all paths, or on none.
     pub fn everywhere(enabled: bool) -> Self {
         Self { enabled, conditions: Vec::new() }
     }
@@ -48,16 +48,16 @@ impl Anonymous {
     }
 }
 
-/// Who signs tokens, and for whom.
+/// A JWT issuer and its accepted audiences.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Issuer {
-    /// What the tokens call it; its discovery document is below, unless another place is named.
+    /// The `iss` value, and by default the base URL of the discovery document.
     pub url: String,
-    /// Where its discovery document is.
+    /// Overrides the URL of the discovery document.
     #[serde(default, rename = "discoveryURL")]
     pub discovery_url: Option<String>,
-    /// Who signed its certificate, PEM; empty: whom the system trusts.
+    /// The CA bundle in PEM; empty uses the system's roots.
     #[serde(default)]
     pub certificate_authority: String,
     /// A token is for one of these at least.
@@ -89,7 +89,7 @@ struct JwtAuthenticator {
 }
 
 impl Configuration {
-    /// Reads a configuration. `own` is the issuer that nobody else may be.
+    /// Parses a configuration. `own` is the cluster's own issuer, which no entry may use.
     ///
     /// # Errors
     /// What is wrong with it.

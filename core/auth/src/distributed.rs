@@ -8,14 +8,14 @@ use alloc::string::{String, ToString};
 use serde::Deserialize;
 use serde_json::Value;
 
-/// Where a claim is told.
+/// The endpoint of a distributed claim.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ClaimSource {
     /// The claim's name.
     pub claim: String,
     /// The address that answers with a token which has the claim.
     pub endpoint: String,
-    /// What that is asked with; empty for nothing.
+    /// The bearer token for the endpoint; empty if there is none.
     pub access_token: String,
 }
 

@@ -83,7 +83,7 @@ struct Rule {
 /// Makes users of the tokens of one issuer.
 #[derive(Clone, Debug)]
 pub struct Authenticator {
-    /// Whose tokens.
+    /// The issuer of the tokens.
     pub issuer: Issuer,
     username: Source,
     groups: Option<Source>,
@@ -240,7 +240,7 @@ impl Authenticator {
         })
     }
 
-    /// Where the groups of a token's user are told, if its claims do not tell them themselves.
+    /// The endpoint for the user's groups, if they are a distributed claim.
     ///
     /// # Errors
     /// What is wrong with what they say of it.

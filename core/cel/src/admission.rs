@@ -50,7 +50,7 @@ const OBJECTS: &[(&str, &str)] = &[
     ),
 ];
 
-/// What the expressions of webhooks may refer to, and those of all policies.
+/// The base environment of webhook and admission policy expressions.
 pub fn admission_environment() -> &'static Environment {
     static ENVIRONMENT: Once<Environment> = Once::new();
     ENVIRONMENT.call_once(|| {
@@ -79,12 +79,12 @@ fn objects() -> Environment {
         .variable("namespaceObject", Type::object("kubernetes.Namespace"))
 }
 
-/// What the expressions of one admission policy may refer to.
+/// The environments of one admission policy's expressions.
 #[derive(Clone, Debug)]
 pub struct PolicyEnvironment {
     /// For all but messages.
     pub rules: Environment,
-    /// Messages cannot ask the authorizer.
+    /// The environment of message expressions, which has no authorizer.
     pub messages: Environment,
 }
 

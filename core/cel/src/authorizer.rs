@@ -5,10 +5,9 @@ use alloc::string::String;
 /// A request that may be allowed (upstream's `authorizer.Attributes`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Attributes {
-    /// Namespace and name of the ServiceAccount that would send it; `None`: who sends the request
-    /// that is looked at.
+    /// The namespace and name of the ServiceAccount to check; `None` checks the requesting user.
     pub service_account: Option<(String, String)>,
-    /// What is to be done.
+    /// The API verb.
     pub verb: String,
     /// For a request that is about no resource.
     pub path: String,
@@ -28,7 +27,7 @@ pub struct Attributes {
     pub label_selector: String,
 }
 
-/// What an authorizer says.
+/// An authorizer's decision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Decision {
     /// Whether the request may be sent.

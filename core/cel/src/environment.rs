@@ -55,7 +55,7 @@ impl Environment {
         self
     }
 
-    /// Declares what patches are written in: `Object{}`, `JSONPatch{}`, `jsonpatch.escapeKey`.
+    /// Declares the types for mutations: `Object{}`, `JSONPatch{}`, `jsonpatch.escapeKey`.
     pub fn patch_types(mut self) -> Self {
         self.has_patch_types = true;
         let fields = ["op", "path", "from"].map(|name| (name.into(), Type::String));
@@ -122,12 +122,12 @@ impl Ast {
         uses(&self.expr, variable)
     }
 
-    /// What it costs, from the sizes that values can have.
+    /// Estimates the cost from the possible sizes of values.
     pub fn estimate(&self, sizes: Sizes<'_>) -> Estimate {
         Estimator::new(&self.types, sizes).cost(&self.expr)
     }
 
-    /// Makes it ready to be run: what is constant is computed.
+    /// Compiles it to a program, folding constants.
     ///
     /// # Errors
     /// When that fails.
@@ -193,12 +193,12 @@ pub trait Activation {
     /// The value of a variable; `None`: it has none.
     fn resolve(&self, name: &str) -> Option<Outcome>;
 
-    /// What a map has in place of an entry that is missing.
+    /// The default for a missing map entry.
     fn default_entry(&self, _: &Value) -> Option<Value> {
         None
     }
 
-    /// What an authorizer says of a request.
+    /// Runs an authorization check.
     fn authorize(&self, _: &Attributes) -> Decision {
         Decision { error: Some("no authorizer".into()), ..Decision::default() }
     }
@@ -217,12 +217,12 @@ pub struct Program {
     patterns: BTreeMap<Arc<str>, Regex>,
 }
 
-/// What came of running an expression.
+/// The result of evaluating an expression.
 #[derive(Clone, Debug)]
 pub struct Evaluation {
     /// Its value, or why it has none.
     pub result: Outcome,
-    /// What it cost.
+    /// The actual cost.
     pub cost: u64,
 }
 

@@ -5,7 +5,7 @@ use alloc::string::String;
 
 use crate::parser::RESERVED;
 
-/// Whether no identifier can be this word.
+/// Whether a word is reserved and cannot be an identifier.
 pub fn is_reserved(word: &str) -> bool {
     RESERVED.contains(&word) || ["true", "false", "null", "in"].contains(&word)
 }

@@ -55,8 +55,8 @@ impl Estimate {
 
 /// The way to a value: a variable, fields, and `@items`, `@keys`, `@values`.
 pub(crate) type Path = Vec<Arc<str>>;
-/// How large the value can be that a path leads to: a variable, then fields, or `@items`, `@keys`,
-/// `@values` for what a list or a map holds.
+/// Returns the size bounds of the value at a path: a variable, then fields, or `@items`, `@keys`
+/// and `@values` for the content of a list or map.
 pub type Sizes<'a> = &'a dyn Fn(&[Arc<str>], &Type) -> Option<Estimate>;
 
 /// How large the keys and the values are that a list or a map holds.

@@ -26,9 +26,9 @@ pub enum Extension {
     Semver(Semver),
     /// `format.dns1123Label()`
     Format(&'static Format),
-    /// `authorizer`, and what is asked of it.
+    /// `authorizer`, with the check built so far.
     Authorizer(Scope, Arc<Attributes>),
-    /// What an authorizer said.
+    /// An authorizer's decision.
     Decision(Decision),
 }
 
@@ -44,9 +44,9 @@ pub struct Cidr {
 /// How much of an authorization request is known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
-    /// Who asks.
+    /// The authorizer for a user.
     Authorizer,
-    /// A path that is no resource.
+    /// A check of a non-resource path.
     Path,
     /// An API group.
     Group,

@@ -7,9 +7,9 @@ use core::fmt;
 /// A mistake in an expression.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Issue {
-    /// Where it is, in bytes; `None` for the expression as a whole.
+    /// The byte offset; `None` for the whole expression.
     pub offset: Option<usize>,
-    /// What it is.
+    /// The human-readable message.
     pub message: String,
 }
 

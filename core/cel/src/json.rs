@@ -51,8 +51,8 @@ fn object(map: &Map) -> Result<Json, String> {
 }
 
 impl Object {
-    /// Whether each object within is of the type that belongs to its field: `Object.spec` in `spec`
-    /// of an `Object`. The checker takes anything for a field.
+    /// Checks that each nested object has its field's type: `Object.spec` in `spec` of an `Object`.
+    /// The type checker accepts any type for a field.
     ///
     /// # Errors
     /// Those that are not, a line each.

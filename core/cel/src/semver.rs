@@ -5,7 +5,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::cmp::Ordering;
 
-/// A version; what it says of its build does not count.
+/// A semantic version. Build metadata is ignored.
 #[derive(Clone, Debug)]
 pub struct Semver {
     pub(crate) numbers: [u64; 3],

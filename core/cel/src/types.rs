@@ -13,7 +13,7 @@ const MAX_PARTS: usize = 1000;
 /// The type of an expression, of a variable, or of a field.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Type {
-    /// Of what is wrong: it fits everywhere, so that a mistake is reported once.
+    /// The type of an invalid expression. It matches any type, so that an error is reported once.
     Error,
     /// Known at run time only.
     Dyn,
@@ -35,7 +35,7 @@ pub enum Type {
     Duration,
     /// `google.protobuf.Timestamp`
     Timestamp,
-    /// What has fields, or belongs to a library, by its name.
+    /// A named type: an object with fields, or a library type.
     Object(Arc<str>),
     /// A type parameter in the signature of a function.
     Param(char),
@@ -45,7 +45,7 @@ pub enum Type {
     Generic(Generic, Arc<[Type]>),
 }
 
-/// What makes a type of others.
+/// A parameterized type's constructor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Generic {
     /// `list(A)`

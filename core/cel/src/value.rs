@@ -16,7 +16,7 @@ use crate::extension::Extension;
 use crate::time;
 use crate::types::Type;
 
-/// A value. Copies share what is large.
+/// A CEL value. Clones share large data.
 #[derive(Clone, Debug)]
 pub enum Value {
     /// `null`
@@ -45,7 +45,7 @@ pub enum Value {
     Map(Arc<Map>),
     /// `Name{field: "value"}`
     Object(Arc<Object>),
-    /// What may be missing.
+    /// An optional value.
     Optional(Option<Arc<Value>>),
     /// A value of a library's type.
     Extension(Arc<Extension>),
@@ -72,7 +72,7 @@ pub struct List {
     pub merge: Merge,
 }
 
-/// What makes two elements of lists the same one (`x-kubernetes-list-type`).
+/// How list elements are identified (`x-kubernetes-list-type`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Merge {
     /// Their place.
@@ -218,7 +218,7 @@ impl Value {
         }
     }
 
-    /// The type at run time: of lists and maps it is not known what they hold.
+    /// The runtime type. The element types of lists and maps are unknown.
     pub fn type_of(&self) -> Type {
         match self {
             Self::Null => Type::Null,

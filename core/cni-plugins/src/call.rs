@@ -17,12 +17,12 @@ use crate::result::Success;
 pub const VERSIONS: [&str; 5] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 const NEWEST: &str = "1.1.0";
 
-/// What a plugin says when it fails, in the specification's words.
+/// A CNI error result.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub struct Failure {
-    /// The specification's number of it; 999 is what each plugin has for its own.
+    /// The CNI error code; 999 is for plugin-specific errors.
     pub code: u32,
-    /// What is wrong.
+    /// The error message.
     pub msg: String,
     /// More of it.
     #[serde(skip_serializing_if = "String::is_empty", default)]
@@ -64,7 +64,7 @@ impl fmt::Display for Failure {
     }
 }
 
-/// What is to be done.
+/// A CNI command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub enum Command {
     /// Connect a container.
@@ -73,7 +73,7 @@ pub enum Command {
     Del,
     /// Say whether it is still so.
     Check,
-    /// Undo what was done for containers that are no more.
+    /// Releases the resources of attachments that no longer exist.
     Gc,
     /// Say whether an ADD would work.
     Status,
@@ -135,11 +135,11 @@ pub struct Call {
     pub network: String,
     /// The version that the caller speaks.
     pub version: String,
-    /// All that the configuration says.
+    /// The complete configuration.
     pub config: Map<String, Value>,
 }
 
-/// An attachment that is still in use, as GC is told of it.
+/// An attachment that is still in use, as passed to GC.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct Valid {
     /// The container.
@@ -151,7 +151,7 @@ pub struct Valid {
 }
 
 impl Call {
-    /// Reads a call; `variable` knows the environment, and has "" for what is not there.
+    /// Parses an invocation. `variable` looks up the environment and returns "" if unset.
     ///
     /// # Errors
     /// What the specification asks for is missing or malformed, or `since` is newer than what the
@@ -263,7 +263,7 @@ impl Call {
         })
     }
 
-    /// What the plugins before this one made.
+    /// The previous plugins' result (`prevResult`).
     ///
     /// # Errors
     /// It cannot be read.
@@ -275,7 +275,7 @@ impl Call {
         read.map(Some).map_err(|why| format!("could not parse prevResult: {why}").into())
     }
 
-    /// What the plugins before this one made, where nothing works without.
+    /// The previous plugins' result, for a plugin that requires it.
     ///
     /// # Errors
     /// There is nothing, or it cannot be read.
@@ -283,8 +283,7 @@ impl Call {
         self.previous()?.ok_or_else(|| "Required prevResult missing".into())
     }
 
-    /// The arguments of `CNI_ARGS` by these names; others are an error unless the caller says
-    /// `IgnoreUnknown`.
+    /// The `CNI_ARGS` with these names. Others are an error unless `IgnoreUnknown` is set.
     ///
     /// # Errors
     /// Arguments that are no pairs, or not known.
@@ -306,7 +305,7 @@ impl Call {
         }
     }
 
-    /// The attachments that are still in use, as GC is told.
+    /// The attachments still in use, as passed to GC.
     ///
     /// # Errors
     /// They are malformed, or not told at all: nothing may be undone then.
@@ -317,7 +316,7 @@ impl Call {
     }
 }
 
-/// Which versions a plugin speaks that began with one.
+/// The supported CNI versions, starting at `since`.
 pub fn supported(since: &str) -> Vec<&'static str> {
     VERSIONS.iter().copied().filter(|version| *version >= since).collect()
 }
@@ -329,7 +328,7 @@ impl Call {
     }
 }
 
-/// Reads a tree as what it is to be.
+/// Deserializes a JSON value.
 ///
 /// # Errors
 /// Why it is not that.

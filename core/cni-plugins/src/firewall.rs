@@ -32,7 +32,7 @@ fn jump(to: &str) -> Target {
     Target::Jump(to.into())
 }
 
-/// The rules of a container's own, and those that all share.
+/// The container's own rules, and the shared ones.
 ///
 /// # Errors
 /// A configuration that is not understood.

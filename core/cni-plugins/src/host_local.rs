@@ -12,10 +12,10 @@ use crate::call::{Call, Failure};
 use crate::ipnet::IpNet;
 use crate::result::{Route, nullable};
 
-/// What the configuration lets this host give out.
+/// The address ranges that this host may allocate from.
 #[derive(Clone, Debug)]
 pub struct Addresses {
-    /// Where it is written down who has what; upstream's folder when empty.
+    /// The directory of allocation records; empty for upstream's default.
     pub data_dir: String,
     /// A file to read the container's resolver from.
     pub resolv_conf: String,
@@ -188,7 +188,7 @@ impl Addresses {
         Ok(Self { data_dir, resolv_conf, routes, sets, requested })
     }
 
-    /// Takes the first requested address that is of a set.
+    /// Takes the first requested address that belongs to a range set.
     ///
     /// # Errors
     /// It is a gateway's.

@@ -25,16 +25,16 @@ struct Args {
     cni: Mac,
 }
 
-/// What all of them have.
+/// The settings common to all interface plugins.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct LinkConfig {
-    /// How the container resolves names, instead of what the IPAM plugin says.
+    /// DNS settings that override the IPAM plugin's.
     #[serde(deserialize_with = "nullable")]
     pub dns: Dns,
     /// The longest packet; the kernel's own choice when 0.
     pub mtu: u32,
-    /// What leaves the container's network leaves with the host's address.
+    /// Masquerades traffic that leaves the container's network.
     pub ip_masq: bool,
     ip_masq_backend: Option<String>,
     #[serde(deserialize_with = "nullable")]
@@ -68,7 +68,7 @@ fn unsupported<T>(what: &str) -> Result<T, Failure> {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct PtpConfig {
-    /// What all have.
+    /// The settings common to all interface plugins.
     #[serde(flatten)]
     pub link: LinkConfig,
 }
@@ -89,7 +89,7 @@ impl PtpConfig {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct BridgeConfig {
-    /// What all have.
+    /// The settings common to all interface plugins.
     #[serde(flatten)]
     pub link: LinkConfig,
     /// The bridge's name.
@@ -102,7 +102,7 @@ pub struct BridgeConfig {
     pub force_address: bool,
     /// A packet may leave by the port that it came in by.
     pub hairpin_mode: bool,
-    /// The bridge takes packets for others.
+    /// Puts the bridge in promiscuous mode.
     pub promisc_mode: bool,
     /// Containers do not reach each other.
     pub port_isolation: bool,
@@ -116,7 +116,7 @@ pub struct BridgeConfig {
     vlan_trunk: Option<Vec<TrunkItem>>,
     /// Its port stays in the VLAN that the bridge gives all ports.
     pub preserve_default_vlan: bool,
-    /// Frames that do not come from the container's own hardware address are dropped.
+    /// Drops frames whose source is not the container's MAC address.
     #[serde(rename = "macspoofchk")]
     pub mac_spoof_check: bool,
     /// VLANs that the container sees with their tags.
@@ -199,7 +199,7 @@ impl BridgeConfig {
         Ok(config)
     }
 
-    /// Whether the bridge has to tell VLANs apart.
+    /// Whether the bridge needs VLAN filtering.
     pub fn filters_vlans(&self) -> bool {
         self.vlan != 0 || self.vlan_trunk.is_some()
     }
@@ -218,7 +218,7 @@ impl BridgeConfig {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct UpperConfig {
-    /// What all have.
+    /// The settings common to all interface plugins.
     #[serde(flatten)]
     pub link: LinkConfig,
     /// The link below; that of the default route when empty.
@@ -260,14 +260,14 @@ impl UpperConfig {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct DeviceConfig {
-    /// What all have.
+    /// The settings common to all interface plugins.
     #[serde(flatten)]
     pub link: LinkConfig,
     /// By its name.
     pub device: String,
     /// By its hardware address.
     pub hwaddr: String,
-    /// By its folder below `/sys/devices`.
+    /// Selects the device by its directory under `/sys/devices`.
     #[serde(rename = "kernelpath")]
     pub kernel_path: String,
     /// By its place on the PCI bus.
@@ -319,17 +319,17 @@ pub struct VrfConfig {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct SourceRoutingConfig {
-    /// A routing table that somebody else fills.
+    /// An externally managed routing table.
     pub table: Option<u32>,
-    /// Gateways instead of those of the addresses: one of each family.
+    /// Overrides the addresses' gateways; one per family.
     #[serde(deserialize_with = "nullable")]
     pub gateways: Vec<core::net::IpAddr>,
     /// The main table keeps the routes to the link's own networks.
     pub add_source_hints: bool,
 }
 
-/// Completes what an IPAM plugin said for a bridge: whose the addresses are, their gateways and
-/// default routes. The addresses that the bridge has to have.
+/// Completes an IPAM result for a bridge with interfaces, gateways and default routes. Returns the
+/// addresses that the bridge needs.
 pub fn default_gateways(result: &mut Success, config: &BridgeConfig) -> Vec<IpNet> {
     let (mut gateways, mut routed) = (Vec::new(), Vec::new());
     for ip in &mut result.ips {

@@ -30,7 +30,7 @@ impl IpNet {
         Cidr::new(self.address, self.prefix).expect("the prefix was looked at")
     }
 
-    /// The address behind the network's own, which is its gateway unless somebody says otherwise.
+    /// The first address after the network address: the default gateway.
     pub fn first(&self) -> IpAddr {
         self.network().nth(1).unwrap_or(self.address)
     }

@@ -55,12 +55,12 @@ struct Config {
     runtime_config: Runtime,
 }
 
-/// What a call of `portmap` asks for.
+/// The configuration of a `portmap` call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PortMap {
     /// The rules.
     pub chains: Vec<Chain>,
-    /// The container's IPv4 address, if connections from the host itself are to reach it.
+    /// The container's IPv4 address, if connections from the host itself must reach it.
     pub local: Option<IpAddr>,
     /// Ports of the host whose UDP flows went elsewhere.
     pub udp: Vec<u16>,

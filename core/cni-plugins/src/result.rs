@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::ipnet::IpNet;
 
-/// What an ADD made.
+/// The result of an ADD.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
 #[serde(default)]
 pub struct Success {
@@ -51,7 +51,7 @@ pub struct Interface {
     /// The network namespace it is in; empty for the host's.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub sandbox: String,
-    /// Where a device of user space is spoken to.
+    /// The socket of a userspace device.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub socket_path: String,
     /// The PCI device.
@@ -62,7 +62,7 @@ pub struct Interface {
 /// An address.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub struct Ip {
-    /// Which of the interfaces has it.
+    /// The index of its interface.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub interface: Option<usize>,
     /// The address.
@@ -75,15 +75,15 @@ pub struct Ip {
 /// A route of the container.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub struct Route {
-    /// Where it leads to.
+    /// The destination.
     pub dst: IpNet,
-    /// By which gateway; that of the address when not said.
+    /// The gateway; defaults to that of the address.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub gw: Option<IpAddr>,
     /// The longest packet.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub mtu: Option<u32>,
-    /// The longest segment to tell TCP peers.
+    /// The TCP maximum segment size to advertise.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub advmss: Option<u32>,
     /// Lower is better.
@@ -98,7 +98,7 @@ pub struct Route {
 }
 
 impl Route {
-    /// A route that says nothing more.
+    /// A route with only a destination.
     pub fn to(dst: IpNet) -> Self {
         let (gw, mtu, advmss) = (None, None, None);
         Self { dst, gw, mtu, advmss, priority: None, table: None, scope: None }
@@ -109,7 +109,7 @@ impl Route {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default)]
 pub struct Dns {
-    /// Who is asked.
+    /// The name servers.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub nameservers: Vec<String>,
     /// The local domain.
@@ -124,7 +124,7 @@ pub struct Dns {
 }
 
 impl Dns {
-    /// This one, or `other` where it says nothing.
+    /// This configuration, or `other` if this is empty.
     #[must_use]
     pub fn or(self, other: Self) -> Self {
         if self == Self::default() { other } else { self }

@@ -29,7 +29,7 @@ pub enum Sense {
     IsNot,
 }
 
-/// What a packet has to be like, in the order in which `iptables` writes it.
+/// A packet match, in the order in which `iptables` prints them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Match {
     /// `-i`.
@@ -56,7 +56,7 @@ pub enum Match {
     Mark(u32),
 }
 
-/// What becomes of it (`-j`).
+/// The rule's target (`-j`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
     /// `ACCEPT`.
@@ -80,11 +80,11 @@ pub enum Target {
 pub struct Rule {
     /// All of these have to be so.
     pub matches: Vec<Match>,
-    /// What happens then.
+    /// The rule's target (`-j`).
     pub target: Target,
 }
 
-/// Where rules go that are not there yet.
+/// The position at which missing rules are inserted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
     /// Behind the others.
@@ -102,7 +102,7 @@ pub struct Chain {
     pub table: Table,
     /// The chain's name.
     pub name: String,
-    /// Where they go.
+    /// The position at which missing rules are inserted.
     pub place: Place,
     /// The rules.
     pub rules: Vec<Rule>,
@@ -121,7 +121,7 @@ impl Chain {
     }
 }
 
-/// `prefix` and as much of a text's SHA-512 as `length` has room for.
+/// `prefix` followed by the text's SHA-512, truncated to `length`.
 pub fn hash(length: usize, prefix: &str, text: &str) -> String {
     let mut name = String::from(prefix);
     for byte in Sha512::digest(text) {

@@ -9,20 +9,20 @@ use serde::{Deserialize, Serialize};
 use crate::call::{Call, Failure};
 use crate::result::nullable;
 
-/// What a link is to be like, and was like before: one file has the same words.
+/// A link's attributes, either desired or saved. The backup file has the same fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Wanted {
     /// The hardware address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mac: Option<String>,
-    /// Takes packets for others.
+    /// Promiscuous mode.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub promisc: Option<bool>,
     /// The longest packet.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u32>,
-    /// Takes packets for all groups.
+    /// All-multicast mode.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub allmulti: Option<bool>,
     /// Packets that wait to be sent.
@@ -51,10 +51,10 @@ impl Wanted {
     }
 }
 
-/// What a call of `tuning` asks for.
+/// The configuration of a `tuning` call.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tuning {
-    /// Where it is written down how the link was; upstream's folder when empty.
+    /// The directory for the link's previous attributes; empty for upstream's default.
     pub data_dir: String,
     /// Kernel settings by name.
     pub sysctl: BTreeMap<String, String>,
@@ -91,7 +91,7 @@ struct Config {
 }
 
 impl Tuning {
-    /// Reads a call; the caller's words count more than the configuration's.
+    /// Parses a call. The caller's arguments override the configuration.
     ///
     /// # Errors
     /// It is malformed.

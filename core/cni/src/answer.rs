@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::list::Refused;
 
-/// Reads the result of an ADD into the form of `version`, in which the next plugin is told of it.
+/// Parses an ADD result and converts it to `version`, for the next plugin.
 ///
 /// # Errors
 /// It is no JSON object.
@@ -43,7 +43,7 @@ impl Refused {
     }
 }
 
-/// The Pod's addresses in a result: those of its link, the first of each family.
+/// The Pod's addresses in a result: the first of each family on its interface.
 pub fn addresses(result: &Value, interface: &str) -> Vec<IpAddr> {
     let mut found: Vec<IpAddr> = Vec::new();
     for ip in result["ips"].as_array().into_iter().flatten() {
@@ -65,7 +65,7 @@ pub(crate) fn default_gateways(result: &Value) -> Vec<&str> {
     default.filter_map(|route| route["gw"].as_str()).collect()
 }
 
-/// What a plugin that ended with `exit` has to say, as libcni puts it.
+/// The error message of a plugin that exited with `exit`, formatted as in libcni.
 pub fn failure(stdout: &[u8], stderr: &[u8], exit: &str) -> String {
     if stdout.is_empty() && stderr.is_empty() {
         return format!("netplugin failed with no error message: {exit}");

@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 
 use crate::list::{List, Plugin};
 
-/// What a plugin is to do.
+/// A CNI command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verb {
     /// Connect a Pod.
@@ -18,7 +18,7 @@ pub enum Verb {
     Del,
     /// Say whether Pods can be connected.
     Status,
-    /// Free what it has for connections that are no more.
+    /// Releases the resources of attachments that no longer exist.
     Gc,
 }
 
@@ -73,7 +73,7 @@ pub struct Wanted {
     /// The hardware address that it wants; empty for none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub mac: String,
-    /// What the Pod calls the network; empty for its own, by which it is reached.
+    /// The Pod's name for the network; empty for its primary network.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub network: String,
 }
@@ -93,7 +93,7 @@ pub struct PortMapping {
     pub host_ip: String,
 }
 
-/// Bits per second and bits, as the capability `bandwidth` spells it; 0 is no limit.
+/// The `bandwidth` capability: rates in bits per second, bursts in bits; 0 is unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Bandwidth {
@@ -107,19 +107,18 @@ pub struct Bandwidth {
     pub egress_burst: u64,
 }
 
-/// A connection that was begun: all that is needed to undo it, whatever the configuration says by
-/// then.
+/// A started attachment, with everything needed to undo it even if the configuration changes.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Attachment {
     /// The network.
     pub list: List,
-    /// Whose connection.
+    /// The container and network that it connects.
     pub wanted: Wanted,
-    /// Where its plugins were looked for.
+    /// The plugin search path.
     pub bin_dirs: Vec<String>,
-    /// Which namespace the path named: the same path may name another one's later.
+    /// The network namespace's inode. Its path may later name another namespace.
     pub netns_inode: u64,
-    /// What the last plugin said; nothing while the connection is not complete.
+    /// The last plugin's result; `None` while the attachment is incomplete.
     pub result: Option<Value>,
 }
 
@@ -164,13 +163,13 @@ impl List {
         config
     }
 
-    /// The plugins that are asked for their STATUS, each with its standard input.
+    /// The plugins to call for STATUS, each with its standard input.
     pub fn status_calls(&self) -> Vec<(&Plugin, Value)> {
         let plugins = self.plugins.iter().filter(|_| self.version.as_str() >= "1.1.0");
         plugins.map(|plugin| (plugin, self.request(plugin).into())).collect()
     }
 
-    /// The same for GC; what is `known` stays.
+    /// The plugins to call for GC, each with its standard input. `known` attachments are kept.
     pub fn gc_calls<'a>(
         &self,
         known: impl Iterator<Item = &'a Attachment>,

@@ -43,7 +43,8 @@ pub struct List {
     pub version: String,
     /// At least one.
     pub plugins: Vec<Plugin>,
-    /// Whether it says `disableGC: false`. Unasked, GC would free what other runtimes have there.
+    /// Whether it sets `disableGC: false` explicitly. By default GC is off, because it would free
+    /// other runtimes' attachments.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub wants_gc: bool,
 }
@@ -53,7 +54,7 @@ pub struct List {
 pub struct Plugin {
     /// The program's name.
     pub kind: String,
-    /// All that its configuration says.
+    /// The complete configuration.
     pub config: Map<String, Value>,
 }
 
@@ -75,7 +76,7 @@ impl Plugin {
         all.and_then(|all| all.get(capability)).and_then(Value::as_bool) == Some(true)
     }
 
-    /// The programs that it takes: its own, and the one that it asks for addresses.
+    /// The executables that it needs: its own and its IPAM plugin.
     pub fn programs(&self) -> impl Iterator<Item = &str> {
         let ipam = self.config.get("ipam").and_then(|ipam| ipam.get("type"));
         let ipam = ipam.and_then(Value::as_str).filter(|kind| !kind.is_empty());

@@ -20,7 +20,7 @@ use crate::list::{List, Refused};
 
 /// A Pod's annotation that names further networks.
 pub const NETWORKS: &str = "k8s.v1.cni.cncf.io/networks";
-/// The annotation that says what came of it.
+/// The annotation that reports a Pod's attached networks.
 pub const NETWORK_STATUS: &str = "k8s.v1.cni.cncf.io/network-status";
 /// More links than any Pod has, and few enough for a node.
 const MAX_NETWORKS: usize = 32;
@@ -152,7 +152,7 @@ impl Wanted {
     }
 }
 
-/// What a Pod is told of one of its networks: the name, its link, and what its plugins said.
+/// One network's entry in the status annotation: its name, interface and plugin result.
 pub fn status(name: &str, interface: &str, result: &Value) -> Value {
     let links = result["interfaces"].as_array().into_iter().flatten();
     let own = |link: &&Value| link["name"] == interface && link["sandbox"].is_string();

@@ -41,7 +41,7 @@ use crate::fields::{
 /// detached.
 const UNMOUNTS_WITHIN: Duration = Duration::from_secs(360);
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "persistentvolume-attach-detach-controller",

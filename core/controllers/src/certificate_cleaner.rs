@@ -15,7 +15,7 @@ const CSRS: Resource = Resource::new("certificates.k8s.io/v1", "certificatesigni
 const ANSWERED: Duration = Duration::from_secs(3600);
 const PENDING: Duration = Duration::from_secs(24 * 3600);
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "certificate-cleaner-controller",

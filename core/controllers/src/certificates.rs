@@ -31,7 +31,7 @@ const SHORTEST: i64 = 600;
 /// When to ask again whether somebody may have a certificate.
 const DENIED: Duration = Duration::from_secs(60);
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "certificate-controller",

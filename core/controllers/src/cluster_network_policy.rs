@@ -26,7 +26,7 @@ use crate::slices::Group;
 
 const KIND: &str = "ClusterNetworkPolicy";
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "cluster-network-policy-controller",

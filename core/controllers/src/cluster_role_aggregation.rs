@@ -21,7 +21,7 @@ const AGGREGATED: Index = Index {
     },
 };
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "clusterrole-aggregation-controller",

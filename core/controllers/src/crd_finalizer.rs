@@ -20,7 +20,7 @@ use crate::fields::{items, text};
 
 const CLEANUP: &str = "customresourcecleanup.apiextensions.k8s.io";
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "custom-resource-definition-controller",

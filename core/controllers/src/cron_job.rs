@@ -25,7 +25,7 @@ const MANY: i64 = 100;
 /// A run comes so long after its time, so that it is surely due.
 const DELTA: SignedDuration = SignedDuration::from_millis(100);
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "cronjob-controller",

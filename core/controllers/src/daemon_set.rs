@@ -41,7 +41,7 @@ const TOLERATED: [(&str, &str); 6] = [
 ];
 const ON_HOST_NETWORK: (&str, &str) = ("node.kubernetes.io/network-unavailable", "NoSchedule");
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "daemonset-controller",

@@ -22,7 +22,7 @@ use crate::facts::{BY_CONTROLLER, ORPHANS, Pod, Selects, Workload, selecting};
 use crate::fields::{DEPLOYMENTS, PODS, REPLICA_SETS, int};
 use model::{Deployment, Rollout};
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "deployment-controller",

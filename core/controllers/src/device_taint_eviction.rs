@@ -33,7 +33,7 @@ const BY_ALLOCATED_POOL: Index = Index {
 const BY_POOL: Index =
     Index { name: "device pool", values: |row| [pool(&row.tree()["spec"], "/pool/name")].into() };
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "device-taint-eviction-controller",

@@ -23,7 +23,7 @@ use crate::fields::{DISRUPTION_BUDGETS, PODS, drop_missing, int, scaled_up, stam
 /// A Pod that was to be evicted and is still there after this long counts again.
 const DELETION_TIMEOUT: SignedDuration = SignedDuration::from_secs(120);
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "disruption-controller",

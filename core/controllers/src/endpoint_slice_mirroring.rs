@@ -20,7 +20,7 @@ const ELECTION: &str = "control-plane.alpha.kubernetes.io/leader";
 /// So many addresses of a subset are mirrored (`--mirroring-max-endpoints-per-subset`).
 const MAX_MIRRORED: usize = 1000;
 
-/// The row. Its keys are Endpoints.
+/// The controller's definition. Its keys are Endpoints.
 pub fn controller() -> Controller {
     let same_name =
         Wake::With(|_, delta| Vec::from([Key::new(ENDPOINTS, delta.latest().key.clone())]));

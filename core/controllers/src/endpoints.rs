@@ -20,7 +20,7 @@ const HEADLESS: &str = "service.kubernetes.io/headless";
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
 const MAX_ADDRESSES: usize = 1000;
 
-/// The row. Its keys are Services.
+/// The controller's definition. Its keys are Services.
 pub fn controller() -> Controller {
     Controller {
         name: "endpoints-controller",

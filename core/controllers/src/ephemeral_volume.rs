@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::facts::BY_VOLUME_CLAIM;
 use crate::fields::{PERSISTENT_VOLUME_CLAIMS as CLAIMS, PODS, items, text};
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "ephemeral-volume-controller",

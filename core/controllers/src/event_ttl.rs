@@ -16,7 +16,7 @@ const TTL: Duration = Duration::from_secs(3600);
 const TOLD: [&str; 4] =
     ["/lastTimestamp", "/series/lastObservedTime", "/eventTime", "/metadata/creationTimestamp"];
 
-/// The row. Its user is the one that may delete anything.
+/// The controller's definition. It runs as the user that may delete anything.
 pub fn controller() -> Controller {
     Controller {
         name: "event-ttl-controller",

@@ -29,7 +29,7 @@ const WAITING: Index = Index {
     },
 };
 
-/// The row; `resources` are all that can be watched and deleted.
+/// The controller's definition. `resources` are all that can be watched and deleted.
 pub fn controller(resources: &[Resource]) -> Controller {
     Controller {
         name: "garbage-collector-controller",

@@ -32,7 +32,7 @@ const AUTOSCALERS: Resource = Resource::new("autoscaling/v2", "horizontalpodauto
 /// How long after a look the next one comes, in seconds.
 const PERIOD: i64 = 15;
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "horizontal-pod-autoscaler",

@@ -18,7 +18,7 @@ use serde_json::Value;
 const BY_CLASS: Index =
     Index { name: "class", values: |row| [class(&row.tree()).to_string()].into() };
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "ingress-annotations-controller",

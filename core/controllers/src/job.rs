@@ -50,7 +50,7 @@ const BY_JOB: Index = Index {
     },
 };
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "job-controller",

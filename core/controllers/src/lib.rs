@@ -65,8 +65,8 @@ use alloc::vec::Vec;
 
 use knarr_reconcile_core::{Config, Controller};
 
-/// Every controller. `config.kinds` says what the garbage collector and the namespace controller
-/// watch: each kind that can be watched and deleted, at one version.
+/// All controllers. The garbage collector and the namespace controller watch one version of each
+/// kind in `config.kinds` that can be watched and deleted.
 pub fn all(config: &Config) -> Vec<Controller> {
     let every: Vec<_> = config.kinds.iter().map(|kind| kind.resource).collect();
     let namespaced = config.kinds.iter().filter(|kind| kind.namespaced);

@@ -34,7 +34,7 @@ use crate::fields::{
 const DELETING: &str = "local-path.knarr.io/deleting";
 const HOSTNAME: &str = "kubernetes.io/hostname";
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "local-path-provisioner",

@@ -20,7 +20,8 @@ use crate::service_account::namespace_of;
 
 const FINALIZER: &str = "kubernetes";
 
-/// The row; `resources` are all namespaced ones that can be watched and deleted.
+/// The controller's definition. `resources` are all namespaced ones that can be watched and
+/// deleted.
 pub fn controller(resources: &[Resource]) -> Controller {
     let content = resources.iter().filter(|resource| **resource != NAMESPACES);
     let content = content.chain([&CUSTOM_KINDS]);

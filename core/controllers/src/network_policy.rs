@@ -59,7 +59,7 @@ const ACROSS: Index = Index {
     },
 };
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "network-policy-controller",

@@ -35,7 +35,7 @@ const BY_RANGE: Index = Index {
     },
 };
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "node-ipam-controller",

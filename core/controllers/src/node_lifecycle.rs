@@ -35,7 +35,7 @@ const TAINTS: [(&str, &str, &str); 6] = [
 ];
 const CORDONED: &str = "node.kubernetes.io/unschedulable";
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "node-lifecycle-controller",

@@ -26,7 +26,7 @@ use crate::fields::{
 
 const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "persistentvolume-binder-controller",

@@ -12,7 +12,7 @@ use crate::facts::{BY_NODE, Pod};
 use crate::fields::{NODES, PODS};
 use crate::taint_eviction::disruption;
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "pod-garbage-collector-controller",

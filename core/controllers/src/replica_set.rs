@@ -29,7 +29,7 @@ const REPLICA_SET: Form = Form { resource: REPLICA_SETS, kind: "ReplicaSet" };
 const REPLICATION_CONTROLLER: Form =
     Form { resource: REPLICATION_CONTROLLERS, kind: "ReplicationController" };
 
-/// The row for ReplicaSets.
+/// The ReplicaSet controller.
 pub fn controller() -> Controller {
     Controller {
         name: "replicaset-controller",
@@ -47,7 +47,7 @@ pub fn controller() -> Controller {
     }
 }
 
-/// The row for ReplicationControllers.
+/// The ReplicationController controller.
 pub fn replication_controller() -> Controller {
     Controller {
         name: "replication-controller",

@@ -34,7 +34,7 @@ fn qualified(row: &CachedObject, names: &[alloc::boxed::Box<str>]) -> Vec<String
     names.iter().map(|name| format!("{}/{name}", row.key.namespace)).collect()
 }
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "resourceclaim-controller",

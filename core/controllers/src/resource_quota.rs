@@ -16,7 +16,7 @@ use knarr_reconcile_core::{
 use crate::facts::{Phase, Pod};
 use crate::fields::{PODS, RESOURCE_QUOTAS, drop_missing};
 
-/// The row; `resources` are those with objects in namespaces.
+/// The controller's definition. `resources` are the namespaced ones.
 pub fn controller(resources: &[Resource]) -> Controller {
     let counted = resources.iter().chain([&CUSTOM_KINDS]).filter(|one| **one != RESOURCE_QUOTAS);
     let counted = counted.map(|resource| Watch::new(*resource, Wake::With(quotas_of)));

@@ -16,7 +16,7 @@ const DESCRIPTION: &str = "Contains a CA bundle that can be used to verify the k
 when using internal endpoints such as the internal service IP or kubernetes.default.svc. No other \
 usage is guaranteed across distributions of Kubernetes clusters.";
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "root-ca-certificate-publisher-controller",

@@ -12,7 +12,7 @@ use crate::fields::{NAMESPACES, SERVICE_ACCOUNTS, text};
 
 const NAME: &str = "default";
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "serviceaccount-controller",

@@ -33,7 +33,7 @@ const BY_ACCOUNT: Index = Index {
     },
 };
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "serviceaccount-token-controller",

@@ -33,7 +33,7 @@ const BY_ADDRESS: Index = Index {
 const BY_NUMBER: Index =
     Index { name: "number", values: |row| row.key.name.parse().map(number).into_iter().collect() };
 
-/// The row for ranges.
+/// The ServiceCIDR controller.
 pub fn range_controller() -> Controller {
     let every = Wake::With(|view, _| view.all(RANGES).map(key_of_range).collect());
     Controller {
@@ -139,7 +139,7 @@ fn report(row: &CachedObject, tree: &Value, ready: Value) -> Plan {
     Plan::writes(write.into_iter().collect())
 }
 
-/// The row that brings IPAddresses and Services in line.
+/// The controller that reconciles IPAddresses with Services.
 pub fn repair_controller() -> Controller {
     Controller {
         name: "service-ip-repair",

@@ -55,7 +55,7 @@ const BY_HOST_PORT: Index = Index {
     },
 };
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "service-lb-controller",

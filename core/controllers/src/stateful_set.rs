@@ -26,7 +26,7 @@ use crate::history::{History, REVISION_HASH, Revision, revision_of};
 const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
 const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "statefulset-controller",

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use crate::facts::{BY_NODE, NoExecute, Node, Pod};
 use crate::fields::{NODES, PODS, int, items, stamp, text};
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "taint-eviction-controller",

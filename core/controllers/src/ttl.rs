@@ -25,7 +25,7 @@ const TTLS: [(RangeInclusive<usize>, &str); 5] = [
 /// Counts all nodes.
 const ALL: Index = Index { name: "all", values: |_| Vec::from([String::new()]) };
 
-/// The row. Other nodes hear of a new number when their own status changes, as upstream's do.
+/// The controller's definition. As upstream, other nodes get a new TTL when their status changes.
 pub fn controller() -> Controller {
     Controller {
         name: "ttl-controller",

@@ -10,7 +10,7 @@ use serde_json::json;
 use crate::facts::{BY_CONTROLLER, Selects, Workload};
 use crate::fields::{JOBS, int, items, text, time};
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "ttl-after-finished-controller",

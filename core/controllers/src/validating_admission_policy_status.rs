@@ -23,7 +23,7 @@ const POLICIES: Resource =
 const MAX_KINDS: usize = 10;
 const KIND: &str = "x-kubernetes-group-version-kind";
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "validatingadmissionpolicy-status-controller",

@@ -16,7 +16,7 @@ use serde_json::json;
 
 use crate::fields::{PERSISTENT_VOLUME_CLAIMS as CLAIMS, PERSISTENT_VOLUMES as VOLUMES};
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "persistentvolume-expander-controller",

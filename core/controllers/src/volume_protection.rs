@@ -22,7 +22,7 @@ const CLASSES: Resource = Resource::new("storage.k8s.io/v1", "volumeattributescl
 /// Finds volumes and claims by their VolumeAttributesClasses.
 const BY_CLASS: Index = Index { name: "attributes class", values: classes };
 
-/// The row for claims.
+/// The PVC protection controller.
 pub fn claims() -> Controller {
     Controller {
         name: "persistentvolumeclaim-protection-controller",
@@ -35,7 +35,7 @@ pub fn claims() -> Controller {
     }
 }
 
-/// The row for volumes.
+/// The PV protection controller.
 pub fn volumes() -> Controller {
     Controller {
         name: "persistentvolume-protection-controller",
@@ -45,7 +45,7 @@ pub fn volumes() -> Controller {
     }
 }
 
-/// The row for VolumeAttributesClasses.
+/// The VolumeAttributesClass protection controller.
 pub fn attributes_classes() -> Controller {
     Controller {
         name: "volumeattributesclass-protection-controller",

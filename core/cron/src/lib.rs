@@ -191,8 +191,8 @@ impl Schedule {
         }))
     }
 
-    /// The first time after `after` at which it is due, by the clocks of a time zone. What would be
-    /// due in an hour that is skipped is not; in an hour that comes twice, it is twice.
+    /// The first scheduled time after `after` in a time zone. Times in an hour skipped by daylight
+    /// saving do not fire; those in a repeated hour fire twice.
     pub fn next_after(&self, after: Timestamp, zone: &TimeZone) -> Option<Timestamp> {
         let second = Timestamp::from_second(after.as_second()).ok()?;
         let (minutes, hours, days, months) = match &self.0 {

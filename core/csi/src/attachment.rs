@@ -9,13 +9,13 @@ use serde_json::Value;
 
 use crate::text;
 
-/// Whether a Node's status says that a volume is attached, by its [`crate::unique_name`].
+/// Whether a Node's status lists a volume as attached, by its [`crate::unique_name`].
 pub fn is_attached_to(node: &Value, volume: &str) -> bool {
     let attached = node.pointer("/status/volumesAttached").and_then(Value::as_array);
     attached.into_iter().flatten().any(|attached| attached["name"] == volume)
 }
 
-/// What a driver's controller has said when it attached a volume.
+/// The publish context that the driver's controller returned when it attached the volume.
 ///
 /// # Errors
 /// The volume is not attached; upstream's words.

@@ -39,17 +39,17 @@ const CODES: [&str; 17] = [
     "Unauthenticated",
 ];
 
-/// Where the API has a method of a driver's Controller service called on a node.
+/// The API path that calls a method of a driver's Controller service through a node.
 pub fn call_path(node: &str, driver: &str, method: &str) -> String {
     format!("/api/v1/nodes/{node}/proxy/csi/{driver}/csi.v1.Controller/{method}")
 }
 
-/// Why a driver did not do what it was asked.
+/// A failed CSI call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CallError {
     /// gRPC's number.
     pub code: i64,
-    /// The driver's words.
+    /// The driver's error message.
     pub message: String,
 }
 
@@ -66,7 +66,7 @@ impl CallError {
         usize::try_from(self.code).ok().and_then(|code| CODES.get(code)).unwrap_or(&"Unknown")
     }
 
-    /// Reads what came back of a call.
+    /// Extracts the response of a call, or its error.
     ///
     /// # Errors
     /// The driver refused, or has not heard of it: then it counts as unavailable.
@@ -87,8 +87,8 @@ impl CallError {
             || matches!(self.code, CANCELED | DEADLINE_EXCEEDED | ABORTED | UNAVAILABLE)
     }
 
-    /// Whether there is no room: of CreateVolume that is an answer, of other calls only that it may
-    /// be another time.
+    /// Whether the driver is out of resources. That is final for CreateVolume; other calls may
+    /// succeed later.
     pub fn is_out_of_resources(&self) -> bool {
         self.code == RESOURCE_EXHAUSTED
     }

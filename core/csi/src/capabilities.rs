@@ -10,10 +10,10 @@ use serde_json::{Value, json};
 
 use crate::text;
 
-/// A CSINode's annotation: what each driver can do, as a JSON object.
+/// A CSINode annotation with each driver's capabilities, as a JSON object.
 pub const CAPABILITIES: &str = "csi.knarr.io/capabilities";
 
-/// What a driver can do, by CSI's names.
+/// A driver's capabilities, by their CSI names.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DriverCapabilities {
@@ -45,7 +45,7 @@ impl DriverCapabilities {
         self.controller.as_deref().is_some_and(|own| has(own, name))
     }
 
-    /// Refuses what its controller cannot do.
+    /// Fails if the controller lacks a capability.
     ///
     /// # Errors
     /// It cannot, in upstream's words.
@@ -65,14 +65,14 @@ impl DriverCapabilities {
     }
 }
 
-/// What the drivers of a node can do, by their names.
+/// The capabilities of a node's drivers, by driver name.
 pub fn capabilities(csi_node: &Value) -> BTreeMap<String, DriverCapabilities> {
     let told = text(&csi_node["metadata"]["annotations"][CAPABILITIES]);
     serde_json::from_str(&told).unwrap_or_default()
 }
 
-/// The annotation with what a driver can do (`None`: it has gone); `None` when it says that
-/// already.
+/// The annotation with a driver's capabilities set, or removed if `own` is `None`. Returns `None`
+/// if it is unchanged.
 pub fn with_capabilities(
     csi_node: &Value,
     driver: &str,

@@ -24,8 +24,8 @@ fn mode(object: &Value) -> &str {
     object["spec"]["volumeMode"].as_str().unwrap_or("Filesystem")
 }
 
-/// `volume_content_source` of a clone; `source` is the claim that is cloned, with its
-/// PersistentVolume (null: there is none).
+/// The `volume_content_source` of a clone. `source` is the cloned claim and `volume` its
+/// PersistentVolume, null if missing.
 ///
 /// # Errors
 /// It cannot be cloned, in upstream's words.
@@ -73,8 +73,8 @@ pub fn clone_source(
     check().map_err(failed("PersistentVolumeClaim", name))
 }
 
-/// `volume_content_source` of a volume that is restored; `snapshot` is the VolumeSnapshot, with its
-/// VolumeSnapshotContent (null: there is none).
+/// The `volume_content_source` of a restore. `snapshot` is the VolumeSnapshot and `content` its
+/// VolumeSnapshotContent, null if missing.
 ///
 /// # Errors
 /// It cannot be restored, in upstream's words.

@@ -36,7 +36,7 @@ struct Metadata {
     annotations: BTreeMap<String, String>,
 }
 
-/// Whose Controller service is called for a volume.
+/// Which instance of the Controller service handles a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ControllerMode {
     /// That of one node, for all volumes.
@@ -69,9 +69,9 @@ struct Spec {
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct TokenRequest {
-    /// For whom it is; empty for the API server.
+    /// The audience; empty for the API server.
     pub audience: String,
-    /// How long it is to be good for.
+    /// The requested lifetime.
     pub expiration_seconds: Option<i64>,
 }
 
@@ -97,17 +97,17 @@ impl CsiDriver {
         self.spec.as_ref().and_then(|spec| spec.attach_required).unwrap_or(true)
     }
 
-    /// Whether the scheduler goes by how much room there is for its volumes.
+    /// Whether the scheduler considers the driver's storage capacity.
     pub fn has_storage_capacity(&self) -> bool {
         self.spec.as_ref().is_some_and(|spec| spec.storage_capacity)
     }
 
-    /// Whether the driver is told which Pod a volume is for.
+    /// Whether the driver receives Pod information on mount.
     pub fn wants_pod_info(&self) -> bool {
         self.spec.as_ref().is_some_and(|spec| spec.pod_info_on_mount)
     }
 
-    /// Whether the driver is told again and again, as what it shows may change.
+    /// Whether volumes are republished periodically, because their content may change.
     pub fn requires_republish(&self) -> bool {
         self.spec.as_ref().is_some_and(|spec| spec.requires_republish)
     }

@@ -17,15 +17,15 @@ pub(crate) const NOT_REQUIRED: &str = "volume.kubernetes.io/node-expansion-not-r
 pub(crate) const CONDITIONS: [&str; 4] =
     ["FileSystemResizePending", "Resizing", "ControllerResizeError", "NodeResizeError"];
 
-/// A size that a node is to have a driver give to what is on a volume.
+/// A pending node-side expansion of a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Expansion {
     /// As its objects write it.
     pub size: String,
     /// Bytes.
     pub bytes: i64,
-    /// Whether the claim waits to hear that it is done. Of a volume that several nodes use, the
-    /// first has told it.
+    /// Whether the claim's status awaits completion. If several nodes use the volume, the first has
+    /// already reported it.
     pub is_awaited: bool,
 }
 
@@ -39,7 +39,7 @@ pub fn volume_size(volume: &Value) -> i64 {
 }
 
 impl Expansion {
-    /// What a node has to do. `had` is the size with which it knows the volume.
+    /// The expansion that a node must perform, if any. `had` is the size that it last knew.
     pub fn needed(claim: &Value, volume: &Value, had: i64) -> Option<Self> {
         let status = &claim["status"];
         let whole = &volume["spec"]["capacity"]["storage"];
@@ -63,13 +63,13 @@ impl Expansion {
         is_needed.then(|| Self { size: text(size), bytes: bytes(size), is_awaited })
     }
 
-    /// The change to the claim that says that a node is at it.
+    /// The claim update that marks the node's expansion as in progress.
     pub fn begun(claim: &Value) -> Value {
         let status = json!({"allocatedResourceStatuses": {"storage": "NodeResizeInProgress"}});
         change(claim, status)
     }
 
-    /// The change to the claim that says that it is done.
+    /// The claim update that marks it as finished.
     pub fn done(&self, claim: &Value) -> Value {
         let conditions = other(claim, &CONDITIONS);
         let status = json!({"capacity": {"storage": self.size}, "conditions": conditions,
@@ -77,7 +77,7 @@ impl Expansion {
         change(claim, status)
     }
 
-    /// The change to the claim that says why it is not done, and whether it can ever be.
+    /// The claim update that records a failure, and whether it is infeasible.
     pub fn failed(claim: &Value, why: &str, is_infeasible: bool, now: &str) -> Value {
         const ERROR: &str = "NodeResizeError";
         let mut conditions = other(claim, &[ERROR]);

@@ -14,7 +14,7 @@ use crate::{CallError, text};
 const MODIFYING: &str = "ModifyingVolume";
 const ERROR: &str = "ModifyVolumeError";
 
-/// A claim that is to have another VolumeAttributesClass, and its PersistentVolume.
+/// A claim that requests another VolumeAttributesClass, and its PersistentVolume.
 #[derive(Clone, Copy)]
 pub struct Modify<'a> {
     /// The claim.
@@ -29,8 +29,8 @@ impl Modify<'_> {
         all.any(|own| own["type"] == ERROR && own["status"] == "True")
     }
 
-    /// The class that the volume is to have; `None`: it has it. One that the driver may be at comes
-    /// before another.
+    /// The class to apply; `None` if it is applied. A modification that may be in progress is
+    /// finished first.
     pub fn class(&self) -> Option<String> {
         let status = &self.claim["status"];
         let (begun, wanted) =
@@ -52,14 +52,14 @@ impl Modify<'_> {
         claim
     }
 
-    /// The claim while there is no such class; `None`: it says so.
+    /// The claim update for a class that does not exist; `None` if already recorded.
     pub fn pending(&self, class: &str) -> Option<Value> {
         let state = json!({"targetVolumeAttributesClassName": class, "status": "Pending"});
         let is_told = self.claim["status"]["modifyVolumeStatus"] == state;
         (!is_told).then(|| self.with(state, &[]))
     }
 
-    /// The claim once the driver is to give the volume a class; `None`: it says so.
+    /// The claim update that marks a modification as in progress; `None` if already recorded.
     pub fn begun(&self, class: &str, now: &str) -> Option<Value> {
         let state = json!({"targetVolumeAttributesClassName": class, "status": "InProgress"});
         let is_told = self.claim["status"]["modifyVolumeStatus"] == state && !self.has_failed();

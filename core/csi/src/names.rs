@@ -22,7 +22,7 @@ pub fn attachment_name(driver: &str, handle: &str, node: &str) -> String {
     format!("csi-{}", sha256(&[handle, driver, node]))
 }
 
-/// The CSIStorageCapacity of a class at a place, whoever makes it.
+/// The deterministic name of the CSIStorageCapacity for a class and topology.
 pub fn capacity_name(class: &str, place: &Segments) -> String {
     let place = place.iter().flat_map(|(key, value)| [key.as_str(), "=", value, ","]);
     let parts: Vec<&str> = [class, "/"].into_iter().chain(place).collect();
@@ -39,17 +39,17 @@ pub(crate) fn ephemeral_handle(pod_uid: &str, volume: &str) -> String {
     format!("csi-{}", sha256(&[pod_uid, volume]))
 }
 
-/// Where a volume is staged, from the kubelet's folder on; its mount is `globalmount` in there.
+/// A volume's staging directory, relative to the kubelet's. The mount is `globalmount` in it.
 pub fn staging_dir(driver: &str, handle: &str) -> String {
     format!("plugins/kubernetes.io/csi/{driver}/{}", sha256(&[handle]))
 }
 
-/// Where the volumes of a Pod are, from the Pod's folder on.
+/// The directory of a Pod's CSI volumes, relative to the Pod's.
 pub fn pod_volumes_dir() -> String {
     format!("volumes/{FOLDER}")
 }
 
-/// Where one volume of a Pod is, from the Pod's folder on; its mount is `mount` in there.
+/// The directory of one volume, relative to the Pod's. The mount is `mount` in it.
 pub fn pod_volume_dir(spec_name: &str) -> String {
     format!("volumes/{FOLDER}/{}", spec_name.replace('/', "~"))
 }

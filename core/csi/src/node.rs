@@ -9,21 +9,21 @@ use serde_json::{Value, json};
 
 use crate::{DriverCapabilities, text};
 
-/// A Node's annotation: what each driver calls the node, as a JSON object.
+/// A Node annotation with each driver's node id, as a JSON object.
 pub const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
 /// A Node's annotation: volumes are attached to it by the attach/detach controller.
 pub const MANAGED_ATTACH: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
 
-/// What a driver says of the node it runs on (`NodeGetInfo`).
+/// A driver's `NodeGetInfo` response.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeInfo {
-    /// What the driver calls the node.
+    /// The driver's id for the node.
     pub node_id: String,
-    /// How many volumes it can attach there; 0: it does not say.
+    /// The maximum number of attached volumes; 0 if unspecified.
     pub max_volumes: i64,
-    /// Where the node is.
+    /// The node's topology segments.
     pub topology: BTreeMap<String, String>,
-    /// What the driver can do; `None`: it has not said yet.
+    /// The driver's capabilities; `None` until it has reported them.
     pub capabilities: Option<DriverCapabilities>,
 }
 
@@ -45,7 +45,7 @@ fn others(csi_node: &Value, driver: &str) -> Vec<Value> {
     drivers.filter(|own| own["name"] != driver).cloned().collect()
 }
 
-/// The CSINode with a driver; `None` when it says that already.
+/// The CSINode with a driver added or updated; `None` if it is unchanged.
 pub fn with_driver(csi_node: &Value, driver: &str, info: &NodeInfo) -> Option<Value> {
     let keys: Vec<&String> = info.topology.keys().collect();
     let mut own = json!({"name": driver, "nodeID": info.node_id, "topologyKeys": keys});
@@ -81,7 +81,8 @@ pub fn without_driver(csi_node: &Value, driver: &str) -> Option<Value> {
     })
 }
 
-/// The merge patch that has a Node tell of a driver (`None`: that has gone); `None` when it does.
+/// The merge patch that records a driver on a Node, or removes it if `info` is `None`. Returns
+/// `None` if the Node is up to date.
 ///
 /// # Errors
 /// The node has another label where the driver says it is; upstream's words.

@@ -26,7 +26,7 @@ pub const PROVISIONER_FINALIZER: &str = "external-provisioner.volume.kubernetes.
 const DELETION_SECRET: &str = "volume.kubernetes.io/provisioner-deletion-secret";
 pub(crate) const MODIFY_SECRET: &str = "volume.kubernetes.io/controller-modify-secret";
 
-/// What a new volume is a copy of.
+/// The source of a new volume's content.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DataSource {
     /// The volume of this claim, in the same namespace.
@@ -47,12 +47,12 @@ pub struct Provision<'a> {
     name: String,
 }
 
-/// What has to be looked up for a CreateVolume request.
+/// The inputs of a CreateVolume request that the caller must look up.
 #[derive(Default)]
 pub struct ProvisionInputs<'a> {
     /// The content of the Secret for it.
     pub secrets: BTreeMap<String, String>,
-    /// Where the volume may be, if the driver wants to know.
+    /// The candidate topologies, if the driver uses topology.
     pub places: Option<&'a Places>,
     /// `volume_content_source`
     pub content_source: Option<Value>,
@@ -86,7 +86,7 @@ impl<'a> Provision<'a> {
         bytes(&self.claim["spec"]["resources"]["requests"]["storage"])
     }
 
-    /// What the volume is to be a copy of.
+    /// The source of a new volume's content.
     ///
     /// # Errors
     /// It cannot be one, or the driver cannot do that; upstream's words, as for all that follows.
@@ -192,7 +192,7 @@ impl<'a> Provision<'a> {
         modes.map(one).collect()
     }
 
-    /// Whether what the driver has made is what was asked for.
+    /// Checks that the created volume satisfies the request.
     ///
     /// # Errors
     /// It is not.
@@ -209,7 +209,7 @@ impl<'a> Provision<'a> {
         Ok(())
     }
 
-    /// The PersistentVolume of what the driver has made.
+    /// The PersistentVolume for the created volume.
     ///
     /// # Errors
     /// The class names a Secret wrongly.

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::access_mode::capability_of;
 use crate::{CallError, DriverCapabilities, text};
 
-/// A VolumeAttachment's annotation: what the driver calls the node, for when nobody else says it.
+/// A VolumeAttachment annotation with the driver's node id, used as a fallback.
 pub const NODE_ID: &str = "csi.alpha.kubernetes.io/node-id";
 
 /// The finalizer of VolumeAttachments that may be attached, and of their PersistentVolumes.
@@ -22,7 +22,7 @@ pub fn attacher_finalizer(driver: &str) -> String {
     format!("external-attacher/{name}{end}")
 }
 
-/// What a driver calls a node, as the CSINode says.
+/// A driver's node id, from the CSINode.
 pub fn node_id<'a>(csi_node: &'a Value, driver: &str) -> Option<&'a str> {
     let mut drivers = csi_node["spec"]["drivers"].as_array().into_iter().flatten();
     drivers.find(|own| own["name"] == driver)?["nodeID"].as_str()
@@ -75,7 +75,7 @@ pub fn attached(answer: &Value) -> Value {
     json!({"attached": true, "attachmentMetadata": answer["publish_context"], "attachError": null})
 }
 
-/// What a VolumeAttachment says of an error (`attachError`, `detachError`).
+/// The `attachError` or `detachError` of a VolumeAttachment.
 pub fn volume_error(why: &str, error: Option<&CallError>, now: &str) -> Value {
     json!({"message": why, "time": now, "errorCode": error.map(|error| error.code)})
 }

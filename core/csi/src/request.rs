@@ -13,39 +13,39 @@ use crate::{AccessMode, CsiDriver, LifecycleMode, PodInfo, Volume};
 /// Names and values.
 type Texts = BTreeMap<String, String>;
 
-/// What a driver can do on a node (`NodeServiceCapability`).
+/// A driver's node capabilities (`NodeServiceCapability`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Capabilities {
     /// STAGE_UNSTAGE_VOLUME: a volume is prepared once for all Pods of the node.
     pub stage_unstage_volume: bool,
-    /// EXPAND_VOLUME: it has what is on a volume use all of a larger one.
+    /// EXPAND_VOLUME: it grows a volume's file system after expansion.
     pub expand_volume: bool,
-    /// SINGLE_NODE_MULTI_WRITER: it tells one writing Pod from several on a node.
+    /// SINGLE_NODE_MULTI_WRITER: it distinguishes one writer on a node from several.
     pub single_node_multi_writer: bool,
     /// VOLUME_MOUNT_GROUP: it gives the files to a group itself.
     pub volume_mount_group: bool,
 }
 
-/// What NodeStageVolume and NodePublishVolume have in common. It holds secrets: never log it.
+/// The fields common to NodeStageVolume and NodePublishVolume. It holds secrets: never log it.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct MountRequest {
     /// The volume's handle.
     pub volume_id: String,
-    /// How it is used.
+    /// The access mode.
     pub access_mode: AccessMode,
     /// Whether it is a block device, and nothing is mounted.
     pub is_block: bool,
-    /// File system, as far as it is said.
+    /// The file system type, if specified.
     pub fs_type: String,
     /// Mount options.
     pub mount_flags: Vec<String>,
-    /// The group that is to own the files, if the driver sees to that.
+    /// The group that should own the files, if the driver applies it.
     pub volume_mount_group: String,
-    /// What the driver's controller has said when it attached the volume.
+    /// The publish context that the driver's controller returned when it attached the volume.
     pub publish_context: Texts,
     /// Secrets.
     pub secrets: Texts,
-    /// What is known of the volume.
+    /// The volume's attributes, for the driver.
     pub volume_context: Texts,
 }
 
@@ -66,7 +66,7 @@ pub struct MountContext<'a> {
     pub volume: &'a Volume,
     /// Its driver's object.
     pub driver: &'a CsiDriver,
-    /// What the driver can do.
+    /// A driver's node capabilities (`NodeServiceCapability`).
     pub capabilities: Capabilities,
     /// The Pod.
     pub pod: &'a PodInfo,
@@ -75,7 +75,7 @@ pub struct MountContext<'a> {
 }
 
 impl MountContext<'_> {
-    /// What the driver is told to stage it; secrets and publish context are the caller's to add.
+    /// The NodeStageVolume request. The caller adds the secrets and the publish context.
     pub fn stage_request(self) -> MountRequest {
         let Self { volume, capabilities, .. } = self;
         let group = self.fs_group.filter(|_| capabilities.volume_mount_group);
@@ -93,8 +93,8 @@ impl MountContext<'_> {
         }
     }
 
-    /// What the driver is told to publish it to the Pod, with the volume's secrets and the Pod's
-    /// tokens by audience; the publish context is the caller's to add.
+    /// The NodePublishVolume request, with the volume's secrets and the Pod's tokens by audience.
+    /// The caller adds the publish context.
     pub fn publish_request(self, secrets: Texts, tokens: &BTreeMap<String, Token>) -> MountRequest {
         let mut request = MountRequest { secrets, ..self.stage_request() };
         if self.driver.wants_pod_info() {

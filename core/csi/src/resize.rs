@@ -18,7 +18,7 @@ use crate::{CallError, DriverCapabilities, text};
 const ERROR: &str = "ControllerResizeError";
 const IN_PROGRESS: &str = "ControllerResizeInProgress";
 
-/// A claim that asks for more than it has, and its PersistentVolume.
+/// A claim that requests more than its capacity, and its PersistentVolume.
 #[derive(Clone, Copy)]
 pub struct Resize<'a> {
     /// The claim.
@@ -37,9 +37,8 @@ impl Resize<'_> {
         all.find(|own| own["type"] == kind && own["status"] == "True")
     }
 
-    /// The size that the driver is to make the volume, as the claim writes it; `None`: the node has
-    /// to do its part first. A size that was begun and may have come about is finished before
-    /// another one, which may be smaller.
+    /// The size to expand to, as written in the claim; `None` if the node must finish first. An
+    /// expansion that may have taken effect is completed before another, possibly smaller one.
     pub fn size(&self) -> Option<String> {
         let asked = &self.claim["spec"]["resources"]["requests"]["storage"];
         let allocated = &self.claim["status"]["allocatedResources"]["storage"];
@@ -69,8 +68,8 @@ impl Resize<'_> {
         claim
     }
 
-    /// The claim once the driver is to make the volume that large; `None`: it says so. Errors of
-    /// before are gone: whoever finds them knows that the driver is not at it.
+    /// The claim update that marks the expansion as in progress; `None` if already recorded. It
+    /// clears earlier errors, so an error means that no call is in progress.
     pub fn begun(&self, size: &str, now: &str) -> Option<Value> {
         let allocated = &self.claim["status"]["allocatedResources"]["storage"];
         let is_told = self.state() == IN_PROGRESS
@@ -115,7 +114,7 @@ impl Resize<'_> {
         }))
     }
 
-    /// The claim once the driver has made the volume larger, and the nodes are to do their part.
+    /// The claim update after the controller's expansion, when the node's is pending.
     pub fn pending_on_node(&self, now: &str) -> Value {
         const PENDING: &str = "FileSystemResizePending";
         self.with(|status| {

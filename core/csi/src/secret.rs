@@ -8,7 +8,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
-/// What a Secret holds, as texts.
+/// A Secret's data, decoded to strings.
 ///
 /// # Errors
 /// A value is none; it is not shown.

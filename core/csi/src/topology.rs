@@ -19,16 +19,16 @@ pub enum Strictness {
     /// Anywhere; where the Pod is if that can be.
     #[default]
     Preferred,
-    /// Where the Pod is (`--strict-topology`).
+    /// Only the topology of the Pod's node (`--strict-topology`).
     Strict,
 }
 
-/// What there is to choose from.
+/// The candidate topologies for a volume.
 #[derive(Clone, Debug, Default)]
 pub struct Places {
-    /// Where the claim's first Pod goes, if that is known.
+    /// The topology of the selected node, if there is one.
     pub selected: Option<Segments>,
-    /// Where the driver's nodes are.
+    /// The topologies of all the driver's nodes.
     pub all: Vec<Segments>,
     /// Whether others than the selected one will do.
     pub strictness: Strictness,
@@ -132,7 +132,7 @@ pub(crate) fn node_affinity(accessible: &Value) -> Option<Value> {
     (!terms.is_empty()).then(|| json!({"required": {"nodeSelectorTerms": terms}}))
 }
 
-/// The keys that a driver has on a node, as its CSINode says.
+/// A driver's topology keys on a node, from its CSINode.
 pub fn topology_keys<'a>(csi_node: &'a Value, driver: &str) -> BTreeSet<&'a str> {
     let mut drivers = csi_node["spec"]["drivers"].as_array().into_iter().flatten();
     let own = drivers.find(|own| own["name"] == driver);

@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::names::{attachment_name, ephemeral_handle};
 use crate::{or_default, text};
 
-/// Whose life a volume shares.
+/// The volume's lifecycle mode: persistent or ephemeral.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LifecycleMode {
     /// Its own: a PersistentVolume.
@@ -22,7 +22,7 @@ pub enum LifecycleMode {
 }
 
 impl LifecycleMode {
-    /// The API's word.
+    /// The value in the API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Persistent => "Persistent",
@@ -47,23 +47,23 @@ pub struct PodInfo {
 /// A Pod's volume that a driver serves.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Volume {
-    /// What the Pod calls it.
+    /// The volume's name in the Pod.
     pub name: String,
-    /// What errors, Events and folders call it: a PersistentVolume's own name.
+    /// The name in errors, Events and directories. For a PersistentVolume, its own name.
     pub spec_name: String,
-    /// Who serves it.
+    /// The driver's name.
     pub driver: String,
-    /// What the driver calls it.
+    /// The driver's volume handle.
     pub handle: String,
-    /// Whose life it shares.
+    /// The volume's lifecycle mode: persistent or ephemeral.
     pub mode: LifecycleMode,
     /// Whether the Pod only reads it.
     pub read_only: bool,
     /// Whether it is a block device (`volumeMode`).
     pub is_block: bool,
-    /// File system, as far as it is said.
+    /// The file system type, if specified.
     pub fs_type: String,
-    /// What the driver needs to know of it.
+    /// The volume's attributes, for the driver.
     pub attributes: BTreeMap<String, String>,
     /// `accessModes`
     pub access_modes: Vec<String>,
@@ -107,7 +107,8 @@ fn texts(list: &Value) -> Vec<String> {
 }
 
 impl Volume {
-    /// A PersistentVolume, if a driver serves it. Whether it is only read, the Pod's claim says.
+    /// Reads a PersistentVolume; `None` unless it is a CSI volume. `read_only` comes from the Pod's
+    /// claim reference.
     pub fn persistent(name: &str, volume: &Value, read_only: bool) -> Option<Self> {
         let spec = &volume["spec"];
         let source = Source::deserialize(&spec["csi"]).ok()?;
@@ -161,7 +162,8 @@ impl Volume {
     }
 }
 
-/// `vol_data.json` beside a mount, with upstream's fields: how it is undone by whoever comes later.
+/// `vol_data.json` beside a mount, with upstream's fields. It has what is needed to unmount after a
+/// restart.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 #[allow(missing_docs, reason = "upstream's names")]
@@ -179,7 +181,7 @@ pub struct VolumeRecord {
 }
 
 impl VolumeRecord {
-    /// What is written down in a Pod's folder.
+    /// The record for a Pod's directory.
     pub fn of_pod(volume: &Volume, node: &str) -> Self {
         Self {
             spec_vol_id: volume.spec_name.clone(),
@@ -190,7 +192,7 @@ impl VolumeRecord {
         }
     }
 
-    /// What is written down where the volume is staged.
+    /// The record for the staging directory.
     pub fn of_staging(volume: &Volume) -> Self {
         let (driver_name, volume_handle) = (volume.driver.clone(), volume.handle.clone());
         Self { driver_name, volume_handle, ..Self::default() }

@@ -28,7 +28,7 @@ type Refusal = fn(&str, &Snapshot) -> Option<Finding>;
 const REFUSALS: [Refusal; 7] =
     [escalation, authorization, quota, pod_security, webhook, policy, limit_range];
 
-/// What refused a request; the message is as kubectl printed it.
+/// Explains a denied request, given the message as kubectl printed it.
 pub fn denied(message: &str, cluster: &Snapshot) -> Option<Finding> {
     REFUSALS.iter().find_map(|refusal| refusal(message, cluster))
 }

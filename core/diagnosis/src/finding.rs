@@ -6,14 +6,14 @@ use core::fmt;
 
 use serde_json::{Value, json};
 
-/// A fact, what it comes from, and what would change it.
+/// A finding with its causes and remedies.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Finding {
     /// A sentence without its full stop.
     pub text: String,
-    /// What it comes from.
+    /// The underlying causes.
     pub causes: Vec<Finding>,
-    /// Commands, or changes in words; the smallest first.
+    /// Commands or described changes, the smallest first.
     pub remedies: Vec<String>,
 }
 

@@ -11,19 +11,19 @@ use serde_json::Value;
 
 use crate::{Object, list};
 
-/// What the API server said to a GET.
+/// The API server's response to a GET.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Answer {
     /// An object or a list.
     Found(Value),
     /// 404.
     Absent,
-    /// Any other refusal, in its words.
+    /// Any other error, with its message.
     Refused(String),
 }
 
-/// Before a name, in place of a path: asks for the name's addresses outside the cluster. The answer
-/// is a list of them.
+/// The prefix of a pseudo-path that requests an external DNS lookup. The answer is a list of
+/// addresses.
 pub const LOOKUP: &str = "dns:";
 
 /// Why nothing can be said.
@@ -50,7 +50,7 @@ pub(crate) fn or_nothing<T: Default>(told: Result<T, Unknown>) -> Result<T, Stri
     }
 }
 
-/// Answers by path and query; it notes what it was asked for and does not have.
+/// API responses by path and query. It records lookups that it cannot answer.
 #[derive(Debug, Default)]
 pub struct Snapshot {
     answers: BTreeMap<String, Answer>,
@@ -58,12 +58,12 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// Takes up what a path was answered with.
+    /// Stores the response for a path.
     pub fn insert(&mut self, path: String, answer: Answer) {
         self.answers.insert(path, answer);
     }
 
-    /// The paths that were asked for since the last call, and are not known.
+    /// Takes the paths that were looked up but missing since the last call.
     pub fn take_missing(&mut self) -> BTreeSet<String> {
         self.missing.take()
     }

@@ -11,7 +11,7 @@ use crate::{Object, Snapshot};
 
 const DEFINITIONS: Resource = Resource::new("apiextensions.k8s.io/v1", "customresourcedefinitions");
 
-/// An object that somebody asks about.
+/// The object to explain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
     /// The kind as it stands in sentences: `pod`.
@@ -20,16 +20,16 @@ pub struct Target {
     pub resource: String,
     /// Its name.
     pub name: String,
-    /// Where the API has it.
+    /// Its API path.
     pub path: String,
 }
 
-/// Why nobody knows which object is meant.
+/// Why the arguments do not identify an object.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TargetError {
-    /// The words are not `KIND/NAME`.
+    /// The arguments are not `KIND/NAME`.
     Form,
-    /// There is no such kind, or it is not known yet: [`Snapshot::take_missing`] tells.
+    /// The kind does not exist, or is not known yet: see [`Snapshot::take_missing`].
     Kind(String),
 }
 
@@ -45,7 +45,8 @@ impl fmt::Display for TargetError {
 }
 
 impl Target {
-    /// Finds the kind by any name that kubectl takes: plural, singular, short, with its group.
+    /// Resolves the kind by any name that kubectl accepts: plural, singular, short or with its
+    /// group.
     ///
     /// # Errors
     /// [`TargetError`].

@@ -41,7 +41,7 @@ pub struct Clients {
 }
 
 impl Clients {
-    /// Takes a watch item of the node's Pods in.
+    /// Applies a watch event for the node's Pods.
     ///
     /// # Errors
     /// When an object is no Pod.

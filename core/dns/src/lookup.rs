@@ -55,7 +55,7 @@ impl Record {
         }
     }
 
-    /// Whether who asks for records of type `kind` wants this one.
+    /// Whether this record answers a query of type `wanted`.
     pub fn is_wanted(&self, wanted: u16) -> bool {
         matches!(wanted, kind::ANY) || self.kind() == wanted || matches!(self, Self::Alias(_))
     }
@@ -78,11 +78,11 @@ impl fmt::Display for Record {
     }
 }
 
-/// What is known about a name.
+/// The result of a lookup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Found {
-    /// It is there; its records of every type (none: the name is only a place in the tree), and
-    /// hosts that records name, with their addresses.
+    /// The name exists. Holds its records of all types (none for an empty non-terminal), and the
+    /// addresses of the hosts that they name.
     Name {
         /// Its own.
         records: Vec<Record>,

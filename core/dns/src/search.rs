@@ -8,8 +8,8 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-/// The names that a client in `namespace` which asked for `name` would ask for next, in order;
-/// `None` when that is not how its search path begins. `outer` are the search domains of the node.
+/// The names that a client in `namespace` would try after `name`, in order; `None` if `name` is not
+/// the start of its search path. `outer` holds the node's search domains.
 pub fn search_path(
     name: &str,
     namespace: &str,

@@ -28,9 +28,9 @@ pub enum Code {
     NoError = 0,
     /// It cannot be understood.
     FormErr = 1,
-    /// Something went wrong here, or at whom was asked.
+    /// This server or an upstream server failed.
     ServFail = 2,
-    /// There is no such name.
+    /// The name does not exist.
     NxDomain = 3,
     /// That kind of query is not known here.
     NotImp = 4,
@@ -38,7 +38,7 @@ pub enum Code {
     Refused = 5,
 }
 
-/// A message that is no query.
+/// Why a message is not a valid query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Malformed {
     /// Nothing to answer to: too short, or an answer itself.
@@ -62,7 +62,7 @@ pub struct Query {
     pub id: u16,
     /// The name in lower case, without the last dot.
     pub name: String,
-    /// The record type that is asked for.
+    /// The query type.
     pub kind: u16,
     /// How long an answer by UDP may be, in bytes.
     pub udp_limit: usize,
@@ -119,7 +119,7 @@ impl Query {
         Self { id, name, kind, udp_limit: MAX_UDP.into(), edns: true, flags: 0x0100, question }
     }
 
-    /// As it goes to another server: with recursion wanted, with EDNS.
+    /// Encodes it for an upstream server, with recursion desired and EDNS.
     pub fn bytes(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(HEADER + self.question.len() + 11);
         // The client's wishes to be spared validation (CD) and to know of it (AD) go along.
@@ -132,7 +132,7 @@ impl Query {
         out
     }
 
-    /// What tells this question from others, apart from its number and the case of its letters.
+    /// The cache key, which ignores the query id and letter case.
     pub fn key(&self) -> (&str, u16, u16) {
         (&self.name, self.kind, self.flags & 0x0010)
     }
@@ -236,7 +236,7 @@ impl<'q> Reply<'q> {
         Self { query, out, counts: [0; 3], limit, truncated: false }
     }
 
-    /// The answer to a message that is no good query; none where there is nothing to answer.
+    /// The error response to a malformed query; `None` if it cannot be answered.
     pub fn refusal(message: &[u8], why: Malformed) -> Option<Vec<u8>> {
         let Malformed::Refuse(code) = why else { return None };
         let mut out = message.get(..HEADER)?.to_vec();
@@ -251,12 +251,12 @@ impl<'q> Reply<'q> {
         self.put(Section::Answer, owner, record, ttl);
     }
 
-    /// Adds a record of those that vouch for the answer.
+    /// Adds a record to the authority section.
     pub fn authority(&mut self, owner: &str, record: &Record, ttl: u32) {
         self.put(Section::Authority, Some(owner), record, ttl);
     }
 
-    /// Adds a record that may be of use; left out where there is no room.
+    /// Adds a record to the additional section, if it fits.
     pub fn additional(&mut self, owner: &str, record: &Record, ttl: u32) {
         self.put(Section::Additional, Some(owner), record, ttl);
     }
@@ -368,7 +368,7 @@ fn records(message: &[u8]) -> impl Iterator<Item = Place> {
     })
 }
 
-/// The addresses that somebody's answer has, whatever names it went through.
+/// The addresses in an upstream response, regardless of aliases.
 pub fn addresses_in(message: &[u8]) -> Vec<IpAddr> {
     let answers = usize::from(u16_at(message, 6).unwrap_or(0));
     let found = records(message).take(answers).filter_map(|place| {
@@ -394,13 +394,13 @@ fn ttl_of(message: &[u8], place: &Place) -> u32 {
     ttl.min(least)
 }
 
-/// How long somebody's answer is good for, in seconds; `None` when nothing in it says so.
+/// The lowest TTL in a response, in seconds; `None` if it has none.
 pub fn least_ttl(message: &[u8]) -> Option<u32> {
     let lasting = records(message).filter(|place| place.kind != kind::OPT);
     lasting.map(|place| ttl_of(message, &place)).min()
 }
 
-/// Takes `age` seconds off every record's life.
+/// Subtracts `age` seconds from every record's TTL.
 pub fn set_ttls(message: &mut [u8], age: u32) {
     let places: Vec<Place> = records(message).filter(|place| place.kind != kind::OPT).collect();
     for place in places {

@@ -64,12 +64,12 @@ impl Zone {
         &self.services
     }
 
-    /// Whether every Service has been told once.
+    /// Whether the initial lists have been received.
     pub fn is_synced(&self) -> bool {
         self.services.is_synced()
     }
 
-    /// Takes a watch item in.
+    /// Applies a watch event.
     ///
     /// # Errors
     /// When an object is not what its resource says.
@@ -150,7 +150,7 @@ impl Zone {
         })
     }
 
-    /// What is known about a name (in lower case, without the last dot).
+    /// Looks up a name, given in lower case without the trailing dot.
     pub fn find(&self, name: &str) -> Found {
         if let Some(address) = reversed(name) {
             return self.pointer(address);
@@ -296,8 +296,8 @@ impl Zone {
         (records.collect(), hosts.into_iter().collect())
     }
 
-    /// Writes what was found as the answer to a question; `limit` in bytes. Addresses of one name
-    /// begin with the `turn`th, so that clients which take the first share the load.
+    /// Encodes the response to a query in at most `limit` bytes. Addresses are rotated by `turn`,
+    /// to balance clients that use the first.
     pub fn reply(&self, query: &Query, found: &Found, limit: usize, turn: usize) -> Vec<u8> {
         let Found::Name { records, hosts } = found else {
             return self.negative(query, Code::NxDomain, limit);

@@ -40,14 +40,14 @@ impl From<String> for AllocationError {
     }
 }
 
-/// Allocates devices, beside those that are allocated.
+/// Allocates devices, given the existing allocations.
 #[derive(Clone, Copy)]
 pub struct Allocator<'a> {
-    /// What drivers offer.
+    /// The devices that drivers publish.
     pub slices: &'a ResourceSlices,
-    /// What is taken.
+    /// The existing allocations.
     pub allocated: &'a AllocatedState,
-    /// What requests refer to.
+    /// The DeviceClasses.
     pub classes: &'a Classes,
 }
 

@@ -18,13 +18,13 @@ use crate::selector::Selector;
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct DeviceClaim {
-    /// What is asked for.
+    /// The device requests.
     pub requests: Vec<DeviceRequest>,
     pub(crate) constraints: Vec<ConstraintFields>,
     pub(crate) config: Vec<DeviceConfig>,
 }
 
-/// One request: exactly what it says, or the first of some that can be had.
+/// One request: either exact, or the first satisfiable of several alternatives.
 #[derive(Debug, Deserialize)]
 #[serde(from = "RequestFields")]
 pub struct DeviceRequest {
@@ -58,7 +58,7 @@ impl From<RequestFields> for DeviceRequest {
     }
 }
 
-/// Which devices are asked for, and how many.
+/// The selection and number of requested devices.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Request {
@@ -165,23 +165,23 @@ pub struct ResourceClaim {
     pub resource_version: Box<str>,
     /// Whether it is on its way out.
     pub is_deleting: bool,
-    /// Who keeps it.
+    /// The claim's finalizers.
     pub finalizers: Vec<Box<str>>,
     /// The uid of its controller.
     pub controller: Option<Box<str>>,
     /// The Pod for whose extended resources it was made.
     pub extended_for: Option<Box<str>>,
-    /// What it asks for.
+    /// The device requests.
     pub devices: DeviceClaim,
-    /// What it got.
+    /// The allocation result.
     pub allocation: Option<Allocation>,
-    /// Who may use that.
+    /// The consumers that may use the allocation.
     pub reserved_for: Vec<ConsumerReference>,
-    /// What drivers say of its devices.
+    /// The device statuses that drivers report.
     pub device_statuses: Vec<DeviceStatus>,
 }
 
-/// Who uses a claim.
+/// A consumer of a claim.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ConsumerReference {
@@ -209,7 +209,7 @@ impl ConsumerReference {
 #[serde(rename_all = "camelCase", default)]
 pub struct Allocation {
     devices: AllocatedDevices,
-    /// Which nodes the devices are there for; `None`: all.
+    /// The nodes on which the devices are available; `None` for all.
     pub node_selector: Option<NodeSelector>,
     /// When it was made.
     pub allocation_timestamp: Option<Box<str>>,
@@ -234,7 +234,7 @@ impl Allocation {
 pub struct DeviceResult {
     /// The request, or `REQUEST/SUBREQUEST`.
     pub request: Box<str>,
-    /// Whose device it is.
+    /// The driver's name.
     pub driver: Box<str>,
     /// Its pool.
     pub pool: Box<str>,
@@ -242,18 +242,18 @@ pub struct DeviceResult {
     pub device: Box<str>,
     /// Others may have it as well.
     pub admin_access: bool,
-    /// Which of several shares of the device it is.
+    /// Identifies the share, if the device is shared.
     #[serde(rename = "shareID")]
     pub share_id: Option<Box<str>>,
     pub(crate) consumed_capacity: BTreeMap<Box<str>, Quantity>,
     /// Conditions that have to hold before a Pod is bound.
     pub binding_conditions: Vec<Box<str>>,
-    /// Conditions that say that they never will.
+    /// The conditions that indicate a binding failure.
     pub binding_failure_conditions: Vec<Box<str>>,
 }
 
 impl DeviceResult {
-    /// Which device it is.
+    /// The device's id.
     pub fn id(&self) -> DeviceId {
         DeviceId::new(&self.driver, &self.pool, &self.device)
     }
@@ -263,13 +263,13 @@ impl DeviceResult {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct DeviceStatus {
-    /// Whose device it is.
+    /// The driver's name.
     pub driver: Box<str>,
     /// Its pool.
     pub pool: Box<str>,
     /// Its name.
     pub device: Box<str>,
-    /// What is so.
+    /// The device's conditions.
     pub conditions: Vec<Condition>,
 }
 
@@ -277,12 +277,12 @@ pub struct DeviceStatus {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Condition {
-    /// What it is about.
+    /// The condition type.
     #[serde(rename = "type")]
     pub kind: Box<str>,
     /// `True`, `False` or `Unknown`
     pub status: Box<str>,
-    /// Why, in one word.
+    /// The machine-readable reason.
     pub reason: Box<str>,
     /// Why.
     pub message: Box<str>,

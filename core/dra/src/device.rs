@@ -18,7 +18,7 @@ use crate::selector::DeviceVariable;
 /// A pool of a driver's devices.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PoolId {
-    /// Whose devices they are.
+    /// The driver's name.
     pub driver: Arc<str>,
     /// The pool's name.
     pub pool: Arc<str>,
@@ -144,7 +144,7 @@ pub enum Attribute {
     String(Box<str>),
     /// `version`
     Version(Box<str>),
-    /// A list, or what later versions may add.
+    /// A list, or a type from a later API version.
     Unsupported,
 }
 
@@ -280,7 +280,7 @@ pub struct ResourceSlice {
     pub(crate) slice_count: i64,
     pub(crate) nodes: NodeSelection,
     pub(crate) shared_counters: Vec<Counters>,
-    /// What can be allocated.
+    /// The allocatable devices.
     pub devices: Vec<Device>,
 }
 

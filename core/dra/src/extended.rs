@@ -41,13 +41,13 @@ pub struct ExtendedRequests {
     pub container: String,
     /// Its place among the Pod's init containers and containers.
     pub index: usize,
-    /// Whether it ends before those after it begin.
+    /// Whether it exits before the next container starts.
     pub is_short_lived: bool,
     /// The place of each among all its requests in the order of their names, and how many it wants.
     pub resources: BTreeMap<String, (usize, i64)>,
 }
 
-/// What is written of a claim for extended resources.
+/// The content of a claim for extended resources.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ExtendedClaim {
     /// Its `spec.devices.requests`.
@@ -57,8 +57,9 @@ pub struct ExtendedClaim {
 }
 
 impl ExtendedClaim {
-    /// A claim for what containers want of these resources, each with its class. An init container
-    /// uses the devices of those that run after it, and more only if these are too few.
+    /// Builds a claim for the containers' requests; `resources` maps each resource to its class. An
+    /// init container reuses the devices of later containers, and requests more only if those are
+    /// too few.
     pub fn new(containers: &[ExtendedRequests], resources: &BTreeMap<&str, &str>) -> Self {
         let mut claim = Self::default();
         for (resource, class) in resources {

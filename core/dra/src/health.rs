@@ -18,7 +18,7 @@ const MAX_MESSAGE: usize = 1024;
 /// Devices that are kept of a driver.
 const MAX_DEVICES: usize = 4096;
 
-/// What is known of a device.
+/// The health of a device.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum HealthStatus {
     /// Nothing, or nothing new.
@@ -33,23 +33,23 @@ pub enum HealthStatus {
 /// A device by its pool and its name there.
 type DeviceKey = (String, String);
 
-/// What a driver tells of a device.
+/// A driver's health report for a device.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DeviceHealth {
     /// Whether it works.
     pub health: HealthStatus,
     /// How long that holds.
     pub timeout: Option<Duration>,
-    /// What people read.
+    /// The human-readable message.
     pub message: String,
 }
 
-/// What drivers tell. Times are since any moment that stays the same.
+/// Device health by driver. Times are durations since any fixed origin.
 #[derive(Clone, Debug, Default)]
 pub struct HealthInfo(BTreeMap<String, BTreeMap<DeviceKey, (DeviceHealth, Duration)>>);
 
 impl HealthInfo {
-    /// Takes in all that a driver tells now; which devices are others by that.
+    /// Records a driver's complete report. Returns the devices whose health changed.
     pub fn update(
         &mut self,
         driver: &str,
@@ -74,7 +74,7 @@ impl HealthInfo {
         changed
     }
 
-    /// Forgets what a driver has told that has gone.
+    /// Drops the reports of a driver that is gone.
     pub fn clear(&mut self, driver: &str) -> BTreeSet<DeviceKey> {
         self.0.remove(driver).unwrap_or_default().into_keys().collect()
     }
@@ -86,8 +86,8 @@ impl HealthInfo {
         fresh.map(|(device, _)| device.clone()).unwrap_or_default()
     }
 
-    /// Whether the devices work that a container uses, as its status says it. `uses` are its
-    /// `resources.claims`, each with the name of a claim and of a request, or an empty one.
+    /// The health of a container's devices, in the form of its status. `uses` holds its
+    /// `resources.claims`: a claim name and a request name, which may be empty.
     pub fn of_container<'a>(
         &self,
         prepared: &BTreeMap<String, Vec<PreparedDevice>>,

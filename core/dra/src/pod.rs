@@ -17,13 +17,13 @@ pub const EXTENDED_CLAIM: &str = "<extended-resources>";
 /// The claim behind an entry of a Pod's `spec.resourceClaims`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClaimName<'a> {
-    /// One that somebody made.
+    /// An existing claim, referenced by name.
     Given(&'a str),
     /// One that was made for the Pod.
     Generated(&'a str),
     /// None is needed.
     Nothing,
-    /// It is to be made from its template.
+    /// The claim has yet to be created from its template.
     Pending,
 }
 
@@ -113,15 +113,15 @@ pub fn drivers_to_prepare(
 pub struct PreparedDevice {
     /// The requests that it was allocated for; none: all.
     pub requests: Vec<String>,
-    /// What the container runtime is to be told.
+    /// The CDI device names for the container runtime.
     pub cdi_devices: Vec<String>,
-    /// Whose it is.
+    /// The driver's name.
     pub driver: String,
     /// The pool that it is in.
     pub pool: String,
     /// Its name there.
     pub device: String,
-    /// Which part of it, if others may have some.
+    /// Identifies the share, if the device is shared.
     pub share_id: Option<String>,
 }
 

@@ -64,7 +64,7 @@ fn max_elements(path: &[Arc<str>]) -> Option<u64> {
 /// Why an expression cannot be a selector.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CheckError {
-    /// It is no expression about a device.
+    /// The expression is not a valid device selector.
     Invalid(String),
     /// It could cost too much.
     TooComplex,
@@ -108,7 +108,7 @@ fn compile(expression: &str) -> Result<Ast, String> {
 }
 
 impl Selector {
-    /// What an expression costs at most.
+    /// The maximum estimated cost of an expression.
     ///
     /// # Errors
     /// It is none.

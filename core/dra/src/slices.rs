@@ -32,7 +32,7 @@ fn remove<K: Ord>(index: &mut BTreeMap<K, BTreeSet<Box<str>>>, key: &K, name: &s
 }
 
 impl ResourceSlices {
-    /// Takes up a slice, in place of the one of that name.
+    /// Adds a slice, replacing any with the same name.
     pub fn insert(&mut self, slice: ResourceSlice) {
         self.remove(&slice.name);
         let name = &slice.name;

@@ -15,7 +15,7 @@ use serde_json::{Map, Value};
 
 const API_VERSIONS: [&str; 2] = ["apiserver.config.k8s.io/v1", "v1"];
 
-/// Which resources are encrypted by which providers.
+/// The encryption providers for each resource.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Configuration {
@@ -32,11 +32,11 @@ struct Resources {
     providers: Vec<Provider>,
 }
 
-/// Who encrypts.
+/// An encryption provider.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
 #[serde(rename_all = "lowercase")]
 pub enum Provider {
-    /// Nobody.
+    /// No encryption.
     Identity(Map<String, Value>),
     /// AES-GCM with random nonces: keys must change before 200,000 writes.
     Aesgcm(Keys),
@@ -55,7 +55,7 @@ pub struct Keys {
     keys: Vec<Key>,
 }
 
-/// A key and the name that stands before what it encrypts.
+/// A key, and its name in the prefix of encrypted values.
 #[derive(Clone, Deserialize, PartialEq, Eq)]
 #[serde(deny_unknown_fields)]
 pub struct Key {
@@ -84,7 +84,7 @@ fn base64<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<u8>, D::Error> {
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Kms {
     api_version: String,
-    /// The name that stands before what is encrypted by it.
+    /// The provider's name in the prefix of encrypted values.
     pub name: String,
     /// `unix:///path` of its socket.
     pub endpoint: String,
@@ -128,7 +128,7 @@ impl Configuration {
         Ok(read)
     }
 
-    /// Who encrypts a resource, the one that writes first; empty: nobody.
+    /// The providers of a resource; the first encrypts. Empty if it is not encrypted.
     pub fn providers(&self, group: &str, resource: &str) -> Vec<&Provider> {
         let mut found = Vec::new();
         for rule in &self.resources {
@@ -249,7 +249,7 @@ impl Provider {
         }
     }
 
-    /// What stands before all that it encrypts.
+    /// The prefix of the values that it encrypts.
     pub fn prefix(&self) -> String {
         match self {
             Self::Identity(_) => String::new(),

@@ -5,10 +5,10 @@ use alloc::vec::Vec;
 
 use knarr_api_core::Catalog;
 
-/// What every encrypted value begins with.
+/// The prefix of every encrypted value.
 pub const MARK: &[u8] = b"k8s:enc:";
 
-/// Where the objects of each built-in resource lie.
+/// The storage key prefixes of the built-in resources.
 #[derive(Clone, Debug)]
 pub struct StorageKeys(Vec<(String, String, String)>);
 
@@ -25,7 +25,7 @@ impl Default for StorageKeys {
 }
 
 impl StorageKeys {
-    /// Group and plural of the resource that a key is of; `None` for what is no object.
+    /// The group and plural of a key's resource; `None` if the key is not an object's.
     pub fn resource<'a>(&'a self, key: &'a str) -> Option<(&'a str, &'a str)> {
         let own = self.0.iter().find(|(prefix, ..)| key.starts_with(prefix.as_str()));
         if let Some((_, group, plural)) = own {

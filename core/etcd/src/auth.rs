@@ -34,7 +34,7 @@ pub struct User {
     /// The roles it has, sorted.
     #[prost(string, repeated, tag = "3")]
     pub roles: Vec<String>,
-    /// How it may log in.
+    /// The user's login options.
     #[prost(message, optional, tag = "4")]
     pub options: Option<UserOptions>,
 }
@@ -53,7 +53,7 @@ pub struct Role {
     /// Its name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// What it permits, sorted by key.
+    /// The role's permissions, sorted by key.
     #[prost(message, repeated, tag = "2")]
     pub permissions: Vec<Permission>,
 }
@@ -61,18 +61,18 @@ pub struct Role {
 /// A permission for a range of keys.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Permission {
-    /// Which one.
+    /// The permission type.
     #[prost(enumeration = "PermissionType", tag = "1")]
     pub grade: i32,
     /// First key.
     #[prost(bytes = "bytes", tag = "2")]
     pub key: Bytes,
-    /// Where the range ends, in etcd's way: empty is one key, a zero byte is no end.
+    /// The range end, as in etcd: empty for a single key, a zero byte for unbounded.
     #[prost(bytes = "bytes", tag = "3")]
     pub range_end: Bytes,
 }
 
-/// What a permission is for.
+/// The permission type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum PermissionType {
@@ -84,7 +84,7 @@ pub enum PermissionType {
     ReadWrite = 2,
 }
 
-/// What a request does with a range of keys.
+/// The kind of access to a key range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Right {
     /// It reads them.
@@ -93,10 +93,10 @@ pub enum Right {
     Write,
 }
 
-/// What a request needs: a right on a range.
+/// A permission that a request requires: a right on a range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Need {
-    /// Which right.
+    /// The kind of access to a key range.
     pub right: Right,
     /// On which keys.
     pub range: KeyRange,
@@ -105,13 +105,13 @@ pub struct Need {
 /// A change of users or roles.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Edit {
-    /// From now on everybody has to say who they are.
+    /// Enables authentication.
     Enable,
-    /// Everybody may do everything.
+    /// Disables authentication: all requests are allowed.
     Disable,
     /// A new user.
     UserAdd(User),
-    /// A user goes.
+    /// Deletes a user.
     UserDelete(String),
     /// A user's new password, hashed.
     UserPassword(String, Bytes),
@@ -121,7 +121,7 @@ pub enum Edit {
     UserRevoke(String, String),
     /// A new role.
     RoleAdd(String),
-    /// A role goes, from all its users too.
+    /// Deletes a role and revokes it from all users.
     RoleDelete(String),
     /// A role permits more.
     RoleGrant(String, Option<Permission>),
@@ -142,7 +142,7 @@ pub struct Auth {
 /// Why something is refused; etcd's text is its `Display`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AuthError {
-    /// Nobody can administrate.
+    /// The root user does not exist.
     RootUserNotExist,
     /// The root user cannot administrate.
     RootRoleNotExist,
@@ -150,11 +150,11 @@ pub enum AuthError {
     UserAlreadyExist,
     /// A user needs a name.
     UserEmpty,
-    /// There is no such user.
+    /// The user does not exist.
     UserNotFound,
     /// There is such a role already.
     RoleAlreadyExist,
-    /// There is no such role.
+    /// The role does not exist.
     RoleNotFound,
     /// A role needs a name.
     RoleEmpty,
@@ -168,16 +168,16 @@ pub enum AuthError {
     RoleNotGranted,
     /// The role does not have the permission.
     PermissionNotGranted,
-    /// Nobody has to log in.
+    /// Authentication is not enabled.
     AuthNotEnabled,
     /// The token is unknown or too old.
     InvalidAuthToken,
-    /// It would lock everybody out, or makes no sense.
+    /// The change is invalid or would lock out all users.
     InvalidAuthMgmt,
 }
 
 impl Auth {
-    /// Users and roles out of the settings. What cannot be decoded is left out: it permits nothing.
+    /// Reads users and roles from the settings. Undecodable entries are skipped and grant nothing.
     pub fn read(settings: &Settings) -> Self {
         let users = decoded::<User>(settings, USERS).map(|user| (user.name.clone(), user));
         let roles = decoded::<Role>(settings, ROLES).map(|role| (role.name.clone(), role));
@@ -196,7 +196,7 @@ impl Auth {
         self.settings
     }
 
-    /// Whether everybody has to say who they are.
+    /// Whether authentication is enabled.
     pub fn enabled(&self) -> bool {
         self.enabled
     }
@@ -237,7 +237,7 @@ impl Auth {
         self.users.get(user).is_some_and(|user| user.roles.iter().any(|name| name == role))
     }
 
-    /// Judges whether somebody may administrate; `None` has not said who they are.
+    /// Checks that a user has administrator rights. `None` is unauthenticated.
     ///
     /// # Errors
     /// [`AuthError::UserEmpty`], [`AuthError::PermissionDenied`].
@@ -249,7 +249,7 @@ impl Auth {
         self.has_role(user, ROOT).then_some(()).ok_or(AuthError::PermissionDenied)
     }
 
-    /// Judges whether somebody may do all of this; `None` has not said who they are.
+    /// Checks that a user has all these permissions. `None` is unauthenticated.
     ///
     /// # Errors
     /// [`AuthError::UserEmpty`], [`AuthError::PermissionDenied`].
@@ -280,7 +280,7 @@ impl Auth {
         covered(&ranges, &need.range)
     }
 
-    /// The change of the settings that an edit comes to; `None` when there is nothing to change.
+    /// The settings change for an edit; `None` if it changes nothing.
     ///
     /// # Errors
     /// [`AuthError`], as etcd would answer.
@@ -471,7 +471,7 @@ impl Permission {
     }
 }
 
-/// A range in etcd's way: an empty end is one key, a zero byte is no end.
+/// A range as in etcd: an empty end is a single key, a zero byte is unbounded.
 pub fn range(start: Bytes, end: Bytes) -> KeyRange {
     let end = match &end[..] {
         [] => RangeEnd::Single,

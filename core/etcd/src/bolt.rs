@@ -30,12 +30,12 @@ const FREE: u16 = 16;
 /// Marks a leaf's element whose value is a bucket.
 const NESTED: u32 = 1;
 
-/// Why a file is no such database.
+/// Why a file is not a valid bbolt database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fault {
     /// On which page.
     pub page: u64,
-    /// What is wrong there.
+    /// The problem with that page.
     pub what: &'static str,
 }
 

@@ -110,7 +110,7 @@ impl Image {
         image
     }
 
-    /// The last compaction, as etcd means it: the oldest revision that can be read.
+    /// etcd's compaction revision: the oldest readable one.
     pub fn compacted(&self) -> Revision {
         self.compacted
     }
@@ -125,8 +125,8 @@ impl Image {
         Writer::new(others.chain([(KEY.into(), versions)]))
     }
 
-    /// etcd's `HashKV` at a revision that can be read: the sum of all versions since the
-    /// compaction, and of those before it that are still the newest of their keys.
+    /// etcd's `HashKV` at a readable revision: the checksum of all versions since the compaction,
+    /// and of earlier ones that are still their key's latest.
     ///
     /// It is etcd's number where the history is whole: of what lies before the compaction, we do
     /// not know the place that several changes of one revision had among them.

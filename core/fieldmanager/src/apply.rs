@@ -20,7 +20,7 @@ const BEFORE_FIRST_APPLY: &str = "before-first-apply";
 /// Its users come from client-side apply.
 const KUBECTL: &str = "kubectl";
 
-/// What becomes of fields that others own and the configuration changes.
+/// How an apply handles conflicts with other managers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
     /// Conflicts refuse the request.
@@ -32,15 +32,15 @@ pub enum Mode {
 /// Why a configuration was not applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// Others own what it changes.
+    /// It changes fields that other managers own.
     Conflicts(Vec<Conflict>),
-    /// It is no configuration of this object.
+    /// The configuration is invalid for this object.
     BadRequest(String),
     /// It does not fit its type; upstream answers as if that was the server's fault.
     Internal(String),
 }
 
-/// One field that somebody else owns.
+/// A field owned by another manager.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Conflict {
     /// `"kubectl-client-side-apply" using apps/v1`
@@ -53,8 +53,8 @@ pub struct Conflict {
 type Conflicts = Vec<(Entry, Node)>;
 
 impl FieldManager<'_> {
-    /// The object that `config`, applied by `manager`, makes of the live one, with who owns its
-    /// fields. Without a live one it is created.
+    /// Applies `config` as `manager` to the live object, or creates one if there is none. The
+    /// result includes its managed fields.
     ///
     /// # Errors
     /// [`Refusal`].
@@ -241,7 +241,7 @@ fn refusal(mut conflicts: Conflicts) -> Refusal {
 }
 
 impl Refusal {
-    /// What is wrong, in upstream's words.
+    /// Upstream's error message.
     pub fn message(&self) -> String {
         let conflicts = match self {
             Self::Conflicts(conflicts) => conflicts,

@@ -66,13 +66,13 @@ pub trait Versions {
     fn convert(&self, object: &Value, from: &str, to: &str) -> Value;
 }
 
-/// Fields that the server keeps from being written through a resource, so that nobody comes to own
-/// them by that. Paths are of names with dots between them.
+/// The fields that writes through a resource cannot change, and therefore cannot own. Paths are
+/// dot-separated.
 #[derive(Clone, Copy, Debug)]
 pub enum ResetFields {
-    /// All may be written but these and what is below them.
+    /// Everything is writable except these fields and their children.
     Except(&'static [&'static str]),
-    /// Nothing may be written but these and what is below them; `*` is any element of a list.
+    /// Only these fields and their children are writable; `*` matches any list element.
     Only(&'static [&'static str]),
 }
 
@@ -86,16 +86,17 @@ pub struct FieldManager<'a> {
     pub api_version: &'a str,
     /// Kind that the request speaks of.
     pub kind: &'a str,
-    /// Which subresource is written; empty for the object itself.
+    /// The subresource being written; empty for the object itself.
     pub subresource: &'a str,
-    /// What the resource keeps from being written.
+    /// The fields that writes through a resource cannot change, and therefore cannot own. Paths are
+    /// dot-separated.
     pub reset: ResetFields,
     /// The time, RFC 3339 in whole seconds.
     pub now: &'a str,
 }
 
 impl FieldManager<'_> {
-    /// Notes in `new` who owns its fields after `manager` has created or updated it.
+    /// Updates the managed fields of `new` after a create or update by `manager`.
     ///
     /// `given` is the `metadata.managedFields` of the request, which `new` has no more: clients may
     /// change or clear them.
@@ -271,7 +272,7 @@ fn set_managed_fields(object: &mut Value, entries: Vec<Entry>) {
     }
 }
 
-/// What is wrong with `metadata.managedFields` that somebody made.
+/// Validates client-supplied `metadata.managedFields`.
 ///
 /// # Errors
 /// The reason, in upstream's words.

@@ -13,8 +13,8 @@ use crate::set::shown;
 use crate::typed::{Form, Type, field_element};
 use crate::validate::{entry, validate};
 
-/// The object with what an apply configuration says. Atomic lists and maps cannot be in it: one
-/// that names a part of them would take away the rest.
+/// Merges an apply configuration into an object. Atomic lists and maps are rejected, because naming
+/// a part of one would drop the rest.
 ///
 /// # Errors
 /// Why the configuration is none of the type, in upstream's words.

@@ -28,7 +28,7 @@ impl Scale<'_> {
         managers::encode(entries.map(|entry| Self::in_version(entry, SCALE)).collect())
     }
 
-    /// `metadata.managedFields` of the object, with who owns the replicas by that of its scale.
+    /// The object's `metadata.managedFields`, with the owners of the replicas taken from its Scale.
     pub fn to_object(&self, of_object: &Value, of_scale: &Value) -> Value {
         let mut scale = managers::trusted(of_scale.clone());
         let mut out = self.known(of_object);

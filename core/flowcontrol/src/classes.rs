@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::defaults::{MANDATORY, mandatory};
 
-/// The FlowSchemas and priority levels there are.
+/// The current FlowSchemas and priority levels.
 #[derive(Clone, Debug, Default)]
 pub struct Classes {
     /// In the order in which they are tried.
@@ -20,7 +20,7 @@ pub struct Classes {
     pub(crate) levels: BTreeMap<String, Arc<PriorityLevel>>,
 }
 
-/// Where a request belongs.
+/// The flow that a request belongs to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Flow {
     /// Name of the FlowSchema.
@@ -31,7 +31,7 @@ pub struct Flow {
     pub level: String,
     /// Its uid.
     pub level_uid: String,
-    /// What tells the flows of a FlowSchema apart.
+    /// The flow distinguisher within its FlowSchema.
     pub distinguisher: String,
 }
 
@@ -156,8 +156,8 @@ fn read<T: for<'de> Deserialize<'de>>(tree: Option<&Value>) -> Option<(T, String
 }
 
 impl Classes {
-    /// Those that hold without any object: nobody, and be it the server at its first start, does
-    /// without them.
+    /// The mandatory configuration, which applies without any stored object, even at the server's
+    /// first start.
     pub fn mandatory() -> Self {
         let mut classes = Self::default();
         for name in MANDATORY {
@@ -167,7 +167,7 @@ impl Classes {
         classes
     }
 
-    /// Takes up what became of a FlowSchema.
+    /// Adds, updates or removes a FlowSchema.
     pub fn put_schema(&mut self, name: &str, tree: Option<&Value>) {
         let mandatory = mandatory("FlowSchema", name);
         let tree = tree.or(mandatory.as_ref());
@@ -178,7 +178,7 @@ impl Classes {
         }
     }
 
-    /// Takes up what became of a PriorityLevelConfiguration.
+    /// Adds, updates or removes a PriorityLevelConfiguration.
     pub fn put_level(&mut self, name: &str, tree: Option<&Value>) {
         let mandatory = mandatory("PriorityLevelConfiguration", name);
         let tree = tree.or(mandatory.as_ref());

@@ -28,7 +28,7 @@ pub(crate) fn mandatory(kind: &str, name: &str) -> Option<Value> {
     if MANDATORY.contains(&name) { defaults().find(is_meant) } else { None }
 }
 
-/// Those that are missing, or differ from what they are to be: what is to be written.
+/// The default objects that are missing or differ, and must be written.
 pub fn due(found: impl Fn(&str, &str) -> Option<Value>) -> Vec<Value> {
     let differs = |wanted: &Value| {
         let word = |pointer: &str| wanted.pointer(pointer).and_then(Value::as_str);

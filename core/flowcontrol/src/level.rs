@@ -26,7 +26,7 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// Upstream's word for it.
+    /// Upstream's name for the reason.
     pub fn word(self) -> &'static str {
         match self {
             Self::ConcurrencyLimit => "concurrency-limit",

@@ -16,7 +16,7 @@ const MAX_PERCENT: u64 = 15;
 /// A request that came in.
 pub type Ticket = u64;
 
-/// What runs and waits of a FlowSchema's requests.
+/// The executing and waiting requests of a FlowSchema.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs, reason = "they say it")]
 pub struct Figures {
@@ -26,7 +26,7 @@ pub struct Figures {
     pub waiting_seats: u32,
 }
 
-/// All seats there are. Times are seconds since any moment.
+/// All seats of the server. Times are seconds since any fixed origin.
 #[derive(Clone, Debug)]
 pub struct Seats {
     total: u32,
@@ -50,7 +50,7 @@ impl Seats {
         }
     }
 
-    /// Shares the seats as the priority levels say. A level that is gone keeps whom it has.
+    /// Divides the seats among the priority levels. A deleted level keeps its current requests.
     pub fn configure(&mut self, classes: &Classes) {
         let limits = |name: &String| {
             let level = classes.levels.get(name)?;
@@ -92,7 +92,7 @@ impl Seats {
         level.nominal + lent.saturating_sub(borrowed).min(most)
     }
 
-    /// A request comes in; it runs when it is [called](Seats::call).
+    /// Enqueues a request. It runs once it is [called](Seats::call).
     ///
     /// # Errors
     /// Why it is not taken in.
@@ -119,7 +119,7 @@ impl Seats {
         lingers
     }
 
-    /// Whose turn it is, after somebody came or went.
+    /// The tickets to dispatch, after a request arrived or left.
     pub fn call(&mut self, now: f64) -> Vec<Ticket> {
         let mut called = mem::take(&mut self.called);
         let waiting = self.levels.iter().filter(|(_, level)| level.waiting > 0);
@@ -135,7 +135,7 @@ impl Seats {
         called
     }
 
-    /// What runs and waits, by priority level and FlowSchema.
+    /// The executing and waiting requests, by priority level and FlowSchema.
     pub fn figures(&self) -> BTreeMap<(String, String), Figures> {
         let mut all = BTreeMap::<(String, String), Figures>::new();
         for (name, level) in &self.levels {

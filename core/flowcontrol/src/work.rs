@@ -7,7 +7,8 @@ const EVENT_SECONDS: f64 = 0.005;
 /// The most seats of a write.
 const MAX_WRITE_SEATS: u32 = 10;
 
-/// The seats that a request takes while it runs, and those that others take for it afterwards.
+/// The seats that a request occupies while it runs, and those for the work that it causes
+/// afterwards.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Work {
     /// Seats while it runs.
@@ -19,13 +20,12 @@ pub struct Work {
 }
 
 impl Work {
-    /// A request whose work is over with its answer, and that loads so much; `most` is what its
-    /// level gives to one.
+    /// The work of a read that needs `seats`. `most` is its level's limit per request.
     pub fn read(seats: u32, most: u32) -> Self {
         Self { initial: seats.min(most).max(1), last: 0, lingers: 0.0 }
     }
 
-    /// A request that so many watches hear of.
+    /// The work of a write that notifies `watches` watchers.
     pub fn write(watches: u32, most: u32) -> Self {
         if watches < WATCHES_PER_SEAT {
             return Self::read(1, most);

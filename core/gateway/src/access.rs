@@ -6,7 +6,7 @@ use core::net::IpAddr;
 
 use knarr_api_core::ingress_annotations::{Review, SourceFilter};
 
-/// Which clients a rule serves.
+/// The clients that a rule serves.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Access {
     /// All.

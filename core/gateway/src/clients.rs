@@ -11,12 +11,12 @@ use knarr_kube_proxy_core::Key;
 use crate::cluster::{Cluster, Id, Kind};
 use crate::facts::{ClientValidation, GROUP, Gateway, ObjectReference};
 
-/// Whose certificates clients have to have.
+/// The client certificate validation of a listener.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ClientTls {
     /// Authorities, PEM.
     pub authorities: Box<str>,
-    /// Whether others are refused; else every client is served, as if nobody had asked.
+    /// Whether clients without a valid certificate are rejected. Otherwise all clients are served.
     pub is_required: bool,
 }
 

@@ -21,12 +21,12 @@ use crate::objects::{Metadata, Objects};
 use crate::secret::{HasCertificate, ReadKeyPair, Secret};
 use crate::sets::TakenSets;
 
-/// A kind that is watched. What asks for something comes after what it depends on.
+/// A watched kind. Each sorts after the kinds that it depends on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     /// A Service; its EndpointSlices are read with it.
     Service,
-    /// What Services lead to.
+    /// The endpoints of Services.
     EndpointSlice,
     /// Secrets with certificates.
     Secret,
@@ -34,7 +34,7 @@ pub enum Kind {
     ConfigMap,
     /// Namespaces, for their labels.
     Namespace,
-    /// Who may refer to other namespaces' objects; known by its namespace alone.
+    /// Grants of cross-namespace references, keyed by namespace alone.
     ReferenceGrant,
     /// CustomResourceDefinitions, for those of the Gateway API.
     Definition,
@@ -95,7 +95,7 @@ impl Kind {
         all.find(|(_, of)| *of == resource).map(|(kind, _)| *kind)
     }
 
-    /// Where its objects are.
+    /// The resource to watch.
     pub fn resource(self) -> Resource {
         let mut all = Self::all();
         all.find(|(kind, _)| *kind == self).expect("every kind is in a table").1

@@ -9,23 +9,23 @@ use alloc::vec::Vec;
 /// Headers by name and value.
 pub type Headers = Vec<(Box<str>, Box<str>)>;
 
-/// What becomes of headers.
+/// A header modifier.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HeaderEdit {
     /// These are there with this value only.
     pub set: Headers,
-    /// These are there beside what was.
+    /// Headers appended to the existing ones.
     pub add: Headers,
     /// These are gone.
     pub remove: Vec<Box<str>>,
 }
 
-/// What becomes of a path.
+/// A path modifier.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PathEdit {
     /// It is another one.
     Full(Box<str>),
-    /// What the rule matched by is another one; the rest stays.
+    /// Replaces the matched prefix and keeps the rest.
     Prefix(Box<str>),
 }
 
@@ -43,7 +43,7 @@ impl PathEdit {
     }
 }
 
-/// Where a client is sent instead.
+/// A redirect filter.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Redirect {
     pub(crate) scheme: Option<Box<str>>,
@@ -54,7 +54,7 @@ pub struct Redirect {
     pub code: u16,
 }
 
-/// What a redirect is made of.
+/// The parts of the request's URL from which a redirect is built.
 #[derive(Clone, Copy, Debug)]
 pub struct Place<'a> {
     /// `http` or `https`.
@@ -92,7 +92,7 @@ impl Redirect {
     }
 }
 
-/// Whose pages may read answers.
+/// The CORS policy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cors {
     pub(crate) origins: Vec<Box<str>>,
@@ -103,7 +103,7 @@ pub struct Cors {
     pub(crate) max_age: i64,
 }
 
-/// What a browser asks before it sends a request.
+/// A CORS preflight request.
 #[derive(Clone, Copy, Debug)]
 pub struct Preflight<'a> {
     /// `Access-Control-Request-Method`.

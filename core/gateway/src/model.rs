@@ -28,16 +28,16 @@ use crate::status::{StatusUpdate, conditions};
 use crate::table::{HostTable, Terms};
 use crate::{classes, clients, listeners, policies};
 
-/// What the model is told.
+/// The gateway's configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Config {
-    /// Where HTTP is served; 0 for nowhere.
+    /// The HTTP port; 0 disables it.
     pub http_port: u16,
-    /// Where HTTP over TLS is served; 0 for nowhere.
+    /// The HTTPS port; 0 disables it.
     pub https_port: u16,
-    /// Where clients find the gateway.
+    /// The gateway's shared addresses.
     pub addresses: Vec<IpAddr>,
-    /// More addresses: a Gateway has one to itself while there are some.
+    /// Dedicated addresses. Each Gateway gets one until they run out.
     pub own_addresses: Vec<IpAddr>,
     /// Ports that cannot be had.
     pub taken_ports: BTreeSet<LocalPort>,
@@ -96,7 +96,7 @@ impl<C> Default for Offer<C> {
     }
 }
 
-/// What is known of the cluster, and the router made of it.
+/// The cached cluster state and the router built from it.
 pub struct Model<C> {
     config: Config,
     cluster: Cluster<C>,
@@ -151,7 +151,7 @@ impl<C: Clone + PartialEq> Model<C> {
         }
     }
 
-    /// Takes a watch item in.
+    /// Applies a watch event.
     ///
     /// # Errors
     /// When an object is not what its kind says; nothing changes then.
@@ -180,7 +180,7 @@ impl<C: Clone + PartialEq> Model<C> {
         Ok(())
     }
 
-    /// Takes a watch item of [`crate::RECORD`] in.
+    /// Applies a watch event for [`crate::RECORD`].
     ///
     /// # Errors
     /// When it is no object; nothing changes then.
@@ -188,7 +188,7 @@ impl<C: Clone + PartialEq> Model<C> {
         self.owners.apply(change)
     }
 
-    /// Whether [`Model::record`] is to be called. It stays so until the watch shows the write.
+    /// Whether [`Model::record`] must be called. Stays true until the watch shows the write.
     pub fn has_unrecorded_claims(&self) -> bool {
         self.owners.is_unrecorded && self.is_synced()
     }
@@ -198,7 +198,7 @@ impl<C: Clone + PartialEq> Model<C> {
         self.owners.request()
     }
 
-    /// The kinds that are to be watched by now.
+    /// The kinds to watch now.
     pub fn kinds(&self) -> impl Iterator<Item = Kind> {
         let custom = Kind::GATEWAY_API.into_iter();
         let served =
@@ -207,8 +207,7 @@ impl<C: Clone + PartialEq> Model<C> {
         kinds.chain(self.needs_authorities().then_some(Kind::ConfigMap))
     }
 
-    /// Whether everything there is has been told once. Until then a hostname may look free that is
-    /// not.
+    /// Whether the initial lists have been received. Until then, an owned hostname may look free.
     pub fn is_synced(&self) -> bool {
         self.owners.is_synced() && self.kinds().all(|kind| self.cluster.is_synced(kind))
     }
@@ -221,7 +220,7 @@ impl<C: Clone + PartialEq> Model<C> {
             || gateways.any(|(_, gateway)| clients::has_authorities(gateway))
     }
 
-    /// Says which ports cannot be had; whether that is news.
+    /// Sets the ports that are unavailable. Returns whether they changed.
     pub fn set_taken_ports(&mut self, taken: BTreeSet<LocalPort>) -> bool {
         let is_news = self.config.taken_ports != taken;
         if is_news {
@@ -641,7 +640,7 @@ impl<C: Clone + PartialEq> Model<C> {
         }
     }
 
-    /// What is to be written about objects that [`Model::router`] looked at.
+    /// The status updates for the objects that [`Model::router`] processed.
     pub fn statuses(&mut self) -> Vec<StatusUpdate> {
         let all = core::mem::take(&mut self.statuses).into_iter();
         let updates = all.filter_map(|((kind, key), status)| {

@@ -17,9 +17,9 @@ use crate::status::{Condition, conditions};
 /// How endpoints are spoken to over TLS.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct BackendTls {
-    /// The name that they are asked for, and that their certificate is for.
+    /// The SNI name, which the backend's certificate must match.
     pub hostname: Box<str>,
-    /// Authorities, PEM; empty for those that the machine trusts.
+    /// The CA bundle in PEM; empty uses the system's roots.
     pub authorities: Box<str>,
     /// Names of which the certificate must have one instead.
     pub names: Vec<AltName>,

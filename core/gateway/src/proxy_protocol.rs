@@ -10,9 +10,9 @@ const MAX_LINE: usize = 107;
 /// The beginning of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProxyHeader {
-    /// There is more to come.
+    /// More bytes are needed.
     Incomplete,
-    /// It is no such header.
+    /// The bytes are not a PROXY header.
     Invalid,
     /// It is so long, and names the client; none where the balancer speaks for itself.
     Complete(usize, Option<SocketAddr>),

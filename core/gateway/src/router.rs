@@ -18,22 +18,22 @@ use crate::shards::Shards;
 use crate::steps::Steps;
 use crate::table::HostTable;
 
-/// What is spoken at a port.
+/// The protocol of a listening port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Protocol {
     /// HTTP.
     Http,
     /// TLS, mostly with HTTP in it.
     Tls,
-    /// Whatever endpoints speak.
+    /// Opaque TCP.
     Tcp,
     /// Datagrams.
     Udp,
 }
 
-/// A port of the machine, and what is spoken there.
+/// A host port and its protocol.
 pub type Port = (u16, Protocol);
-/// The same at one address, or at all that are nobody's own.
+/// A port on one dedicated address, or on all shared addresses.
 pub type LocalPort = (Option<IpAddr>, Port);
 
 /// All ports, rules and backends at one moment. `C` is a certificate with its key, as the caller
@@ -68,10 +68,9 @@ impl<C> Default for Router<C> {
 /// A port of a Service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Backend {
-    /// Where requests can go: the endpoints that are ready, or those that end but still serve, if
-    /// there are no others. Sorted.
+    /// The sorted ready endpoints or, if there are none, the terminating ones that still serve.
     pub endpoints: Vec<SocketAddr>,
-    /// Whether they speak HTTP/2 without being asked.
+    /// Whether the endpoints use HTTP/2 with prior knowledge.
     pub is_http2: bool,
     /// How they are spoken to over TLS; none for plain connections.
     pub tls: Option<Arc<BackendTls>>,
@@ -85,7 +84,7 @@ impl Backend {
     }
 }
 
-/// What becomes of a request.
+/// The routing decision for a request.
 #[derive(Clone, Debug)]
 pub struct Decision {
     /// By which rule.
@@ -99,14 +98,15 @@ pub struct Decision {
 pub enum NoRoute {
     /// No rule is for it.
     NotFound,
-    /// It takes too long to find out: it is longer than the regular expressions of its host allow.
+    /// Matching would exceed the work budget: the request is too long for its host's regular
+    /// expressions.
     TooLong,
     /// Its rule does not serve the client.
     Denied(Denial),
 }
 
 impl<C> Router<C> {
-    /// What is to be listened at: datagrams at their address, connections at all.
+    /// The ports to listen on: UDP on its own address, TCP on all.
     pub fn ports(&self) -> BTreeSet<LocalPort> {
         let place = |(address, port): &LocalPort| match port.1 {
             Protocol::Udp => (*address, *port),
@@ -133,7 +133,7 @@ impl<C> Router<C> {
         })
     }
 
-    /// What becomes of a request at a port.
+    /// Routes a request that arrived on a port.
     ///
     /// # Errors
     /// [`NoRoute`].
@@ -170,23 +170,23 @@ impl<C> Router<C> {
         applies.then_some(plain)
     }
 
-    /// Whether anybody answers TLS clients that ask for a name.
+    /// Whether any listener serves this SNI name.
     pub fn has_host(&self, port: LocalPort, name: &str) -> bool {
         let terms = self.host(port, name).map(|table| &table.terms);
         terms.is_some_and(|terms| !terms.is_passthrough || terms.stream.is_some())
     }
 
-    /// Whose certificate a TLS client gets that asks for a name; none where nobody has one.
+    /// The server certificate for an SNI name, if there is one.
     pub fn certificate(&self, port: LocalPort, name: &str) -> Option<&C> {
         self.host(port, name)?.terms.certificate.as_ref()
     }
 
-    /// Whose certificates the clients have to have that ask for a name.
+    /// The client certificate validation for an SNI name.
     pub fn clients(&self, port: LocalPort, name: &str) -> Option<&Arc<ClientTls>> {
         self.host(port, name)?.terms.clients.as_ref()
     }
 
-    /// Where a whole connection goes (of a name, with TLS), and whether its TLS is the endpoint's.
+    /// The rule for a whole connection (by SNI name, with TLS), and whether TLS is passed through.
     pub fn stream(&self, port: LocalPort, name: &str) -> Option<(&Arc<Rule>, bool)> {
         let terms = &self.host(port, name)?.terms;
         Some((terms.stream.as_ref()?, terms.is_passthrough))
@@ -209,7 +209,7 @@ impl<C> Router<C> {
         name != host && differ()
     }
 
-    /// A backend that a rule names; `None` where there is no such Service or port.
+    /// Looks up a rule's backend; `None` if the Service or port does not exist.
     pub fn backend(&self, name: &str) -> Option<&Arc<Backend>> {
         self.backends.get(name)
     }

@@ -17,7 +17,7 @@ use crate::filters::{Cors, HeaderEdit, PathEdit, Redirect};
 use crate::path::normalised_path;
 use crate::steps::Steps;
 
-/// What a request is matched by.
+/// The parts of a request that rules match on.
 pub struct RequestHead<'a> {
     /// The client's address: the connection's, or the one that a trusted PROXY header names.
     pub client: IpAddr,
@@ -25,7 +25,7 @@ pub struct RequestHead<'a> {
     pub host: &'a str,
     /// Its path (see [`crate::normalised_path`]).
     pub path: &'a str,
-    /// What follows the question mark.
+    /// The query string, without the `?`.
     pub query: &'a str,
     /// Its method.
     pub method: &'a str,
@@ -183,12 +183,12 @@ impl Entry {
     }
 }
 
-/// What becomes of requests.
+/// A routing rule.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Rule {
-    /// What is changed of them and their answers.
+    /// The filters for requests and responses.
     pub filters: Option<Box<Filters>>,
-    /// Where they go.
+    /// The backends to forward to.
     pub backends: Vec<WeightedBackend>,
     /// How long a client waits at most.
     pub timeout: Option<Duration>,
@@ -200,11 +200,11 @@ pub struct Rule {
     pub session: Option<Session>,
     /// Whether it is for gRPC, which endpoints speak over HTTP/2 only.
     pub is_grpc: bool,
-    /// Which clients it serves. The router enforces it.
+    /// The clients that it serves. The router enforces this.
     pub access: Access,
 }
 
-/// What is changed of requests and answers.
+/// The filters for requests and responses.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Filters {
     /// Headers of the request.
@@ -213,20 +213,20 @@ pub struct Filters {
     pub response: HeaderEdit,
     /// Whether the client is sent elsewhere.
     pub redirect: Option<Redirect>,
-    /// The host that endpoints are told.
+    /// The rewritten host.
     pub host: Option<Box<str>>,
-    /// The path that endpoints are asked for.
+    /// The rewritten path.
     pub path: Option<PathEdit>,
-    /// Who gets the request too; nobody reads what they answer.
+    /// Backends that get a copy of the request. Their responses are ignored.
     pub mirrors: Vec<Mirror>,
-    /// Whose pages may read answers.
+    /// The CORS policy.
     pub cors: Option<Cors>,
 }
 
 /// A backend that gets a copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mirror {
-    /// What the router knows it by.
+    /// The backend's name in the router.
     pub backend: Box<str>,
     /// Of how many of 2^32 requests.
     pub share: u64,
@@ -259,11 +259,11 @@ pub struct Session {
 /// One of a rule's backends.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct WeightedBackend {
-    /// What the router knows it by; empty where the rule names none that there is.
+    /// The backend's name in the router; empty if the reference is invalid.
     pub name: Box<str>,
     /// Its share of the sum of all.
     pub weight: u32,
-    /// What is changed of what goes there.
+    /// The filters for this backend only.
     pub filters: Option<Box<Filters>>,
 }
 

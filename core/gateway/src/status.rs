@@ -49,19 +49,19 @@ pub(crate) fn conditions(all: &[Condition], generation: i64) -> Value {
     all.iter().map(one).collect()
 }
 
-/// A status that an object is to have.
+/// The desired status of an object.
 #[derive(Clone, Debug, PartialEq)]
 pub struct StatusUpdate {
-    /// Where the object is.
+    /// The object's resource.
     pub resource: Resource,
-    /// Which one.
+    /// The object's namespace and name.
     pub object: ObjectKey,
     pub(crate) status: Value,
 }
 
 impl StatusUpdate {
-    /// The request that brings it into the object as it is now; `None` where nothing is to be
-    /// changed. What others wrote into the status stays.
+    /// The request that applies it to the live object; `None` if nothing changes. Status written by
+    /// others is kept.
     pub fn request(&self, live: &Value, now: &str) -> Option<ApiRequest> {
         let old = live.get("status").unwrap_or(&Value::Null);
         let status = merged(old, &self.status, now);

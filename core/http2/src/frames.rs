@@ -4,7 +4,7 @@ use alloc::vec::Vec;
 
 use crate::hpack;
 
-/// What a client sends first.
+/// The HTTP/2 client connection preface.
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// Most bytes of one header block's frames. After a larger block nothing is rewritten.
 pub const MAX_BUFFERED: usize = 64 << 10;
@@ -34,7 +34,7 @@ enum State {
     Transparent,
 }
 
-/// Rewrites what the client of one connection sends.
+/// Rewrites the client's byte stream on one connection.
 #[derive(Debug)]
 pub struct AuthorityRewriter {
     state: State,
@@ -49,7 +49,7 @@ impl Default for AuthorityRewriter {
 }
 
 impl AuthorityRewriter {
-    /// Takes the next bytes from the client and appends to `output` what the server may read.
+    /// Consumes the client's next bytes, and appends those ready for the server to `output`.
     pub fn push(&mut self, mut input: &[u8], output: &mut Vec<u8>) {
         while !input.is_empty() {
             let wanted = match self.state {

@@ -50,7 +50,7 @@ pub(crate) enum Shared {
 pub(crate) struct Pick {
     pub family: Family,
     pub frontend: Frontend,
-    /// Which endpoints.
+    /// The endpoints that are eligible.
     pub policy: Local,
     /// How many.
     pub count: u32,

@@ -14,11 +14,11 @@ use knarr_api_core::reserved_ports::ReservedPorts;
 /// A tracked UDP flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Flow {
-    /// Who sends.
+    /// The source address and port.
     pub source: (IpAddr, u16),
-    /// Where to, as sent.
+    /// The original destination.
     pub destination: (IpAddr, u16),
-    /// Who answers.
+    /// The source of replies: the destination after NAT.
     pub answers: (IpAddr, u16),
 }
 
@@ -45,8 +45,8 @@ fn add(
     }
 }
 
-/// Those of `flows` that lead to nobody who serves, among the Services that changed. A Service
-/// that has nobody at all keeps its flows, as upstream does.
+/// The `flows` of changed Services whose endpoint is no longer serving. As upstream, a Service
+/// without any endpoints keeps its flows.
 pub fn stale<'a>(
     services: &Services,
     changed: impl IntoIterator<Item = &'a Key>,

@@ -12,7 +12,7 @@ use knarr_api_core::ip::Family;
 /// An endpoint's address and port.
 pub(crate) type Backend = (IpAddr, u16);
 
-/// Where this proxy is.
+/// The topology of the node that this proxy runs on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeTopology {
     /// The node's name.
@@ -28,7 +28,7 @@ pub(crate) struct Choice {
     pub cluster: Vec<Backend>,
     /// With policy Local.
     pub local: Vec<Backend>,
-    /// Whether there is anybody anywhere who would answer.
+    /// Whether the Service has a usable endpoint on any node.
     pub anybody: bool,
 }
 

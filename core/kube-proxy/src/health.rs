@@ -7,7 +7,7 @@ use alloc::string::String;
 use crate::model::{Key, Services};
 use knarr_api_core::ip::Family;
 
-/// A Service's endpoints on this node, asked for at a port of its own.
+/// A Service's endpoints on this node, reported on its health check node port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalEndpoints {
     /// The Service.
@@ -17,7 +17,7 @@ pub struct LocalEndpoints {
 }
 
 impl LocalEndpoints {
-    /// Those of a Service, and the port where it is asked for; `None` if it has no such port.
+    /// A Service's health check node port and local endpoints; `None` if it has no such port.
     pub fn of(services: &Services, key: &Key, node: &str) -> Option<(u16, Self)> {
         let service = services.get(key).filter(|service| service.is_proxied())?;
         let port = Some(service.health_check_node_port).filter(|port| *port != 0)?;
@@ -33,7 +33,7 @@ impl LocalEndpoints {
         Some((port, Self { service: key.clone(), counts }))
     }
 
-    /// How many there are for a load balancer that asks by this family.
+    /// The number of local endpoints in an IP family.
     pub fn count(&self, family: Family) -> usize {
         self.counts[usize::from(family == Family::V6)]
     }

@@ -46,23 +46,23 @@ pub enum FilterEdit {
     Insert(usize, Accept),
 }
 
-/// Whether knarr's rules are to be in the firewall.
+/// Whether knarr's rules belong in the firewall.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Presence {
-    /// Where the firewall would refuse Pods' packets.
+    /// Present wherever the firewall would drop Pod traffic.
     Present,
     /// Nowhere.
     Absent,
 }
 
 impl FilterRule {
-    /// Which of this instance's rules it is.
+    /// Identifies it as one of this instance's rules.
     pub fn own(self) -> Option<Accept> {
         if let Self::Own(accept) = self { Some(accept) } else { None }
     }
 
-    /// Classifies a rule without conditions by its target. ufw logs what is left as blocked, and
-    /// then rejects it or leaves it to the policy.
+    /// Classifies an unconditional rule by its target. ufw logs the remaining packets as blocked,
+    /// then rejects them or leaves them to the policy.
     pub fn unconditional(target: &str) -> Self {
         let ufw = target.starts_with("ufw") && target.contains("-after-logging-");
         if ufw || matches!(target, "DROP" | "REJECT") { Self::CatchAll } else { Self::Other }

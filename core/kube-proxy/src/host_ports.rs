@@ -48,7 +48,7 @@ struct PortMapping {
     host_ip: String,
 }
 
-/// Reads a JSON list of port mappings; what is no port of a known protocol is left out.
+/// Parses a JSON list of port mappings, skipping invalid ports and unknown protocols.
 pub fn host_ports(mappings: &str) -> Vec<HostPort> {
     let list: Vec<PortMapping> = serde_json::from_str(mappings).unwrap_or_default();
     let port = |mapping: PortMapping| {

@@ -74,7 +74,7 @@ impl Sysctl {
     }
 }
 
-/// What knarr configured on a link. `None` and `false` leave a property alone.
+/// A link's desired state. `None` and `false` leave a property alone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LinkSpec {
     /// Whether it is kept up.
@@ -93,7 +93,7 @@ pub struct LinkSpec {
     pub sysctls: BTreeSet<Sysctl>,
 }
 
-/// What the kernel has of a link.
+/// A link's state in the kernel.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LinkState {
     /// The interface index.

@@ -23,7 +23,7 @@ pub struct Key {
 }
 
 impl Key {
-    /// A key from its words.
+    /// Creates a key.
     pub fn new(namespace: &str, name: &str) -> Self {
         Self { namespace: namespace.to_string(), name: name.to_string() }
     }
@@ -43,7 +43,7 @@ pub fn reserved_ports_key() -> Key {
 /// A transport protocol that Services know.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Protocol {
-    /// TCP, also where nothing is said.
+    /// TCP, the default.
     #[default]
     Tcp,
     /// UDP.
@@ -96,7 +96,7 @@ pub enum ServiceType {
     ExternalName,
 }
 
-/// Which endpoints may be chosen.
+/// A traffic policy: the endpoints that are eligible.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Policy {
     /// All of the cluster's.
@@ -109,7 +109,7 @@ pub enum Policy {
 /// One port of a Service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServicePort {
-    /// Its name, empty where there is one port only.
+    /// The port's name; may be empty if it is the only port.
     pub name: String,
     /// Its protocol.
     pub protocol: Protocol,
@@ -117,9 +117,9 @@ pub struct ServicePort {
     pub port: u16,
     /// The port at every node's addresses, 0 for none.
     pub node_port: u16,
-    /// What is spoken there (`kubernetes.io/h2c`), empty where nothing is said.
+    /// The application protocol (`kubernetes.io/h2c`); empty if unset.
     pub app_protocol: String,
-    /// What the endpoints' port is called or numbered; their slices say the number.
+    /// The target port's name or number. EndpointSlices have the resolved number.
     pub target: String,
 }
 
@@ -132,7 +132,7 @@ pub struct Service {
     pub cluster_ips: Vec<IpAddr>,
     /// Whether `clusterIP` is `None`.
     pub headless: bool,
-    /// What an ExternalName Service stands for.
+    /// The DNS name of an ExternalName Service.
     pub external_name: String,
     /// Its ports.
     pub ports: Vec<ServicePort>,
@@ -148,16 +148,16 @@ pub struct Service {
     pub internal_policy: Policy,
     /// For traffic to node ports, external and load balancer addresses.
     pub external_policy: Policy,
-    /// Who may use the load balancer's addresses; empty for everybody.
+    /// The clients allowed to use the load balancer addresses; empty allows all.
     pub source_ranges: Vec<Cidr>,
     /// Whether endpoints are named before they are ready.
     pub publish_not_ready: bool,
     /// `spec.trafficDistribution`, empty for none.
     pub traffic_distribution: String,
-    /// Where this node tells a load balancer whether it has endpoints; 0 for nowhere.
+    /// The health check node port; 0 if there is none.
     pub health_check_node_port: u16,
-    /// Whether another proxy takes care of it (label `service.kubernetes.io/service-proxy-name`),
-    /// or its packets are nobody's business (label `service.kubernetes.io/headless`).
+    /// Whether kube-proxy skips it, because of the label `service.kubernetes.io/service-proxy-name`
+    /// or `service.kubernetes.io/headless`.
     pub unproxied: bool,
 }
 
@@ -180,7 +180,7 @@ pub struct EndpointPort {
     pub name: String,
     /// Its protocol.
     pub protocol: Protocol,
-    /// Its number; 0 where the slice says none.
+    /// The port number; 0 if unset.
     pub port: u16,
 }
 
@@ -206,9 +206,9 @@ pub struct Endpoint {
     pub node_name: String,
     /// The zone it is in, empty when unknown.
     pub zone: String,
-    /// What it is.
+    /// The object behind it (`targetRef`).
     pub target: Option<Target>,
-    /// Whether it takes new connections (always, where its Service publishes who is not ready).
+    /// Whether it accepts new connections. Always true with `publishNotReadyAddresses`.
     pub ready: bool,
     /// Whether it would answer, terminating or not.
     pub serving: bool,
@@ -225,9 +225,9 @@ pub struct Endpoint {
 pub struct Slice {
     /// The Service it belongs to, by its label `kubernetes.io/service-name`.
     pub service: Key,
-    /// What all of its endpoints listen on.
+    /// The ports shared by all its endpoints.
     pub ports: Vec<EndpointPort>,
-    /// Its endpoints; those without an IP address are left out.
+    /// Its endpoints, except those without an IP address.
     pub endpoints: Vec<Endpoint>,
     /// As [`Service::unproxied`].
     pub unproxied: bool,
@@ -249,13 +249,12 @@ const SERVICE: usize = 0;
 const SLICE: usize = 1;
 
 impl Services {
-    /// Services, as `apply` takes them.
+    /// The Service resource, for `apply`.
     pub const SERVICES: Resource = Resource::new("v1", "services");
-    /// EndpointSlices, as `apply` takes them.
+    /// The EndpointSlice resource, for `apply`.
     pub const SLICES: Resource = Resource::new("discovery.k8s.io/v1", "endpointslices");
 
-    /// Takes a watch item in and says which Services are different now; items of other resources
-    /// change nothing.
+    /// Applies a watch event and returns the Services that changed. Other resources are ignored.
     ///
     /// # Errors
     /// When an object is not what its resource says; nothing changes then.
@@ -300,7 +299,7 @@ impl Services {
         })
     }
 
-    /// Whether everything there is has been told once.
+    /// Whether the initial lists have been received.
     pub fn is_synced(&self) -> bool {
         self.synced == [true; 2]
     }
@@ -330,10 +329,9 @@ impl Services {
         slices.map(|(name, slice)| (name.as_str(), slice))
     }
 
-    /// What packets to one port of a Service can go to, in a family: each address and port once,
-    /// in order. Slices that are not the proxy's (those of headless Services) are left out here;
-    /// [`Services::slices`] has them.
-    /// While two slices name the same one, that which is not terminating counts.
+    /// The distinct endpoints of a Service port in one family, sorted. Slices of headless Services
+    /// are excluded; [`Services::slices`] has them. Of duplicates in two slices, the one that is
+    /// not terminating wins.
     pub fn endpoints(
         &self,
         key: &Key,

@@ -28,7 +28,7 @@ pub enum Field {
 }
 
 impl Field {
-    /// Bytes that it takes, padded.
+    /// Its padded size in bytes.
     pub fn size(self) -> usize {
         if self == Self::Address(Family::V6) { 16 } else { 4 }
     }
@@ -142,16 +142,16 @@ pub fn show(fields: &[Field], mut bytes: &[u8]) -> String {
     parts.join(" . ")
 }
 
-/// What a packet meets next.
+/// An nftables verdict.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
     /// It is dropped.
     Drop,
-    /// It goes on: behind the chain that it was sent from, or past this table's hook.
+    /// Returns to the calling chain, or leaves this table's hook.
     Return,
-    /// It goes through a chain and comes back.
+    /// Runs a chain and returns.
     Jump(String),
-    /// It goes through a chain and does not come back.
+    /// Continues in a chain without returning.
     Goto(String),
 }
 
@@ -166,16 +166,16 @@ impl Display for Verdict {
     }
 }
 
-/// Which address of a packet.
+/// The source or destination address of a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
-    /// Where it comes from.
+    /// The source address.
     Source,
-    /// Where it goes.
+    /// The destination address.
     Destination,
 }
 
-/// Whether a match is meant as it stands.
+/// Whether a match is negated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sense {
     /// It is.
@@ -190,7 +190,7 @@ impl Sense {
     }
 }
 
-/// Where a register gets its content from.
+/// The source of a register's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Load {
     /// An address of the packet.
@@ -208,7 +208,7 @@ pub enum Load {
         /// The smallest.
         base: u32,
     },
-    /// What was noted with the packet.
+    /// The value stored in the packet by [`Statement::Note`].
     Noted,
 }
 
@@ -262,7 +262,7 @@ pub enum Statement {
     Family(Family),
     /// It opens a connection.
     NewConnection,
-    /// It answers what came the other way.
+    /// Matches packets in the reply direction.
     Reply,
     /// It is about another connection, or part of none (neighbour discovery).
     RelatedOrUntracked,
@@ -290,18 +290,17 @@ pub enum Statement {
     Mark(u32),
     /// These bits of its mark, which are set, are not from here on.
     Unmark(u32),
-    /// Its destination becomes what the map has for the loaded key.
+    /// DNAT to the map's value for the loaded key.
     Translate(Family, Vec<Load>, Set),
-    /// What the map has for the loaded key is noted with the packet, as its priority: that is a
-    /// place which nobody asks about the one packet that opens a connection. Without such a key the
-    /// rule does not fit.
+    /// Stores the map's value for the loaded key in the packet's priority, which is unused on the
+    /// first packet of a connection. The rule does not match if the key is missing.
     Note(Vec<Load>, Set),
     /// Nothing is noted with the packet from here on.
     Unnote,
-    /// What is noted becomes what the map has for the loaded key, for so many seconds. What the
-    /// map has already stays and only gets the time.
+    /// Stores the noted value in the map under the loaded key, with a timeout in seconds. An
+    /// existing element keeps its value and only has its timeout refreshed.
     Remember(Vec<Load>, Set, u32),
-    /// What the map has for the loaded key is forgotten.
+    /// Deletes the loaded key from the map.
     Forget(Vec<Load>, Set),
     /// Its source becomes the outgoing link's address.
     Masquerade,
@@ -363,7 +362,7 @@ pub fn show_rule(rule: &Rule) -> String {
     rule.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
 }
 
-/// Where a base chain is hooked in.
+/// The netfilter hook of a base chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hook {
     /// Before routing.
@@ -391,12 +390,12 @@ impl Hook {
     }
 }
 
-/// What a base chain is for.
+/// The type of a base chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
     /// To let pass or not.
     Filter,
-    /// To translate; only what opens a connection comes here.
+    /// NAT. It sees only the first packet of a connection.
     Nat,
 }
 
@@ -412,7 +411,7 @@ impl Purpose {
 pub struct Chain {
     /// Its name.
     pub name: String,
-    /// Where it is hooked in, with what priority; `None` for one that others send to.
+    /// The type, hook and priority of a base chain; `None` for a regular chain.
     pub base: Option<(Purpose, Hook, i32)>,
     /// Its rules, in order.
     pub rules: Vec<Rule>,
@@ -430,7 +429,7 @@ impl Display for Chain {
     }
 }
 
-/// What an element says beside being there.
+/// The data of a map element.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Value {
     /// Nothing: it is in a set.

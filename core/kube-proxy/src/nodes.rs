@@ -104,20 +104,20 @@ fn decode(bytes: &[u8]) -> Result<(String, Node), serde_json::Error> {
 }
 
 impl NodeTable {
-    /// Nodes, as [`NodeTable::apply`] takes them.
+    /// The Node resource, for [`NodeTable::apply`].
     pub const NODES: Resource = Resource::new("v1", "nodes");
 
-    /// The WireGuard key that a node's object says it has; `None` where there is no such object.
+    /// The WireGuard key that a Node publishes; `None` if the Node is unknown.
     pub fn wireguard_key(&self, node: &str) -> Option<Option<PublicKey>> {
         Some(self.nodes.get(node)?.key)
     }
 
-    /// What a node's object says in [`crate::POD_ROUTERS`]; `None` where there is no such object.
+    /// A Node's [`crate::POD_ROUTERS`] annotation; `None` if the Node is unknown.
     pub fn pod_routers(&self, node: &str) -> Option<&[IpAddr]> {
         Some(&self.nodes.get(node)?.routers)
     }
 
-    /// Takes a watch item in; whether something that counts is different now.
+    /// Applies a watch event. Returns whether a relevant field changed.
     ///
     /// # Errors
     /// When an object is no Node.
@@ -142,7 +142,7 @@ impl NodeTable {
         })
     }
 
-    /// Whether everything there is has been told once.
+    /// Whether the initial lists have been received.
     pub fn is_synced(&self) -> bool {
         self.synced
     }

@@ -16,12 +16,12 @@ use knarr_api_core::ip::{Cidr, Family};
 use crate::nodes::{Node, NodeTable};
 use crate::wireguard::{self, Peer};
 
-/// The annotation by which a Node says which ranges its links lead to, with commas: others cannot
-/// know which way it goes otherwise.
+/// A Node annotation with its comma-separated on-link subnets. Without it, others cannot tell which
+/// routes the node uses.
 pub const LINKS: &str = "network.knarr.io/links";
 
-/// The annotation by which a Node says which routers on its links have its Pod CIDRs by BGP, with
-/// commas. Both ends go by it, so that both have a tunnel or neither.
+/// A Node annotation with the comma-separated on-link routers that have its Pod CIDRs by BGP. Both
+/// ends use it, so that either both tunnel or neither does.
 pub const POD_ROUTERS: &str = "network.knarr.io/pod-routers";
 
 /// A range of Pod addresses, and how packets get there.
@@ -60,7 +60,7 @@ impl fmt::Display for PodRoute {
 /// The routes of one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RoutePlan {
-    /// What is to be there, and nothing else.
+    /// The complete set of desired routes.
     pub routes: BTreeSet<PodRoute>,
     /// The node's own Pods.
     pub own_pods: Vec<Cidr>,
@@ -68,10 +68,10 @@ pub struct RoutePlan {
     pub own: Vec<IpAddr>,
     /// All addresses of the nodes that tunnels lead to, encrypted or not.
     pub far: BTreeSet<IpAddr>,
-    /// For whom packets are encrypted; `None` where none are.
+    /// The WireGuard peers; `None` without encryption.
     pub peers: Option<Vec<Peer>>,
-    /// The ranges of all Pods, where packets are encrypted: those from other nodes' Pods are taken
-    /// from the link that decrypts them only.
+    /// With encryption, the CIDRs of all Pods. Packets from remote Pods are accepted only on the
+    /// WireGuard link.
     pub encrypted: Vec<Cidr>,
 }
 
@@ -81,8 +81,8 @@ impl RoutePlan {
         self.routes.iter().any(|route| matches!(route.way, Way::Tunnel(_)))
     }
 
-    /// Has a node that encrypts neither send nor take anything in the clear for Pods in the
-    /// cluster's ranges, also where no node says that it has them.
+    /// Makes an encrypting node neither send nor accept cleartext for the cluster's Pod CIDRs,
+    /// including ranges that no node claims.
     pub fn encrypt(&mut self, cluster: &[Cidr]) {
         if self.peers.is_none() {
             return;

@@ -18,12 +18,12 @@ use crate::sets::{Role, Set};
 use knarr_api_core::ip::{Cidr, Family};
 use knarr_api_core::reserved_ports::ReservedPorts;
 
-/// What does not change while a proxy runs.
+/// The proxy's static configuration.
 #[derive(Clone, Debug, Default)]
 pub struct Config {
-    /// Where Pods get their addresses from.
+    /// The cluster's Pod CIDRs.
     pub cluster_cidrs: Vec<Cidr>,
-    /// Which of the node's addresses have node ports; empty for all.
+    /// The node addresses that serve node ports; empty for all.
     pub node_port_addresses: Vec<Cidr>,
 }
 
@@ -33,7 +33,7 @@ impl Config {
     }
 }
 
-/// What the cluster's nodes say.
+/// The information that rules need from Nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Nodes {
     /// This one.
@@ -46,19 +46,19 @@ pub struct Nodes {
     pub kubelet_ports: BTreeSet<u16>,
 }
 
-/// What is to be done to the table, in this order, as one transaction.
+/// Table changes, to apply in this order as one transaction.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Delta {
     /// Elements that go.
     pub remove: Vec<Element>,
     /// Chains that are new.
     pub chains: Vec<Chain>,
-    /// Elements that come.
+    /// The elements to add.
     pub add: Vec<Element>,
 }
 
 impl Delta {
-    /// Whether there is nothing to do.
+    /// Whether it has no changes.
     pub fn is_empty(&self) -> bool {
         self.remove.is_empty() && self.chains.is_empty() && self.add.is_empty()
     }
@@ -67,7 +67,7 @@ impl Delta {
 /// Who wants an element, oldest first.
 type Claims = Vec<(u32, Value)>;
 
-/// What the kernel has been told.
+/// The rules programmed in the kernel.
 #[derive(Debug, Default)]
 pub struct Rules {
     config: Config,
@@ -102,7 +102,7 @@ impl Rules {
         Delta { remove: Vec::new(), chains, add: add.collect() }
     }
 
-    /// Takes in what the nodes say; all Services that depend on it are planned anew.
+    /// Updates the node information and replans the Services that depend on it.
     pub fn set_nodes(&mut self, nodes: Nodes, services: &Services) -> Delta {
         let mut touched = Vec::new();
         let touch = &mut |key, before| touched.push((key, before));
@@ -152,8 +152,8 @@ impl Rules {
         using(services, &old).chain(using(services, &self.reserved)).cloned().collect()
     }
 
-    /// Takes everything in at once, for a kernel that is told [`Rules::everything`] next: what
-    /// changes is not worked out. No `nodes`: they say what they said.
+    /// Updates the state without computing a delta, before a full load of [`Rules::everything`].
+    /// With `nodes` as `None`, the node information is unchanged.
     pub fn learn(&mut self, nodes: Option<Nodes>, services: &Services, changed: &BTreeSet<Key>) {
         let untold = &mut |_, _| {};
         let keys = nodes.map_or_else(BTreeSet::new, |n| self.take_nodes(n, services, untold));
@@ -162,7 +162,7 @@ impl Rules {
         self.chains.extend(chains::with_targets(needed));
     }
 
-    /// Plans Services anew.
+    /// Replans the given Services.
     pub fn plan<'a>(
         &mut self,
         services: &Services,

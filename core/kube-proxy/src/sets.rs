@@ -6,22 +6,22 @@ use core::fmt::{self, Display};
 use crate::nft::Field;
 use knarr_api_core::ip::Family;
 
-/// What a set or map is for.
+/// The purpose of a set or map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
     /// Cluster addresses of Services.
     ClusterIps,
     /// Addresses of the cluster's nodes.
     NodeIps,
-    /// Where packets to a Service go.
+    /// Dispatches packets addressed to a Service.
     Services,
     /// The endpoints of Services, numbered.
     Endpoints,
-    /// What becomes of packets to Services that have nobody for them.
+    /// The verdict for Services without endpoints.
     NoEndpoints,
-    /// Load balancer addresses that not everybody may use.
+    /// Load balancer addresses with source ranges.
     Firewall,
-    /// Who may use them.
+    /// The allowed source ranges of those addresses.
     Sources,
     /// Connections of an endpoint with itself.
     Hairpin,
@@ -31,7 +31,7 @@ pub enum Role {
     Clients,
     /// Endpoints that may be kept, by name.
     Kept,
-    /// Endpoints of this node that may be kept where only those count.
+    /// Local endpoints that remain valid for session affinity under a Local traffic policy.
     KeptLocal,
     /// Ports of the node that lead to its own Pods.
     HostPorts,
@@ -39,13 +39,13 @@ pub enum Role {
     TunnelPort,
     /// Addresses of nodes that tunnels lead to.
     FarNodes,
-    /// The node's Pods that not everybody may connect to.
+    /// Local Pods that are isolated for ingress.
     IsolatedIngress,
-    /// The ports where somebody may: the number of a list.
+    /// Their allowed ingress ports, as a list number.
     IngressPorts,
-    /// The node's Pods that may not connect to everybody.
+    /// Local Pods that are isolated for egress.
     IsolatedEgress,
-    /// The ports where they may connect to somebody: the number of a list.
+    /// Their allowed egress ports, as a list number.
     EgressPorts,
     /// Lists of ports, each with the number of a list of peers. The kernel copies a map of ranges
     /// when it changes, so that most are not in one.
@@ -54,7 +54,7 @@ pub enum Role {
     AllowedPortRanges,
     /// The same of all ports that are in neither.
     AllowedOtherPorts,
-    /// Lists of peers: those that are Pods.
+    /// The Pod addresses in each peer list.
     AllowedPods,
     /// Lists of peers: ranges of addresses.
     AllowedBlocks,
@@ -64,12 +64,11 @@ pub enum Role {
     Itself,
     /// The node's Pods that ClusterNetworkPolicies are about.
     Subjects,
-    /// The class of a Pod's or node's address, as their rules tell them apart.
+    /// Maps a Pod or node address to its class of ClusterNetworkPolicy rules.
     PeerClasses,
     /// That of all other addresses, in ranges, for all protocols.
     NetworkClasses,
-    /// What the tier before NetworkPolicies says of connections from a class to a Pod of the node:
-    /// the number of a table.
+    /// The Admin tier: maps a source class and a local Pod to a port table number.
     AdminIngress,
     /// The same of connections to a class.
     AdminEgress,
@@ -77,20 +76,20 @@ pub enum Role {
     BaselineIngress,
     /// The same of that one.
     BaselineEgress,
-    /// Those tables: what becomes of connections at a port.
+    /// The port tables: the verdict for each port.
     Decisions,
 }
 
 /// A set or map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Set {
-    /// What it is for.
+    /// The purpose of a set or map.
     pub role: Role,
     /// The family of its addresses.
     pub family: Family,
 }
 
-/// What holds a set's elements.
+/// The data structure that holds a set's elements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shape {
     /// A set.
@@ -109,14 +108,14 @@ pub enum Shape {
     RangeVerdicts,
 }
 
-/// What the kernel is told about a set.
+/// The kernel's definition of a set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
     /// Fields of the key.
     pub key: Vec<Field>,
     /// Fields of the data, if it has some.
     pub data: Vec<Field>,
-    /// What holds its elements.
+    /// The data structure that holds a set's elements.
     pub shape: Shape,
 }
 
@@ -157,7 +156,7 @@ const ROLES: [(Role, &str); 34] = [
     (Role::Decisions, "decisions"),
 ];
 
-/// Which table.
+/// Identifies one of knarr's nftables tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TableKind {
     /// That of Services.
@@ -198,7 +197,7 @@ impl TableKind {
 }
 
 impl Set {
-    /// What the kernel is told about it.
+    /// The kernel's definition of a set.
     pub fn row(self) -> Row {
         use Field::{Index, Port, Protocol};
         let address = Field::Address(self.family);

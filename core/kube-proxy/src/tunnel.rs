@@ -23,7 +23,7 @@ use crate::routes::RoutePlan;
 use crate::rules::Delta;
 use crate::sets::{Role, Set};
 
-/// Where tunnels end (VXLAN-GPE's own UDP port).
+/// The tunnel's UDP port (the standard port of VXLAN-GPE).
 pub const TUNNEL_PORT: u16 = knarr_api_core::reserved_ports::VXLAN;
 /// The priority of rules that see packets as they come in.
 const BEFORE_ALL: i32 = -300;

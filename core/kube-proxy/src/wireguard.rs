@@ -16,7 +16,7 @@ use crate::routes::{Way, endpoint};
 
 /// The annotation with a Node's public key. A node that has one encrypts.
 pub const WIREGUARD_KEY: &str = "network.knarr.io/wireguard-public-key";
-/// Where nodes take encrypted packets, by UDP. People's own links are mostly at 51820.
+/// The UDP port for WireGuard. It avoids 51820, which users' own links usually have.
 pub const WIREGUARD_PORT: u16 = knarr_api_core::reserved_ports::WIREGUARD;
 
 /// A public key of WireGuard, in base64 as everywhere.
@@ -47,11 +47,11 @@ impl FromStr for PublicKey {
 /// A node that packets are encrypted for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
-    /// Who it is.
+    /// The peer's public key.
     pub key: PublicKey,
-    /// Where it is.
+    /// The peer's address.
     pub endpoint: IpAddr,
-    /// Its Pods: who it sends packets of, and nobody else.
+    /// Its Pod CIDRs: the only sources accepted from it (allowed IPs).
     pub allowed: Vec<Cidr>,
 }
 

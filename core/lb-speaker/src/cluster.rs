@@ -21,8 +21,8 @@ use crate::bgp::Routes;
 use crate::heartbeat::Peer;
 use crate::table::Table;
 
-/// So many nodes stand by for an address: should the first die, the next takes over. As many that
-/// are not ready any more are remembered.
+/// The number of candidate nodes per address; if the first fails, the next takes over. As many
+/// formerly ready nodes are remembered.
 pub const MAX_CANDIDATES: usize = 3;
 /// Nodes that are no way into the cluster.
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
@@ -66,7 +66,7 @@ impl Entries<'_> {
     }
 }
 
-/// What the API says about addresses and nodes, as one node sees it.
+/// One node's view of the addresses and nodes in the API.
 #[derive(Clone, Debug)]
 pub struct Cluster {
     own: String,
@@ -81,7 +81,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// What the node `own` knows before it was told anything.
+    /// The empty state of the node `own`.
     pub fn new(own: &str) -> Self {
         Self {
             own: own.to_owned(),
@@ -95,14 +95,14 @@ impl Cluster {
         }
     }
 
-    /// What has to be watched: pools and routers, and what those need.
+    /// The resources to watch: pools and BGP peers, and those that they need.
     pub fn resources(&self) -> impl Iterator<Item = Resource> {
         let services = self.has_pools().then_some([Services::SERVICES, Services::SLICES]);
         let nodes = self.is_needed().then_some(NodeTable::NODES);
         [IP_POOLS, BGP_PEERS].into_iter().chain(services.into_iter().flatten()).chain(nodes)
     }
 
-    /// Takes a watch item in.
+    /// Applies a watch event.
     ///
     /// # Errors
     /// When an object is not what its resource says; nothing changes then.
@@ -133,7 +133,7 @@ impl Cluster {
         self.pools.iter().next().is_some()
     }
 
-    /// Whether everything there is has been told once.
+    /// Whether the initial lists have been received.
     pub fn is_synced(&self) -> bool {
         let services = self.services.is_synced() || !self.has_pools();
         services && self.nodes.is_synced() && self.pools.is_synced()
@@ -160,7 +160,7 @@ impl Cluster {
         routes.collect()
     }
 
-    /// What a router is told besides: this node's Pod CIDRs, if it asks for them.
+    /// Additional routes for a router: this node's Pod CIDRs, if the BGPPeer enables that.
     pub fn pod_routes(&self, router: &BgpPeer) -> Routes {
         let own = self.nodes.get(&self.own).filter(|_| router.advertise_pod_cidrs);
         let pods = own.into_iter().flat_map(|own| &own.pod_cidrs);
@@ -190,7 +190,7 @@ impl Cluster {
         &self.own
     }
 
-    /// Where the agent of a node takes heartbeats.
+    /// A node's heartbeat address.
     pub fn peer(&self, node: &str) -> Option<Peer> {
         self.nodes.get(node)?.peer
     }

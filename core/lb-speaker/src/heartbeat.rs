@@ -13,14 +13,14 @@ use core::time::Duration;
 
 use crate::Time;
 
-/// How often a node tells that it lives.
+/// The interval between heartbeats.
 pub const INTERVAL: Duration = Duration::from_millis(150);
 /// Who is silent for so long is dead: four heartbeats lost, or a machine stalled.
 const SILENCE: Duration = Duration::from_millis(700);
 /// The first bytes of each heartbeat.
 const MAGIC: [u8; 7] = *b"knarr/1";
 
-/// Where a node takes heartbeats: UDP at the address and port of its agent.
+/// A node's heartbeat address: UDP, on its kubelet's address and port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Peer {
     /// Its address.
@@ -29,7 +29,7 @@ pub struct Peer {
     pub port: u16,
 }
 
-/// What a heartbeat says.
+/// A heartbeat message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Heartbeat {
     /// The node answers for its addresses.
@@ -56,7 +56,7 @@ impl Heartbeat {
     }
 }
 
-/// Which nodes live, by their heartbeats.
+/// Tracks the liveness of nodes by their heartbeats.
 #[derive(Clone, Debug, Default)]
 pub struct Peers {
     /// When each was last heard, and what it said.
@@ -64,22 +64,22 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// Takes a heartbeat in.
+    /// Records a heartbeat.
     pub fn hear(&mut self, from: IpAddr, heartbeat: Heartbeat, now: Time) {
         self.heard.insert(from, (now, heartbeat));
     }
 
-    /// Forgets all but some: who is not expected any more must not count as dead later.
+    /// Drops peers that are no longer expected, so that they do not count as dead later.
     pub fn retain(&mut self, is_expected: impl Fn(IpAddr) -> bool) {
         self.heard.retain(|address, _| is_expected(*address));
     }
 
-    /// Whether a node lives, as far as its heartbeats say.
+    /// Whether a node is alive according to its heartbeats.
     pub fn is_alive(&self, address: IpAddr, now: Time) -> bool {
         !self.heard.contains_key(&address) || self.is_heard(address, now)
     }
 
-    /// Whether a node has just said that it lives.
+    /// Whether a node sent a heartbeat recently.
     pub fn is_heard(&self, address: IpAddr, now: Time) -> bool {
         self.heard.get(&address).is_some_and(|(at, said)| {
             *said == Heartbeat::Alive && now.saturating_sub(*at) < SILENCE

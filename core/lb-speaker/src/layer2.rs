@@ -22,21 +22,21 @@ struct Telling {
     next: Time,
 }
 
-/// What this node has to do with the addresses that are announced by ARP and NDP.
+/// This node's role for the addresses announced by ARP and NDP.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Duties {
     /// Those that it answers for now.
     pub addresses: BTreeSet<IpAddr>,
-    /// Who takes over from it, and wants to hear that it lives.
+    /// The standbys for this node, to which it sends heartbeats.
     pub successors: BTreeSet<Peer>,
-    /// Whom it takes over from.
+    /// The nodes for which this node is a standby.
     pub predecessors: BTreeSet<Peer>,
 }
 
 impl Duties {
-    /// Those of the cluster's own node: it answers for an address while all that come before it are
-    /// dead. One that is not ready any more may still answer, since it cannot reach the API: then
-    /// it is heard, and hears those before it.
+    /// Computes the local node's duties. It answers for an address while all higher-ranked
+    /// candidates are dead. A NotReady node may still answer, if it is only cut off from the API;
+    /// it then keeps sending heartbeats and receives those of higher-ranked nodes.
     pub fn of(cluster: &Cluster, peers: &Peers, now: Time) -> Self {
         let mut duties = Self::default();
         if !cluster.is_ready(cluster.own()) {
@@ -66,13 +66,13 @@ impl Duties {
     }
 }
 
-/// What is to be done about a frame.
+/// The reaction to a received frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reaction {
-    /// This frame is to be sent.
+    /// Send this frame.
     Answer(Vec<u8>),
-    /// People are to know that another machine says it has an address: a node that has not heard
-    /// of the last change, or one that the address must not be taken from.
+    /// Report that another machine claims an address: either a node that missed the last change, or
+    /// the address's rightful owner.
     Claimed {
         /// The address.
         address: IpAddr,
@@ -101,8 +101,8 @@ impl Layer2 {
         self.addresses.keys().copied()
     }
 
-    /// What is to be done about a frame, if it is about one of the addresses. One that another
-    /// machine claims is announced anew, once a second at most.
+    /// Handles a frame about one of the addresses. An address that another machine claims is
+    /// announced again, at most once a second.
     pub fn handle(&mut self, frame: &[u8], own: Mac) -> Option<Reaction> {
         match Message::decode(frame)? {
             Message::Question(question @ Question { target, .. }) => {
@@ -132,7 +132,7 @@ impl Layer2 {
         due
     }
 
-    /// When there is something to announce next.
+    /// The time of the next announcement.
     pub fn deadline(&self) -> Option<Time> {
         let waiting = self.addresses.values().filter(|telling| telling.left > 0);
         waiting.map(|telling| telling.next).min()

@@ -91,7 +91,8 @@ pub fn mask<S: AsRef<str>>(names: &[S]) -> Result<u64, String> {
     })
 }
 
-/// The sets of a container: the default ones, or all for a privileged one, changed as asked.
+/// A container's capability sets: the defaults, or all if privileged, with the requested additions
+/// and drops.
 ///
 /// # Errors
 /// The first name that is no capability.

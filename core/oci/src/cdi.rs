@@ -24,7 +24,7 @@ pub const ANNOTATION_PREFIX: &str = "cdi.k8s.io/";
 /// Most devices of one container.
 const MAX_DEVICES: usize = 1024;
 
-/// The devices of a container, each once: those of the CRI field, then those of annotations.
+/// A container's distinct CDI devices: from the CRI field, then from annotations.
 ///
 /// # Errors
 /// There are more than 1024.
@@ -60,7 +60,7 @@ struct Device {
     container_edits: ContainerEdits,
 }
 
-/// What is changed of a container.
+/// The edits that CDI devices make to a container.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ContainerEdits {
@@ -102,8 +102,8 @@ struct MountEdit {
     kind: String,
 }
 
-/// What devices change of a container, from the files of each folder; what later folders say counts
-/// more.
+/// The container edits for these devices, from the specs of each directory. Later directories take
+/// precedence.
 ///
 /// # Errors
 /// One is not there, or needs what this runtime does not do.

@@ -3,7 +3,7 @@
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// Counters since the group was made, and what it has now; bytes and nanoseconds.
+/// A cgroup's cumulative counters and current usage, in bytes and nanoseconds.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct CgroupStats {
     /// Time on processors.
@@ -22,13 +22,13 @@ pub struct CgroupStats {
     pub memory_rss: u64,
     /// Pages of files.
     pub memory_cache: u64,
-    /// Of those, what processes have mapped.
+    /// The file-backed memory that processes have mapped.
     pub memory_mapped_file: u64,
     /// Pages on a swap device.
     pub swap: u64,
-    /// Pages that were asked for and had to be found.
+    /// The number of page faults.
     pub page_faults: u64,
-    /// Of those, the ones that were read from a disk.
+    /// The number of page faults that needed disk IO.
     pub major_page_faults: u64,
     /// Bound of the memory; none for none.
     pub memory_limit: Option<u64>,
@@ -36,9 +36,9 @@ pub struct CgroupStats {
     pub tasks: u64,
     /// Processes that ended for want of memory.
     pub oom_kills: u64,
-    /// What went to and came from disks, where the group is held to account for that.
+    /// Block IO, if accounting is enabled for the cgroup.
     pub io: Option<Io>,
-    /// How long tasks waited for processors, memory and disks, where the kernel tells.
+    /// Pressure stall information (PSI) for CPU, memory and IO, if the kernel provides it.
     pub pressure: Option<Pressure>,
 }
 
@@ -53,7 +53,7 @@ pub struct Throttling {
     pub time: u64,
 }
 
-/// What went to and came from disks.
+/// Block IO counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Io {
     /// How often was read.
@@ -120,7 +120,7 @@ fn stall(text: Option<&String>) -> Stall {
     Stall { some: time("some"), full: time("full") }
 }
 
-/// Reads a group of version 2. `read` gives the text of one of its files, if there is one.
+/// Reads a v2 cgroup. `read` returns the content of one of its files, if it exists.
 #[must_use]
 pub fn v2(read: impl Fn(&str) -> Option<String>) -> CgroupStats {
     let (cpu, memory) = (read("cpu.stat"), read("memory.stat"));
@@ -169,7 +169,7 @@ fn io_v2(text: &str) -> Io {
     Io { reads, writes, read_bytes, written_bytes }
 }
 
-/// Reads a group of version 1. `read` gives the text of a file of a controller, if there is one.
+/// Reads a v1 cgroup. `read` returns the content of a controller's file, if it exists.
 #[must_use]
 pub fn v1(read: impl Fn(&str, &str) -> Option<String>) -> CgroupStats {
     const NO_LIMIT: u64 = 1 << 62;
@@ -209,13 +209,13 @@ pub fn v1(read: impl Fn(&str, &str) -> Option<String>) -> CgroupStats {
 pub struct InterfaceStats {
     /// The link's name.
     pub name: String,
-    /// What it has received.
+    /// Received traffic.
     pub received: Traffic,
-    /// What it has sent.
+    /// Transmitted traffic.
     pub sent: Traffic,
 }
 
-/// What went one way over a link.
+/// The counters of one direction of an interface.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
     /// Bytes.

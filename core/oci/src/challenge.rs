@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 
 use serde::Deserialize;
 
-/// How to prove who one is.
+/// A registry's authentication challenge.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Challenge {
     /// Name and password.
@@ -16,9 +16,9 @@ pub enum Challenge {
     Bearer {
         /// Its URL.
         realm: String,
-        /// Whom the token is for.
+        /// The service that the token is for.
         service: String,
-        /// What it allows; empty when the registry did not say.
+        /// The requested scope; empty if the registry named none.
         scope: String,
     },
 }
@@ -93,7 +93,7 @@ fn unquoted(value: &str) -> String {
     plain
 }
 
-/// What a token service answers; it may call the token by two names.
+/// A token service's response. The token may be under either of two field names.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct TokenAnswer {

@@ -22,7 +22,7 @@ const DEFAULT_REGISTRY: &str = "index.docker.io";
 /// A name and a password.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AuthConfig {
-    /// Who.
+    /// The user name.
     pub username: String,
     /// The secret.
     pub password: String,
@@ -49,7 +49,7 @@ impl AuthConfig {
         self.username.is_empty() && self.password.is_empty()
     }
 
-    /// What follows `Basic ` in an Authorization header.
+    /// The value after `Basic ` in an Authorization header.
     #[must_use]
     pub fn basic(&self) -> String {
         STANDARD.encode(format!("{}:{}", self.username, self.password))
@@ -109,7 +109,7 @@ impl Keyring {
 }
 
 impl<T: Clone> Keyring<T> {
-    /// Adds credentials for a location; they come after those that it has.
+    /// Adds credentials for a location, after any that it already has.
     pub fn insert(&mut self, location: &str, credentials: T) {
         self.by_key.entry(key(location)).or_default().push(credentials);
     }

@@ -16,10 +16,10 @@ mod status;
 pub use security::*;
 pub use status::*;
 
-/// What the embedded runtime calls itself.
+/// The name of the embedded runtime.
 pub const EMBEDDED_RUNTIME: &str = "knarr";
 
-/// Who a sandbox belongs to.
+/// Identifies the sandbox's Pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodSandboxMetadata {
     /// Pod name.
@@ -32,11 +32,11 @@ pub struct PodSandboxMetadata {
     pub attempt: u32,
 }
 
-/// What `run_pod_sandbox` is asked for.
+/// The input of `run_pod_sandbox`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PodSandboxConfig {
-    /// Who it belongs to.
+    /// Identifies the sandbox's Pod.
     pub metadata: PodSandboxMetadata,
     /// Host name inside; empty keeps the host's (as for host network).
     pub hostname: String,
@@ -48,9 +48,10 @@ pub struct PodSandboxConfig {
     pub labels: BTreeMap<String, String>,
     /// Annotations, given back by status and list.
     pub annotations: BTreeMap<String, String>,
-    /// What is particular to Linux.
+    /// Linux-specific settings.
     pub linux: LinuxPodSandboxConfig,
-    /// Further networks. No message of CRI has them: whoever can name their plugins is root.
+    /// Additional networks. Not part of any CRI message, because naming their plugins amounts to
+    /// root access.
     #[serde(skip)]
     pub networks: Vec<NetworkAttachment>,
 }
@@ -117,7 +118,7 @@ pub struct LinuxPodSandboxConfig {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LinuxSandboxSecurityContext {
-    /// Which namespaces are shared with whom.
+    /// The namespace sharing modes.
     pub namespace_options: NamespaceOption,
     /// Whether any container may be privileged.
     pub privileged: bool,
@@ -155,7 +156,7 @@ pub struct NamespaceOption {
     pub users: UserNamespace,
 }
 
-/// Whose users and groups a Pod's containers run as.
+/// The user namespace of a Pod's containers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UserNamespace {
     /// The node's: root inside is root outside.
@@ -174,7 +175,7 @@ pub struct ContainerMetadata {
     pub attempt: u32,
 }
 
-/// What `create_container` is asked for.
+/// The input of `create_container`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ContainerConfig {
@@ -186,7 +187,7 @@ pub struct ContainerConfig {
     pub command: Vec<String>,
     /// Replaces the image's cmd when not empty.
     pub args: Vec<String>,
-    /// Working folder; empty takes the image's, then `/`.
+    /// The working directory; empty uses the image's, then `/`.
     pub working_dir: String,
     /// Environment in order; later names win, and all win over the image's.
     pub envs: Vec<KeyValue>,
@@ -210,7 +211,7 @@ pub struct ContainerConfig {
     pub stdin_once: bool,
     /// Give the process a terminal.
     pub tty: bool,
-    /// What is particular to Linux.
+    /// Linux-specific settings.
     pub linux: LinuxContainerConfig,
     /// Signal of the first stop attempt, e.g. `SIGQUIT`; empty takes the image's, then SIGTERM.
     pub stop_signal: String,
@@ -272,11 +273,11 @@ pub enum MountPropagation {
 pub struct Mount {
     /// Absolute path inside.
     pub container_path: String,
-    /// Absolute path on the host; made as a folder when missing. Empty for an image.
+    /// The absolute host path, created as a directory if missing. Empty for an image.
     pub host_path: String,
     /// The image that is shown in place of a host path, by its id; read-only.
     pub image: Option<ImageSpec>,
-    /// What of that is shown, relative and looked up beneath it; empty for all of it.
+    /// The relative path to mount, resolved beneath the source; empty mounts all of it.
     pub sub_path: String,
     /// Refuse writing through this mount (not through mounts below it).
     pub readonly: bool,
@@ -350,7 +351,7 @@ pub enum PodSandboxState {
 pub struct PodSandbox {
     /// Sandbox id.
     pub id: String,
-    /// Who it belongs to.
+    /// Identifies the sandbox's Pod.
     pub metadata: PodSandboxMetadata,
     /// State.
     pub state: PodSandboxState,
@@ -362,7 +363,7 @@ pub struct PodSandbox {
     pub annotations: BTreeMap<String, String>,
 }
 
-/// Which sandboxes are listed: those that fit all that is set.
+/// Filters sandboxes. All fields that are set must match.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PodSandboxFilter {
     /// The one of this id; empty for all.
@@ -396,7 +397,7 @@ fn has_all(labels: &BTreeMap<String, String>, selector: &BTreeMap<String, String
 pub struct PodSandboxStatus {
     /// Sandbox id.
     pub id: String,
-    /// Who it belongs to.
+    /// Identifies the sandbox's Pod.
     pub metadata: PodSandboxMetadata,
     /// State.
     pub state: PodSandboxState,
@@ -419,8 +420,8 @@ pub struct PodSandboxNetworkStatus {
     pub ip: String,
     /// Its other addresses.
     pub additional_ips: Vec<String>,
-    /// What the Pod's annotation `k8s.v1.cni.cncf.io/network-status` is to say; empty without
-    /// further networks. No message of CRI has it.
+    /// The value for the Pod's `k8s.v1.cni.cncf.io/network-status` annotation; empty without
+    /// additional networks. Not part of any CRI message.
     pub annotation: String,
 }
 
@@ -434,7 +435,7 @@ pub enum ContainerState {
     Running,
     /// Its first process ended.
     Exited,
-    /// The runtime cannot tell.
+    /// The state is unknown.
     Unknown,
 }
 
@@ -449,7 +450,7 @@ pub struct Container {
     pub metadata: ContainerMetadata,
     /// State.
     pub state: ContainerState,
-    /// The image as it was asked for.
+    /// The image as requested.
     pub image: ImageSpec,
     /// The image that it was made of, by digest.
     pub image_ref: String,
@@ -463,7 +464,7 @@ pub struct Container {
     pub annotations: BTreeMap<String, String>,
 }
 
-/// Which containers are listed: those that fit all that is set.
+/// Filters containers. All fields that are set must match.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ContainerFilter {
     /// The one of this id; empty for all.
@@ -504,7 +505,7 @@ pub struct ContainerStatus {
     pub finished_at: i64,
     /// Exit code, 128 + signal for a killed process.
     pub exit_code: i32,
-    /// The image as it was asked for.
+    /// The image as requested.
     pub image: ImageSpec,
     /// The image that it was made of, by digest.
     pub image_ref: String,
@@ -512,7 +513,7 @@ pub struct ContainerStatus {
     pub image_id: String,
     /// `Completed`, `Error`, `OOMKilled`, `StartError`, …
     pub reason: String,
-    /// More words.
+    /// A human-readable explanation.
     pub message: String,
     /// As given.
     pub labels: BTreeMap<String, String>,
@@ -529,9 +530,9 @@ pub struct ContainerStatus {
 /// Answer of `exec_sync`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExecSyncResponse {
-    /// What the command wrote, at most 16 MiB.
+    /// The command's standard output, at most 16 MiB.
     pub stdout: Vec<u8>,
-    /// What the command wrote to its standard error, at most 16 MiB.
+    /// The command's standard error, at most 16 MiB.
     pub stderr: Vec<u8>,
     /// Its exit code.
     pub exit_code: i32,
@@ -557,27 +558,27 @@ pub struct Image {
 /// Answer of `version`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VersionResponse {
-    /// What container ids are told with: `NAME://ID`.
+    /// The scheme of container ids: `NAME://ID`.
     pub runtime_name: String,
     /// Version of the runtime.
     pub runtime_version: String,
 }
 
-/// What `update_runtime_config` tells a runtime.
+/// The input of `update_runtime_config`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RuntimeConfig {
     /// Its network.
     pub network_config: NetworkConfig,
 }
 
-/// Where sandboxes get their addresses from.
+/// The address ranges for sandboxes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NetworkConfig {
     /// Ranges of the node's Pods, separated by commas.
     pub pod_cidr: String,
 }
 
-/// What has happened to a container.
+/// The type of a container event.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ContainerEventType {
     /// It was made.
@@ -596,7 +597,7 @@ pub enum ContainerEventType {
 pub struct ContainerEventResponse {
     /// Id of the container, or of the sandbox.
     pub container_id: String,
-    /// What.
+    /// The type of a container event.
     pub container_event_type: ContainerEventType,
     /// When.
     pub created_at: i64,
@@ -604,7 +605,7 @@ pub struct ContainerEventResponse {
     pub pod_sandbox_status: Option<PodSandboxStatus>,
 }
 
-/// What `exec` is asked for.
+/// The input of `exec`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExecRequest {
     /// Container id.
@@ -621,7 +622,7 @@ pub struct ExecRequest {
     pub stderr: bool,
 }
 
-/// What `attach` is asked for.
+/// The input of `attach`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AttachRequest {
     /// Container id.
@@ -636,7 +637,7 @@ pub struct AttachRequest {
     pub stderr: bool,
 }
 
-/// What `port_forward` is asked for.
+/// The input of `port_forward`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PortForwardRequest {
     /// Sandbox id.
@@ -648,7 +649,7 @@ pub struct PortForwardRequest {
 /// How much of a file system is used, and which it is.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FilesystemUsage {
-    /// Its mount point, or a folder on it.
+    /// Its mount point, or a directory on it.
     pub fs_id: FilesystemIdentifier,
     /// Bytes; `None` when they were not measured.
     pub used_bytes: Option<u64>,
@@ -659,32 +660,32 @@ pub struct FilesystemUsage {
 /// A file system of the node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FilesystemIdentifier {
-    /// Where it is mounted.
+    /// The mount point.
     pub mountpoint: String,
 }
 
-/// What a container has used of the processors.
+/// A container's CPU usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CpuUsage {
     /// Nanoseconds of all cores together, since it began.
     pub usage_core_nano_seconds: u64,
 }
 
-/// What a container uses of the memory.
+/// A container's memory usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MemoryUsage {
-    /// Bytes, what could be reclaimed included.
+    /// The usage in bytes, including reclaimable memory.
     pub usage_bytes: u64,
     /// Bytes that cannot be had back just like that.
     pub working_set_bytes: u64,
 }
 
-/// Which sandbox it is that is measured.
+/// Identifies the sandbox in its statistics.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PodSandboxAttributes {
     /// Its id.
     pub id: String,
-    /// Who it belongs to.
+    /// Identifies the sandbox's Pod.
     pub metadata: PodSandboxMetadata,
     /// Its labels.
     pub labels: BTreeMap<String, String>,
@@ -692,7 +693,7 @@ pub struct PodSandboxAttributes {
     pub annotations: BTreeMap<String, String>,
 }
 
-/// What the Pod of a sandbox uses, all its containers together.
+/// The resource usage of a whole Pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PodSandboxStats {
     /// The sandbox.
@@ -707,7 +708,7 @@ pub struct PodSandboxStats {
     pub containers: Vec<ContainerStats>,
 }
 
-/// Which container it is that is measured.
+/// Identifies the container in its statistics.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ContainerAttributes {
     /// Its id.
@@ -720,7 +721,7 @@ pub struct ContainerAttributes {
     pub annotations: BTreeMap<String, String>,
 }
 
-/// What a container uses.
+/// A container's resource usage.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ContainerStats {
     /// The container.
@@ -729,6 +730,6 @@ pub struct ContainerStats {
     pub cpu: CpuUsage,
     /// Memory.
     pub memory: MemoryUsage,
-    /// What the container changed of its image.
+    /// The usage of the container's writable layer.
     pub writable_layer: FilesystemUsage,
 }

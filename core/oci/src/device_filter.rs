@@ -37,7 +37,7 @@ fn op(code: u8, to: u8, from: u8, offset: i16, number: i32) -> u64 {
         | u64::from(number.cast_unsigned()) << 32
 }
 
-/// The program for some rules; what no rule matches is refused.
+/// Compiles the rules. Access that matches no rule is denied.
 #[must_use]
 pub fn program(rules: &[DeviceRule]) -> Vec<u64> {
     let mut code = alloc::vec![

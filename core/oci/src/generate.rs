@@ -26,7 +26,7 @@ use crate::{capability, signal};
 /// `PATH` of an image that has none.
 pub const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// What is hidden unless `procMount: Unmasked`, as the kubelet asks for.
+/// The paths that the kubelet masks unless `procMount` is `Unmasked`.
 pub const DEFAULT_MASKED_PATHS: [&str; 12] = [
     "/proc/asound",
     "/proc/acpi",
@@ -42,7 +42,7 @@ pub const DEFAULT_MASKED_PATHS: [&str; 12] = [
     "/sys/devices/virtual/powercap",
 ];
 
-/// What is read-only unless `procMount: Unmasked`, as the kubelet asks for.
+/// The paths that the kubelet makes read-only unless `procMount` is `Unmasked`.
 pub const DEFAULT_READONLY_PATHS: [&str; 5] =
     ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
@@ -50,7 +50,7 @@ pub const DEFAULT_READONLY_PATHS: [&str; 5] =
 /// `CLOCK_BOOTTIME` are ahead of the node's.
 pub const TIME_OFFSETS: [&str; 2] = ["time.knarr.io/monotonic", "time.knarr.io/boottime"];
 
-/// Why a container cannot be made as asked.
+/// Why a container spec cannot be generated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GenerateError {
     /// Neither the configuration nor the image names a program.
@@ -65,9 +65,9 @@ pub enum GenerateError {
     Signal(String),
     /// A path that must be absolute, or free of `..`.
     Path(String),
-    /// An image that is to be mounted and is not there.
+    /// The image of an image volume is missing.
     Image(String),
-    /// An offset of a clock that is no number: the annotation.
+    /// The named annotation holds a clock offset that is not a number.
     TimeOffset(&'static str),
 }
 
@@ -97,9 +97,9 @@ pub struct ContainerRequest<'a> {
     pub id: &'a str,
     /// Its sandbox.
     pub sandbox: &'a PodSandboxConfig,
-    /// What is asked for.
+    /// The CRI request.
     pub config: &'a ContainerConfig,
-    /// What the image says.
+    /// The image's configuration.
     pub image: &'a ImageConfig,
     /// Its layers.
     pub rootfs: Rootfs,
@@ -531,7 +531,7 @@ pub fn exec_process(container: &ContainerSpec, command: &[String], stdio: Stdio)
     Process { args: command.to_vec(), stdio, ..container.process.clone() }
 }
 
-/// Merges an update into what holds: fields that are unset keep their value.
+/// Merges an update into the current resources. Unset fields keep their value.
 #[must_use]
 pub fn updated(
     held: &crate::cri::LinuxContainerResources,

@@ -18,7 +18,7 @@ fn nullable<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(d: D) -> R
 const OCI_INDEX: &str = "application/vnd.oci.image.index.v1+json";
 const DOCKER_LIST: &str = "application/vnd.docker.distribution.manifest.list.v2+json";
 
-/// The documents that a registry is asked for, the preferred first.
+/// The manifest media types to accept, in order of preference.
 pub const MANIFEST_TYPES: [&str; 4] = [
     OCI_INDEX,
     DOCKER_LIST,
@@ -26,7 +26,7 @@ pub const MANIFEST_TYPES: [&str; 4] = [
     "application/vnd.docker.distribution.manifest.v2+json",
 ];
 
-/// What a document is, by its type.
+/// The kind of an image document.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DocumentKind {
     /// A list of manifests.
@@ -37,7 +37,7 @@ pub enum DocumentKind {
     Schema1,
 }
 
-/// Tells what a document is: by its own word, else by the type it was sent with.
+/// Detects a document's kind from its own `mediaType`, or else from the type that it was sent as.
 ///
 /// # Errors
 /// It is something else; the type.
@@ -62,13 +62,13 @@ pub fn document_kind(document: &[u8], sent_as: &str) -> Result<DocumentKind, Str
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Descriptor {
-    /// What the content is.
+    /// The media type of the content.
     pub media_type: String,
     /// `sha256:<64 hex digits>`.
     pub digest: String,
     /// Length in bytes.
     pub size: u64,
-    /// Where a foreign layer can be fetched if the registry does not have it.
+    /// Fallback URLs for a foreign layer that the registry does not have.
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub urls: Vec<String>,
     /// Platform, in indexes.
@@ -79,7 +79,7 @@ pub struct Descriptor {
     pub annotations: BTreeMap<String, String>,
 }
 
-/// What an image runs on.
+/// The operating system and architecture of an image.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Platform {
@@ -144,7 +144,7 @@ pub struct ImageConfig {
     /// How to run it.
     #[serde(deserialize_with = "nullable")]
     pub config: ExecutionConfig,
-    /// What it is made of.
+    /// The image's layers.
     pub rootfs: RootfsConfig,
 }
 
@@ -167,12 +167,12 @@ pub struct ExecutionConfig {
     pub working_dir: String,
     /// `SIGQUIT`, `3`, …
     pub stop_signal: String,
-    /// Folders that are to be writable, whatever the root is.
+    /// Directories that must be writable even with a read-only root.
     #[serde(deserialize_with = "nullable")]
     pub volumes: BTreeMap<String, Volume>,
 }
 
-/// What an image says of a volume beside its path: nothing.
+/// The value of an image's volume entry, which is always empty.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Volume {}
 
@@ -195,7 +195,7 @@ pub enum ImageError {
     NoPlatform {
         /// `os/architecture` wanted.
         wanted: String,
-        /// The first of those that the index has.
+        /// The first few platforms in the index.
         offered: Vec<String>,
     },
     /// The configuration is for another platform.
@@ -244,7 +244,7 @@ impl core::fmt::Display for Platform {
 }
 
 impl Platform {
-    /// Linux on an architecture in the compiler's words (`x86_64`, `aarch64`, …).
+    /// Linux on an architecture given by Rust's name for it (`x86_64`, `aarch64`, …).
     #[must_use]
     pub fn linux(architecture: &str) -> Platform {
         let architecture = match architecture {
@@ -372,7 +372,7 @@ impl ImageConfig {
         }
     }
 
-    /// The numeric user, or else the user's name, as CRI tells of an image.
+    /// The image's user as CRI reports it: a uid, or else a name.
     #[must_use]
     pub fn user(&self) -> (Option<i64>, String) {
         let user = self.config.user.split(':').next().unwrap_or_default();

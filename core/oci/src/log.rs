@@ -4,7 +4,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt::Write;
 
-/// Longest text on one log line; what is longer is split, all but the last part tagged `P`.
+/// The maximum text per log line. Longer text is split, and all but the last part are tagged `P`.
 pub const MAX_LINE: usize = 16 * 1024;
 
 /// Turns the output of one stream into log lines.
@@ -45,7 +45,7 @@ impl LogStream {
         }
     }
 
-    /// Appends what has no newline when the stream ends.
+    /// Flushes an unterminated last line at the end of the stream.
     pub fn finish(&mut self, time: &str, out: &mut Vec<u8>) {
         if !self.pending.is_empty() {
             self.line(&[], 'P', time, out);

@@ -37,7 +37,7 @@ pub struct SandboxRecord {
     /// The CRI request.
     #[serde(with = "stored")]
     pub config: PodSandboxConfig,
-    /// What the shim builds.
+    /// The specification for the shim.
     pub spec: SandboxSpec,
     /// Nanoseconds since the Unix epoch.
     pub created_at: i64,
@@ -48,10 +48,10 @@ pub struct SandboxRecord {
 pub struct ContainerRecord {
     /// The format version in which it is written.
     pub version: u32,
-    /// The CRI request; only what a container's status and attachments need is stored.
+    /// The CRI request, reduced to the fields needed for status and attach.
     #[serde(with = "stored")]
     pub config: ContainerConfig,
-    /// What the shim builds.
+    /// The specification for the shim.
     pub spec: ContainerSpec,
     /// Nanoseconds since the Unix epoch.
     pub created_at: i64,

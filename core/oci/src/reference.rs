@@ -20,7 +20,7 @@ pub struct Reference {
     pub digest: Option<String>,
 }
 
-/// Why a text is no reference.
+/// Why a string is not an image reference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReferenceError {
     /// It does not follow the grammar.
@@ -58,7 +58,7 @@ impl fmt::Display for Reference {
 }
 
 impl Reference {
-    /// Reads what a user wrote.
+    /// Parses and normalizes a reference.
     ///
     /// # Errors
     /// The text does not follow docker's grammar.

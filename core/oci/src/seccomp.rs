@@ -10,7 +10,7 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
-/// A filter: what happens by default, and to which calls something else happens.
+/// A seccomp profile: a default action, and rules for specific system calls.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Profile {
@@ -22,7 +22,7 @@ pub struct Profile {
     /// The ABIs that may be used beside the machine's own; empty for all that are known.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub architectures: Vec<String>,
-    /// What the kernel is told beside the program.
+    /// The flags passed to the kernel with the filter.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub flags: Vec<Flag>,
     /// Rules in order.
@@ -33,10 +33,10 @@ pub struct Profile {
 /// Options of loading a filter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Flag {
-    /// All threads get the filter: there is one.
+    /// Applies the filter to all threads; there is only one.
     #[serde(rename = "SECCOMP_FILTER_FLAG_TSYNC")]
     ThreadSync,
-    /// What is not allowed is logged.
+    /// Logs every action other than allow.
     #[serde(rename = "SECCOMP_FILTER_FLAG_LOG")]
     Log,
     /// No mitigation of speculative store bypass.
@@ -56,13 +56,13 @@ impl Flag {
     }
 }
 
-/// What happens to some calls.
+/// An action for some system calls.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Rule {
     /// Names of the calls; names this architecture lacks are skipped.
     pub names: Vec<String>,
-    /// What happens.
+    /// The action taken on a matching system call.
     pub action: Action,
     /// Error number for `Errno`, else EPERM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -113,10 +113,10 @@ pub enum Operator {
     MaskedEqual,
 }
 
-/// What can happen to a call.
+/// The action taken on a matching system call.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Action {
-    /// It goes on.
+    /// Allows the call.
     #[default]
     #[serde(rename = "SCMP_ACT_ALLOW")]
     Allow,
@@ -132,7 +132,7 @@ pub enum Action {
     /// SIGSYS.
     #[serde(rename = "SCMP_ACT_TRAP")]
     Trap,
-    /// It goes on and is logged.
+    /// Allows and logs the call.
     #[serde(rename = "SCMP_ACT_LOG")]
     Log,
 }

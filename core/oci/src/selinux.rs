@@ -36,7 +36,7 @@ impl fmt::Display for Context {
     }
 }
 
-/// What a policy has for containers.
+/// An SELinux policy's contexts for containers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ContainerContexts {
     process: Context,
@@ -44,7 +44,7 @@ pub struct ContainerContexts {
 }
 
 impl ContainerContexts {
-    /// Reads a policy's `lxc_contexts`; none if there is nothing for containers in it.
+    /// Parses a policy's `lxc_contexts`; `None` if it has no container contexts.
     pub fn parse(text: &str) -> Option<Self> {
         let lines = text.lines().filter(|line| !line.trim_start().starts_with(['#', ';']));
         let pairs = lines.filter_map(|line| line.split_once('='));
@@ -55,8 +55,7 @@ impl ContainerContexts {
         Some(Self { process: find("process")?, file: find("file")? })
     }
 
-    /// The context of what a container's files are. Its level is that of the Pod, unless the
-    /// container asks for one.
+    /// The context of a container's files. The level is the Pod's unless the container sets one.
     pub fn of_files(&self, asked: &SeLinuxOption, pod_level: &str) -> Context {
         Context {
             user: choice(&asked.user, &self.file.user),

@@ -64,8 +64,8 @@ pub struct ContainerSpec {
     /// SELinux context of its files.
     #[serde(default)]
     pub mount_label: Option<String>,
-    /// Programs that run when the root file system is there, and not entered yet
-    /// (`createContainer`).
+    /// `createContainer` hooks, which run after the root file system is set up and before it is
+    /// entered.
     #[serde(default)]
     pub hooks: Vec<Hook>,
 }
@@ -84,12 +84,12 @@ pub struct Hook {
     pub timeout: Option<i64>,
 }
 
-/// Users and groups of the node that stand for those from 0 on in a user namespace.
+/// The host uids and gids that a user namespace maps from 0 upwards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdRange {
-    /// What 0 is on the node.
+    /// The host id of id 0.
     pub first: u32,
-    /// How many there are.
+    /// The number of ids.
     pub length: u32,
 }
 
@@ -107,8 +107,8 @@ impl IdRange {
         IdRange { first, length: Self::LENGTH }
     }
 
-    /// The lowest range that none of these is, of those that belong to one node of the machine
-    /// (0 … 99); the machine's own ids are never given.
+    /// The lowest range not in `taken`, among those of one node on the machine (0 … 99). The
+    /// machine's own ids are never used.
     #[must_use]
     pub fn unused(node: u16, taken: &[IdRange]) -> Option<IdRange> {
         let first = u32::from(node) * Self::PER_NODE;
@@ -128,9 +128,9 @@ pub struct Process {
     pub args: Vec<String>,
     /// `NAME=value`, names unique.
     pub env: Vec<String>,
-    /// Working folder, absolute.
+    /// The absolute working directory.
     pub cwd: String,
-    /// Who it runs as, before the look-up in the image's passwd and group.
+    /// The configured user, before the lookup in the image's passwd and group files.
     pub user: UserSpec,
     /// Capability sets.
     pub capabilities: CapabilitySets,
@@ -150,7 +150,7 @@ pub struct Process {
     pub stdio: Stdio,
 }
 
-/// What the standard streams are.
+/// How the standard streams are connected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stdio {
     /// Input from /dev/null, outputs by pipes.
@@ -162,7 +162,7 @@ pub enum Stdio {
     Terminal,
 }
 
-/// Who a process runs as, in the words of the configuration.
+/// The configured user, before the lookup in the image's passwd and group files.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserSpec {
     /// `user[:group]`, names or numbers; empty is root.
@@ -199,7 +199,7 @@ pub enum MountKind {
     Bind {
         /// Absolute host path.
         source: String,
-        /// What of it is shown: a path that is looked up beneath it; empty for all of it.
+        /// The relative path to mount, resolved beneath the source; empty mounts all of it.
         #[serde(default)]
         sub_path: String,
         /// Propagation.
@@ -212,12 +212,12 @@ pub enum MountKind {
     Image {
         /// Its layers.
         rootfs: Rootfs,
-        /// What of it is shown: a path that is looked up beneath it; empty for all of it.
+        /// The relative path to mount, resolved beneath the source; empty mounts all of it.
         sub_path: String,
     },
     /// The view of the container's own cgroup.
     Cgroup,
-    /// What the image has at that place, writable though the root may not be.
+    /// An image volume: the image's content at that path, writable even with a read-only root.
     Volume,
 }
 
@@ -226,7 +226,7 @@ pub enum MountKind {
 pub struct MountSpec {
     /// Absolute path inside.
     pub target: String,
-    /// What is mounted.
+    /// The source of the mount.
     pub kind: MountKind,
     /// Attributes among `ro`, `nosuid`, `nodev`, `noexec`.
     pub flags: Vec<MountFlag>,
@@ -278,7 +278,7 @@ pub struct DeviceNode {
     pub cdi: Option<CdiAttributes>,
 }
 
-/// What a CDI specification overrides of the host's device node.
+/// CDI overrides for the attributes of a host device node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct CdiAttributes {
@@ -315,7 +315,7 @@ pub struct DeviceRule {
     pub access: String,
 }
 
-/// One sandbox, as its shim is told.
+/// The specification of one sandbox, for its shim.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SandboxSpec {
     /// Network namespace.
@@ -346,7 +346,7 @@ pub struct SandboxSpec {
     /// Its clocks in a time namespace of its own, if it has one.
     #[serde(default)]
     pub time_offsets: Option<TimeOffsets>,
-    /// SELinux context of what its containers share.
+    /// The SELinux context of the mounts that its containers share.
     #[serde(default)]
     pub mount_label: Option<String>,
 }
@@ -360,7 +360,7 @@ pub struct TimeOffsets {
     pub boottime: i64,
 }
 
-/// Where a sandbox's network namespace comes from.
+/// The source of a sandbox's network namespace.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NetworkNs {
     /// The node's own.

@@ -17,7 +17,7 @@ pub struct Identity {
     pub gid: u32,
     /// Supplementary groups, sorted; the primary one is among them.
     pub groups: Vec<u32>,
-    /// Home folder, `/` when unknown.
+    /// The home directory; `/` if unknown.
     pub home: String,
 }
 

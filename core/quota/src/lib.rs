@@ -71,8 +71,8 @@ impl<'a> Evaluator<'a> {
         format!("count/{}", self.resource)
     }
 
-    /// Whether a write of the object itself or of its subresource may change what is used; `old` is
-    /// the object before an update.
+    /// Whether a write to the object or its subresource can change its usage. `old` is the object
+    /// before an update.
     pub fn handles(&self, subresource: &str, object: &Value, old: Option<&Value>) -> bool {
         match (self.kind, subresource, old) {
             (Kind::Pods, "resize", Some(_)) | (_, "", None) => true,
@@ -84,7 +84,7 @@ impl<'a> Evaluator<'a> {
         }
     }
 
-    /// What an object uses.
+    /// An object's quota usage.
     pub fn usage(&self, object: &Value, now: Timestamp) -> ResourceList {
         let mut usage = match self.kind {
             Kind::Pods => pods::usage(object, now),
@@ -131,8 +131,8 @@ impl<'a> Evaluator<'a> {
         (self.kind == Kind::Pods).then(|| pods::missing(limited, object)).flatten()
     }
 
-    /// What a quota's `status.used` becomes when an object is written, or why it may not be; `None`
-    /// when the quota has nothing to do with it.
+    /// A quota's new `status.used` after a write, or the reason to reject the write. `None` if the
+    /// quota does not apply.
     ///
     /// # Errors
     /// Upstream's text for what is exceeded or not said.
@@ -212,8 +212,8 @@ fn selects(scope: &Value, name: Option<&str>) -> bool {
     selector.is_some_and(|selector| selector.matches_map(&labels))
 }
 
-/// `status` of a quota as its controller writes it: the limits that are set, and what is used of
-/// them by everything there is. `objects` gives a namespace's objects of a resource.
+/// Recomputes a quota's `status`: its hard limits and the total usage. `objects` returns the
+/// namespace's objects of a resource.
 pub fn recount<'v, I: Iterator<Item = Value> + 'v>(
     quota: &Value,
     resources: &[GroupResource<'_>],

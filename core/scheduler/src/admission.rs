@@ -25,7 +25,7 @@ use crate::pod_info::{Pod, PodInfo, PodInfos, SchedulingState};
 pub struct AdmissionFailure {
     /// Upstream's reason, such as `OutOfcpu`.
     pub reason: String,
-    /// What a person reads.
+    /// The human-readable message.
     pub message: String,
 }
 
@@ -66,7 +66,7 @@ impl NodeAdmission {
         }
     }
 
-    /// Counts a Pod that is on the node already: it is not judged again.
+    /// Accounts for a Pod that is already on the node, without checking it.
     pub fn add_pod(&mut self, bytes: &[u8]) {
         if let Some((pod, node)) = self.read(bytes) {
             self.count(pod, &node, bytes);
@@ -79,9 +79,9 @@ impl NodeAdmission {
         self.cache.add_pod(pod, node);
     }
 
-    /// Counts a Pod on the node, if that takes it. Gives the uids of those that have to make room
-    /// for it, which count no longer: a critical Pod is not refused for want of it. One that is
-    /// there already is resized, or else stays as it is.
+    /// Admits a Pod and accounts for it. Returns the uids of the Pods to preempt, which are no
+    /// longer counted: a critical Pod is not rejected for lack of resources. A Pod that is already
+    /// admitted is resized, or else left unchanged.
     ///
     /// # Errors
     /// Why it does not.

@@ -16,7 +16,7 @@ use crate::profile::{DEFAULT_SCHEDULER, Profile, fields};
 pub struct Configuration {
     /// None: the default one.
     pub(crate) profiles: Vec<Profile>,
-    /// Whom to ask before Pods are placed.
+    /// The scheduler extenders.
     pub extenders: Vec<Extender>,
     pub(crate) backoff: Backoff,
 }

@@ -20,7 +20,7 @@ use crate::scheduler::Scheduler;
 /// The taint of a cordoned node.
 const CORDONED: &str = "node.kubernetes.io/unschedulable";
 
-/// What keeps a Pod off a node.
+/// A reason why a Pod does not fit a node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Objection {
     /// The node has too little of a resource left.
@@ -32,16 +32,16 @@ pub enum Objection {
     },
     /// The Pod does not tolerate a taint: `KEY=VALUE:EFFECT`.
     UntoleratedTaint(String),
-    /// What another plugin says.
+    /// A rejection by any other plugin.
     Rejection {
         /// Upstream's name.
         plugin: &'static str,
-        /// Upstream's words.
+        /// Upstream's message.
         reason: String,
     },
 }
 
-/// A node, and what keeps the Pod off it; nothing if it would do.
+/// A node and the reasons why the Pod does not fit it; none if it fits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeObjections {
     /// The node's name.
@@ -51,7 +51,7 @@ pub struct NodeObjections {
 }
 
 impl Scheduler {
-    /// What keeps a Pod off the nodes that were told of, by name.
+    /// The reasons why a Pod does not fit each known node, ordered by node name.
     ///
     /// # Errors
     /// What is wrong whichever node it would be, such as a claim that does not exist.

@@ -29,7 +29,7 @@ const MAX_EXTENDER_PRIORITY: i64 = 10;
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
 pub struct Extender {
-    /// What its URLs begin with.
+    /// The base URL.
     pub url_prefix: String,
     filter_verb: String,
     preempt_verb: String,
@@ -38,7 +38,7 @@ pub struct Extender {
     weight: i64,
     #[serde(rename = "enableHTTPS")]
     enable_https: bool,
-    /// How it is recognised, and recognises us.
+    /// The TLS settings for server verification and client authentication.
     pub tls_config: Option<ExtenderTls>,
     /// How long it may take to answer.
     #[serde(deserialize_with = "timeout")]
@@ -156,9 +156,9 @@ enum Subject {
 /// A question to an extender.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ExtenderCall {
-    /// Which of [`crate::Configuration::extenders`].
+    /// The index in [`crate::Configuration::extenders`].
     pub extender: usize,
-    /// What comes behind its URL.
+    /// The path appended to the base URL.
     pub verb: String,
     pod: ObjectKey,
     uid: String,
@@ -177,7 +177,7 @@ impl ExtenderCall {
         self.topic == Topic::Bind
     }
 
-    /// What it is told of: all that [`ExtenderCall::body`] asks for.
+    /// The objects that [`ExtenderCall::body`] needs.
     pub fn objects(&self) -> Vec<(Kind, ObjectKey)> {
         let others: Vec<(Kind, ObjectKey)> = match &self.subject {
             Subject::Nodes(names) if !self.is_terse => {

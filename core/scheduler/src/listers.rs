@@ -14,7 +14,7 @@ use crate::csi::{CsiDriver, CsiNode, CsiStorageCapacity};
 use crate::dra_manager::DraManager;
 use crate::pod_info::PodMeta;
 
-/// What is watched.
+/// A kind that the scheduler watches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[allow(missing_docs, reason = "the names are the kinds'")]
 pub enum Kind {
@@ -59,7 +59,7 @@ impl Kind {
         Self::DeviceClass,
     ];
 
-    /// What to watch for it.
+    /// The resource to watch.
     pub const fn resource(self) -> Resource {
         match self {
             Self::Pod => Resource::new("v1", "pods"),

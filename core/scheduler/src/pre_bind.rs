@@ -12,7 +12,7 @@ use crate::listers::Kind;
 use crate::plugins::{dynamic_resources, volume_binding};
 use crate::scheduler::{Action, BindingCycle, PodRef, Scheduler, seconds};
 
-/// What is done to an object.
+/// The API verb of a PreBind request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the names are the API's verbs")]
 pub enum Verb {
@@ -21,14 +21,14 @@ pub enum Verb {
     Patch,
 }
 
-/// A request that has a Pod get what it needs on its node.
+/// An API request that prepares a Pod's volumes or devices on its node.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PreBindRequest {
-    /// What is done.
+    /// The API verb of a PreBind request.
     pub verb: Verb,
-    /// Of what is changed.
+    /// The kind of the object.
     pub kind: Kind,
-    /// Which.
+    /// The object's namespace and name.
     pub key: ObjectKey,
     /// `status`, or empty.
     pub subresource: &'static str,
@@ -186,8 +186,7 @@ impl Scheduler {
         }
     }
 
-    /// The claims of a Pod could not be changed: `left` are the request that failed and those after
-    /// it.
+    /// Handles a failed PreBind. `left` holds the failed request and those after it.
     pub fn handle_pre_bind_refused(
         &mut self,
         pod: &PodRef,

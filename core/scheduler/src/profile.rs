@@ -52,7 +52,7 @@ pub(crate) enum ScoringStrategy {
     RequestedToCapacityRatio(Vec<(i64, i64)>),
 }
 
-/// Which plugins count, and how.
+/// The enabled plugins, with their weights and arguments.
 #[derive(Clone, Debug)]
 pub struct Profile {
     /// The `schedulerName` of its Pods.

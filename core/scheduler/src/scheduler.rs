@@ -56,34 +56,34 @@ pub struct Event {
     pub message: String,
 }
 
-/// What the caller is to do.
+/// An action for the caller to perform.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
-    /// Post this Binding, and tell [`Scheduler::handle_binding`].
+    /// Post this Binding, and report to [`Scheduler::handle_binding`].
     Bind(PodRef, Value),
-    /// Make these requests one after the other, so that the Pod's claims get volumes and devices.
-    /// If one fails, none follows: tell [`Scheduler::handle_pre_bind_refused`].
+    /// Send these requests in order, to bind the Pod's volumes and devices. At the first failure,
+    /// stop and call [`Scheduler::handle_pre_bind_refused`].
     PreBind(PodRef, Vec<PreBindRequest>),
-    /// Read the Pod, until there is an answer, and tell [`Scheduler::handle_read`].
+    /// Get the Pod, retrying until there is a response, and call [`Scheduler::handle_read`].
     Read(PodRef),
-    /// Apply this strategic merge patch to the Pod's status, and tell
+    /// Apply this strategic merge patch to the Pod's status, and call
     /// [`Scheduler::handle_status_lost`] if that fails.
     PatchStatus(PodRef, Value),
-    /// Apply this strategic merge patch to the Pod's status and delete the Pod, and tell
+    /// Apply this strategic merge patch to the Pod's status and delete the Pod, then call
     /// [`Scheduler::handle_preempted`] or [`Scheduler::handle_preemption_failed`].
     Preempt(PodRef, Value),
-    /// Ask an extender, and tell [`Scheduler::handle_extender`].
+    /// Call an extender, and report to [`Scheduler::handle_extender`].
     Extend(ExtenderCall),
     /// Record an Event.
     Record(Event),
 }
 
-/// What came of a binding.
+/// The result of a binding.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BindingOutcome {
     /// The Pod is on its node.
     Bound,
-    /// The API server refused, and said this.
+    /// The API server rejected it with this message.
     Refused(String),
     /// There was no answer.
     Unknown,
@@ -206,7 +206,7 @@ impl Scheduler {
         self.attempts
     }
 
-    /// A watch begins anew: what it does not tell of until [`Scheduler::handle_synced`] is gone.
+    /// A relist begins: objects not seen before [`Scheduler::handle_synced`] are removed.
     pub fn handle_restarted(&mut self, kind: Kind) {
         if kind == Kind::Pod {
             // It is told anew if it is there.
@@ -220,7 +220,7 @@ impl Scheduler {
         self.watches[kind as usize] = Progress { synced: false, stale };
     }
 
-    /// The watch has told everything there was when it began.
+    /// The relist is complete.
     pub fn handle_synced(&mut self, kind: Kind) {
         let progress = &mut self.watches[kind as usize];
         progress.synced = true;
@@ -397,7 +397,7 @@ impl Scheduler {
         self.bindings.insert((*binding.pod.key).clone(), binding);
     }
 
-    /// The Pod as it is after a binding of unknown outcome; `None` when there is none any more.
+    /// Handles the Pod read after a binding with an unknown outcome; `None` if it no longer exists.
     ///
     /// If it has no node yet, the first binding may still be on its way. So the Pod stays where it
     /// is assumed, and the same binding is sent again: the API server lets only one succeed.
@@ -630,7 +630,7 @@ impl Scheduler {
         self.queue.move_all_to_active_or_backoff(&ClusterEvent::AssignedPodTerminating(&info));
     }
 
-    /// A Pod that had to make room is gone, or on its way out.
+    /// A preemption victim is deleted or terminating.
     pub fn handle_preempted(&mut self, victim: &PodRef) {
         if let Some(Eviction { message, .. }) = self.evictions.remove(&victim.key) {
             let (kind, reason) = (EventKind::Normal, "Preempted");
@@ -639,7 +639,7 @@ impl Scheduler {
         }
     }
 
-    /// A Pod that had to make room is still there: who waits for it is scheduled anew.
+    /// A preemption victim could not be deleted. The Pod that waits for it is rescheduled.
     pub fn handle_preemption_failed(&mut self, victim: &PodRef, now: Timestamp) {
         if let Some(Eviction { preemptor, .. }) = self.evictions.remove(&victim.key) {
             if self.cache.uid_of(&victim.key) == Some(&*victim.uid) {

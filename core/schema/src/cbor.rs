@@ -21,7 +21,7 @@ const BYTES: u8 = 2;
 const ARRAY: u8 = 4;
 const MAP: u8 = 5;
 
-/// Writes a value, with the tag that tells what it is.
+/// Encodes a value with the self-described CBOR tag.
 #[must_use]
 pub fn to_cbor(value: &Value) -> Vec<u8> {
     let mut out = SELF_DESCRIBED.to_vec();

@@ -25,9 +25,8 @@ const PRESERVE: &str = "x-kubernetes-preserve-unknown-fields";
 const METADATA: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
 
 impl Schema {
-    /// The table with one more kind, as `schema` (an openAPIV3Schema) describes it. What is
-    /// declared already stays: no definition changes a built-in kind. A schema that says nothing
-    /// keeps everything.
+    /// Adds a kind described by `schema` (an openAPIV3Schema). Existing declarations are kept, so a
+    /// CRD cannot change a built-in kind. An empty schema prunes nothing.
     pub fn with_custom(mut self, group: &str, version: &str, kind: &str, schema: &Value) -> Schema {
         let id = self.declare(&custom_type_name(group, version, kind), schema, 0);
         self.make_resource(id, Presence::OmitEmpty);
@@ -53,7 +52,7 @@ impl Schema {
         def.index();
     }
 
-    /// Takes over from an older table what it has compiled of the same schemas.
+    /// Reuses an older table's compiled forms of identical schemas.
     pub fn with_compiled(mut self, older: &Schema) -> Schema {
         for def in self.types.iter_mut().filter(|def| def.validator.is_some()) {
             let known = older.type_id(&def.name).and_then(|id| older.get(id).validator.as_ref());
@@ -64,8 +63,8 @@ impl Schema {
         self
     }
 
-    /// Finds what is wrong with an object of a kind declared at run time, or with its status alone,
-    /// and was not so in `old`; rules are applied to the whole object. Gives warnings.
+    /// Validates a custom resource, or only its status, ignoring errors that `old` already had. CEL
+    /// rules always see the whole object. Returns warnings.
     pub fn validate(
         &self,
         id: TypeId,

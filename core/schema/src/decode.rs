@@ -19,7 +19,7 @@ const MAX_ISSUES: usize = 100;
 
 const FREE: Shape = Shape::Json(JsonKind::Free);
 
-/// A decoded object and what strict decoding has to say about it.
+/// A decoded object and its strict decoding issues.
 #[derive(Debug)]
 pub struct Decoded {
     /// Only known fields; nulls dropped; quantities and times canonical.
@@ -46,7 +46,7 @@ impl fmt::Display for FieldIssue {
     }
 }
 
-/// `strict decoding error: …` over all issues, as upstream words it.
+/// Upstream's `strict decoding error: …` message for all issues.
 pub fn strict_error(issues: &[FieldIssue]) -> String {
     let texts: Vec<String> = issues.iter().map(FieldIssue::to_string).collect();
     format!("strict decoding error: {}", texts.join(", "))
@@ -84,7 +84,8 @@ impl Schema {
         Ok(decoded)
     }
 
-    /// Parses JSON of no type, such as a patch: nulls stay, and keys that come twice are issues.
+    /// Parses untyped JSON, such as a patch. Nulls are kept, and duplicate keys are reported as
+    /// issues.
     pub fn decode_any(&self, json: &[u8]) -> Result<Decoded, DecodeError> {
         self.decode_shape(&FREE, json)
     }

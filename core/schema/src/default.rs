@@ -8,8 +8,8 @@ use crate::rules::{RESOURCE_LIST, inner_type};
 use crate::table::{Field, Presence, Schema, Shape, TypeId};
 
 impl Schema {
-    /// Fills in what upstream's defaulting functions fill in; `tree` comes from `decode`.
-    /// A struct comes before what it holds, as upstream's generated defaulters order it.
+    /// Applies upstream's defaults to a `tree` from `decode`. As in upstream's generated
+    /// defaulters, a struct is defaulted before its fields.
     pub fn default(&self, id: TypeId, tree: &mut Value) {
         if let Value::Object(object) = tree {
             self.default_object(id, object);

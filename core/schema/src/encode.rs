@@ -52,8 +52,8 @@ fn write(out: &mut Vec<u8>, value: &Value) {
     out.extend_from_slice(value.to_string().as_bytes());
 }
 
-/// Where the resourceVersion belongs in canonical bytes: right after `"metadata":{`.
-/// `None` if these are not canonical bytes. Reads only the first few dozen bytes.
+/// The offset for the resourceVersion in canonical bytes: right after `"metadata":{`. `None` if the
+/// bytes are not canonical. Reads only the first few dozen bytes.
 pub fn resource_version_offset(canonical: &[u8]) -> Option<usize> {
     let rest = canonical.strip_prefix(b"{\"kind\":\"")?;
     let kind = rest.iter().position(|b| *b == b'"')? + 1;
@@ -63,7 +63,7 @@ pub fn resource_version_offset(canonical: &[u8]) -> Option<usize> {
     Some(canonical.len() - rest.len())
 }
 
-/// What goes in at [`resource_version_offset`]: `"resourceVersion":"N"`, with a comma when more
+/// The text to insert at [`resource_version_offset`]: `"resourceVersion":"N"`, with a comma if more
 /// metadata follows.
 pub fn resource_version_text(canonical: &[u8], offset: usize, revision: u64) -> Vec<u8> {
     let comma = if canonical.get(offset) == Some(&b'}') { "" } else { "," };

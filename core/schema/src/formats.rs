@@ -72,7 +72,7 @@ pub(crate) fn format_of(name: &str) -> Option<Format> {
     FORMATS.iter().find(|(known, _)| *known == name).map(|(_, format)| *format)
 }
 
-/// The formats in a schema that nobody checks.
+/// The formats in a schema that are not validated.
 pub fn unknown_formats(schema: &Value) -> Vec<String> {
     let format = schema["format"].as_str().unwrap_or_default();
     let is_known = match schema["type"].as_str().unwrap_or_default() {

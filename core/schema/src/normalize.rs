@@ -5,8 +5,9 @@ use crate::scalar;
 use crate::table::{Field, Presence, Schema, Shape, TypeId};
 
 impl Schema {
-    /// Makes `tree` what upstream would write: prunes unknown fields, omits empties by presence,
-    /// adds zero values of fields without `omitempty`. Values that do not fit their type are left.
+    /// Normalizes `tree` to upstream's output: prunes unknown fields, omits empty ones by their
+    /// presence rules, and adds zero values for fields without `omitempty`. Values of the wrong
+    /// type are left alone.
     pub fn normalize(&self, id: TypeId, tree: &mut Value) {
         if let Value::Object(entries) = tree {
             let mut old = core::mem::take(entries);

@@ -127,8 +127,8 @@ impl Schema {
     }
 }
 
-/// Adds descriptions to the components of a document. `lookup` knows those of types (by their
-/// names, no field given) and of their fields.
+/// Adds descriptions to a document's components. `lookup` takes a type name and a field, or `None`
+/// for the type itself.
 pub fn describe<'d>(document: &mut Value, lookup: impl Fn(&str, Option<&str>) -> Option<&'d str>) {
     let Some(Value::Object(components)) = document.pointer_mut("/components/schemas") else {
         return;

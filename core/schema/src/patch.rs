@@ -9,15 +9,15 @@ use serde_json::{Map, Value};
 
 /// Most operations one JSON patch may have.
 pub const MAX_OPERATIONS: usize = 10_000;
-/// How deep a JSON patch may nest an object. Copies and moves could double the depth with every
-/// operation, and what walks a tree afterwards recurses.
+/// The maximum nesting depth after a JSON patch. Each copy or move could double the depth, and
+/// later tree walks are recursive.
 pub const MAX_DEPTH: usize = 512;
 /// What no parsed document or patch exceeds: the JSON parser's own limit.
 const PARSED_DEPTH: usize = 128;
 /// How much one JSON patch may grow an object by copying, in bytes of JSON.
 pub const MAX_COPY_BYTES: usize = 3 * 1024 * 1024;
 
-/// Why a patch cannot be applied; the variant tells the status code.
+/// Why a patch cannot be applied. The variant determines the status code.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PatchError {
     /// The patch itself is malformed: 400.
@@ -26,7 +26,7 @@ pub enum PatchError {
     Unprocessable(String),
     /// Too many operations: 413.
     TooLarge(String),
-    /// What upstream answers with 500.
+    /// An error for which upstream returns 500.
     Internal(String),
 }
 

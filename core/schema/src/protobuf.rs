@@ -37,7 +37,8 @@ pub enum ProtobufError {
     Utf8,
     /// Messages inside messages without end.
     Depth,
-    /// A value that its own parser refuses (quantity, time, embedded JSON), in that parser's words.
+    /// A value that its parser rejected (quantity, time, embedded JSON), with that parser's
+    /// message.
     Value(String),
     /// Nothing is known of this apiVersion and kind.
     Kind(String, String),
@@ -66,7 +67,7 @@ impl fmt::Display for ProtobufError {
 
 impl core::error::Error for ProtobufError {}
 
-/// What the envelope says: what is inside, and its bytes.
+/// The envelope's content: the object's type and its bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Envelope<'a> {
     /// `apps/v1`.
@@ -78,7 +79,7 @@ pub struct Envelope<'a> {
 }
 
 impl<'a> Envelope<'a> {
-    /// Takes `k8s\0` and the envelope off. Where a field comes twice the last one counts.
+    /// Strips `k8s\0` and parses the envelope. Of duplicate fields, the last wins.
     pub fn unwrap(bytes: &'a [u8]) -> Result<Envelope<'a>, ProtobufError> {
         let mut reader = Reader(bytes.strip_prefix(MAGIC).ok_or(ProtobufError::Prefix)?);
         let mut envelope = Envelope { api_version: "", kind: "", raw: b"" };

@@ -40,7 +40,7 @@ pub struct TypeDef {
     pub fields: Vec<Field>,
     /// Fields that the type does not have are kept; only of types declared at run time.
     pub open: bool,
-    /// Declared at run time: values of the wrong type are kept, for [`Schema::validate`] to judge.
+    /// Declared at run time: values of the wrong type are kept for [`Schema::validate`].
     pub custom: bool,
     /// What judges objects of a kind declared at run time.
     pub(crate) validator: Option<Arc<Validator>>,
@@ -71,7 +71,7 @@ pub struct Field {
 /// The rarer facts of a field; `Field`'s methods read them.
 #[derive(Clone, Debug, Default)]
 pub struct Extra {
-    /// Go's name of the type where the shape does not tell it (`v1.PullPolicy`).
+    /// The Go type name, if the shape does not imply it (`v1.PullPolicy`).
     pub go: Option<Text>,
     /// `x-kubernetes-list-type`.
     pub list: ListKind,
@@ -85,7 +85,7 @@ pub struct Extra {
     pub enums: Option<Text>,
     /// Default as JSON text.
     pub default: Option<Text>,
-    /// Required in OpenAPI although Go's tag says otherwise, or the reverse.
+    /// Overrides whether OpenAPI marks it required, where that differs from Go's tag.
     pub required: Option<bool>,
     /// Feature gate that guards the field.
     pub gate: Option<Text>,
@@ -130,7 +130,7 @@ pub enum Shape {
     Map(Box<Shape>),
 }
 
-/// Which of Go's types for arbitrary JSON it is.
+/// The Go type that holds arbitrary JSON.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JsonKind {
     /// runtime.RawExtension
@@ -139,7 +139,7 @@ pub enum JsonKind {
     Fields,
     /// apiextensions' JSON
     Any,
-    /// A tree of no type: strict decoding looks into it for keys that come twice.
+    /// An untyped tree. Strict decoding checks it for duplicate keys.
     Free,
 }
 
@@ -163,7 +163,7 @@ pub enum Presence {
 /// Merge behaviour of a list in server-side apply.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub enum ListKind {
-    /// Not a list, or nothing said.
+    /// Not a list, or unspecified.
     #[default]
     None,
     /// Replaced as a whole.

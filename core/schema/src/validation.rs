@@ -360,7 +360,7 @@ fn joined(prefix: &str, field: &str) -> String {
     format!("{prefix}{}{field}", if ends { "" } else { "." })
 }
 
-/// What is wrong with the default values of a schema, which stands at `path`.
+/// Validates the default values of the schema at `path`.
 pub fn validate_defaults(schema: &Value, path: &str) -> Vec<Cause> {
     let mut causes = Vec::new();
     if let Some(value) = schema.get("default").filter(|value| !value.is_null()) {

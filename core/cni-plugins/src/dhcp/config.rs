@@ -52,10 +52,10 @@ struct RawRequest {
     option: String,
 }
 
-/// What servers are told of a link, and asked for.
+/// The DHCP options to send and to request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DhcpConfig {
-    /// Where the daemon is that keeps leases; empty for the usual place.
+    /// The socket of the lease daemon; empty for the default.
     pub socket: String,
     /// Options for the server.
     pub(super) provide: Vec<(u8, Vec<u8>)>,

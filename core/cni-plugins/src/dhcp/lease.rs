@@ -13,8 +13,7 @@ use super::frame::{Answer, Say, option};
 use crate::ipnet::IpNet;
 use crate::result::{Ip, Route, Success};
 
-/// How long to wait for an answer before the same is said again; after the last one, nobody is
-/// there.
+/// The retransmission timeouts. After the last one, the client gives up.
 pub const PAUSES: [Duration; 5] = [
     Duration::from_secs(1),
     Duration::from_secs(2),
@@ -38,9 +37,9 @@ pub struct Lease {
     gateway: Option<Ipv4Addr>,
     routes: Vec<Route>,
     server: Ipv4Addr,
-    /// For how long it is the link's, from when it was asked for.
+    /// The lease time, counted from the request.
     pub lasts: Duration,
-    /// When to ask for more.
+    /// The time until renewal.
     pub renew_after: Duration,
 }
 
@@ -65,7 +64,7 @@ impl Lease {
         })
     }
 
-    /// What the plugin answers.
+    /// The plugin's result.
     pub fn success(&self) -> Success {
         let gateway = self.gateway.map(IpAddr::from);
         let ips = vec![Ip { interface: None, address: self.address, gateway }];
@@ -125,12 +124,12 @@ fn exact_routes(mut list: &[u8]) -> Option<Vec<Route>> {
     Some(found)
 }
 
-/// What came of a frame.
+/// The effect of a received frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Heard {
-    /// It was for somebody else.
+    /// The frame was not for this client.
     Nothing,
-    /// There is something else to say, at once.
+    /// An offer arrived: send the next message immediately.
     Offer,
     /// The address is the link's.
     Lease(Lease),
@@ -159,26 +158,26 @@ pub struct Asking {
 }
 
 impl Asking {
-    /// Asks for an address; `transaction` is a random number.
+    /// Starts to acquire an address. `transaction` is a random number.
     pub fn new(config: DhcpConfig, mac: [u8; 6], client: &str, transaction: u32) -> Self {
         // Zero: it is no hardware address.
         let client = [&[0], client.as_bytes()].concat();
         Self { config, mac, client, transaction, wants: Wants::Any, said: 0 }
     }
 
-    /// Asks for more time instead.
+    /// Renews a lease instead.
     #[must_use]
     pub fn renew(self, lease: Lease) -> Self {
         Self { wants: Wants::More(lease), ..self }
     }
 
-    /// Gives the address back instead: that is said once, and not answered.
+    /// Releases a lease instead. The message is sent once and has no reply.
     #[must_use]
     pub fn release(self, lease: Lease) -> Self {
         Self { wants: Wants::Nothing(lease), ..self }
     }
 
-    /// The frame that says it; from the second time on the answer may go to all.
+    /// The frame to send. Retransmissions allow a broadcast reply.
     pub fn say(&mut self) -> Vec<u8> {
         let mut options = vec![(option::CLIENT, self.client.clone())];
         let (kind, own) = match &self.wants {
@@ -205,7 +204,7 @@ impl Asking {
         Say { mac, transaction, own, to_all, options: &options }.encode()
     }
 
-    /// Takes a frame in.
+    /// Handles a received frame.
     pub fn hear(&mut self, frame: &[u8]) -> Heard {
         let Some(answer) = Answer::decode(frame, self.mac, self.transaction) else {
             return Heard::Nothing;

@@ -36,7 +36,7 @@ const WAITING: Index = Index {
     },
 };
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> ControllerRow {
     ControllerRow {
         name: "csi-attacher",

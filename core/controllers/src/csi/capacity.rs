@@ -39,7 +39,7 @@ const BY_CLASS: Index = Index {
     },
 };
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> ControllerRow {
     ControllerRow {
         name: "csi-capacity",

@@ -69,7 +69,7 @@ const CLONES: Index = Index {
     },
 };
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> ControllerRow {
     ControllerRow {
         name: "csi-provisioner",

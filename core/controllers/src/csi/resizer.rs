@@ -27,7 +27,7 @@ const GROWING: Index = Index {
     values: |row| if wants_more(row.facts()) { [String::new()].into() } else { Vec::new() },
 };
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> ControllerRow {
     ControllerRow {
         name: "csi-resizer",

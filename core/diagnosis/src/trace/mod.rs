@@ -26,9 +26,9 @@ use crate::{CONFIG_MAPS, Finding, Object, Snapshot, pod, policies};
 /// A step of the way.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
-    /// What is passed, in a word.
+    /// The name of the layer, such as `service` or `route`.
     pub layer: &'static str,
-    /// What becomes of the connection there.
+    /// The result at this layer.
     pub finding: Finding,
     /// Whether it gets no further.
     pub ends: bool,
@@ -52,7 +52,7 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// Where it ends too early, if it does.
+    /// The step at which the connection fails, if any.
     pub fn end(&self) -> Option<&Step> {
         self.steps.iter().find(|step| step.ends)
     }
@@ -131,7 +131,7 @@ struct Client<'a> {
     zone: Zone,
 }
 
-/// Which way a connection of a Pod takes, to `service/NAME:PORT`, `pod/NAME:PORT` or `HOST:PORT`.
+/// Traces a connection from a Pod to `service/NAME:PORT`, `pod/NAME:PORT` or `HOST:PORT`.
 ///
 /// # Errors
 /// When an object does not exist or may not be read, or `to` is none of these.

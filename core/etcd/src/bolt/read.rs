@@ -31,7 +31,7 @@ enum Root<'a> {
     Inline(&'a [u8]),
 }
 
-/// What a bucket holds.
+/// An entry of a bucket.
 #[derive(Clone, Copy, Debug)]
 pub enum Element<'a> {
     /// A key and its value.

@@ -15,7 +15,8 @@ use super::{BRANCH, ELEMENT, FREE, HEADER, LEAF, MAGIC, METAS, NESTED, PAGE, VER
 /// Two meta pages and the list of free pages, which is empty.
 const FRONT: u64 = 3;
 
-/// Pairs in ascending order of their keys. It is asked more than once and always says the same.
+/// Key-value pairs in ascending key order. It is iterated several times and must always yield the
+/// same.
 pub trait Source: Send + Sync {
     /// How many pairs.
     fn count(&self) -> usize;

@@ -12,10 +12,10 @@ use super::{FINISHED, INDEX, KEY, LEASE, META, SCHEDULED, TOMBSTONE};
 use crate::bolt::{Bucket, Database, Element, Fault};
 use crate::message::{Lease, Version};
 
-/// Why a file is no state of etcd's.
+/// Why a file is not a valid etcd snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadError {
-    /// It is no database, or a damaged one.
+    /// The file is not a bbolt database, or is damaged.
     File(Fault),
     /// This bucket is missing.
     Missing(&'static str),
@@ -31,8 +31,8 @@ struct VersionKey {
     deleted: bool,
 }
 
-/// Reads a file without its sha256, as the items of a snapshot. Every value is copied, none keeps
-/// the file alive. Who the members of its cluster were is left behind.
+/// Reads a file without its sha256 as snapshot items. Values are copied, so none keeps the file
+/// alive. The cluster's membership is dropped.
 ///
 /// # Errors
 /// [`ReadError`]; no input panics.

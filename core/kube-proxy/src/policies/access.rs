@@ -13,9 +13,9 @@ use crate::sets::{Role, Set};
 /// A connection as policies see it: a Service's address is translated already.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Connection {
-    /// Who opens it.
+    /// The client's address.
     pub from: IpAddr,
-    /// Who is connected to.
+    /// The server's address.
     pub to: IpAddr,
     /// Its protocol.
     pub protocol: Protocol,
@@ -23,7 +23,7 @@ pub struct Connection {
     pub port: u16,
 }
 
-/// What policies make of a connection at one of its ends.
+/// The policy verdict at one end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
     /// No policy is about this end, or none that decides.
@@ -35,8 +35,8 @@ pub enum Access {
 }
 
 impl Policies {
-    /// What the rules at one end of a connection make of it, as they were last planned: at the Pod
-    /// that opens it (egress), or at the one that is connected to.
+    /// Evaluates a connection against the last planned rules, at the client Pod (egress) or the
+    /// server Pod (ingress).
     pub fn access(&self, direction: Direction, connection: &Connection) -> Access {
         let before = self.decision(Tier::Admin, direction, connection);
         let of_namespaces = || self.of_namespaces(direction, connection);

@@ -95,7 +95,7 @@ impl Policies {
     /// Watched where [`Self::needs_namespaces`].
     pub const NAMESPACES: Resource = Resource::new("v1", "namespaces");
 
-    /// Takes a watch item in: of NetworkPolicies, ClusterNetworkPolicies, namespaces, or slices
+    /// Applies a watch event for NetworkPolicies, ClusterNetworkPolicies, namespaces, or slices
     /// with [`PEERS`](knarr_api_core::network_policy::PEERS).
     ///
     /// # Errors
@@ -171,18 +171,18 @@ impl Policies {
         self.changed.insert(key.namespace.clone());
     }
 
-    /// Whether everything there is has been told once.
+    /// Whether the initial lists have been received.
     pub fn is_synced(&self) -> bool {
         let [policies, slices, cluster_policies, namespaces] = self.synced;
         policies && slices && cluster_policies && (namespaces || !self.needs_namespaces())
     }
 
-    /// Whether there are policies that look at the labels of namespaces.
+    /// Whether any policy selects by namespace labels.
     pub fn needs_namespaces(&self) -> bool {
         self.cluster.names().next().is_some()
     }
 
-    /// Takes in what a Pod of this node is like now; `None` when it is gone.
+    /// Records the current state of a local Pod; `None` if it is gone.
     pub fn set_pod(&mut self, uid: &str, pod: Option<LocalPod>) {
         for pod in self.pods.set(uid, pod) {
             self.cluster.pod_changed(&pod);
@@ -195,7 +195,7 @@ impl Policies {
         self.told.is_empty() && self.cluster.elements().next().is_none()
     }
 
-    /// What is to be done to the table since the last call.
+    /// The table changes since the last call.
     pub fn plan(&mut self) -> Delta {
         self.plan_within(MAX_NODE_SIZE)
     }
@@ -269,7 +269,8 @@ impl Policies {
         Delta { remove: Vec::new(), chains: frame(), add }
     }
 
-    /// Policies that allow less than they say, and why; ClusterNetworkPolicies have no namespace.
+    /// The policies that are not fully enforced, with the reason. ClusterNetworkPolicies have no
+    /// namespace.
     pub fn too_large(&self) -> impl Iterator<Item = (Key, TooLarge)> {
         let of_namespaces = self.told.iter().flat_map(|(namespace, plan)| {
             plan.too_large.iter().map(|(name, why)| (Key::new(namespace, name), *why))
@@ -317,7 +318,7 @@ fn within<'a, T>(
     from.take_while(move |(key, _)| key.namespace == namespace)
 }
 
-/// Who opens the connection.
+/// Ingress or egress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Direction {
     /// The other side.

@@ -40,17 +40,18 @@ pub(super) struct Size {
 /// What one namespace may have.
 pub(super) const MAX_SIZE: Size = Size { ranges: MAX_RANGES, single: MAX_SINGLE };
 
-/// Why policies allow less than they say.
+/// The size limit that makes a policy allow less than it specifies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TooLarge {
     /// A rule is too large: it allows nothing.
     Rule,
-    /// What the namespace's policies allow some Pods together is too much: it is nothing.
+    /// The namespace's policies together exceed the limit for some Pods, so nothing is allowed.
     Together,
-    /// The same, since those of all namespaces are too much for a node, and of this one the most.
+    /// Likewise, because all namespaces together exceed the node's limit and this one is the
+    /// largest.
     Node,
-    /// What ClusterNetworkPolicies say to Pods of a node is too much, and this one's rules are
-    /// among those that are left out.
+    /// ClusterNetworkPolicies exceed the node's limit, and this one's rules are among those
+    /// dropped.
     Cluster,
 }
 

@@ -34,7 +34,7 @@ pub struct LocalPod {
 }
 
 impl LocalPod {
-    /// What policies need to know of a Pod.
+    /// Extracts the fields that policies need.
     pub fn of(pod: &Pod) -> Self {
         let (spec, status) = (pod.spec.as_ref(), pod.status.as_ref());
         let host_network = spec.is_some_and(|spec| spec.host_network == Some(true));

@@ -33,7 +33,7 @@ const AS_TRANS: u16 = 23_456;
 /// So many routes fit into one message, whatever else is in it.
 const MAX_ROUTES: usize = 200;
 
-/// Why a connection ends, as it is told to the other side: error code and subcode.
+/// The error code and subcode of a NOTIFICATION.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Problem(pub u8, pub u8);
 
@@ -47,7 +47,7 @@ impl Problem {
     pub(super) const BAD_HOLD_TIME: Self = Self(2, 6);
     pub(super) const HOLD_TIMER_EXPIRED: Self = Self(4, 0);
     pub(super) const UNEXPECTED: Self = Self(5, 0);
-    /// This side goes down.
+    /// Administrative shutdown.
     pub const SHUTDOWN: Self = Self(6, 2);
 }
 

@@ -23,9 +23,8 @@ pub struct Speaker {
     pub router_id: Ipv4Addr,
     /// After how many seconds of silence a side is dead.
     pub hold_seconds: u16,
-    /// Where its routes lead, an address for each family that it announces.
+    /// The next hop for each advertised family.
     pub next_hops: Vec<IpAddr>,
-    /// For how many seconds routers are to keep its routes while this side restarts (RFC 4724);
-    /// `None` for not at all.
+    /// The graceful restart time in seconds (RFC 4724); `None` disables it.
     pub restart_seconds: Option<u16>,
 }

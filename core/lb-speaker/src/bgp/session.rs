@@ -23,9 +23,9 @@ pub type Routes = BTreeMap<Cidr, BgpPath>;
 /// Why a session has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ended {
-    /// The other side said so.
+    /// The peer sent a NOTIFICATION.
     ByPeer(Problem),
-    /// It did what it must not, or fell silent. It is told.
+    /// The peer violated the protocol or timed out. It is sent a NOTIFICATION.
     ByUs(Problem),
 }
 
@@ -92,13 +92,13 @@ impl Session {
         matches!(self.state, State::Established(_))
     }
 
-    /// Announces these from now on, and takes back all others.
+    /// Advertises these routes and withdraws all others.
     pub fn set_routes(&mut self, routes: &Routes) {
         self.wanted = Some(routes.clone());
         self.update();
     }
 
-    /// What is to be sent now.
+    /// Takes the bytes to send.
     pub fn take_output(&mut self) -> Vec<u8> {
         core::mem::take(&mut self.output)
     }
@@ -109,8 +109,8 @@ impl Session {
         Ended::ByUs(problem)
     }
 
-    /// Ends it because this side ends. Nothing is said of that where routes are to be kept until it
-    /// is there again.
+    /// Ends the session for a local shutdown. With graceful restart no NOTIFICATION is sent, so
+    /// that the routes are kept.
     pub fn leave(&mut self) -> Ended {
         let keeps = matches!(self.state, State::Established(open) if open.keeps_routes);
         match self.speaker.restart_seconds {
@@ -119,7 +119,7 @@ impl Session {
         }
     }
 
-    /// Takes in what the other side sent.
+    /// Handles bytes from the peer.
     ///
     /// # Errors
     /// When the session has ended: there may still be something to send.
@@ -177,13 +177,13 @@ impl Session {
         self.hold.filter(|_| self.state != State::OpenSent).map(|hold| hold / 3)
     }
 
-    /// When [`Session::handle_timeout`] is to be called, if nothing comes in.
+    /// When to call [`Session::handle_timeout`], unless input arrives first.
     pub fn deadline(&self) -> Option<Time> {
         let speak = self.pause().map(|pause| self.spoken + pause);
         self.hold.map(|hold| self.heard + hold).into_iter().chain(speak).min()
     }
 
-    /// Does what time brings.
+    /// Runs the timers that are due.
     ///
     /// # Errors
     /// When the other side was silent for too long.

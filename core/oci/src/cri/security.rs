@@ -19,7 +19,7 @@ pub struct Capability {
     pub add_ambient_capabilities: Vec<String>,
 }
 
-/// Parts of an SELinux context; what is empty is the runtime's choice.
+/// The parts of an SELinux context. The runtime chooses those that are empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SeLinuxOption {
@@ -33,7 +33,7 @@ pub struct SeLinuxOption {
     pub level: String,
 }
 
-/// Which filter of system calls holds, or which AppArmor profile.
+/// A seccomp or AppArmor profile.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SecurityProfile {
     /// The runtime's default.

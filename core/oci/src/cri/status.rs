@@ -3,45 +3,45 @@
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// The condition that says whether a runtime takes sandboxes at all.
+/// The condition that the runtime can run sandboxes.
 pub const RUNTIME_READY: &str = "RuntimeReady";
-/// The condition that says whether it takes those with a network of their own.
+/// The condition that it can run sandboxes on the Pod network.
 pub const NETWORK_READY: &str = "NetworkReady";
 
 /// A condition of a runtime: [`RUNTIME_READY`], [`NETWORK_READY`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RuntimeCondition {
-    /// Which.
+    /// The condition type.
     pub r#type: String,
     /// Whether it holds.
     pub status: bool,
-    /// Why not, in one word.
+    /// A machine-readable reason, if the condition is false.
     pub reason: String,
-    /// Why not, for people.
+    /// A human-readable message, if the condition is false.
     pub message: String,
 }
 
-/// What a runtime says of itself.
+/// The runtime's status.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StatusResponse {
     /// Whether it can work.
     pub conditions: Vec<RuntimeCondition>,
-    /// What it can run containers by; the first has no name.
+    /// The available runtime handlers. The first is the default and has no name.
     pub runtime_handlers: Vec<RuntimeHandler>,
-    /// What it can do, whichever of these runs a container.
+    /// The features that are independent of the handler.
     pub features: RuntimeFeatures,
 }
 
 /// Something that a RuntimeClass names as its handler.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RuntimeHandler {
-    /// Its name, empty for what runs Pods without a RuntimeClass.
+    /// The handler's name; empty for Pods without a RuntimeClass.
     pub name: String,
-    /// What it can do.
+    /// The features of a runtime handler.
     pub features: RuntimeHandlerFeatures,
 }
 
-/// What a runtime handler can do.
+/// The features of a runtime handler.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RuntimeHandlerFeatures {
     /// Mounts that are read-only with all below them.
@@ -50,7 +50,7 @@ pub struct RuntimeHandlerFeatures {
     pub user_namespaces: bool,
 }
 
-/// What a runtime can do.
+/// The features that are independent of the handler.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RuntimeFeatures {
     /// `supplementalGroupsPolicy`.

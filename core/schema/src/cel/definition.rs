@@ -19,7 +19,7 @@ const TOTAL_LIMIT: u64 = 100_000_000;
 /// So many of the most expensive rules are named when the total is too high.
 const MAX_NAMED: usize = 4;
 
-/// What is wrong with the rules of a schema, which is right otherwise and stands at `path`.
+/// Validates the CEL rules of an otherwise valid schema at `path`.
 pub fn validate_rules(schema: &Json, path: &str) -> Vec<Cause> {
     let mut check = Check { causes: Vec::new(), total: 0, expensive: Vec::new() };
     match Rules::new(schema, true) {

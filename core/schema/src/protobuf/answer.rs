@@ -13,8 +13,8 @@ use super::{Envelope, LIST_META, ProtobufError, refused};
 use crate::table::{Schema, TypeId};
 
 impl Schema {
-    /// The JSON of an object, a list or a Status as protobuf in its envelope. Objects of custom
-    /// kinds are refused: nobody gives their fields numbers.
+    /// Converts the JSON of an object, list or Status to enveloped protobuf. Custom resources are
+    /// rejected, because their fields have no numbers.
     pub fn json_to_protobuf(&self, json: &[u8]) -> Result<Vec<u8>, ProtobufError> {
         let mut reader = serde_json::Deserializer::from_slice(json);
         reader.deserialize_map(Answer(self)).map_err(refused)

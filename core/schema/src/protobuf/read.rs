@@ -19,9 +19,9 @@ const MAX_DEPTH: usize = 100;
 type Result<T> = core::result::Result<T, ProtobufError>;
 
 impl Schema {
-    /// Decodes the message of a type (without envelope) to a tree like that of `decode`: only
-    /// known fields, canonical scalars, no `kind` and `apiVersion`. A field that comes twice is
-    /// merged or replaced, as protobuf has it.
+    /// Decodes a message (without envelope) to a tree like that of `decode`: only known fields,
+    /// canonical scalars, no `kind` and `apiVersion`. Duplicate fields are merged or replaced by
+    /// protobuf's rules.
     pub fn decode_protobuf(&self, id: TypeId, bytes: &[u8]) -> Result<Value> {
         let mut tree = Map::new();
         Message { schema: self, id, depth: 0 }.read([0; 3], bytes, &mut tree)?;

@@ -12,8 +12,8 @@ use crate::time::{Precision, moment};
 static NOTHING: Value = Value::Null;
 
 impl Schema {
-    /// Encodes a tree as the message of its type, without envelope. What does not fit its type
-    /// counts as not there.
+    /// Encodes a tree as its type's message, without envelope. Values of the wrong type are
+    /// omitted.
     pub fn encode_protobuf(&self, id: TypeId, tree: &Value) -> Vec<u8> {
         let mut out = Vec::with_capacity(1024);
         self.put_object(id, tree, &mut out);
