@@ -26,13 +26,13 @@ pub struct BgpPeer {
     pub peer_asn: u32,
     /// That of the nodes.
     pub my_asn: u32,
-    /// After how many seconds of silence a side is dead.
+    /// The BGP hold time, in seconds.
     pub hold_seconds: u16,
     /// Whether it keeps a node's routes while knarr restarts there.
     pub graceful_restart: bool,
     /// Whether nodes advertise their Pod CIDRs to it, and route traffic for remote Pods through it.
     pub advertise_pod_cidrs: bool,
-    /// Under which key its password is in [`PASSWORDS`]; `None` where it has none.
+    /// The key of its password in [`PASSWORDS`]; `None` without a password.
     pub password_key: Option<String>,
     /// The nodes that peer with it; `None` selects no node, because the selector is invalid.
     pub nodes: Option<LabelSelector>,

@@ -43,7 +43,7 @@ impl fmt::Display for GroupResource<'_> {
     }
 }
 
-/// A part of an object with an endpoint of its own.
+/// A subresource, such as `status`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Subresource {
     /// Its name, such as `status`.

@@ -80,7 +80,7 @@ impl ApiRequest {
 pub enum ClientError {
     /// The server answered, and refused.
     Refused(Status),
-    /// No answer: the request may or may not have been carried out.
+    /// No response: the request may or may not have been applied.
     Unknown(String),
 }
 

@@ -4,7 +4,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::cmp::Ordering;
 
-/// One version of a custom kind; a built-in kind has nothing of it.
+/// One version of a custom kind. Empty for built-in kinds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DefinitionVersion {
     /// `apiVersion` of the version in which objects are stored.
@@ -40,7 +40,7 @@ pub struct PrinterColumn {
     pub json_path: String,
 }
 
-/// `subresources.scale`: names of fields, each inside of the one before.
+/// `subresources.scale`: field paths, split into segments.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScalePaths {
     /// The path of the Scale's `spec.replicas`.
@@ -51,7 +51,7 @@ pub struct ScalePaths {
     pub label_selector: Vec<String>,
 }
 
-/// Orders versions as discovery has them: `v2`, `v1`, `v2beta1`, `v1alpha1`, then other names.
+/// Orders versions as discovery does: `v2`, `v1`, `v2beta1`, `v1alpha1`, then other names.
 pub fn compare_versions(one: &str, other: &str) -> Ordering {
     match (stability(one), stability(other)) {
         (Some(one), Some(other)) => other.cmp(&one),

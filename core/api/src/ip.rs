@@ -64,7 +64,7 @@ pub enum Class {
     LinkLocal,
     /// 10/8, 172.16/12, 192.168/16, `fc00::/7`.
     Private,
-    /// 100.64/10: between a provider and its customers (RFC 6598).
+    /// 100.64/10: carrier-grade NAT (RFC 6598).
     Shared,
     /// 224.0.0/24, `ff02::/16`: never forwarded.
     LocalMulticast,
@@ -205,7 +205,7 @@ impl fmt::Display for Cidr {
     }
 }
 
-/// An address as a number, left-aligned in nothing: IPv4 uses the low 32 bits.
+/// An address as a number. IPv4 uses the low 32 bits.
 pub fn number(address: IpAddr) -> u128 {
     match address {
         IpAddr::V4(v4) => u128::from(u32::from(v4)),
@@ -230,12 +230,12 @@ impl Cidr {
         Some(Self { network: address(family, number(of) & mask), prefix })
     }
 
-    /// Its first address, the network's own.
+    /// The network address.
     pub fn network(&self) -> IpAddr {
         self.network
     }
 
-    /// How many leading bits are fixed.
+    /// The prefix length.
     pub fn prefix(&self) -> u8 {
         self.prefix
     }
@@ -252,13 +252,13 @@ impl Cidr {
         address(self.family(), number(self.network) | low)
     }
 
-    /// The address `offset` behind the first, if it is in the range.
+    /// The address at `offset` from the first, if it is in the range.
     pub fn nth(&self, offset: u128) -> Option<IpAddr> {
         let at = number(self.network).checked_add(offset)?;
         (at <= number(self.last())).then(|| address(self.family(), at))
     }
 
-    /// How far behind the first address this one lies.
+    /// An address's offset from the first.
     pub fn offset(&self, of: IpAddr) -> Option<u128> {
         self.contains(of).then(|| number(of) - number(self.network))
     }

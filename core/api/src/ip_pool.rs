@@ -90,12 +90,12 @@ impl AddressRange {
         (self.contains(first) && other.contains(first)).then_some(first)
     }
 
-    /// How many addresses it has; [`u128::MAX`] stands for one more, too.
+    /// The number of addresses, saturating at [`u128::MAX`].
     pub fn count(&self) -> u128 {
         (ip::number(self.last) - ip::number(self.first)).saturating_add(1)
     }
 
-    /// The address `offset` behind the first, if it is in the range.
+    /// The address at `offset` from the first, if it is in the range.
     pub fn nth(&self, offset: u128) -> Option<IpAddr> {
         let at = ip::number(self.first).checked_add(offset)?;
         (at <= ip::number(self.last)).then(|| ip::address(self.family(), at))
@@ -110,7 +110,7 @@ impl AddressRange {
     }
 }
 
-/// How routers learn where the addresses are.
+/// The protocol that announces the addresses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 pub enum Announcement {
     /// By ARP and NDP: one node answers for each address.
@@ -124,9 +124,9 @@ pub enum Announcement {
 /// The BGP path attributes of the routes to a pool's addresses.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BgpPath {
-    /// How much routers of the same AS like them.
+    /// The LOCAL_PREF for routers in the same AS.
     pub local_preference: u32,
-    /// Words that routers act on, as operators agree (RFC 1997).
+    /// The BGP communities (RFC 1997).
     pub communities: Vec<u32>,
 }
 
@@ -148,7 +148,7 @@ fn community(text: &str) -> Result<u32, String> {
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(from = "Object")]
 pub struct IpPool {
-    /// Its addresses, as far as they can be read.
+    /// The address ranges that could be parsed.
     pub ranges: Vec<AddressRange>,
     /// The parse error, if the spec is invalid.
     pub error: Option<String>,

@@ -22,7 +22,7 @@ characters, '-', '_' or '.', and must start and end with an alphanumeric charact
 'MyValue',  or 'my_value',  or '12345', regex used for validation is \
 '(([A-Za-z0-9][-A-Za-z0-9_.]*)?[A-Za-z0-9])?')";
 
-/// The gateway, as IngressClasses and GatewayClasses call it.
+/// The gateway's controller name in IngressClasses and GatewayClasses.
 pub const GATEWAY_CONTROLLER: &str = "knarr.io/gateway";
 
 /// The result of validating a name. The error has one line per problem.

@@ -61,8 +61,8 @@ pub struct PodPeers {
     /// Equal for peers with equal selectors.
     pub id: String,
     /// The id of the slices with the gateway's addresses, which exist if the peer selects the
-    /// gateway. They are apart because they count for ingress only: the addresses are machines'.
-    /// Empty in a ClusterNetworkPolicy.
+    /// gateway. They are separate because they are host addresses and apply to ingress only. Empty
+    /// in a ClusterNetworkPolicy.
     pub gateway_id: String,
 }
 
@@ -80,7 +80,7 @@ pub struct Port {
 pub enum Numbers {
     /// From the first to the last.
     Range(u16, u16),
-    /// The number that the Pod which is connected to has for this name.
+    /// A named port, resolved on the destination Pod.
     Named(Box<str>),
 }
 

@@ -31,7 +31,7 @@ pub struct Request {
     pub organizations: Vec<String>,
     /// The bits of `subjectPublicKey`; empty if they are malformed.
     pub public_key: Vec<u8>,
-    /// The DNS names that it wants.
+    /// The requested DNS names.
     pub dns_names: Vec<String>,
     /// The IP addresses.
     pub addresses: Vec<IpAddr>,

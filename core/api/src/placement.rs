@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::LabelSelector;
 
-/// One alternative of a node affinity: all of it must hold.
+/// One term of a node affinity. All its requirements must match.
 #[derive(Clone, Debug)]
 pub struct NodeSelectorTerm {
     labels: LabelSelector,
@@ -36,7 +36,7 @@ impl NodeSelectorTerm {
             && self.fields.matches_with(|key| (key == "metadata.name").then_some(name))
     }
 
-    /// The names that its fields leave; `None`: any.
+    /// The node names that its field requirements allow; `None` allows any.
     pub fn names(&self) -> Option<&BTreeSet<String>> {
         self.names.as_ref()
     }
@@ -71,7 +71,7 @@ impl RequiredNodeAffinity {
         }
     }
 
-    /// Whether a node of this name will do; `labels` looks one of its labels up.
+    /// Whether a node with this name matches. `labels` looks up a label.
     pub fn matches<'a>(&self, name: &str, labels: impl Fn(&str) -> Option<&'a str>) -> bool {
         let terms = self.terms.as_ref();
         self.selector.matches_with(&labels)
@@ -118,7 +118,7 @@ fn add_label_keys(term: &mut Value, labels: &Value) {
     }
 }
 
-/// A taint that a Pod puts up with.
+/// A toleration of a taint.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
 #[serde(default)]
 pub struct Toleration {
@@ -139,7 +139,7 @@ impl Toleration {
         }
     }
 
-    /// Whether it is about this taint.
+    /// Whether it tolerates this taint.
     pub fn tolerates(&self, key: &str, value: &str, effect: &str) -> bool {
         (self.effect.is_empty() || self.effect == effect)
             && (self.key.is_empty() || self.key == key)

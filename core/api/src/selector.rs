@@ -80,7 +80,7 @@ impl LabelSelector {
     /// Parses the query form: `a=b,c!=d,e in (f,g),h notin (i),j,!k,l>1`.
     ///
     /// # Errors
-    /// When the text is no selector, or a key or value breaks the rules for labels.
+    /// If the selector is malformed, or a key or value is not valid for a label.
     pub fn parse(text: &str) -> Result<Self, SelectorError> {
         let mut requirements = Vec::new();
         for part in split_requirements(text) {
@@ -110,7 +110,7 @@ impl LabelSelector {
         Some(Self(requirements))
     }
 
-    /// A selector that wants exactly these labels (the map form of Services and old controllers).
+    /// A selector that requires these labels (the map form of Services and older controllers).
     pub fn from_map(labels: &Value) -> Self {
         let pairs = labels.as_object().into_iter().flatten();
         let wanted = pairs.filter_map(|(key, value)| {
@@ -142,7 +142,7 @@ impl LabelSelector {
         self.0.iter().filter_map(requirement).collect()
     }
 
-    /// The labels that everything it selects has, with their values.
+    /// The labels and values that every selected object must have.
     pub fn exact(&self) -> impl Iterator<Item = (&str, &str)> {
         let exact = self.0.iter().filter(|requirement| requirement.operator == Operator::In);
         exact.filter_map(|requirement| match &requirement.values[..] {
@@ -292,7 +292,7 @@ impl FieldSelector {
         Ok(Self(terms))
     }
 
-    /// Its terms as a SubjectAccessReview has them.
+    /// Its terms in SubjectAccessReview form.
     pub fn requirements(&self) -> Value {
         let requirement = |FieldTerm { path, wanted, value }: &FieldTerm| {
             let operator = if *wanted { "In" } else { "NotIn" };

@@ -31,7 +31,7 @@ reasons! {
 }
 
 impl Reason {
-    /// Reads a reason as it stands in a Status.
+    /// Parses the reason of a Status.
     pub fn parse(text: &str) -> Option<Self> {
         REASONS.iter().copied().find(|reason| format!("{reason:?}") == text)
     }
@@ -58,7 +58,7 @@ impl Reason {
     }
 }
 
-/// One thing that is wrong with a field (metav1.StatusCause, field.Error).
+/// A field validation error (metav1.StatusCause, field.Error).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cause {
     /// metav1.CauseType, such as `FieldValueInvalid`.
@@ -97,7 +97,7 @@ impl Cause {
         Self::new("FieldValueNotSupported", field, message)
     }
 
-    /// A value stands twice where it may stand once.
+    /// A value must be unique but is repeated.
     pub fn duplicate(field: impl Into<String>, value: &Value) -> Self {
         Self::new("FieldValueDuplicate", field, format!("Duplicate value: {}", shown(value)))
     }
@@ -107,7 +107,7 @@ impl Cause {
         Self::new("FieldValueForbidden", field, joined("Forbidden", detail))
     }
 
-    /// A value names something that is not there.
+    /// A value refers to something that does not exist.
     pub fn not_found(field: impl Into<String>, value: &Value) -> Self {
         Self::new("FieldValueNotFound", field, format!("Not found: {}", shown(value)))
     }

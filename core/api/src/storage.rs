@@ -16,7 +16,7 @@ use crate::{LabelSelector, ObjectKey};
 
 /// Binding was done by a controller, not by a person.
 pub const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
-/// A claim has been bound once.
+/// The annotation that marks a claim as having been bound.
 pub const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 /// The annotation that names a volume's provisioner.
 pub const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
@@ -117,7 +117,7 @@ pub struct PersistentVolume {
     pub csi: Option<CsiSource>,
     /// Its labels.
     pub labels: BTreeMap<String, String>,
-    /// Whether it is on its way out.
+    /// Whether it is being deleted.
     pub is_deleting: bool,
 }
 
@@ -145,7 +145,7 @@ pub struct PersistentVolumeClaim {
     pub capacity: i64,
     /// Restricts the matching volumes by label.
     pub selector: Option<LabelSelector>,
-    /// Whether its node cannot make more of a volume that has become larger.
+    /// Whether node-side expansion is infeasible.
     pub is_infeasible_on_node: bool,
     /// `volumeName`
     pub volume: Box<str>,
@@ -157,7 +157,7 @@ pub struct PersistentVolumeClaim {
     pub selected_node: Box<str>,
     /// [`STORAGE_PROVISIONER`]
     pub provisioner: Box<str>,
-    /// Whether it is on its way out.
+    /// Whether it is being deleted.
     pub is_deleting: bool,
 }
 
@@ -175,7 +175,7 @@ pub struct StorageClass {
 }
 
 impl StorageClass {
-    /// Whether a claim gets its volume only when the node of its first Pod is known.
+    /// Whether its binding mode is WaitForFirstConsumer.
     pub fn waits(&self) -> bool {
         &*self.volume_binding_mode == "WaitForFirstConsumer"
     }

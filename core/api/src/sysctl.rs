@@ -37,8 +37,7 @@ pub fn normalized(name: &str) -> String {
     }
 }
 
-/// Parameters that are a Pod's own and touch no other Pod, in the order in which upstream's
-/// versions came to allow them.
+/// The safe sysctls, which affect no other Pod, in the order in which upstream allowed them.
 pub const SAFE: [&str; 12] = [
     "kernel.shm_rmid_forced",
     "net.ipv4.ip_local_port_range",

@@ -56,7 +56,7 @@ pub struct RequestAttributes<'a> {
     pub user: &'a User,
     /// `get`, `list`, …
     pub verb: &'a str,
-    /// The path, of a request that is about no resource.
+    /// The path of a non-resource request.
     pub path: Option<&'a str>,
     /// API group.
     pub group: &'a str,

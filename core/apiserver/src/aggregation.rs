@@ -211,7 +211,7 @@ impl Views {
         crate::streams::is_proxy(path) || self.aggregated(path).is_some()
     }
 
-    /// The names of the APIServices that other servers stand behind.
+    /// The names of the APIServices that are backed by other servers.
     pub fn aggregated_names(&self) -> Vec<String> {
         let all = self.api_services.0.iter().filter(|(_, service)| service.service.is_some());
         all.map(|(name, _)| name.clone()).collect()
@@ -315,11 +315,10 @@ impl Availability {
     }
 }
 
-/// The request that an aggregated API server has to answer to be available: for its group version's
-/// discovery document.
+/// The availability probe for an aggregated API server: a request for its discovery document.
 ///
 /// # Errors
-/// Why nobody can be asked.
+/// If the server cannot be probed.
 pub fn discovery_check(world: &World, name: &str) -> Result<ProxyTarget, Availability> {
     let gone = || Availability::missing("ServiceNotFound", String::new());
     let own = world.views.api_services.0.get(name).ok_or_else(gone)?;

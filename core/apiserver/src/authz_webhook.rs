@@ -37,7 +37,7 @@ pub enum Verdict {
     NoOpinion(String),
 }
 
-/// The questions and answers of one call.
+/// The webhook authorization checks of one call, and their results.
 #[derive(Clone, Debug, Default)]
 pub struct Verdicts(Arc<Mutex<Asked>>);
 

@@ -17,7 +17,7 @@ use crate::views::Views;
 
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 
-/// The page that has the older OpenAPI document as protobuf; the document is the same.
+/// The path of OpenAPI v2 in protobuf. The content is the same.
 pub const OPENAPI_V2_PROTOBUF: &str = "/openapi/v2.pb";
 
 /// Serves the paths that are not about resources.

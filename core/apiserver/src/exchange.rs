@@ -35,7 +35,7 @@ use crate::webhook::{WebhookRequest, WebhookResponse};
 pub enum Ask {
     /// Read the request's body, as JSON.
     Body,
-    /// Wait for seats; they are given back when the call is over.
+    /// Wait for APF seats, which are released when the call ends.
     Seat(Flow, Cost),
     /// Commit a transaction.
     Commit(Txn),
@@ -45,7 +45,7 @@ pub enum Ask {
         claims: Claims,
         /// The audiences; empty means the API server's own.
         audiences: Vec<String>,
-        /// For how long, in seconds.
+        /// The lifetime, in seconds.
         seconds: i64,
     },
     /// Find out whose a token is.
@@ -61,7 +61,7 @@ pub enum Ask {
     Webhooks(Vec<WebhookRequest>),
     /// Scrape resource usage from the named nodes.
     ResourceMetrics(Vec<(String, ProxyTarget)>),
-    /// Wait a moment, for others to write something.
+    /// Pause briefly, to let other writers proceed.
     Pause,
     /// Yield to other requests during a long computation.
     Yield,
@@ -96,7 +96,7 @@ impl From<Bytes> for Content {
 pub enum Answer {
     /// The body, or the error from reading it.
     Body(Result<Content, Status>),
-    /// There are seats, or there were none in time.
+    /// The seats were granted, or the wait timed out.
     Seat(Result<(), ()>),
     /// The transaction was decided and is durable.
     Committed(TxnResponse),
@@ -110,7 +110,7 @@ pub enum Answer {
     ResourceMetrics(Arc<ResourceMetrics>),
     /// Each webhook's response or error.
     Webhooks(Vec<Result<WebhookResponse, String>>),
-    /// The moment is over, or others have had their turn.
+    /// The pause or yield is over.
     Paused,
     /// The past state, or why it is unavailable.
     Past(Result<PastRange, PastRefusal>),
@@ -119,7 +119,7 @@ pub enum Answer {
 /// The result of stepping a call.
 #[derive(Clone, Debug)]
 pub enum Step<T = Response> {
-    /// An answer that only the shell can give.
+    /// The call needs IO from the shell.
     Ask(Ask),
     /// To be done.
     Reply(T),
@@ -250,7 +250,7 @@ fn misanswered() -> ! {
     panic!("the shell answered something else than it was asked")
 }
 
-/// One request on its way.
+/// A request in progress.
 pub struct Call<T = Response> {
     life: Pin<Box<dyn Future<Output = T> + Send>>,
     exchange: Exchange,

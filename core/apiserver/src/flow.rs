@@ -99,7 +99,7 @@ fn list_seats(world: &World, info: &RequestInfo) -> u32 {
 /// A write that maintains the API Priority and Fairness objects.
 #[derive(Clone, Debug, PartialEq)]
 pub enum FlowUpkeep {
-    /// An object that every cluster has as it is here.
+    /// A mandatory object in its required form.
     Object(Value),
     /// A patch of the status of the FlowSchema of this name.
     Status(String, Value),

@@ -37,11 +37,11 @@ const UNITS: [(&str, i64); 5] =
     [("ms", 1), ("s", 1000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
 
 impl Moment {
-    /// Reads a revision (`1234`), a time (`2026-11-28T12:00:00Z`), or how long ago (`-10m`,
+    /// Parses a revision (`1234`), a time (`2026-11-28T12:00:00Z`), or a relative time (`-10m`,
     /// `1h30m ago`).
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// If the input is invalid; the error describes the problem.
     pub fn parse(text: &str, now: Timestamp) -> Result<Self, String> {
         let text = text.trim();
         if let Ok(revision) = text.parse() {
@@ -80,7 +80,7 @@ fn duration(mut text: &str) -> Option<SignedDuration> {
 pub struct PastRange {
     /// Of which revision.
     pub revision: Revision,
-    /// When that was made, if it is known.
+    /// The time of that revision, if known.
     pub time: Option<Timestamp>,
     /// In key order.
     pub kvs: Vec<KeyValue>,
@@ -89,9 +89,9 @@ pub struct PastRange {
 /// Why a past range cannot be read.
 #[derive(Clone, Debug)]
 pub enum PastRefusal {
-    /// The past does not go back so far; where it begins.
+    /// The history does not reach back that far. Describes where it begins.
     Gone(String),
-    /// It has not happened yet; the newest revision.
+    /// The point is in the future. Holds the newest revision.
     Future(Revision),
     /// Files cannot be read.
     Failed(String),

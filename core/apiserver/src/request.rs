@@ -147,15 +147,15 @@ pub(crate) fn percent_decode(text: &str, plus: Plus) -> String {
 /// The verb, resource and object of a request.
 #[derive(Clone, Debug)]
 pub struct RequestInfo {
-    /// The verb as authorization knows it (`get`, `list`, `watch`, `create`, …).
+    /// The authorization verb (`get`, `list`, `watch`, `create`, …).
     pub verb: &'static str,
     /// The catalog entry, if the request is for a served resource.
     pub kind: Option<Arc<Kind>>,
-    /// API group as it stands in the path.
+    /// The API group from the path.
     pub group: String,
     /// Its version, likewise.
     pub version: String,
-    /// Plural resource name as it stands in the path; empty for other paths.
+    /// The plural resource name from the path; empty for non-resource paths.
     pub resource: String,
     /// The namespace and name; the name is empty for collections.
     pub object: ObjectKey,
@@ -247,7 +247,7 @@ impl RequestInfo {
         };
     }
 
-    /// Whether the path is one of a resource, served or not.
+    /// Whether the path is a resource path, served or not.
     pub fn is_resource(&self) -> bool {
         !self.resource.is_empty()
     }

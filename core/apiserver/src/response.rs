@@ -26,7 +26,7 @@ pub struct ProxyTarget {
     pub mode: ProxyMode,
 }
 
-/// How the server behind an [`ProxyTarget`] is reached.
+/// The transport to a [`ProxyTarget`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Transport {
     /// A kubelet, with the name that its certificate must have. Uses mutual TLS with the cluster's
@@ -42,7 +42,7 @@ pub enum Transport {
         name: String,
         /// The CA bundle in PEM; empty uses the system's roots.
         ca_bundle: Bytes,
-        /// Whether its certificate does not matter.
+        /// Whether to skip certificate verification.
         insecure: bool,
     },
 }
@@ -73,8 +73,8 @@ pub enum Body {
     Watch(WatchSpec),
     /// The response of a proxied request.
     Proxy(ProxyTarget),
-    /// A page that the server process makes: health, metrics, token keys, OpenAPI documents. Its
-    /// path.
+    /// The path of a page that the server process generates: health, metrics, token keys, OpenAPI
+    /// documents.
     Own(String),
 }
 
@@ -87,11 +87,11 @@ pub struct Response {
     pub content_type: &'static str,
     /// Texts for `Warning` headers.
     pub warnings: Vec<String>,
-    /// `Location`, if it leads elsewhere.
+    /// `Location`, for a redirect.
     pub location: Option<String>,
     /// `Retry-After`, in seconds.
     pub retry_after: Option<u64>,
-    /// Of which flow the request was.
+    /// The request's APF flow.
     pub flow: Option<Flow>,
     /// The body.
     pub body: Body,
@@ -125,7 +125,7 @@ impl Response {
         response
     }
 
-    /// Sends the client to another address for good.
+    /// A permanent redirect.
     pub fn moved_permanently(location: String) -> Self {
         let mut response = Self::chunks(301, Vec::new());
         response.location = Some(location);

@@ -81,7 +81,7 @@ pub enum Unreadable {
     Malformed(String),
 }
 
-/// Why a key has no place here, if it is one that upstream's servers keep for themselves.
+/// Why a key is not imported, if it is internal to upstream's API servers.
 pub fn note_of_a_server(key: &str) -> Option<&'static str> {
     let note = NOTES.iter().find(|(prefix, _)| key.starts_with(prefix));
     note.map(|(_, what)| *what)

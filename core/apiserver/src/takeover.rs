@@ -35,7 +35,7 @@ pub struct Report {
     pub left_out: BTreeMap<&'static str, usize>,
     /// Keys whose values cannot be read here, and why.
     pub unreadable: Vec<(String, String)>,
-    /// Objects that lie at another key now: the old and the new one.
+    /// The objects whose key changed: the old and the new key.
     pub moved: Vec<(String, String)>,
 }
 

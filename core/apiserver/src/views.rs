@@ -205,8 +205,8 @@ impl Views {
         self.revision
     }
 
-    /// Whether all webhooks and policies are known that decide about writes; if not, they are after
-    /// [`Self::begin_anew`], once they can be decrypted.
+    /// Whether all admission webhooks and policies could be read. If not, [`Self::begin_anew`]
+    /// loads them once they can be decrypted.
     pub fn has_all_policies(&self) -> bool {
         !self.lacks_policies
     }

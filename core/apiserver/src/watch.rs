@@ -35,7 +35,7 @@ pub enum WatchStart {
 pub struct Seen {
     /// The event type.
     pub event: EventType,
-    /// The object as it is served, without resourceVersion; of a deleted one the last state.
+    /// The served form of the object, without resourceVersion. For a deletion, its last state.
     pub value: Bytes,
     /// The revision at which it happened.
     pub revision: Revision,
@@ -58,7 +58,7 @@ pub struct WatchSpec {
     pub bookmarks: bool,
     /// Whether to close the initial events with an annotated bookmark (`sendInitialEvents`).
     pub mark_initial: bool,
-    /// For how long, in seconds; `None` leaves it to the server.
+    /// The timeout in seconds; `None` for the server's default.
     pub timeout: Option<u64>,
     /// The audit context, logged when the watch ends.
     pub audit: Trail,

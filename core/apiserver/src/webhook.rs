@@ -51,7 +51,7 @@ pub struct WebhookRequest {
     pub url: String,
     /// The CA bundle in PEM; empty uses the system's roots.
     pub ca_bundle: Bytes,
-    /// How long it may take in all.
+    /// The total timeout.
     pub timeout: Duration,
     /// The request body.
     pub body: Bytes,

@@ -15,7 +15,7 @@ use crate::policy::Level;
 /// The audit stage of a request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Stage {
-    /// Before anything is done for it.
+    /// The request was received and not yet processed.
     #[default]
     RequestReceived,
     /// The response headers of a long-running request were sent.
@@ -119,7 +119,7 @@ impl Event {
         serde_json::to_string(self).expect("an event has a JSON form")
     }
 
-    /// As it stands by itself, in a line of the log.
+    /// Serializes it as one line of the audit log.
     pub fn to_line(&self) -> String {
         let head = r#"{"kind":"Event","apiVersion":"audit.k8s.io/v1","#;
         format!("{head}{}\n", &self.to_json()[1..])

@@ -20,13 +20,13 @@ pub enum Level {
     None,
     /// Logs the user, the request's attributes and the result, without bodies.
     Metadata,
-    /// That and the object in the request.
+    /// Also logs the request body.
     Request,
-    /// That and the object in the answer.
+    /// Also logs the request and response bodies.
     RequestResponse,
 }
 
-/// Rules, of which the first that fits a request counts.
+/// An audit policy. The first matching rule applies.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Policy {
@@ -89,7 +89,7 @@ impl Policy {
     /// Reads a policy.
     ///
     /// # Errors
-    /// When it is none, or a rule can never be meant as it is written.
+    /// If it is not a valid policy, or a rule is contradictory.
     pub fn read(tree: &Value) -> Result<Self, String> {
         let policy = Self::deserialize(tree).map_err(|error| error.to_string())?;
         if (&*policy.kind, &*policy.api_version) != ("Policy", API_VERSION) {

@@ -104,7 +104,7 @@ impl Trail {
         });
     }
 
-    /// The code of the answer, which the API itself or another server gave.
+    /// Records the response code, from this server or a proxied one.
     pub fn responded(&self, code: u16) {
         self.note(Level::Metadata, |record| {
             record.event.response_status.get_or_insert_default().code = code;
@@ -185,7 +185,7 @@ impl Record {
         self.event.response_status = Some(status);
     }
 
-    /// The object that was answered with; `None` where it is too large.
+    /// Records the response object; `None` if it is too large.
     pub fn response_object(&mut self, object: Option<Value>) {
         if object.is_none() {
             self.event.annotations.insert(TRUNCATED.to_owned(), "true".to_owned());

@@ -63,11 +63,11 @@ pub struct Webhook {
     pub config: String,
     /// How long it may take.
     pub timeout: Duration,
-    /// How long it is remembered that something is allowed.
+    /// How long allowed decisions are cached.
     pub authorized: Duration,
-    /// And how long that it is not.
+    /// How long other decisions are cached.
     pub unauthorized: Duration,
-    /// Whether a request is denied when it does not answer.
+    /// Whether a request is denied when the webhook fails.
     pub denies_on_failure: bool,
     conditions: Vec<Program>,
 }
@@ -156,7 +156,7 @@ impl Authorizer {
     /// The authorizers that a configuration names.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// If the input is invalid; the error describes the problem.
     pub fn read(tree: &Value) -> Result<Vec<Self>, String> {
         let File { kind, api_version, authorizers } =
             File::deserialize(tree).map_err(|error| error.to_string())?;
@@ -182,7 +182,7 @@ impl Authorizer {
     /// One without settings, by its name in `--authorization-mode`.
     ///
     /// # Errors
-    /// When there is none.
+    /// If the name is unknown.
     pub fn named(kind: &str) -> Result<Self, String> {
         Ok(match kind {
             "AlwaysAllow" => Self::AlwaysAllow,
@@ -251,7 +251,7 @@ impl Webhook {
     /// Whether its match conditions select a request (the `spec` of a SubjectAccessReview).
     ///
     /// # Errors
-    /// When a condition does not say.
+    /// If a match condition cannot be evaluated.
     pub fn is_asked(&self, spec: &Value) -> Result<bool, String> {
         let activation = BTreeMap::from([("request", knarr_cel_core::Value::from(spec))]);
         let (mut left, mut failure) = (LIMIT, None);

@@ -60,7 +60,7 @@ pub struct Issuer {
     /// The CA bundle in PEM; empty uses the system's roots.
     #[serde(default)]
     pub certificate_authority: String,
-    /// A token is for one of these at least.
+    /// A token must have at least one of these audiences.
     pub audiences: Vec<String>,
     #[serde(default)]
     audience_match_policy: String,
@@ -92,7 +92,7 @@ impl Configuration {
     /// Parses a configuration. `own` is the cluster's own issuer, which no entry may use.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// If the input is invalid; the error describes the problem.
     pub fn read(tree: &Value, own: &str) -> Result<Self, String> {
         let File { kind, api_version, jwt, anonymous } =
             File::deserialize(tree).map_err(|error| error.to_string())?;

@@ -13,7 +13,7 @@ use serde_json::Value;
 pub struct ClaimSource {
     /// The claim's name.
     pub claim: String,
-    /// The address that answers with a token which has the claim.
+    /// The URL that returns a token with the claim.
     pub endpoint: String,
     /// The bearer token for the endpoint; empty if there is none.
     pub access_token: String,

@@ -80,7 +80,7 @@ struct Rule {
     message: String,
 }
 
-/// Makes users of the tokens of one issuer.
+/// Maps the tokens of one issuer to users.
 #[derive(Clone, Debug)]
 pub struct Authenticator {
     /// The issuer of the tokens.
@@ -243,7 +243,7 @@ impl Authenticator {
     /// The endpoint for the user's groups, if they are a distributed claim.
     ///
     /// # Errors
-    /// What is wrong with what they say of it.
+    /// If the distributed claim is malformed.
     pub fn groups_elsewhere(&self, claims: &Value) -> Result<Option<ClaimSource>, String> {
         match &self.groups {
             Some(Source::Claim { name, .. }) => distributed::source(claims, name),
@@ -251,10 +251,10 @@ impl Authenticator {
         }
     }
 
-    /// The user that a token's claims stand for.
+    /// Maps a token's claims to a user.
     ///
     /// # Errors
-    /// Why they stand for nobody.
+    /// If the claims do not map to a valid user.
     pub fn user(&self, claims: &Value) -> Result<User, String> {
         let activation = BTreeMap::from([("claims", knarr_cel_core::Value::from(claims))]);
         let read = |source: &Source| source.read(claims, &activation);

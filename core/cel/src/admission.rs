@@ -98,7 +98,7 @@ impl PolicyEnvironment {
         Self { rules: declare(admission_environment().clone()), messages: declare(objects()) }
     }
 
-    /// The same where the types of objects and parameters are known.
+    /// Declares the concrete types of objects and parameters.
     #[must_use]
     pub fn with_types(mut self, object: &Type, params: Option<Type>) -> Self {
         let rules = self.rules.variable("object", object.clone());

@@ -9,7 +9,7 @@ pub struct Attributes {
     pub service_account: Option<(String, String)>,
     /// The API verb.
     pub verb: String,
-    /// For a request that is about no resource.
+    /// The path of a non-resource request.
     pub path: String,
     /// The API group.
     pub group: String,

@@ -86,7 +86,7 @@ impl Environment {
     /// Reads and checks an expression.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// If the input is invalid; the error describes the problem.
     pub fn compile(&self, source: &str) -> Result<Ast, Issues> {
         let ast = self.check(source)?;
         let issues = validate(&ast.expr, &ast.types, &ast.offsets);

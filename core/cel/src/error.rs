@@ -7,9 +7,9 @@ use core::fmt;
 /// An evaluation failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {
-    /// Nothing is defined for values of these types.
+    /// No overload matches these argument types.
     NoSuchOverload,
-    /// It would cost more than it may. Nothing can be made of it: `||` and `&&` fail as well.
+    /// The cost limit was exceeded. Unlike other errors, `||` and `&&` do not absorb it.
     CostLimit,
     /// Anything else.
     Failed(Cow<'static, str>),

@@ -10,7 +10,7 @@ pub fn is_reserved(word: &str) -> bool {
     RESERVED.contains(&word) || ["true", "false", "null", "in"].contains(&word)
 }
 
-/// A field's name as expressions have it: `a-b` is `a__dash__b`; `None`: they cannot name it.
+/// Escapes a field name: `a-b` becomes `a__dash__b`. `None` if it cannot be escaped.
 pub fn escape(name: &str) -> Option<String> {
     let fits = |c: char| c.is_ascii_alphanumeric() || "_-./".contains(c);
     if name.is_empty() || name.starts_with(|c: char| c.is_ascii_digit()) || !name.chars().all(fits)

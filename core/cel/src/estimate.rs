@@ -11,7 +11,7 @@ use crate::functions::{Overload, Run};
 use crate::types::{Generic, Type};
 use crate::value::Value;
 
-/// A number that lies between two others.
+/// A range between a minimum and a maximum.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Estimate {
     /// Not less.

@@ -32,7 +32,7 @@ pub enum Extension {
     Decision(Decision),
 }
 
-/// An address and how many bits of it name the network; the others are kept.
+/// An address with a prefix length. Host bits are kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cidr {
     /// The address as it was given.

@@ -23,7 +23,7 @@ const PERL: [(&str, &str); 6] = [
 /// brace that does not repeat anything stands for itself, and classes have ranges but no operators.
 ///
 /// # Errors
-/// What is wrong with it.
+/// If the input is invalid; the error describes the problem.
 pub fn go_regex(pattern: &str) -> Result<Regex, String> {
     let wrong = |why: &str, at: &str| format!("error parsing regexp: {why}: `{at}`");
     let translated = translate(pattern).map_err(|at| wrong("missing closing ]", at))?;

@@ -23,7 +23,7 @@ impl Semver {
     /// Reads one.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// If the input is invalid; the error describes the problem.
     pub fn parse(text: &str) -> Result<Self, String> {
         if text.is_empty() {
             return Err("Version string empty".into());

@@ -58,7 +58,7 @@ struct Config {
     runtime: Runtime,
 }
 
-/// The link on which a container's own packets wait.
+/// The name of the IFB device that shapes a container's egress.
 pub fn ifb_name(network: &str, container: &str) -> String {
     hash(15, "bwp", &format!("{network}{container}"))
 }

@@ -71,13 +71,13 @@ pub enum Command {
     Add,
     /// Undo that.
     Del,
-    /// Say whether it is still so.
+    /// Verifies the attachment.
     Check,
     /// Releases the resources of attachments that no longer exist.
     Gc,
     /// Say whether an ADD would work.
     Status,
-    /// Say which versions are spoken.
+    /// Reports the supported versions.
     Version,
 }
 
@@ -133,7 +133,7 @@ pub struct Call {
     pub path: String,
     /// The network's name.
     pub network: String,
-    /// The version that the caller speaks.
+    /// The caller's CNI version.
     pub version: String,
     /// The complete configuration.
     pub config: Map<String, Value>,
@@ -154,8 +154,7 @@ impl Call {
     /// Parses an invocation. `variable` looks up the environment and returns "" if unset.
     ///
     /// # Errors
-    /// What the specification asks for is missing or malformed, or `since` is newer than what the
-    /// caller speaks.
+    /// If a required input is missing or malformed, or the caller's version is older than `since`.
     pub fn read(
         variable: impl Fn(&str) -> String,
         stdin: &[u8],
@@ -286,7 +285,7 @@ impl Call {
     /// The `CNI_ARGS` with these names. Others are an error unless `IgnoreUnknown` is set.
     ///
     /// # Errors
-    /// Arguments that are no pairs, or not known.
+    /// If an argument is not a pair, or is unknown.
     pub fn arguments(&self, known: &[&str]) -> Result<BTreeMap<String, String>, Failure> {
         let (mut found, mut unknown, mut ignore) = (BTreeMap::new(), Vec::new(), false);
         for pair in self.args.split(';').filter(|_| !self.args.is_empty()) {
@@ -308,7 +307,7 @@ impl Call {
     /// The attachments still in use, as passed to GC.
     ///
     /// # Errors
-    /// They are malformed, or not told at all: nothing may be undone then.
+    /// If the list is malformed or missing. Nothing may be released then.
     pub fn valid(&self) -> Result<Vec<Valid>, Failure> {
         let told = self.config.get("cni.dev/valid-attachments");
         let told = told.ok_or_else(|| Failure::from("cni.dev/valid-attachments is missing"))?;

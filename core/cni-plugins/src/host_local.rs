@@ -23,11 +23,11 @@ pub struct Addresses {
     pub routes: Vec<Route>,
     /// A container gets an address of each.
     pub sets: Vec<Vec<Range>>,
-    /// Addresses that the caller wants.
+    /// The requested IP addresses.
     pub requested: Vec<IpAddr>,
 }
 
-/// An address that may be given out, in its network, and the gateway there.
+/// A candidate address with its network and gateway.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Offer {
     /// The address.
@@ -36,7 +36,7 @@ pub struct Offer {
     pub gateway: IpAddr,
 }
 
-/// Addresses from `first` to `last`, but for the gateway's.
+/// The addresses from `first` to `last`, except the gateway's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Range {
     subnet: Cidr,
@@ -207,7 +207,7 @@ impl Addresses {
         }
     }
 
-    /// All addresses of a set, beginning behind the one that was given out last.
+    /// All addresses of a set, starting after the last allocated one.
     pub fn offers(&self, set: usize, last: Option<IpAddr>) -> impl Iterator<Item = Offer> {
         let ranges = &self.sets[set];
         let start = last.and_then(|last| {

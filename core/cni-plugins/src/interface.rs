@@ -96,9 +96,9 @@ pub struct BridgeConfig {
     pub bridge: String,
     /// The bridge has the gateway's address.
     pub is_gateway: bool,
-    /// And the container's default route leads there.
+    /// The bridge is also the container's default gateway.
     pub is_default_gateway: bool,
-    /// Other addresses of the bridge have to go.
+    /// Other addresses on the bridge are removed.
     pub force_address: bool,
     /// A packet may leave by the port that it came in by.
     pub hairpin_mode: bool,
@@ -106,7 +106,7 @@ pub struct BridgeConfig {
     pub promisc_mode: bool,
     /// Containers do not reach each other.
     pub port_isolation: bool,
-    /// Look for others with the same IPv6 address first.
+    /// Enables IPv6 duplicate address detection.
     #[serde(rename = "enabledad")]
     pub enable_dad: bool,
     /// The container's link stays down.
@@ -114,7 +114,7 @@ pub struct BridgeConfig {
     /// The VLAN that the container is in; 0 for none.
     pub vlan: u16,
     vlan_trunk: Option<Vec<TrunkItem>>,
-    /// Its port stays in the VLAN that the bridge gives all ports.
+    /// The port keeps the bridge's default VLAN.
     pub preserve_default_vlan: bool,
     /// Drops frames whose source is not the container's MAC address.
     #[serde(rename = "macspoofchk")]
@@ -165,9 +165,9 @@ impl TrunkItem {
 /// A VLAN of a bridge's port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PortVlan {
-    /// That of frames without a tag.
+    /// The VLAN of untagged frames.
     Native(u16),
-    /// One whose frames have its tag.
+    /// A tagged VLAN.
     Tagged(u16),
 }
 
@@ -175,7 +175,7 @@ impl BridgeConfig {
     /// Reads a call.
     ///
     /// # Errors
-    /// It contradicts itself, or asks for what is not there.
+    /// If the configuration is contradictory or unsupported.
     pub fn read(call: &Call) -> Result<Self, Failure> {
         let mut config: Self = call.decode()?;
         config.link.look_at()?;
@@ -204,8 +204,8 @@ impl BridgeConfig {
         self.vlan != 0 || self.vlan_trunk.is_some()
     }
 
-    /// The VLANs of the container's port, in the order in which it gets them: a trunk without a
-    /// native one has the first.
+    /// The VLANs of the container's port, in the order in which they are added. A trunk without a
+    /// native VLAN uses the first.
     pub fn vlans(&self) -> Vec<PortVlan> {
         let trunk = self.trunk.iter().map(|id| PortVlan::Tagged(*id));
         let native = (self.vlan != 0).then_some(PortVlan::Native(self.vlan));
@@ -214,20 +214,20 @@ impl BridgeConfig {
     }
 }
 
-/// `macvlan`, `ipvlan` and `vlan`: a link on another one.
+/// `macvlan`, `ipvlan` and `vlan`: a subinterface of another link.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct UpperConfig {
     /// The settings common to all interface plugins.
     #[serde(flatten)]
     pub link: LinkConfig,
-    /// The link below; that of the default route when empty.
+    /// The parent link; defaults to that of the default route.
     pub master: String,
-    /// How links on the same one reach each other.
+    /// The `macvlan` or `ipvlan` mode.
     pub mode: String,
     /// The link below is the container's.
     pub link_in_container: bool,
-    /// Packets to all that wait, of `macvlan`.
+    /// The broadcast queue length of `macvlan`.
     #[serde(rename = "bcqueuelen")]
     pub broadcast_queue: u32,
     /// The number of a `vlan`.
@@ -265,12 +265,12 @@ pub struct DeviceConfig {
     pub link: LinkConfig,
     /// By its name.
     pub device: String,
-    /// By its hardware address.
+    /// Selects the device by MAC address.
     pub hwaddr: String,
     /// Selects the device by its directory under `/sys/devices`.
     #[serde(rename = "kernelpath")]
     pub kernel_path: String,
-    /// By its place on the PCI bus.
+    /// Selects the device by PCI address.
     #[serde(rename = "pciBusID")]
     pub pci: String,
 }

@@ -22,7 +22,7 @@ pub struct Success {
     /// Routes of the container.
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "nullable")]
     pub routes: Vec<Route>,
-    /// How the container resolves names.
+    /// DNS settings for the container.
     #[serde(deserialize_with = "nullable")]
     pub dns: Dns,
 }
@@ -105,7 +105,7 @@ impl Route {
     }
 }
 
-/// How a container resolves names.
+/// DNS settings for the container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default)]
 pub struct Dns {

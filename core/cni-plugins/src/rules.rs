@@ -20,7 +20,7 @@ pub enum Table {
     Filter,
 }
 
-/// Whether something has to be so, or must not be.
+/// Whether a match is negated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sense {
     /// It has to.
@@ -78,7 +78,7 @@ pub enum Target {
 /// A rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rule {
-    /// All of these have to be so.
+    /// The matches, all of which must hold.
     pub matches: Vec<Match>,
     /// The rule's target (`-j`).
     pub target: Target,
@@ -93,10 +93,10 @@ pub enum Place {
     First,
 }
 
-/// Rules that a chain has to have; it is made where it is missing.
+/// The rules that a chain must contain. The chain is created if missing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Chain {
-    /// Of which family's `iptables`.
+    /// The IP family of the `iptables` to use.
     pub family: Family,
     /// The table.
     pub table: Table,

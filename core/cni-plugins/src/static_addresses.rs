@@ -56,7 +56,7 @@ fn ip(what: &str, text: &str, gateway: Option<IpAddr>) -> Result<Ip, Failure> {
 /// The result of a call of `static`.
 ///
 /// # Errors
-/// An address is none.
+/// If an address is invalid.
 pub fn static_addresses(call: &Call) -> Result<Success, Failure> {
     let config: Config = call.decode()?;
     let ipam = config.ipam.ok_or("IPAM config missing 'ipam' key")?;

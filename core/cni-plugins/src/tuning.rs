@@ -25,7 +25,7 @@ pub struct Wanted {
     /// All-multicast mode.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub allmulti: Option<bool>,
-    /// Packets that wait to be sent.
+    /// The transmit queue length.
     #[serde(rename = "txQLen", skip_serializing_if = "Option::is_none")]
     pub queue: Option<u32>,
 }
@@ -108,7 +108,7 @@ impl Tuning {
     }
 }
 
-/// The file of a kernel setting of the network; `IFNAME` stands for the link.
+/// The file of a network sysctl; `IFNAME` is replaced by the interface name.
 ///
 /// # Errors
 /// A name that leads anywhere else.
@@ -121,10 +121,10 @@ pub fn sysctl_path(key: &str, interface: &str) -> Result<String, Failure> {
     }
 }
 
-/// Whether a list of regular expressions, one a line, has one for a setting.
+/// Whether a sysctl matches an allow list of regular expressions, one per line.
 ///
 /// # Errors
-/// A line that is none.
+/// If a line is not a valid regular expression.
 pub fn is_allowed(list: &str, key: &str) -> Result<bool, Failure> {
     for line in list.lines().map(str::trim).filter(|line| !line.is_empty()) {
         let expression = regex::Regex::new(line).map_err(|error| error.to_string())?;

@@ -12,7 +12,7 @@ use crate::list::Refused;
 /// Parses an ADD result and converts it to `version`, for the next plugin.
 ///
 /// # Errors
-/// It is no JSON object.
+/// If it is not a JSON object.
 pub fn result(version: &str, stdout: &[u8]) -> Result<Value, Refused> {
     let read: Result<Value, _> = serde_json::from_slice(stdout);
     let mut result = match read {

@@ -48,7 +48,7 @@ impl Verb {
     }
 }
 
-/// The connection that a Pod wants.
+/// A Pod's requested network attachment.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Wanted {
     /// The sandbox.
@@ -63,14 +63,14 @@ pub struct Wanted {
     pub name: String,
     /// The Pod's uid.
     pub uid: String,
-    /// Ports of the node that lead to the Pod.
+    /// Forwarding of host ports to a Pod (`hostPort`).
     pub port_mappings: Vec<PortMapping>,
     /// How much may flow.
     pub bandwidth: Option<Bandwidth>,
-    /// Addresses that the Pod wants.
+    /// The requested IP addresses.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ips: Vec<String>,
-    /// The hardware address that it wants; empty for none.
+    /// The requested MAC address; empty for none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub mac: String,
     /// The Pod's name for the network; empty for its primary network.
@@ -78,7 +78,7 @@ pub struct Wanted {
     pub network: String,
 }
 
-/// A port of the node that leads to the Pod, as the capability `portMappings` spells it.
+/// Forwarding of host ports to a Pod (`hostPort`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct PortMapping {

@@ -39,7 +39,7 @@ fn refuse<T>(why: impl Into<String>) -> Result<T, Refused> {
 pub struct List {
     /// The network's name.
     pub name: String,
-    /// The version in which its plugins are spoken to.
+    /// The CNI version used with its plugins.
     pub version: String,
     /// At least one.
     pub plugins: Vec<Plugin>,
@@ -96,7 +96,7 @@ impl List {
     /// Reads a file: a list of plugins (`*.conflist`), or one plugin.
     ///
     /// # Errors
-    /// It is no JSON, lacks something, or asks for a version that is not spoken.
+    /// If it is not JSON, is incomplete, or needs an unsupported version.
     pub fn decode(file: &str, content: &[u8]) -> Result<Self, Refused> {
         let config: Map<String, Value> = serde_json::from_slice(content)
             .map_err(|error| Refused(format!("error parsing configuration: {error}")))?;

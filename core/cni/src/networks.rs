@@ -45,12 +45,11 @@ fn short(text: &str) -> NetworkAttachment {
     NetworkAttachment { name, namespace, interface, ..NetworkAttachment::default() }
 }
 
-/// Reads the annotation of a Pod: a JSON list, or names with commas between them. Links without a
-/// name are `net1`, `net2` and so on, by their place.
+/// Parses a Pod's annotation: a JSON list, or comma-separated names. Unnamed interfaces become
+/// `net1`, `net2` and so on, by position.
 ///
 /// # Errors
-/// It is neither, names something that cannot be or is another namespace's, or asks for what is not
-/// known.
+/// If it is malformed, has an invalid name, refers to another namespace, or has unknown options.
 pub fn attachments(annotation: &str, namespace: &str) -> Result<Vec<NetworkAttachment>, Refused> {
     let text = annotation.trim();
     if text.len() > MAX_ANNOTATION {
@@ -102,7 +101,7 @@ impl List {
     /// The plugins of a further network.
     ///
     /// # Errors
-    /// Its configuration is of no use, or does not let Pods choose what this one wants.
+    /// If the configuration is invalid, or lacks a capability that the Pod's request needs.
     pub fn further(network: &NetworkAttachment) -> Result<Self, Refused> {
         let NetworkAttachment { name, namespace, config, ips, mac, .. } = network;
         let wrong = |why: &str| {
@@ -137,7 +136,7 @@ impl List {
 }
 
 impl Wanted {
-    /// The same sandbox's connection with a further network.
+    /// The same sandbox's attachment to an additional network.
     #[must_use]
     pub fn further(&self, network: &NetworkAttachment) -> Self {
         Self {

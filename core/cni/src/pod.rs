@@ -19,7 +19,7 @@ impl Wanted {
     /// The connection of a sandbox, whose network namespace a path names.
     ///
     /// # Errors
-    /// An annotation about bandwidth is no quantity between 1k and 1P.
+    /// If a bandwidth annotation is not a quantity between 1k and 1P.
     pub fn of(config: &PodSandboxConfig, id: &str, netns: &str) -> Result<Self, Refused> {
         Ok(Self {
             sandbox: id.into(),
@@ -35,7 +35,7 @@ impl Wanted {
     }
 }
 
-/// The ports of the node that lead to a sandbox.
+/// The host port mappings of a sandbox.
 pub fn port_mappings(config: &PodSandboxConfig) -> Vec<PortMapping> {
     let mapped = config.port_mappings.iter().filter(|mapping| mapping.host_port > 0);
     let mappings = mapped.map(|mapping| PortMapping {

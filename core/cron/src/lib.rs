@@ -15,7 +15,7 @@ use jiff::{SignedDuration, Timestamp, ToSpan};
 /// After so many years without a match there is none.
 const YEARS: i16 = 5;
 
-/// When something is due, again and again.
+/// A cron schedule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Schedule(Kind);
 
@@ -161,7 +161,7 @@ impl Schedule {
     /// Reads a schedule.
     ///
     /// # Errors
-    /// What is wrong with it, in robfig's words.
+    /// If the schedule is invalid, with robfig's message.
     pub fn parse(text: &str) -> Result<Self, String> {
         if text.is_empty() {
             return Err("empty spec string".to_string());

@@ -18,7 +18,7 @@ pub fn is_attached_to(node: &Value, volume: &str) -> bool {
 /// The publish context that the driver's controller returned when it attached the volume.
 ///
 /// # Errors
-/// The volume is not attached; upstream's words.
+/// If the volume is not attached, with upstream's message.
 pub fn publish_context(
     attachment: &Value,
     handle: &str,

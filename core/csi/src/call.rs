@@ -81,7 +81,7 @@ impl CallError {
         })
     }
 
-    /// Whether the driver may still be at it, or at an earlier call of the same.
+    /// Whether this call, or an earlier identical one, may still be in progress.
     pub fn may_be_in_progress(&self) -> bool {
         self.is_out_of_resources()
             || matches!(self.code, CANCELED | DEADLINE_EXCEEDED | ABORTED | UNAVAILABLE)
@@ -93,7 +93,7 @@ impl CallError {
         self.code == RESOURCE_EXHAUSTED
     }
 
-    /// Whether the same call will never do.
+    /// Whether the request is infeasible, so that a retry cannot succeed.
     pub fn is_infeasible(&self) -> bool {
         matches!(self.code, INVALID_ARGUMENT | OUT_OF_RANGE | NOT_FOUND)
     }

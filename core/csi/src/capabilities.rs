@@ -30,17 +30,17 @@ fn has(list: &[String], name: &str) -> bool {
 }
 
 impl DriverCapabilities {
-    /// Whether its Controller service is another process, as of most vendors' DaemonSets.
+    /// Whether its Controller service runs in another process, as with most vendors' DaemonSets.
     pub fn has_controller_elsewhere(&self) -> bool {
         self.controller.is_none() && has(&self.plugin, "CONTROLLER_SERVICE")
     }
 
-    /// Whether its volumes are not everywhere.
+    /// Whether its volumes have topology constraints.
     pub fn has_topology(&self) -> bool {
         has(&self.plugin, "VOLUME_ACCESSIBILITY_CONSTRAINTS")
     }
 
-    /// Whether its controller can do something.
+    /// Whether its controller has a capability.
     pub fn controller_can(&self, name: &str) -> bool {
         self.controller.as_deref().is_some_and(|own| has(own, name))
     }
@@ -48,7 +48,7 @@ impl DriverCapabilities {
     /// Fails if the controller lacks a capability.
     ///
     /// # Errors
-    /// It cannot, in upstream's words.
+    /// If the capability is missing, with upstream's message.
     pub fn require(&self, name: &str, feature: &str) -> Result<(), String> {
         let missing = || {
             format!(
@@ -59,7 +59,7 @@ impl DriverCapabilities {
         if self.controller_can(name) { Ok(()) } else { Err(missing()) }
     }
 
-    /// Whether it makes volumes larger on nodes.
+    /// Whether it supports node-side expansion.
     pub fn expands_on_nodes(&self) -> bool {
         has(&self.node, "EXPAND_VOLUME")
     }

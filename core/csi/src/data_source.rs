@@ -28,7 +28,7 @@ fn mode(object: &Value) -> &str {
 /// PersistentVolume, null if missing.
 ///
 /// # Errors
-/// It cannot be cloned, in upstream's words.
+/// If the source cannot be cloned, with upstream's message.
 pub fn clone_source(
     claim: &Value,
     name: &str,
@@ -77,7 +77,7 @@ pub fn clone_source(
 /// VolumeSnapshotContent, null if missing.
 ///
 /// # Errors
-/// It cannot be restored, in upstream's words.
+/// If the snapshot cannot be restored, with upstream's message.
 pub fn snapshot_source(
     claim: &Value,
     name: &str,

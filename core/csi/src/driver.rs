@@ -19,7 +19,7 @@ const CONTROLLERS: [(&str, ControllerMode); 2] = [
     ("csi.knarr.io/local-controller", ControllerMode::Local),
 ];
 
-/// A CSIDriver, as far as volumes are made and mounted by it.
+/// The CSIDriver fields used to provision and mount volumes.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct CsiDriver {
@@ -39,9 +39,9 @@ struct Metadata {
 /// Which instance of the Controller service handles a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ControllerMode {
-    /// That of one node, for all volumes.
+    /// One node's instance handles all volumes.
     Central,
-    /// That of the node where the volume is: each makes its own.
+    /// Each node's instance handles its own volumes.
     Local,
 }
 
@@ -76,10 +76,10 @@ pub struct TokenRequest {
 }
 
 impl CsiDriver {
-    /// How its Controller service is called from here, and on which nodes; `None`: others do that.
+    /// The mode and node selector for calling its Controller service; `None` if sidecars do that.
     ///
     /// # Errors
-    /// An annotation says something that it cannot.
+    /// If an annotation is invalid.
     pub fn controller(&self) -> Option<Result<(ControllerMode, LabelSelector), String>> {
         let annotations = &self.metadata.annotations;
         let said = |(key, mode)| Some((key, mode, annotations.get(key)?));
@@ -117,15 +117,15 @@ impl CsiDriver {
         self.spec.as_ref().map_or(&[], |spec| &spec.token_requests)
     }
 
-    /// Whether it gets them among the secrets, not among the attributes.
+    /// Whether it receives tokens as secrets rather than as volume attributes.
     pub fn wants_tokens_as_secrets(&self) -> bool {
         self.spec.as_ref().is_some_and(|spec| spec.service_account_token_in_secrets)
     }
 
-    /// Whether the driver serves volumes that live as long.
+    /// Checks that the driver supports the volume's lifecycle mode.
     ///
     /// # Errors
-    /// It does not, in upstream's words.
+    /// If the mode is unsupported, with upstream's message.
     pub fn supports(&self, volume: &Volume) -> Result<(), String> {
         let (mode, name) = (volume.mode.as_str(), &volume.driver);
         let Some(spec) = &self.spec else {

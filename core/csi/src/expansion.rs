@@ -20,7 +20,7 @@ pub(crate) const CONDITIONS: [&str; 4] =
 /// A pending node-side expansion of a volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Expansion {
-    /// As its objects write it.
+    /// The size as a quantity string.
     pub size: String,
     /// Bytes.
     pub bytes: i64,

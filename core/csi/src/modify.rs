@@ -72,7 +72,7 @@ impl Modify<'_> {
         secret_of(self.volume, MODIFY_SECRET)
     }
 
-    /// The message that has the driver modify the volume. It may hold secrets: never log it.
+    /// The ControllerModifyVolume request. It may hold secrets: never log it.
     pub fn request(&self, class: &Value, secrets: &BTreeMap<String, String>) -> Value {
         let parameters = &class["parameters"];
         json!({
@@ -83,14 +83,14 @@ impl Modify<'_> {
         })
     }
 
-    /// The claim once the volume has the class.
+    /// The claim update after a successful modification.
     pub fn finished(&self, class: &str) -> Value {
         let mut claim = self.with(Value::Null, &[]);
         claim["status"]["currentVolumeAttributesClassName"] = class.into();
         claim
     }
 
-    /// The claim once the driver has refused.
+    /// The claim update after the driver returned an error.
     pub fn failed(&self, class: &str, error: &CallError, now: &str) -> Value {
         let state = if error.is_invalid() { "Infeasible" } else { "InProgress" };
         let state = json!({"targetVolumeAttributesClassName": class, "status": state});

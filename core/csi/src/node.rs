@@ -85,7 +85,7 @@ pub fn without_driver(csi_node: &Value, driver: &str) -> Option<Value> {
 /// `None` if the Node is up to date.
 ///
 /// # Errors
-/// The node has another label where the driver says it is; upstream's words.
+/// If a topology label conflicts with the Node's, with upstream's message.
 pub fn node_patch(
     node: &Value,
     driver: &str,

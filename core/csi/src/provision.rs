@@ -20,7 +20,7 @@ use crate::resize::size_of;
 use crate::topology::{Places, node_affinity};
 use crate::{DriverCapabilities, text};
 
-/// A PersistentVolume's finalizer: the driver has the volume still.
+/// A PersistentVolume finalizer, present until the driver has deleted the volume.
 pub const PROVISIONER_FINALIZER: &str = "external-provisioner.volume.kubernetes.io/finalizer";
 /// A PersistentVolume's annotations: the Secret with which it is deleted, and modified.
 const DELETION_SECRET: &str = "volume.kubernetes.io/provisioner-deletion-secret";
@@ -33,11 +33,11 @@ pub enum DataSource {
     Claim(String),
     /// This VolumeSnapshot, in the same namespace.
     Snapshot(String),
-    /// Something that a populator of others fills volumes with.
+    /// A source that an external volume populator handles.
     Other,
 }
 
-/// A claim on the way to a volume of its own.
+/// A claim that is being provisioned.
 pub struct Provision<'a> {
     claim: &'a Value,
     class: &'a Value,
@@ -89,7 +89,8 @@ impl<'a> Provision<'a> {
     /// The source of a new volume's content.
     ///
     /// # Errors
-    /// It cannot be one, or the driver cannot do that; upstream's words, as for all that follows.
+    /// If the source is invalid or the driver does not support it. This and the following methods
+    /// use upstream's messages.
     pub fn data_source(&self) -> Result<Option<DataSource>, String> {
         let spec = &self.claim["spec"];
         let source = match &spec["dataSource"] {
@@ -131,7 +132,7 @@ impl<'a> Provision<'a> {
         self.parameters().secret(PROVISIONER)
     }
 
-    /// The message that has the driver make the volume. It may hold secrets: never log it.
+    /// The CreateVolume request. It may hold secrets: never log it.
     ///
     /// # Errors
     /// There can be no such volume.

@@ -37,7 +37,7 @@ pub(crate) fn secret_ref(secret: &Value) -> Option<ObjectKey> {
     secret.is_object().then(|| ObjectKey::new(text(&secret["namespace"]), text(&secret["name"])))
 }
 
-/// The message that has a PersistentVolume attached. It may hold secrets: never log it.
+/// The ControllerPublishVolume request. It may hold secrets: never log it.
 ///
 /// # Errors
 /// Its access modes do not go together.
@@ -60,7 +60,7 @@ pub fn publish_request(
     }))
 }
 
-/// The message that has a PersistentVolume detached. It may hold secrets: never log it.
+/// The ControllerUnpublishVolume request. It may hold secrets: never log it.
 pub fn unpublish_request(
     volume: &Value,
     node_id: &str,

@@ -22,7 +22,7 @@ pub struct Capabilities {
     pub expand_volume: bool,
     /// SINGLE_NODE_MULTI_WRITER: it distinguishes one writer on a node from several.
     pub single_node_multi_writer: bool,
-    /// VOLUME_MOUNT_GROUP: it gives the files to a group itself.
+    /// VOLUME_MOUNT_GROUP: the driver applies `fsGroup` itself.
     pub volume_mount_group: bool,
 }
 
@@ -55,11 +55,11 @@ pub struct MountRequest {
 pub struct Token {
     /// The token.
     pub token: String,
-    /// When it is worth nothing any more.
+    /// The expiry time.
     pub expiration_timestamp: String,
 }
 
-/// A volume on its way to a Pod.
+/// The inputs for mounting a volume into a Pod.
 #[derive(Clone, Copy)]
 pub struct MountContext<'a> {
     /// The volume.
@@ -70,7 +70,7 @@ pub struct MountContext<'a> {
     pub capabilities: Capabilities,
     /// The Pod.
     pub pod: &'a PodInfo,
-    /// The group that the Pod's volumes belong to.
+    /// The Pod's `fsGroup`.
     pub fs_group: Option<u32>,
 }
 
@@ -111,7 +111,7 @@ impl MountContext<'_> {
         request
     }
 
-    /// Whether the node gives the files to the Pod's group, and to which.
+    /// The group that the kubelet must apply to the files, if any.
     pub fn group_to_give(self) -> Option<u32> {
         let is_nodes = !self.capabilities.volume_mount_group && !self.volume.is_block;
         self.fs_group.filter(|_| is_nodes && self.driver.changes_group(self.volume))

@@ -89,12 +89,12 @@ impl Resize<'_> {
         (!is_told).then_some(claim)
     }
 
-    /// The Secret with which the volume is made larger.
+    /// The Secret for ControllerExpandVolume.
     pub fn secret(&self) -> Option<ObjectKey> {
         secret_ref(&self.volume["spec"]["csi"]["controllerExpandSecretRef"])
     }
 
-    /// The message that has the driver make the volume larger. It may hold secrets: never log it.
+    /// The ControllerExpandVolume request. It may hold secrets: never log it.
     ///
     /// # Errors
     /// The volume's access modes do not go together.
@@ -127,7 +127,7 @@ impl Resize<'_> {
         })
     }
 
-    /// The claim once all is done, as the nodes have no part in it.
+    /// The claim update after an expansion that needs no node-side step.
     pub fn finished(&self, size: &str) -> Value {
         let mut claim = self.with(|status| {
             status["capacity"]["storage"] = size.into();
@@ -139,7 +139,7 @@ impl Resize<'_> {
         claim
     }
 
-    /// The claim once the driver has refused.
+    /// The claim update after the driver returned an error.
     pub fn failed(&self, error: &CallError, now: &str) -> Value {
         self.with(|status| {
             let mut conditions: Vec<Value> = other(self.claim, &[ERROR]);

@@ -11,7 +11,7 @@ use serde_json::Value;
 /// A Secret's data, decoded to strings.
 ///
 /// # Errors
-/// A value is none; it is not shown.
+/// If a value is not UTF-8 text. The value is not quoted.
 pub fn credentials(secret: &Value) -> Result<BTreeMap<String, String>, String> {
     let entries = secret["data"].as_object().into_iter().flatten();
     let decoded = entries.map(|(key, value)| {

@@ -10,13 +10,13 @@ use serde_json::{Value, json};
 
 use crate::text;
 
-/// A place: labels of nodes, all of which hold there.
+/// A topology: node labels that must all match.
 pub type Segments = BTreeMap<String, String>;
 
-/// Whether a volume may be anywhere that its class allows, or only where its first Pod is.
+/// Whether the selected node's topology is required or only preferred.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Strictness {
-    /// Anywhere; where the Pod is if that can be.
+    /// Any allowed topology, preferably that of the Pod's node.
     #[default]
     Preferred,
     /// Only the topology of the Pod's node (`--strict-topology`).
@@ -30,11 +30,11 @@ pub struct Places {
     pub selected: Option<Segments>,
     /// The topologies of all the driver's nodes.
     pub all: Vec<Segments>,
-    /// Whether others than the selected one will do.
+    /// Whether the selected node's topology is required or only preferred.
     pub strictness: Strictness,
 }
 
-/// The place of a node with these labels by a driver's topology keys; `None`: it has not all.
+/// A node's topology for a driver's keys; `None` if a label is missing.
 pub fn place<'a>(
     labels: &BTreeMap<String, String>,
     keys: impl Iterator<Item = &'a str>,

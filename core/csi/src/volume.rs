@@ -14,10 +14,10 @@ use crate::{or_default, text};
 /// The volume's lifecycle mode: persistent or ephemeral.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LifecycleMode {
-    /// Its own: a PersistentVolume.
+    /// A PersistentVolume.
     #[default]
     Persistent,
-    /// The Pod's that it is written into.
+    /// An inline volume that lives as long as its Pod.
     Ephemeral,
 }
 
@@ -73,7 +73,7 @@ pub struct Volume {
     pub stage_secret: Option<ObjectKey>,
     /// The Secret for publishing it.
     pub publish_secret: Option<ObjectKey>,
-    /// The Secret for making it larger on the node.
+    /// The Secret for NodeExpandVolume.
     pub expand_secret: Option<ObjectKey>,
 }
 
@@ -131,7 +131,7 @@ impl Volume {
         })
     }
 
-    /// A volume that is written into a Pod, if a driver serves it.
+    /// Reads an inline volume of a Pod; `None` unless it is a CSI volume.
     pub fn ephemeral(pod: &PodInfo, volume: &Value) -> Option<Self> {
         let source = Source::deserialize(&volume["csi"]).ok()?;
         let name = text(&volume["name"]);

@@ -13,7 +13,7 @@ use crate::{Finding, Snapshot};
 /// Why a Pod does not reach a port of another: `FROM TO:PORT`, each `NAME` or `NAMESPACE/NAME`.
 ///
 /// # Errors
-/// When a Pod does not exist or has no address, or the words are none of this form.
+/// If a Pod does not exist or has no address, or the arguments are malformed.
 pub fn connection(
     words: &[String],
     namespace: &str,

@@ -132,7 +132,7 @@ pub(crate) fn list<'a>(
     tree.pointer(pointer).and_then(Value::as_array).into_iter().flatten()
 }
 
-/// Why an object is not as it should be.
+/// Explains why an object is not healthy.
 ///
 /// # Errors
 /// When it cannot be read, or does not exist.

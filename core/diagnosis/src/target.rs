@@ -14,7 +14,7 @@ const DEFINITIONS: Resource = Resource::new("apiextensions.k8s.io/v1", "customre
 /// The object to explain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
-    /// The kind as it stands in sentences: `pod`.
+    /// The kind's singular name: `pod`.
     pub kind: String,
     /// Plural and group: `deployments.apps`.
     pub resource: String,

@@ -44,7 +44,7 @@ impl Clients {
     /// Applies a watch event for the node's Pods.
     ///
     /// # Errors
-    /// When an object is no Pod.
+    /// If the object is not a Pod.
     pub fn apply(&mut self, change: &Change) -> Result<(), serde_json::Error> {
         match change {
             Change::Put(bytes, _) => {

@@ -22,7 +22,7 @@ pub enum Record {
     Text(String),
     /// SRV, of priority 0.
     Service {
-        /// Its share among its kin.
+        /// The SRV weight.
         weight: u16,
         /// The port.
         port: u16,
@@ -35,7 +35,7 @@ pub enum Record {
         domain: String,
         /// The version of the zone.
         serial: u32,
-        /// For how long "no" is remembered, in seconds.
+        /// The negative caching TTL, in seconds.
         least: u32,
     },
 }
@@ -86,12 +86,12 @@ pub enum Found {
     Name {
         /// Its own.
         records: Vec<Record>,
-        /// Those of the hosts it names.
+        /// The addresses of the hosts that the records name.
         hosts: Vec<(String, IpAddr)>,
     },
-    /// It is of the zone, and not there.
+    /// The name is in the zone but does not exist.
     Nothing,
-    /// It is none of the zone's.
+    /// The name is outside the zone.
     Elsewhere,
 }
 

@@ -24,24 +24,24 @@ const QUESTION: [u8; 2] = [0xc0, HEADER as u8];
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Code {
-    /// It was answered, if only by "no such data".
+    /// Success, possibly with no data.
     NoError = 0,
-    /// It cannot be understood.
+    /// The query is malformed.
     FormErr = 1,
     /// This server or an upstream server failed.
     ServFail = 2,
     /// The name does not exist.
     NxDomain = 3,
-    /// That kind of query is not known here.
+    /// The query kind is not implemented.
     NotImp = 4,
-    /// It is not answered on purpose.
+    /// The query is refused by policy.
     Refused = 5,
 }
 
 /// Why a message is not a valid query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Malformed {
-    /// Nothing to answer to: too short, or an answer itself.
+    /// Must not be answered: too short, or itself a response.
     Silent,
     /// To be answered with this code; the header's id and flags are in the message.
     Refuse(Code),
@@ -58,13 +58,13 @@ impl fmt::Display for Malformed {
 /// One question.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Query {
-    /// The client's number for it.
+    /// The query id.
     pub id: u16,
     /// The name in lower case, without the last dot.
     pub name: String,
     /// The query type.
     pub kind: u16,
-    /// How long an answer by UDP may be, in bytes.
+    /// The maximum UDP response size, in bytes.
     pub udp_limit: usize,
     /// Whether the client speaks EDNS.
     pub edns: bool,
@@ -146,7 +146,7 @@ impl Query {
             && message.get(HEADER..end).is_some_and(|q| q.eq_ignore_ascii_case(&self.question))
     }
 
-    /// Another server's answer to the same question, made ours: our number, our question.
+    /// Rewrites an upstream response with this query's id and question.
     pub fn adopt(&self, message: &[u8]) -> Vec<u8> {
         let mut out = message.to_vec();
         out[..2].copy_from_slice(&self.id.to_be_bytes());

@@ -72,7 +72,7 @@ impl Zone {
     /// Applies a watch event.
     ///
     /// # Errors
-    /// When an object is not what its resource says.
+    /// If the object does not decode as its resource.
     pub fn apply(&mut self, resource: Resource, change: &Change) -> Result<(), serde_json::Error> {
         if resource == Self::NAMESPACES {
             return self.all_namespaces.apply(change);
@@ -322,7 +322,7 @@ impl Zone {
         reply.finish()
     }
 
-    /// Answers that a name stands for another one, which has these addresses.
+    /// Answers with a CNAME to `target` and its addresses.
     pub fn alias(
         &self,
         query: &Query,

@@ -27,7 +27,7 @@ struct Shares {
     consumed: Capacities,
 }
 
-/// The devices that claims have.
+/// The devices allocated to claims.
 #[derive(Debug, Default)]
 pub struct AllocatedState {
     /// As a whole, and by how many claims: more than one is a mistake, but not for long.
@@ -36,7 +36,7 @@ pub struct AllocatedState {
 }
 
 impl AllocatedState {
-    /// A claim has these devices.
+    /// Records an allocation.
     pub fn insert(&mut self, allocation: &Allocation) {
         for result in allocation.results().iter().filter(|result| !result.admin_access) {
             match &result.share_id {
@@ -52,7 +52,7 @@ impl AllocatedState {
         add(&mut shares.consumed, consumed);
     }
 
-    /// A claim has these devices no longer.
+    /// Removes an allocation.
     pub fn remove(&mut self, allocation: &Allocation) {
         for result in allocation.results().iter().filter(|result| !result.admin_access) {
             let device = result.id();
@@ -91,7 +91,7 @@ impl AllocatedState {
         self.shared.get(device).map(|shares| &shares.consumed)
     }
 
-    /// The devices that are taken as a whole.
+    /// The exclusively allocated devices.
     pub fn devices(&self) -> Vec<&DeviceId> {
         self.whole.keys().collect()
     }

@@ -24,11 +24,11 @@ pub type Classes = BTreeMap<Box<str>, DeviceClass>;
 /// Why nothing was allocated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AllocationError {
-    /// The node has not all devices that are needed.
+    /// The node lacks some of the required devices.
     NotFound,
     /// The node's pools cannot be used.
     Node(String),
-    /// No node will do while claims, classes and slices are as they are.
+    /// Allocation fails on every node until claims, classes or slices change.
     Fatal(String),
     /// There are too many combinations.
     TooManySteps,
@@ -77,11 +77,11 @@ pub(crate) struct ClaimData<'a> {
 }
 
 impl<'a> Allocator<'a> {
-    /// `status.allocation` for each of the claims, if a node has all their devices. `steps` is how
-    /// many devices may still be looked at, `share_id` makes a uid for each share of a device.
+    /// The `status.allocation` of each claim, if the node can satisfy all. `steps` is the remaining
+    /// search budget in devices; `share_id` generates a uid for each device share.
     ///
     /// # Errors
-    /// Why there is none.
+    /// If no allocation is possible.
     pub fn allocate(
         &self,
         node: &Node<'_>,

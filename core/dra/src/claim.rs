@@ -163,7 +163,7 @@ pub struct ResourceClaim {
     pub uid: Box<str>,
     /// The version that was read.
     pub resource_version: Box<str>,
-    /// Whether it is on its way out.
+    /// Whether it is being deleted.
     pub is_deleting: bool,
     /// The claim's finalizers.
     pub finalizers: Vec<Box<str>>,
@@ -240,7 +240,7 @@ pub struct DeviceResult {
     pub pool: Box<str>,
     /// Its name.
     pub device: Box<str>,
-    /// Others may have it as well.
+    /// Admin access: the device may also be allocated to others.
     pub admin_access: bool,
     /// Identifies the share, if the device is shared.
     #[serde(rename = "shareID")]
@@ -357,7 +357,7 @@ impl From<ClaimObject> for ResourceClaim {
     }
 }
 
-/// Whether a Pod can be bound that waits for a claim's devices.
+/// The state of the binding conditions of a claim's devices.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Readiness {
     /// It can.
@@ -369,7 +369,7 @@ pub enum Readiness {
 }
 
 impl ResourceClaim {
-    /// How far the devices are that take time to be bound.
+    /// The state of the binding conditions of a claim's devices.
     pub fn readiness(&self) -> Readiness {
         let results = self.allocation.iter().flat_map(Allocation::results);
         let mut readiness = Readiness::Ready;

@@ -217,7 +217,7 @@ pub(crate) struct DeviceTaint {
     pub(crate) effect: Box<str>,
 }
 
-/// A taint that a request puts up with.
+/// A toleration of a taint.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct DeviceToleration {

@@ -18,13 +18,13 @@ pub const EXTENDED_CLAIM_ANNOTATION: &str = "resource.kubernetes.io/extended-res
 /// Before the name of a DeviceClass: the resource that each class stands for.
 const CLASS_PREFIX: &str = "deviceclass.resource.kubernetes.io/";
 
-/// Whether a class may stand for a resource of this name.
+/// Whether a name is an extended resource that a class can back.
 pub fn is_extended_resource(name: &str) -> bool {
     let is_own = !name.contains("kubernetes.io/") && !name.starts_with("requests.");
     name.starts_with(CLASS_PREFIX) || name.contains('/') && is_own
 }
 
-/// The class that stands for a resource; of several the newest.
+/// The class that backs a resource; the newest if there are several.
 pub fn class_of_resource<'a>(classes: &'a Classes, resource: &str) -> Option<&'a DeviceClass> {
     if let Some(name) = resource.strip_prefix(CLASS_PREFIX) {
         return classes.get(name);
@@ -43,7 +43,7 @@ pub struct ExtendedRequests {
     pub index: usize,
     /// Whether it exits before the next container starts.
     pub is_short_lived: bool,
-    /// The place of each among all its requests in the order of their names, and how many it wants.
+    /// For each resource, its index among the container's requests sorted by name, and the count.
     pub resources: BTreeMap<String, (usize, i64)>,
 }
 

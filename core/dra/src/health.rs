@@ -21,7 +21,7 @@ const MAX_DEVICES: usize = 4096;
 /// The health of a device.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum HealthStatus {
-    /// Nothing, or nothing new.
+    /// The health is unknown or stale.
     #[default]
     Unknown,
     /// It works.

@@ -76,7 +76,7 @@ pub fn is_for_pod(
 /// `is_generated`: the claim was made for the Pod.
 ///
 /// # Errors
-/// The Pod may not have these devices, or there are none; upstream's texts.
+/// If the claim is not allocated or the Pod may not use it, with upstream's message.
 pub fn drivers_to_prepare(
     pod: &Value,
     claim: &Value,
@@ -111,7 +111,7 @@ pub fn drivers_to_prepare(
 /// A device that its driver has made ready for a claim.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PreparedDevice {
-    /// The requests that it was allocated for; none: all.
+    /// The requests that it was allocated for; empty means all.
     pub requests: Vec<String>,
     /// The CDI device names for the container runtime.
     pub cdi_devices: Vec<String>,

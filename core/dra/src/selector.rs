@@ -66,7 +66,7 @@ fn max_elements(path: &[Arc<str>]) -> Option<u64> {
 pub enum CheckError {
     /// The expression is not a valid device selector.
     Invalid(String),
-    /// It could cost too much.
+    /// Its estimated cost exceeds the limit.
     TooComplex,
 }
 
@@ -111,7 +111,7 @@ impl Selector {
     /// The maximum estimated cost of an expression.
     ///
     /// # Errors
-    /// It is none.
+    /// If the expression is invalid.
     pub fn max_cost(expression: &str) -> Result<u64, String> {
         let sizes =
             |path: &[Arc<str>], _: &Type| max_elements(path).map(|max| Estimate { min: 0, max });

@@ -48,7 +48,7 @@ pub enum Provider {
     Kms(Kms),
 }
 
-/// The keys of a provider; the first one writes.
+/// A provider's keys. The first encrypts.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
 #[serde(deny_unknown_fields)]
 pub struct Keys {
@@ -108,7 +108,7 @@ impl Configuration {
     /// Reads a configuration.
     ///
     /// # Errors
-    /// When it is none, or would not protect what it means to.
+    /// If it is invalid, or would not protect a resource that it lists.
     pub fn read(tree: &Value) -> Result<Self, String> {
         let read = Self::deserialize(tree).map_err(|error| error.to_string())?;
         let Self { kind, api_version, resources } = &read;
@@ -241,7 +241,7 @@ impl Provider {
         Ok(())
     }
 
-    /// The keys, the one that writes first.
+    /// The keys. The first encrypts.
     pub fn keys(&self) -> &[Key] {
         match self {
             Self::Aesgcm(keys) | Self::Aescbc(keys) | Self::Secretbox(keys) => &keys.keys,

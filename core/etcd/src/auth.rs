@@ -125,11 +125,11 @@ pub enum Edit {
     RoleDelete(String),
     /// A role permits more.
     RoleGrant(String, Option<Permission>),
-    /// A role permits less: key and range end, as they were granted.
+    /// Revokes a role's permission, by the key and range end that were granted.
     RoleRevoke(String, Bytes, Bytes),
 }
 
-/// Users and roles as they stand.
+/// The current users and roles.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Auth {
     settings: u64,
@@ -201,7 +201,7 @@ impl Auth {
         self.enabled
     }
 
-    /// How often users and roles were changed, plus one.
+    /// The auth revision: the number of changes plus one.
     pub fn revision(&self) -> u64 {
         self.revision
     }

@@ -128,8 +128,8 @@ impl Image {
     /// etcd's `HashKV` at a readable revision: the checksum of all versions since the compaction,
     /// and of earlier ones that are still their key's latest.
     ///
-    /// It is etcd's number where the history is whole: of what lies before the compaction, we do
-    /// not know the place that several changes of one revision had among them.
+    /// It equals etcd's value if the history is complete. For compacted history, the order of
+    /// several changes within one revision is unknown.
     pub fn hash_kv(&self, at: Revision) -> u32 {
         let entries = &self.versions.0;
         let seen = &entries[..entries.partition_point(|entry| entry.revision <= at)];

@@ -36,7 +36,7 @@ pub enum Refusal {
     Conflicts(Vec<Conflict>),
     /// The configuration is invalid for this object.
     BadRequest(String),
-    /// It does not fit its type; upstream answers as if that was the server's fault.
+    /// The configuration does not match its type. Upstream reports this as an internal error.
     Internal(String),
 }
 

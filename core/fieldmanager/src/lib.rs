@@ -76,15 +76,15 @@ pub enum ResetFields {
     Only(&'static [&'static str]),
 }
 
-/// Keeps account of the fields of one object in one request.
+/// Tracks the field ownership of one object during one request.
 pub struct FieldManager<'a> {
     /// Describes the types.
     pub schema: &'a Schema,
     /// The versions of the object.
     pub versions: &'a dyn Versions,
-    /// `apiVersion` that the request speaks.
+    /// The request's `apiVersion`.
     pub api_version: &'a str,
-    /// Kind that the request speaks of.
+    /// The request's kind.
     pub kind: &'a str,
     /// The subresource being written; empty for the object itself.
     pub subresource: &'a str,
@@ -275,12 +275,12 @@ fn set_managed_fields(object: &mut Value, entries: Vec<Entry>) {
 /// Validates client-supplied `metadata.managedFields`.
 ///
 /// # Errors
-/// The reason, in upstream's words.
+/// If the fields are invalid, with upstream's message.
 pub fn validate(managed_fields: &Value) -> Result<(), String> {
     managers::decode(managed_fields).map(drop)
 }
 
-/// Puts the times of `live` back into `new`, if they are all that differs.
+/// Restores the timestamps of `live` in `new`, if nothing else differs.
 pub fn keep_times(live: &Value, new: &mut Value) {
     let (old, managed) = (&live["metadata"]["managedFields"], &new["metadata"]["managedFields"]);
     let (Value::Array(old), Value::Array(managed)) = (old, managed) else { return };

@@ -17,7 +17,7 @@ use crate::validate::{entry, validate};
 /// a part of one would drop the rest.
 ///
 /// # Errors
-/// Why the configuration is none of the type, in upstream's words.
+/// If the configuration does not match the type, with upstream's message.
 pub fn merge_patch(
     schema: &Schema,
     id: TypeId,

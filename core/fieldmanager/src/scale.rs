@@ -12,7 +12,7 @@ use crate::{Versions, set};
 const SCALE: &str = "autoscaling/v1";
 const REPLICAS: [&str; 2] = ["spec", "replicas"];
 
-/// Carries owners between an object and its scale.
+/// Maps field ownership between an object and its Scale.
 pub struct Scale<'a> {
     /// The versions of the object.
     pub versions: &'a dyn Versions,
@@ -21,7 +21,7 @@ pub struct Scale<'a> {
 }
 
 impl Scale<'_> {
-    /// `metadata.managedFields` of the scale, by that of its object.
+    /// The Scale's `metadata.managedFields`, derived from its object's.
     pub fn of_object(&self, managed_fields: &Value) -> Value {
         let entries = self.known(managed_fields).into_iter();
         let entries = entries.filter(|entry| set::has(&entry.fields, &REPLICAS));

@@ -10,7 +10,7 @@ pub(crate) const MANDATORY: [&str; 2] = ["exempt", "catch-all"];
 /// Whether an object is kept as it is here; whoever changes it says `false`.
 const AUTO_UPDATE: &str = "apf.kubernetes.io/autoupdate-spec";
 
-/// Each of them, as it is created.
+/// The default objects in their initial form.
 pub fn defaults() -> impl Iterator<Item = Value> {
     TABLE.lines().filter(|line| !line.starts_with('#')).map(|line| {
         let mut words = line.splitn(3, ' ');

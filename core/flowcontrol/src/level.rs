@@ -19,7 +19,7 @@ const GUESS: f64 = 0.003;
 pub enum Refusal {
     /// All seats are taken, and the level has no queues.
     ConcurrencyLimit,
-    /// So are the places in the flow's queue.
+    /// The flow's queue is full.
     QueueFull,
     /// It has waited too long.
     TimeOut,

@@ -13,7 +13,7 @@ use crate::work::Work;
 /// No request takes more of its level's seats than this share of them.
 const MAX_PERCENT: u64 = 15;
 
-/// A request that came in.
+/// Identifies a request.
 pub type Ticket = u64;
 
 /// The executing and waiting requests of a FlowSchema.
@@ -39,7 +39,7 @@ pub struct Seats {
 }
 
 impl Seats {
-    /// A server that works on so many requests at once.
+    /// Creates a server with `total` seats.
     pub fn new(total: u32) -> Self {
         Self {
             total,
@@ -107,8 +107,8 @@ impl Seats {
         Ok(ticket)
     }
 
-    /// A request has ended, or gives up waiting. It may linger on its seats for so many seconds:
-    /// then it leaves once more.
+    /// Ends a request or its wait. If it returns a time in seconds, the ticket lingers on its seats
+    /// that long and must then leave again.
     pub fn leave(&mut self, ticket: Ticket, now: f64) -> Option<f64> {
         let name = self.guests.get(&ticket)?;
         let limit = self.limit(name);

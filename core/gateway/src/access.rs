@@ -12,9 +12,9 @@ pub enum Access {
     /// All.
     #[default]
     Open,
-    /// Those that pass the source lists.
+    /// Clients that pass the source lists.
     Filtered(Arc<SourceFilter>),
-    /// None. The rule stays in the table, so that its requests reach no less specific rule.
+    /// No client. The rule stays in the table, so that its requests reach no less specific rule.
     Refused,
 }
 

@@ -42,19 +42,19 @@ pub enum Kind {
     IngressClass,
     /// The class of a Gateway.
     GatewayClass,
-    /// How endpoints of a Service are spoken to over TLS.
+    /// A BackendTLSPolicy.
     BackendTlsPolicy,
     /// An Ingress.
     Ingress,
     /// A Gateway.
     Gateway,
-    /// More listeners for a Gateway.
+    /// A ListenerSet: additional listeners for a Gateway.
     ListenerSet,
     /// A route for HTTP.
     HttpRoute,
     /// A route for gRPC.
     GrpcRoute,
-    /// A route for TLS by its names.
+    /// A TLSRoute, matched by SNI.
     TlsRoute,
     /// A route for all of a port's connections.
     TcpRoute,
@@ -89,7 +89,7 @@ impl Kind {
         Self::BUILT_IN.iter().chain(&Self::GATEWAY_API).chain([&Self::CONFIG_MAPS])
     }
 
-    /// The kind whose objects are there.
+    /// The kind of a resource.
     pub fn of(resource: Resource) -> Option<Self> {
         let mut all = Self::all();
         all.find(|(_, of)| *of == resource).map(|(kind, _)| *kind)
@@ -104,7 +104,7 @@ impl Kind {
     /// ConfigMaps, and where they are.
     const CONFIG_MAPS: (Self, Resource) = (Self::ConfigMap, Resource::new("v1", "configmaps"));
 
-    /// Kinds that every cluster has, and where they are.
+    /// The built-in kinds and their resources.
     pub const BUILT_IN: [(Self, Resource); 7] = [
         (Self::Definition, Resource::new("apiextensions.k8s.io/v1", "customresourcedefinitions")),
         (Self::Service, Services::SERVICES),
@@ -115,7 +115,7 @@ impl Kind {
         (Self::Ingress, Resource::new("networking.k8s.io/v1", "ingresses")),
     ];
 
-    /// Kinds of the Gateway API, and where they are.
+    /// The Gateway API kinds and their resources.
     pub const GATEWAY_API: [(Self, Resource); 10] = [
         (
             Self::ReferenceGrant,

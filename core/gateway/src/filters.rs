@@ -12,7 +12,7 @@ pub type Headers = Vec<(Box<str>, Box<str>)>;
 /// A header modifier.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HeaderEdit {
-    /// These are there with this value only.
+    /// Headers that replace any existing values.
     pub set: Headers,
     /// Headers appended to the existing ones.
     pub add: Headers,
@@ -30,7 +30,7 @@ pub enum PathEdit {
 }
 
 impl PathEdit {
-    /// The new path; `prefix` is how much of the old one the rule matched by.
+    /// The rewritten path. `prefix` is the length of the matched prefix.
     pub fn apply(&self, path: &str, prefix: usize) -> String {
         let (new, rest) = match self {
             Self::Full(new) => return new.to_string(),
@@ -65,7 +65,7 @@ pub struct Place<'a> {
     pub port: u16,
     /// The path.
     pub path: &'a str,
-    /// How much of it the rule matched by.
+    /// The length of the matched path prefix.
     pub prefix: usize,
     /// The query, empty for none.
     pub query: &'a str,
@@ -113,7 +113,7 @@ pub struct Preflight<'a> {
 }
 
 impl Cors {
-    /// The headers of an answer to a page of `origin`; none where it may not read it.
+    /// The CORS response headers for `origin`; empty if it is not allowed.
     pub fn answer(&self, origin: &str) -> Vec<(&'static str, String)> {
         if !self.origins.iter().any(|allowed| is_origin(allowed, origin)) {
             return Vec::new();

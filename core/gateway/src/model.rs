@@ -39,7 +39,7 @@ pub struct Config {
     pub addresses: Vec<IpAddr>,
     /// Dedicated addresses. Each Gateway gets one until they run out.
     pub own_addresses: Vec<IpAddr>,
-    /// Ports that cannot be had.
+    /// The ports that are unavailable.
     pub taken_ports: BTreeSet<LocalPort>,
     /// The Pod CIDRs, each with the local address that connections to it use. Network policies
     /// identify the gateway by that address.
@@ -154,7 +154,7 @@ impl<C: Clone + PartialEq> Model<C> {
     /// Applies a watch event.
     ///
     /// # Errors
-    /// When an object is not what its kind says; nothing changes then.
+    /// If the object cannot be decoded. Nothing changes then.
     pub fn apply(&mut self, kind: Kind, change: &Change) -> Result<(), serde_json::Error> {
         for key in self.cluster.apply(kind, change)? {
             match kind {
@@ -183,7 +183,7 @@ impl<C: Clone + PartialEq> Model<C> {
     /// Applies a watch event for [`crate::RECORD`].
     ///
     /// # Errors
-    /// When it is no object; nothing changes then.
+    /// If the object cannot be decoded. Nothing changes then.
     pub fn apply_record(&mut self, change: &Change) -> Result<(), serde_json::Error> {
         self.owners.apply(change)
     }

@@ -14,14 +14,14 @@ use crate::cluster::{Cluster, Id, Kind};
 use crate::facts::{GROUP, Policy};
 use crate::status::{Condition, conditions};
 
-/// How endpoints are spoken to over TLS.
+/// The TLS settings for connections to endpoints.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct BackendTls {
     /// The SNI name, which the backend's certificate must match.
     pub hostname: Box<str>,
     /// The CA bundle in PEM; empty uses the system's roots.
     pub authorities: Box<str>,
-    /// Names of which the certificate must have one instead.
+    /// Subject alternative names, of which the certificate must have one instead of the hostname.
     pub names: Vec<AltName>,
 }
 

@@ -14,7 +14,8 @@ pub enum ProxyHeader {
     Incomplete,
     /// The bytes are not a PROXY header.
     Invalid,
-    /// It is so long, and names the client; none where the balancer speaks for itself.
+    /// The header's length and the client's address; `None` for the load balancer's own
+    /// connections.
     Complete(usize, Option<SocketAddr>),
 }
 

@@ -72,7 +72,7 @@ pub struct Backend {
     pub endpoints: Vec<SocketAddr>,
     /// Whether the endpoints use HTTP/2 with prior knowledge.
     pub is_http2: bool,
-    /// How they are spoken to over TLS; none for plain connections.
+    /// The TLS settings for the endpoints; `None` for plaintext.
     pub tls: Option<Arc<BackendTls>>,
     pub(crate) sources: Arc<[(Cidr, IpAddr)]>,
 }
@@ -89,11 +89,11 @@ impl Backend {
 pub struct Decision {
     /// By which rule.
     pub rule: Arc<Rule>,
-    /// How much of the path the rule's prefix is.
+    /// The length of the matched path prefix.
     pub prefix: usize,
 }
 
-/// Why nothing becomes of a request.
+/// Why a request cannot be routed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NoRoute {
     /// No rule is for it.
@@ -199,8 +199,8 @@ impl<C> Router<C> {
         used.any(|backend| backend.endpoints.binary_search(&endpoint).is_ok())
     }
 
-    /// Whether a request for a host belongs on a TLS connection that was made for another name:
-    /// not where the two are different listeners of a Gateway, or other clients are let in.
+    /// Whether a request's host is misdirected on a TLS connection with another SNI name: the two
+    /// belong to different listeners of a Gateway, or admit different clients.
     pub fn is_misdirected(&self, port: LocalPort, name: &str, host: &str) -> bool {
         let listener = |host| self.host(port, host)?.terms.listener.as_deref();
         let differ = || {

@@ -190,9 +190,9 @@ pub struct Rule {
     pub filters: Option<Box<Filters>>,
     /// The backends to forward to.
     pub backends: Vec<WeightedBackend>,
-    /// How long a client waits at most.
+    /// The timeout for the whole request.
     pub timeout: Option<Duration>,
-    /// How long an endpoint may take.
+    /// The timeout for one backend request.
     pub backend_timeout: Option<Duration>,
     /// Whether and when an endpoint's answer is not taken.
     pub retry: Option<Retry>,
@@ -228,22 +228,22 @@ pub struct Filters {
 pub struct Mirror {
     /// The backend's name in the router.
     pub backend: Box<str>,
-    /// Of how many of 2^32 requests.
+    /// The mirrored share, out of 2^32 requests.
     pub share: u64,
 }
 
 /// When a request is sent again.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Retry {
-    /// After answers with these codes.
+    /// The status codes that trigger a retry.
     pub codes: Vec<u16>,
     /// At most so often.
     pub attempts: u32,
-    /// So long after the last time.
+    /// The delay between attempts.
     pub backoff: Duration,
 }
 
-/// How a client's requests are known to belong together.
+/// Session persistence settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Session {
     /// The name of the cookie or header.
@@ -261,14 +261,14 @@ pub struct Session {
 pub struct WeightedBackend {
     /// The backend's name in the router; empty if the reference is invalid.
     pub name: Box<str>,
-    /// Its share of the sum of all.
+    /// Its relative weight.
     pub weight: u32,
     /// The filters for this backend only.
     pub filters: Option<Box<Filters>>,
 }
 
 impl Rule {
-    /// The backend that a number leads to; all numbers together lead to each by its weight.
+    /// Picks a backend by weight from a random number.
     pub fn backend(&self, draw: u32) -> Option<usize> {
         let sum: u64 = self.backends.iter().map(|backend| u64::from(backend.weight)).sum();
         let mut left = (u64::from(draw) * sum) >> 32;

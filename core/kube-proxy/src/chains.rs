@@ -54,7 +54,7 @@ pub(crate) struct Pick {
     pub policy: Local,
     /// How many.
     pub count: u32,
-    /// For how many seconds clients keep theirs.
+    /// The session affinity timeout, in seconds.
     pub affinity: Option<u32>,
 }
 

@@ -88,7 +88,8 @@ pub(crate) fn choose(
 }
 
 impl Services {
-    /// The endpoints that Pods in some place get to by a port of a Service's cluster address.
+    /// The endpoints that Pods on a node with this topology reach through a Service port's cluster
+    /// IP.
     pub fn chosen(
         &self,
         key: &Key,

@@ -24,12 +24,13 @@ use crate::nft::{
 use crate::rules::Delta;
 use crate::sets::{Role, Set};
 
-/// A port of the node that leads to a Pod.
+/// Forwarding of host ports to a Pod (`hostPort`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostPort {
     /// The protocol.
     pub protocol: Protocol,
-    /// The node's address; `None` for all of both families, an unspecified one for all of its own.
+    /// The host IP. `None` matches all addresses of both families, an unspecified one all of its
+    /// family.
     pub address: Option<IpAddr>,
     /// The port on the node.
     pub port: u16,
@@ -93,13 +94,13 @@ impl HostPorts {
         self.sandboxes.iter().all(|(_, elements)| elements.is_empty())
     }
 
-    /// Everything, for a kernel that has nothing. The links of Pods begin with `links`.
+    /// The complete table, for an initial load. Pods' link names begin with `links`.
     pub fn everything(&self, links: &str) -> Delta {
         let add = self.counting().into_iter().collect();
         Delta { remove: Vec::new(), chains: frame(links), add }
     }
 
-    /// Leads ports to a sandbox with these addresses.
+    /// Forwards ports to a sandbox with these addresses.
     pub fn add(&mut self, sandbox: &str, ports: &[HostPort], addresses: &[IpAddr]) -> Delta {
         let mut elements = Vec::new();
         for port in ports {
@@ -113,7 +114,7 @@ impl HostPorts {
         })
     }
 
-    /// Leads nothing to a sandbox any more.
+    /// Stops forwarding to a sandbox.
     pub fn remove(&mut self, sandbox: &str) -> Delta {
         self.change(|sandboxes| sandboxes.retain(|(name, _)| name != sandbox))
     }
@@ -136,8 +137,8 @@ impl HostPorts {
     }
 }
 
-/// Those of `flows` that were begun before these ports led to these addresses: a UDP flow never
-/// ends by itself while its client sends.
+/// The `flows` that began before these ports were forwarded to these addresses. A UDP flow never
+/// expires while its client sends.
 pub fn outdated(
     ports: &[HostPort],
     addresses: &[IpAddr],

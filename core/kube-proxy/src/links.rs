@@ -46,7 +46,7 @@ pub enum Sysctl {
     ForwardV6,
     /// A Pod cannot become the node's IPv6 router.
     IgnoreRouterAdvertisements,
-    /// Nor can it redirect the node's IPv6 packets.
+    /// ICMPv6 redirects on the link are ignored.
     IgnoreRedirects,
     /// Connections from the node's loopback address may use the link.
     RouteLocalnet,

@@ -92,7 +92,7 @@ pub enum ServiceType {
     NodePort,
     /// Addresses of a load balancer too.
     LoadBalancer,
-    /// A name for something elsewhere.
+    /// A DNS alias for an external name.
     ExternalName,
 }
 
@@ -142,7 +142,7 @@ pub struct Service {
     pub external_ips: Vec<IpAddr>,
     /// Addresses of its load balancer that packets arrive with (ipMode VIP).
     pub ingress_ips: Vec<IpAddr>,
-    /// For how many seconds a client keeps its endpoint, with ClientIP affinity.
+    /// The ClientIP session affinity timeout, in seconds.
     pub affinity: Option<u32>,
     /// For traffic to cluster addresses.
     pub internal_policy: Policy,
@@ -150,7 +150,7 @@ pub struct Service {
     pub external_policy: Policy,
     /// The clients allowed to use the load balancer addresses; empty allows all.
     pub source_ranges: Vec<Cidr>,
-    /// Whether endpoints are named before they are ready.
+    /// Whether endpoints are published before they are ready.
     pub publish_not_ready: bool,
     /// `spec.trafficDistribution`, empty for none.
     pub traffic_distribution: String,
@@ -167,7 +167,7 @@ impl Service {
         self.cluster_ips.iter().find(|ip| Family::of(**ip) == family).copied()
     }
 
-    /// Whether packets to it are this proxy's work.
+    /// Whether this proxy handles it.
     pub fn is_proxied(&self) -> bool {
         !self.unproxied && self.kind != ServiceType::ExternalName && !self.cluster_ips.is_empty()
     }
@@ -200,7 +200,7 @@ pub struct Target {
 pub struct Endpoint {
     /// Its address (the first that its slice names).
     pub address: IpAddr,
-    /// The name it wants to have below the Service's, empty for none.
+    /// Its host name under the Service's DNS name; empty for none.
     pub hostname: String,
     /// The node it is on, empty when unknown.
     pub node_name: String,
@@ -210,13 +210,13 @@ pub struct Endpoint {
     pub target: Option<Target>,
     /// Whether it accepts new connections. Always true with `publishNotReadyAddresses`.
     pub ready: bool,
-    /// Whether it would answer, terminating or not.
+    /// Whether it is serving, even if terminating.
     pub serving: bool,
-    /// Whether it is about to end.
+    /// Whether it is terminating.
     pub terminating: bool,
-    /// Zones that should use it.
+    /// Its topology hints for zones.
     pub for_zones: Vec<String>,
-    /// Nodes that should use it.
+    /// Its topology hints for nodes.
     pub for_nodes: Vec<String>,
 }
 
@@ -257,7 +257,7 @@ impl Services {
     /// Applies a watch event and returns the Services that changed. Other resources are ignored.
     ///
     /// # Errors
-    /// When an object is not what its resource says; nothing changes then.
+    /// If the object cannot be decoded. Nothing changes then.
     pub fn apply(
         &mut self,
         resource: Resource,

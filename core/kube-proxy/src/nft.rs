@@ -57,8 +57,8 @@ impl Field {
 /// Bytes of the longest key: two addresses, a protocol and a port.
 const LONGEST: usize = 40;
 
-/// A key or data, in place: a table of many thousands is planned without asking for memory for
-/// each. Shorter ones are followed by zeros.
+/// An inline, zero-padded key or value, so that planning a large table needs no allocation per
+/// element.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Bytes {
     bytes: [u8; LONGEST],
@@ -195,7 +195,7 @@ impl Sense {
 pub enum Load {
     /// An address of the packet.
     Address(Family, Side),
-    /// The unspecified address: it stands for all of the node's.
+    /// The unspecified address, a wildcard for all the node's addresses.
     AnyAddress(Family),
     /// The transport protocol.
     Protocol,
@@ -264,19 +264,19 @@ pub enum Statement {
     NewConnection,
     /// Matches packets in the reply direction.
     Reply,
-    /// It is about another connection, or part of none (neighbour discovery).
+    /// Matches related and untracked packets (such as neighbour discovery).
     RelatedOrUntracked,
-    /// Its destination was translated.
+    /// Matches packets whose destination was translated (DNAT).
     Translated,
-    /// It came in by a link whose name begins with this.
+    /// Matches input interfaces with this name prefix.
     FromLinks(String),
-    /// It came in by another link than the loopback one.
+    /// Matches any input interface but loopback.
     FromOutside,
     /// It is long enough to have a destination port, if its protocol has ports.
     HasPort,
     /// One of its addresses is this node's.
     LocalAddress(Family, Side),
-    /// No route leads back to its source by the link that it came in by.
+    /// Matches packets that fail the reverse path check.
     NoWayBack,
     /// One of its addresses lies in a range.
     Range(Side, Sense, Cidr),
@@ -284,29 +284,29 @@ pub enum Statement {
     Member(Vec<Load>, Sense, Set),
     /// The loaded key's verdict.
     Dispatch(Vec<Load>, Set),
-    /// Some of these bits of its mark are set.
+    /// Matches if any of these mark bits is set.
     Marked(u32),
-    /// These bits of its mark are set from here on.
+    /// Sets these mark bits.
     Mark(u32),
-    /// These bits of its mark, which are set, are not from here on.
+    /// Clears these mark bits, which must be set.
     Unmark(u32),
     /// DNAT to the map's value for the loaded key.
     Translate(Family, Vec<Load>, Set),
     /// Stores the map's value for the loaded key in the packet's priority, which is unused on the
     /// first packet of a connection. The rule does not match if the key is missing.
     Note(Vec<Load>, Set),
-    /// Nothing is noted with the packet from here on.
+    /// Clears the value stored by [`Statement::Note`].
     Unnote,
     /// Stores the noted value in the map under the loaded key, with a timeout in seconds. An
     /// existing element keeps its value and only has its timeout refreshed.
     Remember(Vec<Load>, Set, u32),
     /// Deletes the loaded key from the map.
     Forget(Vec<Load>, Set),
-    /// Its source becomes the outgoing link's address.
+    /// Masquerades to the outgoing link's address.
     Masquerade,
-    /// If it is of TCP, it is answered with a reset: that is not rationed as errors are.
+    /// Rejects TCP with a reset, which is not rate-limited as ICMP errors are.
     Reset,
-    /// It is answered with "port unreachable".
+    /// Rejects with ICMP port unreachable.
     Reject,
     /// A verdict.
     Go(Verdict),
@@ -432,17 +432,17 @@ impl Display for Chain {
 /// The data of a map element.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Value {
-    /// Nothing: it is in a set.
+    /// No data: a set member.
     Member,
     /// Data of a map.
     Data(Bytes),
     /// A verdict of a map.
     Verdict(Verdict),
-    /// The last key of the range that the key begins.
+    /// The end of the interval that the key starts.
     Until(Bytes),
-    /// The same in a map, and its number there.
+    /// An interval's end, and its index in a map.
     UntilIndex(Bytes, u32),
-    /// The same in a map of verdicts.
+    /// An interval's end, and its verdict in a map.
     UntilVerdict(Bytes, Verdict),
 }
 

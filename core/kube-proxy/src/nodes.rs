@@ -120,7 +120,7 @@ impl NodeTable {
     /// Applies a watch event. Returns whether a relevant field changed.
     ///
     /// # Errors
-    /// When an object is no Node.
+    /// If the object is not a Node.
     pub fn apply(&mut self, change: &Change) -> Result<bool, serde_json::Error> {
         Ok(match change {
             Change::Restarted(_) => {

@@ -24,25 +24,25 @@ pub const LINKS: &str = "network.knarr.io/links";
 /// ends use it, so that either both tunnel or neither does.
 pub const POD_ROUTERS: &str = "network.knarr.io/pod-routers";
 
-/// A range of Pod addresses, and how packets get there.
+/// A route to a Pod CIDR.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PodRoute {
     /// The Pods' addresses.
     pub pods: Cidr,
-    /// The way to the node that has them.
+    /// How packets reach the node.
     pub way: Way,
 }
 
-/// How packets get to a node.
+/// How packets reach the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Way {
-    /// It, or a router that knows the way, is a neighbour at this address, of the Pods' family.
+    /// Directly, via the node or a router at this on-link address of the Pods' family.
     Gateway(IpAddr),
-    /// They are wrapped in packets to this address, of either family.
+    /// Through a tunnel to this address, of either family.
     Tunnel(IpAddr),
-    /// They are encrypted for the node.
+    /// Encrypted by WireGuard.
     WireGuard,
-    /// They do not: they would have to be encrypted, and no node with a key has the Pods.
+    /// Unreachable: encryption is required, and no node with a key has these Pods.
     Unreachable,
 }
 
@@ -76,7 +76,7 @@ pub struct RoutePlan {
 }
 
 impl RoutePlan {
-    /// Whether packets are wrapped for some node as they are.
+    /// Whether any node is reached through an unencrypted tunnel.
     pub fn has_tunnels(&self) -> bool {
         self.routes.iter().any(|route| matches!(route.way, Way::Tunnel(_)))
     }

@@ -42,7 +42,7 @@ pub struct Nodes {
     pub own: BTreeSet<IpAddr>,
     /// Addresses of all.
     pub all: BTreeSet<IpAddr>,
-    /// The kubelet ports of all.
+    /// The kubelet ports of all nodes.
     pub kubelet_ports: BTreeSet<u16>,
 }
 
@@ -89,7 +89,7 @@ impl Rules {
         Self { config, next: FRAME + 1, ..Self::default() }
     }
 
-    /// Everything, for a kernel that has nothing: the frame's chains, shared chains, elements.
+    /// The complete table, for an initial load: base chains, shared chains and elements.
     pub fn everything(&self) -> Delta {
         let shared = self.chains.iter().map(|shared| shared.chain(&self.config));
         let mut chains = chains::frame(&self.config);

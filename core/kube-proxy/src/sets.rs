@@ -25,15 +25,15 @@ pub enum Role {
     Sources,
     /// Connections of an endpoint with itself.
     Hairpin,
-    /// The names of endpoints that clients keep, numbered as the endpoints.
+    /// Session affinity: maps an endpoint's index to its stable id.
     Names,
-    /// Clients that keep their endpoint, by its name.
+    /// Session affinity: maps a client to its endpoint's id.
     Clients,
-    /// Endpoints that may be kept, by name.
+    /// Session affinity: maps an id to its endpoint.
     Kept,
     /// Local endpoints that remain valid for session affinity under a Local traffic policy.
     KeptLocal,
-    /// Ports of the node that lead to its own Pods.
+    /// Forwarding of host ports to a Pod (`hostPort`).
     HostPorts,
     /// The port where tunnels from other nodes end.
     TunnelPort,
@@ -47,32 +47,32 @@ pub enum Role {
     IsolatedEgress,
     /// Their allowed egress ports, as a list number.
     EgressPorts,
-    /// Lists of ports, each with the number of a list of peers. The kernel copies a map of ranges
-    /// when it changes, so that most are not in one.
+    /// Port lists, each entry with the number of a peer list. Single ports are kept out of the
+    /// interval map, which the kernel copies on every change.
     AllowedPorts,
-    /// The same of ranges of ports.
+    /// Likewise for port ranges.
     AllowedPortRanges,
-    /// The same of all ports that are in neither.
+    /// Likewise for all remaining ports.
     AllowedOtherPorts,
     /// The Pod addresses in each peer list.
     AllowedPods,
     /// Lists of peers: ranges of addresses.
     AllowedBlocks,
-    /// Lists of peers that all addresses are in.
+    /// The peer lists that match every address.
     AllowedEverybody,
     /// Isolated Pods with themselves.
     Itself,
-    /// The node's Pods that ClusterNetworkPolicies are about.
+    /// The local Pods that ClusterNetworkPolicies apply to.
     Subjects,
     /// Maps a Pod or node address to its class of ClusterNetworkPolicy rules.
     PeerClasses,
-    /// That of all other addresses, in ranges, for all protocols.
+    /// The class of all other addresses, as intervals, for all protocols.
     NetworkClasses,
     /// The Admin tier: maps a source class and a local Pod to a port table number.
     AdminIngress,
-    /// The same of connections to a class.
+    /// The Admin tier for connections to a class.
     AdminEgress,
-    /// The same of the tier behind NetworkPolicies.
+    /// The Baseline tier for connections from a class.
     BaselineIngress,
     /// The same of that one.
     BaselineEgress,
@@ -100,7 +100,7 @@ pub enum Shape {
     Map,
     /// A map of ranges in each field to data.
     RangeMap,
-    /// A map to data that packets write, for a time.
+    /// A map that packets update, with timeouts.
     Dynamic,
     /// A map to verdicts.
     Verdicts,
@@ -161,13 +161,13 @@ const ROLES: [(Role, &str); 34] = [
 pub enum TableKind {
     /// That of Services.
     Services,
-    /// That of the ports that lead to the node's own Pods.
+    /// The `hostPort` table.
     HostPorts,
-    /// That of tunnels to other nodes.
+    /// The table for tunnels between nodes.
     Tunnels,
-    /// That of network policies.
+    /// The network policy table.
     Policies,
-    /// That which checks the source addresses of Pods' packets.
+    /// The anti-spoofing table for Pods' source addresses.
     Sources,
 }
 

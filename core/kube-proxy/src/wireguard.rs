@@ -44,7 +44,7 @@ impl FromStr for PublicKey {
     }
 }
 
-/// A node that packets are encrypted for.
+/// A WireGuard peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
     /// The peer's public key.

@@ -28,7 +28,7 @@ pub struct Allocation {
     pod: Option<ResourceRequirements>,
 }
 
-/// Whether a resize that waits may still be.
+/// Whether a pending resize is deferred or infeasible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PendingReason {
     /// The resize is retried when resources become free.
@@ -37,12 +37,12 @@ pub enum PendingReason {
     Infeasible,
 }
 
-/// A resize that is not done now: the condition `PodResizePending`.
+/// A resize that cannot be applied now: the condition `PodResizePending`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PendingResize {
     /// The requested resources.
     pub wanted: Allocation,
-    /// Whether that may change.
+    /// Whether it may be applied later.
     pub reason: PendingReason,
     /// Why it has to wait.
     pub message: String,

@@ -18,7 +18,7 @@ const MAX_SECONDS: i64 = 300;
 const FORGIVEN_AFTER_SECONDS: i64 = 600;
 const NANOS: i64 = 1_000_000_000;
 
-/// How often each container of a Pod has ended quickly. Soft state: lost, it is guessed from the
+/// The CrashLoopBackOff state of a Pod's containers. Soft state: if lost, it is estimated from the
 /// restart count.
 #[derive(Clone, Debug, Default)]
 pub struct Backoffs {

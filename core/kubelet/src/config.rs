@@ -27,11 +27,11 @@ pub struct Paths {
     pub pod: String,
     /// `…/NAMESPACE_NAME_UID`.
     pub logs: String,
-    /// Control group of all Pods of this node agent.
+    /// The parent cgroup of all this kubelet's Pods.
     pub cgroup: String,
 }
 
-/// The label by which sandboxes and containers are known to belong to a Pod.
+/// The CRI label that links sandboxes and containers to their Pod.
 pub const POD_UID_LABEL: &str = "io.kubernetes.pod.uid";
 /// The CRI label with the Pod's name.
 pub const POD_NAME_LABEL: &str = "io.kubernetes.pod.name";
@@ -181,7 +181,7 @@ pub fn sandbox(pod: &Pod, paths: &Paths, attempt: u32) -> cri::PodSandboxConfig 
 /// Rejects features that only the embedded runtime supports.
 ///
 /// # Errors
-/// The text is for people.
+/// If the Pod needs such a feature; the message is user-facing.
 pub fn check_runtime(pod: &Pod, runtime: &str) -> Result<(), String> {
     let annotations = pod.metadata.annotations.as_ref();
     let has = |name: &&str| annotations.is_some_and(|own| own.contains_key(*name));
@@ -214,7 +214,7 @@ pub struct RunContainerOptions {
     pub envs: Vec<(String, String)>,
     /// Host paths of the Pod's volumes, by volume name.
     pub volumes: BTreeMap<String, String>,
-    /// Those of them whose files get the Pod's SELinux context.
+    /// The volumes to relabel with the Pod's SELinux context.
     pub relabelled: BTreeSet<String>,
     /// Files that every container sees: (container path, host path).
     pub files: Vec<(String, String)>,
@@ -222,19 +222,19 @@ pub struct RunContainerOptions {
     pub node_memory: i64,
     /// The node's resources of huge pages, such as `hugepages-2Mi`.
     pub huge_pages: Vec<String>,
-    /// The image that it is made of.
+    /// The container's image.
     pub image: cri::Image,
     /// The images that are volumes of the Pod, by volume name.
     pub image_volumes: BTreeMap<String, cri::ImageSpec>,
-    /// Devices that drivers have made ready for it, by their qualified names.
+    /// The qualified names of the CDI devices that drivers prepared for it.
     pub cdi_devices: Vec<String>,
     /// The container settings that device plugins supply with their devices.
     pub devices: DeviceOptions,
     /// The CPUs that it may run on.
     pub cpus: CpuAffinity,
-    /// The NUMA nodes whose memory it may use; none are all.
+    /// The NUMA nodes whose memory it may use; empty allows all.
     pub memory_nodes: CpuSet,
-    /// Id of the container whose processes it sees beside its own; empty for none.
+    /// The id of the container whose PID namespace it joins; empty for none.
     pub target_id: String,
     /// The node's seccomp settings.
     pub seccomp: Seccomp,
@@ -246,7 +246,7 @@ pub struct RunContainerOptions {
 /// processes, and it does not swap (`NoSwap`). A runtime refuses a file that the kernel lacks.
 pub const UNIFIED: [(&str, &str); 2] = [("memory.oom.group", "1"), ("memory.swap.max", "0")];
 
-/// How a node filters system calls.
+/// The node's seccomp settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Seccomp {
     /// The directory of `Localhost` profiles.
@@ -261,7 +261,7 @@ pub type ConfigError = String;
 /// A container of a Pod.
 ///
 /// # Errors
-/// When it asks for something that cannot be given; the text says what.
+/// If the container requests something unsupported, which the message names.
 pub fn container(
     pod: &Pod,
     container: &Container,

@@ -30,7 +30,7 @@ const GRACE: SignedDuration = SignedDuration::from_mins(5);
 pub struct PluginDevice {
     /// Whether it works.
     pub is_healthy: bool,
-    /// The memory nodes that it is near.
+    /// The device's NUMA nodes.
     pub numa_nodes: Vec<i64>,
 }
 
@@ -52,7 +52,7 @@ pub struct DeviceOptions {
     pub cdi_devices: Vec<String>,
 }
 
-/// Devices that are a container's.
+/// The devices allocated to a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Allocation {
     /// Their ids.
@@ -73,7 +73,7 @@ pub struct DeviceRequest {
     pub count: usize,
     /// Devices that must be included: the Pod already has them, or topology requires them.
     pub must_include: BTreeSet<String>,
-    /// Those that the plugin may choose from, the former among them.
+    /// The devices that the plugin may choose from, including `must_include`.
     pub available: BTreeSet<String>,
     /// In which order they are taken if it does not.
     order: Vec<String>,
@@ -241,7 +241,7 @@ impl DeviceManager {
     /// The plugin calls still needed for a container's devices.
     ///
     /// # Errors
-    /// It cannot have that any more; upstream's words.
+    /// If the devices are no longer available, with upstream's message.
     pub fn pending(&self, pod: &Pod, container: &Container) -> Result<Vec<DeviceRequest>, String> {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let own = self.pods.get(uid).and_then(|pod| pod.get(&container.name));
@@ -255,7 +255,7 @@ impl DeviceManager {
     /// Assigns the plugin's preferred devices to a container, if they are still free.
     ///
     /// # Errors
-    /// It cannot have any more; upstream's words.
+    /// If the devices are no longer available, with upstream's message.
     pub fn choose(
         &mut self,
         pod: &Pod,
@@ -365,8 +365,8 @@ impl DeviceManager {
         devices
     }
 
-    /// The plugin has made them ready. Whether the container still has them: its Pod may have ended
-    /// meanwhile.
+    /// Records the plugin's Allocate response. Returns false if the container no longer has the
+    /// devices, because its Pod may have ended.
     pub fn answered(
         &mut self,
         uid: &str,
@@ -378,7 +378,7 @@ impl DeviceManager {
         own.map(|own| own.options = Some(options)).is_some()
     }
 
-    /// All that a container gets with its devices.
+    /// The combined settings from all of a container's devices.
     pub fn options(&self, uid: &str, container: &str) -> DeviceOptions {
         let own = self.pods.get(uid).and_then(|pod| pod.get(container));
         let mut all = DeviceOptions::default();
@@ -399,7 +399,7 @@ impl DeviceManager {
         given.map(|(resource, own)| (resource.clone(), own.devices.clone())).collect()
     }
 
-    /// The devices that work, by resource.
+    /// The healthy devices, by resource.
     pub fn healthy(&self) -> BTreeMap<String, BTreeMap<String, PluginDevice>> {
         let of = |own: &Resource| {
             own.healthy().map(|id| (id.clone(), own.devices[id].clone())).collect()
@@ -407,7 +407,7 @@ impl DeviceManager {
         self.resources.iter().map(|(name, own)| (name.clone(), of(own))).collect()
     }
 
-    /// The memory nodes that a device is near.
+    /// The device's NUMA nodes.
     pub fn numa_nodes(&self, resource: &str, id: &str) -> Vec<i64> {
         let device = self.resources.get(resource).and_then(|own| own.devices.get(id));
         device.map(|device| device.numa_nodes.clone()).unwrap_or_default()

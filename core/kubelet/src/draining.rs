@@ -67,7 +67,7 @@ type Key = (String, String);
 /// Whether new connections are sent to a Pod.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum EndpointState {
-    /// They never were, as far as is known.
+    /// The Pod is not known to have received traffic.
     #[default]
     NeverServed,
     /// They are.
@@ -89,7 +89,7 @@ impl PodEndpoints {
     /// Records an added or updated EndpointSlice.
     ///
     /// # Errors
-    /// When it is none.
+    /// If it is not an EndpointSlice.
     pub fn put(&mut self, slice: &[u8], now: Timestamp) -> Result<(), serde_json::Error> {
         let Slice { metadata, endpoints } = serde_json::from_slice(slice)?;
         let uids = endpoints.into_iter().flatten().filter_map(Endpoint::served).collect();
@@ -100,7 +100,7 @@ impl PodEndpoints {
     /// Forgets an EndpointSlice.
     ///
     /// # Errors
-    /// When it is none.
+    /// If it is not an EndpointSlice.
     pub fn remove(&mut self, slice: &[u8], now: Timestamp) -> Result<(), serde_json::Error> {
         let Slice { metadata, .. } = serde_json::from_slice(slice)?;
         self.set((metadata.namespace, metadata.name), BTreeSet::new(), now);

@@ -241,7 +241,7 @@ pub(crate) fn resource_field(
     Ok(((value + divisor - 1) / divisor).to_string())
 }
 
-/// Replaces `$(NAME)` by its value; `$$` is a dollar; a name that is not known stands as it is.
+/// Expands `$(NAME)`. `$$` is a literal dollar, and unknown names are left unchanged.
 pub fn expand(text: &str, lookup: impl Fn(&str) -> Option<String>) -> String {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;

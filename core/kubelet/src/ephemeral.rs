@@ -48,7 +48,7 @@ pub fn containers(pod: &Pod) -> impl Iterator<Item = Cow<'_, Container>> {
 /// target.
 ///
 /// # Errors
-/// Upstream's text when the other has never run.
+/// If the target has never run, with upstream's message.
 pub fn target_id(pod: &Pod, name: &str, observed: &Observed) -> Result<String, String> {
     let mut ephemeral = pod.spec.iter().flat_map(|spec| spec.ephemeral_containers.iter().flatten());
     let own = ephemeral.find(|own| own.name == name);

@@ -195,7 +195,7 @@ fn of_hook(container: &Container, hook: &LifecycleHandler, address: &str) -> Res
     Err("Cannot run handler: invalid handler".to_owned())
 }
 
-/// A moment of a container's life that may have a hook.
+/// A container lifecycle hook.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hook {
     /// Right after its process began.
@@ -207,7 +207,7 @@ pub enum Hook {
 /// The handler of a container's lifecycle hook, if it has one.
 ///
 /// # Errors
-/// When the hook cannot be run at all, in words.
+/// If the hook cannot be run at all.
 pub fn hook(
     pod: &Pod,
     container: &str,

@@ -15,11 +15,11 @@ use serde_json::{Value, json};
 /// When to collect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Policy {
-    /// Used percent of the disk from which on images are removed.
+    /// The disk usage, in percent, at which garbage collection starts.
     pub high_percent: u64,
-    /// Used percent that is aimed at.
+    /// The target disk usage, in percent.
     pub low_percent: u64,
-    /// How long an image has been known at least.
+    /// The minimum time since an image was first seen before it may be removed.
     pub min_age: SignedDuration,
 }
 
@@ -38,7 +38,7 @@ impl Default for Policy {
     }
 }
 
-/// An image that is here now.
+/// An image on the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Present {
     /// Its id.
@@ -47,7 +47,7 @@ pub struct Present {
     pub size: u64,
     /// Whether a container uses it.
     pub used: bool,
-    /// Whether it must never go.
+    /// Whether it is pinned and never removed.
     pub pinned: bool,
 }
 
@@ -91,7 +91,7 @@ pub struct History(BTreeMap<String, Record>);
 pub struct Removal {
     /// Ids, in order.
     pub images: Vec<String>,
-    /// Why that is not enough, for the node's events.
+    /// The Event message, if that does not free enough space.
     pub shortage: Option<String>,
 }
 

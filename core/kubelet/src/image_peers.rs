@@ -16,7 +16,7 @@ use sha2::{Digest, Sha256};
 /// How many nodes are asked for a layer.
 const MAX_ASKED: usize = 2;
 
-/// A node that gives images.
+/// A node that serves image layers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ImagePeer {
     /// Its name.

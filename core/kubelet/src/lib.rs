@@ -94,7 +94,7 @@ pub struct Memory {
 
 pub use pulls::{ImageState, Pull, PullOutcome};
 
-/// A step that failed, and is not tried again before its time.
+/// A failed step, with the back-off before its retry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     /// The container's waiting reason, such as `CreateContainerError`.
@@ -107,7 +107,7 @@ pub struct Failure {
     pub times: u32,
 }
 
-/// Why a node does not take a Pod at all: it fails.
+/// Why the kubelet refuses to admit a Pod, which then fails.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rejection {
     /// Upstream's reason, of the Pod's status and the event.
@@ -116,15 +116,15 @@ pub struct Rejection {
     pub message: String,
 }
 
-/// How far drivers are with a Pod's volumes (CSI) and devices (DRA).
+/// The progress of drivers on a Pod's volumes (CSI) and devices (DRA).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DriverMounts {
-    /// They have nothing to do with it.
+    /// No driver is involved.
     #[default]
     None,
-    /// They are at work; the end of it is news.
+    /// An operation is in progress; its completion is reported separately.
     Pending,
-    /// They have something for it, or may have.
+    /// Drivers hold, or may hold, resources for the Pod.
     Present,
 }
 
@@ -147,28 +147,28 @@ pub struct Observed {
     pub pulls: BTreeMap<String, Pull>,
     /// The node's addresses.
     pub node_addresses: Vec<String>,
-    /// Containers that could not be started, by name, or ended, by id, or resized, by
-    /// [`resize::failure_name`]; the sandbox itself under the empty name.
+    /// Failures to start (by container name), stop (by id) or resize (by [`resize::failure_name`]).
+    /// The sandbox's is under the empty name.
     pub failures: BTreeMap<String, Failure>,
     /// Whether the volumes and the log directory exist.
     pub prepared: bool,
-    /// How far drivers are with its volumes and devices.
+    /// The progress of drivers on a Pod's volumes (CSI) and devices (DRA).
     pub driver_mounts: DriverMounts,
     /// The containers that are starting, including their `postStart` hook.
     pub starting: BTreeSet<String>,
-    /// Ids of containers whose end is under way, and when they are killed at the latest.
+    /// The ids of containers that are being stopped, with their kill deadlines.
     pub stopping: BTreeMap<String, Timestamp>,
     /// Whether Services send new connections to it.
     pub endpoint_state: EndpointState,
-    /// How its node evicts it.
+    /// The eviction in progress, if any.
     pub eviction: Option<Eviction>,
     /// Whether it is being preempted by a critical Pod.
     pub preempted: bool,
-    /// Why the node does not take it.
+    /// The admission rejection, if any.
     pub rejection: Option<Rejection>,
     /// The Pod generation whose resources are allocated, and appear in the spec passed here.
     pub allocated_generation: Option<i64>,
-    /// Other resources that it waits for.
+    /// The pending resize, if any.
     pub pending_resize: Option<PendingResize>,
     /// Device health by container name, as in `allocatedResourcesStatus`.
     pub device_health: BTreeMap<String, Vec<Value>>,
@@ -177,32 +177,32 @@ pub struct Observed {
 /// An action for the sync loop to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Make folders and volumes, and have drivers begin to mount theirs.
+    /// Create directories and volumes, and start the drivers' mounts.
     Prepare,
     /// Have drivers unmount their volumes.
     Unmount,
-    /// Make a sandbox, with its network.
+    /// Create a sandbox with its network.
     RunSandbox {
-        /// How many there were before.
+        /// The attempt number, counted from 0.
         attempt: u32,
     },
-    /// Begin to pull the image of a container; its end is news of its own.
+    /// Start to pull a container's image. The result is reported separately.
     Pull {
         /// The image, as the Pod names it.
         image: String,
         /// The container.
         name: String,
-        /// How many runs of it there were before.
+        /// The attempt number, counted from 0.
         attempt: u32,
     },
-    /// Make and start a container, with its hook; its end is news of its own. Those next to each
-    /// other in the list start one after the other.
+    /// Create and start a container and run its hook. The result is reported separately. Adjacent
+    /// actions of this kind run in sequence.
     StartContainer {
         /// Its name.
         name: String,
         /// The sandbox to create it in.
         sandbox: String,
-        /// How many of it there were before.
+        /// The attempt number, counted from 0.
         attempt: u32,
     },
     /// Stop a container: run its hook, send SIGTERM once the containers in `after` have exited, and
@@ -231,7 +231,7 @@ pub enum Action {
         /// Its new limits.
         resources: cri::LinuxContainerResources,
     },
-    /// Make a probe of a container; its end is news of its own.
+    /// Run a probe. The result is reported separately.
     Probe {
         /// The container's name.
         name: String,
@@ -250,7 +250,7 @@ pub enum Action {
         /// Its id.
         id: String,
     },
-    /// End a sandbox and its network.
+    /// Stop a sandbox and tear down its network.
     StopSandbox {
         /// Its id.
         id: String,
@@ -262,14 +262,14 @@ pub enum Action {
     },
     /// Unmount and remove volumes, folders and logs.
     CleanUp,
-    /// Tell the API server that nothing is left.
+    /// Report to the API server that the Pod is fully cleaned up.
     Forget,
 }
 
 /// An event to record about the Pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PodEvent {
-    /// Whether something is wrong.
+    /// Whether the Event's type is Warning.
     pub warning: bool,
     /// Upstream's reason.
     pub reason: Cow<'static, str>,
@@ -284,7 +284,7 @@ pub struct Decision {
     pub actions: Vec<Action>,
     /// The Pod's status as it should be reported.
     pub status: Value,
-    /// When to look again although nothing happens.
+    /// When to sync again even if nothing happens.
     pub wake: Option<Timestamp>,
     /// The Events to record.
     pub events: Vec<PodEvent>,

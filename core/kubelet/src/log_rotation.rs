@@ -11,15 +11,15 @@ use jiff::Timestamp;
 
 /// Ends the name of a compressed log.
 pub const COMPRESSED: &str = ".gz";
-/// Ends the name of a file that is being written.
+/// The suffix of a file that is being written.
 pub const TEMPORARY: &str = ".tmp";
 
-/// How large a log may grow, and how many files of a container there may be.
+/// The limits on a container's log size and number of files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Policy {
-    /// Bytes of a file that is rotated at the next look; negative: never.
+    /// The size in bytes at which a log is rotated; negative disables rotation.
     pub max_size: i64,
-    /// Files, the one that is written among them; at least 2.
+    /// The maximum number of files, including the current one; at least 2.
     pub max_files: usize,
 }
 

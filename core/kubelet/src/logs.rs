@@ -9,7 +9,7 @@ use knarr_typed_core::k8s_openapi::api::core::v1::{ContainerState, ContainerStat
 /// The container instance whose log is requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Run {
-    /// The one that runs, or else the last.
+    /// The running instance, or else the last.
     Latest,
     /// The one before.
     Previous,
@@ -18,7 +18,7 @@ pub enum Run {
 /// The id (`scheme://id`) of the container with the requested log, from the Pod's status.
 ///
 /// # Errors
-/// Upstream's sentence when there is none.
+/// If there is no such instance, with upstream's message.
 pub fn log_of(pod: &Pod, container: &str, run: Run) -> Result<String, String> {
     let name = pod.metadata.name.as_deref().unwrap_or_default();
     let what = format!("{container:?} in pod {name:?}");

@@ -160,7 +160,7 @@ pub fn sub_path_failed(container: &Container, mount: &cri::Mount, step: SubPathS
 /// A step in preparing a subPath mount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SubPathStep {
-    /// It is made, where it is missing.
+    /// Creating the path if it is missing.
     Make,
     /// It is opened.
     Open,

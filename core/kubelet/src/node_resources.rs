@@ -41,7 +41,7 @@ pub struct Reservations {
 pub struct Enforcement {
     /// Whether all Pods together are limited to the unreserved resources.
     pub pods: bool,
-    /// Limits of the control groups that something is reserved for.
+    /// The limits of the reserved cgroups.
     pub groups: BTreeMap<String, LinuxContainerResources>,
 }
 
@@ -63,7 +63,7 @@ pub struct ReservedCgroups<'a> {
 /// Parses a reservation.
 ///
 /// # Errors
-/// What is wrong, for people.
+/// If the input is invalid; the message is user-facing.
 pub fn reserved(config: &BTreeMap<String, String>) -> Result<ResourceList, String> {
     let amount = |(name, text): (&String, &String)| {
         if !RESERVABLE.contains(&name.as_str()) {
@@ -83,7 +83,7 @@ impl Reservations {
     /// Parses `enforceNodeAllocatable`.
     ///
     /// # Errors
-    /// What is wrong, for people.
+    /// If the input is invalid; the message is user-facing.
     pub fn enforced(
         &self,
         keys: &[String],

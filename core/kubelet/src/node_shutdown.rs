@@ -9,11 +9,11 @@ use knarr_typed_core::Pod;
 use crate::Rejection;
 use crate::eviction::{CRITICAL_PRIORITY, Cause, Eviction};
 
-/// The reason of Pods that ended so.
+/// The status reason of Pods terminated by a node shutdown.
 pub const REASON: &str = "Terminated";
 const MESSAGE: &str = "Pod was terminated in response to imminent node shutdown.";
 
-/// How long Pods have to end that have this priority, or a higher one below that of the next.
+/// The shutdown grace period for Pods from this priority up to the next period's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct GracePeriod {
     /// Their priority.

@@ -327,7 +327,7 @@ fn is_init(spec: &PodSpec, container: &Container) -> bool {
     !is_sidecar(container) && inits.any(|init| init.name == container.name)
 }
 
-/// Seconds that a Pod's containers have to end.
+/// A Pod's termination grace period, in seconds.
 pub fn grace(pod: &Pod) -> u64 {
     let asked = pod.metadata.deletion_grace_period_seconds;
     let own = pod.spec.as_ref().and_then(|spec| spec.termination_grace_period_seconds);

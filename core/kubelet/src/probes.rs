@@ -22,9 +22,9 @@ use crate::{Action, Observed, PodEvent};
 /// The type of a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ProbeKind {
-    /// Whether it is through with starting; the others wait for that.
+    /// Whether the container has started. The other probes wait for it.
     Startup,
-    /// Whether it works at all.
+    /// Whether the container is alive.
     Liveness,
     /// Whether the container can serve requests.
     Readiness,
@@ -41,7 +41,7 @@ impl fmt::Display for ProbeKind {
 pub enum Outcome {
     /// Well.
     Success,
-    /// Well, with something a person should know.
+    /// Success, with a warning.
     Warning(String),
     /// Not well, and why.
     Failure(String),
@@ -99,7 +99,7 @@ fn after(at: Timestamp, wait: SignedDuration) -> Timestamp {
 /// A probe's handler and its timeout in seconds.
 ///
 /// # Errors
-/// When it cannot be made, in words.
+/// If the probe cannot be run.
 pub fn check(
     pod: &Pod,
     container: &str,

@@ -28,16 +28,16 @@ pub enum ImageState {
     Present,
     /// It is not here.
     Absent,
-    /// It cannot be looked for: (reason, message).
+    /// The image cannot be looked up: (reason, message).
     Unusable(&'static str, String),
 }
 
 /// A pull of an image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pull {
-    /// The container that it was begun for.
+    /// The container that triggered the pull.
     pub name: String,
-    /// How many runs of that there were before.
+    /// The attempt number, counted from 0.
     pub attempt: u32,
     /// The state of the pull.
     pub outcome: PullOutcome,

@@ -123,7 +123,7 @@ pub fn failure_name(id: &str) -> String {
     format!("{id} resources")
 }
 
-/// Why a container's memory limit is not lowered; a kernel would end it for that.
+/// Why a memory limit cannot be lowered: it is below the usage, and would cause an OOM kill.
 #[must_use]
 pub fn below_usage(run: &ContainerStatus, limit: i64, usage: u64) -> Option<String> {
     let name = &run.metadata.name;
@@ -135,7 +135,7 @@ pub fn below_usage(run: &ContainerStatus, limit: i64, usage: u64) -> Option<Stri
     })
 }
 
-/// Whether new limits leave a run less memory than it may use now.
+/// Whether new limits lower a container's memory limit.
 #[must_use]
 pub fn lowers_memory(run: &ContainerStatus, resources: &LinuxContainerResources) -> bool {
     let (old, new) = (run.resources.memory_limit_in_bytes, resources.memory_limit_in_bytes);

@@ -33,7 +33,7 @@ pub struct Owner<'a> {
 /// The uid that a file gives its Pod, and the mirror Pod, which the API server completes.
 ///
 /// # Errors
-/// The file has no Pod; the text is for people.
+/// If the file does not hold a Pod; the message is user-facing.
 pub fn mirror_pod(
     mut pod: Value,
     path: &str,
@@ -83,7 +83,7 @@ fn uid(pod: &Value, path: &str, node: &str) -> String {
     digits
 }
 
-/// The uid of the file's Pod that a Pod of the API stands for, if it is a mirror Pod.
+/// The static Pod's uid, if this API Pod is a mirror Pod.
 #[must_use]
 pub fn mirrored_uid(pod: &Pod) -> Option<&str> {
     pod.metadata.annotations.as_ref()?.get(MIRROR).map(String::as_str)
@@ -105,7 +105,7 @@ pub fn is_static(pod: &Pod) -> bool {
     annotations.is_some_and(|all| all.get(SOURCE).is_some_and(|source| source == "file"))
 }
 
-/// The Pod that a mirror Pod stands for.
+/// The static Pod for a mirror Pod.
 #[must_use]
 pub fn static_pod(mut mirror: Pod) -> Pod {
     let uid = mirrored_uid(&mirror).map(str::to_owned);

@@ -10,7 +10,7 @@ use knarr_typed_core::Pod;
 
 use crate::Rejection;
 
-/// The parameters that a node allows, by name or (`net.ipv4.*`) by the beginning of it.
+/// The sysctls that a node allows, by name or prefix (`net.ipv4.*`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Allowlist(Vec<Allowed>);
 
@@ -46,7 +46,7 @@ impl Allowlist {
     /// The safe parameters and some more.
     ///
     /// # Errors
-    /// The text says which pattern is none, or names something that is the whole machine's.
+    /// If a pattern is invalid or names a sysctl that is not namespaced.
     pub fn with(unsafe_ones: &[String]) -> Result<Self, String> {
         let mut list = Self::default();
         for pattern in unsafe_ones {

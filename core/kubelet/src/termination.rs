@@ -56,7 +56,7 @@ pub fn message_path(run: &ContainerStatus) -> Option<&str> {
     (run.state == ContainerState::Exited).then_some(file)
 }
 
-/// Whether the end of the log stands in for a message that is empty.
+/// Whether the log's tail replaces an empty message (`FallbackToLogsOnError`).
 pub fn falls_back(run: &ContainerStatus) -> bool {
     let failed = run.exit_code != 0 && run.reason != "StartError";
     failed && run.annotations.contains_key(FALLBACK)

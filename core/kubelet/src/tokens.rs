@@ -18,7 +18,7 @@ pub struct Token {
     pub text: String,
     /// When, by the node's clock.
     pub granted: Timestamp,
-    /// When it is worth nothing any more.
+    /// The expiry time.
     pub expires: Timestamp,
     /// How long it was granted for.
     pub seconds: i64,

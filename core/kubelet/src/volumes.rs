@@ -39,12 +39,12 @@ pub enum Need {
     Volume(String),
 }
 
-/// When all that a volume has in it is given to the Pod's group (`fsGroupChangePolicy`).
+/// When a volume's ownership is changed to the Pod's group (`fsGroupChangePolicy`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GroupChange {
     /// Whenever the volume is mounted.
     Always,
-    /// Only if its root is not the group's yet.
+    /// Only if its root directory does not already match.
     OnRootMismatch,
 }
 
@@ -68,7 +68,7 @@ pub enum Content {
         limit: Option<u64>,
         /// Whether it is created if it is missing: no Pod has run on it yet.
         is_unused: bool,
-        /// When it is given to the Pod's group.
+        /// When a volume's ownership is changed to the Pod's group (`fsGroupChangePolicy`).
         change: GroupChange,
     },
     /// A hostPath and its type (`Directory`, `FileOrCreate`, …; empty is unchecked).
@@ -80,7 +80,7 @@ pub enum Content {
         /// Mount options, in order.
         options: Vec<String>,
     },
-    /// Files, replaced together, and folders in which other volumes are mounted.
+    /// Files that are replaced atomically, and the directories on which other volumes are mounted.
     Files(Medium, Vec<File>, Vec<String>),
 }
 
@@ -117,7 +117,7 @@ pub fn claim_name(pod: &Pod, volume: &Volume) -> Option<String> {
     own.or_else(|| volume.ephemeral.as_ref().map(|_| ephemeral_claim(pod, &volume.name)))
 }
 
-/// The claims that are made for a Pod, and so have to be its own.
+/// The claims of a Pod's ephemeral volumes, which the Pod must own.
 pub fn ephemeral_claims(pod: &Pod) -> BTreeSet<String> {
     let ephemeral = volumes(pod).filter(|volume| volume.ephemeral.is_some());
     ephemeral.filter_map(|volume| claim_name(pod, volume)).collect()
@@ -170,7 +170,7 @@ pub fn fs_group(pod: &Pod) -> Option<u32> {
     u32::try_from(group).ok()
 }
 
-/// When volumes that outlive a Pod are given to its group.
+/// When a volume's ownership is changed to the Pod's group (`fsGroupChangePolicy`).
 pub fn group_change(pod: &Pod) -> GroupChange {
     let context = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
     match context.and_then(|own| own.fs_group_change_policy.as_deref()) {

@@ -105,7 +105,7 @@ impl Cluster {
     /// Applies a watch event.
     ///
     /// # Errors
-    /// When an object is not what its resource says; nothing changes then.
+    /// If the object cannot be decoded. Nothing changes then.
     pub fn apply(&mut self, resource: Resource, change: &Change) -> Result<(), serde_json::Error> {
         let everything = match resource {
             NodeTable::NODES => self.nodes.apply(change)?,
@@ -139,9 +139,9 @@ impl Cluster {
         services && self.nodes.is_synced() && self.pools.is_synced()
     }
 
-    /// The addresses that are announced by ARP and NDP, each with the nodes that may do it, the
-    /// best first. Among them are nodes that the API has given up since: one that only cannot reach
-    /// the API does not know of that, and answers as before (see [`Cluster::is_ready`]).
+    /// The addresses announced by ARP and NDP, each with its ranked candidate nodes. Candidates
+    /// include nodes that have become NotReady: one that is only cut off from the API does not know
+    /// that, and keeps answering (see [`Cluster::is_ready`]).
     pub fn layer2(&self) -> impl Iterator<Item = (IpAddr, &[String])> {
         self.announced.iter().filter_map(|(address, how)| match how {
             Announced::Layer2(candidates) => Some((*address, &**candidates)),
@@ -167,7 +167,7 @@ impl Cluster {
         pods.map(|pods| (*pods, BgpPath::default())).collect()
     }
 
-    /// The routers that this node speaks with, by name.
+    /// This node's BGP peers, by name.
     pub fn routers(&self) -> impl Iterator<Item = (&str, &BgpPeer)> {
         let has_pools = self.pools.iter().any(|(_, pool)| pool.announcement == Announcement::Bgp);
         let own = self.nodes.get(&self.own).into_iter();

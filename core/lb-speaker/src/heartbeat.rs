@@ -34,7 +34,7 @@ pub struct Peer {
 pub enum Heartbeat {
     /// The node answers for its addresses.
     Alive,
-    /// It will not, from now on.
+    /// The node stops answering for its addresses.
     Leaving,
 }
 

@@ -25,7 +25,7 @@ struct Telling {
 /// This node's role for the addresses announced by ARP and NDP.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Duties {
-    /// Those that it answers for now.
+    /// The addresses that it currently answers for.
     pub addresses: BTreeSet<IpAddr>,
     /// The standbys for this node, to which it sends heartbeats.
     pub successors: BTreeSet<Peer>,

@@ -22,5 +22,5 @@ pub use frames::{Mac, solicited_node_group};
 pub use heartbeat::{Heartbeat, INTERVAL, Peer, Peers};
 pub use layer2::{Duties, Layer2, Reaction};
 
-/// How long it is since some moment.
+/// The time since an arbitrary origin.
 pub type Time = core::time::Duration;

@@ -19,7 +19,7 @@ struct Growth {
 }
 
 impl Keyspace {
-    /// Bytes that are held: the newest versions and the history.
+    /// The memory used by the latest versions and the history, in bytes.
     pub fn held_bytes(&self) -> usize {
         self.live_bytes() + self.history_bytes()
     }

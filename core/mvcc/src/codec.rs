@@ -30,13 +30,13 @@ const ROOM: usize = 32;
 /// Why bytes are not a command or an item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CodecError {
-    /// Written by a knarr this one does not understand; its version.
+    /// Written in this unsupported format version.
     Version(u8),
     /// They end too early.
     Truncated,
-    /// They go on after the end.
+    /// There are trailing bytes.
     Trailing,
-    /// A tag or a number has no meaning.
+    /// A tag or number is invalid.
     Invalid,
     /// Transactions are nested deeper than [`MAX_TXN_DEPTH`].
     TooDeep,
@@ -97,7 +97,7 @@ impl Command {
         }
     }
 
-    /// The command of these bytes.
+    /// Decodes a command.
     ///
     /// # Errors
     /// [`CodecError`]; no input panics or allocates more than a small multiple of its length.
@@ -178,7 +178,7 @@ impl Item {
         }
     }
 
-    /// The item of these bytes.
+    /// Decodes a snapshot item.
     ///
     /// # Errors
     /// [`CodecError`], as for [`Command::decode`].

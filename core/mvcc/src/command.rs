@@ -69,7 +69,7 @@ pub enum Answer {
         /// Its time to live in seconds.
         ttl_secs: i64,
     },
-    /// The lease is gone, and its keys with it; the revision after that.
+    /// The lease and its keys were deleted. Holds the resulting revision.
     LeaseRevoke(Revision),
     /// The settings are changed; their version.
     Settings(u64),
@@ -99,7 +99,7 @@ pub enum Refusal {
     LeaseTtlTooLarge,
     /// The revision is compacted away already; the compaction revision.
     Compacted(Revision),
-    /// The revision is not there yet; the current revision.
+    /// The revision is in the future. Holds the current revision.
     FutureRevision(Revision),
     /// The key to amend does not exist.
     KeyNotFound,

@@ -76,7 +76,7 @@ impl<'a> Piece<'a> {
 /// The requested history has been compacted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Compacted {
-    /// The oldest revision whose changes are all still known: a watch can start there.
+    /// The oldest revision at which a watch can start.
     pub oldest: Revision,
 }
 
@@ -134,8 +134,8 @@ impl Keyspace {
         Ok(self.history.after(after).map(|change| (change.revision, change.new.key())))
     }
 
-    /// The changes after a revision, until they are `bytes` long; none when changes after it were
-    /// forgotten, or there are none.
+    /// The changes after a revision, up to `bytes` in size; `None` if there are none or they were
+    /// trimmed.
     pub fn piece(&self, after: Revision, bytes: usize) -> Option<Piece<'_>> {
         if after < self.history.floor || after >= self.revision {
             return None;
@@ -318,7 +318,7 @@ impl Change {
         Event { revision: self.revision, key, new, old: self.old.as_ref().map(Version::kv) }
     }
 
-    /// Adds the bytes of its [`crate::Item::Past`] to others.
+    /// Appends its encoding as a [`crate::Item::Past`].
     pub fn encode_to(&self, out: &mut Vec<u8>) {
         encode_past(out, self.revision, &self.new, self.old.as_ref());
     }

@@ -14,7 +14,7 @@ use crate::settings::Settings;
 use crate::time::{Mark, Marks};
 use crate::version::{self, Version};
 
-/// The state one log leads to.
+/// The state that results from applying the log.
 ///
 /// Invariants: a revision is made by exactly one command; every key's versions ascend by revision;
 /// what the history holds and what can be read at a past revision have the same floor.
@@ -39,7 +39,7 @@ pub struct Keyspace {
 pub enum ReadError {
     /// The revision is compacted. Holds the oldest readable one.
     Compacted(Revision),
-    /// It does not exist yet; the newest that does.
+    /// The revision is in the future. Holds the current revision.
     FutureRevision(Revision),
 }
 
@@ -66,8 +66,8 @@ impl Keyspace {
         }
     }
 
-    /// Becomes another state: a member that was too far behind is sent one. Walks through the one
-    /// before end with a panic.
+    /// Replaces the state with a snapshot's, for a member that fell too far behind. Walks of the
+    /// previous state panic.
     pub fn replace(&mut self, state: Self) {
         *self = Self { replaced: self.replaced + 1, ..state };
     }
@@ -333,7 +333,7 @@ impl Keyspace {
         self.history.hold(revision);
     }
 
-    /// Whether all is forgotten that is not held by [`Keyspace::hold`].
+    /// Whether everything not pinned by [`Keyspace::hold`] has been trimmed.
     pub fn is_at_hold(&self) -> bool {
         self.history.is_at_hold()
     }

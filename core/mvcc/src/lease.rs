@@ -19,7 +19,7 @@ pub struct Lease {
     pub ttl_secs: i64,
     /// The expiry time on the store's clock, in milliseconds.
     pub deadline: u64,
-    /// The keys that end with it.
+    /// The keys attached to it.
     pub keys: BTreeSet<Bytes>,
 }
 

@@ -5,7 +5,7 @@ use bytes::Bytes;
 
 use crate::version::Version;
 
-/// A point in the one history of the keyspace. 0 is "before anything", the empty store stands at 1.
+/// A revision of the keyspace. 0 is "before anything"; the empty store is at 1.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Revision(pub u64);
 
@@ -32,7 +32,7 @@ pub struct KeyValue {
     pub key: Bytes,
     /// The value, shared with every reader.
     pub value: Bytes,
-    /// Revision at which the key came into being (again).
+    /// The revision at which the key was last created.
     pub create_revision: Revision,
     /// Revision of this version.
     pub mod_revision: Revision,
@@ -77,7 +77,7 @@ pub enum CompareTarget {
     Lease(LeaseId),
 }
 
-/// How a comparison relates the key's side to the given one.
+/// The operator of a comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CompareOp {
     /// `==`
@@ -110,7 +110,7 @@ pub struct Query {
     pub at: Revision,
     /// The maximum number of results, applied last; 0 means no limit.
     pub limit: usize,
-    /// In which order, if not that of the keys.
+    /// The sort order; by key if `None`.
     pub order: Option<Order>,
     /// Only key-values last changed within these revisions, both inclusive; 0 is no bound.
     pub modified: (Revision, Revision),
@@ -144,7 +144,7 @@ pub enum OrderBy {
     Value,
 }
 
-/// How much of the key-values a read gives.
+/// The projection of a range request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Part {
     /// All.
@@ -249,7 +249,7 @@ pub struct Event {
 }
 
 impl Query {
-    /// Reads a whole range, as it stands.
+    /// Reads a whole range at the current revision.
     pub fn of(range: KeyRange) -> Self {
         Self {
             range,
@@ -262,7 +262,7 @@ impl Query {
         }
     }
 
-    /// Reads the key-value of one key, as it stands.
+    /// Reads one key at the current revision.
     pub fn one(key: impl Into<Bytes>) -> Self {
         Self::of(KeyRange::single(key))
     }

@@ -13,9 +13,9 @@ pub struct Revert {
     pub txns: Vec<Txn>,
     /// The number of deleted keys that are recreated.
     pub created: usize,
-    /// How many get another value.
+    /// The number of keys whose value changes.
     pub changed: usize,
-    /// How many go that were not there.
+    /// The number of keys deleted because they did not exist then.
     pub deleted: usize,
 }
 
@@ -23,8 +23,8 @@ pub struct Revert {
 pub trait RevertPolicy {
     /// Whether a key describes the present and must not be reverted.
     fn stays(&self, key: &[u8]) -> bool;
-    /// Whether two values of a key are of one object. If not, the first one is deleted before the
-    /// second one is put.
+    /// Whether two values of a key are the same object. If not, the first is deleted before the
+    /// second is put.
     fn is_same(&self, now: &[u8], then: &[u8]) -> bool;
 }
 

@@ -30,7 +30,7 @@ pub struct Change {
 }
 
 impl Settings {
-    /// How often they were changed.
+    /// The settings version: the number of changes so far.
     pub fn version(&self) -> u64 {
         self.version
     }

@@ -42,7 +42,7 @@ pub enum Item {
         /// Its time to live in seconds.
         ttl_secs: i64,
     },
-    /// How often the settings were changed.
+    /// The settings version: the number of changes so far.
     Settings {
         /// Their version.
         version: u64,
@@ -54,7 +54,7 @@ pub enum Item {
         /// Its value.
         value: Bytes,
     },
-    /// A key as it stood at the floor, in key order.
+    /// A key's version at the floor revision. Sent in key order.
     Base(Version),
     /// A change after the floor, in order of revision.
     Change {
@@ -133,7 +133,7 @@ impl Keyspace {
         self.walk(self.revision)
     }
 
-    /// Nothing is held for this snapshot any more.
+    /// Releases the history pinned for this snapshot.
     pub fn end_walk(&mut self, walk: &Walk) {
         if walk.replaced == self.replaced {
             self.history.leave(walk.meta.floor);
@@ -210,7 +210,7 @@ impl Meta {
 }
 
 impl Walk {
-    /// The numbers of the state it shows.
+    /// The snapshot's metadata.
     pub fn meta(&self) -> Meta {
         self.meta
     }
@@ -258,12 +258,12 @@ impl Restore {
         Ok(())
     }
 
-    /// The numbers that came first.
+    /// The snapshot's metadata.
     pub fn meta(&self) -> Option<Meta> {
         self.state.as_ref().map(|(meta, _)| *meta)
     }
 
-    /// Bytes the state weighs so far.
+    /// The size of the state restored so far, in bytes.
     pub fn held_bytes(&self) -> usize {
         self.state.as_ref().map_or(0, |(_, state)| state.held_bytes())
     }

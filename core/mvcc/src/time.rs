@@ -8,7 +8,7 @@ use crate::model::Revision;
 /// The wall-clock time between two revisions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mark {
-    /// Everything up to it was made before.
+    /// All revisions up to this one were made before the mark.
     pub revision: Revision,
     /// Milliseconds since 1970; everything above the revision was made then or later.
     pub wall_ms: u64,
@@ -47,8 +47,8 @@ impl Marks {
         self.0.get(later.checked_sub(1)?).map(|mark| mark.wall_ms)
     }
 
-    /// The newest revision made before a moment; `None` when nothing after the moment is marked,
-    /// which makes it the newest of all.
+    /// The latest revision made before a time; `None` if there is no later mark, which means the
+    /// current revision.
     pub fn before(&self, wall_ms: u64) -> Option<Revision> {
         let later = self.0.partition_point(|mark| mark.wall_ms <= wall_ms);
         self.0.get(later).map(|mark| mark.revision)

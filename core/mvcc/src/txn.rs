@@ -126,7 +126,7 @@ impl Keyspace {
         TxnResponse { revision, succeeded, responses }
     }
 
-    /// Runs a checked transaction that only reads, as the keyspace stands.
+    /// Runs a validated read-only transaction on the current state.
     ///
     /// # Errors
     /// As when it would come from the log.

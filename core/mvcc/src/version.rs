@@ -18,12 +18,12 @@ const HEAD: usize = 36;
 /// What an allocation costs beside what is in it: two counts, and the allocator's part.
 const ALLOCATION: usize = 24;
 
-/// A version of a key, or the mark that it was deleted; clones share it.
+/// A version of a key, or a tombstone. Clones share it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Version(Arc<[u8]>);
 
 impl Version {
-    /// The version that is shown like this.
+    /// Creates a version from a key-value.
     pub fn of(kv: &KeyValue) -> Self {
         let numbers = [kv.mod_revision.0, kv.create_revision.0, kv.version, kv.lease.0 as u64];
         Self::new(numbers, &kv.key, &kv.value)

@@ -83,7 +83,7 @@ pub fn number(name: &str) -> Option<u8> {
 /// The mask of some names; `ALL` is every one.
 ///
 /// # Errors
-/// The first name that is none.
+/// The first name that is not a capability.
 pub fn mask<S: AsRef<str>>(names: &[S]) -> Result<u64, String> {
     names.iter().try_fold(0, |mask, name| match name.as_ref() {
         all if all.eq_ignore_ascii_case("ALL") => Ok(ALL),
@@ -95,7 +95,7 @@ pub fn mask<S: AsRef<str>>(names: &[S]) -> Result<u64, String> {
 /// and drops.
 ///
 /// # Errors
-/// The first name that is no capability.
+/// The first name that is not a capability.
 pub fn sets(asked: &Capability, privileged: bool) -> Result<CapabilitySets, String> {
     let (add, drop) = (mask(&asked.add_capabilities)?, mask(&asked.drop_capabilities)?);
     let start = if privileged { ALL } else { mask(&DEFAULT)? };

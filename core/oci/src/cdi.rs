@@ -43,7 +43,7 @@ pub fn requested(config: &ContainerConfig) -> Result<Vec<String>, String> {
     Ok(devices)
 }
 
-/// A file of a vendor: devices of one kind.
+/// A vendor's CDI spec file, with devices of one kind.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Spec {
@@ -106,7 +106,7 @@ struct MountEdit {
 /// precedence.
 ///
 /// # Errors
-/// One is not there, or needs what this runtime does not do.
+/// If a device is unknown or needs an unsupported feature.
 pub fn edits(devices: &[String], folders: &[Vec<Spec>]) -> Result<ContainerEdits, String> {
     let (mut all, mut seen) = (ContainerEdits::default(), Vec::<*const Spec>::new());
     for name in devices {

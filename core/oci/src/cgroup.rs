@@ -56,8 +56,7 @@ pub fn v1(resources: &LinuxContainerResources) -> Vec<Setting> {
     rows.into_iter().flatten().collect()
 }
 
-/// The bounds of huge pages, whose controller may be in a hierarchy of version 1 or in the unified
-/// one.
+/// The huge page limits. Their controller may be in a v1 hierarchy or in the unified one.
 #[must_use]
 pub fn huge_pages(resources: &LinuxContainerResources, is_v1: bool) -> Vec<Setting> {
     let (controller, file) = if is_v1 { ("hugetlb", "limit_in_bytes") } else { ("", "max") };

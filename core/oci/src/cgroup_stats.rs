@@ -8,17 +8,17 @@ use alloc::vec::Vec;
 pub struct CgroupStats {
     /// Time on processors.
     pub cpu: u64,
-    /// Of that, in programs and in the kernel.
+    /// The CPU time in user mode.
     pub cpu_user: u64,
-    /// Of that, in the kernel.
+    /// The CPU time in kernel mode.
     pub cpu_system: u64,
-    /// Periods in which a limit of the processors held, and how often and how long it was felt.
+    /// CFS throttling counters.
     pub throttling: Throttling,
     /// All memory that counts against the limit.
     pub memory_usage: u64,
-    /// The same without pages of files that were not used for long.
+    /// The working set: usage minus inactive file pages.
     pub memory_working_set: u64,
-    /// Memory that belongs to no file.
+    /// Anonymous memory (RSS).
     pub memory_rss: u64,
     /// Pages of files.
     pub memory_cache: u64,
@@ -30,11 +30,11 @@ pub struct CgroupStats {
     pub page_faults: u64,
     /// The number of page faults that needed disk IO.
     pub major_page_faults: u64,
-    /// Bound of the memory; none for none.
+    /// The memory limit, if any.
     pub memory_limit: Option<u64>,
     /// Processes and threads.
     pub tasks: u64,
-    /// Processes that ended for want of memory.
+    /// The number of OOM kills.
     pub oom_kills: u64,
     /// Block IO, if accounting is enabled for the cgroup.
     pub io: Option<Io>,
@@ -42,12 +42,12 @@ pub struct CgroupStats {
     pub pressure: Option<Pressure>,
 }
 
-/// How a limit of the processors was felt.
+/// CFS throttling counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Throttling {
     /// Periods that passed.
     pub periods: u64,
-    /// Periods in which tasks had to wait for the next.
+    /// The number of throttled periods.
     pub throttled: u64,
     /// How long they waited.
     pub time: u64,
@@ -66,7 +66,7 @@ pub struct Io {
     pub written_bytes: u64,
 }
 
-/// How long tasks waited (PSI).
+/// Pressure stall information (PSI).
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Pressure {
     /// For processors.
@@ -77,7 +77,7 @@ pub struct Pressure {
     pub io: Stall,
 }
 
-/// How long some and all tasks waited for something.
+/// The `some` and `full` stall times of one resource.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Stall {
     /// At least one task.
@@ -86,7 +86,7 @@ pub struct Stall {
     pub full: StallTime,
 }
 
-/// Percents of the last 10, 60 and 300 seconds, and microseconds in all.
+/// Averages in percent over 10, 60 and 300 seconds, and the total in microseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct StallTime {
     /// Percents.
@@ -224,7 +224,7 @@ pub struct Traffic {
     pub packets: u64,
     /// Packets with errors.
     pub errors: u64,
-    /// Packets that were let go.
+    /// Dropped packets.
     pub dropped: u64,
 }
 

@@ -95,7 +95,7 @@ impl Keyring {
     /// Adds the entries of a configuration file.
     ///
     /// # Errors
-    /// It is no such file; the text says how.
+    /// If the file is malformed.
     pub fn add(&mut self, file: &[u8], form: ConfigForm) -> Result<(), String> {
         let entries = match form {
             ConfigForm::Json => go_json::from_slice::<File>(file).map(|file| file.auths),

@@ -28,7 +28,7 @@ pub struct PodSandboxMetadata {
     pub uid: String,
     /// Pod namespace.
     pub namespace: String,
-    /// How often the sandbox of this Pod was made before.
+    /// The attempt number, counted from 0.
     pub attempt: u32,
 }
 
@@ -40,9 +40,9 @@ pub struct PodSandboxConfig {
     pub metadata: PodSandboxMetadata,
     /// Host name inside; empty keeps the host's (as for host network).
     pub hostname: String,
-    /// Folder of the container logs; `ContainerConfig::log_path` is relative to it.
+    /// The directory of the container logs; `ContainerConfig::log_path` is relative to it.
     pub log_directory: String,
-    /// Ports of the node that lead to the sandbox.
+    /// Forwarding of host ports to a Pod (`hostPort`).
     pub port_mappings: Vec<PortMapping>,
     /// Labels, given back by status and list.
     pub labels: BTreeMap<String, String>,
@@ -56,7 +56,7 @@ pub struct PodSandboxConfig {
     pub networks: Vec<NetworkAttachment>,
 }
 
-/// A network of a Pod besides its own: an element of the annotation `k8s.v1.cni.cncf.io/networks`.
+/// An additional network of a Pod: an element of the annotation `k8s.v1.cni.cncf.io/networks`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct NetworkAttachment {
@@ -66,11 +66,11 @@ pub struct NetworkAttachment {
     pub namespace: String,
     /// The name of the link inside.
     pub interface: String,
-    /// Addresses that the Pod wants.
+    /// The requested IP addresses.
     pub ips: Vec<String>,
-    /// The hardware address that it wants; empty for none.
+    /// The requested MAC address; empty for none.
     pub mac: String,
-    /// The CNI configuration. The definition has it, never the Pod.
+    /// The CNI configuration. It comes from the network's definition, never from the Pod.
     #[serde(skip)]
     pub config: String,
 }
@@ -87,7 +87,7 @@ pub enum Protocol {
     Sctp,
 }
 
-/// A port of the node that leads to a sandbox (`hostPort`).
+/// Forwarding of host ports to a Pod (`hostPort`).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PortMapping {
     /// Its protocol.
@@ -126,7 +126,7 @@ pub struct LinuxSandboxSecurityContext {
     pub selinux_options: Option<SeLinuxOption>,
 }
 
-/// How far a namespace is shared.
+/// The scope at which a namespace is shared.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NamespaceMode {
     /// Shared by the containers of one Pod.
@@ -152,7 +152,7 @@ pub struct NamespaceOption {
     pub ipc: NamespaceMode,
     /// Container id when `pid` is `Target`.
     pub target_id: String,
-    /// Users and groups; the runtime chooses the ids that a namespace of a Pod's own stands for.
+    /// The user namespace mode. The runtime chooses the id mapping of a Pod's own namespace.
     pub users: UserNamespace,
 }
 
@@ -162,7 +162,7 @@ pub enum UserNamespace {
     /// The node's: root inside is root outside.
     #[default]
     Node,
-    /// The Pod's own, which no other Pod has a part of.
+    /// A user namespace whose ids no other Pod shares.
     Pod,
 }
 
@@ -171,7 +171,7 @@ pub enum UserNamespace {
 pub struct ContainerMetadata {
     /// Name in the Pod.
     pub name: String,
-    /// How often it was made before.
+    /// The attempt number, counted from 0.
     pub attempt: u32,
 }
 
@@ -225,7 +225,7 @@ pub struct ImageSpec {
     pub image: String,
     /// The reference that the user wrote; empty when `image` is it.
     pub user_specified_image: String,
-    /// The image that it was when it was used, by digest.
+    /// The digest that the image resolved to.
     pub image_ref: String,
 }
 
@@ -255,7 +255,7 @@ pub struct Device {
     pub permissions: String,
 }
 
-/// How mounts made later travel between host and container.
+/// Mount propagation between the host and the container.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MountPropagation {
     /// Neither way (`None`, the default).
@@ -366,11 +366,11 @@ pub struct PodSandbox {
 /// Filters sandboxes. All fields that are set must match.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PodSandboxFilter {
-    /// The one of this id; empty for all.
+    /// Matches this id; empty matches all.
     pub id: String,
     /// Those in this state.
     pub state: Option<PodSandboxState>,
-    /// Those with all of these labels.
+    /// Matches objects with all these labels.
     pub label_selector: BTreeMap<String, String>,
 }
 
@@ -467,13 +467,13 @@ pub struct Container {
 /// Filters containers. All fields that are set must match.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ContainerFilter {
-    /// The one of this id; empty for all.
+    /// Matches this id; empty matches all.
     pub id: String,
     /// Those in this state.
     pub state: Option<ContainerState>,
-    /// Those of this sandbox; empty for all.
+    /// Matches this sandbox's containers; empty matches all.
     pub pod_sandbox_id: String,
-    /// Those with all of these labels.
+    /// Matches objects with all these labels.
     pub label_selector: BTreeMap<String, String>,
 }
 
@@ -592,7 +592,7 @@ pub enum ContainerEventType {
     Deleted,
 }
 
-/// Something has happened to a container, or to a sandbox as a whole.
+/// A lifecycle event of a container or a sandbox.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ContainerEventResponse {
     /// Id of the container, or of the sandbox.
@@ -667,7 +667,7 @@ pub struct FilesystemIdentifier {
 /// A container's CPU usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CpuUsage {
-    /// Nanoseconds of all cores together, since it began.
+    /// The cumulative CPU time on all cores, in nanoseconds.
     pub usage_core_nano_seconds: u64,
 }
 
@@ -676,7 +676,7 @@ pub struct CpuUsage {
 pub struct MemoryUsage {
     /// The usage in bytes, including reclaimable memory.
     pub usage_bytes: u64,
-    /// Bytes that cannot be had back just like that.
+    /// The working set: bytes that cannot easily be reclaimed.
     pub working_set_bytes: u64,
 }
 
@@ -702,7 +702,7 @@ pub struct PodSandboxStats {
     pub cpu: CpuUsage,
     /// Memory.
     pub memory: MemoryUsage,
-    /// Its processes; their threads count.
+    /// The number of processes, including threads.
     pub process_count: u64,
     /// Its running containers; their writable layers are not measured.
     pub containers: Vec<ContainerStats>,

@@ -46,8 +46,8 @@ pub const DEFAULT_MASKED_PATHS: [&str; 12] = [
 pub const DEFAULT_READONLY_PATHS: [&str; 5] =
     ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
-/// A Pod's annotations by which it has a time namespace: how many seconds `CLOCK_MONOTONIC` and
-/// `CLOCK_BOOTTIME` are ahead of the node's.
+/// The Pod annotations that create a time namespace: the offsets, in seconds, of `CLOCK_MONOTONIC`
+/// and `CLOCK_BOOTTIME` from the node's.
 pub const TIME_OFFSETS: [&str; 2] = ["time.knarr.io/monotonic", "time.knarr.io/boottime"];
 
 /// Why a container spec cannot be generated.
@@ -59,7 +59,7 @@ pub enum GenerateError {
     Capability(String),
     /// A user or group number out of range.
     Number(i64),
-    /// A seccomp profile that is none.
+    /// The seccomp profile is invalid.
     Seccomp(String),
     /// A signal that is none.
     Signal(String),
@@ -116,8 +116,7 @@ pub struct ContainerRequest<'a> {
 /// Decides everything about a sandbox.
 ///
 /// # Errors
-/// The control group or a kernel parameter is not a path below the root of its hierarchy, or an
-/// offset of a clock is no number.
+/// If the cgroup or a sysctl path escapes its hierarchy, or a clock offset is not a number.
 pub fn sandbox_spec(
     config: &PodSandboxConfig,
     id: &str,

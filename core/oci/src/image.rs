@@ -33,7 +33,7 @@ pub enum DocumentKind {
     Index,
     /// An image.
     Manifest,
-    /// Docker's first schema, which nothing makes any more.
+    /// Docker's obsolete schema 1.
     Schema1,
 }
 
@@ -148,7 +148,7 @@ pub struct ImageConfig {
     pub rootfs: RootfsConfig,
 }
 
-/// How an image wants to be run.
+/// An image's execution parameters.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ExecutionConfig {
@@ -212,7 +212,7 @@ pub enum ImageError {
         /// Layers of the configuration.
         diff_ids: usize,
     },
-    /// A text that must be a digest is none.
+    /// A digest is malformed.
     Digest(String),
 }
 
@@ -296,7 +296,7 @@ impl Platform {
 const MAX_OFFERED: usize = 16;
 
 impl Index {
-    /// The manifest for a platform: the best that it runs, else the first that names none.
+    /// The best manifest for a platform, or else the first that names no platform.
     ///
     /// # Errors
     /// Every manifest names another platform.
@@ -320,7 +320,7 @@ impl Manifest {
 }
 
 impl Descriptor {
-    /// Whether it leads to another index.
+    /// Whether it points to another index.
     #[must_use]
     pub fn is_index(&self) -> bool {
         matches!(self.media_type.as_str(), OCI_INDEX | DOCKER_LIST)

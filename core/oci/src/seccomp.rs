@@ -217,8 +217,8 @@ struct Verdict<'a> {
 impl Profile {
     /// Translates the profile for `arch`: a binary search over the call numbers of each ABI.
     ///
-    /// No rule names the calls of another ABI, so none of them is allowed by default: what a
-    /// profile refuses would be had by another number.
+    /// Rules do not name the calls of another ABI, so none of those is allowed by default.
+    /// Otherwise a denied call would be reachable under another number.
     #[must_use]
     pub fn compile(&self, arch: Arch) -> Vec<Instruction> {
         let default = action_value(self.default_action, self.default_errno_ret);

@@ -79,8 +79,7 @@ fn choice(asked: &str, otherwise: &str) -> String {
     if asked.is_empty() { otherwise.to_string() } else { asked.to_string() }
 }
 
-/// A level that no other Pod has: its two categories keep it apart from all others. Different seeds
-/// begin to look at different ones.
+/// An MCS level whose two categories no other Pod has. `seed` picks where the search starts.
 pub fn unused_level(seed: usize, is_taken: impl Fn(&str) -> bool) -> Option<String> {
     let pairs = (1..CATEGORIES).flat_map(|last| (0..last).map(move |first| (first, last)));
     let count = (CATEGORIES * (CATEGORIES - 1) / 2) as usize;

@@ -70,7 +70,7 @@ pub struct ContainerSpec {
     pub hooks: Vec<Hook>,
 }
 
-/// A program of the node that the runtime specification has run beside a container.
+/// An OCI hook: a host program that runs for a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Hook {
@@ -80,7 +80,7 @@ pub struct Hook {
     pub args: Vec<String>,
     /// `NAME=value`.
     pub env: Vec<String>,
-    /// Seconds that it may take.
+    /// The timeout, in seconds.
     pub timeout: Option<i64>,
 }
 
@@ -101,7 +101,7 @@ impl IdRange {
     /// the ids.
     const PER_NODE: u32 = u32::MAX / Self::LENGTH / 100;
 
-    /// The range of a Pod that begins there.
+    /// A Pod's id range starting at `first`.
     #[must_use]
     pub fn of_pod(first: u32) -> IdRange {
         IdRange { first, length: Self::LENGTH }

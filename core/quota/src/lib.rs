@@ -110,8 +110,8 @@ impl<'a> Evaluator<'a> {
         counted || name == self.count_name()
     }
 
-    /// Whether a quota is about an object: all its scopes hold, and it limits something that the
-    /// object may use.
+    /// Whether a quota applies to an object: all its scopes match, and it limits a resource that
+    /// the object may use.
     pub fn matches(&self, quota: &Value, object: &Value) -> bool {
         let hard = resource_list(&quota["status"]["hard"]);
         hard.keys().any(|name| self.counts(name))
@@ -135,7 +135,7 @@ impl<'a> Evaluator<'a> {
     /// quota does not apply.
     ///
     /// # Errors
-    /// Upstream's text for what is exceeded or not said.
+    /// If the quota is exceeded or a required resource is unspecified, with upstream's message.
     pub fn charge(
         &self,
         quota: &Value,
@@ -239,7 +239,7 @@ pub fn recount<'v, I: Iterator<Item = Value> + 'v>(
     json!({"hard": quota["spec"]["hard"], "used": shown(&used)})
 }
 
-/// A ResourceList as it is written.
+/// Serializes a ResourceList.
 pub fn shown(list: &ResourceList) -> Value {
     list.iter().map(|(name, amount)| (name.clone(), Value::from(amount.to_string()))).collect()
 }

@@ -33,8 +33,8 @@ impl<A: Clone + PartialEq> AddressBook<A> {
         self.announced.remove(&member);
     }
 
-    /// Sets the addresses that the operator has given: the only way to find each other for members
-    /// that have all moved.
+    /// Sets the addresses configured by the operator: the only way for members that have all moved
+    /// to find each other.
     pub fn configure(&mut self, configured: BTreeMap<MemberId, Vec<A>>) {
         self.configured = configured;
     }

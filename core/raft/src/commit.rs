@@ -27,27 +27,27 @@ use crate::term::{MemberId, Millis};
 /// The effect of losing some members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loss {
-    /// Nothing: the others go on by themselves.
+    /// No effect: the remaining members continue.
     None,
     /// No data is lost, but the group is unavailable until enough of them return with their disks.
     Availability,
-    /// If their disks are lost too, so are committed entries.
+    /// Committed entries are lost if those members' disks are lost too.
     Entries {
-        /// The last index that others have.
+        /// The last index that the remaining members have.
         after: u64,
     },
 }
 
-/// How another member, or this one, keeps up.
+/// The replication status of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemberStatus {
     /// The member's id.
     pub id: MemberId,
     /// The member's role.
     pub role: Role,
-    /// It has everything up to here.
+    /// The highest index known to be replicated on it.
     pub match_index: u64,
-    /// So long ago it had everything; `None` if it never had.
+    /// The time since it was last fully caught up; `None` if it never was.
     pub lag: Option<Millis>,
     /// Whether that is longer than allowed: an election timeout for voters, and
     /// [`crate::Config::learner_lag`] for learners.

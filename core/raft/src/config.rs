@@ -3,7 +3,7 @@
 use crate::progress::Window;
 use crate::term::{MemberId, Millis};
 
-/// How a leader knows that it still leads when it answers a read.
+/// How a leader confirms its leadership for a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadMode {
     /// ReadIndex: a quorum confirms leadership after the read arrives. Costs one round trip and
@@ -18,26 +18,26 @@ pub enum ReadMode {
     },
 }
 
-/// A member's configuration. All members have the same times.
+/// A member's configuration. All members must use the same timeouts.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// This member's id.
     pub id: MemberId,
-    /// Chooses its election timeouts; no two members should have the same.
+    /// The seed for election timeouts. It should differ between members.
     pub seed: u64,
-    /// Without a leader for this long and up to twice as long, it campaigns.
+    /// The election timeout, randomized between this and twice this.
     pub election_timeout: Millis,
     /// The interval between a leader's heartbeats.
     pub heartbeat_interval: Millis,
     /// How reads are made linearizable.
     pub reads: ReadMode,
-    /// Bytes of commands in one message, unless a single one has more.
+    /// The maximum bytes of commands per message, unless a single command is larger.
     pub message_bytes: usize,
-    /// Messages on the way to one member.
+    /// The maximum in-flight messages per member.
     pub inflight_messages: usize,
-    /// Bytes on the way to one member.
+    /// The maximum in-flight bytes per member.
     pub inflight_bytes: usize,
-    /// Bytes that are proposed and not committed; more is refused.
+    /// The maximum uncommitted bytes. Further proposals are rejected.
     pub uncommitted_bytes: usize,
     /// A learner that is further behind is reported as late.
     pub learner_lag: Millis,
@@ -47,7 +47,7 @@ impl Config {
     /// The default of [`Config::learner_lag`].
     pub const LEARNER_LAG: Millis = 5000;
 
-    /// etcd's times, for members within one city.
+    /// etcd's default timeouts, for members at one site.
     pub fn new(id: MemberId, seed: u64) -> Self {
         Self {
             id,

@@ -128,7 +128,8 @@ impl Raft {
         }
     }
 
-    /// The snapshot that a member is sent cannot be read any more: it gets the newest.
+    /// Reports that the snapshot being sent to a member is no longer readable. It gets the latest
+    /// one.
     pub fn snapshot_gone(&mut self, to: MemberId) {
         if let Some(progress) = self.lead.progress.get_mut(&to) {
             progress.probe();
@@ -255,8 +256,8 @@ impl Raft {
         self.avoided = members;
     }
 
-    /// Begins to hand over to another voter. Until that has happened, or an election timeout has
-    /// passed, nothing new is proposed. Whether that can be done.
+    /// Starts a leadership transfer to another voter; false if that is not possible. Proposals are
+    /// refused until it completes or an election timeout passes.
     pub fn transfer_leader(&mut self, now: Millis, to: MemberId) -> bool {
         self.pass(now);
         let may = self.state == State::Leader

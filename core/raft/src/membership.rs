@@ -97,8 +97,8 @@ impl Membership {
         self.ids().eq([id])
     }
 
-    /// The members that vote, witnesses among them, except one. They could form a quorum without
-    /// it, so they must be off before it begins a new epoch.
+    /// All voters, including witnesses, except one. They could form a quorum without it, so they
+    /// must be stopped before it begins a new epoch.
     pub fn other_voters(&self, own: MemberId) -> Vec<MemberId> {
         self.ids().filter(|id| *id != own && self.role(*id) != Some(Role::Learner)).collect()
     }

@@ -10,7 +10,7 @@ use crate::term::{MemberId, Millis, Position, Term};
 /// The content of a log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Payload {
-    /// A command for the state machine. An empty one does nothing: each leader begins with it.
+    /// A command for the state machine. An empty one is a no-op, which each new leader appends.
     Command(Bytes),
     /// The membership from this entry on. The state machine skips it.
     Membership(Membership),
@@ -48,7 +48,7 @@ pub struct Message {
     pub body: Body,
 }
 
-/// Whether a campaign is one yet.
+/// Pre-vote or real election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Campaign {
     /// PreVote: polls the voters without changing any term.
@@ -64,7 +64,7 @@ pub struct Beat {
     pub round: u64,
     /// The leader's clock when it was sent.
     pub sent_at: Millis,
-    /// How many transfers the leader has given up. A `TimeoutNow` from before that is void.
+    /// The number of transfers that the leader has abandoned. An earlier `TimeoutNow` is void.
     pub transfers: u64,
 }
 
@@ -84,7 +84,7 @@ pub struct SnapshotPiece {
 /// Snapshot metadata.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Snapshot {
-    /// The last entry that is applied in it.
+    /// The last entry included in the snapshot.
     pub position: Position,
     /// The membership at that position.
     pub membership: Membership,
@@ -119,8 +119,8 @@ pub enum Body {
         /// The leader's commit index.
         commit: u64,
     },
-    /// To a witness instead of entries: the log now reaches so far. The position is of the
-    /// leader's own term, so it stands for everything committed before.
+    /// Sent to a witness instead of entries: the log's new end. The position is in the leader's own
+    /// term, so it covers everything committed before.
     Advance {
         /// The new position.
         last: Position,
@@ -130,7 +130,7 @@ pub enum Body {
         /// That index.
         index: u64,
     },
-    /// The entry before the sent ones is not there.
+    /// The follower lacks the entry that precedes the sent ones.
     Rejected {
         /// The index that was tried.
         index: u64,
@@ -155,16 +155,16 @@ pub enum Body {
     },
     /// InstallSnapshot: one chunk, for a member that is behind the start of the log.
     Snapshot(SnapshotPiece),
-    /// So much of a snapshot is durable.
+    /// Acknowledges the durable part of a snapshot.
     SnapshotReceived {
         /// The snapshot's position.
         position: Position,
-        /// The next byte that is wanted.
+        /// The offset of the next byte needed.
         offset: u64,
     },
     /// The leader wants the receiver to campaign at once.
     TimeoutNow {
-        /// How many transfers the leader had given up before.
+        /// The number of transfers that the leader abandoned before this one.
         transfers: u64,
     },
     /// A follower requests a read index for a linearizable read.

@@ -12,7 +12,7 @@ use crate::message::Payload;
 use crate::raft::{Raft, State};
 use crate::term::{MemberId, Millis, Position};
 
-/// Why nothing was appended.
+/// Why a proposal was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProposeError {
     /// This member is not the leader. Holds the leader, if known.
@@ -23,9 +23,9 @@ pub enum ProposeError {
     Busy,
     /// The last change of the membership is under way, or the leader is new: try again later.
     Changing,
-    /// This new voter must be a learner first, and have caught up.
+    /// This new voter must first join as a learner and catch up.
     NotCaughtUp(MemberId),
-    /// No voter with data would be there that answers now.
+    /// The change would leave no responsive voter with data.
     NoVoter,
     /// No majority of the new members answers now.
     Unhealthy,

@@ -29,9 +29,9 @@ pub enum State {
 /// The persisted state at startup. The default is a new, empty member.
 #[derive(Clone, Debug, Default)]
 pub struct Restored {
-    /// The last one that was persisted.
+    /// The last persisted hard state.
     pub hard_state: HardState,
-    /// The newest complete one; of a new group, the members and position 0.
+    /// The latest complete snapshot. For a new group, its members at position 0.
     pub snapshot: Snapshot,
     /// The log entries after the snapshot.
     pub entries: Vec<Entry>,
@@ -46,7 +46,7 @@ pub struct Received {
     pub from: MemberId,
     /// The snapshot's position.
     pub position: Position,
-    /// The next byte that is missing.
+    /// The offset of the next byte needed.
     pub offset: u64,
 }
 
@@ -134,7 +134,7 @@ impl Raft {
         self.now = self.now.max(now);
     }
 
-    /// When [`Raft::handle_timeout`] has something to do, unless a message changes that.
+    /// When to call [`Raft::handle_timeout`] next. A message may change it.
     pub fn poll_timeout(&self) -> Millis {
         if self.state == State::Leader { self.lead.heartbeat_at } else { self.campaign_at }
     }

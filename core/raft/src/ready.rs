@@ -12,7 +12,7 @@ use crate::term::{MemberId, Millis, Position, Term};
 /// The state that must be persisted in addition to the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
-    /// The newest term it knows.
+    /// The current term.
     pub term: Term,
     /// The member that it voted for in that term.
     pub vote: Option<MemberId>,
@@ -27,7 +27,7 @@ pub struct HardState {
 pub struct ReadState {
     /// Names the request.
     pub context: u64,
-    /// From the state after this index, or a later one.
+    /// The read index: answer from a state that has applied at least this.
     pub index: u64,
 }
 

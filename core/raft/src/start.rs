@@ -19,7 +19,7 @@ pub enum DataDir {
 pub struct StartOptions {
     /// `--force-new-cluster`.
     pub force: bool,
-    /// A newer epoch has stopped this member, and its old data is set aside.
+    /// A newer epoch has fenced this member, and its old data is set aside.
     pub is_superseded: bool,
     /// Whether it requests to join a cluster: `--join`, `--follower`.
     pub joins: bool,
@@ -36,11 +36,11 @@ pub struct StartOptions {
 pub enum Start {
     /// Without a group.
     Standalone,
-    /// As the member that it was.
+    /// Resume as the same member.
     Resume,
-    /// A store without a group, which may be empty, becomes the first member of a new one.
+    /// Bootstrap a new group with this standalone, possibly empty, store as its first member.
     Found,
-    /// A member leaves its group behind, in a new epoch.
+    /// Force a new cluster: the member leaves its group and starts a new epoch.
     Force,
     /// A superseded member joins the newer epoch under a new id.
     Rejoin,
@@ -50,7 +50,7 @@ pub enum Start {
     Introduce,
     /// The named members begin a group together.
     Bootstrap,
-    /// Not at all: the data of a store without a group must not be mixed with other members'.
+    /// Refuse to start: a standalone store's data must not be mixed with other members'.
     Refuse,
 }
 

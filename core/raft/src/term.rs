@@ -8,9 +8,9 @@ pub type MemberId = u64;
 /// Milliseconds on a member's own monotonic clock.
 pub type Millis = u64;
 
-/// Raft's term. The upper half is the *epoch*: it grows when a follower of another city is
-/// promoted, so that every term of the promoted group is newer than any that the lost one can still
-/// reach, and no (term, index) ever names two entries.
+/// Raft's term. The upper half is the *epoch*, which grows when a follower at another site is
+/// promoted. Every term of the promoted group is thus newer than any that the lost group can reach,
+/// and no (term, index) names two entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Term(pub u64);
 
@@ -58,7 +58,7 @@ impl fmt::Display for Term {
 pub struct Position {
     /// The term of the leader that made the entry.
     pub term: Term,
-    /// Its place in the log; the first is 1.
+    /// The log index, starting at 1.
     pub index: u64,
 }
 

@@ -4,10 +4,10 @@
 
 use core::fmt;
 
-/// The versions of a group that a member can take part in.
+/// The range of group versions that a member supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Versions {
-    /// Of an older group it would not understand the records.
+    /// The oldest version whose records it can read.
     pub oldest: u32,
     /// The newest version that it supports.
     pub newest: u32,
@@ -16,7 +16,7 @@ pub struct Versions {
 /// Why a member cannot take part in a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VersionError {
-    /// The group's version is newer than all that the member knows.
+    /// The group's version is newer than any that the member supports.
     TooOld {
         /// The group's version.
         group: u32,
@@ -41,8 +41,7 @@ impl Versions {
     /// * 3 – the message that carries a member's state hash.
     pub const OWN: Self = Self { oldest: 1, newest: 3 };
 
-    /// Whether a member that knows these can take part in a group that has agreed on a version, or
-    /// on none yet.
+    /// Checks that the member supports the group's version, if it has agreed on one.
     ///
     /// # Errors
     /// Why not.

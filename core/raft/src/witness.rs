@@ -4,10 +4,10 @@ use crate::ballot::Ballot;
 use crate::message::{Body, Message};
 use crate::term::{MemberId, Millis, Position, Term};
 
-/// All that a witness keeps on its disk.
+/// A witness's complete persistent state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WitnessState {
-    /// The newest term it knows.
+    /// The current term.
     pub term: Term,
     /// The member that it voted for in that term.
     pub vote: Option<MemberId>,
@@ -15,8 +15,7 @@ pub struct WitnessState {
     pub last: Position,
 }
 
-/// A member that only answers. It has no clock of its own to wait for, no members to know, and
-/// never campaigns.
+/// A member that only responds. It has no timers, tracks no membership and never campaigns.
 ///
 /// The position it keeps names a whole log (log matching), and only grows: a leader speaks of
 /// positions of its own term only, which stand for everything committed before.

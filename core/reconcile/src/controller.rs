@@ -30,7 +30,7 @@ impl Key {
 /// Maps a change of a watched object to the keys to enqueue.
 #[derive(Clone, Copy)]
 pub enum Wake {
-    /// None: the controller only looks at these objects.
+    /// No keys: the controller only reads these objects.
     Nobody,
     /// The object itself.
     Itself,
@@ -43,7 +43,7 @@ pub enum Wake {
 }
 
 impl Wake {
-    /// The keys that a change wakes.
+    /// The keys that a change enqueues.
     pub fn keys(&self, view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
         match self {
             Self::Nobody => Vec::new(),
@@ -93,7 +93,7 @@ impl Watch {
 /// The definition of one controller.
 #[derive(Clone)]
 pub struct Controller {
-    /// Its name, as upstream has it.
+    /// The controller's name, as upstream.
     pub name: &'static str,
     /// The user it acts as.
     pub user: &'static str,
@@ -103,8 +103,7 @@ pub struct Controller {
     pub reconcile: fn(&InformerCache, &Key, &Ctx<'_>) -> Plan,
 }
 
-/// A kind that a controller meets by its name only (the garbage collector, the namespace
-/// controller).
+/// A kind that is handled generically, by the garbage collector and the namespace controller.
 #[derive(Clone, Debug)]
 pub struct KindRow {
     /// `Pod`.
@@ -128,7 +127,7 @@ pub struct Config {
     /// The enabled controllers, as in upstream's `--controllers`: `*`, `NAME`, `-NAME`. Empty
     /// enables all.
     pub controllers: Vec<String>,
-    /// How long a node may be silent; `None`: as long as upstream's default.
+    /// The time without a heartbeat before a node is NotReady; `None` for upstream's default.
     pub node_monitor_grace_period: Option<core::time::Duration>,
 }
 

@@ -36,7 +36,7 @@ pub struct EventSource {
 pub struct Recording {
     /// The Event's namespace and name.
     pub object: ObjectKey,
-    /// All of it, its count included.
+    /// The complete Event, including its count.
     pub event: Value,
     /// The changes since the last write; `None` on the first occurrence.
     pub patch: Option<Value>,

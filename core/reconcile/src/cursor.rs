@@ -22,7 +22,7 @@ pub enum WatchItem {
     },
 }
 
-/// The position of one resource's watches, the one after the other.
+/// A resource's position across successive watches.
 #[derive(Clone, Debug, Default)]
 pub struct Cursor {
     revision: u64,

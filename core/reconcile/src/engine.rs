@@ -40,7 +40,7 @@ pub struct WorkItem {
     pub plan: Plan,
 }
 
-/// How carrying out a plan went.
+/// The outcome of executing a plan.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Outcome {
     /// The results of the plan's queries, in order.
@@ -54,7 +54,7 @@ pub enum Outcome {
     Unknown(Vec<Written>, Vec<Resource>),
 }
 
-/// All controllers of one process, over one view.
+/// Runs all controllers of one process over a shared cache.
 pub struct Engine {
     controllers: Vec<Controller>,
     queues: Vec<Queue>,
@@ -110,7 +110,7 @@ impl Engine {
         }
     }
 
-    /// The same engine, which survives panics of controllers.
+    /// Sets the guard that lets the engine survive a controller's panic.
     #[must_use]
     pub fn with_guard(self, guard: Guard) -> Self {
         Self { guard, ..self }
@@ -285,12 +285,12 @@ impl Engine {
         queue.set_timer(&job.key, job.plan.retry_after.map(|wait| later(now, wait)));
     }
 
-    /// When [`Engine::poll`] is next worth calling although nothing happens.
+    /// When to call [`Engine::poll`] next, if no event arrives first.
     pub fn deadline(&self) -> Option<Timestamp> {
         self.queues.iter().filter_map(Queue::deadline).min()
     }
 
-    /// Keys waiting, by controller (for metrics).
+    /// The work queue depth of each controller, for metrics.
     pub fn depths(&self) -> Vec<(&'static str, usize)> {
         self.controllers.iter().zip(&self.queues).map(|(c, q)| (c.name, q.depth())).collect()
     }

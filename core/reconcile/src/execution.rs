@@ -29,7 +29,7 @@ pub enum Verdict {
     /// Another writer was first, or the object or its namespace is terminating. The cache will show
     /// it.
     Late,
-    /// The server does not want it.
+    /// The server rejected the write.
     Refused,
     /// The write may or may not have been applied.
     Unknown,

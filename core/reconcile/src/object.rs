@@ -63,7 +63,7 @@ impl ObjectMeta {
         self.owner_references.iter().find(|owner| owner.controller)
     }
 
-    /// Whether it is on its way out.
+    /// Whether it is being deleted.
     pub fn deleting(&self) -> bool {
         self.deletion_timestamp.is_some()
     }
@@ -122,7 +122,7 @@ pub fn timestamp<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Timestamp>
     Ok(text.and_then(|text| text.parse().ok()))
 }
 
-/// Reads `null` as nothing, for a type of [`Facts`].
+/// Deserializes `null` as the default, for a [`Facts`] type.
 ///
 /// # Errors
 /// When there is something else than a `T` or `null`.

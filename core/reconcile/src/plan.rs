@@ -27,7 +27,7 @@ pub enum Ask {
         resource: Resource,
         /// The object's namespace and name.
         object: ObjectKey,
-        /// A part with an endpoint of its own (`scale`), or empty.
+        /// The subresource; empty for the object itself.
         subresource: &'static str,
     },
     /// Any one object in a namespace; null if there is none.
@@ -37,7 +37,7 @@ pub enum Ask {
         /// In which namespace.
         namespace: String,
     },
-    /// All objects of a namespace as they are now.
+    /// A live list of a namespace's objects.
     All {
         /// The target resource.
         resource: Resource,
@@ -64,13 +64,13 @@ pub enum Ask {
         /// The Secret's name and uid.
         secret: (String, String),
     },
-    /// The certificate (PEM) that the cluster's CA gives for a request.
+    /// The certificate (PEM) that the cluster CA issues for a request.
     Certificate {
         /// The request, PKCS#10 in PEM.
         request_pem: String,
         /// The certificate's usage.
         usage: Usage,
-        /// How long it is good for.
+        /// The lifetime, in seconds.
         seconds: u64,
     },
 }
@@ -85,7 +85,7 @@ pub enum Usage {
 }
 
 impl Ask {
-    /// An object as it is now.
+    /// A live read of an object.
     pub fn get(resource: Resource, object: impl Into<ObjectKey>) -> Self {
         Self::Get { resource, object: object.into(), subresource: "" }
     }
@@ -151,7 +151,7 @@ pub enum Write {
         resource: Resource,
         /// The object's namespace and name.
         object: ObjectKey,
-        /// A part with an endpoint of its own (`status`), or empty.
+        /// The subresource; empty for the object itself.
         subresource: &'static str,
         /// The patch type of `body`.
         form: PatchType,
@@ -197,15 +197,15 @@ impl Write {
         Self::Create { resource, namespace: namespace.to_owned(), object }
     }
 
-    /// Deletes exactly the object that the view shows, in the background.
+    /// Deletes exactly the cached object, with background propagation.
     pub fn delete(resource: Resource, row: &CachedObject) -> Self {
         let preconditions = json!({"uid": row.meta.uid});
         let options = json!({"preconditions": preconditions, "propagationPolicy": "Background"});
         Self::Delete { resource, object: (*row.key).clone(), options }
     }
 
-    /// Puts the status of the version the view shows, with `change` (RFC 7396) made to it. Most
-    /// controllers may update a status but not patch it. `None` when that changes nothing.
+    /// Updates the status of the cached version with `change` (RFC 7396); `None` if nothing
+    /// changes. It is a PUT because most controllers may not patch a status.
     pub fn status(resource: Resource, row: &CachedObject, change: &Value) -> Option<Self> {
         let mut tree = row.tree();
         let before = tree["status"].take();
@@ -225,7 +225,7 @@ impl Write {
         Self::Put { resource, object: (*row.key).clone(), subresource, body }
     }
 
-    /// A merge patch that holds only for the version the view shows.
+    /// A merge patch that is conditional on the cached version.
     pub fn patch_exact(resource: Resource, row: &CachedObject, mut body: Value) -> Self {
         body["metadata"]["uid"] = (*row.meta.uid).into();
         body["metadata"]["resourceVersion"] = alloc::format!("{}", row.revision).into();
@@ -350,7 +350,7 @@ pub struct Plan {
     /// The Event to record if a write is rejected other than by a conflict. The server's error is
     /// appended to its message.
     pub on_refusal: Option<Event>,
-    /// When to look again although nothing changes.
+    /// When to requeue the key even if nothing changes.
     pub retry_after: Option<Duration>,
     /// Retry with exponential back-off from this initial delay. Enqueueing the key ends the wait.
     pub back_off: Option<Duration>,
@@ -367,7 +367,7 @@ impl Plan {
         Self { asks, ..Self::default() }
     }
 
-    /// Nothing to do on this view: an answer showed that it is behind.
+    /// An empty plan, for when a live read showed that the cache is stale.
     pub fn view_is_behind() -> Self {
         Self::none().again_after(VIEW_IS_BEHIND)
     }
@@ -393,7 +393,7 @@ impl Plan {
         self
     }
 
-    /// Looks again after `wait`, or earlier if it was to be earlier already.
+    /// Requeues the key after `wait`, unless an earlier time is already set.
     #[must_use]
     pub fn again_after(mut self, wait: Duration) -> Self {
         self.retry_after = Some(self.retry_after.map_or(wait, |old| old.min(wait)));

@@ -29,13 +29,12 @@ pub enum Change {
     Synced(u64),
 }
 
-/// A way to find objects of a resource, as client-go's Indexers are: by values that are read of
-/// each.
+/// A cache index, like client-go's Indexers: finds objects by values computed from each.
 #[derive(Clone, Copy, Debug)]
 pub struct Index {
     /// Its name, unique for a resource.
     pub name: &'static str,
-    /// The values that an object is found by.
+    /// Computes an object's index values.
     pub values: fn(&CachedObject) -> Vec<String>,
 }
 
@@ -57,7 +56,7 @@ impl<'a> Delta<'a> {
         self.old.into_iter().chain(self.new)
     }
 
-    /// The newest version, which may be the last there was.
+    /// The latest version; for a deletion, the final one.
     pub fn latest(&self) -> &'a CachedObject {
         self.new.or(self.old).expect("something changed")
     }
@@ -180,7 +179,7 @@ pub struct InformerCache {
 }
 
 impl InformerCache {
-    /// Knows from now on that a resource is watched, and finds its objects by these indexes too.
+    /// Registers a watched resource and adds these indexes to it.
     pub fn watch(&mut self, resource: Resource, indexes: &[Index]) {
         let table = self.tables.entry(resource).or_default();
         indexes.iter().for_each(|index| table.add_index(*index));

@@ -29,7 +29,7 @@ pub struct AdmissionFailure {
     pub message: String,
 }
 
-/// A node's account of itself and its Pods.
+/// The kubelet's accounting of its node and Pods, for admission.
 #[derive(Default)]
 pub struct NodeAdmission {
     infos: PodInfos,
@@ -51,7 +51,7 @@ struct PodStatus {
 }
 
 impl NodeAdmission {
-    /// The node's own object, as it is now.
+    /// Records the node's current Node object.
     pub fn handle_node(&mut self, bytes: &[u8]) {
         self.cache.update_node(bytes);
     }

@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::extender::Extender;
 use crate::profile::{DEFAULT_SCHEDULER, Profile, fields};
 
-/// How a scheduler is set up; by default as upstream's.
+/// The scheduler's configuration. The default matches upstream's.
 #[derive(Clone, Debug, Default)]
 pub struct Configuration {
     /// None: the default one.
@@ -38,7 +38,7 @@ impl Configuration {
     /// Reads one.
     ///
     /// # Errors
-    /// What in it is unknown, or not kept here.
+    /// If a setting is unknown or unsupported.
     pub fn read(tree: &Value) -> Result<Self, String> {
         const KEPT: [&str; 7] = [
             "apiVersion",

@@ -27,7 +27,7 @@ pub enum Objection {
     Insufficient {
         /// Its name.
         resource: String,
-        /// How much more there would have to be.
+        /// The missing amount.
         missing: String,
     },
     /// The Pod does not tolerate a taint: `KEY=VALUE:EFFECT`.
@@ -54,7 +54,7 @@ impl Scheduler {
     /// The reasons why a Pod does not fit each known node, ordered by node name.
     ///
     /// # Errors
-    /// What is wrong whichever node it would be, such as a claim that does not exist.
+    /// If there is a problem that affects all nodes, such as a missing claim.
     pub fn objections(&mut self, pod: &[u8]) -> Result<Vec<NodeObjections>, String> {
         let cache = &mut self.cache;
         let pod = Pod::read(pod, 0, &cache.profiles, &mut self.infos, &mut cache.resources);

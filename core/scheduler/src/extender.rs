@@ -105,7 +105,7 @@ impl Extender {
         ignored.map(|one| &*one.name)
     }
 
-    /// Whether any server is taken for it: upstream's rule for HTTPS without an authority.
+    /// Whether certificate verification is skipped, as upstream does for HTTPS without a CA.
     pub fn trusts_anyone(&self) -> bool {
         let tls = self.tls_config.as_ref();
         let has_ca = tls.is_some_and(|tls| !tls.ca_file.is_empty() || !tls.ca_data.is_empty());

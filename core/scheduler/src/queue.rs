@@ -86,7 +86,7 @@ struct Group {
     rejected_by: PluginSet,
 }
 
-/// How many Pods are where, by upstream's names.
+/// The number of pending Pods per queue, with upstream's names.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the names are upstream's label values")]
 pub struct PendingPods {

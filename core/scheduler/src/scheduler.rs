@@ -25,7 +25,7 @@ use crate::pre_bind::{PreBindRequest, PreBindWait};
 use crate::profile::Profiles;
 use crate::queue::{PendingPods, QueuedPodInfo, SchedulingQueue};
 
-/// One Pod, and not another one that has its name later.
+/// Identifies a Pod, as distinct from a later one of the same name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PodRef {
     /// Namespace and name.
@@ -89,7 +89,7 @@ pub enum BindingOutcome {
     Unknown,
 }
 
-/// How often a Pod was tried to be scheduled, by upstream's results.
+/// The number of scheduling attempts, by upstream's result labels.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the names are upstream's label values")]
 pub struct Attempts {
@@ -201,7 +201,7 @@ impl Scheduler {
         self.queue.pending()
     }
 
-    /// How the attempts so far went.
+    /// The number of scheduling attempts, by upstream's result labels.
     pub fn attempts(&self) -> Attempts {
         self.attempts
     }
@@ -476,7 +476,7 @@ impl Scheduler {
         }
     }
 
-    /// When [`Scheduler::poll`] is next worth calling although nothing happens.
+    /// When to call [`Scheduler::poll`] next, if no event arrives first.
     pub fn deadline(&self) -> Option<Timestamp> {
         let waits = self.pre_bind_waits.values().map(PreBindWait::until);
         self.queue.deadline().into_iter().chain(waits).min()
@@ -718,7 +718,7 @@ impl Scheduler {
         }
     }
 
-    /// The condition of a Pod could not be written: it is, when it is next tried in vain.
+    /// A Pod's condition could not be written. It is written again after the next failed attempt.
     pub fn handle_status_lost(&mut self, pod: &PodRef) {
         if self.queue.uid_of(&pod.key) == Some(&*pod.uid)
             && let Some(condition) = self.queue.condition_of(&pod.key)

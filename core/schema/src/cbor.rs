@@ -141,7 +141,7 @@ fn head(out: &mut Vec<u8>, major: u8, value: u64) {
 /// Reads the only value of some bytes.
 ///
 /// # Errors
-/// It is no CBOR, or nothing that JSON can say, or has a key twice.
+/// If it is not CBOR, has no JSON equivalent, or has a duplicate key.
 pub fn from_cbor(bytes: &[u8]) -> Result<Value, String> {
     let mut reader = Reader { rest: bytes, depth: 0 };
     let value = reader.value(Later::None)?;

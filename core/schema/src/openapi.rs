@@ -52,7 +52,7 @@ pub struct ApiKind {
     pub returns_deleted: bool,
     /// Its subresources.
     pub subresources: Vec<ApiSubresource>,
-    /// Whether a definition declares it, and the fields that its objects can then be selected by.
+    /// For a custom kind, its selectable fields.
     pub custom: Option<Vec<String>>,
 }
 

@@ -34,7 +34,7 @@ pub enum PatchError {
 const TEST_FAILED: &str = "failed: test failed";
 
 impl PatchError {
-    /// Whether the patch is in order and a `test` in it keeps it from being applied.
+    /// Whether the patch is valid but a `test` operation failed.
     pub fn is_failed_test(&self) -> bool {
         matches!(self, Self::Unprocessable(text) if text.ends_with(TEST_FAILED))
     }

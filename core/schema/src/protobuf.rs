@@ -29,7 +29,7 @@ pub enum ProtobufError {
     Truncated,
     /// A varint of more than 64 bits.
     Overflow,
-    /// A field number that cannot be, or the end of a group that never began.
+    /// An invalid field number, or an unmatched end of group.
     Tag,
     /// This wire type does not fit the field, or does not exist.
     WireType(u8),
@@ -40,7 +40,7 @@ pub enum ProtobufError {
     /// A value that its parser rejected (quantity, time, embedded JSON), with that parser's
     /// message.
     Value(String),
-    /// Nothing is known of this apiVersion and kind.
+    /// The apiVersion and kind are unknown.
     Kind(String, String),
 }
 
@@ -105,7 +105,7 @@ impl<'a> Envelope<'a> {
         Ok(())
     }
 
-    /// Puts envelope and `k8s\0` on: the bytes that a client reads.
+    /// Encodes the envelope with the `k8s\0` prefix.
     pub fn wrap(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.raw.len() + 64);
         out.extend_from_slice(MAGIC);

@@ -64,7 +64,7 @@ pub struct Field {
     pub shape: Shape,
     /// When the field is written.
     pub presence: Presence,
-    /// Everything that few fields have.
+    /// Rarely used attributes.
     pub extra: Option<Box<Extra>>,
 }
 
@@ -182,8 +182,8 @@ impl Schema {
         schema
     }
 
-    /// A schema of one's own, without defaults, from text in the form of the built-in table.
-    /// Panics on text that is not.
+    /// Parses a schema without defaults from text in the built-in table's format. Panics on invalid
+    /// text.
     pub fn parse(text: &'static str) -> Schema {
         parse(text)
     }

@@ -448,7 +448,7 @@ fn forbidden_labels(new: &Value, old: &Value) -> String {
     changed.filter(|key| is_label_for_others(key)).collect::<Vec<_>>().join(", ")
 }
 
-/// Whether a label is one of Kubernetes' own that a node may not give itself.
+/// Whether a label is reserved by Kubernetes, so that a kubelet may not set it on its Node.
 pub fn is_label_for_others(label: &str) -> bool {
     let namespace = label.split_once('/').map_or("", |(namespace, _)| namespace);
     let below = |domain: &str| {

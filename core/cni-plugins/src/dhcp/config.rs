@@ -67,7 +67,7 @@ impl DhcpConfig {
     /// Reads a call.
     ///
     /// # Errors
-    /// An option that nobody knows, or a value that is too long.
+    /// If an option is unknown or a value is too long.
     pub fn read(call: &Call) -> Result<Self, Failure> {
         let ipam = call.config.get("ipam").cloned().unwrap_or_default();
         let raw: Raw = parse(ipam).map_err(|why| format!("error parsing netconf: {why}"))?;
@@ -100,8 +100,8 @@ fn number(option: &str) -> Result<u8, Failure> {
     number.ok_or_else(|| format!("Can not parse option {option:?}").into())
 }
 
-/// By which servers know a container's link: as the reference plugin has it, so that addresses stay
-/// where a host changes over.
+/// The DHCP client id of a container's interface. It matches the reference plugin's, so that leases
+/// survive a migration.
 pub fn client_id(call: &Call) -> String {
     let mut id = format!("{}/{}/{}", call.container, call.network, call.interface);
     while id.len() >= MAX_VALUE {

@@ -29,10 +29,10 @@ const ACK: u8 = 5;
 const NAK: u8 = 6;
 const RELEASE: u8 = 7;
 
-/// An address for some time.
+/// A DHCP lease.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub struct Lease {
-    /// The address, and how much of it names its network.
+    /// The address and prefix length.
     pub address: IpNet,
     gateway: Option<Ipv4Addr>,
     routes: Vec<Route>,
@@ -133,7 +133,7 @@ pub enum Heard {
     Offer,
     /// The address is the link's.
     Lease(Lease),
-    /// It is not, or no longer.
+    /// The server refused or revoked the lease (NAK).
     Refusal,
 }
 

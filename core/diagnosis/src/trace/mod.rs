@@ -30,7 +30,7 @@ pub struct Step {
     pub layer: &'static str,
     /// The result at this layer.
     pub finding: Finding,
-    /// Whether it gets no further.
+    /// Whether the connection fails here.
     pub ends: bool,
 }
 
@@ -44,7 +44,7 @@ impl Step {
     }
 }
 
-/// The way of a connection; of several that it may take, one after the other.
+/// The path of a connection. Alternative paths follow one another.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Trace {
     /// In order.
@@ -134,7 +134,7 @@ struct Client<'a> {
 /// Traces a connection from a Pod to `service/NAME:PORT`, `pod/NAME:PORT` or `HOST:PORT`.
 ///
 /// # Errors
-/// When an object does not exist or may not be read, or `to` is none of these.
+/// If an object does not exist or may not be read, or `to` is malformed.
 pub fn trace(from: &str, to: &str, namespace: &str, cluster: &Snapshot) -> Result<Trace, String> {
     let form = || "expected service/NAME:PORT, pod/NAME:PORT or HOST:PORT, such as service/db:5432";
     let wanted = Wanted::parse(to, namespace).ok_or_else(form)?;

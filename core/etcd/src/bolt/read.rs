@@ -70,7 +70,7 @@ struct Meta {
 }
 
 impl<'a> Database<'a> {
-    /// Finds the newest state in a file. Bytes behind its last page do no harm.
+    /// Opens a file at its latest transaction. Trailing bytes are ignored.
     ///
     /// # Errors
     /// [`Fault`] when no meta page is valid.
@@ -148,7 +148,7 @@ impl<'a> Bucket<'a> {
         Ok(None)
     }
 
-    /// Its pairs; buckets inside it are passed over.
+    /// Its key-value pairs, skipping nested buckets.
     pub fn pairs(&self) -> impl Iterator<Item = Result<(&'a [u8], &'a [u8]), Fault>> + use<'a> {
         self.elements().filter_map(|element| match element {
             Ok(Element::Pair(key, value)) => Some(Ok((key, value))),

@@ -46,7 +46,7 @@ impl Source for Vec<(Bytes, Bytes)> {
     }
 }
 
-/// A database on its way out: an iterator over pieces of the file, each some pages long.
+/// Streams a database as chunks of several pages.
 pub struct Writer {
     /// The last one is the bucket of buckets.
     buckets: Vec<Box<dyn Source>>,

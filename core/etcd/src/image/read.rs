@@ -19,7 +19,7 @@ pub enum ReadError {
     File(Fault),
     /// This bucket is missing.
     Missing(&'static str),
-    /// An entry of this bucket has no meaning.
+    /// An entry of this bucket is invalid.
     Entry(&'static str),
     /// Buckets share their entries.
     Twice,

@@ -10,7 +10,7 @@ use crate::model::Protocol;
 use crate::nft::{Bytes, ElementKey, Value, Verdict};
 use crate::sets::{Role, Set};
 
-/// A connection as policies see it: a Service's address is translated already.
+/// A connection as policies see it, after Service DNAT.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Connection {
     /// The client's address.
@@ -19,14 +19,14 @@ pub struct Connection {
     pub to: IpAddr,
     /// Its protocol.
     pub protocol: Protocol,
-    /// The port that is connected to.
+    /// The destination port.
     pub port: u16,
 }
 
 /// The policy verdict at one end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// No policy is about this end, or none that decides.
+    /// No policy applies to this end, or none decides.
     NotIsolated,
     /// A policy allows it.
     Allowed,

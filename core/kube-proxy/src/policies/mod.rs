@@ -99,7 +99,7 @@ impl Policies {
     /// with [`PEERS`](knarr_api_core::network_policy::PEERS).
     ///
     /// # Errors
-    /// When an object is not what its resource says; nothing changes then.
+    /// If the object cannot be decoded. Nothing changes then.
     pub fn apply(&mut self, resource: Resource, change: &Change) -> Result<(), serde_json::Error> {
         let source = Source::of(resource);
         match change {
@@ -262,7 +262,7 @@ impl Policies {
         of_namespaces.chain(self.cluster.elements())
     }
 
-    /// Everything, for a kernel that has nothing.
+    /// The complete table, for an initial load.
     pub fn everything(&self) -> Delta {
         let mut add: Vec<Element> = self.elements().collect();
         add.sort_unstable();

@@ -9,7 +9,7 @@ use knarr_typed_core::Pod;
 
 use crate::model::Protocol;
 
-/// A port that a Pod has a name for.
+/// A named container port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NamedPort {
     /// Its name.
@@ -20,7 +20,7 @@ pub struct NamedPort {
     pub number: u16,
 }
 
-/// A Pod of this node with a network of its own.
+/// A local Pod that does not use host networking.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LocalPod {
     /// Its namespace.

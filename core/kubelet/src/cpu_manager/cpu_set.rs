@@ -14,7 +14,7 @@ const MAX_CPUS: u32 = 1 << 16;
 /// Reads a list of CPUs.
 ///
 /// # Errors
-/// It is none; for people.
+/// If the input is invalid; the message is user-facing.
 pub fn parse_cpus(text: &str) -> Result<CpuSet, String> {
     let mut cpus = CpuSet::new();
     for range in text.split(',').filter(|_| !text.is_empty()) {

@@ -82,7 +82,7 @@ pub struct CpuManagerConfig {
 /// The CPUs that a container may run on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CpuAffinity {
-    /// As CRI has it; empty is anywhere.
+    /// The cpuset in CRI's format; empty allows all CPUs.
     pub cpus: String,
     /// Whether the container has them exclusively.
     pub is_exclusive: bool,
@@ -99,7 +99,7 @@ impl CpuAffinity {
     }
 }
 
-/// The CPUs of a node, and whose they are.
+/// Tracks the node's CPUs and their assignments.
 #[derive(Debug, Default)]
 pub struct CpuManager {
     policy: CpuManagerPolicy,
@@ -115,7 +115,7 @@ impl CpuManager {
     /// A node without Pods.
     ///
     /// # Errors
-    /// The machine has not what is to be reserved, or nothing is; for people.
+    /// If the machine lacks the reserved CPUs, or none are reserved; the message is user-facing.
     pub fn new(
         config: &CpuManagerConfig,
         topology: CpuTopology,
@@ -160,7 +160,7 @@ impl CpuManager {
     /// Restores a checkpoint written by knarr or by upstream's kubelet.
     ///
     /// # Errors
-    /// It does not fit this node; upstream's words.
+    /// If the checkpoint does not fit this node, with upstream's message.
     pub fn restore(&mut self, checkpoint: &CpuCheckpoint) -> Result<(), String> {
         let (shared, exclusive) = checkpoint.read(self.policy.name())?;
         if self.policy == CpuManagerPolicy::None || shared.is_empty() && exclusive.is_empty() {
@@ -283,7 +283,7 @@ impl CpuManager {
         &self.shared - &self.reserved
     }
 
-    /// Whether a Pod has CPUs alone.
+    /// Whether a Pod has exclusive CPUs.
     #[must_use]
     pub fn has(&self, uid: &str) -> bool {
         self.exclusive.contains_key(uid)
@@ -301,7 +301,7 @@ impl CpuManager {
         ended.into_values().flatten().copied().filter(|cpu| !stay.contains(cpu)).collect()
     }
 
-    /// The CPUs that a container has alone.
+    /// A container's exclusive CPUs.
     #[must_use]
     pub fn of_container(&self, uid: &str, container: &str) -> Option<&CpuSet> {
         self.exclusive.get(uid)?.get(container)
@@ -314,7 +314,7 @@ impl CpuManager {
         CpuAffinity { cpus: cpu_list(own.unwrap_or(&self.shared)), is_exclusive: own.is_some() }
     }
 
-    /// The CPUs that containers may get for themselves.
+    /// The CPUs that can be assigned exclusively.
     #[must_use]
     pub fn allocatable(&self) -> CpuSet {
         &self.topology.cpus() - &self.reserved

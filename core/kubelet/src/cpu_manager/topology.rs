@@ -12,13 +12,13 @@ use crate::topology_manager::NumaNodes;
 /// A CPU's place in the topology. All ids are machine-wide.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CpuInfo {
-    /// The memory node that it is near.
+    /// Its NUMA node.
     pub numa_node: u32,
     /// Its socket.
     pub socket: u32,
     /// The lowest CPU of its core.
     pub core: u32,
-    /// The last cache before memory that it shares with others.
+    /// The id of its shared last-level (uncore) cache.
     pub uncore_cache: u32,
 }
 

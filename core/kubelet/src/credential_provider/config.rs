@@ -29,7 +29,7 @@ struct File {
     providers: Vec<Value>,
 }
 
-/// A plugin: a program that knows the credentials of some registries.
+/// A credential provider plugin: a program that supplies registry credentials.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct CredentialProvider {
@@ -43,7 +43,7 @@ pub struct CredentialProvider {
     /// The plugin's command-line arguments.
     #[serde(default)]
     pub args: Vec<String>,
-    /// Variables that it has beside the node's own.
+    /// Additional environment variables.
     #[serde(default)]
     pub env: Vec<EnvVar>,
     /// The service account information that it receives; none if unset.

@@ -21,7 +21,7 @@ pub use config::{CredentialProvider, EnvVar, TokenAttributes, read};
 /// How many answers of a plugin are remembered: users choose the names of images.
 const MAX_ANSWERS: usize = 1000;
 
-/// A Pod's service account, as far as a plugin gets to know it.
+/// The fields of a Pod's service account that a plugin receives.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ServiceAccount {
     /// The account's namespace.
@@ -38,7 +38,7 @@ pub struct ServiceAccount {
 pub struct Identity {
     /// The Pod's account.
     pub account: ServiceAccount,
-    /// A token of it, bound to the Pod.
+    /// A service account token bound to the Pod.
     pub token: String,
 }
 
@@ -125,7 +125,7 @@ impl CredentialProvider {
     /// Parses the plugin's standard output.
     ///
     /// # Errors
-    /// It is no answer, or one that must not be used.
+    /// If the response is malformed or must not be used.
     pub fn answer(
         &self,
         written: &[u8],
@@ -180,7 +180,7 @@ type Audience = Option<(ServiceAccount, Option<[u8; 32]>)>;
 pub struct Cache(BTreeMap<(Audience, String), (Answer, Timestamp)>);
 
 impl Cache {
-    /// An answer from before that will do.
+    /// Looks up a cached response.
     #[must_use]
     pub fn lookup(
         &self,

@@ -10,7 +10,7 @@ use knarr_typed_core::Pod;
 use super::{REASON, is_critical};
 use crate::Rejection;
 
-/// A condition of a node that is short of something.
+/// A node pressure condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NodeConditionType {
     /// `MemoryPressure`

@@ -25,7 +25,7 @@ pub use threshold::{Signal, Threshold, ThresholdConfig, ThresholdValue, default_
 
 /// The reason of evicted Pods.
 pub const REASON: &str = "Evicted";
-/// Seconds that a Pod has to end when its node cannot wait.
+/// The grace period, in seconds, of an immediate eviction.
 pub const IMMEDIATE_GRACE_SECONDS: u64 = 1;
 /// From this priority on a Pod is never evicted: upstream's `SystemCriticalPriority`.
 pub const CRITICAL_PRIORITY: i32 = 2_000_000_000;
@@ -35,7 +35,7 @@ pub const CRITICAL_PRIORITY: i32 = 2_000_000_000;
 pub struct Eviction {
     /// The eviction message.
     pub message: String,
-    /// Seconds that it has to end at most.
+    /// The maximum grace period, in seconds.
     pub grace_seconds: u64,
     /// Why.
     pub cause: Cause,
@@ -46,11 +46,11 @@ pub struct Eviction {
 pub enum Cause {
     /// The Pod exceeds an ephemeral storage limit.
     StorageLimit,
-    /// Its node runs out of something.
+    /// The node is under resource pressure.
     NodePressure,
     /// Its node is shut down.
     NodeShutdown,
-    /// The same without `--shutdown-grace-period`: a Pod that can start again is only stopped.
+    /// A shutdown without `--shutdown-grace-period`: a Pod that can restart is only stopped.
     Reboot,
 }
 
@@ -71,7 +71,7 @@ pub struct Config {
     pub thresholds: Vec<Threshold>,
     /// How long a pressure condition stays set after the pressure has ended.
     pub pressure_transition_period: SignedDuration,
-    /// Seconds that Pods have to end at most for a soft threshold.
+    /// The maximum grace period for soft evictions, in seconds.
     pub max_pod_grace_seconds: u64,
 }
 
@@ -93,7 +93,7 @@ pub struct Observations {
     pub has_image_fs: bool,
 }
 
-/// Something that a node has too little of, and does something about.
+/// A starved resource that requires action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shortage {
     /// The eviction signal.
@@ -105,7 +105,7 @@ pub struct Shortage {
     grace_seconds: Option<u64>,
 }
 
-/// Keeps account of thresholds that are crossed.
+/// The eviction manager: tracks crossed thresholds.
 #[derive(Clone, Debug)]
 pub struct Manager {
     config: Config,
@@ -137,7 +137,7 @@ impl Threshold {
 }
 
 impl Manager {
-    /// One that has seen nothing yet.
+    /// Creates a manager without observations.
     #[must_use]
     pub fn new(config: Config) -> Manager {
         let (crossed, unresolved, seen) = (BTreeMap::new(), BTreeSet::new(), BTreeMap::new());
@@ -197,8 +197,8 @@ impl Manager {
 }
 
 impl Shortage {
-    /// Whether dead containers and unused images are removed first: they lie on the disk that is
-    /// full.
+    /// Whether dead containers and unused images are reclaimed first, because they are on the full
+    /// disk.
     #[must_use]
     pub fn is_of_images(&self) -> bool {
         match self.signal {
@@ -240,7 +240,7 @@ pub struct Victim {
     pub annotations: BTreeMap<String, String>,
 }
 
-/// Whether a Pod is so important that no node may do without it.
+/// Whether a Pod is a critical Pod.
 #[must_use]
 pub fn is_critical(pod: &Pod) -> bool {
     let priority = pod.spec.as_ref().and_then(|spec| spec.priority);

@@ -50,7 +50,7 @@ impl Signal {
         SIGNALS.iter().find(|row| row.0 == self).expect("each signal has a row")
     }
 
-    /// The condition that a node has while it is short of this.
+    /// The node condition for pressure on this signal.
     #[must_use]
     pub fn condition(self) -> NodeConditionType {
         self.row().2
@@ -80,7 +80,7 @@ impl Signal {
 pub enum ThresholdValue {
     /// Bytes, inodes or process ids.
     Quantity(Quantity),
-    /// Of the capacity, 1 being all of it.
+    /// A fraction of the capacity, from 0 to 1.
     Percentage(f32),
 }
 
@@ -116,9 +116,9 @@ pub struct Threshold {
     pub signal: Signal,
     /// How much.
     pub value: ThresholdValue,
-    /// How long there may be less before Pods are evicted; zero for a hard threshold.
+    /// How long the threshold may be crossed before eviction; zero for a hard threshold.
     pub grace_period: SignedDuration,
-    /// How much more than that has to be left once there was less.
+    /// The minimum to reclaim beyond the threshold once it was crossed.
     pub min_reclaim: Option<ThresholdValue>,
 }
 
@@ -166,7 +166,7 @@ impl ThresholdConfig {
     /// Parses the thresholds. A hard threshold on node memory also applies to allocatable memory.
     ///
     /// # Errors
-    /// What is wrong, for people.
+    /// If the input is invalid; the message is user-facing.
     pub fn thresholds(&self) -> Result<Vec<Threshold>, String> {
         let mut all = thresholds(&self.hard)?;
         for signal in self.soft_grace_period.keys().chain(self.minimum_reclaim.keys()) {

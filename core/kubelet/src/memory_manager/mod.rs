@@ -47,7 +47,7 @@ pub enum MemoryManagerPolicy {
     /// No NUMA pinning.
     #[default]
     None,
-    /// That of Guaranteed Pods.
+    /// Pins the memory of Guaranteed Pods.
     Static,
 }
 
@@ -83,7 +83,7 @@ pub struct MemoryManagerConfig {
 /// Parses reserved memory: `0:memory=1Gi,hugepages-2Mi=4Mi;1:memory=1Gi`.
 ///
 /// # Errors
-/// What is wrong, for people.
+/// If the input is invalid; the message is user-facing.
 pub fn reserved_memory(text: &str) -> Result<ReservedMemory, String> {
     let mut all = ReservedMemory::new();
     for node in text.split(';').filter(|_| !text.is_empty()) {
@@ -112,7 +112,7 @@ pub fn reserved_memory(text: &str) -> Result<ReservedMemory, String> {
     Ok(all)
 }
 
-/// The memory of a node, and whose it is.
+/// Tracks the node's memory and its allocations.
 #[derive(Debug, Default)]
 pub struct MemoryManager {
     policy: MemoryManagerPolicy,
@@ -125,7 +125,7 @@ impl MemoryManager {
     /// per-NUMA reservations must add up to it.
     ///
     /// # Errors
-    /// They do not, or this machine has not what is reserved; upstream's words.
+    /// If they do not, or the machine lacks the reserved memory, with upstream's message.
     pub fn new(
         config: &MemoryManagerConfig,
         nodes: &[NumaNode],
@@ -145,7 +145,7 @@ impl MemoryManager {
     /// Restores a checkpoint written by knarr or by upstream's kubelet.
     ///
     /// # Errors
-    /// It does not fit this node; upstream's words.
+    /// If the checkpoint does not fit this node, with upstream's message.
     pub fn restore(&mut self, checkpoint: &MemoryCheckpoint) -> Result<(), String> {
         let (machine, assignments) = checkpoint.read(self.policy.name())?;
         if self.policy == MemoryManagerPolicy::None || machine.is_empty() && assignments.is_empty()
@@ -180,7 +180,7 @@ impl MemoryManager {
         MemoryCheckpoint::new(self.policy.name(), &self.machine, &self.assignments)
     }
 
-    /// Whether a Pod has memory of certain NUMA nodes.
+    /// Whether a Pod's memory is pinned to NUMA nodes.
     #[must_use]
     pub fn has(&self, uid: &str) -> bool {
         self.assignments.contains_key(uid)
@@ -192,7 +192,7 @@ impl MemoryManager {
         self.assignments.get(uid).and_then(|own| own.get(container)).map_or(&[], Vec::as_slice)
     }
 
-    /// The NUMA nodes whose memory a container may use; none are all.
+    /// The NUMA nodes whose memory a container may use; empty allows all.
     #[must_use]
     pub fn numa_nodes(&self, uid: &str, container: &str) -> BTreeSet<u32> {
         self.of_container(uid, container)

@@ -36,11 +36,11 @@ pub struct NumaNodeState {
 /// The memory of a machine by NUMA node.
 pub(super) type MachineState = BTreeMap<u32, NumaNodeState>;
 
-/// Memory that is a container's.
+/// Memory allocated to a container.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Block {
-    /// The NUMA nodes that it is of.
+    /// The NUMA nodes that it comes from.
     pub numa_affinity: Vec<u32>,
     /// `memory`, or a size of huge pages.
     #[serde(rename = "type")]

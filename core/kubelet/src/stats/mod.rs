@@ -30,13 +30,13 @@ pub struct NodeStats {
     pub started_at: Timestamp,
     /// Processors.
     pub cpus: u64,
-    /// Nanoseconds that all processors were busy.
+    /// The total busy time of all CPUs, in nanoseconds.
     pub cpu: u64,
     /// Thousandths of a millionth of a processor in use.
     pub cpu_rate: Option<u64>,
     /// Bytes of memory.
     pub memory: u64,
-    /// Bytes that could be had.
+    /// The available memory, in bytes.
     pub memory_available: u64,
     /// The machine's links.
     pub interfaces: Vec<InterfaceStats>,
@@ -63,7 +63,7 @@ pub struct PodStats {
     pub started_at: Timestamp,
     /// Its cgroup and that cgroup's usage.
     pub group: GroupStats,
-    /// Its links; none where it has the node's.
+    /// Its network interfaces; empty with host networking.
     pub interfaces: Vec<InterfaceStats>,
     /// Its volumes.
     pub volumes: Vec<VolumeStats>,
@@ -126,7 +126,7 @@ pub struct FsUsage {
 pub struct VolumeStats {
     /// Its name in the Pod.
     pub name: String,
-    /// The claim that it is of, in the Pod's namespace.
+    /// Its PersistentVolumeClaim, in the Pod's namespace.
     pub claim: Option<String>,
     /// Whether it counts as the Pod's ephemeral storage.
     pub is_ephemeral: bool,
@@ -139,13 +139,13 @@ pub struct VolumeStats {
 /// How a volume's usage is measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Measure {
-    /// By its files: they are on the node's disk, and go with the Pod.
+    /// By walking its files, which are ephemeral storage on the node's disk.
     Files,
     /// From file system statistics: it is dedicated or remote, and is not walked.
     FileSystem,
 }
 
-/// How the use of a volume is measured; nothing of folders and images of the node.
+/// How a volume's usage is measured; `None` for host directories and images.
 #[must_use]
 pub fn measure(pod: &Pod, volume: &Volume) -> Option<Measure> {
     if volume.host_path.is_some() || volume.image.is_some() {
@@ -187,7 +187,7 @@ impl CpuRates {
     /// Nanoseconds between looks that a rate is made of.
     const APART: i128 = 1_000_000_000;
 
-    /// Nanoseconds per second that a group uses, once it was seen before.
+    /// A cgroup's CPU usage in nanoseconds per second; `None` on its first sample.
     pub fn rate(&mut self, group: &str, at: Timestamp, cpu: u64) -> Option<u64> {
         let apart = |from: Timestamp| at.as_nanosecond() - from.as_nanosecond();
         let samples =
@@ -200,7 +200,7 @@ impl CpuRates {
         u64::try_from(rate).ok()
     }
 
-    /// Forgets groups that were not seen at a moment's look or since.
+    /// Drops the samples of cgroups for which `is_there` is false.
     pub fn retain(&mut self, is_there: impl Fn(&str) -> bool) {
         self.0.retain(|group, _| is_there(group));
     }

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::{ContainerStats, FsStats, FsUsage, GroupStats, NodeStats, PodStats, VolumeStats};
 
-/// The Summary, or only processors and memory of it.
+/// The Summary, optionally with only CPU and memory.
 #[must_use]
 pub fn summary(node: &NodeStats, only_cpu_and_memory: bool) -> Value {
     let at = time(node.at);

@@ -27,13 +27,13 @@ const DEFAULT_MAX_NODES: usize = 8;
 /// NUMA nodes that a resource can be allocated from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TopologyHint {
-    /// `None` where it does not matter.
+    /// `None` if there is no preference.
     pub affinity: Option<NumaNodes>,
     /// Whether it uses the minimum number of NUMA nodes.
     pub preferred: bool,
 }
 
-/// Hints by resource: `None` has no preference, and without any hint it cannot be had.
+/// Hints by resource. `None` is no preference; an empty list means that it cannot be allocated.
 pub type Hints = BTreeMap<String, Option<Vec<TopologyHint>>>;
 
 /// A resource manager that provides topology hints and allocates by them.
@@ -59,7 +59,7 @@ pub trait HintProvider {
     fn release(&mut self, uid: &str);
 }
 
-/// How close together the resources have to be.
+/// The topology manager policy: how strictly resources must be aligned.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TopologyManagerPolicy {
     /// No alignment: hints are not collected.
@@ -69,17 +69,17 @@ pub enum TopologyManagerPolicy {
     BestEffort,
     /// At no more NUMA nodes than are needed, or the Pod is refused.
     Restricted,
-    /// At one, or the Pod is refused.
+    /// Everything on one NUMA node, or the Pod is rejected.
     SingleNumaNode,
 }
 
 /// The scope of alignment: container or Pod.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TopologyManagerScope {
-    /// Those of each container.
+    /// Aligns each container separately.
     #[default]
     Container,
-    /// Those of all containers of a Pod.
+    /// Aligns all containers of a Pod together.
     Pod,
 }
 
@@ -160,7 +160,8 @@ impl TopologyManager {
     /// That of a machine.
     ///
     /// # Errors
-    /// The options are wrong, or the policy is not for this machine; upstream's words.
+    /// If the options are invalid or the policy does not suit this machine, with upstream's
+    /// message.
     pub fn new(config: &TopologyManagerConfig, nodes: &[NumaNode]) -> Result<Self, String> {
         let TopologyManagerConfig { policy, scope, options } = config;
         let (mut prefer_closest, mut max_nodes) = (false, DEFAULT_MAX_NODES);
@@ -188,10 +189,10 @@ impl TopologyManager {
         self.distances.keys().copied().collect()
     }
 
-    /// Gives the containers of a new Pod their resources. A Pod that does not get all has none.
+    /// Allocates the resources of a new Pod's containers, all or nothing.
     ///
     /// # Errors
-    /// It does not fit; upstream's reason and words.
+    /// If the Pod does not fit, with upstream's reason and message.
     pub fn admit(
         &self,
         pod: &Pod,

@@ -42,7 +42,7 @@ impl NumaNodes {
         id <= MAX_ID && self.0 & (1 << id) != 0
     }
 
-    /// Those that are in another set, too.
+    /// The intersection with another set.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         Self(self.0 & other.0)

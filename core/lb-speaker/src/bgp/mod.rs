@@ -17,11 +17,11 @@ pub use session::{Ended, Routes, Session};
 pub struct Speaker {
     /// Its AS number.
     pub asn: u32,
-    /// The AS number that the other side has to have.
+    /// The peer's expected AS number.
     pub peer_asn: u32,
     /// Its identifier, unique in the AS.
     pub router_id: Ipv4Addr,
-    /// After how many seconds of silence a side is dead.
+    /// The BGP hold time, in seconds.
     pub hold_seconds: u16,
     /// The next hop for each advertised family.
     pub next_hops: Vec<IpAddr>,

@@ -78,7 +78,7 @@ pub struct Session {
 }
 
 impl Session {
-    /// Begins on a connection that was made just now.
+    /// Starts a session on a new connection.
     pub fn new(speaker: Speaker, now: Time) -> Self {
         let output = message::open(&speaker);
         let (wanted, told, received) = Default::default();

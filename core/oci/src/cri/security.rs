@@ -41,8 +41,7 @@ pub enum SecurityProfile {
     /// None.
     #[default]
     Unconfined,
-    /// One of the node's: a file with a filter by its absolute path, an AppArmor profile by its
-    /// name.
+    /// A profile on the node: a seccomp file by absolute path, or an AppArmor profile by name.
     Localhost(String),
 }
 

@@ -32,7 +32,7 @@ pub struct StatusResponse {
     pub features: RuntimeFeatures,
 }
 
-/// Something that a RuntimeClass names as its handler.
+/// A runtime handler that a RuntimeClass can name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RuntimeHandler {
     /// The handler's name; empty for Pods without a RuntimeClass.
@@ -44,7 +44,7 @@ pub struct RuntimeHandler {
 /// The features of a runtime handler.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RuntimeHandlerFeatures {
-    /// Mounts that are read-only with all below them.
+    /// Whether recursive read-only mounts are supported.
     pub recursive_read_only_mounts: bool,
     /// Pods with users of their own (`hostUsers: false`).
     pub user_namespaces: bool,

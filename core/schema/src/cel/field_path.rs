@@ -6,7 +6,7 @@ use alloc::string::String;
 
 use serde_json::Value as Json;
 
-/// The path as findings have it, if the schema has such a field.
+/// The field path for error reports, if the schema has the field.
 pub fn field_path(text: &str, mut schema: &Json) -> Option<String> {
     let (mut path, mut rest) = (String::new(), text);
     while !rest.is_empty() {

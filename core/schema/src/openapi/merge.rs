@@ -12,8 +12,8 @@ use serde_json::{Map, Value};
 const DEFINITION: &str = "#/definitions/";
 const KINDS: &str = "x-kubernetes-group-version-kind";
 
-/// Leaves of a document in the older form only the paths that begin so. Types that nothing but
-/// the others referred to go with them.
+/// Keeps only the paths with this prefix in an OpenAPI v2 document, and drops the types that only
+/// the removed paths used.
 pub fn filter_paths(document: &mut Value, prefix: &str) {
     let before = used(document);
     if let Some(paths) = document.get_mut("paths").and_then(Value::as_object_mut) {
@@ -51,8 +51,8 @@ fn definition(reference: &Value) -> Option<&str> {
     reference.as_str()?.strip_prefix(DEFINITION)
 }
 
-/// Merges another server's document into ours, both in the older form and about different paths. Of
-/// two types that differ but for their kinds the other's is renamed.
+/// Merges another server's OpenAPI v2 document, with disjoint paths, into ours. If two types of one
+/// name differ other than by their kinds, theirs is renamed.
 pub fn merge_document(ours: &mut Value, mut theirs: Value) {
     let mut definitions = taken(&mut theirs, "definitions");
     let renamed = rename(&ours["definitions"], &definitions);

@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 
 use serde_json::{Map, Value, json};
 
-/// Makes a document in the older form of the paths and components of one in the newer form.
+/// Converts the paths and components of an OpenAPI v3 document to v2.
 pub fn openapi_v2(document: &Value) -> Value {
     let each = |path: &str, older: fn(&Value) -> Value| {
         let entries = document.pointer(path).and_then(Value::as_object).into_iter().flatten();

@@ -20,7 +20,7 @@ impl Schema {
         reader.deserialize_map(Answer(self)).map_err(refused)
     }
 
-    /// An event of a watch behind its length. It has no envelope, but its object has one.
+    /// Encodes a length-prefixed watch event. Only its object has an envelope.
     pub fn event_to_protobuf(&self, event: &Value) -> Result<Vec<u8>, ProtobufError> {
         let object = self.enveloped(&event["object"], None)?;
         let mut out = [0; 4].to_vec();

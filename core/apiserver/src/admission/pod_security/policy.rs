@@ -28,7 +28,7 @@ impl Level {
     /// Reads `privileged`, `baseline` or `restricted`.
     ///
     /// # Errors
-    /// A sentence with the words there are.
+    /// A message that lists the valid values.
     pub fn parse(text: &str) -> Result<Self, &'static str> {
         Ok(match text {
             "privileged" => Self::Privileged,
