@@ -1,4 +1,4 @@
-//! What clients ask of the API server, and how that may fail: the same on every transport.
+//! API client requests and errors, independent of the transport.
 
 use alloc::string::{String, ToString};
 use core::fmt;
@@ -75,17 +75,17 @@ impl ApiRequest {
     }
 }
 
-/// Why a request did not do what it was to do.
+/// Why an API request failed.
 #[derive(Clone, Debug)]
 pub enum ClientError {
     /// The server answered, and refused.
     Refused(Status),
-    /// No answer: the request may or may not have been carried out.
+    /// No response: the request may or may not have been applied.
     Unknown(String),
 }
 
 impl ClientError {
-    /// What an answer with an error code says; a body that is no Status becomes one.
+    /// Parses an error response. A body that is not a Status is wrapped in one.
     pub fn of_answer(code: u16, body: &[u8]) -> Self {
         let tree: Value = serde_json::from_slice(body).unwrap_or_default();
         let reason = tree["reason"].as_str().and_then(Reason::parse).unwrap_or(Reason::Unknown);

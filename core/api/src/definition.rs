@@ -1,22 +1,21 @@
-//! What a CustomResourceDefinition says of one version of its kind, beside the schema.
+//! Per-version settings of a CustomResourceDefinition, other than the schema.
 
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::cmp::Ordering;
 
-/// One version of a custom kind; a built-in kind has nothing of it.
+/// One version of a custom kind. Empty for built-in kinds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DefinitionVersion {
     /// `apiVersion` of the version in which objects are stored.
     pub storage_version: String,
-    /// The revision since which the schemas are as they are: what was written after it has the form
-    /// of its schema.
+    /// The revision of the last schema change. Objects written later conform to the schema.
     pub since: u64,
     /// Columns of tables, beside the name.
     pub columns: Vec<PrinterColumn>,
-    /// Where objects have their replicas, if they can be scaled.
+    /// The paths of the `scale` subresource, if it is enabled.
     pub scale: Option<ScalePaths>,
-    /// What whoever uses a deprecated version is told.
+    /// The warning returned to clients of a deprecated version.
     pub deprecation_warning: Option<String>,
     /// The definition is being deleted: nothing new is created.
     pub is_terminating: bool,
@@ -33,7 +32,7 @@ pub struct PrinterColumn {
     pub column_type: String,
     /// OpenAPI's format, or empty.
     pub format: String,
-    /// What it is.
+    /// A human-readable description.
     pub description: String,
     /// Columns above 0 are shown in wide tables only.
     pub priority: i64,
@@ -41,18 +40,18 @@ pub struct PrinterColumn {
     pub json_path: String,
 }
 
-/// `subresources.scale`: names of fields, each inside of the one before.
+/// `subresources.scale`: field paths, split into segments.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScalePaths {
-    /// Where `spec.replicas` of the Scale is.
+    /// The path of the Scale's `spec.replicas`.
     pub spec_replicas: Vec<String>,
-    /// Where `status.replicas` is.
+    /// The path of the Scale's `status.replicas`.
     pub status_replicas: Vec<String>,
-    /// Where `status.selector` is; empty when there is none.
+    /// The path of the Scale's `status.selector`; empty if unset.
     pub label_selector: Vec<String>,
 }
 
-/// Orders versions as discovery has them: `v2`, `v1`, `v2beta1`, `v1alpha1`, then other names.
+/// Orders versions as discovery does: `v2`, `v1`, `v2beta1`, `v1alpha1`, then other names.
 pub fn compare_versions(one: &str, other: &str) -> Ordering {
     match (stability(one), stability(other)) {
         (Some(one), Some(other)) => other.cmp(&one),

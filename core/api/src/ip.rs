@@ -1,7 +1,7 @@
-//! IP addresses and ranges: how they are written, and what each class of them is good for.
+//! IP addresses and CIDRs: parsing, formatting and classification.
 //!
-//! Classes are those of RFC 791 (A to E) and the special-purpose registries of RFC 6890; a field or
-//! flag that takes an address asks [`Class::of`] what it got.
+//! The classes are those of RFC 791 (A to E) and the special-purpose registries of RFC 6890. Fields
+//! and flags that take an address validate it with [`Class::of`].
 
 use alloc::borrow::ToOwned;
 use alloc::format;
@@ -10,7 +10,7 @@ use core::fmt;
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use core::str::FromStr;
 
-/// IPv4 or IPv6, in the API's words.
+/// An IP family: IPv4 or IPv6.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Family {
     /// `IPv4`.
@@ -53,7 +53,7 @@ impl Family {
     }
 }
 
-/// What an address is for.
+/// The class of an IP address, by purpose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Class {
     /// 0.0.0.0 and the rest of its network, `::`.
@@ -64,7 +64,7 @@ pub enum Class {
     LinkLocal,
     /// 10/8, 172.16/12, 192.168/16, `fc00::/7`.
     Private,
-    /// 100.64/10: between a provider and its customers (RFC 6598).
+    /// 100.64/10: carrier-grade NAT (RFC 6598).
     Shared,
     /// 224.0.0/24, `ff02::/16`: never forwarded.
     LocalMulticast,
@@ -85,7 +85,7 @@ pub enum Class {
 }
 
 impl Class {
-    /// Which class an address is of.
+    /// Classifies an address.
     pub fn of(address: IpAddr) -> Self {
         match address {
             IpAddr::V4(address) => Self::of_v4(address),
@@ -128,11 +128,11 @@ impl Class {
     /// Why no machine, Pod or Service can have an address of this class.
     pub fn unusable(self) -> Option<&'static str> {
         Some(match self {
-            Self::Unspecified => "0.0.0.0/8 and :: are no address of anybody",
-            Self::Loopback => "loopback addresses (127.0.0.0/8, ::1) lead to oneself only",
+            Self::Unspecified => "0.0.0.0/8 and :: are unspecified addresses",
+            Self::Loopback => "loopback addresses (127.0.0.0/8, ::1) are local to one host",
             Self::LinkLocal => "link-local addresses (169.254.0.0/16, fe80::/10) are not routed",
             Self::LocalMulticast | Self::Multicast => {
-                "multicast addresses (class D, 224.0.0.0/4, ff00::/8) belong to groups"
+                "multicast addresses (class D, 224.0.0.0/4, ff00::/8) are not unicast"
             }
             Self::Reserved => "class E addresses (240.0.0.0/4) are reserved",
             Self::Broadcast => "255.255.255.255 is everybody's address",
@@ -140,7 +140,7 @@ impl Class {
         })
     }
 
-    /// Why an endpoint or an external address cannot be of this class, in upstream's words.
+    /// Upstream's error message if an endpoint or external IP cannot be of this class.
     pub fn no_endpoint(self) -> Option<&'static str> {
         Some(match self {
             Self::Loopback => "may not be in the loopback range (127.0.0.0/8, ::1/128)",
@@ -175,7 +175,7 @@ pub struct Cidr {
     prefix: u8,
 }
 
-/// The text is no range of addresses.
+/// The error for a string that is not a CIDR.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NoCidr;
 
@@ -205,7 +205,7 @@ impl fmt::Display for Cidr {
     }
 }
 
-/// An address as a number, left-aligned in nothing: IPv4 uses the low 32 bits.
+/// An address as a number. IPv4 uses the low 32 bits.
 pub fn number(address: IpAddr) -> u128 {
     match address {
         IpAddr::V4(v4) => u128::from(u32::from(v4)),
@@ -230,12 +230,12 @@ impl Cidr {
         Some(Self { network: address(family, number(of) & mask), prefix })
     }
 
-    /// Its first address, the network's own.
+    /// The network address.
     pub fn network(&self) -> IpAddr {
         self.network
     }
 
-    /// How many leading bits are fixed.
+    /// The prefix length.
     pub fn prefix(&self) -> u8 {
         self.prefix
     }
@@ -252,13 +252,13 @@ impl Cidr {
         address(self.family(), number(self.network) | low)
     }
 
-    /// The address `offset` behind the first, if it is in the range.
+    /// The address at `offset` from the first, if it is in the range.
     pub fn nth(&self, offset: u128) -> Option<IpAddr> {
         let at = number(self.network).checked_add(offset)?;
         (at <= number(self.last())).then(|| address(self.family(), at))
     }
 
-    /// How far behind the first address this one lies.
+    /// An address's offset from the first.
     pub fn offset(&self, of: IpAddr) -> Option<u128> {
         self.contains(of).then(|| number(of) - number(self.network))
     }

@@ -1,5 +1,5 @@
-//! IPPools: addresses that the cluster gives to Services of type LoadBalancer, as those read them
-//! who assign the addresses and those who announce them.
+//! IPPool: addresses for Services of type LoadBalancer, as read by the controller that assigns them
+//! and by the speakers that announce them.
 
 use alloc::boxed::Box;
 use alloc::format;
@@ -51,7 +51,7 @@ impl FromStr for AddressRange {
         let read = |text: &str| ip::parse(text.trim()).map_err(|why| wrong(&why));
         let (first, last) = (read(first)?, read(last)?);
         if first.is_ipv4() != last.is_ipv4() {
-            return Err(wrong("has addresses of two families"));
+            return Err(wrong("mixes IPv4 and IPv6 addresses"));
         }
         if first > last {
             return Err(wrong("ends before it begins"));
@@ -90,18 +90,18 @@ impl AddressRange {
         (self.contains(first) && other.contains(first)).then_some(first)
     }
 
-    /// How many addresses it has; [`u128::MAX`] stands for one more, too.
+    /// The number of addresses, saturating at [`u128::MAX`].
     pub fn count(&self) -> u128 {
         (ip::number(self.last) - ip::number(self.first)).saturating_add(1)
     }
 
-    /// The address `offset` behind the first, if it is in the range.
+    /// The address at `offset` from the first, if it is in the range.
     pub fn nth(&self, offset: u128) -> Option<IpAddr> {
         let at = ip::number(self.first).checked_add(offset)?;
         (at <= ip::number(self.last)).then(|| ip::address(self.family(), at))
     }
 
-    /// Why some of its addresses cannot be anybody's.
+    /// Why some of its addresses cannot be assigned, if so.
     pub fn unusable(&self) -> Option<String> {
         let blocks = UNUSABLE.iter().filter_map(|block| block.parse::<Cidr>().ok());
         let shared = blocks.filter_map(|block| self.overlap(&block.into()));
@@ -110,7 +110,7 @@ impl AddressRange {
     }
 }
 
-/// How routers learn where the addresses are.
+/// The protocol that announces the addresses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 pub enum Announcement {
     /// By ARP and NDP: one node answers for each address.
@@ -121,12 +121,12 @@ pub enum Announcement {
     Bgp,
 }
 
-/// What BGP tells about the routes to a pool's addresses.
+/// The BGP path attributes of the routes to a pool's addresses.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BgpPath {
-    /// How much routers of the same AS like them.
+    /// The LOCAL_PREF for routers in the same AS.
     pub local_preference: u32,
-    /// Words that routers act on, as operators agree (RFC 1997).
+    /// The BGP communities (RFC 1997).
     pub communities: Vec<u32>,
 }
 
@@ -141,37 +141,37 @@ fn community(text: &str) -> Result<u32, String> {
     let parts = text.split_once(':').and_then(|(asn, word)| {
         Some(u32::from(asn.parse::<u16>().ok()?) << 16 | u32::from(word.parse::<u16>().ok()?))
     });
-    parts.ok_or_else(|| format!("{text:?} is no community (65000:100)"))
+    parts.ok_or_else(|| format!("{text:?} is not a BGP community (65000:100)"))
 }
 
-/// What a pool says.
+/// A parsed IPPool.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(from = "Object")]
 pub struct IpPool {
-    /// Its addresses, as far as they can be read.
+    /// The address ranges that could be parsed.
     pub ranges: Vec<AddressRange>,
-    /// What cannot be read.
+    /// The parse error, if the spec is invalid.
     pub error: Option<String>,
-    /// Whether Services get addresses that do not ask for one of this pool.
+    /// Whether it also serves Services that do not request this pool.
     pub auto_assign: bool,
     /// Whether addresses that end in .0 and .255 are left out, which some networks do not carry.
     pub avoid_buggy_ips: bool,
-    /// Which Services it is for.
+    /// Selects the Services that may use it.
     pub services: LabelSelector,
     /// In which namespaces.
     pub namespaces: LabelSelector,
-    /// Which nodes announce its addresses.
+    /// Selects the nodes that announce its addresses.
     pub nodes: LabelSelector,
     /// How they do.
     pub announcement: Announcement,
-    /// What they say about them by BGP.
+    /// The attributes that they advertise by BGP.
     pub path: BgpPath,
-    /// Whether it can be used as it is now; `None` while nobody has judged it.
+    /// Whether its current spec is usable; `None` until the controller has validated it.
     pub ready: Option<bool>,
 }
 
 impl IpPool {
-    /// Which condition of the status says whether it can be used.
+    /// The condition type that reports whether a pool is usable.
     pub const READY: &str = "Ready";
 
     /// Whether an address is one of its own.
@@ -300,7 +300,7 @@ mod tests {
         for (text, why) in [
             ("192.0.2.1", "neither"),
             ("192.0.2.9-192.0.2.1", "ends before"),
-            ("192.0.2.1-2001:db8::1", "two families"),
+            ("192.0.2.1-2001:db8::1", "mixes IPv4 and IPv6"),
             ("192.0.2.1-", "valid IP"),
         ] {
             let error = text.parse::<AddressRange>().expect_err(text);
@@ -314,7 +314,7 @@ mod tests {
         assert_eq!(range("2001:db8::/64").unusable(), None);
         for (text, why) in [
             ("126.0.0.0-128.0.0.0", "loopback"),
-            ("::/0", "no address of anybody"),
+            ("::/0", "unspecified addresses"),
             ("fe00::/8", "link-local"),
             ("223.0.0.0-241.0.0.0", "multicast"),
             ("240.0.0.0/24", "class E"),

@@ -1,6 +1,7 @@
-//! Reads who asks for what in a certificate request (PKCS#10, RFC 2986), and nothing else of it.
+//! Reads only the requested identity from a certificate signing request (PKCS#10, RFC 2986).
 //!
-//! Hostile input: every length is checked, nothing recurses, what is not understood is refused.
+//! The input is untrusted: all lengths are checked, nothing recurses, and anything unrecognised is
+//! rejected.
 
 use alloc::borrow::ToOwned;
 use alloc::string::String;
@@ -30,7 +31,7 @@ pub struct Request {
     pub organizations: Vec<String>,
     /// The bits of `subjectPublicKey`; empty if they are malformed.
     pub public_key: Vec<u8>,
-    /// The DNS names that it wants.
+    /// The requested DNS names.
     pub dns_names: Vec<String>,
     /// The IP addresses.
     pub addresses: Vec<IpAddr>,
@@ -41,7 +42,7 @@ pub struct Request {
 }
 
 impl Request {
-    /// Reads the PEM form; `None` when it is no certificate request.
+    /// Parses PEM; `None` if it is not a certificate request.
     pub fn from_pem(pem: &str) -> Option<Self> {
         const BEGIN: &str = "-----BEGIN CERTIFICATE REQUEST-----";
         const END: &str = "-----END CERTIFICATE REQUEST-----";

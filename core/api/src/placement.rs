@@ -1,6 +1,5 @@
-//! Which nodes a Pod may run on: its node selector, its node affinity, and the taints it tolerates.
-//! The scheduler and the controller of DaemonSets ask the same. And what the API server completes
-//! of what a Pod says about other Pods.
+//! Pod placement constraints: node selector, node affinity and tolerations, shared by the scheduler
+//! and the DaemonSet controller. Also the API server's expansion of `matchLabelKeys`.
 
 use alloc::collections::BTreeSet;
 use alloc::string::String;
@@ -11,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::LabelSelector;
 
-/// One alternative of a node affinity: all of it must hold.
+/// One term of a node affinity. All its requirements must match.
 #[derive(Clone, Debug)]
 pub struct NodeSelectorTerm {
     labels: LabelSelector,
@@ -20,7 +19,7 @@ pub struct NodeSelectorTerm {
 }
 
 impl NodeSelectorTerm {
-    /// Reads a term; `None` when nothing satisfies it: upstream says so of an empty one.
+    /// Parses a term; `None` if no node can match it, as upstream defines for an empty term.
     pub fn read(term: &Value) -> Option<Self> {
         let part = |field: &str| {
             let list = term[field].as_array().cloned().unwrap_or_default();
@@ -37,7 +36,7 @@ impl NodeSelectorTerm {
             && self.fields.matches_with(|key| (key == "metadata.name").then_some(name))
     }
 
-    /// The names that its fields leave; `None`: any.
+    /// The node names that its field requirements allow; `None` allows any.
     pub fn names(&self) -> Option<&BTreeSet<String>> {
         self.names.as_ref()
     }
@@ -53,11 +52,11 @@ fn names(fields: &Value) -> Option<BTreeSet<String>> {
     sets.reduce(|all, more| &all & &more)
 }
 
-/// What a Pod demands of its node: `nodeSelector`, and the required part of its node affinity.
+/// A Pod's hard node constraints: `nodeSelector` and required node affinity.
 #[derive(Clone, Debug, Default)]
 pub struct RequiredNodeAffinity {
     selector: LabelSelector,
-    /// Alternatives, of which one must hold; `None`: anything goes.
+    /// At least one term must match; `None` matches every node.
     pub terms: Option<Vec<NodeSelectorTerm>>,
 }
 
@@ -72,7 +71,7 @@ impl RequiredNodeAffinity {
         }
     }
 
-    /// Whether a node of this name will do; `labels` looks one of its labels up.
+    /// Whether a node with this name matches. `labels` looks up a label.
     pub fn matches<'a>(&self, name: &str, labels: impl Fn(&str) -> Option<&'a str>) -> bool {
         let terms = self.terms.as_ref();
         self.selector.matches_with(&labels)
@@ -80,8 +79,8 @@ impl RequiredNodeAffinity {
     }
 }
 
-/// Adds what `matchLabelKeys` and `mismatchLabelKeys` name to the selectors beside them, with the
-/// values that the Pod itself has.
+/// Merges `matchLabelKeys` and `mismatchLabelKeys` into their selectors, with the Pod's own label
+/// values.
 pub fn apply_match_label_keys(pod: &mut Value) {
     let labels = pod["metadata"]["labels"].clone();
     let mut each = |path: &str, term: &str| {
@@ -119,7 +118,7 @@ fn add_label_keys(term: &mut Value, labels: &Value) {
     }
 }
 
-/// A taint that a Pod puts up with.
+/// A toleration of a taint.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
 #[serde(default)]
 pub struct Toleration {
@@ -140,7 +139,7 @@ impl Toleration {
         }
     }
 
-    /// Whether it is about this taint.
+    /// Whether it tolerates this taint.
     pub fn tolerates(&self, key: &str, value: &str, effect: &str) -> bool {
         (self.effect.is_empty() || self.effect == effect)
             && (self.key.is_empty() || self.key == key)

@@ -1,4 +1,4 @@
-//! A resource at one version: what a client or a controller asks the API for.
+//! A group, version and resource (GVR), as addressed by clients and controllers.
 
 use alloc::format;
 use alloc::string::String;
@@ -52,7 +52,7 @@ impl fmt::Display for Resource {
     }
 }
 
-/// Percent-encodes a word for a query.
+/// Percent-encodes a query parameter value.
 pub fn encoded(word: &str) -> String {
     escape_but(word, b"-._~")
 }

@@ -1,4 +1,4 @@
-//! Label and field selectors, as they stand in queries and in objects.
+//! Label and field selectors, in query parameters and in objects.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;
@@ -80,7 +80,7 @@ impl LabelSelector {
     /// Parses the query form: `a=b,c!=d,e in (f,g),h notin (i),j,!k,l>1`.
     ///
     /// # Errors
-    /// When the text is no selector, or a key or value breaks the rules for labels.
+    /// If the selector is malformed, or a key or value is not valid for a label.
     pub fn parse(text: &str) -> Result<Self, SelectorError> {
         let mut requirements = Vec::new();
         for part in split_requirements(text) {
@@ -110,7 +110,7 @@ impl LabelSelector {
         Some(Self(requirements))
     }
 
-    /// A selector that wants exactly these labels (the map form of Services and old controllers).
+    /// A selector that requires these labels (the map form of Services and older controllers).
     pub fn from_map(labels: &Value) -> Self {
         let pairs = labels.as_object().into_iter().flatten();
         let wanted = pairs.filter_map(|(key, value)| {
@@ -125,7 +125,7 @@ impl LabelSelector {
         self.0.is_empty()
     }
 
-    /// Its requirements as a SubjectAccessReview has them, without those that it does not know.
+    /// Its requirements in SubjectAccessReview form, omitting those that the form cannot express.
     pub fn requirements(&self) -> Value {
         let requirement = |Requirement { key, operator, values }: &Requirement| {
             let operator = match operator {
@@ -142,7 +142,7 @@ impl LabelSelector {
         self.0.iter().filter_map(requirement).collect()
     }
 
-    /// The labels that everything it selects has, with their values.
+    /// The labels and values that every selected object must have.
     pub fn exact(&self) -> impl Iterator<Item = (&str, &str)> {
         let exact = self.0.iter().filter(|requirement| requirement.operator == Operator::In);
         exact.filter_map(|requirement| match &requirement.values[..] {
@@ -292,7 +292,7 @@ impl FieldSelector {
         Ok(Self(terms))
     }
 
-    /// Its terms as a SubjectAccessReview has them.
+    /// Its terms in SubjectAccessReview form.
     pub fn requirements(&self) -> Value {
         let requirement = |FieldTerm { path, wanted, value }: &FieldTerm| {
             let operator = if *wanted { "In" } else { "NotIn" };
@@ -306,7 +306,7 @@ impl FieldSelector {
         self.0.iter().map(|term| term.path.as_str())
     }
 
-    /// The paths of what is read of an object: those that it names, and where else that may stand.
+    /// The field paths that matching reads: those in the selector, and their fallback locations.
     pub fn places(&self) -> impl Iterator<Item = &str> {
         self.paths().flat_map(|path| {
             match path {

@@ -1,10 +1,10 @@
-//! Aggregated API servers (kube-aggregator): group versions that another server serves.
+//! The aggregation layer (kube-aggregator): group versions served by extension API servers.
 //!
-//! Requests about them are passed on with the caller's identity in headers, which the other server
-//! believes because of the front-proxy certificate. Whether it answers and what it serves the shell
-//! finds out by [`discovery_check`], and tells by [`availability`] and [`Views::discovered`]. A
-//! group version that is served here is never passed on, but for `metrics.k8s.io`: whoever
-//! installs a server for it has that one asked, not the nodes ([`crate::resource_metrics`]).
+//! Requests are proxied with the caller's identity in headers, which the extension server trusts
+//! because of the front-proxy certificate. The shell probes each server with [`discovery_check`]
+//! and reports the result through [`availability`] and [`Views::discovered`]. A locally served
+//! group version is never proxied, except `metrics.k8s.io`: an installed metrics server takes
+//! precedence over [`crate::resource_metrics`].
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;
@@ -206,25 +206,25 @@ impl Views {
         (!is_ours).then_some(service)
     }
 
-    /// Whether the body of a request for a path is somebody else's to read.
+    /// Whether requests for this path are proxied with their body unread.
     pub fn passes_on(&self, path: &str) -> bool {
         crate::streams::is_proxy(path) || self.aggregated(path).is_some()
     }
 
-    /// The names of the APIServices that other servers stand behind.
+    /// The names of the APIServices that are backed by other servers.
     pub fn aggregated_names(&self) -> Vec<String> {
         let all = self.api_services.0.iter().filter(|(_, service)| service.service.is_some());
         all.map(|(name, _)| name.clone()).collect()
     }
 
-    /// Takes up what an aggregated API server says that it serves: its APIResourceList.
+    /// Records an aggregated API server's APIResourceList.
     pub fn discovered(&mut self, name: &str, list: &Value) {
         let resources = list["resources"].as_array().cloned().unwrap_or_default();
         Arc::make_mut(&mut self.api_services).discovered(name, resources);
     }
 
-    /// Takes up the answer of an aggregated API server to [`openapi_request`]. Only what it says of
-    /// its own group version counts.
+    /// Records an aggregated API server's response to [`openapi_request`]. Only its own group
+    /// version is used.
     pub fn described(&mut self, name: &str, mut document: Value) {
         let Some(known) = self.api_services.0.get(name) else { return };
         filter_paths(&mut document, &format!("/apis/{}/{}/", known.group, known.version));
@@ -236,8 +236,7 @@ impl Views {
         }
     }
 
-    /// What aggregated API servers say of their paths and types; those that clients are to prefer
-    /// come first.
+    /// The OpenAPI documents of aggregated API servers, in order of preference.
     pub fn openapi_elsewhere(&self) -> Vec<Bytes> {
         let all = self.api_services.by_priority().into_iter();
         let elsewhere = |own: &&ApiService| {
@@ -248,7 +247,7 @@ impl Views {
     }
 }
 
-/// The request for what an aggregated API server says of its paths and types.
+/// The request for an aggregated API server's OpenAPI document.
 pub fn openapi_request(world: &World, name: &str) -> Option<ProxyTarget> {
     let own = world.views.api_services.0.get(name).filter(|own| own.is_available)?;
     let user = User { name: "system:aggregator".to_owned(), ..User::default() };
@@ -300,7 +299,7 @@ impl Availability {
         Self { is_available: false, reason, message }
     }
 
-    /// What an answer to [`discovery_check`]'s request means, or that there was none.
+    /// Interprets the result of a [`discovery_check`] request.
     pub fn of_answer(target: &ProxyTarget, answer: Result<u16, String>) -> Self {
         let url = format!("https://{}{}", target.host, target.target);
         let why = match answer {
@@ -316,11 +315,10 @@ impl Availability {
     }
 }
 
-/// The request that an aggregated API server has to answer to be available: for its group version's
-/// discovery document.
+/// The availability probe for an aggregated API server: a request for its discovery document.
 ///
 /// # Errors
-/// Why nobody can be asked.
+/// If the server cannot be probed.
 pub fn discovery_check(world: &World, name: &str) -> Result<ProxyTarget, Availability> {
     let gone = || Availability::missing("ServiceNotFound", String::new());
     let own = world.views.api_services.0.get(name).ok_or_else(gone)?;
@@ -351,7 +349,7 @@ pub fn discovery_check(world: &World, name: &str) -> Result<ProxyTarget, Availab
     })
 }
 
-/// The strategic merge patch of an APIService's status that says how it is, if it does not yet.
+/// The strategic merge patch for an APIService's status; `None` if it is up to date.
 pub fn availability(world: &World, name: &str, now: &Availability) -> Option<Value> {
     let kind = world.catalog().preferred(API_SERVICES)?;
     let object = world.snapshot.tree(kind, &ObjectKey::new("", name))?;

@@ -1,8 +1,8 @@
-//! What webhooks say about who may do what.
+//! Webhook authorization: pending SubjectAccessReviews and their results.
 //!
-//! Authorizers are asked from many places that do not wait for anybody. So a question that no
-//! webhook has answered yet is noted and taken as refused for the moment; before anything is
-//! written, the call asks, and begins again with the answers.
+//! Authorizers are called from many places that cannot await. A check without a webhook result is
+//! therefore recorded and provisionally denied. Before it writes anything, the request sends the
+//! recorded checks and restarts with the results.
 
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
@@ -26,18 +26,18 @@ pub struct Question {
     pub spec: String,
 }
 
-/// What an authorizer says.
+/// An authorizer's decision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Yes, whoever else is asked.
+    /// Allowed; later authorizers are skipped.
     Allow,
-    /// No, whoever else is asked; and why.
+    /// Denied, with the reason; later authorizers are skipped.
     Deny(String),
-    /// Others decide; and what there is to say.
+    /// No opinion, with the reason; the next authorizer decides.
     NoOpinion(String),
 }
 
-/// The questions and answers of one call.
+/// The webhook authorization checks of one call, and their results.
 #[derive(Clone, Debug, Default)]
 pub struct Verdicts(Arc<Mutex<Asked>>);
 
@@ -62,12 +62,12 @@ impl Verdicts {
             return verdict.clone();
         }
         open.push(question);
-        Verdict::Deny("nobody has been asked yet".to_string())
+        Verdict::Deny("the authorization webhook has not been called yet".to_string())
     }
 
     /// Refuses to go on while a question is open.
     pub(crate) fn settled(&self) -> Result<(), Status> {
-        let why = "an authorizer has not been asked yet";
+        let why = "an authorizer has not been called yet";
         if self.0.lock().open.is_empty() { Ok(()) } else { Err(Status::internal(why)) }
     }
 

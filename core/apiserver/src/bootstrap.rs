@@ -1,8 +1,8 @@
-//! The objects that every cluster starts with: system namespaces, RBAC, priority classes, kinds
-//! for load balancer addresses and networks, the Services of the API server and of DNS.
+//! Bootstrap objects: system namespaces, RBAC, priority classes, the custom kinds for load balancer
+//! addresses and networks, and the API server and DNS Services.
 //!
-//! They are reconciled at every start, as upstream does: missing ones are made, and others get
-//! what they lack ([`updated`]).
+//! As upstream, they are reconciled at every start: missing objects are created and existing ones
+//! are extended ([`updated`]).
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeSet;
@@ -80,7 +80,7 @@ fn ingress_class() -> Value {
         "spec": {"controller": GATEWAY_CONTROLLER}})
 }
 
-/// Where the cluster's DNS answers, in each of its families: the tenth address of the range.
+/// The cluster DNS address in each family: the tenth address of the Service CIDR.
 pub fn dns_addresses(config: &Config) -> Vec<IpAddr> {
     config.service_cidrs.iter().filter_map(|range| range.nth(10)).collect()
 }
@@ -120,8 +120,8 @@ fn port(name: &str, protocol: &str, number: u16) -> Value {
     json!({"name": name, "protocol": protocol, "port": number})
 }
 
-/// The addresses behind the Service `kubernetes`, as Endpoints and as an EndpointSlice: they follow
-/// the servers that there are, so they are put, not only made. Those of the own family count.
+/// The Endpoints and EndpointSlice of the Service `kubernetes`, with the addresses in the cluster's
+/// primary family. They track the current servers, so they are updated as well as created.
 pub fn api_server_endpoints(config: &Config, servers: &BTreeSet<IpAddr>) -> Vec<Value> {
     let Ok(own) = config.advertise.parse::<SocketAddr>() else { return Vec::new() };
     let family = Family::of(own.ip());

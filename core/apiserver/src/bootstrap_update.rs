@@ -1,6 +1,6 @@
-//! What a newer build adds to bootstrap objects that an older one has made: rules of roles and
-//! subjects of bindings, as upstream's auto-reconciliation does, and fields of knarr's own custom
-//! kinds. Nothing is taken away, so that servers of several builds agree.
+//! Upgrades bootstrap objects created by an older release: adds role rules and binding subjects
+//! (upstream's auto-reconciliation) and fields of knarr's own custom kinds. Nothing is removed, so
+//! servers of different versions converge.
 
 use alloc::vec::Vec;
 
@@ -11,7 +11,7 @@ use crate::references::items;
 /// `"false"` keeps an object as its administrator has it.
 pub(crate) const AUTOUPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
 
-/// The `live` object with what it lacks of a bootstrap object; `None` where it stays as it is.
+/// The `live` object with the missing parts of a bootstrap object; `None` if nothing is missing.
 pub fn updated(live: &Value, wanted: &Value) -> Option<Value> {
     let mut new = live.clone();
     match wanted["kind"].as_str()? {

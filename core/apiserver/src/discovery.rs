@@ -1,4 +1,4 @@
-//! Discovery: what a server says about itself. Everything is made from the Catalog.
+//! API discovery documents, all generated from the catalog.
 
 use alloc::borrow::ToOwned;
 use alloc::format;
@@ -17,7 +17,7 @@ use crate::views::Views;
 
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 
-/// The page that has the older OpenAPI document as protobuf; the document is the same.
+/// The path of OpenAPI v2 in protobuf. The content is the same.
 pub const OPENAPI_V2_PROTOBUF: &str = "/openapi/v2.pb";
 
 /// Serves the paths that are not about resources.
@@ -275,9 +275,9 @@ fn openapi(
     }
 }
 
-/// The OpenAPI document of the path `/openapi/v3/{api/v1|apis/GROUP/VERSION}`, or for `/openapi/v2`
-/// what [`knarr_schema_core::openapi_v2`] makes one of; `None` where there is none. It has no
-/// descriptions: see [`knarr_schema_core::describe`].
+/// The OpenAPI document for `/openapi/v3/{api/v1|apis/GROUP/VERSION}`, or for `/openapi/v2` the
+/// input to [`knarr_schema_core::openapi_v2`]; `None` if there is none. It has no descriptions: see
+/// [`knarr_schema_core::describe`].
 pub fn openapi_document(views: &Views, path: &str) -> Option<Value> {
     let kinds_of = |group: &str, version: &str| {
         let kinds = served(&views.catalog, group, version);

@@ -1,5 +1,5 @@
-//! Nobody gives what they do not have: who writes a Role or binds one holds its rules already, or
-//! has the verb `escalate` on roles, or `bind` on that role.
+//! RBAC privilege escalation prevention: writing or binding a role requires holding its rules
+//! already, or the verb `escalate` on roles, or `bind` on that role.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -112,7 +112,9 @@ fn missing(world: &World, user: &User, namespace: &str, rules: &[Rule]) -> Optio
     let held = |part: &Rule| own.iter().any(|rule| rule.covers(part));
     let rules: Vec<&Rule> = rules.iter().filter(|rule| !held(rule)).collect();
     if rules.iter().fold(0, |sum: usize, rule| sum.saturating_add(rule.count())) > MAX_PARTS {
-        return Some("the rules give too much to be compared with those currently held".to_owned());
+        return Some(
+            "the rules grant too many permissions to compare with those currently held".to_owned(),
+        );
     }
     // Those that differ only by their verb are told as one, but for paths.
     let mut lacking: BTreeMap<Rule, Vec<String>> = BTreeMap::new();

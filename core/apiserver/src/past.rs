@@ -1,11 +1,9 @@
-//! Reading the cluster as it was: which requests may, what they ask of the shell, and what its
-//! answer means.
+//! Point-in-time reads (time travel): which requests qualify, and the exchange with the shell.
 //!
-//! A request says when by a header or a prefix of its path (`/at/WHEN/api/v1/…`). Only plain reads
-//! of stored objects can be answered; who may read is judged by the rules of now, so that nobody
-//! sees through an old role what is closed to them today, or the other way round. A list at an
-//! older revision takes the same way: what the shell found becomes a keyspace of its own for one
-//! answer.
+//! A request gives the time in a header or a path prefix (`/at/WHEN/api/v1/…`). Only plain reads of
+//! stored objects are supported. Authorization uses the current rules, so a past role neither
+//! grants nor withholds access. A list at an older revision takes the same path: the shell's result
+//! becomes a temporary keyspace for one response.
 
 use alloc::borrow::ToOwned;
 use alloc::format;
@@ -26,7 +24,7 @@ use crate::response::Response;
 use crate::subresource::Subresource;
 use crate::{custom, discovery};
 
-/// When the cluster is to be looked at.
+/// The point in time of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Moment {
     /// As of a revision.
@@ -39,11 +37,11 @@ const UNITS: [(&str, i64); 5] =
     [("ms", 1), ("s", 1000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
 
 impl Moment {
-    /// Reads a revision (`1234`), a time (`2026-11-28T12:00:00Z`), or how long ago (`-10m`,
+    /// Parses a revision (`1234`), a time (`2026-11-28T12:00:00Z`), or a relative time (`-10m`,
     /// `1h30m ago`).
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// If the input is invalid; the error describes the problem.
     pub fn parse(text: &str, now: Timestamp) -> Result<Self, String> {
         let text = text.trim();
         if let Ok(revision) = text.parse() {
@@ -56,8 +54,8 @@ impl Moment {
         };
         time.map(Self::Time).ok_or_else(|| {
             format!(
-                "{text:?} is no moment: give a revision, a time such as 2026-11-28T12:00:00Z, or \
-                 how long ago, such as -10m or \"10m ago\""
+                "{text:?} is not a valid point in time: give a revision, a time such as \
+                 2026-11-28T12:00:00Z, or a relative time such as -10m or \"10m ago\""
             )
         })
     }
@@ -82,18 +80,18 @@ fn duration(mut text: &str) -> Option<SignedDuration> {
 pub struct PastRange {
     /// Of which revision.
     pub revision: Revision,
-    /// When that was made, if it is known.
+    /// The time of that revision, if known.
     pub time: Option<Timestamp>,
     /// In key order.
     pub kvs: Vec<KeyValue>,
 }
 
-/// Why a range cannot be told.
+/// Why a past range cannot be read.
 #[derive(Clone, Debug)]
 pub enum PastRefusal {
-    /// The past does not go back so far; where it begins.
+    /// The history does not reach back that far. Describes where it begins.
     Gone(String),
-    /// It has not happened yet; the newest revision.
+    /// The point is in the future. Holds the newest revision.
     Future(Revision),
     /// Files cannot be read.
     Failed(String),
@@ -109,8 +107,8 @@ pub(crate) async fn serve(
     let moment = Moment::parse(&request.at, now).map_err(Status::bad_request)?;
     if !["get", "list", "head"].contains(&info.verb) {
         return Err(only_reads(match info.verb {
-            "watch" => "the past does not change: it cannot be watched",
-            _ => "the past cannot be changed: only get and list are served",
+            "watch" => "a past state cannot be watched",
+            _ => "a past state is read-only: only get and list are supported",
         }));
     }
     if !info.is_resource() {
@@ -121,7 +119,7 @@ pub(crate) async fn serve(
         return Err(unserved(&kind, &info));
     }
     if Subresource::of(&kind, &info.subresource).is_none() {
-        return Err(only_reads("only stored objects can be read as they were"));
+        return Err(only_reads("only stored objects support point-in-time reads"));
     }
     // A later page goes on where the first one was.
     let moment = read::continued(&info)?.map_or(moment, Moment::Revision);
@@ -159,9 +157,10 @@ pub(crate) async fn list(
 fn refused(refusal: PastRefusal, info: &RequestInfo) -> Status {
     match refusal {
         PastRefusal::Gone(_) => read::gone_list(info),
-        PastRefusal::Future(newest) => {
-            Status::bad_request(format!("that is yet to come: the newest revision is {}", newest.0))
-        }
+        PastRefusal::Future(newest) => Status::bad_request(format!(
+            "that point is in the future: the newest revision is {}",
+            newest.0
+        )),
         PastRefusal::Failed(why) => Status::internal(why),
     }
 }

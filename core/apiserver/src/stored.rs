@@ -1,8 +1,8 @@
-//! Values as upstream's API server stores them, made what is stored here.
+//! Converts values from kube-apiserver's storage format to knarr's.
 //!
-//! Upstream keeps built-in kinds as protobuf in an envelope, or as JSON if told to, and custom
-//! kinds as JSON or CBOR; here everything is canonical JSON. Keys are the same but for what servers
-//! keep for themselves. Both read what an older server wrote through today's defaults.
+//! Upstream stores built-in kinds as enveloped protobuf (or JSON, if configured) and custom
+//! resources as JSON or CBOR; knarr stores canonical JSON. Keys are identical except for the
+//! servers' internal records. Both apply current defaults to what an older server wrote.
 
 use alloc::borrow::ToOwned;
 use alloc::format;
@@ -25,10 +25,10 @@ const MAX_DEPTH: usize = 120;
 
 /// Keys below these are notes of upstream's servers to themselves; nothing here reads them.
 const NOTES: [(&str, &str); 4] = [
-    ("/registry/masterleases/", "addresses of API servers"),
-    ("/registry/peerserverleases/", "addresses of API servers"),
-    ("/registry/ranges/", "maps of given addresses and ports; made anew from the Services"),
-    ("/registry/health", "a health check's own key"),
+    ("/registry/masterleases/", "API server leases"),
+    ("/registry/peerserverleases/", "API server leases"),
+    ("/registry/ranges/", "IP and port allocation maps; rebuilt from the Services"),
+    ("/registry/health", "health check key"),
 ];
 
 /// Versions that are stored by servers of this day and differ from what is served in nothing but
@@ -58,13 +58,13 @@ pub(crate) fn readable(kv: &KeyValue) -> Result<(), Status> {
 /// An object as it is stored here.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stored {
-    /// Where.
+    /// The storage key.
     pub key: String,
     /// Canonical JSON.
     pub value: Bytes,
-    /// What it is: `Pod`, `Deployment.apps`.
+    /// The kind: `Pod`, `Deployment.apps`.
     pub kind: String,
-    /// Keys that stand for what it holds, to be stored beside it: a Service's node ports.
+    /// Allocation keys to store with it: a Service's node ports.
     pub claims: Vec<(String, Bytes)>,
 }
 
@@ -81,13 +81,13 @@ pub enum Unreadable {
     Malformed(String),
 }
 
-/// Why a key has no place here, if it is one that upstream's servers keep for themselves.
+/// Why a key is not imported, if it is internal to upstream's API servers.
 pub fn note_of_a_server(key: &str) -> Option<&'static str> {
     let note = NOTES.iter().find(|(prefix, _)| key.starts_with(prefix));
     note.map(|(_, what)| *what)
 }
 
-/// Makes a value what is stored here. What is canonical already stays as it is.
+/// Converts a value to knarr's storage format. A canonical value is unchanged.
 ///
 /// # Errors
 /// [`Unreadable`].

@@ -1,5 +1,5 @@
-//! A whole state of upstream's API server made one of ours: the newest version of every object, at
-//! the revision it had. Older versions stay behind, so every watcher starts anew.
+//! Migration from kube-apiserver: imports the latest version of every object at its original
+//! revision. Older versions are dropped, so every watcher relists.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::{String, ToString};
@@ -26,16 +26,16 @@ pub struct Takeover {
     report: Report,
 }
 
-/// What became of a state.
+/// The summary of an import.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
     /// Objects by kind.
     pub kinds: BTreeMap<String, Tally>,
-    /// Keys that have no place here, by what they are.
+    /// The number of skipped keys, by category.
     pub left_out: BTreeMap<&'static str, usize>,
     /// Keys whose values cannot be read here, and why.
     pub unreadable: Vec<(String, String)>,
-    /// Objects that lie at another key now: the old and the new one.
+    /// The objects whose key changed: the old and the new key.
     pub moved: Vec<(String, String)>,
 }
 
@@ -61,7 +61,7 @@ impl Takeover {
         }
     }
 
-    /// Takes one key.
+    /// Imports one key.
     pub fn take(&mut self, kv: &KeyValue) {
         let name = String::from_utf8_lossy(&kv.key);
         let Some(rest) = name.strip_prefix(&self.prefix) else {
@@ -99,7 +99,7 @@ impl Takeover {
         self.kept.insert(key.clone(), KeyValue { key, value: stored.value, ..kv.clone() });
     }
 
-    /// What became of it so far.
+    /// The summary so far.
     pub fn report(&self) -> &Report {
         &self.report
     }

@@ -1,9 +1,11 @@
-//! What the pipeline keeps derived from the keyspace: RBAC and what the Pods of each node refer to,
-//! ready to be asked; the Catalog with custom kinds. A view is a cursor over the history, so it is
-//! as fresh as the snapshot it is advanced to: a binding just acknowledged counts in the next
-//! request. Requests may hold one for long: what changes meanwhile is copied, the rest is shared.
+//! Caches derived from the keyspace: RBAC, the objects that each node's Pods reference, and the
+//! catalog with custom kinds.
 //!
-//! To add one: a field, and a row of [`SOURCES`] for each resource that it is made of.
+//! A view is a cursor over the history and is as fresh as the snapshot it was advanced to, so an
+//! acknowledged binding applies to the next request. A request may hold a view for a long time;
+//! updates are copy-on-write.
+//!
+//! To add one, add a field, and an entry in [`SOURCES`] for each resource it is derived from.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -163,7 +165,7 @@ pub struct Views {
     pub(crate) mutating_policies: Arc<Policies<Mutations>>,
     pub(crate) validating_policies: Arc<Policies<Validations>>,
     pub(crate) api_services: Arc<ApiServices>,
-    /// How requests are told apart by priority and flow.
+    /// Classifies requests by priority level and flow.
     pub flow: Arc<Classes>,
 }
 
@@ -203,14 +205,14 @@ impl Views {
         self.revision
     }
 
-    /// Whether all webhooks and policies are known that decide about writes; if not, they are after
-    /// [`Self::begin_anew`], once they can be decrypted.
+    /// Whether all admission webhooks and policies could be read. If not, [`Self::begin_anew`]
+    /// loads them once they can be decrypted.
     pub fn has_all_policies(&self) -> bool {
         !self.lacks_policies
     }
 
-    /// Brings the views to the snapshot's revision; reads everything anew when the history in
-    /// between is gone.
+    /// Advances the views to the snapshot's revision, rebuilding them if the history in between is
+    /// gone.
     pub fn advance(&mut self, snapshot: &Snapshot) {
         for (kind, put) in &*self.sources.clone() {
             let range = KeyRange::prefix(kind.prefix().into_bytes());
@@ -245,7 +247,7 @@ impl Views {
         self.lacks_policies |= kind.group == ADMISSION && is_unreadable;
     }
 
-    /// Reads everything: what was deleted since leaves no trace here.
+    /// Rebuilds the views from the snapshot, dropping deleted objects.
     pub fn begin_anew(&mut self, snapshot: &Snapshot) {
         self.revision = Revision(0);
         self.lacks_policies = false;

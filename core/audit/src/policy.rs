@@ -1,4 +1,4 @@
-//! `Policy` (audit.k8s.io/v1): which requests are told of, and how much.
+//! The audit `Policy` (audit.k8s.io/v1): which requests are logged, and at what level.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -12,21 +12,21 @@ use crate::event::Stage;
 
 const API_VERSION: &str = "audit.k8s.io/v1";
 
-/// How much is told of a request.
+/// The audit level.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Level {
     /// Nothing.
     #[default]
     None,
-    /// Who did what, and how it ended.
+    /// Logs the user, the request's attributes and the result, without bodies.
     Metadata,
-    /// That and the object in the request.
+    /// Also logs the request body.
     Request,
-    /// That and the object in the answer.
+    /// Also logs the request and response bodies.
     RequestResponse,
 }
 
-/// Rules, of which the first that fits a request counts.
+/// An audit policy. The first matching rule applies.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Policy {
@@ -89,12 +89,12 @@ impl Policy {
     /// Reads a policy.
     ///
     /// # Errors
-    /// When it is none, or a rule can never be meant as it is written.
+    /// If it is not a valid policy, or a rule is contradictory.
     pub fn read(tree: &Value) -> Result<Self, String> {
         let policy = Self::deserialize(tree).map_err(|error| error.to_string())?;
         if (&*policy.kind, &*policy.api_version) != ("Policy", API_VERSION) {
             let Self { kind, api_version, .. } = &policy;
-            return Err(format!("{kind} of {api_version:?} is no Policy of {API_VERSION:?}"));
+            return Err(format!("{kind} of {api_version:?} is not a Policy of {API_VERSION:?}"));
         }
         if policy.rules.is_empty() {
             return Err("loaded illegal policy with 0 rules".to_string());

@@ -1,5 +1,4 @@
-//! `AuthorizationConfiguration` (apiserver.config.k8s.io/v1): who is asked whether a request may be
-//! carried out, one after the other.
+//! `AuthorizationConfiguration` (apiserver.config.k8s.io/v1): the ordered chain of authorizers.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -40,14 +39,14 @@ const OBJECTS: &[(&str, &str)] = &[
     ),
 ];
 
-/// Somebody who is asked. The first who allows or denies counts.
+/// One authorizer in the chain. The first to allow or deny decides.
 #[derive(Clone, Debug)]
 pub enum Authorizer {
     /// Allows everything.
     AlwaysAllow,
-    /// Denies everything that nobody before allowed.
+    /// Denies everything that no earlier authorizer allowed.
     AlwaysDeny,
-    /// What nodes may do.
+    /// The Node authorizer.
     Node,
     /// Roles and their bindings.
     Rbac,
@@ -60,15 +59,15 @@ pub enum Authorizer {
 pub struct Webhook {
     /// Its name here.
     pub name: String,
-    /// The kubeconfig that says where it is.
+    /// The webhook's kubeconfig.
     pub config: String,
     /// How long it may take.
     pub timeout: Duration,
-    /// How long it is remembered that something is allowed.
+    /// How long allowed decisions are cached.
     pub authorized: Duration,
-    /// And how long that it is not.
+    /// How long other decisions are cached.
     pub unauthorized: Duration,
-    /// Whether a request is denied when it does not answer.
+    /// Whether a request is denied when the webhook fails.
     pub denies_on_failure: bool,
     conditions: Vec<Program>,
 }
@@ -157,13 +156,13 @@ impl Authorizer {
     /// The authorizers that a configuration names.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// If the input is invalid; the error describes the problem.
     pub fn read(tree: &Value) -> Result<Vec<Self>, String> {
         let File { kind, api_version, authorizers } =
             File::deserialize(tree).map_err(|error| error.to_string())?;
         if kind != "AuthorizationConfiguration" || !api_version.starts_with(GROUP) {
             let wanted = "AuthorizationConfiguration of \"apiserver.config.k8s.io/v1\"";
-            return Err(format!("{kind} of {api_version:?} is no {wanted}"));
+            return Err(format!("{kind} of {api_version:?} is not an {wanted}"));
         }
         if authorizers.is_empty() {
             let why = "at least one authorization mode must be defined";
@@ -183,7 +182,7 @@ impl Authorizer {
     /// One without settings, by its name in `--authorization-mode`.
     ///
     /// # Errors
-    /// When there is none.
+    /// If the name is unknown.
     pub fn named(kind: &str) -> Result<Self, String> {
         Ok(match kind {
             "AlwaysAllow" => Self::AlwaysAllow,
@@ -249,10 +248,10 @@ impl Webhook {
         })
     }
 
-    /// Whether it is to be asked about a request (the `spec` of a SubjectAccessReview).
+    /// Whether its match conditions select a request (the `spec` of a SubjectAccessReview).
     ///
     /// # Errors
-    /// When a condition does not say.
+    /// If a match condition cannot be evaluated.
     pub fn is_asked(&self, spec: &Value) -> Result<bool, String> {
         let activation = BTreeMap::from([("request", knarr_cel_core::Value::from(spec))]);
         let (mut left, mut failure) = (LIMIT, None);

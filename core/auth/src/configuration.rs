@@ -1,4 +1,4 @@
-//! `AuthenticationConfiguration`, read and judged as upstream does.
+//! Parses `AuthenticationConfiguration` and validates it as upstream does.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -11,16 +11,16 @@ use crate::mapping::{Authenticator, ClaimMappings, ClaimValidationRule, UserVali
 
 const GROUP: &str = "apiserver.config.k8s.io/";
 
-/// Which issuers are believed, and whether requests may come from nobody.
+/// The trusted JWT issuers and the settings for anonymous requests.
 #[derive(Clone, Debug, Default)]
 pub struct Configuration {
     /// One for each issuer.
     pub jwt: Vec<Authenticator>,
-    /// Requests without credentials, if this says anything about them.
+    /// The settings for anonymous requests, if configured.
     pub anonymous: Option<Anonymous>,
 }
 
-/// What becomes of requests without credentials.
+/// The settings for anonymous requests.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
 #[serde(deny_unknown_fields)]
 pub struct Anonymous {
@@ -36,7 +36,7 @@ struct AnonymousCondition {
 }
 
 impl Anonymous {
-    /// Takes them at every path, or at none.
+    /// Allows anonymous requests on all paths, or on none.
     pub fn everywhere(enabled: bool) -> Self {
         Self { enabled, conditions: Vec::new() }
     }
@@ -48,19 +48,19 @@ impl Anonymous {
     }
 }
 
-/// Who signs tokens, and for whom.
+/// A JWT issuer and its accepted audiences.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Issuer {
-    /// What the tokens call it; its discovery document is below, unless another place is named.
+    /// The `iss` value, and by default the base URL of the discovery document.
     pub url: String,
-    /// Where its discovery document is.
+    /// Overrides the URL of the discovery document.
     #[serde(default, rename = "discoveryURL")]
     pub discovery_url: Option<String>,
-    /// Who signed its certificate, PEM; empty: whom the system trusts.
+    /// The CA bundle in PEM; empty uses the system's roots.
     #[serde(default)]
     pub certificate_authority: String,
-    /// A token is for one of these at least.
+    /// A token must have at least one of these audiences.
     pub audiences: Vec<String>,
     #[serde(default)]
     audience_match_policy: String,
@@ -89,16 +89,16 @@ struct JwtAuthenticator {
 }
 
 impl Configuration {
-    /// Reads a configuration. `own` is the issuer that nobody else may be.
+    /// Parses a configuration. `own` is the cluster's own issuer, which no entry may use.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// If the input is invalid; the error describes the problem.
     pub fn read(tree: &Value, own: &str) -> Result<Self, String> {
         let File { kind, api_version, jwt, anonymous } =
             File::deserialize(tree).map_err(|error| error.to_string())?;
         if kind != "AuthenticationConfiguration" || !api_version.starts_with(GROUP) {
             let wanted = "AuthenticationConfiguration of \"apiserver.config.k8s.io/v1\"";
-            return Err(format!("{kind} of {api_version:?} is no {wanted}"));
+            return Err(format!("{kind} of {api_version:?} is not an {wanted}"));
         }
         if anonymous.as_ref().is_some_and(|it| !it.enabled && !it.conditions.is_empty()) {
             let why = "enabled should be set to true when conditions are defined";
@@ -137,7 +137,7 @@ impl Issuer {
         match (&audiences[..], &**audience_match_policy) {
             ([], _) => Err("audiences: Required value: at least one is required".to_string()),
             (all, _) if all.iter().any(String::is_empty) => {
-                Err("audiences: Required value: an audience has a name".to_string())
+                Err("audiences: Required value: an audience must not be empty".to_string())
             }
             ([_], "") | (_, "MatchAny") => Ok(()),
             (_, other) => Err(format!(

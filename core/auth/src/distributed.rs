@@ -1,5 +1,5 @@
-//! Claims that another server tells (OpenID Connect Core 1.0, 5.6.2), as issuers have them of users
-//! with more groups than fit into a token.
+//! OIDC distributed claims (OpenID Connect Core 1.0, 5.6.2), which issuers use when a user has more
+//! groups than fit in a token.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -8,14 +8,14 @@ use alloc::string::{String, ToString};
 use serde::Deserialize;
 use serde_json::Value;
 
-/// Where a claim is told.
+/// The endpoint of a distributed claim.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ClaimSource {
     /// The claim's name.
     pub claim: String,
-    /// The address that answers with a token which has the claim.
+    /// The URL that returns a token with the claim.
     pub endpoint: String,
-    /// What that is asked with; empty for nothing.
+    /// The bearer token for the endpoint; empty if there is none.
     pub access_token: String,
 }
 

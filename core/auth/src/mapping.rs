@@ -1,4 +1,4 @@
-//! How the claims of a token become a user.
+//! JWT claim validation and claim mappings: from a token's claims to a user.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;
@@ -80,10 +80,10 @@ struct Rule {
     message: String,
 }
 
-/// Makes users of the tokens of one issuer.
+/// Maps the tokens of one issuer to users.
 #[derive(Clone, Debug)]
 pub struct Authenticator {
-    /// Whose tokens.
+    /// The issuer of the tokens.
     pub issuer: Issuer,
     username: Source,
     groups: Option<Source>,
@@ -240,10 +240,10 @@ impl Authenticator {
         })
     }
 
-    /// Where the groups of a token's user are told, if its claims do not tell them themselves.
+    /// The endpoint for the user's groups, if they are a distributed claim.
     ///
     /// # Errors
-    /// What is wrong with what they say of it.
+    /// If the distributed claim is malformed.
     pub fn groups_elsewhere(&self, claims: &Value) -> Result<Option<ClaimSource>, String> {
         match &self.groups {
             Some(Source::Claim { name, .. }) => distributed::source(claims, name),
@@ -251,16 +251,16 @@ impl Authenticator {
         }
     }
 
-    /// The user that a token's claims stand for.
+    /// Maps a token's claims to a user.
     ///
     /// # Errors
-    /// Why they stand for nobody.
+    /// If the claims do not map to a valid user.
     pub fn user(&self, claims: &Value) -> Result<User, String> {
         let activation = BTreeMap::from([("claims", knarr_cel_core::Value::from(claims))]);
         let read = |source: &Source| source.read(claims, &activation);
         let name = match &read(&self.username)?[..] {
             [name] if !name.is_empty() => name.clone(),
-            _ => return Err("oidc: a username is one text that is not empty".to_string()),
+            _ => return Err("oidc: the username must be a non-empty string".to_string()),
         };
         let is_email = matches!(&self.username, Source::Claim { name, .. } if name == "email");
         if is_email && claims.get("email_verified").is_some_and(|verified| *verified != true) {
@@ -338,7 +338,7 @@ impl Source {
         };
         let bad = |why: &str| format!("oidc: parse claim {name:?}: {why}");
         let one = |value: &Value| {
-            let text = value.as_str().ok_or_else(|| bad("it is no text"))?;
+            let text = value.as_str().ok_or_else(|| bad("not a string"))?;
             Ok(format!("{prefix}{text}"))
         };
         match claims.get(name) {

@@ -1,5 +1,5 @@
-//! What an expression costs at least and at most, before there are values: from the greatest sizes
-//! that variables may have. After cel-go's and Kubernetes' estimators, unit by unit.
+//! Static cost estimation: the minimum and maximum cost of an expression, from the maximum sizes of
+//! its variables. Matches the estimators of cel-go and Kubernetes exactly.
 
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
@@ -11,7 +11,7 @@ use crate::functions::{Overload, Run};
 use crate::types::{Generic, Type};
 use crate::value::Value;
 
-/// A number that lies between two others.
+/// A range between a minimum and a maximum.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Estimate {
     /// Not less.
@@ -55,8 +55,8 @@ impl Estimate {
 
 /// The way to a value: a variable, fields, and `@items`, `@keys`, `@values`.
 pub(crate) type Path = Vec<Arc<str>>;
-/// How large the value can be that a path leads to: a variable, then fields, or `@items`, `@keys`,
-/// `@values` for what a list or a map holds.
+/// Returns the size bounds of the value at a path: a variable, then fields, or `@items`, `@keys`
+/// and `@values` for the content of a list or map.
 pub type Sizes<'a> = &'a dyn Fn(&[Arc<str>], &Type) -> Option<Estimate>;
 
 /// How large the keys and the values are that a list or a map holds.

@@ -1,4 +1,4 @@
-//! Values as JSON, for what expressions make rather than judge.
+//! Converts CEL values to JSON, for expressions that produce data.
 
 use alloc::format;
 use alloc::string::String;
@@ -33,7 +33,7 @@ impl Value {
             Self::Object(made) => object(&made.fields)?,
             Self::Optional(Some(value)) => value.to_json()?,
             Self::Type(_) | Self::Extension(_) => {
-                return Err(format!("{} has no form in JSON", self.type_of().name()));
+                return Err(format!("{} cannot be converted to JSON", self.type_of().name()));
             }
         })
     }
@@ -51,8 +51,8 @@ fn object(map: &Map) -> Result<Json, String> {
 }
 
 impl Object {
-    /// Whether each object within is of the type that belongs to its field: `Object.spec` in `spec`
-    /// of an `Object`. The checker takes anything for a field.
+    /// Checks that each nested object has its field's type: `Object.spec` in `spec` of an `Object`.
+    /// The type checker accepts any type for a field.
     ///
     /// # Errors
     /// Those that are not, a line each.

@@ -5,7 +5,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::cmp::Ordering;
 
-/// A version; what it says of its build does not count.
+/// A semantic version. Build metadata is ignored.
 #[derive(Clone, Debug)]
 pub struct Semver {
     pub(crate) numbers: [u64; 3],
@@ -23,7 +23,7 @@ impl Semver {
     /// Reads one.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// If the input is invalid; the error describes the problem.
     pub fn parse(text: &str) -> Result<Self, String> {
         if text.is_empty() {
             return Err("Version string empty".into());

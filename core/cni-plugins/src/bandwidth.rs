@@ -1,4 +1,4 @@
-//! `bandwidth`: how much may flow to a container and from it.
+//! The `bandwidth` plugin: ingress and egress rate limits for a container.
 
 use alloc::format;
 use alloc::string::String;
@@ -58,7 +58,7 @@ struct Config {
     runtime: Runtime,
 }
 
-/// The link on which a container's own packets wait.
+/// The name of the IFB device that shapes a container's egress.
 pub fn ifb_name(network: &str, container: &str) -> String {
     hash(15, "bwp", &format!("{network}{container}"))
 }

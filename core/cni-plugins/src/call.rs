@@ -1,4 +1,4 @@
-//! What a plugin is told in its environment and on its standard input, and how it refuses.
+//! A plugin invocation: environment variables, configuration on standard input, and errors.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;
@@ -17,12 +17,12 @@ use crate::result::Success;
 pub const VERSIONS: [&str; 5] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 const NEWEST: &str = "1.1.0";
 
-/// What a plugin says when it fails, in the specification's words.
+/// A CNI error result.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub struct Failure {
-    /// The specification's number of it; 999 is what each plugin has for its own.
+    /// The CNI error code; 999 is for plugin-specific errors.
     pub code: u32,
-    /// What is wrong.
+    /// The error message.
     pub msg: String,
     /// More of it.
     #[serde(skip_serializing_if = "String::is_empty", default)]
@@ -64,20 +64,20 @@ impl fmt::Display for Failure {
     }
 }
 
-/// What is to be done.
+/// A CNI command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub enum Command {
     /// Connect a container.
     Add,
     /// Undo that.
     Del,
-    /// Say whether it is still so.
+    /// Verifies the attachment.
     Check,
-    /// Undo what was done for containers that are no more.
+    /// Releases the resources of attachments that no longer exist.
     Gc,
     /// Say whether an ADD would work.
     Status,
-    /// Say which versions are spoken.
+    /// Reports the supported versions.
     Version,
 }
 
@@ -133,13 +133,13 @@ pub struct Call {
     pub path: String,
     /// The network's name.
     pub network: String,
-    /// The version that the caller speaks.
+    /// The caller's CNI version.
     pub version: String,
-    /// All that the configuration says.
+    /// The complete configuration.
     pub config: Map<String, Value>,
 }
 
-/// An attachment that is still in use, as GC is told of it.
+/// An attachment that is still in use, as passed to GC.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct Valid {
     /// The container.
@@ -151,11 +151,10 @@ pub struct Valid {
 }
 
 impl Call {
-    /// Reads a call; `variable` knows the environment, and has "" for what is not there.
+    /// Parses an invocation. `variable` looks up the environment and returns "" if unset.
     ///
     /// # Errors
-    /// What the specification asks for is missing or malformed, or `since` is newer than what the
-    /// caller speaks.
+    /// If a required input is missing or malformed, or the caller's version is older than `since`.
     pub fn read(
         variable: impl Fn(&str) -> String,
         stdin: &[u8],
@@ -263,7 +262,7 @@ impl Call {
         })
     }
 
-    /// What the plugins before this one made.
+    /// The previous plugins' result (`prevResult`).
     ///
     /// # Errors
     /// It cannot be read.
@@ -275,7 +274,7 @@ impl Call {
         read.map(Some).map_err(|why| format!("could not parse prevResult: {why}").into())
     }
 
-    /// What the plugins before this one made, where nothing works without.
+    /// The previous plugins' result, for a plugin that requires it.
     ///
     /// # Errors
     /// There is nothing, or it cannot be read.
@@ -283,11 +282,10 @@ impl Call {
         self.previous()?.ok_or_else(|| "Required prevResult missing".into())
     }
 
-    /// The arguments of `CNI_ARGS` by these names; others are an error unless the caller says
-    /// `IgnoreUnknown`.
+    /// The `CNI_ARGS` with these names. Others are an error unless `IgnoreUnknown` is set.
     ///
     /// # Errors
-    /// Arguments that are no pairs, or not known.
+    /// If an argument is not a pair, or is unknown.
     pub fn arguments(&self, known: &[&str]) -> Result<BTreeMap<String, String>, Failure> {
         let (mut found, mut unknown, mut ignore) = (BTreeMap::new(), Vec::new(), false);
         for pair in self.args.split(';').filter(|_| !self.args.is_empty()) {
@@ -306,10 +304,10 @@ impl Call {
         }
     }
 
-    /// The attachments that are still in use, as GC is told.
+    /// The attachments still in use, as passed to GC.
     ///
     /// # Errors
-    /// They are malformed, or not told at all: nothing may be undone then.
+    /// If the list is malformed or missing. Nothing may be released then.
     pub fn valid(&self) -> Result<Vec<Valid>, Failure> {
         let told = self.config.get("cni.dev/valid-attachments");
         let told = told.ok_or_else(|| Failure::from("cni.dev/valid-attachments is missing"))?;
@@ -317,7 +315,7 @@ impl Call {
     }
 }
 
-/// Which versions a plugin speaks that began with one.
+/// The supported CNI versions, starting at `since`.
 pub fn supported(since: &str) -> Vec<&'static str> {
     VERSIONS.iter().copied().filter(|version| *version >= since).collect()
 }
@@ -329,7 +327,7 @@ impl Call {
     }
 }
 
-/// Reads a tree as what it is to be.
+/// Deserializes a JSON value.
 ///
 /// # Errors
 /// Why it is not that.

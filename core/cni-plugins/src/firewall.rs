@@ -1,4 +1,4 @@
-//! `firewall`: what a host that forwards nothing lets through to containers and from them.
+//! The `firewall` plugin: accepts container traffic on a host that drops forwarded packets.
 
 use alloc::format;
 use alloc::string::String;
@@ -32,14 +32,14 @@ fn jump(to: &str) -> Target {
     Target::Jump(to.into())
 }
 
-/// The rules of a container's own, and those that all share.
+/// The container's own rules, and the shared ones.
 ///
 /// # Errors
 /// A configuration that is not understood.
 pub fn firewall(call: &Call, previous: &Success) -> Result<[Vec<Chain>; 2], Failure> {
     let config: Config = call.decode()?;
     if config.backend == "firewalld" {
-        let why = "backend \"firewalld\" is not supported: rules are those of iptables";
+        let why = "backend \"firewalld\" is not supported: only iptables is";
         return Err(Failure::new(Failure::UNSUPPORTED, why));
     }
     let admin = match &*config.iptables_admin_chain_name {

@@ -1,4 +1,4 @@
-//! `host-local`: addresses from ranges that this host alone gives out.
+//! The `host-local` IPAM plugin: allocates addresses from ranges that belong to this host.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -12,10 +12,10 @@ use crate::call::{Call, Failure};
 use crate::ipnet::IpNet;
 use crate::result::{Route, nullable};
 
-/// What the configuration lets this host give out.
+/// The address ranges that this host may allocate from.
 #[derive(Clone, Debug)]
 pub struct Addresses {
-    /// Where it is written down who has what; upstream's folder when empty.
+    /// The directory of allocation records; empty for upstream's default.
     pub data_dir: String,
     /// A file to read the container's resolver from.
     pub resolv_conf: String,
@@ -23,11 +23,11 @@ pub struct Addresses {
     pub routes: Vec<Route>,
     /// A container gets an address of each.
     pub sets: Vec<Vec<Range>>,
-    /// Addresses that the caller wants.
+    /// The requested IP addresses.
     pub requested: Vec<IpAddr>,
 }
 
-/// An address that may be given out, in its network, and the gateway there.
+/// A candidate address with its network and gateway.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Offer {
     /// The address.
@@ -36,7 +36,7 @@ pub struct Offer {
     pub gateway: IpAddr,
 }
 
-/// Addresses from `first` to `last`, but for the gateway's.
+/// The addresses from `first` to `last`, except the gateway's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Range {
     subnet: Cidr,
@@ -188,7 +188,7 @@ impl Addresses {
         Ok(Self { data_dir, resolv_conf, routes, sets, requested })
     }
 
-    /// Takes the first requested address that is of a set.
+    /// Takes the first requested address that belongs to a range set.
     ///
     /// # Errors
     /// It is a gateway's.
@@ -207,7 +207,7 @@ impl Addresses {
         }
     }
 
-    /// All addresses of a set, beginning behind the one that was given out last.
+    /// All addresses of a set, starting after the last allocated one.
     pub fn offers(&self, set: usize, last: Option<IpAddr>) -> impl Iterator<Item = Offer> {
         let ranges = &self.sets[set];
         let start = last.and_then(|last| {

@@ -1,4 +1,4 @@
-//! Configurations of the plugins that make a container's link.
+//! Configuration of the plugins that create a container's interface.
 
 use alloc::collections::BTreeSet;
 use alloc::string::String;
@@ -25,16 +25,16 @@ struct Args {
     cni: Mac,
 }
 
-/// What all of them have.
+/// The settings common to all interface plugins.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct LinkConfig {
-    /// How the container resolves names, instead of what the IPAM plugin says.
+    /// DNS settings that override the IPAM plugin's.
     #[serde(deserialize_with = "nullable")]
     pub dns: Dns,
     /// The longest packet; the kernel's own choice when 0.
     pub mtu: u32,
-    /// What leaves the container's network leaves with the host's address.
+    /// Masquerades traffic that leaves the container's network.
     pub ip_masq: bool,
     ip_masq_backend: Option<String>,
     #[serde(deserialize_with = "nullable")]
@@ -68,7 +68,7 @@ fn unsupported<T>(what: &str) -> Result<T, Failure> {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct PtpConfig {
-    /// What all have.
+    /// The settings common to all interface plugins.
     #[serde(flatten)]
     pub link: LinkConfig,
 }
@@ -89,24 +89,24 @@ impl PtpConfig {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct BridgeConfig {
-    /// What all have.
+    /// The settings common to all interface plugins.
     #[serde(flatten)]
     pub link: LinkConfig,
     /// The bridge's name.
     pub bridge: String,
     /// The bridge has the gateway's address.
     pub is_gateway: bool,
-    /// And the container's default route leads there.
+    /// The bridge is also the container's default gateway.
     pub is_default_gateway: bool,
-    /// Other addresses of the bridge have to go.
+    /// Other addresses on the bridge are removed.
     pub force_address: bool,
     /// A packet may leave by the port that it came in by.
     pub hairpin_mode: bool,
-    /// The bridge takes packets for others.
+    /// Puts the bridge in promiscuous mode.
     pub promisc_mode: bool,
     /// Containers do not reach each other.
     pub port_isolation: bool,
-    /// Look for others with the same IPv6 address first.
+    /// Enables IPv6 duplicate address detection.
     #[serde(rename = "enabledad")]
     pub enable_dad: bool,
     /// The container's link stays down.
@@ -114,9 +114,9 @@ pub struct BridgeConfig {
     /// The VLAN that the container is in; 0 for none.
     pub vlan: u16,
     vlan_trunk: Option<Vec<TrunkItem>>,
-    /// Its port stays in the VLAN that the bridge gives all ports.
+    /// The port keeps the bridge's default VLAN.
     pub preserve_default_vlan: bool,
-    /// Frames that do not come from the container's own hardware address are dropped.
+    /// Drops frames whose source is not the container's MAC address.
     #[serde(rename = "macspoofchk")]
     pub mac_spoof_check: bool,
     /// VLANs that the container sees with their tags.
@@ -165,9 +165,9 @@ impl TrunkItem {
 /// A VLAN of a bridge's port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PortVlan {
-    /// That of frames without a tag.
+    /// The VLAN of untagged frames.
     Native(u16),
-    /// One whose frames have its tag.
+    /// A tagged VLAN.
     Tagged(u16),
 }
 
@@ -175,7 +175,7 @@ impl BridgeConfig {
     /// Reads a call.
     ///
     /// # Errors
-    /// It contradicts itself, or asks for what is not there.
+    /// If the configuration is contradictory or unsupported.
     pub fn read(call: &Call) -> Result<Self, Failure> {
         let mut config: Self = call.decode()?;
         config.link.look_at()?;
@@ -199,13 +199,13 @@ impl BridgeConfig {
         Ok(config)
     }
 
-    /// Whether the bridge has to tell VLANs apart.
+    /// Whether the bridge needs VLAN filtering.
     pub fn filters_vlans(&self) -> bool {
         self.vlan != 0 || self.vlan_trunk.is_some()
     }
 
-    /// The VLANs of the container's port, in the order in which it gets them: a trunk without a
-    /// native one has the first.
+    /// The VLANs of the container's port, in the order in which they are added. A trunk without a
+    /// native VLAN uses the first.
     pub fn vlans(&self) -> Vec<PortVlan> {
         let trunk = self.trunk.iter().map(|id| PortVlan::Tagged(*id));
         let native = (self.vlan != 0).then_some(PortVlan::Native(self.vlan));
@@ -214,20 +214,20 @@ impl BridgeConfig {
     }
 }
 
-/// `macvlan`, `ipvlan` and `vlan`: a link on another one.
+/// `macvlan`, `ipvlan` and `vlan`: a subinterface of another link.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct UpperConfig {
-    /// What all have.
+    /// The settings common to all interface plugins.
     #[serde(flatten)]
     pub link: LinkConfig,
-    /// The link below; that of the default route when empty.
+    /// The parent link; defaults to that of the default route.
     pub master: String,
-    /// How links on the same one reach each other.
+    /// The `macvlan` or `ipvlan` mode.
     pub mode: String,
     /// The link below is the container's.
     pub link_in_container: bool,
-    /// Packets to all that wait, of `macvlan`.
+    /// The broadcast queue length of `macvlan`.
     #[serde(rename = "bcqueuelen")]
     pub broadcast_queue: u32,
     /// The number of a `vlan`.
@@ -260,17 +260,17 @@ impl UpperConfig {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct DeviceConfig {
-    /// What all have.
+    /// The settings common to all interface plugins.
     #[serde(flatten)]
     pub link: LinkConfig,
     /// By its name.
     pub device: String,
-    /// By its hardware address.
+    /// Selects the device by MAC address.
     pub hwaddr: String,
-    /// By its folder below `/sys/devices`.
+    /// Selects the device by its directory under `/sys/devices`.
     #[serde(rename = "kernelpath")]
     pub kernel_path: String,
-    /// By its place on the PCI bus.
+    /// Selects the device by PCI address.
     #[serde(rename = "pciBusID")]
     pub pci: String,
 }
@@ -319,17 +319,17 @@ pub struct VrfConfig {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct SourceRoutingConfig {
-    /// A routing table that somebody else fills.
+    /// An externally managed routing table.
     pub table: Option<u32>,
-    /// Gateways instead of those of the addresses: one of each family.
+    /// Overrides the addresses' gateways; one per family.
     #[serde(deserialize_with = "nullable")]
     pub gateways: Vec<core::net::IpAddr>,
     /// The main table keeps the routes to the link's own networks.
     pub add_source_hints: bool,
 }
 
-/// Completes what an IPAM plugin said for a bridge: whose the addresses are, their gateways and
-/// default routes. The addresses that the bridge has to have.
+/// Completes an IPAM result for a bridge with interfaces, gateways and default routes. Returns the
+/// addresses that the bridge needs.
 pub fn default_gateways(result: &mut Success, config: &BridgeConfig) -> Vec<IpNet> {
     let (mut gateways, mut routed) = (Vec::new(), Vec::new());
     for ip in &mut result.ips {

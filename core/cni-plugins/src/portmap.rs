@@ -1,4 +1,4 @@
-//! `portmap`: ports of the host that lead to a container.
+//! The `portmap` plugin: forwards host ports to a container.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -55,12 +55,12 @@ struct Config {
     runtime_config: Runtime,
 }
 
-/// What a call of `portmap` asks for.
+/// The configuration of a `portmap` call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PortMap {
     /// The rules.
     pub chains: Vec<Chain>,
-    /// The container's IPv4 address, if connections from the host itself are to reach it.
+    /// The container's IPv4 address, if connections from the host itself must reach it.
     pub local: Option<IpAddr>,
     /// Ports of the host whose UDP flows went elsewhere.
     pub udp: Vec<u16>,
@@ -88,7 +88,7 @@ pub fn port_map(call: &Call, previous: &Success) -> Result<Option<PortMap>, Fail
     match config.backend.as_deref() {
         None | Some("iptables") => {}
         Some("nftables") => {
-            let why = "backend \"nftables\" is not supported: rules are those of iptables";
+            let why = "backend \"nftables\" is not supported: only iptables is";
             return Err(Failure::new(Failure::UNSUPPORTED, why));
         }
         Some(other) => return Err(format!("unrecognized backend {other:?}").into()),
@@ -152,7 +152,7 @@ fn conditions(arguments: &[String]) -> Result<Vec<Match>, Failure> {
             "-d" | "--destination" => net().ok().map(|net| Match::Destination(sense, net)),
             _ => None,
         };
-        let why = || format!("a condition that is not supported: {option} {value}");
+        let why = || format!("unsupported condition: {option} {value}");
         found.push(known.ok_or_else(|| Failure::new(Failure::UNSUPPORTED, why()))?);
     }
     Ok(found)

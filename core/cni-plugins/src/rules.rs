@@ -1,4 +1,4 @@
-//! Packet rules as `iptables` has them: whoever lists or removes them by that finds what it knows.
+//! Packet rules in `iptables` form, so that tools that list or delete them recognise them.
 
 use alloc::format;
 use alloc::string::String;
@@ -20,7 +20,7 @@ pub enum Table {
     Filter,
 }
 
-/// Whether something has to be so, or must not be.
+/// Whether a match is negated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sense {
     /// It has to.
@@ -29,7 +29,7 @@ pub enum Sense {
     IsNot,
 }
 
-/// What a packet has to be like, in the order in which `iptables` writes it.
+/// A packet match, in the order in which `iptables` prints them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Match {
     /// `-i`.
@@ -56,7 +56,7 @@ pub enum Match {
     Mark(u32),
 }
 
-/// What becomes of it (`-j`).
+/// The rule's target (`-j`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
     /// `ACCEPT`.
@@ -78,13 +78,13 @@ pub enum Target {
 /// A rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rule {
-    /// All of these have to be so.
+    /// The matches, all of which must hold.
     pub matches: Vec<Match>,
-    /// What happens then.
+    /// The rule's target (`-j`).
     pub target: Target,
 }
 
-/// Where rules go that are not there yet.
+/// The position at which missing rules are inserted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
     /// Behind the others.
@@ -93,16 +93,16 @@ pub enum Place {
     First,
 }
 
-/// Rules that a chain has to have; it is made where it is missing.
+/// The rules that a chain must contain. The chain is created if missing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Chain {
-    /// Of which family's `iptables`.
+    /// The IP family of the `iptables` to use.
     pub family: Family,
     /// The table.
     pub table: Table,
     /// The chain's name.
     pub name: String,
-    /// Where they go.
+    /// The position at which missing rules are inserted.
     pub place: Place,
     /// The rules.
     pub rules: Vec<Rule>,
@@ -121,7 +121,7 @@ impl Chain {
     }
 }
 
-/// `prefix` and as much of a text's SHA-512 as `length` has room for.
+/// `prefix` followed by the text's SHA-512, truncated to `length`.
 pub fn hash(length: usize, prefix: &str, text: &str) -> String {
     let mut name = String::from(prefix);
     for byte in Sha512::digest(text) {

@@ -1,4 +1,4 @@
-//! `tuning`: kernel settings and properties of a container's link.
+//! The `tuning` plugin: sysctls and interface attributes of a container.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -9,23 +9,23 @@ use serde::{Deserialize, Serialize};
 use crate::call::{Call, Failure};
 use crate::result::nullable;
 
-/// What a link is to be like, and was like before: one file has the same words.
+/// A link's attributes, either desired or saved. The backup file has the same fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Wanted {
     /// The hardware address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mac: Option<String>,
-    /// Takes packets for others.
+    /// Promiscuous mode.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub promisc: Option<bool>,
     /// The longest packet.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u32>,
-    /// Takes packets for all groups.
+    /// All-multicast mode.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub allmulti: Option<bool>,
-    /// Packets that wait to be sent.
+    /// The transmit queue length.
     #[serde(rename = "txQLen", skip_serializing_if = "Option::is_none")]
     pub queue: Option<u32>,
 }
@@ -51,10 +51,10 @@ impl Wanted {
     }
 }
 
-/// What a call of `tuning` asks for.
+/// The configuration of a `tuning` call.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tuning {
-    /// Where it is written down how the link was; upstream's folder when empty.
+    /// The directory for the link's previous attributes; empty for upstream's default.
     pub data_dir: String,
     /// Kernel settings by name.
     pub sysctl: BTreeMap<String, String>,
@@ -91,7 +91,7 @@ struct Config {
 }
 
 impl Tuning {
-    /// Reads a call; the caller's words count more than the configuration's.
+    /// Parses a call. The caller's arguments override the configuration.
     ///
     /// # Errors
     /// It is malformed.
@@ -108,7 +108,7 @@ impl Tuning {
     }
 }
 
-/// The file of a kernel setting of the network; `IFNAME` stands for the link.
+/// The file of a network sysctl; `IFNAME` is replaced by the interface name.
 ///
 /// # Errors
 /// A name that leads anywhere else.
@@ -121,10 +121,10 @@ pub fn sysctl_path(key: &str, interface: &str) -> Result<String, Failure> {
     }
 }
 
-/// Whether a list of regular expressions, one a line, has one for a setting.
+/// Whether a sysctl matches an allow list of regular expressions, one per line.
 ///
 /// # Errors
-/// A line that is none.
+/// If a line is not a valid regular expression.
 pub fn is_allowed(list: &str, key: &str) -> Result<bool, Failure> {
     for line in list.lines().map(str::trim).filter(|line| !line.is_empty()) {
         let expression = regex::Regex::new(line).map_err(|error| error.to_string())?;

@@ -1,4 +1,4 @@
-//! Configurations: which file counts, and what it says.
+//! Parses network configuration lists.
 
 use alloc::borrow::ToOwned;
 use alloc::format;
@@ -39,11 +39,12 @@ fn refuse<T>(why: impl Into<String>) -> Result<T, Refused> {
 pub struct List {
     /// The network's name.
     pub name: String,
-    /// The version in which its plugins are spoken to.
+    /// The CNI version used with its plugins.
     pub version: String,
     /// At least one.
     pub plugins: Vec<Plugin>,
-    /// Whether it says `disableGC: false`. Unasked, GC would free what other runtimes have there.
+    /// Whether it sets `disableGC: false` explicitly. By default GC is off, because it would free
+    /// other runtimes' attachments.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub wants_gc: bool,
 }
@@ -53,7 +54,7 @@ pub struct List {
 pub struct Plugin {
     /// The program's name.
     pub kind: String,
-    /// All that its configuration says.
+    /// The complete configuration.
     pub config: Map<String, Value>,
 }
 
@@ -75,7 +76,7 @@ impl Plugin {
         all.and_then(|all| all.get(capability)).and_then(Value::as_bool) == Some(true)
     }
 
-    /// The programs that it takes: its own, and the one that it asks for addresses.
+    /// The executables that it needs: its own and its IPAM plugin.
     pub fn programs(&self) -> impl Iterator<Item = &str> {
         let ipam = self.config.get("ipam").and_then(|ipam| ipam.get("type"));
         let ipam = ipam.and_then(Value::as_str).filter(|kind| !kind.is_empty());
@@ -95,7 +96,7 @@ impl List {
     /// Reads a file: a list of plugins (`*.conflist`), or one plugin.
     ///
     /// # Errors
-    /// It is no JSON, lacks something, or asks for a version that is not spoken.
+    /// If it is not JSON, is incomplete, or needs an unsupported version.
     pub fn decode(file: &str, content: &[u8]) -> Result<Self, Refused> {
         let config: Map<String, Value> = serde_json::from_slice(content)
             .map_err(|error| Refused(format!("error parsing configuration: {error}")))?;
@@ -128,7 +129,7 @@ fn plugins(config: &Map<String, Value>) -> Result<Vec<Plugin>, Refused> {
     }
     let plugin = |plugin: &Value| match plugin {
         Value::Object(config) => Plugin::new(config.clone()),
-        _ => refuse("a plugin's configuration is no object"),
+        _ => refuse("a plugin's configuration is not a JSON object"),
     };
     plugins.iter().map(plugin).collect()
 }
@@ -143,7 +144,7 @@ fn version(config: &Map<String, Value>) -> Result<String, Refused> {
     }
     let spoken = VERSIONS.join(", ");
     match offered.last() {
-        None => refuse(format!("no cniVersion; these are spoken: {spoken}")),
+        None => refuse(format!("no cniVersion; supported versions: {spoken}")),
         Some(other) => refuse(format!("cniVersion {other:?} is not one of {spoken}")),
     }
 }

@@ -1,9 +1,9 @@
-//! Several networks of one Pod, by the annotations that people know from Multus (the de-facto
-//! standard of the Network Plumbing Working Group).
+//! Multiple networks per Pod, through the annotations of Multus (the de-facto standard of the
+//! Network Plumbing Working Group).
 //!
-//! Whoever writes a Pod chooses among the networks that an administrator defined: those of the
-//! Pod's own namespace and of `default`. Neither ports of the node nor arguments for plugins can be
-//! asked for in this way, as no admission control looks at them.
+//! A Pod selects among the networks that an administrator defined in its namespace or in `default`.
+//! It cannot request host ports or plugin arguments this way, because admission control does not
+//! check them.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeSet;
@@ -20,7 +20,7 @@ use crate::list::{List, Refused};
 
 /// A Pod's annotation that names further networks.
 pub const NETWORKS: &str = "k8s.v1.cni.cncf.io/networks";
-/// The annotation that says what came of it.
+/// The annotation that reports a Pod's attached networks.
 pub const NETWORK_STATUS: &str = "k8s.v1.cni.cncf.io/network-status";
 /// More links than any Pod has, and few enough for a node.
 const MAX_NETWORKS: usize = 32;
@@ -45,12 +45,11 @@ fn short(text: &str) -> NetworkAttachment {
     NetworkAttachment { name, namespace, interface, ..NetworkAttachment::default() }
 }
 
-/// Reads the annotation of a Pod: a JSON list, or names with commas between them. Links without a
-/// name are `net1`, `net2` and so on, by their place.
+/// Parses a Pod's annotation: a JSON list, or comma-separated names. Unnamed interfaces become
+/// `net1`, `net2` and so on, by position.
 ///
 /// # Errors
-/// It is neither, names something that cannot be or is another namespace's, or asks for what is not
-/// known.
+/// If it is malformed, has an invalid name, refers to another namespace, or has unknown options.
 pub fn attachments(annotation: &str, namespace: &str) -> Result<Vec<NetworkAttachment>, Refused> {
     let text = annotation.trim();
     if text.len() > MAX_ANNOTATION {
@@ -73,7 +72,7 @@ pub fn attachments(annotation: &str, namespace: &str) -> Result<Vec<NetworkAttac
         }
         look(one, namespace)?;
         if !taken.insert(one.interface.clone()) {
-            return refuse(format!("two links are called {}", one.interface));
+            return refuse(format!("duplicate interface name {}", one.interface));
         }
     }
     Ok(all)
@@ -85,10 +84,10 @@ fn look(one: &NetworkAttachment, of: &str) -> Result<(), Refused> {
     // They become parts of a path.
     if [name, namespace].iter().any(|name| knarr_api_core::names::dns1123_subdomain(name).is_err())
     {
-        return refuse(format!("{namespace}/{name} is no name"));
+        return refuse(format!("{namespace}/{name} is not a valid name"));
     }
     if namespace != of && namespace != SHARED {
-        return refuse(format!("{namespace}/{name} is neither of {of} nor of {SHARED}"));
+        return refuse(format!("{namespace}/{name} must be in namespace {of} or {SHARED}"));
     }
     let plain = |c: char| c.is_ascii_alphanumeric() || "_-.".contains(c);
     let begins = interface.starts_with(|c: char| c.is_ascii_alphanumeric());
@@ -102,7 +101,7 @@ impl List {
     /// The plugins of a further network.
     ///
     /// # Errors
-    /// Its configuration is of no use, or does not let Pods choose what this one wants.
+    /// If the configuration is invalid, or lacks a capability that the Pod's request needs.
     pub fn further(network: &NetworkAttachment) -> Result<Self, Refused> {
         let NetworkAttachment { name, namespace, config, ips, mac, .. } = network;
         let wrong = |why: &str| {
@@ -137,7 +136,7 @@ impl List {
 }
 
 impl Wanted {
-    /// The same sandbox's connection with a further network.
+    /// The same sandbox's attachment to an additional network.
     #[must_use]
     pub fn further(&self, network: &NetworkAttachment) -> Self {
         Self {
@@ -152,7 +151,7 @@ impl Wanted {
     }
 }
 
-/// What a Pod is told of one of its networks: the name, its link, and what its plugins said.
+/// One network's entry in the status annotation: its name, interface and plugin result.
 pub fn status(name: &str, interface: &str, result: &Value) -> Value {
     let links = result["interfaces"].as_array().into_iter().flatten();
     let own = |link: &&Value| link["name"] == interface && link["sandbox"].is_string();

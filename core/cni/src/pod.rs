@@ -1,4 +1,4 @@
-//! What a sandbox is to have of a network.
+//! The port mappings of a Pod sandbox.
 
 use alloc::format;
 use alloc::string::ToString;
@@ -19,7 +19,7 @@ impl Wanted {
     /// The connection of a sandbox, whose network namespace a path names.
     ///
     /// # Errors
-    /// An annotation about bandwidth is no quantity between 1k and 1P.
+    /// If a bandwidth annotation is not a quantity between 1k and 1P.
     pub fn of(config: &PodSandboxConfig, id: &str, netns: &str) -> Result<Self, Refused> {
         Ok(Self {
             sandbox: id.into(),
@@ -35,7 +35,7 @@ impl Wanted {
     }
 }
 
-/// The ports of the node that lead to a sandbox.
+/// The host port mappings of a sandbox.
 pub fn port_mappings(config: &PodSandboxConfig) -> Vec<PortMapping> {
     let mapped = config.port_mappings.iter().filter(|mapping| mapping.host_port > 0);
     let mappings = mapped.map(|mapping| PortMapping {
@@ -70,7 +70,7 @@ fn bandwidth(config: &PodSandboxConfig) -> Result<Option<Bandwidth>, Refused> {
 fn bits(key: &str, text: &str) -> Result<u64, Refused> {
     let quantity: Quantity = text
         .parse()
-        .map_err(|_| Refused::from(format!("the annotation {key} is no quantity: {text:?}")))?;
+        .map_err(|_| Refused::from(format!("the annotation {key} is not a quantity: {text:?}")))?;
     let bits = u64::try_from(quantity.value()).unwrap_or(0);
     match bits {
         1_000..=1_000_000_000_000_000 => Ok(bits),

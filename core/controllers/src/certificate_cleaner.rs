@@ -1,5 +1,5 @@
-//! Deletes certificate requests that nobody needs any more: an hour after the answer, a day after
-//! the question if there was none.
+//! The CSR cleaner: deletes CertificateSigningRequests an hour after the decision, or after a day
+//! if they are still pending.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -15,7 +15,7 @@ const CSRS: Resource = Resource::new("certificates.k8s.io/v1", "certificatesigni
 const ANSWERED: Duration = Duration::from_secs(3600);
 const PENDING: Duration = Duration::from_secs(24 * 3600);
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "certificate-cleaner-controller",

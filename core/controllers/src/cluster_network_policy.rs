@@ -1,8 +1,8 @@
-//! Works out which Pods and nodes the peers of ClusterNetworkPolicies mean, and tells the nodes by
-//! EndpointSlices, as for NetworkPolicies (see `network_policy`).
+//! Resolves ClusterNetworkPolicy peers to Pods and nodes and publishes them as EndpointSlices, as
+//! `network_policy` does.
 //!
-//! Every peer has a slice, be it an empty one: a node puts a policy in force once it has been told
-//! of all its peers. Slices that are not wanted any more go last.
+//! Every peer has a slice, even if empty, because a node enforces a policy only once it has all its
+//! peers. Obsolete slices are deleted last.
 
 use alloc::collections::BTreeMap;
 use alloc::string::ToString;
@@ -26,7 +26,7 @@ use crate::slices::Group;
 
 const KIND: &str = "ClusterNetworkPolicy";
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "cluster-network-policy-controller",
@@ -112,8 +112,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
             Peer::Network(_) => Vec::new(),
         };
         let Some(rest) = left.checked_sub(size(&groups)) else {
-            let message = "the policy has too many peers that are Pods: it does not count as it \
-                           is now";
+            let message = "the policy has too many Pod peers: its current version is not enforced";
             return Plan::none().with_event(event(row, "NetworkPolicyTooLarge", message));
         };
         left = rest;

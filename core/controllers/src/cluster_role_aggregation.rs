@@ -1,4 +1,4 @@
-//! Aggregated ClusterRoles: the rules of all roles that their selectors find.
+//! The ClusterRole aggregation controller: merges the rules of the roles that the selectors match.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -21,7 +21,7 @@ const AGGREGATED: Index = Index {
     },
 };
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "clusterrole-aggregation-controller",

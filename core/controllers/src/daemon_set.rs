@@ -1,7 +1,7 @@
-//! DaemonSets: a Pod on every node that will have it.
+//! The DaemonSet controller: runs a Pod on every eligible node.
 //!
-//! A run first sees to it that each node has what it should; on the next view it lets new templates
-//! take the place of old ones. The scheduler binds the Pods: each names its node.
+//! A reconcile first creates and deletes Pods per node; the rolling update proceeds once the cache
+//! shows that. Each Pod names its node, and the scheduler binds it.
 
 mod rollout;
 
@@ -41,7 +41,7 @@ const TOLERATED: [(&str, &str); 6] = [
 ];
 const ON_HOST_NETWORK: (&str, &str) = ("node.kubernetes.io/network-unavailable", "NoSchedule");
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "daemonset-controller",

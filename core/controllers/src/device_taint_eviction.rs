@@ -1,4 +1,5 @@
-//! Pods leave devices whose NoExecute taints their claims do not tolerate, or only for a time.
+//! Device taint eviction: evicts Pods whose claims do not, or no longer, tolerate a device's
+//! NoExecute taint.
 
 use alloc::format;
 use alloc::string::String;
@@ -32,7 +33,7 @@ const BY_ALLOCATED_POOL: Index = Index {
 const BY_POOL: Index =
     Index { name: "device pool", values: |row| [pool(&row.tree()["spec"], "/pool/name")].into() };
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "device-taint-eviction-controller",

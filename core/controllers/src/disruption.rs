@@ -1,7 +1,7 @@
-//! PodDisruptionBudgets: how many of their Pods may be evicted now.
+//! The disruption controller: computes the allowed disruptions of PodDisruptionBudgets.
 //!
-//! The API server takes one off with each eviction, and notes the Pod in `disruptedPods`, so that
-//! it does not count as healthy until the view shows that it goes.
+//! Each eviction decrements the budget and lists the Pod in `disruptedPods`, so that it is not
+//! counted as healthy before the cache shows its deletion.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -23,7 +23,7 @@ use crate::fields::{DISRUPTION_BUDGETS, PODS, drop_missing, int, scaled_up, stam
 /// A Pod that was to be evicted and is still there after this long counts again.
 const DELETION_TIMEOUT: SignedDuration = SignedDuration::from_secs(120);
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "disruption-controller",

@@ -1,4 +1,4 @@
-//! EndpointSlices: which Pods are behind a Service, and in what state (KEP-752, KEP-1672).
+//! The EndpointSlice controller: a Service's Pods and their conditions (KEP-752, KEP-1672).
 
 use alloc::format;
 use alloc::string::ToString;
@@ -22,7 +22,7 @@ const SERVICE_NAME: &str = "kubernetes.io/service-name";
 const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 const HEADLESS: &str = "service.kubernetes.io/headless";
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "endpointslice-controller",

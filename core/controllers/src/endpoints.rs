@@ -1,4 +1,4 @@
-//! Endpoints: the older form of EndpointSlices, one object a Service, at most 1,000 addresses.
+//! The Endpoints controller: the legacy API, with one object per Service and up to 1,000 addresses.
 
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
@@ -20,7 +20,7 @@ const HEADLESS: &str = "service.kubernetes.io/headless";
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
 const MAX_ADDRESSES: usize = 1000;
 
-/// The row. Its keys are Services.
+/// The controller's definition. Its keys are Services.
 pub fn controller() -> Controller {
     Controller {
         name: "endpoints-controller",

@@ -1,4 +1,4 @@
-//! Makes the claims of Pods' ephemeral volumes. They go with the Pod, whose they are.
+//! The generic ephemeral volume controller: creates claims that the Pod owns and that go with it.
 
 use alloc::format;
 use alloc::vec::Vec;
@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::facts::BY_VOLUME_CLAIM;
 use crate::fields::{PERSISTENT_VOLUME_CLAIMS as CLAIMS, PODS, items, text};
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "ephemeral-volume-controller",

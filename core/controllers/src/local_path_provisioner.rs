@@ -1,8 +1,8 @@
-//! Makes PersistentVolumes of folders on the node that a claim's first Pod goes to.
+//! The local-path provisioner: backs a claim with a directory on the node of its first Pod.
 //!
-//! A node says in an annotation where its folders are ([`VOLUMES_DIR`]); one that does not gets
-//! none. When a volume is released, the node is told in another one to remove the folder
-//! ([`RELEASED`]), and takes the name out when that is done: only then the volume goes.
+//! A node publishes its volume directory in an annotation ([`VOLUMES_DIR`]); without it, the node
+//! gets no volumes. A released volume is listed in another annotation ([`RELEASED`]). The node
+//! removes the directory and then the entry, and only then is the PersistentVolume deleted.
 //!
 //! A node creates a volume's directory only while the volume is marked [`UNUSED`]. The mark goes
 //! when a Pod has run on it, so that lost data is a failed mount and never an empty directory.
@@ -34,7 +34,7 @@ use crate::fields::{
 const DELETING: &str = "local-path.knarr.io/deleting";
 const HOSTNAME: &str = "kubernetes.io/hostname";
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "local-path-provisioner",
@@ -151,16 +151,14 @@ fn provision(view: &InformerCache, row: &CachedObject) -> Plan {
                 "only volumeMode Filesystem is supported".to_owned()
             }
             // An empty one in place of a clone or a snapshot would pass for lost data.
-            (Some(_), _) if has_data_source(row) => {
-                "volumes are made empty, and not of a data source".to_owned()
-            }
+            (Some(_), _) if has_data_source(row) => "data sources are not supported".to_owned(),
             (Some(class), Some((node, dir))) if !dir.is_empty() => {
                 let volume = volume(row, class, node, (&name, &dir));
                 let done = format!("Successfully provisioned volume {name}");
                 return Plan::writes([Write::create(VOLUMES, "", volume)].into())
                     .with_event(event(EventKind::Normal, "ProvisioningSucceeded", done));
             }
-            _ => format!("node {:?} has no folder for volumes", claim.selected_node),
+            _ => format!("node {:?} has no directory for local volumes", claim.selected_node),
         };
     let why = format!("failed to provision volume: {refused}");
     let plan = Plan::none().with_event(event(EventKind::Warning, "ProvisioningFailed", why));

@@ -1,8 +1,8 @@
-//! Works out which Pods the peers of NetworkPolicies mean, and tells the nodes by EndpointSlices,
-//! since no node may read the Pods of others.
+//! Resolves NetworkPolicy peers to Pods and publishes them as EndpointSlices, because a node may
+//! not read other nodes' Pods.
 //!
-//! A policy has slices for each of its peers (`knarr_api_core::network_policy`). Pods are grouped
-//! by the ports that they have names for, where rules of egress name ports.
+//! Each peer has its own slices (`knarr_api_core::network_policy`). If egress rules use named
+//! ports, Pods are grouped by their named ports.
 
 mod gateway;
 
@@ -59,7 +59,7 @@ const ACROSS: Index = Index {
     },
 };
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "network-policy-controller",
@@ -218,7 +218,7 @@ impl Policy<'_> {
 }
 
 fn too_large(row: &CachedObject) -> Event {
-    let message = "the policy has too many peers that are Pods: some of them are allowed nothing";
+    let message = "the policy has too many Pod peers: traffic is denied for some of them";
     let (version, kind) = ("networking.k8s.io/v1", "NetworkPolicy");
     Event::about(row, version, kind, EventKind::Warning, "NetworkPolicyTooLarge", message)
 }

@@ -1,5 +1,5 @@
-//! What a node says about itself becomes taints; a node that says nothing any more is not ready,
-//! nor are its Pods.
+//! The node lifecycle controller: turns node conditions into taints, and marks a node and its Pods
+//! not ready when its heartbeats stop.
 
 use alloc::format;
 use alloc::vec::Vec;
@@ -35,7 +35,7 @@ const TAINTS: [(&str, &str, &str); 6] = [
 ];
 const CORDONED: &str = "node.kubernetes.io/unschedulable";
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "node-lifecycle-controller",

@@ -1,4 +1,4 @@
-//! Pods whose node is gone have nobody who could stop them: they are removed at once.
+//! The Pod garbage collector: force-deletes Pods whose node is gone, as no kubelet can stop them.
 
 use alloc::vec::Vec;
 
@@ -12,7 +12,7 @@ use crate::facts::{BY_NODE, Pod};
 use crate::fields::{NODES, PODS};
 use crate::taint_eviction::disruption;
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "pod-garbage-collector-controller",

@@ -1,7 +1,7 @@
-//! ReplicaSets and ReplicationControllers: so many Pods of one template.
+//! The ReplicaSet and ReplicationController controllers.
 //!
-//! One engine for both kinds; a `Form` says where they differ. Pods are created in a slow start
-//! (stages of 1, 2, 4, …), so that a template which is always refused costs one request.
+//! Both share one implementation; `Form` holds the differences. Pods are created in slow-start
+//! batches (1, 2, 4, …), so a template that is always rejected costs one request.
 
 mod ranking;
 
@@ -29,7 +29,7 @@ const REPLICA_SET: Form = Form { resource: REPLICA_SETS, kind: "ReplicaSet" };
 const REPLICATION_CONTROLLER: Form =
     Form { resource: REPLICATION_CONTROLLERS, kind: "ReplicationController" };
 
-/// The row for ReplicaSets.
+/// The ReplicaSet controller.
 pub fn controller() -> Controller {
     Controller {
         name: "replicaset-controller",
@@ -47,7 +47,7 @@ pub fn controller() -> Controller {
     }
 }
 
-/// The row for ReplicationControllers.
+/// The ReplicationController controller.
 pub fn replication_controller() -> Controller {
     Controller {
         name: "replication-controller",

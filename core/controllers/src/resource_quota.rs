@@ -1,8 +1,8 @@
-//! ResourceQuotas: counts again what a namespace uses.
+//! The ResourceQuota controller: recalculates a namespace's usage.
 //!
-//! Admission adds to `status.used` what is created; here is taken off what has gone, and a quota
-//! that is new gets its first count. A count holds only if the quota is still as it was: whatever
-//! was created in between has changed it.
+//! Admission adds created objects to `status.used`; this controller subtracts deleted ones and
+//! initializes new quotas. Its update is conditional on the quota's version, which any concurrent
+//! creation changes.
 
 use alloc::vec::Vec;
 
@@ -16,7 +16,7 @@ use knarr_reconcile_core::{
 use crate::facts::{Phase, Pod};
 use crate::fields::{PODS, RESOURCE_QUOTAS, drop_missing};
 
-/// The row; `resources` are those with objects in namespaces.
+/// The controller's definition. `resources` are the namespaced ones.
 pub fn controller(resources: &[Resource]) -> Controller {
     let counted = resources.iter().chain([&CUSTOM_KINDS]).filter(|one| **one != RESOURCE_QUOTAS);
     let counted = counted.map(|resource| Watch::new(*resource, Wake::With(quotas_of)));

@@ -1,4 +1,5 @@
-//! Every namespace has a ConfigMap `kube-root-ca.crt`: what Pods trust the API server by.
+//! The root CA publisher: keeps the ConfigMap `kube-root-ca.crt` in every namespace, so that Pods
+//! can verify the API server.
 
 use alloc::vec::Vec;
 
@@ -15,7 +16,7 @@ const DESCRIPTION: &str = "Contains a CA bundle that can be used to verify the k
 when using internal endpoints such as the internal service IP or kubernetes.default.svc. No other \
 usage is guaranteed across distributions of Kubernetes clusters.";
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "root-ca-certificate-publisher-controller",

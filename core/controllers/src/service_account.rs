@@ -1,4 +1,4 @@
-//! Every namespace that is not on its way out has a ServiceAccount `default`.
+//! The ServiceAccount controller: creates `default` in every namespace that is not terminating.
 
 use alloc::vec::Vec;
 
@@ -12,7 +12,7 @@ use crate::fields::{NAMESPACES, SERVICE_ACCOUNTS, text};
 
 const NAME: &str = "default";
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "serviceaccount-controller",

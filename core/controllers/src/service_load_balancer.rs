@@ -1,9 +1,9 @@
-//! Load balancer addresses for Services without anybody outside who has some to give: from the
-//! IPPools there are ([`pools`]), or else those of the nodes, which every node's proxy sends on.
+//! The built-in load balancer controller (no cloud provider): assigns addresses from IPPools
+//! ([`pools`]), or else the nodes' addresses, which kube-proxy forwards on every node.
 //!
-//! A port of the nodes goes to one Service only, and never to one that the nodes themselves need.
-//! Whoever has it keeps it ([`precedence`]): otherwise anybody with an old Service could take the
-//! traffic of others. Services with a `loadBalancerClass` are somebody else's.
+//! A port on the nodes goes to one Service, and reserved ports to none. The current holder keeps it
+//! ([`precedence`]); otherwise the owner of an old Service could take over another's traffic.
+//! Services with a `loadBalancerClass` are ignored.
 
 mod pool_status;
 mod pools;
@@ -55,7 +55,7 @@ const BY_HOST_PORT: Index = Index {
     },
 };
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "service-lb-controller",
@@ -271,7 +271,7 @@ fn refusal(view: &InformerCache, row: &CachedObject) -> Option<String> {
                 || precedence(view, other) < own && at_nodes(other)
         };
         // Whose it is, in whichever namespace, is nobody's business.
-        others.any(has_it).then(|| format!("port {port} of the nodes is another Service's"))
+        others.any(has_it).then(|| format!("port {port} on the nodes is used by another Service"))
     })
 }
 

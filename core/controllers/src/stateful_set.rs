@@ -1,6 +1,6 @@
-//! StatefulSets: Pods with a place of their own, an ordinal, and storage that stays with it.
+//! The StatefulSet controller: Pods with a stable ordinal and stable storage.
 //!
-//! As with Deployments, a run does the first thing that is to be done; the next one sees it.
+//! As with Deployments, each reconcile performs only the first pending step.
 
 mod claims;
 
@@ -26,7 +26,7 @@ use crate::history::{History, REVISION_HASH, Revision, revision_of};
 const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
 const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "statefulset-controller",

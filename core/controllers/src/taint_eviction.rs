@@ -1,4 +1,4 @@
-//! Pods leave nodes whose NoExecute taints they do not tolerate, or only for a time.
+//! Taint-based eviction: evicts Pods that do not, or no longer, tolerate a node's NoExecute taint.
 
 use alloc::format;
 use alloc::vec::Vec;
@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use crate::facts::{BY_NODE, NoExecute, Node, Pod};
 use crate::fields::{NODES, PODS, int, items, stamp, text};
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> Controller {
     Controller {
         name: "taint-eviction-controller",

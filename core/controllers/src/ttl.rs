@@ -1,5 +1,5 @@
-//! Tells each node's agent for how many seconds it may keep Secrets and ConfigMaps, by how many
-//! nodes there are. Ours watches them and needs no such time; upstream's goes by it.
+//! The TTL controller: annotates each Node with how long its kubelet may cache Secrets and
+//! ConfigMaps, by cluster size. Upstream's kubelet uses this; knarr's watches them instead.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -25,7 +25,7 @@ const TTLS: [(RangeInclusive<usize>, &str); 5] = [
 /// Counts all nodes.
 const ALL: Index = Index { name: "all", values: |_| Vec::from([String::new()]) };
 
-/// The row. Other nodes hear of a new number when their own status changes, as upstream's do.
+/// The controller's definition. As upstream, other nodes get a new TTL when their status changes.
 pub fn controller() -> Controller {
     Controller {
         name: "ttl-controller",

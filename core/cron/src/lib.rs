@@ -15,7 +15,7 @@ use jiff::{SignedDuration, Timestamp, ToSpan};
 /// After so many years without a match there is none.
 const YEARS: i16 = 5;
 
-/// When something is due, again and again.
+/// A cron schedule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Schedule(Kind);
 
@@ -161,7 +161,7 @@ impl Schedule {
     /// Reads a schedule.
     ///
     /// # Errors
-    /// What is wrong with it, in robfig's words.
+    /// If the schedule is invalid, with robfig's message.
     pub fn parse(text: &str) -> Result<Self, String> {
         if text.is_empty() {
             return Err("empty spec string".to_string());
@@ -191,8 +191,8 @@ impl Schedule {
         }))
     }
 
-    /// The first time after `after` at which it is due, by the clocks of a time zone. What would be
-    /// due in an hour that is skipped is not; in an hour that comes twice, it is twice.
+    /// The first scheduled time after `after` in a time zone. Times in an hour skipped by daylight
+    /// saving do not fire; those in a repeated hour fire twice.
     pub fn next_after(&self, after: Timestamp, zone: &TimeZone) -> Option<Timestamp> {
         let second = Timestamp::from_second(after.as_second()).ok()?;
         let (minutes, hours, days, months) = match &self.0 {

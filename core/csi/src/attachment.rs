@@ -1,4 +1,4 @@
-//! Whether a volume is attached to a node: first the Node's status says so, then its attachment.
+//! Checks that a volume is attached to a node: first in the Node's status, then in its attachment.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;
@@ -9,16 +9,16 @@ use serde_json::Value;
 
 use crate::text;
 
-/// Whether a Node's status says that a volume is attached, by its [`crate::unique_name`].
+/// Whether a Node's status lists a volume as attached, by its [`crate::unique_name`].
 pub fn is_attached_to(node: &Value, volume: &str) -> bool {
     let attached = node.pointer("/status/volumesAttached").and_then(Value::as_array);
     attached.into_iter().flatten().any(|attached| attached["name"] == volume)
 }
 
-/// What a driver's controller has said when it attached a volume.
+/// The publish context that the driver's controller returned when it attached the volume.
 ///
 /// # Errors
-/// The volume is not attached; upstream's words.
+/// If the volume is not attached, with upstream's message.
 pub fn publish_context(
     attachment: &Value,
     handle: &str,

@@ -1,4 +1,4 @@
-//! What a driver can do, as its node tells the cluster: nobody else need ask it.
+//! A driver's capabilities, which its node publishes so that no other component has to query it.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -10,10 +10,10 @@ use serde_json::{Value, json};
 
 use crate::text;
 
-/// A CSINode's annotation: what each driver can do, as a JSON object.
+/// A CSINode annotation with each driver's capabilities, as a JSON object.
 pub const CAPABILITIES: &str = "csi.knarr.io/capabilities";
 
-/// What a driver can do, by CSI's names.
+/// A driver's capabilities, by their CSI names.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DriverCapabilities {
@@ -30,25 +30,25 @@ fn has(list: &[String], name: &str) -> bool {
 }
 
 impl DriverCapabilities {
-    /// Whether its Controller service is another process, as of most vendors' DaemonSets.
+    /// Whether its Controller service runs in another process, as with most vendors' DaemonSets.
     pub fn has_controller_elsewhere(&self) -> bool {
         self.controller.is_none() && has(&self.plugin, "CONTROLLER_SERVICE")
     }
 
-    /// Whether its volumes are not everywhere.
+    /// Whether its volumes have topology constraints.
     pub fn has_topology(&self) -> bool {
         has(&self.plugin, "VOLUME_ACCESSIBILITY_CONSTRAINTS")
     }
 
-    /// Whether its controller can do something.
+    /// Whether its controller has a capability.
     pub fn controller_can(&self, name: &str) -> bool {
         self.controller.as_deref().is_some_and(|own| has(own, name))
     }
 
-    /// Refuses what its controller cannot do.
+    /// Fails if the controller lacks a capability.
     ///
     /// # Errors
-    /// It cannot, in upstream's words.
+    /// If the capability is missing, with upstream's message.
     pub fn require(&self, name: &str, feature: &str) -> Result<(), String> {
         let missing = || {
             format!(
@@ -59,20 +59,20 @@ impl DriverCapabilities {
         if self.controller_can(name) { Ok(()) } else { Err(missing()) }
     }
 
-    /// Whether it makes volumes larger on nodes.
+    /// Whether it supports node-side expansion.
     pub fn expands_on_nodes(&self) -> bool {
         has(&self.node, "EXPAND_VOLUME")
     }
 }
 
-/// What the drivers of a node can do, by their names.
+/// The capabilities of a node's drivers, by driver name.
 pub fn capabilities(csi_node: &Value) -> BTreeMap<String, DriverCapabilities> {
     let told = text(&csi_node["metadata"]["annotations"][CAPABILITIES]);
     serde_json::from_str(&told).unwrap_or_default()
 }
 
-/// The annotation with what a driver can do (`None`: it has gone); `None` when it says that
-/// already.
+/// The annotation with a driver's capabilities set, or removed if `own` is `None`. Returns `None`
+/// if it is unchanged.
 pub fn with_capabilities(
     csi_node: &Value,
     driver: &str,

@@ -1,5 +1,4 @@
-//! What a new volume is a copy of, as its driver knows that: external-provisioner's checks of
-//! clones and snapshots.
+//! Resolves a new volume's data source, with external-provisioner's checks of clones and snapshots.
 
 use alloc::format;
 use alloc::string::String;
@@ -25,11 +24,11 @@ fn mode(object: &Value) -> &str {
     object["spec"]["volumeMode"].as_str().unwrap_or("Filesystem")
 }
 
-/// `volume_content_source` of a clone; `source` is the claim that is cloned, with its
-/// PersistentVolume (null: there is none).
+/// The `volume_content_source` of a clone. `source` is the cloned claim and `volume` its
+/// PersistentVolume, null if missing.
 ///
 /// # Errors
-/// It cannot be cloned, in upstream's words.
+/// If the source cannot be cloned, with upstream's message.
 pub fn clone_source(
     claim: &Value,
     name: &str,
@@ -74,11 +73,11 @@ pub fn clone_source(
     check().map_err(failed("PersistentVolumeClaim", name))
 }
 
-/// `volume_content_source` of a volume that is restored; `snapshot` is the VolumeSnapshot, with its
-/// VolumeSnapshotContent (null: there is none).
+/// The `volume_content_source` of a restore. `snapshot` is the VolumeSnapshot and `content` its
+/// VolumeSnapshotContent, null if missing.
 ///
 /// # Errors
-/// It cannot be restored, in upstream's words.
+/// If the snapshot cannot be restored, with upstream's message.
 pub fn snapshot_source(
     claim: &Value,
     name: &str,

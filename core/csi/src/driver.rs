@@ -1,4 +1,4 @@
-//! What a driver's CSIDriver object says; a driver may have none.
+//! The settings of a CSIDriver object, which is optional.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;
@@ -19,7 +19,7 @@ const CONTROLLERS: [(&str, ControllerMode); 2] = [
     ("csi.knarr.io/local-controller", ControllerMode::Local),
 ];
 
-/// A CSIDriver, as far as volumes are made and mounted by it.
+/// The CSIDriver fields used to provision and mount volumes.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct CsiDriver {
@@ -36,12 +36,12 @@ struct Metadata {
     annotations: BTreeMap<String, String>,
 }
 
-/// Whose Controller service is called for a volume.
+/// Which instance of the Controller service handles a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ControllerMode {
-    /// That of one node, for all volumes.
+    /// One node's instance handles all volumes.
     Central,
-    /// That of the node where the volume is: each makes its own.
+    /// Each node's instance handles its own volumes.
     Local,
 }
 
@@ -69,24 +69,24 @@ struct Spec {
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct TokenRequest {
-    /// For whom it is; empty for the API server.
+    /// The audience; empty for the API server.
     pub audience: String,
-    /// How long it is to be good for.
+    /// The requested lifetime.
     pub expiration_seconds: Option<i64>,
 }
 
 impl CsiDriver {
-    /// How its Controller service is called from here, and on which nodes; `None`: others do that.
+    /// The mode and node selector for calling its Controller service; `None` if sidecars do that.
     ///
     /// # Errors
-    /// An annotation says something that it cannot.
+    /// If an annotation is invalid.
     pub fn controller(&self) -> Option<Result<(ControllerMode, LabelSelector), String>> {
         let annotations = &self.metadata.annotations;
         let said = |(key, mode)| Some((key, mode, annotations.get(key)?));
         let mut said = CONTROLLERS.into_iter().filter_map(said);
         let (key, mode, nodes) = said.next()?;
         if let Some((other, ..)) = said.next() {
-            return Some(Err(format!("CSIDriver: there is {key} or {other}, not both")));
+            return Some(Err(format!("CSIDriver: {key} and {other} are mutually exclusive")));
         }
         let failed = |error: SelectorError| format!("CSIDriver: {key}: {}", error.0);
         Some(LabelSelector::parse(nodes).map(|nodes| (mode, nodes)).map_err(failed))
@@ -97,17 +97,17 @@ impl CsiDriver {
         self.spec.as_ref().and_then(|spec| spec.attach_required).unwrap_or(true)
     }
 
-    /// Whether the scheduler goes by how much room there is for its volumes.
+    /// Whether the scheduler considers the driver's storage capacity.
     pub fn has_storage_capacity(&self) -> bool {
         self.spec.as_ref().is_some_and(|spec| spec.storage_capacity)
     }
 
-    /// Whether the driver is told which Pod a volume is for.
+    /// Whether the driver receives Pod information on mount.
     pub fn wants_pod_info(&self) -> bool {
         self.spec.as_ref().is_some_and(|spec| spec.pod_info_on_mount)
     }
 
-    /// Whether the driver is told again and again, as what it shows may change.
+    /// Whether volumes are republished periodically, because their content may change.
     pub fn requires_republish(&self) -> bool {
         self.spec.as_ref().is_some_and(|spec| spec.requires_republish)
     }
@@ -117,15 +117,15 @@ impl CsiDriver {
         self.spec.as_ref().map_or(&[], |spec| &spec.token_requests)
     }
 
-    /// Whether it gets them among the secrets, not among the attributes.
+    /// Whether it receives tokens as secrets rather than as volume attributes.
     pub fn wants_tokens_as_secrets(&self) -> bool {
         self.spec.as_ref().is_some_and(|spec| spec.service_account_token_in_secrets)
     }
 
-    /// Whether the driver serves volumes that live as long.
+    /// Checks that the driver supports the volume's lifecycle mode.
     ///
     /// # Errors
-    /// It does not, in upstream's words.
+    /// If the mode is unsupported, with upstream's message.
     pub fn supports(&self, volume: &Volume) -> Result<(), String> {
         let (mode, name) = (volume.mode.as_str(), &volume.driver);
         let Some(spec) = &self.spec else {

@@ -1,5 +1,5 @@
-//! What a driver is told to make a volume for a claim, and the PersistentVolume that comes of it:
-//! external-provisioner's, so that it can take over, or be taken over from.
+//! The CreateVolume request for a claim and the resulting PersistentVolume. Both match
+//! external-provisioner's, so either can take over from the other.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -20,24 +20,24 @@ use crate::resize::size_of;
 use crate::topology::{Places, node_affinity};
 use crate::{DriverCapabilities, text};
 
-/// A PersistentVolume's finalizer: the driver has the volume still.
+/// A PersistentVolume finalizer, present until the driver has deleted the volume.
 pub const PROVISIONER_FINALIZER: &str = "external-provisioner.volume.kubernetes.io/finalizer";
 /// A PersistentVolume's annotations: the Secret with which it is deleted, and modified.
 const DELETION_SECRET: &str = "volume.kubernetes.io/provisioner-deletion-secret";
 pub(crate) const MODIFY_SECRET: &str = "volume.kubernetes.io/controller-modify-secret";
 
-/// What a new volume is a copy of.
+/// The source of a new volume's content.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DataSource {
     /// The volume of this claim, in the same namespace.
     Claim(String),
     /// This VolumeSnapshot, in the same namespace.
     Snapshot(String),
-    /// Something that a populator of others fills volumes with.
+    /// A source that an external volume populator handles.
     Other,
 }
 
-/// A claim on the way to a volume of its own.
+/// A claim that is being provisioned.
 pub struct Provision<'a> {
     claim: &'a Value,
     class: &'a Value,
@@ -47,12 +47,12 @@ pub struct Provision<'a> {
     name: String,
 }
 
-/// What has to be looked up for a CreateVolume request.
+/// The inputs of a CreateVolume request that the caller must look up.
 #[derive(Default)]
 pub struct ProvisionInputs<'a> {
     /// The content of the Secret for it.
     pub secrets: BTreeMap<String, String>,
-    /// Where the volume may be, if the driver wants to know.
+    /// The candidate topologies, if the driver uses topology.
     pub places: Option<&'a Places>,
     /// `volume_content_source`
     pub content_source: Option<Value>,
@@ -86,10 +86,11 @@ impl<'a> Provision<'a> {
         bytes(&self.claim["spec"]["resources"]["requests"]["storage"])
     }
 
-    /// What the volume is to be a copy of.
+    /// The source of a new volume's content.
     ///
     /// # Errors
-    /// It cannot be one, or the driver cannot do that; upstream's words, as for all that follows.
+    /// If the source is invalid or the driver does not support it. This and the following methods
+    /// use upstream's messages.
     pub fn data_source(&self) -> Result<Option<DataSource>, String> {
         let spec = &self.claim["spec"];
         let source = match &spec["dataSource"] {
@@ -131,7 +132,7 @@ impl<'a> Provision<'a> {
         self.parameters().secret(PROVISIONER)
     }
 
-    /// The message that has the driver make the volume. It may hold secrets: never log it.
+    /// The CreateVolume request. It may hold secrets: never log it.
     ///
     /// # Errors
     /// There can be no such volume.
@@ -192,7 +193,7 @@ impl<'a> Provision<'a> {
         modes.map(one).collect()
     }
 
-    /// Whether what the driver has made is what was asked for.
+    /// Checks that the created volume satisfies the request.
     ///
     /// # Errors
     /// It is not.
@@ -209,7 +210,7 @@ impl<'a> Provision<'a> {
         Ok(())
     }
 
-    /// The PersistentVolume of what the driver has made.
+    /// The PersistentVolume for the created volume.
     ///
     /// # Errors
     /// The class names a Secret wrongly.

@@ -1,5 +1,5 @@
-//! What a driver's controller is told to attach a volume to a node and to detach it, and what the
-//! VolumeAttachment says of that: external-attacher's.
+//! ControllerPublishVolume and ControllerUnpublishVolume requests, and the VolumeAttachment's
+//! status, as in external-attacher.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::access_mode::capability_of;
 use crate::{CallError, DriverCapabilities, text};
 
-/// A VolumeAttachment's annotation: what the driver calls the node, for when nobody else says it.
+/// A VolumeAttachment annotation with the driver's node id, used as a fallback.
 pub const NODE_ID: &str = "csi.alpha.kubernetes.io/node-id";
 
 /// The finalizer of VolumeAttachments that may be attached, and of their PersistentVolumes.
@@ -22,7 +22,7 @@ pub fn attacher_finalizer(driver: &str) -> String {
     format!("external-attacher/{name}{end}")
 }
 
-/// What a driver calls a node, as the CSINode says.
+/// A driver's node id, from the CSINode.
 pub fn node_id<'a>(csi_node: &'a Value, driver: &str) -> Option<&'a str> {
     let mut drivers = csi_node["spec"]["drivers"].as_array().into_iter().flatten();
     drivers.find(|own| own["name"] == driver)?["nodeID"].as_str()
@@ -37,7 +37,7 @@ pub(crate) fn secret_ref(secret: &Value) -> Option<ObjectKey> {
     secret.is_object().then(|| ObjectKey::new(text(&secret["namespace"]), text(&secret["name"])))
 }
 
-/// The message that has a PersistentVolume attached. It may hold secrets: never log it.
+/// The ControllerPublishVolume request. It may hold secrets: never log it.
 ///
 /// # Errors
 /// Its access modes do not go together.
@@ -60,7 +60,7 @@ pub fn publish_request(
     }))
 }
 
-/// The message that has a PersistentVolume detached. It may hold secrets: never log it.
+/// The ControllerUnpublishVolume request. It may hold secrets: never log it.
 pub fn unpublish_request(
     volume: &Value,
     node_id: &str,
@@ -75,7 +75,7 @@ pub fn attached(answer: &Value) -> Value {
     json!({"attached": true, "attachmentMetadata": answer["publish_context"], "attachError": null})
 }
 
-/// What a VolumeAttachment says of an error (`attachError`, `detachError`).
+/// The `attachError` or `detachError` of a VolumeAttachment.
 pub fn volume_error(why: &str, error: Option<&CallError>, now: &str) -> Value {
     json!({"message": why, "time": now, "errorCode": error.map(|error| error.code)})
 }

@@ -1,5 +1,5 @@
-//! Where a driver may make a volume, and which nodes can reach it then: upstream's
-//! `GenerateAccessibilityRequirements`, as external-provisioner has it without options.
+//! Volume topology: where to provision, and the resulting node affinity. Follows
+//! `GenerateAccessibilityRequirements` of external-provisioner with default options.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
@@ -10,31 +10,31 @@ use serde_json::{Value, json};
 
 use crate::text;
 
-/// A place: labels of nodes, all of which hold there.
+/// A topology: node labels that must all match.
 pub type Segments = BTreeMap<String, String>;
 
-/// Whether a volume may be anywhere that its class allows, or only where its first Pod is.
+/// Whether the selected node's topology is required or only preferred.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Strictness {
-    /// Anywhere; where the Pod is if that can be.
+    /// Any allowed topology, preferably that of the Pod's node.
     #[default]
     Preferred,
-    /// Where the Pod is (`--strict-topology`).
+    /// Only the topology of the Pod's node (`--strict-topology`).
     Strict,
 }
 
-/// What there is to choose from.
+/// The candidate topologies for a volume.
 #[derive(Clone, Debug, Default)]
 pub struct Places {
-    /// Where the claim's first Pod goes, if that is known.
+    /// The topology of the selected node, if there is one.
     pub selected: Option<Segments>,
-    /// Where the driver's nodes are.
+    /// The topologies of all the driver's nodes.
     pub all: Vec<Segments>,
-    /// Whether others than the selected one will do.
+    /// Whether the selected node's topology is required or only preferred.
     pub strictness: Strictness,
 }
 
-/// The place of a node with these labels by a driver's topology keys; `None`: it has not all.
+/// A node's topology for a driver's keys; `None` if a label is missing.
 pub fn place<'a>(
     labels: &BTreeMap<String, String>,
     keys: impl Iterator<Item = &'a str>,
@@ -132,7 +132,7 @@ pub(crate) fn node_affinity(accessible: &Value) -> Option<Value> {
     (!terms.is_empty()).then(|| json!({"required": {"nodeSelectorTerms": terms}}))
 }
 
-/// The keys that a driver has on a node, as its CSINode says.
+/// A driver's topology keys on a node, from its CSINode.
 pub fn topology_keys<'a>(csi_node: &'a Value, driver: &str) -> BTreeSet<&'a str> {
     let mut drivers = csi_node["spec"]["drivers"].as_array().into_iter().flatten();
     let own = drivers.find(|own| own["name"] == driver);

@@ -1,4 +1,4 @@
-//! Which network policies keep one Pod from another.
+//! Explains which network policies block a connection between two Pods.
 
 use alloc::format;
 use alloc::string::String;
@@ -13,13 +13,13 @@ use crate::{Finding, Snapshot};
 /// Why a Pod does not reach a port of another: `FROM TO:PORT`, each `NAME` or `NAMESPACE/NAME`.
 ///
 /// # Errors
-/// When a Pod does not exist or has no address, or the words are none of this form.
+/// If a Pod does not exist or has no address, or the arguments are malformed.
 pub fn connection(
     words: &[String],
     namespace: &str,
     cluster: &Snapshot,
 ) -> Result<Finding, String> {
-    let form = || String::from("which connection? FROM TO:PORT, such as web db:5432");
+    let form = || String::from("expected FROM TO:PORT, such as web db:5432");
     let [from, to] = words else { return Err(form()) };
     let (to, port) = to.rsplit_once(':').ok_or_else(form)?;
     let port: u16 = port.parse().map_err(|_| form())?;
@@ -49,9 +49,9 @@ fn between(
     let whom = format!("TCP port {port} of pod/{}", to.name());
     Ok(match causes.is_empty() {
         true => {
-            let free = format!("is free to connect to {whom}: no network policy forbids it");
+            let free = format!("can connect to {whom}: no network policy denies it");
             from.finding(&free).because(unread)
         }
-        false => from.finding(&format!("may not connect to {whom}")).because(causes),
+        false => from.finding(&format!("is not allowed to connect to {whom}")).because(causes),
     })
 }

@@ -1,12 +1,11 @@
-//! Why an object is not as people want it, and what would help: `knarr why`. Which way a connection
-//! takes, and where it ends: `knarr trace`.
+//! Troubleshooting: `knarr why` explains why an object is unhealthy and suggests a fix;
+//! `knarr trace` follows the path of a connection.
 //!
-//! [`why`], [`denied`], [`connection`] and [`trace`] are functions of what is known of the cluster.
-//! What they need turns up as they look, so a [`Snapshot`] notes every path that it was asked for
-//! and does not have. The caller's duty: read those, and ask again until nothing is missing.
+//! [`why`], [`denied`], [`connection`] and [`trace`] are pure functions of a [`Snapshot`]. They
+//! discover what they need as they run, so the snapshot records every missing API path. The caller
+//! must fetch those and call again until nothing is missing.
 //!
-//! What is known about a kind is a row of [`EXPLAINERS`]; deletion and conditions are the same for
-//! all kinds.
+//! Each kind has an entry in [`EXPLAINERS`]; deletion and conditions are handled generically.
 #![no_std]
 
 extern crate alloc;
@@ -133,7 +132,7 @@ pub(crate) fn list<'a>(
     tree.pointer(pointer).and_then(Value::as_array).into_iter().flatten()
 }
 
-/// Why an object is not as it should be.
+/// Explains why an object is not healthy.
 ///
 /// # Errors
 /// When it cannot be read, or does not exist.
@@ -151,7 +150,7 @@ pub fn why(target: &Target, cluster: &Snapshot) -> Result<Finding, String> {
     let explainer = EXPLAINERS.iter().find(|(resource, _)| *resource == target.resource);
     let finding = explainer.and_then(|(_, explain)| explain(&object, cluster));
     let finding = finding.or_else(|| unmet_conditions(&object));
-    Ok(finding.unwrap_or_else(|| object.finding("is as it should be, as far as can be seen")))
+    Ok(finding.unwrap_or_else(|| object.finding("has no known problems")))
 }
 
 /// What an object says about itself, where conditions are as the API conventions have them.
@@ -175,8 +174,8 @@ fn node(node: &Object<'_>, _: &Snapshot) -> Option<Finding> {
     let name = node.name();
     let silent = node.condition_is("Ready", "Unknown").map(|_| {
         let since = node.condition("Ready").map_or("", |ready| text(ready, "/lastTransitionTime"));
-        Finding::new(format!("its agent has not been heard of since {since}"))
-            .remedy("see whether the machine runs, reaches the API server, and runs `knarr agent`")
+        Finding::new(format!("its kubelet stopped posting status; unreachable since {since}"))
+            .remedy("check that the machine is up, reaches the API server, and runs `knarr agent`")
     });
     let unready = node.condition_is("Ready", "False").map(Finding::new);
     let pressure = ["MemoryPressure", "DiskPressure", "PIDPressure"].into_iter();
@@ -184,10 +183,10 @@ fn node(node: &Object<'_>, _: &Snapshot) -> Option<Finding> {
     let pressure = pressure.map(|(kind, message)| Finding::new(format!("{kind}: {message}")));
     let cordoned =
         (node.tree.pointer("/spec/unschedulable") == Some(&Value::Bool(true))).then(|| {
-            Finding::new("it is cordoned: no new Pods come to it")
+            Finding::new("it is cordoned: new Pods are not scheduled to it")
                 .remedy(format!("kubectl uncordon {name}"))
         });
     let causes: Vec<Finding> =
         silent.into_iter().chain(unready).chain(pressure).chain(cordoned).collect();
-    (!causes.is_empty()).then(|| node.finding("does not take Pods as it could").because(causes))
+    (!causes.is_empty()).then(|| node.finding("is not fully available for Pods").because(causes))
 }

@@ -1,4 +1,4 @@
-//! Which object is meant by `deploy/web`.
+//! Resolves an argument such as `deploy/web` to an object.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -11,25 +11,25 @@ use crate::{Object, Snapshot};
 
 const DEFINITIONS: Resource = Resource::new("apiextensions.k8s.io/v1", "customresourcedefinitions");
 
-/// An object that somebody asks about.
+/// The object to explain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
-    /// The kind as it stands in sentences: `pod`.
+    /// The kind's singular name: `pod`.
     pub kind: String,
     /// Plural and group: `deployments.apps`.
     pub resource: String,
     /// Its name.
     pub name: String,
-    /// Where the API has it.
+    /// Its API path.
     pub path: String,
 }
 
-/// Why nobody knows which object is meant.
+/// Why the arguments do not identify an object.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TargetError {
-    /// The words are not `KIND/NAME`.
+    /// The arguments are not `KIND/NAME`.
     Form,
-    /// There is no such kind, or it is not known yet: [`Snapshot::take_missing`] tells.
+    /// The kind does not exist, or is not known yet: see [`Snapshot::take_missing`].
     Kind(String),
 }
 
@@ -38,14 +38,15 @@ impl core::error::Error for TargetError {}
 impl fmt::Display for TargetError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Form => f.write_str("which object? KIND/NAME or KIND NAME, such as pod/web"),
+            Self::Form => f.write_str("expected KIND/NAME or KIND NAME, such as pod/web"),
             Self::Kind(word) => write!(f, "the server doesn't have a resource type {word:?}"),
         }
     }
 }
 
 impl Target {
-    /// Finds the kind by any name that kubectl takes: plural, singular, short, with its group.
+    /// Resolves the kind by any name that kubectl accepts: plural, singular, short or with its
+    /// group.
     ///
     /// # Errors
     /// [`TargetError`].

@@ -1,4 +1,4 @@
-//! Who asks: the namespaces of the Pods on a node, by their addresses.
+//! Maps the IP addresses of a node's Pods to their namespaces, to identify DNS clients.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -41,10 +41,10 @@ pub struct Clients {
 }
 
 impl Clients {
-    /// Takes a watch item of the node's Pods in.
+    /// Applies a watch event for the node's Pods.
     ///
     /// # Errors
-    /// When an object is no Pod.
+    /// If the object is not a Pod.
     pub fn apply(&mut self, change: &Change) -> Result<(), serde_json::Error> {
         match change {
             Change::Put(bytes, _) => {

@@ -1,4 +1,4 @@
-//! What the zone says about a name.
+//! The results of a lookup in the cluster zone.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -22,7 +22,7 @@ pub enum Record {
     Text(String),
     /// SRV, of priority 0.
     Service {
-        /// Its share among its kin.
+        /// The SRV weight.
         weight: u16,
         /// The port.
         port: u16,
@@ -35,7 +35,7 @@ pub enum Record {
         domain: String,
         /// The version of the zone.
         serial: u32,
-        /// For how long "no" is remembered, in seconds.
+        /// The negative caching TTL, in seconds.
         least: u32,
     },
 }
@@ -55,7 +55,7 @@ impl Record {
         }
     }
 
-    /// Whether who asks for records of type `kind` wants this one.
+    /// Whether this record answers a query of type `wanted`.
     pub fn is_wanted(&self, wanted: u16) -> bool {
         matches!(wanted, kind::ANY) || self.kind() == wanted || matches!(self, Self::Alias(_))
     }
@@ -78,20 +78,20 @@ impl fmt::Display for Record {
     }
 }
 
-/// What is known about a name.
+/// The result of a lookup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Found {
-    /// It is there; its records of every type (none: the name is only a place in the tree), and
-    /// hosts that records name, with their addresses.
+    /// The name exists. Holds its records of all types (none for an empty non-terminal), and the
+    /// addresses of the hosts that they name.
     Name {
         /// Its own.
         records: Vec<Record>,
-        /// Those of the hosts it names.
+        /// The addresses of the hosts that the records name.
         hosts: Vec<(String, IpAddr)>,
     },
-    /// It is of the zone, and not there.
+    /// The name is in the zone but does not exist.
     Nothing,
-    /// It is none of the zone's.
+    /// The name is outside the zone.
     Elsewhere,
 }
 

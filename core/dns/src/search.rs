@@ -1,15 +1,15 @@
-//! The search path in one round.
+//! Autopath: server-side search path resolution, as in CoreDNS.
 //!
-//! A client with `ndots:5` asks for `example.com` as `example.com.<ns>.svc.cluster.local` first,
-//! then down its search path, each a round trip. Whoever knows the client's path can walk it for
-//! the client: the answer is an alias to the name that was found (as CoreDNS's autopath does).
+//! A client with `ndots:5` first tries `example.com` as `example.com.<ns>.svc.cluster.local`, then
+//! the rest of its search path, at one round trip each. A server that knows the search path can
+//! walk it instead, and answer with a CNAME to the name that it found.
 
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-/// The names that a client in `namespace` which asked for `name` would ask for next, in order;
-/// `None` when that is not how its search path begins. `outer` are the search domains of the node.
+/// The names that a client in `namespace` would try after `name`, in order; `None` if `name` is not
+/// the start of its search path. `outer` holds the node's search domains.
 pub fn search_path(
     name: &str,
     namespace: &str,

@@ -1,5 +1,5 @@
-//! Extended resources that DeviceClasses stand for: a Pod that requests `example.com/gpu: 1` gets a
-//! claim for a device of the class which has that name.
+//! Extended resources backed by DRA: a Pod that requests `example.com/gpu: 1` gets a claim for a
+//! device of the DeviceClass with that extended resource name.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -18,13 +18,13 @@ pub const EXTENDED_CLAIM_ANNOTATION: &str = "resource.kubernetes.io/extended-res
 /// Before the name of a DeviceClass: the resource that each class stands for.
 const CLASS_PREFIX: &str = "deviceclass.resource.kubernetes.io/";
 
-/// Whether a class may stand for a resource of this name.
+/// Whether a name is an extended resource that a class can back.
 pub fn is_extended_resource(name: &str) -> bool {
     let is_own = !name.contains("kubernetes.io/") && !name.starts_with("requests.");
     name.starts_with(CLASS_PREFIX) || name.contains('/') && is_own
 }
 
-/// The class that stands for a resource; of several the newest.
+/// The class that backs a resource; the newest if there are several.
 pub fn class_of_resource<'a>(classes: &'a Classes, resource: &str) -> Option<&'a DeviceClass> {
     if let Some(name) = resource.strip_prefix(CLASS_PREFIX) {
         return classes.get(name);
@@ -41,13 +41,13 @@ pub struct ExtendedRequests {
     pub container: String,
     /// Its place among the Pod's init containers and containers.
     pub index: usize,
-    /// Whether it ends before those after it begin.
+    /// Whether it exits before the next container starts.
     pub is_short_lived: bool,
-    /// The place of each among all its requests in the order of their names, and how many it wants.
+    /// For each resource, its index among the container's requests sorted by name, and the count.
     pub resources: BTreeMap<String, (usize, i64)>,
 }
 
-/// What is written of a claim for extended resources.
+/// The content of a claim for extended resources.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ExtendedClaim {
     /// Its `spec.devices.requests`.
@@ -57,8 +57,9 @@ pub struct ExtendedClaim {
 }
 
 impl ExtendedClaim {
-    /// A claim for what containers want of these resources, each with its class. An init container
-    /// uses the devices of those that run after it, and more only if these are too few.
+    /// Builds a claim for the containers' requests; `resources` maps each resource to its class. An
+    /// init container reuses the devices of later containers, and requests more only if those are
+    /// too few.
     pub fn new(containers: &[ExtendedRequests], resources: &BTreeMap<&str, &str>) -> Self {
         let mut claim = Self::default();
         for (resource, class) in resources {

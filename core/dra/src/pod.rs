@@ -1,4 +1,4 @@
-//! Which claims a Pod uses (upstream's package `resourceclaim`).
+//! Resolves the ResourceClaims of a Pod (upstream's package `resourceclaim`).
 
 use alloc::borrow::ToOwned;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -17,13 +17,13 @@ pub const EXTENDED_CLAIM: &str = "<extended-resources>";
 /// The claim behind an entry of a Pod's `spec.resourceClaims`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClaimName<'a> {
-    /// One that somebody made.
+    /// An existing claim, referenced by name.
     Given(&'a str),
     /// One that was made for the Pod.
     Generated(&'a str),
     /// None is needed.
     Nothing,
-    /// It is to be made from its template.
+    /// The claim has yet to be created from its template.
     Pending,
 }
 
@@ -76,7 +76,7 @@ pub fn is_for_pod(
 /// `is_generated`: the claim was made for the Pod.
 ///
 /// # Errors
-/// The Pod may not have these devices, or there are none; upstream's texts.
+/// If the claim is not allocated or the Pod may not use it, with upstream's message.
 pub fn drivers_to_prepare(
     pod: &Value,
     claim: &Value,
@@ -111,17 +111,17 @@ pub fn drivers_to_prepare(
 /// A device that its driver has made ready for a claim.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PreparedDevice {
-    /// The requests that it was allocated for; none: all.
+    /// The requests that it was allocated for; empty means all.
     pub requests: Vec<String>,
-    /// What the container runtime is to be told.
+    /// The CDI device names for the container runtime.
     pub cdi_devices: Vec<String>,
-    /// Whose it is.
+    /// The driver's name.
     pub driver: String,
     /// The pool that it is in.
     pub pool: String,
     /// Its name there.
     pub device: String,
-    /// Which part of it, if others may have some.
+    /// Identifies the share, if the device is shared.
     pub share_id: Option<String>,
 }
 

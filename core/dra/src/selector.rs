@@ -1,4 +1,4 @@
-//! CEL selectors of devices (upstream's `cel` package): what they see, and what they may cost.
+//! CEL device selectors (upstream's `cel` package): their variables and cost limit.
 
 use alloc::boxed::Box;
 use alloc::format;
@@ -64,9 +64,9 @@ fn max_elements(path: &[Arc<str>]) -> Option<u64> {
 /// Why an expression cannot be a selector.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CheckError {
-    /// It is no expression about a device.
+    /// The expression is not a valid device selector.
     Invalid(String),
-    /// It could cost too much.
+    /// Its estimated cost exceeds the limit.
     TooComplex,
 }
 
@@ -108,10 +108,10 @@ fn compile(expression: &str) -> Result<Ast, String> {
 }
 
 impl Selector {
-    /// What an expression costs at most.
+    /// The maximum estimated cost of an expression.
     ///
     /// # Errors
-    /// It is none.
+    /// If the expression is invalid.
     pub fn max_cost(expression: &str) -> Result<u64, String> {
         let sizes =
             |path: &[Arc<str>], _: &Type| max_elements(path).map(|max| Estimate { min: 0, max });

@@ -1,12 +1,12 @@
-//! What etcd keeps in its database, and how that is the items of a snapshot of ours.
+//! Converts between etcd's database layout and the items of a knarr snapshot.
 //!
-//! The bucket `key` holds every version of every key since the last compaction, by revision and
-//! place in it; `meta` the numbers, `lease` the leases. A setting of ours is a pair of the bucket
-//! that its name begins with, as [`crate::auth`] has it.
+//! The bucket `key` holds every version since the last compaction, by revision and sub-revision;
+//! `meta` holds the counters and `lease` the leases. A knarr setting maps to a pair in the bucket
+//! named by its prefix, as in [`crate::auth`].
 //!
-//! What etcd can read back begins with one number, its compaction, where we have two (see
-//! [`Keyspace::oldest_readable`](knarr_mvcc_core::Keyspace::oldest_readable)): the higher one is
-//! written, and what is read has both there. A watcher that wants more starts anew.
+//! etcd has one compaction revision where knarr has two bounds (see
+//! [`Keyspace::oldest_readable`](knarr_mvcc_core::Keyspace::oldest_readable)). Export writes the
+//! higher one, and import sets both to it. A watcher that needs older revisions must relist.
 
 mod read;
 
@@ -110,7 +110,7 @@ impl Image {
         image
     }
 
-    /// The last compaction, as etcd means it: the oldest revision that can be read.
+    /// etcd's compaction revision: the oldest readable one.
     pub fn compacted(&self) -> Revision {
         self.compacted
     }
@@ -125,11 +125,11 @@ impl Image {
         Writer::new(others.chain([(KEY.into(), versions)]))
     }
 
-    /// etcd's `HashKV` at a revision that can be read: the sum of all versions since the
-    /// compaction, and of those before it that are still the newest of their keys.
+    /// etcd's `HashKV` at a readable revision: the checksum of all versions since the compaction,
+    /// and of earlier ones that are still their key's latest.
     ///
-    /// It is etcd's number where the history is whole: of what lies before the compaction, we do
-    /// not know the place that several changes of one revision had among them.
+    /// It equals etcd's value if the history is complete. For compacted history, the order of
+    /// several changes within one revision is unknown.
     pub fn hash_kv(&self, at: Revision) -> u32 {
         let entries = &self.versions.0;
         let seen = &entries[..entries.partition_point(|entry| entry.revision <= at)];

@@ -1,14 +1,14 @@
-//! Who owns which fields of an object, and server-side apply (KEP-555): upstream's
-//! structured-merge-diff and `apimachinery/pkg/util/managedfields`.
+//! Managed fields and server-side apply (KEP-555): upstream's structured-merge-diff and
+//! `apimachinery/pkg/util/managedfields`.
 //!
-//! Every write goes through a [`FieldManager`], before admission: [`FieldManager::update`] takes
-//! note of what a client has changed, [`FieldManager::apply`] merges a configuration into the live
-//! object and removes what its manager no longer applies and nobody else owns. Both leave the
-//! result in `metadata.managedFields`.
+//! Every write passes through a [`FieldManager`] before admission. [`FieldManager::update`] records
+//! the fields that a client changed. [`FieldManager::apply`] merges a configuration into the live
+//! object, and removes fields that its manager no longer applies and no other manager owns. Both
+//! update `metadata.managedFields`.
 //!
-//! The caller's duties: objects as they would be stored (defaulted, normalised) but for the applied
-//! configuration, which is as it was sent; and [`keep_times`] once the object is complete, so that
-//! a write that changes nothing is none.
+//! The caller must pass objects in stored form (defaulted, normalised), but the applied
+//! configuration as it was sent. It must call [`keep_times`] on the final object, so that a write
+//! without changes stays a no-op.
 
 #![no_std]
 
@@ -66,36 +66,37 @@ pub trait Versions {
     fn convert(&self, object: &Value, from: &str, to: &str) -> Value;
 }
 
-/// Fields that the server keeps from being written through a resource, so that nobody comes to own
-/// them by that. Paths are of names with dots between them.
+/// The fields that writes through a resource cannot change, and therefore cannot own. Paths are
+/// dot-separated.
 #[derive(Clone, Copy, Debug)]
 pub enum ResetFields {
-    /// All may be written but these and what is below them.
+    /// Everything is writable except these fields and their children.
     Except(&'static [&'static str]),
-    /// Nothing may be written but these and what is below them; `*` is any element of a list.
+    /// Only these fields and their children are writable; `*` matches any list element.
     Only(&'static [&'static str]),
 }
 
-/// Keeps account of the fields of one object in one request.
+/// Tracks the field ownership of one object during one request.
 pub struct FieldManager<'a> {
     /// Describes the types.
     pub schema: &'a Schema,
     /// The versions of the object.
     pub versions: &'a dyn Versions,
-    /// `apiVersion` that the request speaks.
+    /// The request's `apiVersion`.
     pub api_version: &'a str,
-    /// Kind that the request speaks of.
+    /// The request's kind.
     pub kind: &'a str,
-    /// Which subresource is written; empty for the object itself.
+    /// The subresource being written; empty for the object itself.
     pub subresource: &'a str,
-    /// What the resource keeps from being written.
+    /// The fields that writes through a resource cannot change, and therefore cannot own. Paths are
+    /// dot-separated.
     pub reset: ResetFields,
     /// The time, RFC 3339 in whole seconds.
     pub now: &'a str,
 }
 
 impl FieldManager<'_> {
-    /// Notes in `new` who owns its fields after `manager` has created or updated it.
+    /// Updates the managed fields of `new` after a create or update by `manager`.
     ///
     /// `given` is the `metadata.managedFields` of the request, which `new` has no more: clients may
     /// change or clear them.
@@ -271,15 +272,15 @@ fn set_managed_fields(object: &mut Value, entries: Vec<Entry>) {
     }
 }
 
-/// What is wrong with `metadata.managedFields` that somebody made.
+/// Validates client-supplied `metadata.managedFields`.
 ///
 /// # Errors
-/// The reason, in upstream's words.
+/// If the fields are invalid, with upstream's message.
 pub fn validate(managed_fields: &Value) -> Result<(), String> {
     managers::decode(managed_fields).map(drop)
 }
 
-/// Puts the times of `live` back into `new`, if they are all that differs.
+/// Restores the timestamps of `live` in `new`, if nothing else differs.
 pub fn keep_times(live: &Value, new: &mut Value) {
     let (old, managed) = (&live["metadata"]["managedFields"], &new["metadata"]["managedFields"]);
     let (Value::Array(old), Value::Array(managed)) = (old, managed) else { return };

@@ -1,5 +1,5 @@
-//! Merging what a mutating admission policy says into an object: nobody owns its fields by that
-//! (upstream's `policy/mutating/patch/smd.go`).
+//! Merges a mutating admission policy's apply configuration into an object without recording
+//! ownership (upstream's `policy/mutating/patch/smd.go`).
 
 use alloc::format;
 use alloc::string::String;
@@ -13,11 +13,11 @@ use crate::set::shown;
 use crate::typed::{Form, Type, field_element};
 use crate::validate::{entry, validate};
 
-/// The object with what an apply configuration says. Atomic lists and maps cannot be in it: one
-/// that names a part of them would take away the rest.
+/// Merges an apply configuration into an object. Atomic lists and maps are rejected, because naming
+/// a part of one would drop the rest.
 ///
 /// # Errors
-/// Why the configuration is none of the type, in upstream's words.
+/// If the configuration does not match the type, with upstream's message.
 pub fn merge_patch(
     schema: &Schema,
     id: TypeId,

@@ -1,5 +1,5 @@
-//! The `scale` subresource shows another kind than its object: `spec.replicas` of both is one
-//! field, and so are its owners.
+//! Field ownership for the `scale` subresource: `spec.replicas` of the Scale and of its parent are
+//! one field with the same managers.
 
 use alloc::borrow::ToOwned;
 use alloc::vec::Vec;
@@ -12,7 +12,7 @@ use crate::{Versions, set};
 const SCALE: &str = "autoscaling/v1";
 const REPLICAS: [&str; 2] = ["spec", "replicas"];
 
-/// Carries owners between an object and its scale.
+/// Maps field ownership between an object and its Scale.
 pub struct Scale<'a> {
     /// The versions of the object.
     pub versions: &'a dyn Versions,
@@ -21,14 +21,14 @@ pub struct Scale<'a> {
 }
 
 impl Scale<'_> {
-    /// `metadata.managedFields` of the scale, by that of its object.
+    /// The Scale's `metadata.managedFields`, derived from its object's.
     pub fn of_object(&self, managed_fields: &Value) -> Value {
         let entries = self.known(managed_fields).into_iter();
         let entries = entries.filter(|entry| set::has(&entry.fields, &REPLICAS));
         managers::encode(entries.map(|entry| Self::in_version(entry, SCALE)).collect())
     }
 
-    /// `metadata.managedFields` of the object, with who owns the replicas by that of its scale.
+    /// The object's `metadata.managedFields`, with the owners of the replicas taken from its Scale.
     pub fn to_object(&self, of_object: &Value, of_scale: &Value) -> Value {
         let mut scale = managers::trusted(of_scale.clone());
         let mut out = self.known(of_object);

@@ -1,4 +1,4 @@
-//! The FlowSchemas and priority levels that every cluster has, and how they are kept.
+//! The default FlowSchemas and priority levels, and their reconciliation.
 
 use alloc::vec::Vec;
 
@@ -10,7 +10,7 @@ pub(crate) const MANDATORY: [&str; 2] = ["exempt", "catch-all"];
 /// Whether an object is kept as it is here; whoever changes it says `false`.
 const AUTO_UPDATE: &str = "apf.kubernetes.io/autoupdate-spec";
 
-/// Each of them, as it is created.
+/// The default objects in their initial form.
 pub fn defaults() -> impl Iterator<Item = Value> {
     TABLE.lines().filter(|line| !line.starts_with('#')).map(|line| {
         let mut words = line.splitn(3, ' ');
@@ -28,7 +28,7 @@ pub(crate) fn mandatory(kind: &str, name: &str) -> Option<Value> {
     if MANDATORY.contains(&name) { defaults().find(is_meant) } else { None }
 }
 
-/// Those that are missing, or differ from what they are to be: what is to be written.
+/// The default objects that are missing or differ, and must be written.
 pub fn due(found: impl Fn(&str, &str) -> Option<Value>) -> Vec<Value> {
     let differs = |wanted: &Value| {
         let word = |pointer: &str| wanted.pointer(pointer).and_then(Value::as_str);

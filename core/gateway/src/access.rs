@@ -1,4 +1,4 @@
-//! Which clients a rule of an Ingress serves.
+//! Client access control for Ingress rules.
 
 use alloc::boxed::Box;
 use alloc::sync::Arc;
@@ -6,15 +6,15 @@ use core::net::IpAddr;
 
 use knarr_api_core::ingress_annotations::{Review, SourceFilter};
 
-/// Which clients a rule serves.
+/// The clients that a rule serves.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Access {
     /// All.
     #[default]
     Open,
-    /// Those that pass the source lists.
+    /// Clients that pass the source lists.
     Filtered(Arc<SourceFilter>),
-    /// None. The rule stays in the table, so that its requests reach no less specific rule.
+    /// No client. The rule stays in the table, so that its requests reach no less specific rule.
     Refused,
 }
 

@@ -1,5 +1,4 @@
-//! Certificates that clients of HTTPS listeners have to have, as a Gateway wants it
-//! (`spec.tls.frontend`).
+//! Client certificate validation (mTLS) on a Gateway's HTTPS listeners (`spec.tls.frontend`).
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
@@ -12,12 +11,12 @@ use knarr_kube_proxy_core::Key;
 use crate::cluster::{Cluster, Id, Kind};
 use crate::facts::{ClientValidation, GROUP, Gateway, ObjectReference};
 
-/// Whose certificates clients have to have.
+/// The client certificate validation of a listener.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ClientTls {
     /// Authorities, PEM.
     pub authorities: Box<str>,
-    /// Whether others are refused; else every client is served, as if nobody had asked.
+    /// Whether clients without a valid certificate are rejected. Otherwise all clients are served.
     pub is_required: bool,
 }
 
@@ -70,7 +69,7 @@ pub(crate) fn find<C: Clone + PartialEq>(
         }
     }
     if authorities.is_empty() && problem.is_none() {
-        problem = Some(("InvalidCACertificateRef", "no authority is named".into()));
+        problem = Some(("InvalidCACertificateRef", "no CA certificate is referenced".into()));
     }
     let is_required = is_required(validation);
     let clients = ClientTls { authorities: authorities.into(), is_required };
@@ -84,7 +83,7 @@ fn authority<'a, C: Clone + PartialEq>(
     references: &mut BTreeSet<Id>,
 ) -> Result<&'a str, (&'static str, String)> {
     if !reference.is(("", "ConfigMap"), ("", "")) {
-        return Err(("InvalidCACertificateKind", "authorities are in ConfigMaps".into()));
+        return Err(("InvalidCACertificateKind", "CA certificates must be in ConfigMaps".into()));
     }
     let own = &gateway.metadata.namespace;
     let key = reference.key(own);

@@ -1,4 +1,4 @@
-//! BackendTLSPolicies: Services whose endpoints are spoken to over TLS, and by whom they are known.
+//! BackendTLSPolicy: TLS to a Service's endpoints, and how their certificates are verified.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
@@ -14,14 +14,14 @@ use crate::cluster::{Cluster, Id, Kind};
 use crate::facts::{GROUP, Policy};
 use crate::status::{Condition, conditions};
 
-/// How endpoints are spoken to over TLS.
+/// The TLS settings for connections to endpoints.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct BackendTls {
-    /// The name that they are asked for, and that their certificate is for.
+    /// The SNI name, which the backend's certificate must match.
     pub hostname: Box<str>,
-    /// Authorities, PEM; empty for those that the machine trusts.
+    /// The CA bundle in PEM; empty uses the system's roots.
     pub authorities: Box<str>,
-    /// Names of which the certificate must have one instead.
+    /// Subject alternative names, of which the certificate must have one instead of the hostname.
     pub names: Vec<AltName>,
 }
 
@@ -70,13 +70,13 @@ pub(crate) fn settings<C: Clone + PartialEq>(
     let mut authorities = String::new();
     for reference in &spec.ca_certificate_refs {
         if !reference.is(("", "ConfigMap"), ("", "")) {
-            return Err(("InvalidKind", "authorities are in ConfigMaps".into()));
+            return Err(("InvalidKind", "CA certificates must be in ConfigMaps".into()));
         }
         let key = Key::new(&policy.metadata.namespace, &reference.name);
         authorities.push_str(cluster.authority(&key)?);
     }
     if authorities.is_empty() && spec.well_known.as_deref() != Some("System") {
-        return Err(("InvalidCACertificateRef", "no authority is named".into()));
+        return Err(("InvalidCACertificateRef", "no CA certificate is referenced".into()));
     }
     let names = spec.subject_alt_names.iter().filter_map(|name| {
         let dns = name.hostname.clone().filter(|name| !name.is_empty()).map(AltName::Dns);
@@ -95,7 +95,7 @@ pub(crate) fn status<C: Clone + PartialEq>(
 ) -> Value {
     let found = match settings(policy, cluster) {
         Ok(_) if !is_used => {
-            let message = "an older policy is for the same port";
+            let message = "an older policy targets the same port";
             vec![Condition::bad("Accepted", "Conflicted", message), Condition::good("ResolvedRefs")]
         }
         Ok(_) => vec![Condition::good("Accepted"), Condition::good("ResolvedRefs")],

@@ -1,5 +1,5 @@
-//! The PROXY protocol, versions 1 and 2: a load balancer says before a connection's own bytes whose
-//! connection it is.
+//! The PROXY protocol, versions 1 and 2: a header in which a load balancer passes on the client's
+//! address.
 
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -10,11 +10,12 @@ const MAX_LINE: usize = 107;
 /// The beginning of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProxyHeader {
-    /// There is more to come.
+    /// More bytes are needed.
     Incomplete,
-    /// It is no such header.
+    /// The bytes are not a PROXY header.
     Invalid,
-    /// It is so long, and names the client; none where the balancer speaks for itself.
+    /// The header's length and the client's address; `None` for the load balancer's own
+    /// connections.
     Complete(usize, Option<SocketAddr>),
 }
 

@@ -1,7 +1,7 @@
-//! Which tracked UDP flows must be forgotten.
+//! Finds stale UDP conntrack entries to delete.
 //!
-//! A UDP flow never ends by itself while its client sends: one that was begun before its Service
-//! had endpoints, or goes to one that is gone, would stay wrong for good.
+//! A UDP flow never expires while its client sends. One that began before its Service had
+//! endpoints, or that goes to a removed endpoint, would otherwise stay broken.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -14,11 +14,11 @@ use knarr_api_core::reserved_ports::ReservedPorts;
 /// A tracked UDP flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Flow {
-    /// Who sends.
+    /// The source address and port.
     pub source: (IpAddr, u16),
-    /// Where to, as sent.
+    /// The original destination.
     pub destination: (IpAddr, u16),
-    /// Who answers.
+    /// The source of replies: the destination after NAT.
     pub answers: (IpAddr, u16),
 }
 
@@ -45,8 +45,8 @@ fn add(
     }
 }
 
-/// Those of `flows` that lead to nobody who serves, among the Services that changed. A Service
-/// that has nobody at all keeps its flows, as upstream does.
+/// The `flows` of changed Services whose endpoint is no longer serving. As upstream, a Service
+/// without any endpoints keeps its flows.
 pub fn stale<'a>(
     services: &Services,
     changed: impl IntoIterator<Item = &'a Key>,

@@ -1,5 +1,5 @@
-//! Which endpoints of a Service's port this node may choose: readiness, termination (KEP-1669),
-//! traffic policies, topology hints.
+//! Selects the endpoints that this node may use for a Service port: readiness, termination
+//! (KEP-1669), traffic policies, topology hints.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -12,7 +12,7 @@ use knarr_api_core::ip::Family;
 /// An endpoint's address and port.
 pub(crate) type Backend = (IpAddr, u16);
 
-/// Where this proxy is.
+/// The topology of the node that this proxy runs on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeTopology {
     /// The node's name.
@@ -28,7 +28,7 @@ pub(crate) struct Choice {
     pub cluster: Vec<Backend>,
     /// With policy Local.
     pub local: Vec<Backend>,
-    /// Whether there is anybody anywhere who would answer.
+    /// Whether the Service has a usable endpoint on any node.
     pub anybody: bool,
 }
 
@@ -88,7 +88,8 @@ pub(crate) fn choose(
 }
 
 impl Services {
-    /// The endpoints that Pods in some place get to by a port of a Service's cluster address.
+    /// The endpoints that Pods on a node with this topology reach through a Service port's cluster
+    /// IP.
     pub fn chosen(
         &self,
         key: &Key,

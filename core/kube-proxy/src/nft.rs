@@ -1,7 +1,7 @@
-//! nftables as values: what a table holds, in the words of the kernel, printable as `nft` would.
+//! nftables objects as values, in the kernel's terms and printable in `nft` syntax.
 //!
-//! Only what the packet path needs. A key is kept as the kernel's bytes: every field is padded to
-//! whole registers of four bytes.
+//! Covers only what the packet path needs. Keys are stored in the kernel's layout, with every field
+//! padded to whole four-byte registers.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -28,7 +28,7 @@ pub enum Field {
 }
 
 impl Field {
-    /// Bytes that it takes, padded.
+    /// Its padded size in bytes.
     pub fn size(self) -> usize {
         if self == Self::Address(Family::V6) { 16 } else { 4 }
     }
@@ -57,8 +57,8 @@ impl Field {
 /// Bytes of the longest key: two addresses, a protocol and a port.
 const LONGEST: usize = 40;
 
-/// A key or data, in place: a table of many thousands is planned without asking for memory for
-/// each. Shorter ones are followed by zeros.
+/// An inline, zero-padded key or value, so that planning a large table needs no allocation per
+/// element.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Bytes {
     bytes: [u8; LONGEST],
@@ -142,16 +142,16 @@ pub fn show(fields: &[Field], mut bytes: &[u8]) -> String {
     parts.join(" . ")
 }
 
-/// What a packet meets next.
+/// An nftables verdict.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
     /// It is dropped.
     Drop,
-    /// It goes on: behind the chain that it was sent from, or past this table's hook.
+    /// Returns to the calling chain, or leaves this table's hook.
     Return,
-    /// It goes through a chain and comes back.
+    /// Runs a chain and returns.
     Jump(String),
-    /// It goes through a chain and does not come back.
+    /// Continues in a chain without returning.
     Goto(String),
 }
 
@@ -166,16 +166,16 @@ impl Display for Verdict {
     }
 }
 
-/// Which address of a packet.
+/// The source or destination address of a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
-    /// Where it comes from.
+    /// The source address.
     Source,
-    /// Where it goes.
+    /// The destination address.
     Destination,
 }
 
-/// Whether a match is meant as it stands.
+/// Whether a match is negated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sense {
     /// It is.
@@ -190,12 +190,12 @@ impl Sense {
     }
 }
 
-/// Where a register gets its content from.
+/// The source of a register's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Load {
     /// An address of the packet.
     Address(Family, Side),
-    /// The unspecified address: it stands for all of the node's.
+    /// The unspecified address, a wildcard for all the node's addresses.
     AnyAddress(Family),
     /// The transport protocol.
     Protocol,
@@ -208,7 +208,7 @@ pub enum Load {
         /// The smallest.
         base: u32,
     },
-    /// What was noted with the packet.
+    /// The value stored in the packet by [`Statement::Note`].
     Noted,
 }
 
@@ -262,21 +262,21 @@ pub enum Statement {
     Family(Family),
     /// It opens a connection.
     NewConnection,
-    /// It answers what came the other way.
+    /// Matches packets in the reply direction.
     Reply,
-    /// It is about another connection, or part of none (neighbour discovery).
+    /// Matches related and untracked packets (such as neighbour discovery).
     RelatedOrUntracked,
-    /// Its destination was translated.
+    /// Matches packets whose destination was translated (DNAT).
     Translated,
-    /// It came in by a link whose name begins with this.
+    /// Matches input interfaces with this name prefix.
     FromLinks(String),
-    /// It came in by another link than the loopback one.
+    /// Matches any input interface but loopback.
     FromOutside,
     /// It is long enough to have a destination port, if its protocol has ports.
     HasPort,
     /// One of its addresses is this node's.
     LocalAddress(Family, Side),
-    /// No route leads back to its source by the link that it came in by.
+    /// Matches packets that fail the reverse path check.
     NoWayBack,
     /// One of its addresses lies in a range.
     Range(Side, Sense, Cidr),
@@ -284,30 +284,29 @@ pub enum Statement {
     Member(Vec<Load>, Sense, Set),
     /// The loaded key's verdict.
     Dispatch(Vec<Load>, Set),
-    /// Some of these bits of its mark are set.
+    /// Matches if any of these mark bits is set.
     Marked(u32),
-    /// These bits of its mark are set from here on.
+    /// Sets these mark bits.
     Mark(u32),
-    /// These bits of its mark, which are set, are not from here on.
+    /// Clears these mark bits, which must be set.
     Unmark(u32),
-    /// Its destination becomes what the map has for the loaded key.
+    /// DNAT to the map's value for the loaded key.
     Translate(Family, Vec<Load>, Set),
-    /// What the map has for the loaded key is noted with the packet, as its priority: that is a
-    /// place which nobody asks about the one packet that opens a connection. Without such a key the
-    /// rule does not fit.
+    /// Stores the map's value for the loaded key in the packet's priority, which is unused on the
+    /// first packet of a connection. The rule does not match if the key is missing.
     Note(Vec<Load>, Set),
-    /// Nothing is noted with the packet from here on.
+    /// Clears the value stored by [`Statement::Note`].
     Unnote,
-    /// What is noted becomes what the map has for the loaded key, for so many seconds. What the
-    /// map has already stays and only gets the time.
+    /// Stores the noted value in the map under the loaded key, with a timeout in seconds. An
+    /// existing element keeps its value and only has its timeout refreshed.
     Remember(Vec<Load>, Set, u32),
-    /// What the map has for the loaded key is forgotten.
+    /// Deletes the loaded key from the map.
     Forget(Vec<Load>, Set),
-    /// Its source becomes the outgoing link's address.
+    /// Masquerades to the outgoing link's address.
     Masquerade,
-    /// If it is of TCP, it is answered with a reset: that is not rationed as errors are.
+    /// Rejects TCP with a reset, which is not rate-limited as ICMP errors are.
     Reset,
-    /// It is answered with "port unreachable".
+    /// Rejects with ICMP port unreachable.
     Reject,
     /// A verdict.
     Go(Verdict),
@@ -363,7 +362,7 @@ pub fn show_rule(rule: &Rule) -> String {
     rule.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
 }
 
-/// Where a base chain is hooked in.
+/// The netfilter hook of a base chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hook {
     /// Before routing.
@@ -391,12 +390,12 @@ impl Hook {
     }
 }
 
-/// What a base chain is for.
+/// The type of a base chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
     /// To let pass or not.
     Filter,
-    /// To translate; only what opens a connection comes here.
+    /// NAT. It sees only the first packet of a connection.
     Nat,
 }
 
@@ -412,7 +411,7 @@ impl Purpose {
 pub struct Chain {
     /// Its name.
     pub name: String,
-    /// Where it is hooked in, with what priority; `None` for one that others send to.
+    /// The type, hook and priority of a base chain; `None` for a regular chain.
     pub base: Option<(Purpose, Hook, i32)>,
     /// Its rules, in order.
     pub rules: Vec<Rule>,
@@ -430,20 +429,20 @@ impl Display for Chain {
     }
 }
 
-/// What an element says beside being there.
+/// The data of a map element.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Value {
-    /// Nothing: it is in a set.
+    /// No data: a set member.
     Member,
     /// Data of a map.
     Data(Bytes),
     /// A verdict of a map.
     Verdict(Verdict),
-    /// The last key of the range that the key begins.
+    /// The end of the interval that the key starts.
     Until(Bytes),
-    /// The same in a map, and its number there.
+    /// An interval's end, and its index in a map.
     UntilIndex(Bytes, u32),
-    /// The same in a map of verdicts.
+    /// An interval's end, and its verdict in a map.
     UntilVerdict(Bytes, Verdict),
 }
 

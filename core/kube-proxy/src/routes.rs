@@ -1,10 +1,10 @@
-//! Which way Pods of other nodes are: each node's Pod ranges by way of its InternalIP (host-gw)
-//! where that is a neighbour on a link of this node, and else in packets to it (VXLAN-GPE, which
-//! has IP packets without frames inside): routers between nodes need not know of Pods. Where both
-//! nodes have told routers of theirs by BGP, packets go to the router as they are.
+//! Routes to the Pods of other nodes. A node on the same link is reached through its InternalIP
+//! (host-gw), others through a tunnel (VXLAN-GPE, which carries IP without Ethernet frames), so
+//! routers need no Pod routes. If both nodes advertise their ranges by BGP, packets go to the
+//! router unencapsulated.
 //!
-//! A node that has a WireGuard key sends other nodes' Pods nothing but what it has encrypted: a
-//! node without a key is not reached. Whether it has one is what its Node says, for all who ask.
+//! A node with a WireGuard key sends only encrypted traffic to remote Pods, so it cannot reach a
+//! node without a key. All nodes decide that from the Node object.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
@@ -16,33 +16,33 @@ use knarr_api_core::ip::{Cidr, Family};
 use crate::nodes::{Node, NodeTable};
 use crate::wireguard::{self, Peer};
 
-/// The annotation by which a Node says which ranges its links lead to, with commas: others cannot
-/// know which way it goes otherwise.
+/// A Node annotation with its comma-separated on-link subnets. Without it, others cannot tell which
+/// routes the node uses.
 pub const LINKS: &str = "network.knarr.io/links";
 
-/// The annotation by which a Node says which routers on its links have its Pod CIDRs by BGP, with
-/// commas. Both ends go by it, so that both have a tunnel or neither.
+/// A Node annotation with the comma-separated on-link routers that have its Pod CIDRs by BGP. Both
+/// ends use it, so that either both tunnel or neither does.
 pub const POD_ROUTERS: &str = "network.knarr.io/pod-routers";
 
-/// A range of Pod addresses, and how packets get there.
+/// A route to a Pod CIDR.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PodRoute {
     /// The Pods' addresses.
     pub pods: Cidr,
-    /// The way to the node that has them.
+    /// How packets reach the node.
     pub way: Way,
 }
 
-/// How packets get to a node.
+/// How packets reach the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Way {
-    /// It, or a router that knows the way, is a neighbour at this address, of the Pods' family.
+    /// Directly, via the node or a router at this on-link address of the Pods' family.
     Gateway(IpAddr),
-    /// They are wrapped in packets to this address, of either family.
+    /// Through a tunnel to this address, of either family.
     Tunnel(IpAddr),
-    /// They are encrypted for the node.
+    /// Encrypted by WireGuard.
     WireGuard,
-    /// They do not: they would have to be encrypted, and no node with a key has the Pods.
+    /// Unreachable: encryption is required, and no node with a key has these Pods.
     Unreachable,
 }
 
@@ -60,7 +60,7 @@ impl fmt::Display for PodRoute {
 /// The routes of one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RoutePlan {
-    /// What is to be there, and nothing else.
+    /// The complete set of desired routes.
     pub routes: BTreeSet<PodRoute>,
     /// The node's own Pods.
     pub own_pods: Vec<Cidr>,
@@ -68,21 +68,21 @@ pub struct RoutePlan {
     pub own: Vec<IpAddr>,
     /// All addresses of the nodes that tunnels lead to, encrypted or not.
     pub far: BTreeSet<IpAddr>,
-    /// For whom packets are encrypted; `None` where none are.
+    /// The WireGuard peers; `None` without encryption.
     pub peers: Option<Vec<Peer>>,
-    /// The ranges of all Pods, where packets are encrypted: those from other nodes' Pods are taken
-    /// from the link that decrypts them only.
+    /// With encryption, the CIDRs of all Pods. Packets from remote Pods are accepted only on the
+    /// WireGuard link.
     pub encrypted: Vec<Cidr>,
 }
 
 impl RoutePlan {
-    /// Whether packets are wrapped for some node as they are.
+    /// Whether any node is reached through an unencrypted tunnel.
     pub fn has_tunnels(&self) -> bool {
         self.routes.iter().any(|route| matches!(route.way, Way::Tunnel(_)))
     }
 
-    /// Has a node that encrypts neither send nor take anything in the clear for Pods in the
-    /// cluster's ranges, also where no node says that it has them.
+    /// Makes an encrypting node neither send nor accept cleartext for the cluster's Pod CIDRs,
+    /// including ranges that no node claims.
     pub fn encrypt(&mut self, cluster: &[Cidr]) {
         if self.peers.is_none() {
             return;

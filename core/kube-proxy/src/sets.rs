@@ -1,4 +1,4 @@
-//! The sets and maps of the table: a row each, for both families.
+//! The table's sets and maps, each defined once for both IP families.
 
 use alloc::vec::Vec;
 use core::fmt::{self, Display};
@@ -6,91 +6,90 @@ use core::fmt::{self, Display};
 use crate::nft::Field;
 use knarr_api_core::ip::Family;
 
-/// What a set or map is for.
+/// The purpose of a set or map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
     /// Cluster addresses of Services.
     ClusterIps,
     /// Addresses of the cluster's nodes.
     NodeIps,
-    /// Where packets to a Service go.
+    /// Dispatches packets addressed to a Service.
     Services,
     /// The endpoints of Services, numbered.
     Endpoints,
-    /// What becomes of packets to Services that have nobody for them.
+    /// The verdict for Services without endpoints.
     NoEndpoints,
-    /// Load balancer addresses that not everybody may use.
+    /// Load balancer addresses with source ranges.
     Firewall,
-    /// Who may use them.
+    /// The allowed source ranges of those addresses.
     Sources,
     /// Connections of an endpoint with itself.
     Hairpin,
-    /// The names of endpoints that clients keep, numbered as the endpoints.
+    /// Session affinity: maps an endpoint's index to its stable id.
     Names,
-    /// Clients that keep their endpoint, by its name.
+    /// Session affinity: maps a client to its endpoint's id.
     Clients,
-    /// Endpoints that may be kept, by name.
+    /// Session affinity: maps an id to its endpoint.
     Kept,
-    /// Endpoints of this node that may be kept where only those count.
+    /// Local endpoints that remain valid for session affinity under a Local traffic policy.
     KeptLocal,
-    /// Ports of the node that lead to its own Pods.
+    /// Forwarding of host ports to a Pod (`hostPort`).
     HostPorts,
     /// The port where tunnels from other nodes end.
     TunnelPort,
     /// Addresses of nodes that tunnels lead to.
     FarNodes,
-    /// The node's Pods that not everybody may connect to.
+    /// Local Pods that are isolated for ingress.
     IsolatedIngress,
-    /// The ports where somebody may: the number of a list.
+    /// Their allowed ingress ports, as a list number.
     IngressPorts,
-    /// The node's Pods that may not connect to everybody.
+    /// Local Pods that are isolated for egress.
     IsolatedEgress,
-    /// The ports where they may connect to somebody: the number of a list.
+    /// Their allowed egress ports, as a list number.
     EgressPorts,
-    /// Lists of ports, each with the number of a list of peers. The kernel copies a map of ranges
-    /// when it changes, so that most are not in one.
+    /// Port lists, each entry with the number of a peer list. Single ports are kept out of the
+    /// interval map, which the kernel copies on every change.
     AllowedPorts,
-    /// The same of ranges of ports.
+    /// Likewise for port ranges.
     AllowedPortRanges,
-    /// The same of all ports that are in neither.
+    /// Likewise for all remaining ports.
     AllowedOtherPorts,
-    /// Lists of peers: those that are Pods.
+    /// The Pod addresses in each peer list.
     AllowedPods,
     /// Lists of peers: ranges of addresses.
     AllowedBlocks,
-    /// Lists of peers that all addresses are in.
+    /// The peer lists that match every address.
     AllowedEverybody,
     /// Isolated Pods with themselves.
     Itself,
-    /// The node's Pods that ClusterNetworkPolicies are about.
+    /// The local Pods that ClusterNetworkPolicies apply to.
     Subjects,
-    /// The class of a Pod's or node's address, as their rules tell them apart.
+    /// Maps a Pod or node address to its class of ClusterNetworkPolicy rules.
     PeerClasses,
-    /// That of all other addresses, in ranges, for all protocols.
+    /// The class of all other addresses, as intervals, for all protocols.
     NetworkClasses,
-    /// What the tier before NetworkPolicies says of connections from a class to a Pod of the node:
-    /// the number of a table.
+    /// The Admin tier: maps a source class and a local Pod to a port table number.
     AdminIngress,
-    /// The same of connections to a class.
+    /// The Admin tier for connections to a class.
     AdminEgress,
-    /// The same of the tier behind NetworkPolicies.
+    /// The Baseline tier for connections from a class.
     BaselineIngress,
     /// The same of that one.
     BaselineEgress,
-    /// Those tables: what becomes of connections at a port.
+    /// The port tables: the verdict for each port.
     Decisions,
 }
 
 /// A set or map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Set {
-    /// What it is for.
+    /// The purpose of a set or map.
     pub role: Role,
     /// The family of its addresses.
     pub family: Family,
 }
 
-/// What holds a set's elements.
+/// The data structure that holds a set's elements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shape {
     /// A set.
@@ -101,7 +100,7 @@ pub enum Shape {
     Map,
     /// A map of ranges in each field to data.
     RangeMap,
-    /// A map to data that packets write, for a time.
+    /// A map that packets update, with timeouts.
     Dynamic,
     /// A map to verdicts.
     Verdicts,
@@ -109,14 +108,14 @@ pub enum Shape {
     RangeVerdicts,
 }
 
-/// What the kernel is told about a set.
+/// The kernel's definition of a set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
     /// Fields of the key.
     pub key: Vec<Field>,
     /// Fields of the data, if it has some.
     pub data: Vec<Field>,
-    /// What holds its elements.
+    /// The data structure that holds a set's elements.
     pub shape: Shape,
 }
 
@@ -157,18 +156,18 @@ const ROLES: [(Role, &str); 34] = [
     (Role::Decisions, "decisions"),
 ];
 
-/// Which table.
+/// Identifies one of knarr's nftables tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TableKind {
     /// That of Services.
     Services,
-    /// That of the ports that lead to the node's own Pods.
+    /// The `hostPort` table.
     HostPorts,
-    /// That of tunnels to other nodes.
+    /// The table for tunnels between nodes.
     Tunnels,
-    /// That of network policies.
+    /// The network policy table.
     Policies,
-    /// That which checks the source addresses of Pods' packets.
+    /// The anti-spoofing table for Pods' source addresses.
     Sources,
 }
 
@@ -198,7 +197,7 @@ impl TableKind {
 }
 
 impl Set {
-    /// What the kernel is told about it.
+    /// The kernel's definition of a set.
     pub fn row(self) -> Row {
         use Field::{Index, Port, Protocol};
         let address = Field::Address(self.family);

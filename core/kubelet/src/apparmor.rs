@@ -1,4 +1,4 @@
-//! Which AppArmor profile a Pod asks for, and whether its node can do that.
+//! Resolves a Pod's AppArmor profile, and rejects the Pod if the node cannot apply it.
 
 use alloc::borrow::ToOwned;
 use alloc::format;
@@ -38,8 +38,7 @@ fn annotated(pod: &Pod, container: &str) -> Option<SecurityProfile> {
     }
 }
 
-/// Why a node without AppArmor does not take a Pod: one of its containers is to be confined. Those
-/// that run already go on.
+/// Rejects a Pod that needs an AppArmor profile on a node without AppArmor. Running Pods continue.
 #[must_use]
 pub fn reject(pod: &Pod, is_enabled: bool) -> Option<Rejection> {
     let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());

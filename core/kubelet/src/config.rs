@@ -1,4 +1,4 @@
-//! What the runtime is asked for: CRI configurations made of a Pod.
+//! Builds the CRI sandbox and container configurations for a Pod.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -20,24 +20,24 @@ use crate::env::expand;
 use crate::mounts::{devices, mounts};
 use crate::{apparmor, container_hash, huge_pages, oom, resources};
 
-/// Where a Pod's things lie on the node.
+/// A Pod's directories on the node.
 #[derive(Clone, Debug)]
 pub struct Paths {
     /// `…/pods/UID`.
     pub pod: String,
     /// `…/NAMESPACE_NAME_UID`.
     pub logs: String,
-    /// Control group of all Pods of this node agent.
+    /// The parent cgroup of all this kubelet's Pods.
     pub cgroup: String,
 }
 
-/// The label by which sandboxes and containers are known to belong to a Pod.
+/// The CRI label that links sandboxes and containers to their Pod.
 pub const POD_UID_LABEL: &str = "io.kubernetes.pod.uid";
-/// The label that says the Pod's name.
+/// The CRI label with the Pod's name.
 pub const POD_NAME_LABEL: &str = "io.kubernetes.pod.name";
-/// The label that says the Pod's namespace.
+/// The CRI label with the Pod's namespace.
 pub const POD_NAMESPACE_LABEL: &str = "io.kubernetes.pod.namespace";
-/// The label that says a container's name in its Pod.
+/// The CRI label with the container's name.
 pub const CONTAINER_NAME_LABEL: &str = "io.kubernetes.container.name";
 
 const CPU_PERIOD_MICROS: i64 = 100_000;
@@ -178,10 +178,10 @@ pub fn sandbox(pod: &Pod, paths: &Paths, attempt: u32) -> cri::PodSandboxConfig 
     }
 }
 
-/// Refuses what no other runtime than the embedded one does.
+/// Rejects features that only the embedded runtime supports.
 ///
 /// # Errors
-/// The text is for people.
+/// If the Pod needs such a feature; the message is user-facing.
 pub fn check_runtime(pod: &Pod, runtime: &str) -> Result<(), String> {
     let annotations = pod.metadata.annotations.as_ref();
     let has = |name: &&str| annotations.is_some_and(|own| own.contains_key(*name));
@@ -207,14 +207,14 @@ fn privileged(container: &Container) -> bool {
     context.and_then(|context| context.privileged).unwrap_or(false)
 }
 
-/// What a container runs with beside its own fields (upstream's name).
+/// The inputs to a container's configuration other than its spec (upstream's name).
 #[derive(Clone, Debug, Default)]
 pub struct RunContainerOptions {
     /// Its environment, complete and in order.
     pub envs: Vec<(String, String)>,
     /// Host paths of the Pod's volumes, by volume name.
     pub volumes: BTreeMap<String, String>,
-    /// Those of them whose files get the Pod's SELinux context.
+    /// The volumes to relabel with the Pod's SELinux context.
     pub relabelled: BTreeSet<String>,
     /// Files that every container sees: (container path, host path).
     pub files: Vec<(String, String)>,
@@ -222,21 +222,21 @@ pub struct RunContainerOptions {
     pub node_memory: i64,
     /// The node's resources of huge pages, such as `hugepages-2Mi`.
     pub huge_pages: Vec<String>,
-    /// The image that it is made of.
+    /// The container's image.
     pub image: cri::Image,
     /// The images that are volumes of the Pod, by volume name.
     pub image_volumes: BTreeMap<String, cri::ImageSpec>,
-    /// Devices that drivers have made ready for it, by their qualified names.
+    /// The qualified names of the CDI devices that drivers prepared for it.
     pub cdi_devices: Vec<String>,
-    /// What plugins give it with their devices.
+    /// The container settings that device plugins supply with their devices.
     pub devices: DeviceOptions,
     /// The CPUs that it may run on.
     pub cpus: CpuAffinity,
-    /// The NUMA nodes whose memory it may use; none are all.
+    /// The NUMA nodes whose memory it may use; empty allows all.
     pub memory_nodes: CpuSet,
-    /// Id of the container whose processes it sees beside its own; empty for none.
+    /// The id of the container whose PID namespace it joins; empty for none.
     pub target_id: String,
-    /// What the node has for system calls.
+    /// The node's seccomp settings.
     pub seccomp: Seccomp,
     /// Those of [`UNIFIED`] that the node's cgroups have.
     pub unified: BTreeMap<String, String>,
@@ -246,12 +246,12 @@ pub struct RunContainerOptions {
 /// processes, and it does not swap (`NoSwap`). A runtime refuses a file that the kernel lacks.
 pub const UNIFIED: [(&str, &str); 2] = [("memory.oom.group", "1"), ("memory.swap.max", "0")];
 
-/// How a node filters system calls.
+/// The node's seccomp settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Seccomp {
-    /// The folder of the profiles that Pods may name.
+    /// The directory of `Localhost` profiles.
     pub profiles: String,
-    /// What holds for containers that ask for nothing: `RuntimeDefault` or `Unconfined`.
+    /// The profile of containers that specify none: `RuntimeDefault` or `Unconfined`.
     pub default: cri::SecurityProfile,
 }
 
@@ -261,7 +261,7 @@ pub type ConfigError = String;
 /// A container of a Pod.
 ///
 /// # Errors
-/// When it asks for something that cannot be given; the text says what.
+/// If the container requests something unsupported, which the message names.
 pub fn container(
     pod: &Pod,
     container: &Container,

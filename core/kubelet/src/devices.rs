@@ -1,9 +1,8 @@
-//! Devices of plugins: how many a node has, and which a container gets (upstream's device manager).
+//! The device manager: tracks the devices of device plugins and allocates them to containers.
 //!
-//! A Pod gets its devices when the node admits it; which of the possible ones these are, its plugin
-//! may choose before it makes them ready. What a container was given stays its own until its Pod
-//! has ended, whatever becomes of the plugin or of the agent. Devices of an init container that has
-//! to end are its successors' to use.
+//! Devices are allocated at Pod admission; the plugin may state a preference before it prepares
+//! them. A container keeps its devices until the Pod terminates, whatever happens to the plugin or
+//! the kubelet. Later containers can reuse the devices of a non-restartable init container.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -26,16 +25,16 @@ use crate::topology_manager::{
 /// How long a plugin that has gone may take to come back, before the node forgets what it offered.
 const GRACE: SignedDuration = SignedDuration::from_mins(5);
 
-/// A device as its plugin tells of it.
+/// A device, as reported by its plugin.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PluginDevice {
     /// Whether it works.
     pub is_healthy: bool,
-    /// The memory nodes that it is near.
+    /// The device's NUMA nodes.
     pub numa_nodes: Vec<i64>,
 }
 
-/// What a container gets with its devices.
+/// The container settings that device plugins supply with their devices.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DeviceOptions {
@@ -53,28 +52,28 @@ pub struct DeviceOptions {
     pub cdi_devices: Vec<String>,
 }
 
-/// Devices that are a container's.
+/// The devices allocated to a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Allocation {
     /// Their ids.
     pub devices: BTreeSet<String>,
-    /// What the plugin has said of them; `None` before it was asked.
+    /// The plugin's Allocate response; `None` before the call.
     pub options: Option<DeviceOptions>,
     /// The NUMA nodes that they are to be near.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     affinity: Option<NumaNodes>,
 }
 
-/// Devices that a plugin is to be asked for.
+/// A pending allocation request to a device plugin.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeviceRequest {
     /// The resource.
     pub resource: String,
     /// How many.
     pub count: usize,
-    /// Which are given in any case: they are the Pod's already, or near the others.
+    /// Devices that must be included: the Pod already has them, or topology requires them.
     pub must_include: BTreeSet<String>,
-    /// Those that the plugin may choose from, the former among them.
+    /// The devices that the plugin may choose from, including `must_include`.
     pub available: BTreeSet<String>,
     /// In which order they are taken if it does not.
     order: Vec<String>,
@@ -82,7 +81,7 @@ pub struct DeviceRequest {
 }
 
 impl DeviceRequest {
-    /// Whether there is anything to choose.
+    /// Whether the plugin has a choice of devices.
     pub fn is_open(&self) -> bool {
         self.must_include.len() < self.count
     }
@@ -117,7 +116,7 @@ pub struct DeviceManager {
     pods: BTreeMap<String, BTreeMap<String, ByResource>>,
 }
 
-/// What of it outlives an agent.
+/// The device manager's state that survives a restart.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct DeviceCheckpoint {
     resources: BTreeSet<String>,
@@ -134,14 +133,14 @@ pub struct DeviceCounts {
 }
 
 impl DeviceManager {
-    /// What an agent before this one has left: its plugins have to come again.
+    /// Restores a checkpoint. Plugins must register again.
     pub fn restore(checkpoint: DeviceCheckpoint, nodes: NumaNodes, now: Timestamp) -> Self {
         let stopped = || Resource { stopped: Some(now), ..Resource::default() };
         let resources = checkpoint.resources.into_iter().map(|name| (name, stopped()));
         Self { nodes, resources: resources.collect(), pods: checkpoint.pods }
     }
 
-    /// What the next agent has to know.
+    /// The state to persist across restarts.
     pub fn checkpoint(&self) -> DeviceCheckpoint {
         DeviceCheckpoint {
             resources: self.resources.keys().cloned().collect(),
@@ -149,8 +148,7 @@ impl DeviceManager {
         }
     }
 
-    /// A plugin tells which devices there are. The uids of Pods that have some which work by now,
-    /// or do not any more.
+    /// Records a plugin's device list. Returns the uids of Pods whose devices changed health.
     pub fn update(
         &mut self,
         resource: &str,
@@ -175,7 +173,7 @@ impl DeviceManager {
         device.is_none_or(|device| device.is_healthy)
     }
 
-    /// Whether the devices of containers work, by the containers' names, as their status says it.
+    /// Device health by container name, in the form of the Pod's status.
     pub fn health(&self, uid: &str) -> BTreeMap<String, Vec<Value>> {
         let device = |resource: &str, id: &String| {
             let health = if self.is_healthy(resource, id) { "Healthy" } else { "Unhealthy" };
@@ -189,14 +187,14 @@ impl DeviceManager {
         own.map(|(name, own)| (name.clone(), own.iter().map(of_resource).collect())).collect()
     }
 
-    /// A plugin has gone: nobody gets its devices any more.
+    /// Records that a plugin is gone. Its devices are no longer allocated.
     pub fn stop(&mut self, resource: &str, now: Timestamp) {
         if let Some(own) = self.resources.get_mut(resource) {
             own.stopped.get_or_insert(now);
         }
     }
 
-    /// How many devices there are; those that have been without a plugin for long are forgotten.
+    /// The device counts. Resources that have long been without a plugin are dropped.
     pub fn counts(&mut self, now: Timestamp) -> DeviceCounts {
         let is_over =
             |own: &&mut Resource| own.stopped.is_some_and(|at| now.duration_since(at) >= GRACE);
@@ -240,10 +238,10 @@ impl DeviceManager {
         self.pods.get(uid)?.get(container)?.get(resource)
     }
 
-    /// What plugins have not been asked yet of what a container has.
+    /// The plugin calls still needed for a container's devices.
     ///
     /// # Errors
-    /// It cannot have that any more; upstream's words.
+    /// If the devices are no longer available, with upstream's message.
     pub fn pending(&self, pod: &Pod, container: &Container) -> Result<Vec<DeviceRequest>, String> {
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let own = self.pods.get(uid).and_then(|pod| pod.get(&container.name));
@@ -254,10 +252,10 @@ impl DeviceManager {
         pending.map(request).collect()
     }
 
-    /// Makes those devices a container's that its plugin prefers, as far as they are free still.
+    /// Assigns the plugin's preferred devices to a container, if they are still free.
     ///
     /// # Errors
-    /// It cannot have any more; upstream's words.
+    /// If the devices are no longer available, with upstream's message.
     pub fn choose(
         &mut self,
         pod: &Pod,
@@ -267,7 +265,7 @@ impl DeviceManager {
     ) -> Result<BTreeSet<String>, String> {
         let pending = self.pending(pod, container)?;
         let request = pending.iter().find(|own| own.resource == resource);
-        let request = request.ok_or_else(|| format!("{resource} is not asked for any more"))?;
+        let request = request.ok_or_else(|| format!("{resource} is no longer requested"))?;
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         Ok(self.reserve(uid, &container.name, request, preferred))
     }
@@ -338,7 +336,7 @@ impl DeviceManager {
     }
 }
 
-/// What a Pod has of devices, by container and resource.
+/// A Pod's devices, by container and resource.
 pub type PodDevices = BTreeMap<String, BTreeMap<String, BTreeSet<String>>>;
 
 impl DeviceManager {
@@ -367,8 +365,8 @@ impl DeviceManager {
         devices
     }
 
-    /// The plugin has made them ready. Whether the container still has them: its Pod may have ended
-    /// meanwhile.
+    /// Records the plugin's Allocate response. Returns false if the container no longer has the
+    /// devices, because its Pod may have ended.
     pub fn answered(
         &mut self,
         uid: &str,
@@ -380,7 +378,7 @@ impl DeviceManager {
         own.map(|own| own.options = Some(options)).is_some()
     }
 
-    /// All that a container gets with its devices.
+    /// The combined settings from all of a container's devices.
     pub fn options(&self, uid: &str, container: &str) -> DeviceOptions {
         let own = self.pods.get(uid).and_then(|pod| pod.get(container));
         let mut all = DeviceOptions::default();
@@ -401,7 +399,7 @@ impl DeviceManager {
         given.map(|(resource, own)| (resource.clone(), own.devices.clone())).collect()
     }
 
-    /// The devices that work, by resource.
+    /// The healthy devices, by resource.
     pub fn healthy(&self) -> BTreeMap<String, BTreeMap<String, PluginDevice>> {
         let of = |own: &Resource| {
             own.healthy().map(|id| (id.clone(), own.devices[id].clone())).collect()
@@ -409,13 +407,13 @@ impl DeviceManager {
         self.resources.iter().map(|(name, own)| (name.clone(), of(own))).collect()
     }
 
-    /// The memory nodes that a device is near.
+    /// The device's NUMA nodes.
     pub fn numa_nodes(&self, resource: &str, id: &str) -> Vec<i64> {
         let device = self.resources.get(resource).and_then(|own| own.devices.get(id));
         device.map(|device| device.numa_nodes.clone()).unwrap_or_default()
     }
 
-    /// Frees what Pods have had that are gone; whether there was something.
+    /// Releases the allocations of Pods that are gone. Returns whether there were any.
     pub fn retain(&mut self, is_here: impl Fn(&str) -> bool) -> bool {
         let before = self.pods.len();
         self.pods.retain(|uid, _| is_here(uid));

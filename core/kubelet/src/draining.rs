@@ -1,11 +1,10 @@
-//! A Pod that goes is told to end when nobody is sent to it any more.
+//! Connection draining: delays a terminating Pod's stop signal until it receives no new traffic.
 //!
-//! Upstream leaves it to a `preStop` hook that sleeps: the signal and the news that the Pod is
-//! going start at the same moment, and a connection made in between is lost. Here the signal waits
-//! until the EndpointSlices say that the Pod takes no new connections, and a moment more, so that
-//! every node's rules have followed and what was accepted by the kernel has been by the program.
-//! The wait is short and bounded; a Pod that no Service selects has none, nor one whose hooks see
-//! to it.
+//! Upstream sends the signal while the endpoint removal is still propagating, so connections made
+//! in between fail unless a `preStop` hook sleeps. Here the signal waits until the EndpointSlices
+//! show that the Pod takes no new connections, and a little longer, so that every node's rules
+//! catch up and the program accepts its backlog. The wait is short and bounded. It is skipped if no
+//! Service selects the Pod, or if its hooks handle draining.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -68,7 +67,7 @@ type Key = (String, String);
 /// Whether new connections are sent to a Pod.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum EndpointState {
-    /// They never were, as far as is known.
+    /// The Pod is not known to have received traffic.
     #[default]
     NeverServed,
     /// They are.
@@ -87,10 +86,10 @@ pub struct PodEndpoints {
 }
 
 impl PodEndpoints {
-    /// Takes in an EndpointSlice as it is now.
+    /// Records an added or updated EndpointSlice.
     ///
     /// # Errors
-    /// When it is none.
+    /// If it is not an EndpointSlice.
     pub fn put(&mut self, slice: &[u8], now: Timestamp) -> Result<(), serde_json::Error> {
         let Slice { metadata, endpoints } = serde_json::from_slice(slice)?;
         let uids = endpoints.into_iter().flatten().filter_map(Endpoint::served).collect();
@@ -101,19 +100,19 @@ impl PodEndpoints {
     /// Forgets an EndpointSlice.
     ///
     /// # Errors
-    /// When it is none.
+    /// If it is not an EndpointSlice.
     pub fn remove(&mut self, slice: &[u8], now: Timestamp) -> Result<(), serde_json::Error> {
         let Slice { metadata, .. } = serde_json::from_slice(slice)?;
         self.set((metadata.namespace, metadata.name), BTreeSet::new(), now);
         Ok(())
     }
 
-    /// Everything is told anew.
+    /// The watch restarted: marks all cached EndpointSlices stale.
     pub fn restarted(&mut self) {
         self.stale = self.by_slice.keys().cloned().collect();
     }
 
-    /// Everything has been told.
+    /// The relist is complete.
     pub fn synced(&mut self, now: Timestamp) {
         for key in core::mem::take(&mut self.stale) {
             self.set(key, BTreeSet::new(), now);

@@ -1,4 +1,4 @@
-//! Variables that a container reads from a file which an init container wrote (KEP-3721).
+//! Environment variables from a file that an init container wrote (KEP-3721).
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;
@@ -8,10 +8,10 @@ use alloc::string::String;
 use knarr_typed_core::Container;
 use knarr_typed_core::k8s_openapi::api::core::v1::FileKeySelector;
 
-/// Files by volume and path: what they hold, or why they cannot be read.
+/// Env files by volume and path: their content, or the read error.
 pub type EnvFiles = BTreeMap<(String, String), Result<String, String>>;
 
-/// The files that a container's variables come from: volume and path.
+/// The volume and path of each env file that a container refers to.
 pub fn files(container: &Container) -> impl Iterator<Item = (String, String)> {
     let sources = container.env.iter().flatten().filter_map(|env| env.value_from.as_ref());
     let keys = sources.filter_map(|source| source.file_key_ref.as_ref());
@@ -59,11 +59,11 @@ fn parse(text: &str, key: &str) -> Result<String, &'static str> {
         }
         let opened = rest.split_once('=').map_or("", |(_, value)| value);
         let quoted = opened.strip_prefix('\'').ok_or("no quoted value")?;
-        let (value, after) = quoted.split_once('\'').ok_or("a quote that does not end")?;
+        let (value, after) = quoted.split_once('\'').ok_or("unterminated quote")?;
         let (comment, behind) = after.split_once('\n').unwrap_or((after, ""));
         let comment = comment.trim_start_matches(blank);
         if !comment.is_empty() && !comment.starts_with('#') {
-            return Err("something behind the value");
+            return Err("unexpected text after the value");
         }
         if name == key {
             return Ok(value.to_owned());

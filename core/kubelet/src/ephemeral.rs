@@ -1,5 +1,5 @@
-//! Ephemeral containers: what people add to a Pod that runs, to look into it. They start at once,
-//! whatever the Pod's other containers do, and run once.
+//! Ephemeral containers (`kubectl debug`). They start immediately, regardless of the Pod's other
+//! containers, and are never restarted.
 
 use alloc::borrow::{Cow, ToOwned};
 use alloc::format;
@@ -36,7 +36,7 @@ pub(crate) fn ephemeral_containers(spec: &PodSpec) -> Vec<Container> {
     spec.ephemeral_containers.iter().flatten().map(container).collect()
 }
 
-/// All containers of a Pod: those that initialise it, its own, and ephemeral ones.
+/// All containers of a Pod: init, regular and ephemeral.
 pub fn containers(pod: &Pod) -> impl Iterator<Item = Cow<'_, Container>> {
     pod.spec.iter().flat_map(|spec| {
         let lasting = spec.init_containers.iter().flatten().chain(&spec.containers);
@@ -44,11 +44,11 @@ pub fn containers(pod: &Pod) -> impl Iterator<Item = Cow<'_, Container>> {
     })
 }
 
-/// The id of the container whose processes an ephemeral one is to see; empty if it is to see its
-/// own only.
+/// The id of the container whose PID namespace an ephemeral container joins; empty if it has no
+/// target.
 ///
 /// # Errors
-/// Upstream's text when the other has never run.
+/// If the target has never run, with upstream's message.
 pub fn target_id(pod: &Pod, name: &str, observed: &Observed) -> Result<String, String> {
     let mut ephemeral = pod.spec.iter().flat_map(|spec| spec.ephemeral_containers.iter().flatten());
     let own = ephemeral.find(|own| own.name == name);

@@ -1,5 +1,5 @@
-//! What a probe or a lifecycle hook does, resolved to what the node has to do: names of ports are
-//! numbers, and the Pod's address stands where no host is named.
+//! Resolves probe and lifecycle hook handlers: named ports become numbers, and the host defaults to
+//! the Pod's IP.
 
 use alloc::borrow::ToOwned;
 use alloc::format;
@@ -34,7 +34,7 @@ pub enum Check {
         host: String,
         /// Port.
         port: u16,
-        /// The service asked about; empty is the server as a whole.
+        /// The gRPC service to check; empty checks the whole server.
         service: String,
     },
     /// Wait that many seconds.
@@ -44,7 +44,7 @@ pub enum Check {
 /// A page to get.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HttpGet {
-    /// Whether it goes over TLS (the certificate is not looked at).
+    /// HTTP or HTTPS. The certificate is not verified.
     pub scheme: Scheme,
     /// Name or address to connect to.
     pub host: String,
@@ -195,19 +195,19 @@ fn of_hook(container: &Container, hook: &LifecycleHandler, address: &str) -> Res
     Err("Cannot run handler: invalid handler".to_owned())
 }
 
-/// A moment of a container's life that may have a hook.
+/// A container lifecycle hook.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hook {
     /// Right after its process began.
     PostStart,
-    /// Before its process is told to end.
+    /// Before the stop signal is sent.
     PreStop,
 }
 
-/// What a container does at a moment of its life, if anything.
+/// The handler of a container's lifecycle hook, if it has one.
 ///
 /// # Errors
-/// When the hook cannot be run at all, in words.
+/// If the hook cannot be run at all.
 pub fn hook(
     pod: &Pod,
     container: &str,

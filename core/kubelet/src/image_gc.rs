@@ -1,7 +1,7 @@
-//! Which images go when the disk fills up: upstream's rules, as a function.
+//! Image garbage collection, with upstream's policy.
 //!
-//! Above the high threshold, images are removed down to the low one: the least recently used
-//! first, none that a container uses or that is pinned, none that came a moment ago.
+//! Above the high threshold, images are removed down to the low one, least recently used first.
+//! Images that are in use, pinned or newly pulled are kept.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
@@ -15,11 +15,11 @@ use serde_json::{Value, json};
 /// When to collect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Policy {
-    /// Used percent of the disk from which on images are removed.
+    /// The disk usage, in percent, at which garbage collection starts.
     pub high_percent: u64,
-    /// Used percent that is aimed at.
+    /// The target disk usage, in percent.
     pub low_percent: u64,
-    /// How long an image has been known at least.
+    /// The minimum time since an image was first seen before it may be removed.
     pub min_age: SignedDuration,
 }
 
@@ -38,7 +38,7 @@ impl Default for Policy {
     }
 }
 
-/// An image that is here now.
+/// An image on the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Present {
     /// Its id.
@@ -47,7 +47,7 @@ pub struct Present {
     pub size: u64,
     /// Whether a container uses it.
     pub used: bool,
-    /// Whether it must never go.
+    /// Whether it is pinned and never removed.
     pub pinned: bool,
 }
 
@@ -56,7 +56,7 @@ pub struct Present {
 pub struct Disk {
     /// All of it.
     pub capacity: u64,
-    /// What is free.
+    /// The free space.
     pub available: u64,
 }
 
@@ -86,17 +86,17 @@ struct Record {
 #[derive(Clone, Debug, Default)]
 pub struct History(BTreeMap<String, Record>);
 
-/// What is to be removed.
+/// The images to remove.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Removal {
     /// Ids, in order.
     pub images: Vec<String>,
-    /// Why that is not enough, for the node's events.
+    /// The Event message, if that does not free enough space.
     pub shortage: Option<String>,
 }
 
 impl History {
-    /// Takes note of what is here and used now.
+    /// Records which images are present and in use.
     pub fn note(&mut self, images: &[Present], now: Timestamp) {
         let here: BTreeSet<&String> = images.iter().map(|image| &image.id).collect();
         self.0.retain(|id, _| here.contains(id));
@@ -109,7 +109,7 @@ impl History {
         }
     }
 
-    /// Decides what goes. `images` were noted before.
+    /// Selects the images to remove. `images` must have been passed to `note`.
     #[must_use]
     pub fn decide(
         &self,
@@ -134,7 +134,7 @@ impl History {
         Removal { images, shortage }
     }
 
-    /// All images that nobody uses, whatever room there is.
+    /// All unused images, regardless of free space.
     #[must_use]
     pub fn unused(&self, images: &[Present], policy: Policy, now: Timestamp) -> Vec<String> {
         self.oldest(images, u64::MAX, policy.min_age, now).0

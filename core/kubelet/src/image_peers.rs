@@ -1,9 +1,9 @@
-//! Which nodes may send the layers of an image, and how one proves to them that it may have them.
+//! Peer-to-peer image distribution: selects the nodes to fetch layers from, and authorizes that.
 //!
-//! Nodes say in their status which images they have; one that lies there is asked, and no more.
-//! Layers are given to whoever knows their digests: these stand in the image's manifest, which only
-//! the registry gives, to those who may pull it. So that nobody learns one by being asked, a node
-//! sends a hash of it that holds for that node alone.
+//! Nodes list their images in their status; a false entry only attracts a request. A layer is
+//! served to any client that knows its digest, because digests come from the manifest, which only
+//! the registry serves, to authorized clients. So that a request does not reveal the digest, the
+//! client sends a hash of it that is valid for that peer only.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
@@ -16,12 +16,12 @@ use sha2::{Digest, Sha256};
 /// How many nodes are asked for a layer.
 const MAX_ASKED: usize = 2;
 
-/// A node that gives images.
+/// A node that serves image layers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ImagePeer {
     /// Its name.
     pub name: String,
-    /// Where its server is.
+    /// The address of the peer's server.
     pub address: String,
     /// And at which port.
     pub port: u16,
@@ -54,7 +54,7 @@ fn peer(node: &Value) -> Option<ImagePeer> {
 }
 
 impl ImagePeers {
-    /// Takes up a Node as it is now.
+    /// Records an added or updated Node.
     pub fn put(&mut self, node: &Value) {
         self.remove(node);
         self.0.extend(peer(node).map(|peer| (peer.name.clone(), peer)));
@@ -65,8 +65,8 @@ impl ImagePeers {
         self.0.remove(name(node));
     }
 
-    /// Those that `asker` asks for a layer of an image (`registry/repository@digest`). Others ask
-    /// other ones.
+    /// The peers that `asker` fetches an image's layers from (`registry/repository@digest`).
+    /// Different nodes get different peers.
     #[must_use]
     pub fn having(&self, image: &str, asker: &str) -> Vec<&ImagePeer> {
         let others = self.0.values().filter(|peer| peer.name != asker);
@@ -77,7 +77,7 @@ impl ImagePeers {
     }
 }
 
-/// What a node shows to get the blob of a digest.
+/// The token that a node presents to fetch the blob with this digest.
 #[must_use]
 pub fn proof(digest: &str, asker: &str) -> String {
     format!("{:x}", Sha256::digest(format!("{digest} {asker}")))

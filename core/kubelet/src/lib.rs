@@ -1,8 +1,8 @@
-//! The node's half of a Pod: (pod, observed, now) to actions and status.
+//! The kubelet's Pod lifecycle logic: from (Pod, observed state, time) to actions and status.
 //!
-//! [`decide`] is a function of what the API wants, what the runtime shows and the time. The node's
-//! pump carries out the actions in order, stops at the first that fails, observes again and asks
-//! again; so every step is safe to repeat, and a restart of the agent is just another look.
+//! [`decide`] is a pure function of the Pod's spec, the runtime's state and the time. The sync loop
+//! runs the actions in order, stops at the first failure, observes again and repeats. Every step is
+//! therefore idempotent, and a kubelet restart is just another sync.
 #![no_std]
 
 extern crate alloc;
@@ -79,11 +79,11 @@ pub(crate) enum Replacement {
     Resize,
 }
 
-/// What is remembered of a Pod between looks at it. Soft state: it may be lost at any time.
+/// A Pod's state between syncs. Soft state: it may be lost at any time.
 #[derive(Clone, Debug, Default)]
 pub struct Memory {
     pub(crate) backoffs: Backoffs,
-    /// What is known from its probes.
+    /// The probe results.
     pub probes: Probes,
     /// Since when it is seen to go.
     pub(crate) leaving: Option<Timestamp>,
@@ -94,44 +94,44 @@ pub struct Memory {
 
 pub use pulls::{ImageState, Pull, PullOutcome};
 
-/// A step that failed, and is not tried again before its time.
+/// A failed step, with the back-off before its retry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     /// The container's waiting reason, such as `CreateContainerError`.
     pub reason: String,
-    /// What went wrong.
+    /// The error message.
     pub message: String,
     /// When.
     pub at: Timestamp,
-    /// How often in a row.
+    /// The number of consecutive failures.
     pub times: u32,
 }
 
-/// Why a node does not take a Pod at all: it fails.
+/// Why the kubelet refuses to admit a Pod, which then fails.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rejection {
     /// Upstream's reason, of the Pod's status and the event.
     pub reason: Cow<'static, str>,
-    /// What a person reads.
+    /// The human-readable message.
     pub message: String,
 }
 
-/// How far drivers are with a Pod's volumes (CSI) and devices (DRA).
+/// The progress of drivers on a Pod's volumes (CSI) and devices (DRA).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DriverMounts {
-    /// They have nothing to do with it.
+    /// No driver is involved.
     #[default]
     None,
-    /// They are at work; the end of it is news.
+    /// An operation is in progress; its completion is reported separately.
     Pending,
-    /// They have something for it, or may have.
+    /// Drivers hold, or may hold, resources for the Pod.
     Present,
 }
 
-/// What the node sees of a Pod.
+/// The observed state of a Pod on the node.
 #[derive(Clone, Debug, Default)]
 pub struct Observed {
-    /// What the runtime calls itself.
+    /// The container runtime's name.
     pub runtime_name: String,
     /// Its sandboxes.
     pub sandboxes: Vec<cri::PodSandboxStatus>,
@@ -147,71 +147,70 @@ pub struct Observed {
     pub pulls: BTreeMap<String, Pull>,
     /// The node's addresses.
     pub node_addresses: Vec<String>,
-    /// Containers that could not be started, by name, or ended, by id, or resized, by
-    /// [`resize::failure_name`]; the sandbox itself under the empty name.
+    /// Failures to start (by container name), stop (by id) or resize (by [`resize::failure_name`]).
+    /// The sandbox's is under the empty name.
     pub failures: BTreeMap<String, Failure>,
-    /// Whether volumes and log folder are there.
+    /// Whether the volumes and the log directory exist.
     pub prepared: bool,
-    /// How far drivers are with its volumes and devices.
+    /// The progress of drivers on a Pod's volumes (CSI) and devices (DRA).
     pub driver_mounts: DriverMounts,
-    /// Names of containers whose start is under way, with what runs right after it.
+    /// The containers that are starting, including their `postStart` hook.
     pub starting: BTreeSet<String>,
-    /// Ids of containers whose end is under way, and when they are killed at the latest.
+    /// The ids of containers that are being stopped, with their kill deadlines.
     pub stopping: BTreeMap<String, Timestamp>,
     /// Whether Services send new connections to it.
     pub endpoint_state: EndpointState,
-    /// How its node evicts it.
+    /// The eviction in progress, if any.
     pub eviction: Option<Eviction>,
-    /// Whether it has to make room for a critical Pod.
+    /// Whether it is being preempted by a critical Pod.
     pub preempted: bool,
-    /// Why the node does not take it.
+    /// The admission rejection, if any.
     pub rejection: Option<Rejection>,
-    /// The generation whose resources the node has promised it, as the Pod asks for them here.
+    /// The Pod generation whose resources are allocated, and appear in the spec passed here.
     pub allocated_generation: Option<i64>,
-    /// Other resources that it waits for.
+    /// The pending resize, if any.
     pub pending_resize: Option<PendingResize>,
-    /// Whether the devices work that its containers have, by the containers' names: what their
-    /// status says as `allocatedResourcesStatus`.
+    /// Device health by container name, as in `allocatedResourcesStatus`.
     pub device_health: BTreeMap<String, Vec<Value>>,
 }
 
-/// What is to be done next.
+/// An action for the sync loop to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Make folders and volumes, and have drivers begin to mount theirs.
+    /// Create directories and volumes, and start the drivers' mounts.
     Prepare,
     /// Have drivers unmount their volumes.
     Unmount,
-    /// Make a sandbox, with its network.
+    /// Create a sandbox with its network.
     RunSandbox {
-        /// How many there were before.
+        /// The attempt number, counted from 0.
         attempt: u32,
     },
-    /// Begin to pull the image of a container; its end is news of its own.
+    /// Start to pull a container's image. The result is reported separately.
     Pull {
         /// The image, as the Pod names it.
         image: String,
         /// The container.
         name: String,
-        /// How many runs of it there were before.
+        /// The attempt number, counted from 0.
         attempt: u32,
     },
-    /// Make and start a container, with its hook; its end is news of its own. Those next to each
-    /// other in the list start one after the other.
+    /// Create and start a container and run its hook. The result is reported separately. Adjacent
+    /// actions of this kind run in sequence.
     StartContainer {
         /// Its name.
         name: String,
-        /// The sandbox it goes into.
+        /// The sandbox to create it in.
         sandbox: String,
-        /// How many of it there were before.
+        /// The attempt number, counted from 0.
         attempt: u32,
     },
-    /// End a container: its hook, SIGTERM once those of `after` have ended, and SIGKILL after the
-    /// grace period; its end is news of its own.
+    /// Stop a container: run its hook, send SIGTERM once the containers in `after` have exited, and
+    /// SIGKILL after the grace period. The exit is reported separately.
     Kill {
         /// Its id.
         id: String,
-        /// Its name, for people.
+        /// The container's name, for messages.
         name: String,
         /// Seconds.
         grace: u64,
@@ -222,7 +221,7 @@ pub enum Action {
     UpdatePodSandboxResources {
         /// The sandbox.
         id: String,
-        /// What the control group of the Pod is to hold.
+        /// The resources to set on the Pod's cgroup.
         resources: cri::LinuxContainerResources,
     },
     /// Change the limits of a container while it runs.
@@ -232,61 +231,61 @@ pub enum Action {
         /// Its new limits.
         resources: cri::LinuxContainerResources,
     },
-    /// Make a probe of a container; its end is news of its own.
+    /// Run a probe. The result is reported separately.
     Probe {
         /// The container's name.
         name: String,
-        /// Which probe.
+        /// The probe type.
         kind: ProbeKind,
         /// The container's id.
         id: String,
     },
-    /// Remove what is left of a container, and its logs.
+    /// Remove an exited container and its logs.
     RemoveContainer {
         /// Its id.
         id: String,
     },
-    /// Remove a container that begins anew with its Pod: its logs stay as long as that.
+    /// Remove a container that restarts with its whole Pod. Its logs are kept as long as the Pod.
     ResetContainer {
         /// Its id.
         id: String,
     },
-    /// End a sandbox and its network.
+    /// Stop a sandbox and tear down its network.
     StopSandbox {
         /// Its id.
         id: String,
     },
-    /// Remove what is left of a sandbox.
+    /// Remove a stopped sandbox.
     RemoveSandbox {
         /// Its id.
         id: String,
     },
     /// Unmount and remove volumes, folders and logs.
     CleanUp,
-    /// Tell the API server that nothing is left.
+    /// Report to the API server that the Pod is fully cleaned up.
     Forget,
 }
 
 /// An event to record about the Pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PodEvent {
-    /// Whether something is wrong.
+    /// Whether the Event's type is Warning.
     pub warning: bool,
     /// Upstream's reason.
     pub reason: Cow<'static, str>,
-    /// What a person reads.
+    /// The human-readable message.
     pub message: String,
 }
 
-/// What comes of a look at a Pod.
+/// The result of one Pod sync.
 #[derive(Clone, Debug, Default)]
 pub struct Decision {
-    /// What to do, in order.
+    /// The actions to perform, in order.
     pub actions: Vec<Action>,
     /// The Pod's status as it should be reported.
     pub status: Value,
-    /// When to look again although nothing happens.
+    /// When to sync again even if nothing happens.
     pub wake: Option<Timestamp>,
-    /// What to tell people.
+    /// The Events to record.
     pub events: Vec<PodEvent>,
 }

@@ -1,7 +1,7 @@
-//! Which of a container's log files are compressed and which go.
+//! Container log rotation: which files to compress and which to delete.
 //!
-//! Upstream: `pkg/kubelet/logs`. A log that has grown is renamed to `LOG.TIME` and begun anew; the
-//! next rotation compresses it to `LOG.TIME.gz`, so that who reads it can come to its end.
+//! Upstream: `pkg/kubelet/logs`. A full log is renamed to `LOG.TIME` and reopened. It is compressed
+//! to `LOG.TIME.gz` only at the next rotation, so that readers can finish it.
 
 use alloc::format;
 use alloc::string::String;
@@ -11,19 +11,19 @@ use jiff::Timestamp;
 
 /// Ends the name of a compressed log.
 pub const COMPRESSED: &str = ".gz";
-/// Ends the name of a file that is being written.
+/// The suffix of a file that is being written.
 pub const TEMPORARY: &str = ".tmp";
 
-/// How large a log may grow, and how many files of a container there may be.
+/// The limits on a container's log size and number of files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Policy {
-    /// Bytes of a file that is rotated at the next look; negative: never.
+    /// The size in bytes at which a log is rotated; negative disables rotation.
     pub max_size: i64,
-    /// Files, the one that is written among them; at least 2.
+    /// The maximum number of files, including the current one; at least 2.
     pub max_files: usize,
 }
 
-/// What is to be done with the files of former rotations.
+/// The actions on previously rotated log files.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rotation {
     /// Names of files to remove.
@@ -32,7 +32,7 @@ pub struct Rotation {
     pub compress: Vec<String>,
 }
 
-/// Makes room for one more; `rotated` are the names of a log's former files.
+/// Makes room for one more rotated file. `rotated` holds the names of the existing ones.
 pub fn rotation(policy: Policy, mut rotated: Vec<String>) -> Rotation {
     // Their names begin with the same log and a time: the oldest comes first.
     rotated.sort();

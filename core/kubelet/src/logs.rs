@@ -1,4 +1,4 @@
-//! Which run of a container a request for its log means.
+//! Selects the container instance, current or previous, for a log request.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -6,19 +6,19 @@ use alloc::string::{String, ToString};
 use knarr_typed_core::Pod;
 use knarr_typed_core::k8s_openapi::api::core::v1::{ContainerState, ContainerStateTerminated};
 
-/// Which run is wanted.
+/// The container instance whose log is requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Run {
-    /// The one that runs, or else the last.
+    /// The running instance, or else the last.
     Latest,
     /// The one before.
     Previous,
 }
 
-/// The id (`scheme://id`) of the container whose log is meant, by what the Pod's status says.
+/// The id (`scheme://id`) of the container with the requested log, from the Pod's status.
 ///
 /// # Errors
-/// Upstream's sentence when there is none.
+/// If there is no such instance, with upstream's message.
 pub fn log_of(pod: &Pod, container: &str, run: Run) -> Result<String, String> {
     let name = pod.metadata.name.as_deref().unwrap_or_default();
     let what = format!("{container:?} in pod {name:?}");

@@ -1,9 +1,7 @@
-//! What a node has, what of it Pods may take, and the control groups that see to that.
+//! Node capacity, node allocatable, and the QoS cgroups that enforce them.
 //!
-//! Upstream: `pkg/kubelet/cm`. The Pods of a node have a group together, with all that is not
-//! reserved for others. Those that only asked for some of what they may use are in one below it,
-//! and those that asked for nothing in another: so the processors are shared by what was asked
-//! for.
+//! Upstream: `pkg/kubelet/cm`. All Pods share a cgroup that has everything not reserved. Burstable
+//! and BestEffort Pods each have a child cgroup, so CPU is shared in proportion to requests.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;
@@ -20,30 +18,30 @@ use crate::resources;
 /// Amounts by the resources' names.
 pub type ResourceList = BTreeMap<String, Quantity>;
 
-/// A resource that no Pod can ask for, so that the node does not tell of it.
+/// The PID resource. Pods cannot request it, so the node does not report it.
 pub const PIDS: &str = "pid";
 /// What can be reserved.
 const RESERVABLE: [&str; 4] = ["cpu", "memory", "ephemeral-storage", PIDS];
 /// The kernel's least and most.
 const SHARES: core::ops::RangeInclusive<i64> = 2..=262_144;
 
-/// What is kept from Pods.
+/// The resources reserved from Pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reservations {
     /// For the system (`systemReserved`).
     pub system: ResourceList,
-    /// For what runs of Kubernetes beside Pods (`kubeReserved`).
+    /// Reserved for Kubernetes daemons (`kubeReserved`).
     pub kube: ResourceList,
-    /// Who is held to it.
+    /// The cgroups on which the reservations are enforced.
     pub enforcement: Enforcement,
 }
 
-/// Who cannot take more than is meant for them (`enforceNodeAllocatable`).
+/// The cgroups on which node allocatable is enforced (`enforceNodeAllocatable`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Enforcement {
-    /// Whether Pods together leave what is reserved for others.
+    /// Whether all Pods together are limited to the unreserved resources.
     pub pods: bool,
-    /// Limits of the control groups that something is reserved for.
+    /// The limits of the reserved cgroups.
     pub groups: BTreeMap<String, LinuxContainerResources>,
 }
 
@@ -53,19 +51,19 @@ impl Default for Enforcement {
     }
 }
 
-/// The control groups of what is reserved; empty for none.
+/// The cgroups of the reservations; empty if unset.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ReservedCgroups<'a> {
     /// Of the system.
     pub system: &'a str,
-    /// Of what runs of Kubernetes beside Pods.
+    /// The cgroup of the Kubernetes daemons.
     pub kube: &'a str,
 }
 
-/// Reads what is reserved.
+/// Parses a reservation.
 ///
 /// # Errors
-/// What is wrong, for people.
+/// If the input is invalid; the message is user-facing.
 pub fn reserved(config: &BTreeMap<String, String>) -> Result<ResourceList, String> {
     let amount = |(name, text): (&String, &String)| {
         if !RESERVABLE.contains(&name.as_str()) {
@@ -82,10 +80,10 @@ pub fn reserved(config: &BTreeMap<String, String>) -> Result<ResourceList, Strin
 }
 
 impl Reservations {
-    /// Reads who is to be held to what is reserved.
+    /// Parses `enforceNodeAllocatable`.
     ///
     /// # Errors
-    /// What is wrong, for people.
+    /// If the input is invalid; the message is user-facing.
     pub fn enforced(
         &self,
         keys: &[String],
@@ -103,8 +101,8 @@ impl Reservations {
                 "kube-reserved" => (cgroups.kube, &self.kube, "kube-reserved-cgroup"),
                 _ => {
                     return Err(format!(
-                        "{key:?}: there are pods, system-reserved and kube-reserved, the last two \
-                         also with -compressible, each once, or none alone"
+                        "{key:?}: expected pods, system-reserved or kube-reserved (the last two \
+                         optionally with -compressible), each at most once, or only none"
                     ));
                 }
             };
@@ -117,7 +115,7 @@ impl Reservations {
             }
             let limits = limits(&reserved);
             if enforcement.groups.insert(group.to_owned(), limits).is_some() {
-                return Err(format!("{key:?}: the control group {group} has limits already"));
+                return Err(format!("{key:?}: the cgroup {group} already has limits"));
             }
         }
         Ok(enforcement)
@@ -129,7 +127,7 @@ impl Reservations {
         own.fold(Quantity::default(), |sum, amount| &sum + amount)
     }
 
-    /// How much of a resource Pods may not ask for: what is reserved, and where they are evicted.
+    /// The non-allocatable part of a resource: the reservations plus the eviction threshold.
     #[must_use]
     pub fn kept(&self, name: &str, all: &Quantity, thresholds: &[Threshold]) -> Quantity {
         let signal = match name {
@@ -142,8 +140,8 @@ impl Reservations {
         &self.amount(name) + &hard
     }
 
-    /// What Pods may ask for: less than they could take, so that none is evicted who takes no more
-    /// than that. Memory of huge pages is not for others.
+    /// Node allocatable. It is below the enforced limit, so that Pods within their requests are not
+    /// evicted. Huge pages are subtracted from memory.
     ///
     /// # Errors
     /// The node has less than is to be kept from them.
@@ -154,7 +152,7 @@ impl Reservations {
     ) -> Result<ResourceList, String> {
         let rest = |(name, all): (&String, &Quantity)| match self.kept(name, all, thresholds) {
             kept if kept > *all => Err(format!(
-                "{name}: {kept} are reserved or a threshold of eviction, and the node has {all}"
+                "{name}: reservations and eviction thresholds total {kept}, but the node has {all}"
             )),
             kept => Ok((name.clone(), all - &kept)),
         };
@@ -184,8 +182,8 @@ fn cpu_shares(cpu: &Quantity) -> i64 {
     (cpu.milli_value().saturating_mul(1024) / 1000).clamp(*SHARES.start(), *SHARES.end())
 }
 
-/// The control groups above those of Pods, with their limits: that of all Pods first. The one that
-/// it lies in must not have less of the processors.
+/// The parent cgroups of Pods with their limits, starting with that of all Pods. Its own parent
+/// must not have less CPU.
 #[must_use]
 pub fn groups<'a>(
     root: &str,
@@ -267,7 +265,10 @@ mod tests {
         assert_eq!(allocatable["hugepages-2Mi"].to_string(), "1Gi");
         capacity.extend(list(&[("memory", "3Gi")]));
         let why = reservations.allocatable(&capacity, &thresholds).expect_err("too little");
-        assert!(why.starts_with("memory: 3572Mi are reserved"), "{why}");
+        assert!(
+            why.starts_with("memory: reservations and eviction thresholds total 3572Mi"),
+            "{why}"
+        );
         for wrong in [("gpu", "1"), ("memory", "-1Gi"), ("memory", "much")] {
             assert!(reserved(&texts(&[wrong])).is_err(), "{wrong:?}");
         }

@@ -1,4 +1,4 @@
-//! The decision: what a Pod needs next.
+//! Computes the next actions for a Pod (compare upstream's `computePodActions`).
 
 use alloc::borrow::{Cow, ToOwned};
 use alloc::collections::BTreeMap;
@@ -26,7 +26,7 @@ use crate::{
 };
 
 const DEFAULT_GRACE_SECONDS: i64 = 30;
-/// Why a Pod is not gone yet that is to end.
+/// The reason reported when a Pod could not be stopped.
 pub const END_FAILED: &str = "FailedKillPod";
 /// The exit code of a process that was killed.
 const KILLED: i32 = 137;
@@ -43,7 +43,7 @@ pub(crate) struct PodView<'a> {
     pub(crate) replaced: &'a BTreeMap<String, Replacement>,
 }
 
-/// Decides what a Pod needs next and what is to be reported of it. `None` when the Pod has no spec.
+/// Computes a Pod's next actions and status. `None` if the Pod has no spec.
 pub fn decide(
     pod: &Pod,
     observed: &Observed,
@@ -327,7 +327,7 @@ fn is_init(spec: &PodSpec, container: &Container) -> bool {
     !is_sidecar(container) && inits.any(|init| init.name == container.name)
 }
 
-/// Seconds that a Pod's containers have to end.
+/// A Pod's termination grace period, in seconds.
 pub fn grace(pod: &Pod) -> u64 {
     let asked = pod.metadata.deletion_grace_period_seconds;
     let own = pod.spec.as_ref().and_then(|spec| spec.termination_grace_period_seconds);

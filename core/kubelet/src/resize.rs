@@ -1,8 +1,8 @@
-//! In-place resize (KEP-1287): a running container gets what its Pod asks for.
+//! In-place Pod resize (KEP-1287): applies new resources to running containers.
 //!
-//! The Pod that is decided on asks for what its node has promised ([`crate::allocation`]). Limits
-//! and weight are changed where they hold, in the control group; where the `resizePolicy` of a
-//! resource is `RestartContainer`, the container is made anew.
+//! The input Pod carries its allocated resources ([`crate::allocation`]). Limits and CPU weight are
+//! updated in the cgroup; if a resource's `resizePolicy` is `RestartContainer`, the container is
+//! recreated.
 
 use alloc::format;
 use alloc::string::String;
@@ -123,7 +123,7 @@ pub fn failure_name(id: &str) -> String {
     format!("{id} resources")
 }
 
-/// Why a container's memory limit is not lowered; a kernel would end it for that.
+/// Why a memory limit cannot be lowered: it is below the usage, and would cause an OOM kill.
 #[must_use]
 pub fn below_usage(run: &ContainerStatus, limit: i64, usage: u64) -> Option<String> {
     let name = &run.metadata.name;
@@ -135,7 +135,7 @@ pub fn below_usage(run: &ContainerStatus, limit: i64, usage: u64) -> Option<Stri
     })
 }
 
-/// Whether new limits leave a run less memory than it may use now.
+/// Whether new limits lower a container's memory limit.
 #[must_use]
 pub fn lowers_memory(run: &ContainerStatus, resources: &LinuxContainerResources) -> bool {
     let (old, new) = (run.resources.memory_limit_in_bytes, resources.memory_limit_in_bytes);

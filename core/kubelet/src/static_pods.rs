@@ -1,9 +1,8 @@
-//! Pods that a node has from files of its own (static Pods), and the Pods of the API that show them
-//! (mirror Pods).
+//! Static Pods, defined by files on the node, and their mirror Pods in the API.
 //!
-//! A mirror Pod is the file's Pod as the API server has completed it, so the node runs what it
-//! reads there, under the uid that the file gives it: whoever deletes the mirror Pod ends nothing,
-//! and whoever changes the file gets another Pod.
+//! The kubelet runs the mirror Pod, which is the file's Pod as completed by the API server, under
+//! the uid derived from the file. Deleting the mirror Pod stops nothing, and changing the file
+//! creates a new Pod.
 
 use alloc::borrow::ToOwned;
 use alloc::format;
@@ -34,7 +33,7 @@ pub struct Owner<'a> {
 /// The uid that a file gives its Pod, and the mirror Pod, which the API server completes.
 ///
 /// # Errors
-/// The file has no Pod; the text is for people.
+/// If the file does not hold a Pod; the message is user-facing.
 pub fn mirror_pod(
     mut pod: Value,
     path: &str,
@@ -44,7 +43,7 @@ pub fn mirror_pod(
     let name = pod["metadata"]["name"].as_str().unwrap_or_default();
     let is_pod = pod["kind"] == "Pod" && pod["apiVersion"] == "v1" && pod["spec"].is_object();
     if !is_pod || name.is_empty() {
-        return Err("it is no Pod of v1 with a name and a spec".to_owned());
+        return Err("not a v1 Pod with a name and a spec".to_owned());
     }
     let name = format!("{name}-{}", owner.name.to_ascii_lowercase());
     let given = pod["metadata"]["uid"].as_str().map(str::to_owned);
@@ -84,14 +83,13 @@ fn uid(pod: &Value, path: &str, node: &str) -> String {
     digits
 }
 
-/// The uid of the file's Pod that a Pod of the API stands for, if it is a mirror Pod.
+/// The static Pod's uid, if this API Pod is a mirror Pod.
 #[must_use]
 pub fn mirrored_uid(pod: &Pod) -> Option<&str> {
     pod.metadata.annotations.as_ref()?.get(MIRROR).map(String::as_str)
 }
 
-/// A Pod of the API that is no mirror Pod. What it says of where it comes from is its owner's word
-/// only.
+/// Sanitizes an API Pod that is not a mirror Pod. Its claims about its source are untrusted.
 #[must_use]
 pub fn from_api(mut pod: Pod) -> Pod {
     if let Some(source) = pod.metadata.annotations.as_mut().and_then(|all| all.get_mut(SOURCE)) {
@@ -100,14 +98,14 @@ pub fn from_api(mut pod: Pod) -> Pod {
     pod
 }
 
-/// Whether a Pod is a file's. Of the API's only those that went through [`from_api`] may be asked.
+/// Whether a Pod is a static Pod. An API Pod must pass through [`from_api`] first.
 #[must_use]
 pub fn is_static(pod: &Pod) -> bool {
     let annotations = pod.metadata.annotations.as_ref();
     annotations.is_some_and(|all| all.get(SOURCE).is_some_and(|source| source == "file"))
 }
 
-/// The Pod that a mirror Pod stands for.
+/// The static Pod for a mirror Pod.
 #[must_use]
 pub fn static_pod(mut mirror: Pod) -> Pod {
     let uid = mirrored_uid(&mirror).map(str::to_owned);

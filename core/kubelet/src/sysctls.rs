@@ -1,5 +1,5 @@
-//! Which kernel parameters the Pods of a node may set: those that are a Pod's own and touch no
-//! other Pod, and what the node's administrator allows beside them.
+//! The sysctl allowlist: safe sysctls, which affect no other Pod, and the unsafe ones that the
+//! administrator allows.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -10,7 +10,7 @@ use knarr_typed_core::Pod;
 
 use crate::Rejection;
 
-/// The parameters that a node allows, by name or (`net.ipv4.*`) by the beginning of it.
+/// The sysctls that a node allows, by name or prefix (`net.ipv4.*`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Allowlist(Vec<Allowed>);
 
@@ -35,7 +35,7 @@ fn allowed(pattern: &str) -> Result<Allowed, String> {
     };
     // A letter stands for what the pattern leaves open.
     if !sysctl::is_name(&if is_prefix { format!("{name}x") } else { name.to_string() }) {
-        return Err(format!("{pattern:?} is no name of a sysctl, nor the beginning of one and *"));
+        return Err(format!("{pattern:?} is not a sysctl name or a prefix followed by *"));
     }
     let namespace = sysctl::namespace(name)
         .ok_or_else(|| format!("the sysctls {name:?} are not known to be namespaced"))?;
@@ -46,7 +46,7 @@ impl Allowlist {
     /// The safe parameters and some more.
     ///
     /// # Errors
-    /// The text says which pattern is none, or names something that is the whole machine's.
+    /// If a pattern is invalid or names a sysctl that is not namespaced.
     pub fn with(unsafe_ones: &[String]) -> Result<Self, String> {
         let mut list = Self::default();
         for pattern in unsafe_ones {
@@ -55,7 +55,7 @@ impl Allowlist {
         Ok(list)
     }
 
-    /// Why the node does not take a Pod, if it asks for something that is not allowed.
+    /// Rejects a Pod that sets a forbidden sysctl.
     #[must_use]
     pub fn reject(&self, pod: &Pod) -> Option<Rejection> {
         let spec = pod.spec.as_ref()?;

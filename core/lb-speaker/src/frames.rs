@@ -1,5 +1,5 @@
-//! ARP (RFC 826, 5227) and IPv6's neighbour discovery (RFC 4861) as Ethernet frames: only what says
-//! or asks which machine has an address.
+//! ARP (RFC 826, 5227) and IPv6 neighbour discovery (RFC 4861) as Ethernet frames, limited to
+//! address resolution and announcements.
 
 use alloc::vec::Vec;
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -221,7 +221,7 @@ fn group_mac(group: Ipv6Addr) -> Mac {
     [0x33, 0x33, a, b, c, d]
 }
 
-/// The group at which neighbours ask for an address.
+/// The solicited-node multicast group of an address.
 pub fn solicited_node_group(address: Ipv6Addr) -> Ipv6Addr {
     let [.., a, b, c] = address.octets();
     let low = u16::from_be_bytes([b, c]);

@@ -1,8 +1,8 @@
-//! Whether there is room for what a command adds, judged before it costs room in the log.
+//! The storage quota check, made before a command is appended to the log.
 //!
-//! New keys are refused where the budget ends. Keys that are there may grow a sixteenth beyond it:
-//! taking an object down begins with changing it (a deletion with grace, a finalizer that goes),
-//! and a full store has to be able to empty itself. What only deletes or compacts always passes.
+//! New keys are rejected at the quota. Existing keys may grow a sixteenth beyond it, because
+//! deleting an object starts with an update (graceful deletion, finalizer removal) and a full store
+//! must be able to empty itself. Deletes and compactions always pass.
 
 use crate::command::Command;
 use crate::keyspace::{Keyspace, weight, weight_of};
@@ -19,13 +19,13 @@ struct Growth {
 }
 
 impl Keyspace {
-    /// Bytes that are held: the newest versions and the history.
+    /// The memory used by the latest versions and the history, in bytes.
     pub fn held_bytes(&self) -> usize {
         self.live_bytes() + self.history_bytes()
     }
 
-    /// Whether a command fits into a budget of bytes, beside `pending` bytes that were let in and
-    /// are not applied yet. What it takes is added to them.
+    /// Whether a command fits in a quota of `budget` bytes, given `pending` bytes that are admitted
+    /// but not yet applied. Adds the command's size to `pending`.
     pub fn admits(&self, command: &Command, budget: usize, pending: &mut usize) -> bool {
         // Most of the time there is room even if every key were new: nothing is looked up then.
         let most = growth(command, &fresh).map_or(0, |growth| growth.bytes);

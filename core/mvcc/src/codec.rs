@@ -1,8 +1,8 @@
-//! The bytes of commands and snapshot items: a version, a tag, then fields in order.
+//! The binary encoding of commands and snapshot items: a version, a tag, then the fields in order.
 //!
-//! Numbers are LEB128 varints, byte strings carry their length. Written by hand, because this
-//! format outlives every library: a record of today must be readable by every later knarr.
-//! Decoding copies, so that a decoded value never keeps the buffer of a whole log segment alive.
+//! Numbers are LEB128 varints and byte strings are length-prefixed. No serialization library is
+//! used, because every later knarr must be able to read these records. Decoding copies, so a
+//! decoded value never keeps a whole log segment's buffer alive.
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -30,13 +30,13 @@ const ROOM: usize = 32;
 /// Why bytes are not a command or an item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CodecError {
-    /// Written by a knarr this one does not understand; its version.
+    /// Written in this unsupported format version.
     Version(u8),
     /// They end too early.
     Truncated,
-    /// They go on after the end.
+    /// There are trailing bytes.
     Trailing,
-    /// A tag or a number has no meaning.
+    /// A tag or number is invalid.
     Invalid,
     /// Transactions are nested deeper than [`MAX_TXN_DEPTH`].
     TooDeep,
@@ -97,7 +97,7 @@ impl Command {
         }
     }
 
-    /// The command of these bytes.
+    /// Decodes a command.
     ///
     /// # Errors
     /// [`CodecError`]; no input panics or allocates more than a small multiple of its length.
@@ -178,7 +178,7 @@ impl Item {
         }
     }
 
-    /// The item of these bytes.
+    /// Decodes a snapshot item.
     ///
     /// # Errors
     /// [`CodecError`], as for [`Command::decode`].
@@ -591,9 +591,9 @@ impl fmt::Display for CodecError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Version(v) => write!(f, "written in format {v}, this build reads {VERSION}"),
-            Self::Truncated => f.write_str("the bytes end too early"),
-            Self::Trailing => f.write_str("the bytes go on after the end"),
-            Self::Invalid => f.write_str("a tag or number has no meaning"),
+            Self::Truncated => f.write_str("unexpected end of data"),
+            Self::Trailing => f.write_str("unexpected trailing data"),
+            Self::Invalid => f.write_str("invalid tag or number"),
             Self::TooDeep => f.write_str("transactions are nested too deep"),
         }
     }

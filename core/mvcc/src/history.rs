@@ -1,4 +1,4 @@
-//! The recent past: every change after a floor, in order. A watcher is a cursor into it.
+//! The event history: every change after a floor revision, in order. A watcher is a cursor into it.
 
 use alloc::collections::{VecDeque, vec_deque};
 use alloc::vec::Vec;
@@ -29,8 +29,8 @@ pub(crate) struct History {
     bytes: usize,
 }
 
-/// A change. The changes of one key are linked, latest first: what a key was is found from what it
-/// is, and forgetting the oldest changes is all that forgetting takes.
+/// One change. A key's changes are linked, latest first, so old versions are found from the current
+/// one and trimming only drops the oldest changes.
 #[derive(Clone, Debug)]
 pub struct Change {
     revision: Revision,
@@ -51,13 +51,13 @@ pub struct EventBatch {
     pub next: Revision,
 }
 
-/// Changes in a row, as they are held. It never splits one revision.
+/// A run of consecutive changes in stored form. It never splits a revision.
 #[derive(Debug)]
 pub struct Piece<'a> {
     changes: vec_deque::Iter<'a, Change>,
     /// Everything up to it, inclusive, is in it.
     pub upto: Revision,
-    /// What its changes weigh.
+    /// The memory cost of its changes.
     pub weight: usize,
 }
 
@@ -73,10 +73,10 @@ impl<'a> Piece<'a> {
     }
 }
 
-/// The asked part of history is no longer held.
+/// The requested history has been compacted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Compacted {
-    /// The oldest revision whose changes are all still known: a watch can start there.
+    /// The oldest revision at which a watch can start.
     pub oldest: Revision,
 }
 
@@ -99,7 +99,7 @@ impl Keyspace {
         self.held(range, after, upto, budget)
     }
 
-    /// [`Keyspace::events`], whatever was compacted: all that is still held.
+    /// Like [`Keyspace::events`], but ignores compaction and returns all that is still in memory.
     ///
     /// # Errors
     /// [`Compacted`] when changes after `after` were forgotten.
@@ -134,8 +134,8 @@ impl Keyspace {
         Ok(self.history.after(after).map(|change| (change.revision, change.new.key())))
     }
 
-    /// The changes after a revision, until they are `bytes` long; none when changes after it were
-    /// forgotten, or there are none.
+    /// The changes after a revision, up to `bytes` in size; `None` if there are none or they were
+    /// trimmed.
     pub fn piece(&self, after: Revision, bytes: usize) -> Option<Piece<'_>> {
         if after < self.history.floor || after >= self.revision {
             return None;
@@ -318,7 +318,7 @@ impl Change {
         Event { revision: self.revision, key, new, old: self.old.as_ref().map(Version::kv) }
     }
 
-    /// Adds the bytes of its [`crate::Item::Past`] to others.
+    /// Appends its encoding as a [`crate::Item::Past`].
     pub fn encode_to(&self, out: &mut Vec<u8>) {
         encode_past(out, self.revision, &self.new, self.old.as_ref());
     }
@@ -330,7 +330,7 @@ impl Change {
 }
 
 impl Event {
-    /// What holding it costs beyond the newest versions, in bytes.
+    /// Its memory cost beyond the latest versions, in bytes.
     pub fn weight(&self) -> usize {
         let old = self.old.as_ref().map(|old| old.value.len());
         weight_of(self.key.len(), self.new.is_some(), old)

@@ -1,11 +1,11 @@
-//! The words of the keyspace: revisions, key-values, comparisons, operations, events.
+//! The data model: revisions, key-values, comparisons, operations, events.
 
 use alloc::vec::Vec;
 use bytes::Bytes;
 
 use crate::version::Version;
 
-/// A point in the one history of the keyspace. 0 is "before anything", the empty store stands at 1.
+/// A revision of the keyspace. 0 is "before anything"; the empty store is at 1.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Revision(pub u64);
 
@@ -32,7 +32,7 @@ pub struct KeyValue {
     pub key: Bytes,
     /// The value, shared with every reader.
     pub value: Bytes,
-    /// Revision at which the key came into being (again).
+    /// The revision at which the key was last created.
     pub create_revision: Revision,
     /// Revision of this version.
     pub mod_revision: Revision,
@@ -47,7 +47,7 @@ pub struct KeyValue {
 pub struct KeyRange {
     /// First key.
     pub start: Bytes,
-    /// Where it ends.
+    /// The end of the range.
     pub end: RangeEnd,
 }
 
@@ -62,7 +62,7 @@ pub enum RangeEnd {
     Unbounded,
 }
 
-/// What a comparison looks at. A missing key compares as version, revisions and lease 0.
+/// The field that a comparison tests. A missing key has version, revisions and lease 0.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CompareTarget {
     /// Number of versions since creation.
@@ -77,7 +77,7 @@ pub enum CompareTarget {
     Lease(LeaseId),
 }
 
-/// How a comparison relates the key's side to the given one.
+/// The operator of a comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CompareOp {
     /// `==`
@@ -93,7 +93,7 @@ pub enum CompareOp {
 /// A guard of a transaction: holds when every key of the range satisfies it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Compare {
-    /// Which keys.
+    /// The key range.
     pub range: KeyRange,
     /// `key OP target`.
     pub op: CompareOp,
@@ -101,35 +101,35 @@ pub struct Compare {
     pub target: CompareTarget,
 }
 
-/// What a read looks for.
+/// A range request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Query {
-    /// Which keys.
+    /// The key range.
     pub range: KeyRange,
     /// As of this revision; 0: the newest.
     pub at: Revision,
-    /// At most this many, after all else; 0 means all.
+    /// The maximum number of results, applied last; 0 means no limit.
     pub limit: usize,
-    /// In which order, if not that of the keys.
+    /// The sort order; by key if `None`.
     pub order: Option<Order>,
     /// Only key-values last changed within these revisions, both inclusive; 0 is no bound.
     pub modified: (Revision, Revision),
     /// Only key-values created within these revisions, both inclusive; 0 is no bound.
     pub created: (Revision, Revision),
-    /// How much of what is found.
+    /// The projection of the results.
     pub part: Part,
 }
 
 /// An order of key-values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Order {
-    /// By what.
+    /// The sort field.
     pub by: OrderBy,
     /// Largest first.
     pub descending: bool,
 }
 
-/// What key-values can be ordered by.
+/// The sort field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OrderBy {
     /// The key.
@@ -144,7 +144,7 @@ pub enum OrderBy {
     Value,
 }
 
-/// How much of the key-values a read gives.
+/// The projection of a range request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Part {
     /// All.
@@ -152,7 +152,7 @@ pub enum Part {
     Whole,
     /// All but the values.
     Keys,
-    /// Only how many there are.
+    /// Only the count.
     Count,
 }
 
@@ -170,10 +170,10 @@ pub enum Op {
     },
     /// Deletes every key of the range.
     Delete {
-        /// Which keys.
+        /// The key range.
         range: KeyRange,
     },
-    /// Changes a key that must be there, and keeps what is `None` (etcd's `ignore_value` and
+    /// Updates an existing key, keeping the fields that are `None` (etcd's `ignore_value` and
     /// `ignore_lease`).
     Amend {
         /// Key.
@@ -200,10 +200,10 @@ pub struct Txn {
     pub failure: Vec<Op>,
 }
 
-/// What a read found.
+/// The result of a range request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RangeResult {
-    /// The key-values, at most the asked number.
+    /// The key-values, up to the limit.
     pub kvs: Vec<KeyValue>,
     /// How many keys the range holds, limit and bounds aside.
     pub count: usize,
@@ -211,14 +211,14 @@ pub struct RangeResult {
     pub more: bool,
 }
 
-/// What one operation answered.
+/// The result of one operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OpResponse {
     /// The version that was replaced, if any; of a put and of an amendment.
     Put(Option<Version>),
     /// The versions that were deleted, in key order.
     Delete(Vec<Version>),
-    /// What was read.
+    /// The result of a range request.
     Range(RangeResult),
     /// The answer of a nested transaction.
     Txn(TxnResponse),
@@ -249,7 +249,7 @@ pub struct Event {
 }
 
 impl Query {
-    /// Reads a whole range, as it stands.
+    /// Reads a whole range at the current revision.
     pub fn of(range: KeyRange) -> Self {
         Self {
             range,
@@ -262,7 +262,7 @@ impl Query {
         }
     }
 
-    /// Reads the key-value of one key, as it stands.
+    /// Reads one key at the current revision.
     pub fn one(key: impl Into<Bytes>) -> Self {
         Self::of(KeyRange::single(key))
     }

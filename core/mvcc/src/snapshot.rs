@@ -42,7 +42,7 @@ pub enum Item {
         /// Its time to live in seconds.
         ttl_secs: i64,
     },
-    /// How often the settings were changed.
+    /// The settings version: the number of changes so far.
     Settings {
         /// Their version.
         version: u64,
@@ -54,25 +54,25 @@ pub enum Item {
         /// Its value.
         value: Bytes,
     },
-    /// A key as it stood at the floor, in key order.
+    /// A key's version at the floor revision. Sent in key order.
     Base(Version),
     /// A change after the floor, in order of revision.
     Change {
         /// When.
         revision: Revision,
-        /// Which key.
+        /// The key.
         key: Bytes,
         /// The new version; `None` when deleted.
         new: Option<KeyValue>,
     },
     /// When revisions were made.
     Mark(Mark),
-    /// A change with what it replaced: archives of the past consist of these and of marks. In a
-    /// snapshot the version before is there already.
+    /// A change with its previous version. History archives consist of these and of marks; a
+    /// snapshot already contains the previous version.
     Past(Event),
 }
 
-/// How far a snapshot has come that is taken in pieces, while the state goes on.
+/// The cursor of an incremental snapshot, taken while writes continue.
 #[derive(Clone, Debug)]
 pub struct Walk {
     meta: Meta,
@@ -105,7 +105,7 @@ pub struct Restore {
 /// The items do not form a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RestoreError {
-    /// The first item is not the numbers, or they come twice.
+    /// The metadata item is not first, or appears twice.
     Meta,
     /// A key-value contradicts the numbers or the order.
     Order,
@@ -118,8 +118,8 @@ impl Keyspace {
         core::iter::from_fn(move || self.walk_on(&mut walk)).flatten()
     }
 
-    /// Begins a snapshot that is taken in pieces, with `budget` bytes of history and what must not
-    /// be forgotten yet. The history is held where that begins until [`Keyspace::end_walk`].
+    /// Begins an incremental snapshot, with `budget` bytes of history plus any that is pinned. That
+    /// history stays pinned until [`Keyspace::end_walk`].
     pub fn begin_walk(&mut self, budget: usize) -> Walk {
         let walk = self.walk(self.history.floor_within(budget));
         self.history.enter(walk.meta.floor);
@@ -133,7 +133,7 @@ impl Keyspace {
         self.walk(self.revision)
     }
 
-    /// Nothing is held for this snapshot any more.
+    /// Releases the history pinned for this snapshot.
     pub fn end_walk(&mut self, walk: &Walk) {
         if walk.replaced == self.replaced {
             self.history.leave(walk.meta.floor);
@@ -210,7 +210,7 @@ impl Meta {
 }
 
 impl Walk {
-    /// The numbers of the state it shows.
+    /// The snapshot's metadata.
     pub fn meta(&self) -> Meta {
         self.meta
     }
@@ -222,7 +222,7 @@ impl Restore {
         Self::default()
     }
 
-    /// Takes the next item.
+    /// Adds the next snapshot item.
     ///
     /// # Errors
     /// [`RestoreError`] when it cannot come here.
@@ -258,18 +258,17 @@ impl Restore {
         Ok(())
     }
 
-    /// The numbers that came first.
+    /// The snapshot's metadata.
     pub fn meta(&self) -> Option<Meta> {
         self.state.as_ref().map(|(meta, _)| *meta)
     }
 
-    /// Bytes the state weighs so far.
+    /// The size of the state restored so far, in bytes.
     pub fn held_bytes(&self) -> usize {
         self.state.as_ref().map_or(0, |(_, state)| state.held_bytes())
     }
 
-    /// The state, once every item has been taken. Its leases have no deadline yet: the pump calls
-    /// [`Keyspace::renew_all`].
+    /// The restored state. Its leases have no deadline until [`Keyspace::renew_all`] is called.
     ///
     /// # Errors
     /// [`RestoreError::Meta`] when there was no item.
@@ -301,8 +300,8 @@ fn require(holds: bool) -> Result<(), RestoreError> {
 impl fmt::Display for RestoreError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Meta => "the snapshot does not begin with its numbers",
-            Self::Order => "the snapshot contradicts itself",
+            Self::Meta => "the snapshot does not begin with its metadata",
+            Self::Order => "the snapshot is inconsistent",
         })
     }
 }

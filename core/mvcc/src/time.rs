@@ -1,15 +1,14 @@
-//! When revisions were made: marks in the log, one a second at most, that lead from a moment to a
-//! revision and back.
+//! Timestamp marks in the log, at most one per second, that map times to revisions and back.
 
 use alloc::collections::VecDeque;
 
 use crate::keyspace::Keyspace;
 use crate::model::Revision;
 
-/// What the clock on the wall said between two revisions.
+/// The wall-clock time between two revisions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mark {
-    /// Everything up to it was made before.
+    /// All revisions up to this one were made before the mark.
     pub revision: Revision,
     /// Milliseconds since 1970; everything above the revision was made then or later.
     pub wall_ms: u64,
@@ -20,8 +19,8 @@ pub struct Mark {
 pub struct Marks(VecDeque<Mark>);
 
 impl Marks {
-    /// Takes the next mark. A clock that was set back stands until it has caught up, and of marks
-    /// without a revision between them the last one counts.
+    /// Appends a mark. If the clock was set back, time stands still until it catches up. Of marks
+    /// with no revision between them, the last wins.
     pub fn push(&mut self, mark: Mark) {
         let newest = self.newest();
         let revision = newest.map_or(mark.revision, |newest| newest.revision.max(mark.revision));
@@ -48,8 +47,8 @@ impl Marks {
         self.0.get(later.checked_sub(1)?).map(|mark| mark.wall_ms)
     }
 
-    /// The newest revision made before a moment; `None` when nothing after the moment is marked,
-    /// which makes it the newest of all.
+    /// The latest revision made before a time; `None` if there is no later mark, which means the
+    /// current revision.
     pub fn before(&self, wall_ms: u64) -> Option<Revision> {
         let later = self.0.partition_point(|mark| mark.wall_ms <= wall_ms);
         self.0.get(later).map(|mark| mark.revision)

@@ -1,7 +1,7 @@
-//! How a transaction runs: guards first, then the branch taken, all writes at one revision.
+//! Transactions: evaluates the compares, then runs one branch with all writes at one revision.
 //!
-//! As in etcd every guard, those of nested transactions included, is judged on the state before
-//! the transaction; reads inside it see the writes before them.
+//! As in etcd, all compares, including nested ones, see the state before the transaction; reads
+//! inside it see its earlier writes.
 
 use alloc::vec::Vec;
 use core::cmp::Ordering;
@@ -60,8 +60,8 @@ impl Keyspace {
         }
     }
 
-    /// Refuses a command that may read what is no longer held here though nobody compacted it. It
-    /// must not come into the log: what it reads could not be told.
+    /// Rejects a command that may read a revision that was trimmed from memory but not compacted.
+    /// It must not enter the log, because its reads could not be answered.
     ///
     /// # Errors
     /// [`Refusal::Compacted`].
@@ -126,7 +126,7 @@ impl Keyspace {
         TxnResponse { revision, succeeded, responses }
     }
 
-    /// Runs a checked transaction that only reads, as the keyspace stands.
+    /// Runs a validated read-only transaction on the current state.
     ///
     /// # Errors
     /// As when it would come from the log.

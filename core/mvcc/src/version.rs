@@ -1,10 +1,10 @@
-//! One version of one key, in one allocation that everybody shares: the chain of its key, the
-//! history, and whoever read it.
+//! One version of one key, in a single allocation shared by the key's version chain, the history
+//! and readers.
 //!
-//! Its bytes are four numbers (revision, revision of creation, how many versions, lease), the
-//! length of the key, the key and the value. A deletion is the version with the number 0, as in
-//! etcd. Refused: key and value as handles of their own. They took three allocations and more than
-//! twice the room, and held whatever buffer they had come in.
+//! The layout is four numbers (mod revision, create revision, version, lease), the key length, the
+//! key and the value. As in etcd, a tombstone has version 0. Rejected alternative: separate handles
+//! for key and value, which need three allocations and over twice the memory, and pin their source
+//! buffers.
 
 use alloc::sync::Arc;
 
@@ -18,12 +18,12 @@ const HEAD: usize = 36;
 /// What an allocation costs beside what is in it: two counts, and the allocator's part.
 const ALLOCATION: usize = 24;
 
-/// A version of a key, or the mark that it was deleted; clones share it.
+/// A version of a key, or a tombstone. Clones share it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Version(Arc<[u8]>);
 
 impl Version {
-    /// The version that is shown like this.
+    /// Creates a version from a key-value.
     pub fn of(kv: &KeyValue) -> Self {
         let numbers = [kv.mod_revision.0, kv.create_revision.0, kv.version, kv.lease.0 as u64];
         Self::new(numbers, &kv.key, &kv.value)
@@ -102,7 +102,7 @@ impl Version {
         &self.0[HEAD + self.key_len()..]
     }
 
-    /// What others are shown; it shares key and value, also of a deletion.
+    /// The public form of this version, also for a tombstone. It shares the key and value.
     pub fn kv(&self) -> KeyValue {
         let mut value = Bytes::from_owner(self.0.clone());
         value.advance(HEAD);

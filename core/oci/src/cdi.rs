@@ -1,9 +1,9 @@
-//! Container Device Interface: devices by their qualified names, `VENDOR/CLASS=NAME`, and what
-//! their vendors have changed of a container that gets them.
+//! Container Device Interface (CDI): resolves qualified device names, `VENDOR/CLASS=NAME`, to
+//! container edits.
 //!
-//! A vendor writes files ([`Spec`]) into folders of the node. Hooks are programs that a vendor has
-//! run on the node beside each container: those that change its root file system are. What this
-//! runtime cannot do is refused.
+//! Vendors install [`Spec`] files on the node. Hooks are vendor programs that run on the host for
+//! each container; those that modify its root file system are supported. Edits that this runtime
+//! cannot apply are rejected.
 
 use alloc::borrow::ToOwned;
 use alloc::format;
@@ -24,7 +24,7 @@ pub const ANNOTATION_PREFIX: &str = "cdi.k8s.io/";
 /// Most devices of one container.
 const MAX_DEVICES: usize = 1024;
 
-/// The devices of a container, each once: those of the CRI field, then those of annotations.
+/// A container's distinct CDI devices: from the CRI field, then from annotations.
 ///
 /// # Errors
 /// There are more than 1024.
@@ -43,7 +43,7 @@ pub fn requested(config: &ContainerConfig) -> Result<Vec<String>, String> {
     Ok(devices)
 }
 
-/// A file of a vendor: devices of one kind.
+/// A vendor's CDI spec file, with devices of one kind.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Spec {
@@ -60,7 +60,7 @@ struct Device {
     container_edits: ContainerEdits,
 }
 
-/// What is changed of a container.
+/// The edits that CDI devices make to a container.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ContainerEdits {
@@ -102,11 +102,11 @@ struct MountEdit {
     kind: String,
 }
 
-/// What devices change of a container, from the files of each folder; what later folders say counts
-/// more.
+/// The container edits for these devices, from the specs of each directory. Later directories take
+/// precedence.
 ///
 /// # Errors
-/// One is not there, or needs what this runtime does not do.
+/// If a device is unknown or needs an unsupported feature.
 pub fn edits(devices: &[String], folders: &[Vec<Spec>]) -> Result<ContainerEdits, String> {
     let (mut all, mut seen) = (ContainerEdits::default(), Vec::<*const Spec>::new());
     for name in devices {
@@ -164,7 +164,7 @@ impl ContainerEdits {
         let mounts = more.mounts.iter().flat_map(|one| [&one.host_path, &one.container_path]);
         let hooks = more.hooks.iter().map(|own| &own.hook.path);
         if let Some(path) = nodes.chain(mounts).chain(hooks).find(|path| !is_absolute(path)) {
-            return Err(format!("CDI device {device}: {path:?} is no absolute path"));
+            return Err(format!("CDI device {device}: {path:?} is not an absolute path"));
         }
         more.mounts
             .iter()

@@ -1,59 +1,59 @@
-//! What a control group has used, from the files of either version.
+//! Parses usage statistics from cgroup v1 and v2 files.
 
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// Counters since the group was made, and what it has now; bytes and nanoseconds.
+/// A cgroup's cumulative counters and current usage, in bytes and nanoseconds.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct CgroupStats {
     /// Time on processors.
     pub cpu: u64,
-    /// Of that, in programs and in the kernel.
+    /// The CPU time in user mode.
     pub cpu_user: u64,
-    /// Of that, in the kernel.
+    /// The CPU time in kernel mode.
     pub cpu_system: u64,
-    /// Periods in which a limit of the processors held, and how often and how long it was felt.
+    /// CFS throttling counters.
     pub throttling: Throttling,
     /// All memory that counts against the limit.
     pub memory_usage: u64,
-    /// The same without pages of files that were not used for long.
+    /// The working set: usage minus inactive file pages.
     pub memory_working_set: u64,
-    /// Memory that belongs to no file.
+    /// Anonymous memory (RSS).
     pub memory_rss: u64,
     /// Pages of files.
     pub memory_cache: u64,
-    /// Of those, what processes have mapped.
+    /// The file-backed memory that processes have mapped.
     pub memory_mapped_file: u64,
     /// Pages on a swap device.
     pub swap: u64,
-    /// Pages that were asked for and had to be found.
+    /// The number of page faults.
     pub page_faults: u64,
-    /// Of those, the ones that were read from a disk.
+    /// The number of page faults that needed disk IO.
     pub major_page_faults: u64,
-    /// Bound of the memory; none for none.
+    /// The memory limit, if any.
     pub memory_limit: Option<u64>,
     /// Processes and threads.
     pub tasks: u64,
-    /// Processes that ended for want of memory.
+    /// The number of OOM kills.
     pub oom_kills: u64,
-    /// What went to and came from disks, where the group is held to account for that.
+    /// Block IO, if accounting is enabled for the cgroup.
     pub io: Option<Io>,
-    /// How long tasks waited for processors, memory and disks, where the kernel tells.
+    /// Pressure stall information (PSI) for CPU, memory and IO, if the kernel provides it.
     pub pressure: Option<Pressure>,
 }
 
-/// How a limit of the processors was felt.
+/// CFS throttling counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Throttling {
     /// Periods that passed.
     pub periods: u64,
-    /// Periods in which tasks had to wait for the next.
+    /// The number of throttled periods.
     pub throttled: u64,
     /// How long they waited.
     pub time: u64,
 }
 
-/// What went to and came from disks.
+/// Block IO counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Io {
     /// How often was read.
@@ -66,7 +66,7 @@ pub struct Io {
     pub written_bytes: u64,
 }
 
-/// How long tasks waited (PSI).
+/// Pressure stall information (PSI).
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Pressure {
     /// For processors.
@@ -77,7 +77,7 @@ pub struct Pressure {
     pub io: Stall,
 }
 
-/// How long some and all tasks waited for something.
+/// The `some` and `full` stall times of one resource.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Stall {
     /// At least one task.
@@ -86,7 +86,7 @@ pub struct Stall {
     pub full: StallTime,
 }
 
-/// Percents of the last 10, 60 and 300 seconds, and microseconds in all.
+/// Averages in percent over 10, 60 and 300 seconds, and the total in microseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct StallTime {
     /// Percents.
@@ -120,7 +120,7 @@ fn stall(text: Option<&String>) -> Stall {
     Stall { some: time("some"), full: time("full") }
 }
 
-/// Reads a group of version 2. `read` gives the text of one of its files, if there is one.
+/// Reads a v2 cgroup. `read` returns the content of one of its files, if it exists.
 #[must_use]
 pub fn v2(read: impl Fn(&str) -> Option<String>) -> CgroupStats {
     let (cpu, memory) = (read("cpu.stat"), read("memory.stat"));
@@ -169,7 +169,7 @@ fn io_v2(text: &str) -> Io {
     Io { reads, writes, read_bytes, written_bytes }
 }
 
-/// Reads a group of version 1. `read` gives the text of a file of a controller, if there is one.
+/// Reads a v1 cgroup. `read` returns the content of a controller's file, if it exists.
 #[must_use]
 pub fn v1(read: impl Fn(&str, &str) -> Option<String>) -> CgroupStats {
     const NO_LIMIT: u64 = 1 << 62;
@@ -209,13 +209,13 @@ pub fn v1(read: impl Fn(&str, &str) -> Option<String>) -> CgroupStats {
 pub struct InterfaceStats {
     /// The link's name.
     pub name: String,
-    /// What it has received.
+    /// Received traffic.
     pub received: Traffic,
-    /// What it has sent.
+    /// Transmitted traffic.
     pub sent: Traffic,
 }
 
-/// What went one way over a link.
+/// The counters of one direction of an interface.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
     /// Bytes.
@@ -224,7 +224,7 @@ pub struct Traffic {
     pub packets: u64,
     /// Packets with errors.
     pub errors: u64,
-    /// Packets that were let go.
+    /// Dropped packets.
     pub dropped: u64,
 }
 

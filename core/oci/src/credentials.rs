@@ -1,9 +1,9 @@
-//! Which credentials belong to which image: docker's configuration files, as pull secrets hold
-//! them, and upstream's rules of matching.
+//! Registry credentials: parses the Docker configuration in image pull secrets and matches it to
+//! images by upstream's rules.
 //!
-//! A key names a registry with an optional path (`quay.io/team`), with or without a scheme; in the
-//! host, `*` and `?` stand for parts of one label. Every matching key counts, the more specific
-//! first, because several may be valid while one is being replaced.
+//! A key is a registry with an optional scheme and path (`quay.io/team`); in the host, `*` and `?`
+//! match within one label. All matching keys are returned, most specific first, because several may
+//! be valid during a rotation.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -22,7 +22,7 @@ const DEFAULT_REGISTRY: &str = "index.docker.io";
 /// A name and a password.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AuthConfig {
-    /// Who.
+    /// The user name.
     pub username: String,
     /// The secret.
     pub password: String,
@@ -49,7 +49,7 @@ impl AuthConfig {
         self.username.is_empty() && self.password.is_empty()
     }
 
-    /// What follows `Basic ` in an Authorization header.
+    /// The value after `Basic ` in an Authorization header.
     #[must_use]
     pub fn basic(&self) -> String {
         STANDARD.encode(format!("{}:{}", self.username, self.password))
@@ -95,7 +95,7 @@ impl Keyring {
     /// Adds the entries of a configuration file.
     ///
     /// # Errors
-    /// It is no such file; the text says how.
+    /// If the file is malformed.
     pub fn add(&mut self, file: &[u8], form: ConfigForm) -> Result<(), String> {
         let entries = match form {
             ConfigForm::Json => go_json::from_slice::<File>(file).map(|file| file.auths),
@@ -109,7 +109,7 @@ impl Keyring {
 }
 
 impl<T: Clone> Keyring<T> {
-    /// Adds credentials for a location; they come after those that it has.
+    /// Adds credentials for a location, after any that it already has.
     pub fn insert(&mut self, location: &str, credentials: T) {
         self.by_key.entry(key(location)).or_default().push(credentials);
     }
@@ -135,7 +135,7 @@ impl Entry {
         let bytes =
             if text.ends_with('=') { STANDARD.decode(text) } else { STANDARD_NO_PAD.decode(text) };
         let bytes = bytes.map_err(|_| "auth is not base64".to_string())?;
-        let text = String::from_utf8(bytes).map_err(|_| "auth is no text".to_string())?;
+        let text = String::from_utf8(bytes).map_err(|_| "auth is not valid UTF-8".to_string())?;
         AuthConfig::parse(&text).ok_or_else(|| "unable to parse auth field".to_string())
     }
 }

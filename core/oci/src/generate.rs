@@ -1,4 +1,4 @@
-//! From what CRI asks to what a shim builds: the decisions of a runtime, without doing anything.
+//! Generates container specs for the shim from CRI requests, without IO.
 //!
 //! Defaults are containerd's, so that a Pod finds the same /proc, /dev, environment and
 //! capabilities here as elsewhere.
@@ -26,7 +26,7 @@ use crate::{capability, signal};
 /// `PATH` of an image that has none.
 pub const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// What is hidden unless `procMount: Unmasked`, as the kubelet asks for.
+/// The paths that the kubelet masks unless `procMount` is `Unmasked`.
 pub const DEFAULT_MASKED_PATHS: [&str; 12] = [
     "/proc/asound",
     "/proc/acpi",
@@ -42,15 +42,15 @@ pub const DEFAULT_MASKED_PATHS: [&str; 12] = [
     "/sys/devices/virtual/powercap",
 ];
 
-/// What is read-only unless `procMount: Unmasked`, as the kubelet asks for.
+/// The paths that the kubelet makes read-only unless `procMount` is `Unmasked`.
 pub const DEFAULT_READONLY_PATHS: [&str; 5] =
     ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
-/// A Pod's annotations by which it has a time namespace: how many seconds `CLOCK_MONOTONIC` and
-/// `CLOCK_BOOTTIME` are ahead of the node's.
+/// The Pod annotations that create a time namespace: the offsets, in seconds, of `CLOCK_MONOTONIC`
+/// and `CLOCK_BOOTTIME` from the node's.
 pub const TIME_OFFSETS: [&str; 2] = ["time.knarr.io/monotonic", "time.knarr.io/boottime"];
 
-/// Why a container cannot be made as asked.
+/// Why a container spec cannot be generated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GenerateError {
     /// Neither the configuration nor the image names a program.
@@ -59,15 +59,15 @@ pub enum GenerateError {
     Capability(String),
     /// A user or group number out of range.
     Number(i64),
-    /// A seccomp profile that is none.
+    /// The seccomp profile is invalid.
     Seccomp(String),
     /// A signal that is none.
     Signal(String),
     /// A path that must be absolute, or free of `..`.
     Path(String),
-    /// An image that is to be mounted and is not there.
+    /// The image of an image volume is missing.
     Image(String),
-    /// An offset of a clock that is no number: the annotation.
+    /// The named annotation holds a clock offset that is not a number.
     TimeOffset(&'static str),
 }
 
@@ -97,9 +97,9 @@ pub struct ContainerRequest<'a> {
     pub id: &'a str,
     /// Its sandbox.
     pub sandbox: &'a PodSandboxConfig,
-    /// What is asked for.
+    /// The CRI request.
     pub config: &'a ContainerConfig,
-    /// What the image says.
+    /// The image's configuration.
     pub image: &'a ImageConfig,
     /// Its layers.
     pub rootfs: Rootfs,
@@ -116,8 +116,7 @@ pub struct ContainerRequest<'a> {
 /// Decides everything about a sandbox.
 ///
 /// # Errors
-/// The control group or a kernel parameter is not a path below the root of its hierarchy, or an
-/// offset of a clock is no number.
+/// If the cgroup or a sysctl path escapes its hierarchy, or a clock offset is not a number.
 pub fn sandbox_spec(
     config: &PodSandboxConfig,
     id: &str,
@@ -531,7 +530,7 @@ pub fn exec_process(container: &ContainerSpec, command: &[String], stdio: Stdio)
     Process { args: command.to_vec(), stdio, ..container.process.clone() }
 }
 
-/// Merges an update into what holds: fields that are unset keep their value.
+/// Merges an update into the current resources. Unset fields keep their value.
 #[must_use]
 pub fn updated(
     held: &crate::cri::LinuxContainerResources,

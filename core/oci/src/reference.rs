@@ -1,4 +1,4 @@
-//! Image references: what a user writes, and the one full form that images are kept under.
+//! Image references: parsing, and normalization to the full form under which images are stored.
 //!
 //! The grammar and the defaults are docker's: no registry means `docker.io`, no namespace there
 //! means `library`, no tag and no digest means `latest`.
@@ -20,7 +20,7 @@ pub struct Reference {
     pub digest: Option<String>,
 }
 
-/// Why a text is no reference.
+/// Why a string is not an image reference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReferenceError {
     /// It does not follow the grammar.
@@ -58,7 +58,7 @@ impl fmt::Display for Reference {
 }
 
 impl Reference {
-    /// Reads what a user wrote.
+    /// Parses and normalizes a reference.
     ///
     /// # Errors
     /// The text does not follow docker's grammar.

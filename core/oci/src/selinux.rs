@@ -1,5 +1,5 @@
-//! SELinux contexts of containers, made of those that the machine's policy has for them: what
-//! go-selinux does for other runtimes.
+//! SELinux labels for containers, derived from the host policy's container contexts as go-selinux
+//! does.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -36,7 +36,7 @@ impl fmt::Display for Context {
     }
 }
 
-/// What a policy has for containers.
+/// An SELinux policy's contexts for containers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ContainerContexts {
     process: Context,
@@ -44,7 +44,7 @@ pub struct ContainerContexts {
 }
 
 impl ContainerContexts {
-    /// Reads a policy's `lxc_contexts`; none if there is nothing for containers in it.
+    /// Parses a policy's `lxc_contexts`; `None` if it has no container contexts.
     pub fn parse(text: &str) -> Option<Self> {
         let lines = text.lines().filter(|line| !line.trim_start().starts_with(['#', ';']));
         let pairs = lines.filter_map(|line| line.split_once('='));
@@ -55,8 +55,7 @@ impl ContainerContexts {
         Some(Self { process: find("process")?, file: find("file")? })
     }
 
-    /// The context of what a container's files are. Its level is that of the Pod, unless the
-    /// container asks for one.
+    /// The context of a container's files. The level is the Pod's unless the container sets one.
     pub fn of_files(&self, asked: &SeLinuxOption, pod_level: &str) -> Context {
         Context {
             user: choice(&asked.user, &self.file.user),
@@ -80,8 +79,7 @@ fn choice(asked: &str, otherwise: &str) -> String {
     if asked.is_empty() { otherwise.to_string() } else { asked.to_string() }
 }
 
-/// A level that no other Pod has: its two categories keep it apart from all others. Different seeds
-/// begin to look at different ones.
+/// An MCS level whose two categories no other Pod has. `seed` picks where the search starts.
 pub fn unused_level(seed: usize, is_taken: impl Fn(&str) -> bool) -> Option<String> {
     let pairs = (1..CATEGORIES).flat_map(|last| (0..last).map(move |first| (first, last)));
     let count = (CATEGORIES * (CATEGORIES - 1) / 2) as usize;

@@ -1,4 +1,4 @@
-//! Who a process runs as: names looked up in the contents of /etc/passwd and /etc/group.
+//! Resolves a container's user and groups from the contents of /etc/passwd and /etc/group.
 
 use alloc::collections::BTreeSet;
 use alloc::format;
@@ -17,7 +17,7 @@ pub struct Identity {
     pub gid: u32,
     /// Supplementary groups, sorted; the primary one is among them.
     pub groups: Vec<u32>,
-    /// Home folder, `/` when unknown.
+    /// The home directory; `/` if unknown.
     pub home: String,
 }
 

@@ -1,7 +1,7 @@
-//! ResourceQuotas: what an object uses, and which quotas that counts against.
+//! ResourceQuota evaluation: an object's usage, and the quotas that it counts against.
 //!
-//! Admission and the controller that counts again both ask here, so they cannot disagree. Each
-//! resource has an [`Evaluator`], as upstream's has (`pkg/quota/v1/evaluator/core`).
+//! Admission and the quota controller share this code, so they cannot disagree. As upstream
+//! (`pkg/quota/v1/evaluator/core`), each resource has an [`Evaluator`].
 #![no_std]
 
 extern crate alloc;
@@ -71,8 +71,8 @@ impl<'a> Evaluator<'a> {
         format!("count/{}", self.resource)
     }
 
-    /// Whether a write of the object itself or of its subresource may change what is used; `old` is
-    /// the object before an update.
+    /// Whether a write to the object or its subresource can change its usage. `old` is the object
+    /// before an update.
     pub fn handles(&self, subresource: &str, object: &Value, old: Option<&Value>) -> bool {
         match (self.kind, subresource, old) {
             (Kind::Pods, "resize", Some(_)) | (_, "", None) => true,
@@ -84,7 +84,7 @@ impl<'a> Evaluator<'a> {
         }
     }
 
-    /// What an object uses.
+    /// An object's quota usage.
     pub fn usage(&self, object: &Value, now: Timestamp) -> ResourceList {
         let mut usage = match self.kind {
             Kind::Pods => pods::usage(object, now),
@@ -110,8 +110,8 @@ impl<'a> Evaluator<'a> {
         counted || name == self.count_name()
     }
 
-    /// Whether a quota is about an object: all its scopes hold, and it limits something that the
-    /// object may use.
+    /// Whether a quota applies to an object: all its scopes match, and it limits a resource that
+    /// the object may use.
     pub fn matches(&self, quota: &Value, object: &Value) -> bool {
         let hard = resource_list(&quota["status"]["hard"]);
         hard.keys().any(|name| self.counts(name))
@@ -131,11 +131,11 @@ impl<'a> Evaluator<'a> {
         (self.kind == Kind::Pods).then(|| pods::missing(limited, object)).flatten()
     }
 
-    /// What a quota's `status.used` becomes when an object is written, or why it may not be; `None`
-    /// when the quota has nothing to do with it.
+    /// A quota's new `status.used` after a write, or the reason to reject the write. `None` if the
+    /// quota does not apply.
     ///
     /// # Errors
-    /// Upstream's text for what is exceeded or not said.
+    /// If the quota is exceeded or a required resource is unspecified, with upstream's message.
     pub fn charge(
         &self,
         quota: &Value,
@@ -212,8 +212,8 @@ fn selects(scope: &Value, name: Option<&str>) -> bool {
     selector.is_some_and(|selector| selector.matches_map(&labels))
 }
 
-/// `status` of a quota as its controller writes it: the limits that are set, and what is used of
-/// them by everything there is. `objects` gives a namespace's objects of a resource.
+/// Recomputes a quota's `status`: its hard limits and the total usage. `objects` returns the
+/// namespace's objects of a resource.
 pub fn recount<'v, I: Iterator<Item = Value> + 'v>(
     quota: &Value,
     resources: &[GroupResource<'_>],
@@ -239,7 +239,7 @@ pub fn recount<'v, I: Iterator<Item = Value> + 'v>(
     json!({"hard": quota["spec"]["hard"], "used": shown(&used)})
 }
 
-/// A ResourceList as it is written.
+/// Serializes a ResourceList.
 pub fn shown(list: &ResourceList) -> Value {
     list.iter().map(|(name, amount)| (name.clone(), Value::from(amount.to_string()))).collect()
 }

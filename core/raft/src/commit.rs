@@ -1,18 +1,18 @@
-//! When an entry is committed, and what a loss would cost: the rule for witnesses.
+//! The commit rule (quorum with witnesses), and the effect of losing members.
 //!
-//! Raft commits what a majority of voters has. With a witness among them that is not enough: two
-//! members and a witness would commit what lies on one disk. So two things are asked of an entry:
+//! Raft commits an entry once a majority of voters has it. With a witness that is not enough: two
+//! members and a witness could commit an entry that is on one disk. An entry therefore needs:
 //!
-//! 1. a majority of voters has it, witnesses among them (Raft's own rule), and
-//! 2. as many *data* voters have it as a majority has members; or, when fewer than that are in
-//!    sync, all that are, the leader always among them.
+//! 1. a majority of voters, including witnesses (Raft's own rule), and
+//! 2. a quorum's worth of *data* voters or, if fewer are in sync, all that are, always including
+//!    the leader.
 //!
-//! And a witness is told a position only when (2) holds for it. So it is never ahead of the data
-//! members: it would refuse its vote to who is behind it, and after the loss of the one disk that
-//! has more, to everybody for ever.
+//! A witness learns a position only once (2) holds for it, so it is never ahead of the data
+//! members. Otherwise it would refuse to vote for those behind it, and for anyone at all once the
+//! only disk with that entry was lost.
 //!
-//! A voter is in sync while it has everything that the log had an election timeout ago. The leader
-//! goes on without one that is not, and then [`Raft::loss_of`] says so.
+//! A voter is in sync while it has every entry that the log had an election timeout ago. The leader
+//! proceeds without one that is not, which [`Raft::loss_of`] then reports.
 
 use alloc::vec::Vec;
 use core::cmp::Reverse;
@@ -24,30 +24,30 @@ use crate::progress::{Progress, ProgressState};
 use crate::raft::{Raft, State};
 use crate::term::{MemberId, Millis};
 
-/// What the loss of some members costs.
+/// The effect of losing some members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loss {
-    /// Nothing: the others go on by themselves.
+    /// No effect: the remaining members continue.
     None,
-    /// Nothing but time: the others wait until enough of the lost come back with their disks.
+    /// No data is lost, but the group is unavailable until enough of them return with their disks.
     Availability,
-    /// If their disks are lost too, so are committed entries.
+    /// Committed entries are lost if those members' disks are lost too.
     Entries {
-        /// The last index that others have.
+        /// The last index that the remaining members have.
         after: u64,
     },
 }
 
-/// How another member, or this one, keeps up.
+/// The replication status of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemberStatus {
-    /// Who.
+    /// The member's id.
     pub id: MemberId,
-    /// What it is for.
+    /// The member's role.
     pub role: Role,
-    /// It has everything up to here.
+    /// The highest index known to be replicated on it.
     pub match_index: u64,
-    /// So long ago it had everything; `None` if it never had.
+    /// The time since it was last fully caught up; `None` if it never was.
     pub lag: Option<Millis>,
     /// Whether that is longer than allowed: an election timeout for voters, and
     /// [`crate::Config::learner_lag`] for learners.
@@ -58,7 +58,7 @@ impl fmt::Display for Loss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::None => f.write_str("nothing is lost"),
-            Self::Availability => f.write_str("nothing is written until they are back"),
+            Self::Availability => f.write_str("writes are blocked until they are back"),
             Self::Entries { after } => write!(f, "entries after {after} are lost"),
         }
     }
@@ -158,8 +158,8 @@ impl Raft {
         }
     }
 
-    /// What it would cost to lose these members now, on top of those that do not answer. Only a
-    /// leader knows.
+    /// The effect of losing these members now, in addition to the unresponsive ones. `None` unless
+    /// this member is the leader.
     pub fn loss_of(&self, lost: &[MemberId]) -> Option<Loss> {
         let membership = self.membership();
         let remaining = || membership.ids().filter(|id| !lost.contains(id));
@@ -184,7 +184,7 @@ impl Raft {
         })
     }
 
-    /// How everybody keeps up; empty unless this member leads.
+    /// The replication status of all members; empty unless this member is the leader.
     pub fn members(&self) -> Vec<MemberStatus> {
         let status = |id| {
             let role = self.membership().role(id)?;

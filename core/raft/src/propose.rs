@@ -1,4 +1,4 @@
-//! What a leader is asked to append: commands, and changes of the membership.
+//! Proposals: commands and membership changes.
 
 use core::fmt;
 use core::mem;
@@ -12,10 +12,10 @@ use crate::message::Payload;
 use crate::raft::{Raft, State};
 use crate::term::{MemberId, Millis, Position};
 
-/// Why nothing was appended.
+/// Why a proposal was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProposeError {
-    /// Another member leads, or nobody knows who does.
+    /// This member is not the leader. Holds the leader, if known.
     NotLeader(Option<MemberId>),
     /// The leader is handing over: try again in a moment.
     Transferring,
@@ -23,9 +23,9 @@ pub enum ProposeError {
     Busy,
     /// The last change of the membership is under way, or the leader is new: try again later.
     Changing,
-    /// This new voter must be a learner first, and have caught up.
+    /// This new voter must first join as a learner and catch up.
     NotCaughtUp(MemberId),
-    /// No voter with data would be there that answers now.
+    /// The change would leave no responsive voter with data.
     NoVoter,
     /// No majority of the new members answers now.
     Unhealthy,
@@ -42,9 +42,8 @@ impl Raft {
         }
     }
 
-    /// Appends commands. The position is the last one's; those before stand in front of it. A
-    /// command is carried out when it is given out with its own position, and lost when another
-    /// entry is given out with its index.
+    /// Appends commands and returns the position of the last one. A command succeeded if it is
+    /// committed at its position, and is lost if another entry is committed at its index.
     ///
     /// # Errors
     /// [`ProposeError`]; nothing was appended.
@@ -61,8 +60,8 @@ impl Raft {
         Ok(self.log.last())
     }
 
-    /// Changes who belongs to the group. When voters change, both the old and the new majority
-    /// decide until the change is committed; the leader ends that by itself.
+    /// Changes the membership. A change of voters uses joint consensus: both majorities decide
+    /// until it is committed, and the leader then leaves the joint state automatically.
     ///
     /// # Errors
     /// [`ProposeError`]; nothing was appended.
@@ -125,7 +124,7 @@ impl fmt::Display for ProposeError {
         match self {
             Self::NotLeader(Some(leader)) => write!(f, "the leader is {leader:x}"),
             Self::NotLeader(None) => f.write_str("no leader"),
-            Self::Transferring => f.write_str("the leader is handing over"),
+            Self::Transferring => f.write_str("a leadership transfer is in progress"),
             Self::Busy => f.write_str("too many requests"),
             Self::Changing => f.write_str("a membership change is under way"),
             Self::NotCaughtUp(_) => {

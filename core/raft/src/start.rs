@@ -1,6 +1,6 @@
-//! What a start does with a data directory: the decision that the flags and the disk lead to.
+//! Decides how a member starts, from its flags and the state of its data directory.
 
-/// What a data directory holds.
+/// The state of a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DataDir {
     /// No store.
@@ -14,14 +14,14 @@ pub enum DataDir {
     },
 }
 
-/// What the operator asks for.
+/// The start mode requested by flags.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StartOptions {
     /// `--force-new-cluster`.
     pub force: bool,
-    /// A newer epoch has stopped this member, and its old data is set aside.
+    /// A newer epoch has fenced this member, and its old data is set aside.
     pub is_superseded: bool,
-    /// It asks to be admitted: `--join`, `--follower`.
+    /// Whether it requests to join a cluster: `--join`, `--follower`.
     pub joins: bool,
     /// `--initial-cluster-state=existing`.
     pub was_added: bool,
@@ -36,21 +36,21 @@ pub struct StartOptions {
 pub enum Start {
     /// Without a group.
     Standalone,
-    /// As the member that it was.
+    /// Resume as the same member.
     Resume,
-    /// A store without a group, which may be empty, becomes the first member of a new one.
+    /// Bootstrap a new group with this standalone, possibly empty, store as its first member.
     Found,
-    /// A member leaves its group behind, in a new epoch.
+    /// Force a new cluster: the member leaves its group and starts a new epoch.
     Force,
     /// A superseded member joins the newer epoch under a new id.
     Rejoin,
-    /// A new member asks to be admitted.
+    /// A new member requests to join.
     Join,
-    /// A member that was added asks the others for its id.
+    /// A member that was already added gets its id from the others.
     Introduce,
     /// The named members begin a group together.
     Bootstrap,
-    /// Not at all: the data of a store without a group must not be mixed with other members'.
+    /// Refuse to start: a standalone store's data must not be mixed with other members'.
     Refuse,
 }
 

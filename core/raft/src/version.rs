@@ -1,22 +1,22 @@
-//! Which version of its protocol and its records a group uses while its members are upgraded one by
-//! one: the newest that all of them know. It only rises, and only when everybody is there; until
-//! then a member may go back to the build that it had.
+//! The cluster version during a rolling upgrade: the newest protocol and record version that all
+//! members support. It only rises, and only when all members are present; until then a member can
+//! be rolled back.
 
 use core::fmt;
 
-/// The versions of a group that a member can take part in.
+/// The range of group versions that a member supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Versions {
-    /// Of an older group it would not understand the records.
+    /// The oldest version whose records it can read.
     pub oldest: u32,
-    /// What it knows itself.
+    /// The newest version that it supports.
     pub newest: u32,
 }
 
 /// Why a member cannot take part in a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VersionError {
-    /// The group's version is newer than all that the member knows.
+    /// The group's version is newer than any that the member supports.
     TooOld {
         /// The group's version.
         group: u32,
@@ -33,16 +33,15 @@ pub enum VersionError {
 }
 
 impl Versions {
-    /// Those of this build. Whoever adds a record or a message that older builds do not know raises
-    /// the newest, and has it wait for the group's version.
+    /// The versions of this build. A new record or message raises `newest`, and must not be used
+    /// before the group has reached that version.
     ///
     /// * 1 – all that there was before members agreed on a version;
     /// * 2 – the command that has revisions go on from a newer one;
     /// * 3 – the message that carries a member's state hash.
     pub const OWN: Self = Self { oldest: 1, newest: 3 };
 
-    /// Whether a member that knows these can take part in a group that has agreed on a version, or
-    /// on none yet.
+    /// Checks that the member supports the group's version, if it has agreed on one.
     ///
     /// # Errors
     /// Why not.
@@ -56,8 +55,8 @@ impl Versions {
     }
 }
 
-/// The version that a group can go on to: the newest that every member knows. `None` while one of
-/// them has not said what it knows, and when that would not be newer.
+/// The version that the group can advance to: the newest that every member supports. `None` if a
+/// member has not reported yet, or if that version is not newer.
 pub fn next_version(
     group: Option<u32>,
     members: impl IntoIterator<Item = Option<Versions>>,

@@ -1,22 +1,21 @@
-//! A witness: a vote in a third room, without the data.
+//! A witness: a voter at a third site that counts towards quorum but stores no data.
 
 use crate::ballot::Ballot;
 use crate::message::{Body, Message};
 use crate::term::{MemberId, Millis, Position, Term};
 
-/// All that a witness keeps on its disk.
+/// A witness's complete persistent state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WitnessState {
-    /// The newest term it knows.
+    /// The current term.
     pub term: Term,
-    /// Who has its vote in that term.
+    /// The member that it voted for in that term.
     pub vote: Option<MemberId>,
-    /// How far the group's log reaches, as it was told.
+    /// The last log position that the leader reported.
     pub last: Position,
 }
 
-/// A member that only answers. It has no clock of its own to wait for, no members to know, and
-/// never campaigns.
+/// A member that only responds. It has no timers, tracks no membership and never campaigns.
 ///
 /// The position it keeps names a whole log (log matching), and only grows: a leader speaks of
 /// positions of its own term only, which stand for everything committed before.
@@ -28,18 +27,18 @@ pub struct Witness {
 }
 
 impl Witness {
-    /// A witness that starts with what its disk had.
+    /// Starts a witness from its persisted state.
     pub fn new(id: MemberId, election_timeout: Millis, state: WitnessState, now: Millis) -> Self {
         let WitnessState { term, vote, last } = state;
         Self { now, ballot: Ballot::new(id, (term, vote), now, election_timeout), last }
     }
 
-    /// What must be durable before the answers that were given leave.
+    /// The state to persist before responses are sent.
     pub fn state(&self) -> WitnessState {
         WitnessState { term: self.ballot.term, vote: self.ballot.vote, last: self.last }
     }
 
-    /// Takes a message. The answer may leave once [`Witness::state`] is durable, if that changed.
+    /// Handles a message. If [`Witness::state`] changed, persist it before sending the response.
     pub fn step(&mut self, now: Millis, message: &Message) -> Option<Message> {
         self.now = self.now.max(now);
         let (body, transfers) = match message.body {

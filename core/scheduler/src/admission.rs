@@ -1,8 +1,7 @@
-//! Whether a node takes a Pod that was sent to it: upstream's AdmissionCheck, by the scheduler's
-//! own plugins.
+//! Kubelet admission of a Pod (upstream's AdmissionCheck), using the scheduler's plugins.
 //!
-//! A scheduler knows what its watches told, and who writes `nodeName` asks none. So each node has
-//! the last word about itself.
+//! The scheduler's cache can be stale, and setting `nodeName` bypasses it, so the node makes the
+//! final check.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -26,11 +25,11 @@ use crate::pod_info::{Pod, PodInfo, PodInfos, SchedulingState};
 pub struct AdmissionFailure {
     /// Upstream's reason, such as `OutOfcpu`.
     pub reason: String,
-    /// What a person reads.
+    /// The human-readable message.
     pub message: String,
 }
 
-/// A node's account of itself and its Pods.
+/// The kubelet's accounting of its node and Pods, for admission.
 #[derive(Default)]
 pub struct NodeAdmission {
     infos: PodInfos,
@@ -52,7 +51,7 @@ struct PodStatus {
 }
 
 impl NodeAdmission {
-    /// The node's own object, as it is now.
+    /// Records the node's current Node object.
     pub fn handle_node(&mut self, bytes: &[u8]) {
         self.cache.update_node(bytes);
     }
@@ -67,7 +66,7 @@ impl NodeAdmission {
         }
     }
 
-    /// Counts a Pod that is on the node already: it is not judged again.
+    /// Accounts for a Pod that is already on the node, without checking it.
     pub fn add_pod(&mut self, bytes: &[u8]) {
         if let Some((pod, node)) = self.read(bytes) {
             self.count(pod, &node, bytes);
@@ -80,9 +79,9 @@ impl NodeAdmission {
         self.cache.add_pod(pod, node);
     }
 
-    /// Counts a Pod on the node, if that takes it. Gives the uids of those that have to make room
-    /// for it, which count no longer: a critical Pod is not refused for want of it. One that is
-    /// there already is resized, or else stays as it is.
+    /// Admits a Pod and accounts for it. Returns the uids of the Pods to preempt, which are no
+    /// longer counted: a critical Pod is not rejected for lack of resources. A Pod that is already
+    /// admitted is resized, or else left unchanged.
     ///
     /// # Errors
     /// Why it does not.

@@ -1,6 +1,6 @@
-//! A KubeSchedulerConfiguration: profiles, extenders, and how long Pods wait for another attempt.
+//! KubeSchedulerConfiguration: profiles, extenders and Pod back-off.
 //!
-//! What it can say and nobody here keeps is refused, with the place where it stands.
+//! Unsupported settings are rejected with their field path.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -11,12 +11,12 @@ use serde_json::Value;
 use crate::extender::Extender;
 use crate::profile::{DEFAULT_SCHEDULER, Profile, fields};
 
-/// How a scheduler is set up; by default as upstream's.
+/// The scheduler's configuration. The default matches upstream's.
 #[derive(Clone, Debug, Default)]
 pub struct Configuration {
     /// None: the default one.
     pub(crate) profiles: Vec<Profile>,
-    /// Whom to ask before Pods are placed.
+    /// The scheduler extenders.
     pub extenders: Vec<Extender>,
     pub(crate) backoff: Backoff,
 }
@@ -38,7 +38,7 @@ impl Configuration {
     /// Reads one.
     ///
     /// # Errors
-    /// What in it is unknown, or not kept here.
+    /// If a setting is unknown or unsupported.
     pub fn read(tree: &Value) -> Result<Self, String> {
         const KEPT: [&str; 7] = [
             "apiVersion",
@@ -59,7 +59,7 @@ impl Configuration {
             "enableContentionProfiling",
         ];
         if tree["kind"] != "KubeSchedulerConfiguration" {
-            return Err("this is no KubeSchedulerConfiguration".to_string());
+            return Err("not a KubeSchedulerConfiguration".to_string());
         }
         fields(tree, "", &[&KEPT[..], &FLAGS].concat())?;
         let extenders = Extender::read_all(&tree["extenders"])?;

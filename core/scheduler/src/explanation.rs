@@ -1,7 +1,7 @@
-//! Everything that keeps a Pod off each node, for people who want to change that.
+//! Collects every reason why a Pod does not fit each node, for `knarr why`.
 //!
-//! Scheduling needs one objection per node and stops there. Who wants a Pod to run has to know all
-//! of them, and by how much each is missed.
+//! Scheduling stops at a node's first failed filter. A user needs all of them, and the size of each
+//! shortfall.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -20,28 +20,28 @@ use crate::scheduler::Scheduler;
 /// The taint of a cordoned node.
 const CORDONED: &str = "node.kubernetes.io/unschedulable";
 
-/// What keeps a Pod off a node.
+/// A reason why a Pod does not fit a node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Objection {
     /// The node has too little of a resource left.
     Insufficient {
         /// Its name.
         resource: String,
-        /// How much more there would have to be.
+        /// The missing amount.
         missing: String,
     },
     /// The Pod does not tolerate a taint: `KEY=VALUE:EFFECT`.
     UntoleratedTaint(String),
-    /// What another plugin says.
+    /// A rejection by any other plugin.
     Rejection {
         /// Upstream's name.
         plugin: &'static str,
-        /// Upstream's words.
+        /// Upstream's message.
         reason: String,
     },
 }
 
-/// A node, and what keeps the Pod off it; nothing if it would do.
+/// A node and the reasons why the Pod does not fit it; none if it fits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeObjections {
     /// The node's name.
@@ -51,14 +51,14 @@ pub struct NodeObjections {
 }
 
 impl Scheduler {
-    /// What keeps a Pod off the nodes that were told of, by name.
+    /// The reasons why a Pod does not fit each known node, ordered by node name.
     ///
     /// # Errors
-    /// What is wrong whichever node it would be, such as a claim that does not exist.
+    /// If there is a problem that affects all nodes, such as a missing claim.
     pub fn objections(&mut self, pod: &[u8]) -> Result<Vec<NodeObjections>, String> {
         let cache = &mut self.cache;
         let pod = Pod::read(pod, 0, &cache.profiles, &mut self.infos, &mut cache.resources);
-        let pod = pod.ok_or_else(|| String::from("this is no Pod"))?;
+        let pod = pod.ok_or_else(|| String::from("not a Pod"))?;
         let state = CycleState::new(&pod.key, &pod.info, &self.cache);
         let named = pre_filter(&state).map_err(|Rejection { status, .. }| {
             status.reasons.iter().map(|reason| &**reason).collect::<Vec<_>>().join(", ")

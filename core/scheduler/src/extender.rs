@@ -1,8 +1,7 @@
-//! Extenders: programs of others that are asked, over HTTP, which nodes will do for a Pod, how good
-//! they are, who may be evicted there, and to bind it.
+//! Scheduler extenders: external HTTP services that filter, prioritize, preempt and bind.
 //!
-//! While one is asked, no other Pod is placed. Each question is asked once for an attempt, so the
-//! search begins anew with every answer, and takes up those that it has ([`Conversation`]).
+//! No other Pod is scheduled during an extender call. Each call is made once per attempt: the
+//! algorithm restarts after every response and reuses the earlier ones ([`Conversation`]).
 
 use alloc::borrow::Cow;
 use alloc::boxed::Box;
@@ -30,7 +29,7 @@ const MAX_EXTENDER_PRIORITY: i64 = 10;
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
 pub struct Extender {
-    /// What its URLs begin with.
+    /// The base URL.
     pub url_prefix: String,
     filter_verb: String,
     preempt_verb: String,
@@ -39,7 +38,7 @@ pub struct Extender {
     weight: i64,
     #[serde(rename = "enableHTTPS")]
     enable_https: bool,
-    /// How it is recognised, and recognises us.
+    /// The TLS settings for server verification and client authentication.
     pub tls_config: Option<ExtenderTls>,
     /// How long it may take to answer.
     #[serde(deserialize_with = "timeout")]
@@ -86,10 +85,10 @@ impl Extender {
             let read: Result<Self, _> = serde_json::from_value(tree.clone());
             let extender = read.map_err(|why| format!("extenders[{at}]: {why}"))?;
             if extender.url_prefix.is_empty() {
-                return Err(format!("extenders[{at}].urlPrefix: has to be there"));
+                return Err(format!("extenders[{at}].urlPrefix: is required"));
             }
             if !extender.prioritize_verb.is_empty() && extender.weight <= 0 {
-                return Err(format!("extenders[{at}].weight: has to be positive"));
+                return Err(format!("extenders[{at}].weight: must be positive"));
             }
             all.push(extender);
         }
@@ -106,7 +105,7 @@ impl Extender {
         ignored.map(|one| &*one.name)
     }
 
-    /// Whether any server is taken for it: upstream's rule for HTTPS without an authority.
+    /// Whether certificate verification is skipped, as upstream does for HTTPS without a CA.
     pub fn trusts_anyone(&self) -> bool {
         let tls = self.tls_config.as_ref();
         let has_ca = tls.is_some_and(|tls| !tls.ca_file.is_empty() || !tls.ca_data.is_empty());
@@ -157,9 +156,9 @@ enum Subject {
 /// A question to an extender.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ExtenderCall {
-    /// Which of [`crate::Configuration::extenders`].
+    /// The index in [`crate::Configuration::extenders`].
     pub extender: usize,
-    /// What comes behind its URL.
+    /// The path appended to the base URL.
     pub verb: String,
     pod: ObjectKey,
     uid: String,
@@ -178,7 +177,7 @@ impl ExtenderCall {
         self.topic == Topic::Bind
     }
 
-    /// What it is told of: all that [`ExtenderCall::body`] asks for.
+    /// The objects that [`ExtenderCall::body`] needs.
     pub fn objects(&self) -> Vec<(Kind, ObjectKey)> {
         let others: Vec<(Kind, ObjectKey)> = match &self.subject {
             Subject::Nodes(names) if !self.is_terse => {

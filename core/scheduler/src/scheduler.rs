@@ -1,4 +1,4 @@
-//! What happens with a Pod from its first sight to its node.
+//! The scheduling cycle: takes a Pod from the queue to its binding.
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -25,7 +25,7 @@ use crate::pre_bind::{PreBindRequest, PreBindWait};
 use crate::profile::Profiles;
 use crate::queue::{PendingPods, QueuedPodInfo, SchedulingQueue};
 
-/// One Pod, and not another one that has its name later.
+/// Identifies a Pod, as distinct from a later one of the same name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PodRef {
     /// Namespace and name.
@@ -56,40 +56,40 @@ pub struct Event {
     pub message: String,
 }
 
-/// What the caller is to do.
+/// An action for the caller to perform.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
-    /// Post this Binding, and tell [`Scheduler::handle_binding`].
+    /// Post this Binding, and report to [`Scheduler::handle_binding`].
     Bind(PodRef, Value),
-    /// Make these requests one after the other, so that the Pod's claims get volumes and devices.
-    /// If one fails, none follows: tell [`Scheduler::handle_pre_bind_refused`].
+    /// Send these requests in order, to bind the Pod's volumes and devices. At the first failure,
+    /// stop and call [`Scheduler::handle_pre_bind_refused`].
     PreBind(PodRef, Vec<PreBindRequest>),
-    /// Read the Pod, until there is an answer, and tell [`Scheduler::handle_read`].
+    /// Get the Pod, retrying until there is a response, and call [`Scheduler::handle_read`].
     Read(PodRef),
-    /// Apply this strategic merge patch to the Pod's status, and tell
+    /// Apply this strategic merge patch to the Pod's status, and call
     /// [`Scheduler::handle_status_lost`] if that fails.
     PatchStatus(PodRef, Value),
-    /// Apply this strategic merge patch to the Pod's status and delete the Pod, and tell
+    /// Apply this strategic merge patch to the Pod's status and delete the Pod, then call
     /// [`Scheduler::handle_preempted`] or [`Scheduler::handle_preemption_failed`].
     Preempt(PodRef, Value),
-    /// Ask an extender, and tell [`Scheduler::handle_extender`].
+    /// Call an extender, and report to [`Scheduler::handle_extender`].
     Extend(ExtenderCall),
     /// Record an Event.
     Record(Event),
 }
 
-/// What came of a binding.
+/// The result of a binding.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BindingOutcome {
     /// The Pod is on its node.
     Bound,
-    /// The API server refused, and said this.
+    /// The API server rejected it with this message.
     Refused(String),
     /// There was no answer.
     Unknown,
 }
 
-/// How often a Pod was tried to be scheduled, by upstream's results.
+/// The number of scheduling attempts, by upstream's result labels.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the names are upstream's label values")]
 pub struct Attempts {
@@ -201,12 +201,12 @@ impl Scheduler {
         self.queue.pending()
     }
 
-    /// How the attempts so far went.
+    /// The number of scheduling attempts, by upstream's result labels.
     pub fn attempts(&self) -> Attempts {
         self.attempts
     }
 
-    /// A watch begins anew: what it does not tell of until [`Scheduler::handle_synced`] is gone.
+    /// A relist begins: objects not seen before [`Scheduler::handle_synced`] are removed.
     pub fn handle_restarted(&mut self, kind: Kind) {
         if kind == Kind::Pod {
             // It is told anew if it is there.
@@ -220,7 +220,7 @@ impl Scheduler {
         self.watches[kind as usize] = Progress { synced: false, stale };
     }
 
-    /// The watch has told everything there was when it began.
+    /// The relist is complete.
     pub fn handle_synced(&mut self, kind: Kind) {
         let progress = &mut self.watches[kind as usize];
         progress.synced = true;
@@ -397,7 +397,7 @@ impl Scheduler {
         self.bindings.insert((*binding.pod.key).clone(), binding);
     }
 
-    /// The Pod as it is after a binding of unknown outcome; `None` when there is none any more.
+    /// Handles the Pod read after a binding with an unknown outcome; `None` if it no longer exists.
     ///
     /// If it has no node yet, the first binding may still be on its way. So the Pod stays where it
     /// is assumed, and the same binding is sent again: the API server lets only one succeed.
@@ -476,7 +476,7 @@ impl Scheduler {
         }
     }
 
-    /// When [`Scheduler::poll`] is next worth calling although nothing happens.
+    /// When to call [`Scheduler::poll`] next, if no event arrives first.
     pub fn deadline(&self) -> Option<Timestamp> {
         let waits = self.pre_bind_waits.values().map(PreBindWait::until);
         self.queue.deadline().into_iter().chain(waits).min()
@@ -630,7 +630,7 @@ impl Scheduler {
         self.queue.move_all_to_active_or_backoff(&ClusterEvent::AssignedPodTerminating(&info));
     }
 
-    /// A Pod that had to make room is gone, or on its way out.
+    /// A preemption victim is deleted or terminating.
     pub fn handle_preempted(&mut self, victim: &PodRef) {
         if let Some(Eviction { message, .. }) = self.evictions.remove(&victim.key) {
             let (kind, reason) = (EventKind::Normal, "Preempted");
@@ -639,7 +639,7 @@ impl Scheduler {
         }
     }
 
-    /// A Pod that had to make room is still there: who waits for it is scheduled anew.
+    /// A preemption victim could not be deleted. The Pod that waits for it is rescheduled.
     pub fn handle_preemption_failed(&mut self, victim: &PodRef, now: Timestamp) {
         if let Some(Eviction { preemptor, .. }) = self.evictions.remove(&victim.key) {
             if self.cache.uid_of(&victim.key) == Some(&*victim.uid) {
@@ -718,7 +718,7 @@ impl Scheduler {
         }
     }
 
-    /// The condition of a Pod could not be written: it is, when it is next tried in vain.
+    /// A Pod's condition could not be written. It is written again after the next failed attempt.
     pub fn handle_status_lost(&mut self, pod: &PodRef) {
         if self.queue.uid_of(&pod.key) == Some(&*pod.uid)
             && let Some(condition) = self.queue.condition_of(&pod.key)

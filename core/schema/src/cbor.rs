@@ -1,6 +1,6 @@
-//! Objects as CBOR (RFC 8949), by the rules of upstream's serializer
-//! (`apimachinery/pkg/runtime/serializer/cbor`): texts are byte strings, keys are sorted, and what
-//! JSON has no word for is refused.
+//! CBOR encoding (RFC 8949) by the rules of upstream's serializer
+//! (`apimachinery/pkg/runtime/serializer/cbor`): strings are byte strings, keys are sorted, and
+//! values without a JSON equivalent are rejected.
 
 use alloc::borrow::ToOwned;
 use alloc::format;
@@ -21,7 +21,7 @@ const BYTES: u8 = 2;
 const ARRAY: u8 = 4;
 const MAP: u8 = 5;
 
-/// Writes a value, with the tag that tells what it is.
+/// Encodes a value with the self-described CBOR tag.
 #[must_use]
 pub fn to_cbor(value: &Value) -> Vec<u8> {
     let mut out = SELF_DESCRIBED.to_vec();
@@ -141,7 +141,7 @@ fn head(out: &mut Vec<u8>, major: u8, value: u64) {
 /// Reads the only value of some bytes.
 ///
 /// # Errors
-/// It is no CBOR, or nothing that JSON can say, or has a key twice.
+/// If it is not CBOR, has no JSON equivalent, or has a duplicate key.
 pub fn from_cbor(bytes: &[u8]) -> Result<Value, String> {
     let mut reader = Reader { rest: bytes, depth: 0 };
     let value = reader.value(Later::None)?;
@@ -269,7 +269,7 @@ impl<'a> Reader<'a> {
                 Head { major: major @ (2 | 3), argument, .. } => {
                     self.text(major, argument, Later::None)?
                 }
-                _ => return Err("cbor: a map key is no string".to_owned()),
+                _ => return Err("cbor: a map key is not a string".to_owned()),
             };
             let value = self.value(later)?;
             if fields.insert(key.clone(), value).is_some() {
@@ -282,7 +282,7 @@ impl<'a> Reader<'a> {
 
     fn tagged(&mut self, tag: u64, later: Later) -> Result<Value, String> {
         let later = match tag {
-            2 | 3 => return Err("cbor: big numbers are not taken".to_owned()),
+            2 | 3 => return Err("cbor: big numbers are not supported".to_owned()),
             21 => Later::Base64Url,
             22 => Later::Base64,
             23 => Later::Base16,
@@ -389,7 +389,7 @@ mod tests {
             ("f97e00", "a number that is none"),
             ("f7", "neither true"),
             ("f0", "neither true"),
-            ("a10102", "a map key is no string"),
+            ("a10102", "a map key is not a string"),
             ("a2416101416102", "duplicate map key \"a\""),
             ("61ff", "UTF-8"),
             ("0000", "extraneous"),

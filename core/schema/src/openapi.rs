@@ -1,8 +1,8 @@
-//! OpenAPI v3 documents made from the table, per group and version.
+//! Generates OpenAPI v3 documents per group and version from the type table.
 //!
-//! What clients read there is served: kubectl takes types and merge keys from the components,
-//! finds kinds by `x-kubernetes-group-version-kind`, and looks at the patch operation to learn
-//! whether the server knows `fieldValidation`, `dryRun` and strategic merge.
+//! They contain what clients read: kubectl takes types and merge keys from the components, finds
+//! kinds by `x-kubernetes-group-version-kind`, and inspects the patch operation for support of
+//! `fieldValidation`, `dryRun` and strategic merge.
 use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -52,7 +52,7 @@ pub struct ApiKind {
     pub returns_deleted: bool,
     /// Its subresources.
     pub subresources: Vec<ApiSubresource>,
-    /// Whether a definition declares it, and the fields that its objects can then be selected by.
+    /// For a custom kind, its selectable fields.
     pub custom: Option<Vec<String>>,
 }
 
@@ -127,8 +127,8 @@ impl Schema {
     }
 }
 
-/// Adds descriptions to the components of a document. `lookup` knows those of types (by their
-/// names, no field given) and of their fields.
+/// Adds descriptions to a document's components. `lookup` takes a type name and a field, or `None`
+/// for the type itself.
 pub fn describe<'d>(document: &mut Value, lookup: impl Fn(&str, Option<&str>) -> Option<&'d str>) {
     let Some(Value::Object(components)) = document.pointer_mut("/components/schemas") else {
         return;

@@ -1,7 +1,6 @@
-//! Objects of custom kinds against the openAPIV3Schema of their definition, with kube-openapi's
-//! texts.
+//! Validates custom resources against their CRD's openAPIV3Schema, with kube-openapi's messages.
 //!
-//! What an update leaves as it was is not judged again (KEP-4008).
+//! Validation ratcheting (KEP-4008): values that an update leaves unchanged are not revalidated.
 
 use alloc::borrow::ToOwned;
 use alloc::boxed::Box;
@@ -361,7 +360,7 @@ fn joined(prefix: &str, field: &str) -> String {
     format!("{prefix}{}{field}", if ends { "" } else { "." })
 }
 
-/// What is wrong with the default values of a schema, which stands at `path`.
+/// Validates the default values of the schema at `path`.
 pub fn validate_defaults(schema: &Value, path: &str) -> Vec<Cause> {
     let mut causes = Vec::new();
     if let Some(value) = schema.get("default").filter(|value| !value.is_null()) {

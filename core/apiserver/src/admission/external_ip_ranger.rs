@@ -1,7 +1,8 @@
-//! ExternalIPRanger (OpenShift's name; upstream has no such plugin): every node sends a Service the
-//! packets for its `externalIPs`, whoever they were meant for (CVE-2020-8554). So it gets none that
-//! are the cluster's own, and only allowed ones where an administrator names such. What a Service
-//! has already it may keep.
+//! The ExternalIPRanger admission plugin (OpenShift's name; upstream has no such plugin).
+//!
+//! Every node forwards packets for a Service's `externalIPs` to it, whatever their intended
+//! destination (CVE-2020-8554). The cluster's own addresses are therefore rejected, as are those
+//! outside the administrator's allow list, if there is one. Existing entries may stay.
 
 use alloc::collections::BTreeSet;
 use alloc::format;
@@ -18,12 +19,12 @@ use crate::call::World;
 use crate::object::{strings, tree};
 use crate::references::items;
 
-/// What the plugin is told.
+/// The configuration of the ExternalIPRanger plugin.
 #[derive(Clone, Debug, Default)]
 pub struct ExternalIps {
-    /// Where `externalIPs` have to be; empty for anywhere outside the cluster.
+    /// The allowed ranges for `externalIPs`; empty allows anything outside the cluster.
     pub allowed: Vec<Cidr>,
-    /// Where Pods get their addresses from.
+    /// The cluster's Pod CIDRs.
     pub cluster_cidrs: Vec<Cidr>,
     /// The address that all API servers share.
     pub virtual_ip: Option<IpAddr>,
@@ -55,7 +56,7 @@ fn refusal(world: &World, new: &BTreeSet<IpAddr>) -> Option<(IpAddr, &'static st
     let mut inner = ranges(world, "networking.k8s.io", "servicecidrs", "/spec/cidrs");
     inner.extend(cluster_cidrs.iter().copied().map(AddressRange::from));
     let is_inner = |ip| inner.iter().any(|range| range.contains(ip));
-    if let Some(refusal) = first("is in a range of Pods or of cluster IPs", &is_inner) {
+    if let Some(refusal) = first("is in a Pod CIDR or Service CIDR", &is_inner) {
         return Some(refusal);
     }
     if !allowed.is_empty() {
@@ -64,7 +65,7 @@ fn refusal(world: &World, new: &BTreeSet<IpAddr>) -> Option<(IpAddr, &'static st
     }
     let machines = machines(world);
     let pools = ranges(world, "network.knarr.io", "ippools", "/spec/addresses");
-    let why = "is that of a node, an API server or an IPPool: see --service-external-ip-range";
+    let why = "belongs to a node, an API server or an IPPool: see --service-external-ip-range";
     first(why, &|ip| machines.contains(&ip) || pools.iter().any(|range| range.contains(ip)))
 }
 

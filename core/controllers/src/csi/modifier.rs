@@ -1,4 +1,4 @@
-//! Gives volumes the VolumeAttributesClasses that their claims ask for: external-resizer's part.
+//! Applies a claim's VolumeAttributesClass to its volume, as external-resizer does.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -30,7 +30,7 @@ const ASKING: Index = Index {
     },
 };
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> ControllerRow {
     ControllerRow {
         name: "csi-modifier",

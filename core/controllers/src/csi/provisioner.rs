@@ -1,8 +1,7 @@
-//! Makes volumes for claims, and deletes them: external-provisioner's part.
+//! The built-in external-provisioner: dynamically provisions and deletes volumes.
 //!
-//! While a driver may be making a volume that nobody else knows of, the claim has a finalizer
-//! ([`PROVISIONING`]): so none is left behind, whoever deletes the claim, and whatever becomes of
-//! the controller.
+//! While the driver may be creating a volume that is not recorded yet, the claim has a finalizer
+//! ([`PROVISIONING`]). No volume leaks if the claim is deleted or the controller restarts.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -70,7 +69,7 @@ const CLONES: Index = Index {
     },
 };
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> ControllerRow {
     ControllerRow {
         name: "csi-provisioner",
@@ -223,7 +222,7 @@ impl<'a> ClaimContext<'a> {
     fn plan(&self, ctx: &Ctx<'_>) -> Result<Plan, String> {
         let callee = self.callee(ctx);
         if self.is_out_of_place(callee.is_ok()) {
-            let why = format!("no volume can be made for node {:?}", self.claim.selected_node);
+            let why = format!("cannot provision a volume for node {:?}", self.claim.selected_node);
             return Ok(self.reschedule(self.event(EventKind::Warning, "ProvisioningFailed", why)));
         }
         let callee = match callee {

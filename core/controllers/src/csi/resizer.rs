@@ -1,4 +1,4 @@
-//! Makes volumes larger whose claims ask for that: external-resizer's part. The rest is the nodes'.
+//! The built-in external-resizer: expands volumes in the controller. Nodes do the rest.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -27,7 +27,7 @@ const GROWING: Index = Index {
     values: |row| if wants_more(row.facts()) { [String::new()].into() } else { Vec::new() },
 };
 
-/// The row.
+/// The controller's definition.
 pub fn controller() -> ControllerRow {
     ControllerRow {
         name: "csi-resizer",

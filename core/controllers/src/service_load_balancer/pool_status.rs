@@ -1,7 +1,7 @@
-//! Whether an IPPool can be used: its condition `Ready` says so, and why not.
+//! Validates IPPools and sets their `Ready` condition.
 //!
-//! Services get addresses of pools that were judged as they are now. Of two pools with a common
-//! address the older one is used.
+//! Addresses come only from pools whose current spec was validated. Of two overlapping pools, the
+//! older is used.
 
 use alloc::format;
 use alloc::string::String;
@@ -22,7 +22,7 @@ type Refusal = (&'static str, String);
 /// Writes the condition of a pool, if it is another than it has.
 pub(super) fn judge(view: &InformerCache, row: &CachedObject, ctx: &Ctx<'_>) -> Plan {
     let (status, reason, message) = match refusal(view, row, ctx) {
-        None => ("True", "Usable", "Services can get its addresses".into()),
+        None => ("True", "Usable", "the pool is available to Services".into()),
         Some((reason, message)) => ("False", reason, message),
     };
     let tree = row.tree();
@@ -86,6 +86,6 @@ fn older_rival(view: &InformerCache, row: &CachedObject) -> Option<String> {
     older.into_iter().find_map(|other| {
         let mut theirs = other.facts::<IpPool>().ranges.iter();
         let shared = theirs.find_map(|a| pool.ranges.iter().find_map(|b| a.overlap(b)))?;
-        Some(format!("{shared} is in the older IPPool {}, too", other.key.name))
+        Some(format!("{shared} overlaps the older IPPool {}", other.key.name))
     })
 }

@@ -1,8 +1,8 @@
-//! Which way a Pod's connection takes, and where it ends: `knarr trace`.
+//! `knarr trace`: follows a Pod's connection to its destination or to the point where it fails.
 //!
-//! Each step is answered by the core that programs the nodes for it, fed with what the API has: the
-//! DNS zone, the Services' packet rules, the tables of network policies, the routes between nodes.
-//! What only a node knows, such as whether somebody listens, is said not to be known.
+//! Each step runs the code that programs the nodes, on data from the API: the DNS zone, the Service
+//! rules, the network policy tables and the routes between nodes. Node-local facts, such as whether
+//! a process listens, are reported as unknown.
 
 mod hop;
 mod names;
@@ -26,11 +26,11 @@ use crate::{CONFIG_MAPS, Finding, Object, Snapshot, pod, policies};
 /// A step of the way.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
-    /// What is passed, in a word.
+    /// The name of the layer, such as `service` or `route`.
     pub layer: &'static str,
-    /// What becomes of the connection there.
+    /// The result at this layer.
     pub finding: Finding,
-    /// Whether it gets no further.
+    /// Whether the connection fails here.
     pub ends: bool,
 }
 
@@ -44,7 +44,7 @@ impl Step {
     }
 }
 
-/// The way of a connection; of several that it may take, one after the other.
+/// The path of a connection. Alternative paths follow one another.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Trace {
     /// In order.
@@ -52,7 +52,7 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// Where it ends too early, if it does.
+    /// The step at which the connection fails, if any.
     pub fn end(&self) -> Option<&Step> {
         self.steps.iter().find(|step| step.ends)
     }
@@ -131,13 +131,12 @@ struct Client<'a> {
     zone: Zone,
 }
 
-/// Which way a connection of a Pod takes, to `service/NAME:PORT`, `pod/NAME:PORT` or `HOST:PORT`.
+/// Traces a connection from a Pod to `service/NAME:PORT`, `pod/NAME:PORT` or `HOST:PORT`.
 ///
 /// # Errors
-/// When an object does not exist or may not be read, or `to` is none of these.
+/// If an object does not exist or may not be read, or `to` is malformed.
 pub fn trace(from: &str, to: &str, namespace: &str, cluster: &Snapshot) -> Result<Trace, String> {
-    let form =
-        || "where to? service/NAME:PORT, pod/NAME:PORT or HOST:PORT, such as service/db:5432";
+    let form = || "expected service/NAME:PORT, pod/NAME:PORT or HOST:PORT, such as service/db:5432";
     let wanted = Wanted::parse(to, namespace).ok_or_else(form)?;
     or_nothing(follow(from, &wanted, namespace, cluster))
 }
@@ -193,7 +192,7 @@ fn follow(
 /// A Pod that has no address.
 fn not_running(pod: &Object<'_>, cluster: &Snapshot) -> Step {
     let why = pod::explain(pod, cluster);
-    Step::end("pod", why.unwrap_or_else(|| pod.finding("does not run")))
+    Step::end("pod", why.unwrap_or_else(|| pod.finding("is not running")))
 }
 
 /// The names that the cluster's DNS has.
@@ -225,7 +224,8 @@ impl Client<'_> {
         };
         let Some(first) = self.pair(&found) else {
             if !steps.iter().any(|step| step.ends) {
-                let text = format!("pod/{} has no address of {host}'s family", self.pod.name());
+                let text =
+                    format!("pod/{} has no address in the IP family of {host}", self.pod.name());
                 steps.push(Step::end("name", Finding::new(text)));
             }
             return Ok(());

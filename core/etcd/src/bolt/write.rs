@@ -1,9 +1,8 @@
-//! Writing, from front to end: every page has its place before the first byte goes out, and none
-//! but the current one is in memory.
+//! Writes a bbolt file as a stream: all pages are laid out before the first byte is written, and
+//! only the current page is in memory.
 //!
-//! Trees are built bottom-up: a bucket's leaves, then the branches above them, level by level. The
-//! bucket of all buckets comes last. No branch has a single child: bbolt would not survive the
-//! deletion of its leaf.
+//! Trees are built bottom-up, leaves first, and the root bucket comes last. No branch has a single
+//! child, because bbolt would fail when that leaf is deleted.
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -16,7 +15,8 @@ use super::{BRANCH, ELEMENT, FREE, HEADER, LEAF, MAGIC, METAS, NESTED, PAGE, VER
 /// Two meta pages and the list of free pages, which is empty.
 const FRONT: u64 = 3;
 
-/// Pairs in ascending order of their keys. It is asked more than once and always says the same.
+/// Key-value pairs in ascending key order. It is iterated several times and must always yield the
+/// same.
 pub trait Source: Send + Sync {
     /// How many pairs.
     fn count(&self) -> usize;
@@ -46,7 +46,7 @@ impl Source for Vec<(Bytes, Bytes)> {
     }
 }
 
-/// A database on its way out: an iterator over pieces of the file, each some pages long.
+/// Streams a database as chunks of several pages.
 pub struct Writer {
     /// The last one is the bucket of buckets.
     buckets: Vec<Box<dyn Source>>,

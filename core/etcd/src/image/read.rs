@@ -1,4 +1,4 @@
-//! A file of etcd's read back, one that knarr wrote or any other.
+//! Reads an etcd snapshot file, whether or not knarr wrote it.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -12,14 +12,14 @@ use super::{FINISHED, INDEX, KEY, LEASE, META, SCHEDULED, TOMBSTONE};
 use crate::bolt::{Bucket, Database, Element, Fault};
 use crate::message::{Lease, Version};
 
-/// Why a file is no state of etcd's.
+/// Why a file is not a valid etcd snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReadError {
-    /// It is no database, or a damaged one.
+    /// The file is not a bbolt database, or is damaged.
     File(Fault),
     /// This bucket is missing.
     Missing(&'static str),
-    /// An entry of this bucket has no meaning.
+    /// An entry of this bucket is invalid.
     Entry(&'static str),
     /// Buckets share their entries.
     Twice,
@@ -31,8 +31,8 @@ struct VersionKey {
     deleted: bool,
 }
 
-/// Reads a file without its sha256, as the items of a snapshot. Every value is copied, none keeps
-/// the file alive. Who the members of its cluster were is left behind.
+/// Reads a file without its sha256 as snapshot items. Values are copied, so none keeps the file
+/// alive. The cluster's membership is dropped.
 ///
 /// # Errors
 /// [`ReadError`]; no input panics.
@@ -157,8 +157,8 @@ impl fmt::Display for ReadError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::File(fault) => write!(f, "the database is damaged: {fault}"),
-            Self::Missing(bucket) => write!(f, "this is no state of etcd: no bucket {bucket}"),
-            Self::Entry(bucket) => write!(f, "an entry of the bucket {bucket} has no meaning"),
+            Self::Missing(bucket) => write!(f, "not an etcd snapshot: no bucket {bucket}"),
+            Self::Entry(bucket) => write!(f, "invalid entry in the bucket {bucket}"),
             Self::Twice => f.write_str("the database is damaged: buckets share their entries"),
         }
     }

@@ -1,5 +1,4 @@
-//! What the planned table makes of one connection: its elements are looked up as the kernel does,
-//! in the order of the chains.
+//! Evaluates a connection against the planned table, with the kernel's lookups in chain order.
 
 use core::net::IpAddr;
 
@@ -11,23 +10,23 @@ use crate::model::Protocol;
 use crate::nft::{Bytes, ElementKey, Value, Verdict};
 use crate::sets::{Role, Set};
 
-/// A connection as policies see it: a Service's address is translated already.
+/// A connection as policies see it, after Service DNAT.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Connection {
-    /// Who opens it.
+    /// The client's address.
     pub from: IpAddr,
-    /// Who is connected to.
+    /// The server's address.
     pub to: IpAddr,
     /// Its protocol.
     pub protocol: Protocol,
-    /// The port that is connected to.
+    /// The destination port.
     pub port: u16,
 }
 
-/// What policies make of a connection at one of its ends.
+/// The policy verdict at one end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// No policy is about this end, or none that decides.
+    /// No policy applies to this end, or none decides.
     NotIsolated,
     /// A policy allows it.
     Allowed,
@@ -36,8 +35,8 @@ pub enum Access {
 }
 
 impl Policies {
-    /// What the rules at one end of a connection make of it, as they were last planned: at the Pod
-    /// that opens it (egress), or at the one that is connected to.
+    /// Evaluates a connection against the last planned rules, at the client Pod (egress) or the
+    /// server Pod (ingress).
     pub fn access(&self, direction: Direction, connection: &Connection) -> Access {
         let before = self.decision(Tier::Admin, direction, connection);
         let of_namespaces = || self.of_namespaces(direction, connection);

@@ -1,14 +1,13 @@
-//! NetworkPolicies and ClusterNetworkPolicies of a node's own Pods, as a table of packet rules.
+//! NetworkPolicy and ClusterNetworkPolicy enforcement for a node's Pods, as an nftables table.
 //!
-//! What changes are elements of sets and maps. Those of NetworkPolicies are worked out by namespace
-//! (see `namespace`): which Pods are isolated, at which ports they or others are reached
-//! nevertheless, and by whom. ClusterNetworkPolicies, of all namespaces together, count before and
-//! after them (see `cluster`). Each packet that does not answer another is judged, so a connection
-//! that a change forbids ends with it. The node itself reaches its Pods always, and a Pod itself
-//! unless a ClusterNetworkPolicy forbids that. The gateway does not count as the node.
+//! Only set and map elements change. NetworkPolicy elements are computed per namespace (see
+//! `namespace`): the isolated Pods, and the allowed ports and peers. ClusterNetworkPolicies span
+//! namespaces and are evaluated before and after them (see `cluster`). Every packet that is not a
+//! reply is checked, so a policy change also ends established connections. The node can always
+//! reach its Pods, and a Pod can reach itself unless a ClusterNetworkPolicy forbids it. The gateway
+//! does not count as the node.
 //!
-//! Addresses of Pods on the other side come as EndpointSlices (see
-//! `knarr_api_core::network_policy`).
+//! Remote Pod addresses arrive as EndpointSlices (see `knarr_api_core::network_policy`).
 
 mod access;
 mod chains;
@@ -96,11 +95,11 @@ impl Policies {
     /// Watched where [`Self::needs_namespaces`].
     pub const NAMESPACES: Resource = Resource::new("v1", "namespaces");
 
-    /// Takes a watch item in: of NetworkPolicies, ClusterNetworkPolicies, namespaces, or slices
+    /// Applies a watch event for NetworkPolicies, ClusterNetworkPolicies, namespaces, or slices
     /// with [`PEERS`](knarr_api_core::network_policy::PEERS).
     ///
     /// # Errors
-    /// When an object is not what its resource says; nothing changes then.
+    /// If the object cannot be decoded. Nothing changes then.
     pub fn apply(&mut self, resource: Resource, change: &Change) -> Result<(), serde_json::Error> {
         let source = Source::of(resource);
         match change {
@@ -172,18 +171,18 @@ impl Policies {
         self.changed.insert(key.namespace.clone());
     }
 
-    /// Whether everything there is has been told once.
+    /// Whether the initial lists have been received.
     pub fn is_synced(&self) -> bool {
         let [policies, slices, cluster_policies, namespaces] = self.synced;
         policies && slices && cluster_policies && (namespaces || !self.needs_namespaces())
     }
 
-    /// Whether there are policies that look at the labels of namespaces.
+    /// Whether any policy selects by namespace labels.
     pub fn needs_namespaces(&self) -> bool {
         self.cluster.names().next().is_some()
     }
 
-    /// Takes in what a Pod of this node is like now; `None` when it is gone.
+    /// Records the current state of a local Pod; `None` if it is gone.
     pub fn set_pod(&mut self, uid: &str, pod: Option<LocalPod>) {
         for pod in self.pods.set(uid, pod) {
             self.cluster.pod_changed(&pod);
@@ -196,7 +195,7 @@ impl Policies {
         self.told.is_empty() && self.cluster.elements().next().is_none()
     }
 
-    /// What is to be done to the table since the last call.
+    /// The table changes since the last call.
     pub fn plan(&mut self) -> Delta {
         self.plan_within(MAX_NODE_SIZE)
     }
@@ -263,14 +262,15 @@ impl Policies {
         of_namespaces.chain(self.cluster.elements())
     }
 
-    /// Everything, for a kernel that has nothing.
+    /// The complete table, for an initial load.
     pub fn everything(&self) -> Delta {
         let mut add: Vec<Element> = self.elements().collect();
         add.sort_unstable();
         Delta { remove: Vec::new(), chains: frame(), add }
     }
 
-    /// Policies that allow less than they say, and why; ClusterNetworkPolicies have no namespace.
+    /// The policies that are not fully enforced, with the reason. ClusterNetworkPolicies have no
+    /// namespace.
     pub fn too_large(&self) -> impl Iterator<Item = (Key, TooLarge)> {
         let of_namespaces = self.told.iter().flat_map(|(namespace, plan)| {
             plan.too_large.iter().map(|(name, why)| (Key::new(namespace, name), *why))
@@ -318,7 +318,7 @@ fn within<'a, T>(
     from.take_while(move |(key, _)| key.namespace == namespace)
 }
 
-/// Who opens the connection.
+/// Ingress or egress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Direction {
     /// The other side.

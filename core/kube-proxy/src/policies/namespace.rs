@@ -1,9 +1,9 @@
-//! What the policies of one namespace come to on this node.
+//! Compiles one namespace's NetworkPolicies for this node.
 //!
-//! Ports and peers are lists with numbers. A Pod has the number of a list of ports, and each of
-//! those the number of a list of peers: a rule with many ports and many peers is as large as their
-//! sum, and Pods with the same policies share everything. Where rules with different peers have
-//! ports in common, a list has the peers of all of them; what that may come to is limited.
+//! Ports and peers are numbered lists. A Pod refers to a port list, and each port to a peer list. A
+//! rule's size is thus the sum of its ports and peers, not the product, and Pods with the same
+//! policies share everything. Where rules with different peers overlap in ports, a list holds the
+//! union of the peers; that expansion is limited.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::{String, ToString};
@@ -40,17 +40,18 @@ pub(super) struct Size {
 /// What one namespace may have.
 pub(super) const MAX_SIZE: Size = Size { ranges: MAX_RANGES, single: MAX_SINGLE };
 
-/// Why policies allow less than they say.
+/// The size limit that makes a policy allow less than it specifies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TooLarge {
     /// A rule is too large: it allows nothing.
     Rule,
-    /// What the namespace's policies allow some Pods together is too much: it is nothing.
+    /// The namespace's policies together exceed the limit for some Pods, so nothing is allowed.
     Together,
-    /// The same, since those of all namespaces are too much for a node, and of this one the most.
+    /// Likewise, because all namespaces together exceed the node's limit and this one is the
+    /// largest.
     Node,
-    /// What ClusterNetworkPolicies say to Pods of a node is too much, and this one's rules are
-    /// among those that are left out.
+    /// ClusterNetworkPolicies exceed the node's limit, and this one's rules are among those
+    /// dropped.
     Cluster,
 }
 
@@ -62,17 +63,17 @@ impl Display for TooLarge {
                 "a rule with more than {MAX_RANGES} ports and address ranges allows nothing"
             ),
             Self::Together => f.write_str(
-                "the namespace's policies are too large for a node together: Pods that this one \
+                "the namespace's policies exceed a node's size limit: Pods that this policy \
                  selects are isolated, and nothing is allowed",
             ),
             Self::Node => f.write_str(
-                "the policies of all namespaces are too large for a node together, and those of \
-                 this one are among the largest: Pods that this one selects are isolated, and \
-                 nothing is allowed",
+                "all namespaces' policies together exceed a node's size limit, and this \
+                 namespace's are among the largest: Pods that this policy selects are isolated, \
+                 and nothing is allowed",
             ),
             Self::Cluster => f.write_str(
-                "ClusterNetworkPolicies are too large for a node together: rules of this one \
-                 accept nobody, or deny everybody",
+                "ClusterNetworkPolicies exceed a node's size limit: this policy's rules accept \
+                 nothing, or deny everything",
             ),
         }
     }

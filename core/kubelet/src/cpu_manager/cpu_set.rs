@@ -1,4 +1,4 @@
-//! Sets of CPUs, and how Linux writes them: `0-3,8`.
+//! CPU sets and the Linux cpuset list format: `0-3,8`.
 
 use alloc::collections::BTreeSet;
 use alloc::format;
@@ -14,7 +14,7 @@ const MAX_CPUS: u32 = 1 << 16;
 /// Reads a list of CPUs.
 ///
 /// # Errors
-/// It is none; for people.
+/// If the input is invalid; the message is user-facing.
 pub fn parse_cpus(text: &str) -> Result<CpuSet, String> {
     let mut cpus = CpuSet::new();
     for range in text.split(',').filter(|_| !text.is_empty()) {
@@ -22,7 +22,7 @@ pub fn parse_cpus(text: &str) -> Result<CpuSet, String> {
         let number = |text: &str| text.parse::<u32>().ok().filter(|cpu| *cpu < MAX_CPUS);
         match number(first).zip(number(last)) {
             Some((first, last)) if first <= last => cpus.extend(first..=last),
-            _ => return Err(format!("{range:?} is neither a CPU nor a range of them")),
+            _ => return Err(format!("{range:?} is not a CPU number or range")),
         }
     }
     Ok(cpus)

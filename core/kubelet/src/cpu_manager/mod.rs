@@ -1,8 +1,8 @@
-//! CPUs of their own for containers that ask for whole ones (upstream's CPU manager).
+//! The CPU manager: exclusive CPUs for containers (CPU pinning).
 //!
-//! With the static policy a container of a Guaranteed Pod that asks for whole CPUs has them alone
-//! until its Pod has ended. All others share the rest. What is reserved for the system is always
-//! among that.
+//! With the static policy, a container in a Guaranteed Pod that requests whole CPUs has them
+//! exclusively until the Pod terminates. All other containers use the shared pool, which always
+//! includes the reserved CPUs.
 
 mod checkpoint;
 mod cpu_set;
@@ -36,13 +36,13 @@ pub use topology::{CpuInfo, CpuTopology};
 /// CPUs by the Pod's uid and the container's name.
 type Assignments = BTreeMap<String, BTreeMap<String, CpuSet>>;
 
-/// Who gets CPUs of their own.
+/// The CPU manager policy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum CpuManagerPolicy {
-    /// Nobody.
+    /// No exclusive CPUs.
     #[default]
     None,
-    /// Containers of Guaranteed Pods that ask for whole ones.
+    /// Exclusive CPUs for containers in Guaranteed Pods that request whole CPUs.
     Static,
 }
 
@@ -62,29 +62,29 @@ impl FromStr for CpuManagerPolicy {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let known = [Self::None, Self::Static].into_iter().find(|policy| policy.name() == text);
-        known.ok_or_else(|| format!("unknown policy {text:?}: there are none and static"))
+        known.ok_or_else(|| format!("unknown policy {text:?}: expected none or static"))
     }
 }
 
-/// What a node's configuration says of its CPUs.
+/// The CPU manager's configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CpuManagerConfig {
-    /// Who gets CPUs of their own.
+    /// The CPU manager policy.
     pub policy: CpuManagerPolicy,
-    /// Which nobody gets; none leaves the choice to the node.
+    /// CPUs that are never assigned exclusively. If empty, the node picks them.
     pub reserved: CpuSet,
     /// `cpuManagerPolicyOptions`
     pub options: BTreeMap<String, String>,
-    /// What the topology manager does: not all options go with it.
+    /// The topology manager policy, which some options conflict with.
     pub topology_policy: TopologyManagerPolicy,
 }
 
-/// Where a container may run.
+/// The CPUs that a container may run on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CpuAffinity {
-    /// As CRI has it; empty is anywhere.
+    /// The cpuset in CRI's format; empty allows all CPUs.
     pub cpus: String,
-    /// Whether nobody else runs there.
+    /// Whether the container has them exclusively.
     pub is_exclusive: bool,
 }
 
@@ -99,7 +99,7 @@ impl CpuAffinity {
     }
 }
 
-/// The CPUs of a node, and whose they are.
+/// Tracks the node's CPUs and their assignments.
 #[derive(Debug, Default)]
 pub struct CpuManager {
     policy: CpuManagerPolicy,
@@ -115,7 +115,7 @@ impl CpuManager {
     /// A node without Pods.
     ///
     /// # Errors
-    /// The machine has not what is to be reserved, or nothing is; for people.
+    /// If the machine lacks the reserved CPUs, or none are reserved; the message is user-facing.
     pub fn new(
         config: &CpuManagerConfig,
         topology: CpuTopology,
@@ -135,9 +135,11 @@ impl CpuManager {
         let reserved = match (config.reserved.is_empty(), count) {
             (false, _) => config.reserved.clone(),
             (true, 0) => {
-                return Err("the static policy needs CPUs that stay shared: set --reserved-cpus, \
-                            or cpu in --system-reserved or --kube-reserved"
-                    .to_owned());
+                return Err(
+                    "the static policy requires reserved CPUs: set --reserved-cpus, or cpu \
+                    in --system-reserved or --kube-reserved"
+                        .to_owned(),
+                );
             }
             _ => topology.take(&all, count, &options)?,
         };
@@ -155,10 +157,10 @@ impl CpuManager {
         }
     }
 
-    /// Takes over what an agent before this one, or a kubelet, has written down.
+    /// Restores a checkpoint written by knarr or by upstream's kubelet.
     ///
     /// # Errors
-    /// It does not fit this node; upstream's words.
+    /// If the checkpoint does not fit this node, with upstream's message.
     pub fn restore(&mut self, checkpoint: &CpuCheckpoint) -> Result<(), String> {
         let (shared, exclusive) = checkpoint.read(self.policy.name())?;
         if self.policy == CpuManagerPolicy::None || shared.is_empty() && exclusive.is_empty() {
@@ -206,7 +208,7 @@ impl CpuManager {
         Ok(())
     }
 
-    /// What the next agent has to know.
+    /// The state to persist across restarts.
     #[must_use]
     pub fn checkpoint(&self) -> CpuCheckpoint {
         CpuCheckpoint::new(self.policy.name(), &self.shared, &self.exclusive)
@@ -281,7 +283,7 @@ impl CpuManager {
         &self.shared - &self.reserved
     }
 
-    /// Whether a Pod has CPUs alone.
+    /// Whether a Pod has exclusive CPUs.
     #[must_use]
     pub fn has(&self, uid: &str) -> bool {
         self.exclusive.contains_key(uid)
@@ -299,26 +301,26 @@ impl CpuManager {
         ended.into_values().flatten().copied().filter(|cpu| !stay.contains(cpu)).collect()
     }
 
-    /// The CPUs that a container has alone.
+    /// A container's exclusive CPUs.
     #[must_use]
     pub fn of_container(&self, uid: &str, container: &str) -> Option<&CpuSet> {
         self.exclusive.get(uid)?.get(container)
     }
 
-    /// Where a container may run now.
+    /// A container's current CPU affinity.
     #[must_use]
     pub fn affinity(&self, uid: &str, container: &str) -> CpuAffinity {
         let own = self.of_container(uid, container);
         CpuAffinity { cpus: cpu_list(own.unwrap_or(&self.shared)), is_exclusive: own.is_some() }
     }
 
-    /// The CPUs that containers may get for themselves.
+    /// The CPUs that can be assigned exclusively.
     #[must_use]
     pub fn allocatable(&self) -> CpuSet {
         &self.topology.cpus() - &self.reserved
     }
 
-    /// Frees what Pods have had that are gone; whether there was something.
+    /// Releases the allocations of Pods that are gone. Returns whether there were any.
     pub fn retain(&mut self, is_here: impl Fn(&str) -> bool) -> bool {
         let before = self.exclusive.len();
         let shared = &mut self.shared;
@@ -332,7 +334,7 @@ impl CpuManager {
         self.exclusive.len() != before
     }
 
-    /// Why a Pod cannot get the CPUs that it asks for by now instead of those that it was promised.
+    /// Why a Pod cannot be resized from its allocated CPUs to the requested ones, if so.
     #[must_use]
     pub fn refuse_resize(&self, promised: &Allocation, pod: &Pod) -> Option<String> {
         let is_refused = self.policy == CpuManagerPolicy::Static

@@ -1,4 +1,4 @@
-//! How the CPUs of a machine belong together, and which a container gets.
+//! The machine's CPU topology, and topology-aware CPU assignment.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
@@ -9,16 +9,16 @@ use super::cpu_set::CpuSet;
 use super::options::{PolicyOption, PolicyOptions};
 use crate::topology_manager::NumaNodes;
 
-/// Where a CPU is. All numbers are those of the whole machine.
+/// A CPU's place in the topology. All ids are machine-wide.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CpuInfo {
-    /// The memory node that it is near.
+    /// Its NUMA node.
     pub numa_node: u32,
     /// Its socket.
     pub socket: u32,
     /// The lowest CPU of its core.
     pub core: u32,
-    /// The last cache before memory that it shares with others.
+    /// The id of its shared last-level (uncore) cache.
     pub uncore_cache: u32,
 }
 

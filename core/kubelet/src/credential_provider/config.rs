@@ -1,4 +1,4 @@
-//! `CredentialProviderConfig`, read and judged as upstream does.
+//! Parses `CredentialProviderConfig` and validates it as upstream does.
 
 use alloc::collections::BTreeSet;
 use alloc::format;
@@ -29,7 +29,7 @@ struct File {
     providers: Vec<Value>,
 }
 
-/// A plugin: a program that knows the credentials of some registries.
+/// A credential provider plugin: a program that supplies registry credentials.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct CredentialProvider {
@@ -40,13 +40,13 @@ pub struct CredentialProvider {
     pub(super) default_cache_duration: SignedDuration,
     /// How it is spoken to.
     pub(super) api_version: String,
-    /// What it is called with.
+    /// The plugin's command-line arguments.
     #[serde(default)]
     pub args: Vec<String>,
-    /// Variables that it has beside the node's own.
+    /// Additional environment variables.
     #[serde(default)]
     pub env: Vec<EnvVar>,
-    /// What it is to know of the service accounts of Pods; nothing without.
+    /// The service account information that it receives; none if unset.
     pub token_attributes: Option<TokenAttributes>,
 }
 
@@ -66,15 +66,15 @@ impl fmt::Debug for EnvVar {
     }
 }
 
-/// What a plugin is told of a Pod's service account.
+/// The service account information that a plugin receives.
 #[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct TokenAttributes {
-    /// For whom the account's token is.
+    /// The token's audience.
     #[serde(rename = "serviceAccountTokenAudience")]
     pub audience: String,
     pub(super) cache_type: CacheType,
-    /// Whether it is asked only for Pods that have one.
+    /// Whether the plugin is called only for Pods with a service account.
     pub require_service_account: bool,
     #[serde(default, rename = "requiredServiceAccountAnnotationKeys")]
     pub(super) required_annotations: Vec<String>,
@@ -121,7 +121,9 @@ fn read_file(tree: &Value) -> Result<Vec<CredentialProvider>, String> {
     let file = File::deserialize(tree).map_err(|error| error.to_string())?;
     if file.kind != "CredentialProviderConfig" || !VERSIONS.contains(&&*file.api_version) {
         let File { kind, api_version, .. } = file;
-        return Err(format!("{kind} of {api_version:?} is no CredentialProviderConfig of {V1:?}"));
+        return Err(format!(
+            "{kind} of {api_version:?} is not a CredentialProviderConfig of {V1:?}"
+        ));
     }
     let read = |(at, tree): (usize, &Value)| {
         if file.api_version != V1 && tree.get("tokenAttributes").is_some() {
@@ -316,6 +318,6 @@ mod tests {
         let old = read(&[file("v1beta1", &token(""))]).expect_err("v1beta1 has no such field");
         assert!(old.contains("unknown field `tokenAttributes`"), "{old}");
         let unknown = read(&[file("v2", &with(""))]).expect_err("there is no v2");
-        assert!(unknown.contains("is no CredentialProviderConfig"), "{unknown}");
+        assert!(unknown.contains("is not a CredentialProviderConfig"), "{unknown}");
     }
 }

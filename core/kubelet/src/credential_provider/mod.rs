@@ -1,7 +1,7 @@
-//! Credential provider plugins: which images one is asked for, what it is told, what its answer
-//! means, and how long that holds (upstream: `pkg/credentialprovider/plugin`).
+//! Image credential provider plugins: image matching, requests, responses and caching (upstream's
+//! `pkg/credentialprovider/plugin`).
 //!
-//! An answer is full of secrets: no error here tells any of it.
+//! Responses contain secrets, so errors never quote them.
 
 mod config;
 
@@ -21,28 +21,28 @@ pub use config::{CredentialProvider, EnvVar, TokenAttributes, read};
 /// How many answers of a plugin are remembered: users choose the names of images.
 const MAX_ANSWERS: usize = 1000;
 
-/// A Pod's service account, as far as a plugin gets to know it.
+/// The fields of a Pod's service account that a plugin receives.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ServiceAccount {
-    /// Where it is.
+    /// The account's namespace.
     pub namespace: String,
     /// Its name.
     pub name: String,
-    /// Tells it from others that had its name.
+    /// Distinguishes it from earlier accounts of the same name.
     pub uid: String,
     annotations: BTreeMap<String, String>,
 }
 
-/// What proves to a plugin that a Pod asks.
+/// The identity of a Pod, as presented to a plugin.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Identity {
     /// The Pod's account.
     pub account: ServiceAccount,
-    /// A token of it, bound to the Pod.
+    /// A service account token bound to the Pod.
     pub token: String,
 }
 
-/// What a plugin has answered.
+/// A plugin's response.
 #[derive(Clone)]
 pub struct Answer {
     /// Credentials by the registries that they are for.
@@ -85,8 +85,8 @@ fn scopes(image: &str) -> [&str; 3] {
 }
 
 impl TokenAttributes {
-    /// A Pod's account as the plugin gets to know it; without an annotation that it needs, it is
-    /// not asked.
+    /// The service account as the plugin sees it. `None` if a required annotation is missing; the
+    /// plugin is then not called.
     #[must_use]
     pub fn account(&self, object: &Value) -> Option<ServiceAccount> {
         let word = |at: &str| object["metadata"][at].as_str().unwrap_or_default().to_owned();
@@ -102,13 +102,13 @@ impl TokenAttributes {
 }
 
 impl CredentialProvider {
-    /// Whether it is asked for an image (`registry/repository`).
+    /// Whether the plugin matches an image (`registry/repository`).
     #[must_use]
     pub fn knows(&self, image: &str) -> bool {
         self.match_images.iter().any(|pattern| matches(pattern, image))
     }
 
-    /// What it reads.
+    /// The CredentialProviderRequest for its standard input.
     #[must_use]
     pub fn request(&self, image: &str, identity: Option<&Identity>) -> Value {
         let mut request = json!({"kind": "CredentialProviderRequest",
@@ -122,10 +122,10 @@ impl CredentialProvider {
         request
     }
 
-    /// What it has written.
+    /// Parses the plugin's standard output.
     ///
     /// # Errors
-    /// It is no answer, or one that must not be used.
+    /// If the response is malformed or must not be used.
     pub fn answer(
         &self,
         written: &[u8],
@@ -133,17 +133,17 @@ impl CredentialProvider {
         identity: Option<&Identity>,
     ) -> Result<Answer, &'static str> {
         let response: Response = serde_json::from_slice(written)
-            .map_err(|_| "its answer is no CredentialProviderResponse")?;
+            .map_err(|_| "its response is not a CredentialProviderResponse")?;
         if response.kind != "CredentialProviderResponse" || response.api_version != self.api_version
         {
-            return Err("its answer has another kind or apiVersion than the configuration says");
+            return Err("its response's kind or apiVersion does not match the configuration");
         }
         let [own, registry, all] = scopes(image);
         let scope = match &*response.cache_key_type {
             "Image" => own,
             "Registry" => registry,
             "Global" => all,
-            _ => return Err("its cacheKeyType is none of Image, Registry and Global"),
+            _ => return Err("its cacheKeyType is not Image, Registry or Global"),
         };
         let auth = response.auth.unwrap_or_default().into_iter();
         let credentials: BTreeMap<_, _> = auth
@@ -175,12 +175,12 @@ impl CredentialProvider {
 /// The Pods of an account, or those with a token of this sum; without an account, all.
 type Audience = Option<(ServiceAccount, Option<[u8; 32]>)>;
 
-/// What a plugin has answered and still holds.
+/// A cache of unexpired plugin responses.
 #[derive(Default)]
 pub struct Cache(BTreeMap<(Audience, String), (Answer, Timestamp)>);
 
 impl Cache {
-    /// An answer from before that will do.
+    /// Looks up a cached response.
     #[must_use]
     pub fn lookup(
         &self,
@@ -195,7 +195,7 @@ impl Cache {
         known.find(|(_, until)| now <= *until).map(|(answer, _)| answer)
     }
 
-    /// Remembers an answer for as long as it says.
+    /// Caches a response for its cache duration.
     pub fn insert(
         &mut self,
         provider: &CredentialProvider,
@@ -272,10 +272,10 @@ mod tests {
         let image = "a.example.com/b";
         let pod = identity(&own, "x", "secret");
         for (bytes, identity, why) in [
-            (written(r#""cacheKeyType": "Pod""#), None, "none of Image, Registry and Global"),
-            (written(r#""cacheKeyType": "Image", "x": "secret""#), None, "is no Credential"),
-            (written(r#""cacheKeyType": "Image", "cacheDuration": 5"#), None, "is no Credential"),
-            (b"secret".to_vec(), None, "is no Credential"),
+            (written(r#""cacheKeyType": "Pod""#), None, "not Image, Registry or Global"),
+            (written(r#""cacheKeyType": "Image", "x": "secret""#), None, "not a Credential"),
+            (written(r#""cacheKeyType": "Image", "cacheDuration": 5"#), None, "not a Credential"),
+            (b"secret".to_vec(), None, "not a Credential"),
             (written(r#""cacheKeyType": "Image""#), Some(&pod), "needs cacheType Token"),
         ] {
             let refused = own.answer(&bytes, image, identity).err().expect(why);

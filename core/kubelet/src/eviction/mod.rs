@@ -1,8 +1,8 @@
-//! What a node does when it runs out of memory, disk or process ids: upstream's eviction manager.
+//! Node-pressure eviction for memory, disk and PIDs: upstream's eviction manager.
 //!
-//! The pump observes the node every ten seconds and asks [`Manager::synchronize`]. If something is
-//! short, it removes what nobody uses, where that may help, and asks [`Manager::is_resolved`]. If
-//! it does not help, [`Shortage::evict`] chooses the one Pod that goes.
+//! The shell samples the node every ten seconds and calls [`Manager::synchronize`]. Under pressure
+//! it first reclaims unused resources, where that may help, and calls [`Manager::is_resolved`]. If
+//! the pressure remains, [`Shortage::evict`] picks one Pod to evict.
 
 mod condition;
 mod rank;
@@ -25,7 +25,7 @@ pub use threshold::{Signal, Threshold, ThresholdConfig, ThresholdValue, default_
 
 /// The reason of evicted Pods.
 pub const REASON: &str = "Evicted";
-/// Seconds that a Pod has to end when its node cannot wait.
+/// The grace period, in seconds, of an immediate eviction.
 pub const IMMEDIATE_GRACE_SECONDS: u64 = 1;
 /// From this priority on a Pod is never evicted: upstream's `SystemCriticalPriority`.
 pub const CRITICAL_PRIORITY: i32 = 2_000_000_000;
@@ -33,9 +33,9 @@ pub const CRITICAL_PRIORITY: i32 = 2_000_000_000;
 /// How a Pod is evicted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Eviction {
-    /// What is said of it.
+    /// The eviction message.
     pub message: String,
-    /// Seconds that it has to end at most.
+    /// The maximum grace period, in seconds.
     pub grace_seconds: u64,
     /// Why.
     pub cause: Cause,
@@ -44,13 +44,13 @@ pub struct Eviction {
 /// Why a Pod is evicted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cause {
-    /// It takes more of the disk than it may.
+    /// The Pod exceeds an ephemeral storage limit.
     StorageLimit,
-    /// Its node runs out of something.
+    /// The node is under resource pressure.
     NodePressure,
     /// Its node is shut down.
     NodeShutdown,
-    /// The same without `--shutdown-grace-period`: a Pod that can start again is only stopped.
+    /// A shutdown without `--shutdown-grace-period`: a Pod that can restart is only stopped.
     Reboot,
 }
 
@@ -67,36 +67,36 @@ impl Cause {
 /// When a node evicts Pods.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Config {
-    /// What has to be left.
+    /// The eviction thresholds.
     pub thresholds: Vec<Threshold>,
-    /// How long a node goes on to report a condition that has passed.
+    /// How long a pressure condition stays set after the pressure has ended.
     pub pressure_transition_period: SignedDuration,
-    /// Seconds that Pods have to end at most for a soft threshold.
+    /// The maximum grace period for soft evictions, in seconds.
     pub max_pod_grace_seconds: u64,
 }
 
-/// What there is of something.
+/// The observed value of one eviction signal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Observation {
-    /// What is left.
+    /// The available amount.
     pub available: i64,
     /// All of it.
     pub capacity: i64,
 }
 
-/// What a node has.
+/// One sample of the node's eviction signals.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Observations {
-    /// What could be observed.
+    /// The signals that could be measured.
     pub signals: BTreeMap<Signal, Observation>,
     /// Whether images and writable layers have a disk of their own.
     pub has_image_fs: bool,
 }
 
-/// Something that a node has too little of, and does something about.
+/// A starved resource that requires action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shortage {
-    /// What.
+    /// The eviction signal.
     pub signal: Signal,
     has_image_fs: bool,
     /// How much there has to be, and how much there is.
@@ -105,7 +105,7 @@ pub struct Shortage {
     grace_seconds: Option<u64>,
 }
 
-/// Keeps account of thresholds that are crossed.
+/// The eviction manager: tracks crossed thresholds.
 #[derive(Clone, Debug)]
 pub struct Manager {
     config: Config,
@@ -137,14 +137,14 @@ impl Threshold {
 }
 
 impl Manager {
-    /// One that has seen nothing yet.
+    /// Creates a manager without observations.
     #[must_use]
     pub fn new(config: Config) -> Manager {
         let (crossed, unresolved, seen) = (BTreeMap::new(), BTreeSet::new(), BTreeMap::new());
         Manager { config, crossed, unresolved, seen }
     }
 
-    /// Takes in what is observed. Gives what something has to be done about now.
+    /// Processes a sample. Returns the shortage to act on, if any.
     pub fn synchronize(&mut self, observed: &Observations, now: Timestamp) -> Option<Shortage> {
         let is_crossed = |(at, threshold): &(usize, &Threshold)| {
             let is_open = self.unresolved.contains(at);
@@ -181,13 +181,13 @@ impl Manager {
         }
     }
 
-    /// Whether there is enough of everything again, after something was removed.
+    /// Whether all thresholds are satisfied again after reclaiming.
     #[must_use]
     pub fn is_resolved(&self, observed: &Observations) -> bool {
         !self.config.thresholds.iter().any(|one| one.is_crossed(observed, Measure::Reclaim))
     }
 
-    /// The conditions that the node has: those that were seen lately.
+    /// The node's pressure conditions: those observed within the transition period.
     #[must_use]
     pub fn conditions(&self, now: Timestamp) -> BTreeSet<NodeConditionType> {
         let lately =
@@ -197,8 +197,8 @@ impl Manager {
 }
 
 impl Shortage {
-    /// Whether dead containers and unused images are removed first: they lie on the disk that is
-    /// full.
+    /// Whether dead containers and unused images are reclaimed first, because they are on the full
+    /// disk.
     #[must_use]
     pub fn is_of_images(&self) -> bool {
         match self.signal {
@@ -208,13 +208,13 @@ impl Shortage {
         }
     }
 
-    /// Whether Pods are judged by what they have on the disk.
+    /// Whether Pods are ranked by disk usage.
     #[must_use]
     pub fn is_of_disk(&self) -> bool {
         self.signal.condition() == NodeConditionType::DiskPressure
     }
 
-    /// Chooses the Pod that goes: the first that is not critical.
+    /// Chooses the Pod to evict: the highest ranked that is not critical.
     #[must_use]
     pub fn evict(&self, mut candidates: Vec<Candidate>) -> Option<Victim> {
         self.rank(&mut candidates);
@@ -229,18 +229,18 @@ impl Shortage {
     }
 }
 
-/// The Pod that goes.
+/// The Pod chosen for eviction.
 #[derive(Clone, Debug)]
 pub struct Victim {
     /// The Pod.
     pub candidate: Candidate,
     /// How.
     pub eviction: Eviction,
-    /// Annotations of the event that tells of it.
+    /// The annotations of the eviction Event.
     pub annotations: BTreeMap<String, String>,
 }
 
-/// Whether a Pod is so important that no node may do without it.
+/// Whether a Pod is a critical Pod.
 #[must_use]
 pub fn is_critical(pod: &Pod) -> bool {
     let priority = pod.spec.as_ref().and_then(|spec| spec.priority);

@@ -1,4 +1,4 @@
-//! How much of its memory, disk and process ids a node has to have left.
+//! Eviction signals and thresholds for memory, disk and PIDs.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;
@@ -11,12 +11,12 @@ use knarr_api_core::quantity::Quantity;
 
 use super::NodeConditionType;
 
-/// What is observed of a node, in upstream's names.
+/// An eviction signal, with upstream's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Signal {
     /// `memory.available`
     MemoryAvailable,
-    /// `allocatableMemory.available`: what the Pods together may still take.
+    /// `allocatableMemory.available`: the memory still available to all Pods together.
     AllocatableMemoryAvailable,
     /// `nodefs.available`: the disk with Pods' volumes and logs.
     NodeFsAvailable,
@@ -50,13 +50,13 @@ impl Signal {
         SIGNALS.iter().find(|row| row.0 == self).expect("each signal has a row")
     }
 
-    /// The condition that a node has while it is short of this.
+    /// The node condition for pressure on this signal.
     #[must_use]
     pub fn condition(self) -> NodeConditionType {
         self.row().2
     }
 
-    /// What the node is low on then.
+    /// The name of the starved resource.
     #[must_use]
     pub fn resource(self) -> &'static str {
         self.row().3
@@ -75,12 +75,12 @@ impl Signal {
     }
 }
 
-/// An amount, or a part of all there is.
+/// An absolute quantity or a percentage of the capacity.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ThresholdValue {
     /// Bytes, inodes or process ids.
     Quantity(Quantity),
-    /// Of the capacity, 1 being all of it.
+    /// A fraction of the capacity, from 0 to 1.
     Percentage(f32),
 }
 
@@ -93,11 +93,11 @@ impl ThresholdValue {
         };
         match percent.parse::<f32>() {
             Ok(percent) if percent.is_finite() => Ok(ThresholdValue::Percentage(percent / 100.0)),
-            _ => Err(format!("{text:?} is no percentage")),
+            _ => Err(format!("{text:?} is not a percentage")),
         }
     }
 
-    /// The amount, given all there is.
+    /// The absolute quantity for a given capacity.
     #[must_use]
     pub fn of(&self, capacity: i64) -> Quantity {
         match self {
@@ -109,16 +109,16 @@ impl ThresholdValue {
     }
 }
 
-/// What has to be left of something.
+/// An eviction threshold: the minimum that must stay available.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Threshold {
-    /// Of what.
+    /// The eviction signal.
     pub signal: Signal,
     /// How much.
     pub value: ThresholdValue,
-    /// How long there may be less before Pods are evicted; zero for a hard threshold.
+    /// How long the threshold may be crossed before eviction; zero for a hard threshold.
     pub grace_period: SignedDuration,
-    /// How much more than that has to be left once there was less.
+    /// The minimum to reclaim beyond the threshold once it was crossed.
     pub min_reclaim: Option<ThresholdValue>,
 }
 
@@ -130,7 +130,7 @@ impl Threshold {
     }
 }
 
-/// Thresholds as they are configured: signals' names with what is said of them.
+/// The configured thresholds, as strings by signal name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ThresholdConfig {
     /// `evictionHard`
@@ -143,7 +143,7 @@ pub struct ThresholdConfig {
     pub minimum_reclaim: BTreeMap<String, String>,
 }
 
-/// The hard thresholds of a node that is not told any.
+/// The default hard eviction thresholds.
 #[must_use]
 pub fn default_hard() -> BTreeMap<String, String> {
     let rows = [
@@ -157,16 +157,16 @@ pub fn default_hard() -> BTreeMap<String, String> {
 }
 
 impl ThresholdConfig {
-    /// Names of signals that are set but do not count: where containers lie is no disk of its own.
+    /// The configured signals that are ignored, because containers have no separate file system.
     pub fn overridden(&self) -> impl Iterator<Item = &str> {
         let names = self.hard.keys().chain(self.soft.keys()).map(String::as_str);
         names.filter(|name| OF_CONTAINER_FS.contains(name))
     }
 
-    /// Reads them; a hard threshold of the node's memory holds for what Pods may take of it, too.
+    /// Parses the thresholds. A hard threshold on node memory also applies to allocatable memory.
     ///
     /// # Errors
-    /// What is wrong, for people.
+    /// If the input is invalid; the message is user-facing.
     pub fn thresholds(&self) -> Result<Vec<Threshold>, String> {
         let mut all = thresholds(&self.hard)?;
         for signal in self.soft_grace_period.keys().chain(self.minimum_reclaim.keys()) {
@@ -208,7 +208,7 @@ fn thresholds(statements: &BTreeMap<String, String>) -> Result<Vec<Threshold>, S
             ThresholdValue::Percentage(part) => (0.0..=1.0).contains(part),
         };
         if !is_valid {
-            let range = "a threshold is a positive quantity, or from 0% to 100%";
+            let range = "a threshold must be a positive quantity, or from 0% to 100%";
             return Err(format!("{name}: {text:?}: {range}"));
         }
         let (grace_period, min_reclaim) = (SignedDuration::ZERO, None);

@@ -1,8 +1,8 @@
-//! Memory near the CPUs that use it (upstream's memory manager).
+//! The memory manager: NUMA-aware memory allocation.
 //!
-//! With the static policy the memory of each container of a Guaranteed Pod is of as few NUMA nodes
-//! as can have it, and it may use no other. A node either has memory for containers that need only
-//! one, or is in a group with others.
+//! With the static policy, each container of a Guaranteed Pod is restricted to the fewest NUMA
+//! nodes that can hold its memory. A NUMA node serves either single-node allocations or one
+//! multi-node group.
 
 mod checkpoint;
 mod state;
@@ -38,16 +38,16 @@ const MAX_NODES: usize = 16;
 type Assignments = BTreeMap<String, BTreeMap<String, Vec<Block>>>;
 /// Bytes by the kind of memory.
 type Sizes = BTreeMap<String, u64>;
-/// What is kept from containers at each NUMA node.
+/// The reserved memory per NUMA node.
 pub type ReservedMemory = BTreeMap<u32, BTreeMap<String, Quantity>>;
 
-/// Whose memory is of certain NUMA nodes.
+/// The memory manager policy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum MemoryManagerPolicy {
-    /// Nobody's.
+    /// No NUMA pinning.
     #[default]
     None,
-    /// That of Guaranteed Pods.
+    /// Pins the memory of Guaranteed Pods.
     Static,
 }
 
@@ -67,23 +67,23 @@ impl FromStr for MemoryManagerPolicy {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let known = [Self::None, Self::Static].into_iter().find(|policy| policy.name() == text);
-        known.ok_or_else(|| format!("unknown policy: {text:?}: there are None and Static"))
+        known.ok_or_else(|| format!("unknown policy: {text:?}: expected None or Static"))
     }
 }
 
-/// What a node's configuration says of its memory.
+/// The memory manager's configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemoryManagerConfig {
-    /// Whose memory is of certain NUMA nodes.
+    /// The memory manager policy.
     pub policy: MemoryManagerPolicy,
-    /// What nobody gets.
+    /// The reserved memory per NUMA node.
     pub reserved: ReservedMemory,
 }
 
-/// Reads what is reserved: `0:memory=1Gi,hugepages-2Mi=4Mi;1:memory=1Gi`.
+/// Parses reserved memory: `0:memory=1Gi,hugepages-2Mi=4Mi;1:memory=1Gi`.
 ///
 /// # Errors
-/// What is wrong, for people.
+/// If the input is invalid; the message is user-facing.
 pub fn reserved_memory(text: &str) -> Result<ReservedMemory, String> {
     let mut all = ReservedMemory::new();
     for node in text.split(';').filter(|_| !text.is_empty()) {
@@ -112,7 +112,7 @@ pub fn reserved_memory(text: &str) -> Result<ReservedMemory, String> {
     Ok(all)
 }
 
-/// The memory of a node, and whose it is.
+/// Tracks the node's memory and its allocations.
 #[derive(Debug, Default)]
 pub struct MemoryManager {
     policy: MemoryManagerPolicy,
@@ -121,11 +121,11 @@ pub struct MemoryManager {
 }
 
 impl MemoryManager {
-    /// A node without Pods. `kept` is how much of its memory is no Pod's: the reservations have to
-    /// come to the same.
+    /// Creates a manager without Pods. `kept` is the node's memory that is not allocatable; the
+    /// per-NUMA reservations must add up to it.
     ///
     /// # Errors
-    /// They do not, or this machine has not what is reserved; upstream's words.
+    /// If they do not, or the machine lacks the reserved memory, with upstream's message.
     pub fn new(
         config: &MemoryManagerConfig,
         nodes: &[NumaNode],
@@ -142,10 +142,10 @@ impl MemoryManager {
         Ok(Self { policy: config.policy, machine, assignments: Assignments::new() })
     }
 
-    /// Takes over what an agent before this one, or a kubelet, has written down.
+    /// Restores a checkpoint written by knarr or by upstream's kubelet.
     ///
     /// # Errors
-    /// It does not fit this node; upstream's words.
+    /// If the checkpoint does not fit this node, with upstream's message.
     pub fn restore(&mut self, checkpoint: &MemoryCheckpoint) -> Result<(), String> {
         let (machine, assignments) = checkpoint.read(self.policy.name())?;
         if self.policy == MemoryManagerPolicy::None || machine.is_empty() && assignments.is_empty()
@@ -174,13 +174,13 @@ impl MemoryManager {
         Ok(())
     }
 
-    /// What the next agent has to know.
+    /// The state to persist across restarts.
     #[must_use]
     pub fn checkpoint(&self) -> MemoryCheckpoint {
         MemoryCheckpoint::new(self.policy.name(), &self.machine, &self.assignments)
     }
 
-    /// Whether a Pod has memory of certain NUMA nodes.
+    /// Whether a Pod's memory is pinned to NUMA nodes.
     #[must_use]
     pub fn has(&self, uid: &str) -> bool {
         self.assignments.contains_key(uid)
@@ -192,7 +192,7 @@ impl MemoryManager {
         self.assignments.get(uid).and_then(|own| own.get(container)).map_or(&[], Vec::as_slice)
     }
 
-    /// The NUMA nodes whose memory a container may use; none are all.
+    /// The NUMA nodes whose memory a container may use; empty allows all.
     #[must_use]
     pub fn numa_nodes(&self, uid: &str, container: &str) -> BTreeSet<u32> {
         self.of_container(uid, container)
@@ -217,7 +217,7 @@ impl MemoryManager {
         self.machine.iter().flat_map(of_node).collect()
     }
 
-    /// Frees what Pods have had that are gone; whether there was something.
+    /// Releases the allocations of Pods that are gone. Returns whether there were any.
     pub fn retain(&mut self, is_here: impl Fn(&str) -> bool) -> bool {
         let gone = self.assignments.extract_if(.., |uid, _| !is_here(uid));
         let gone: Vec<Block> = gone.flat_map(|(_, own)| own.into_values().flatten()).collect();
@@ -225,7 +225,7 @@ impl MemoryManager {
         !gone.is_empty()
     }
 
-    /// Why a Pod cannot get the memory that it asks for by now instead of what it was promised.
+    /// Why a Pod cannot be resized from its allocated memory to the requested amount, if so.
     #[must_use]
     pub fn refuse_resize(&self, promised: &Allocation, pod: &Pod) -> Option<String> {
         let is_refused = self.policy == MemoryManagerPolicy::Static

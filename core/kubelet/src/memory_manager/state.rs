@@ -1,5 +1,4 @@
-//! How much memory each NUMA node has, and how much of it is somebody's, in the form of upstream's
-//! `memory_manager_state`.
+//! Total and allocated memory per NUMA node, as in upstream's `memory_manager_state`.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
@@ -37,11 +36,11 @@ pub struct NumaNodeState {
 /// The memory of a machine by NUMA node.
 pub(super) type MachineState = BTreeMap<u32, NumaNodeState>;
 
-/// Memory that is a container's.
+/// Memory allocated to a container.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Block {
-    /// The NUMA nodes that it is of.
+    /// The NUMA nodes that it comes from.
     pub numa_affinity: Vec<u32>,
     /// `memory`, or a size of huge pages.
     #[serde(rename = "type")]
@@ -69,7 +68,7 @@ pub(super) fn unused(
             let own = reserved.get(&node.id).and_then(|own| own.get(kind));
             let system_reserved = own.map_or(0, |own| own.value().unsigned_abs());
             let allocatable = usable.checked_sub(system_reserved).ok_or_else(|| {
-                format!("NUMA node {} has less {kind} than is to be reserved", node.id)
+                format!("NUMA node {} has less {kind} than the reservation", node.id)
             })?;
             Ok(MemoryTable { total, system_reserved, allocatable, reserved: 0, free: allocatable })
         };

@@ -1,8 +1,7 @@
-//! Resources of a container that are close together (upstream's topology manager).
+//! The topology manager: aligns a container's resources on NUMA nodes.
 //!
-//! Who gives out CPUs, memory and devices says at which NUMA nodes it could do so
-//! ([`HintProvider`]). All that is merged into one decision, by which everybody then allocates.
-//! What that says of a Pod may be that it does not fit.
+//! The CPU, memory and device managers each offer topology hints ([`HintProvider`]). These are
+//! merged into one hint, which all of them then follow. The policy may reject the Pod.
 
 mod merge;
 mod numa;
@@ -28,24 +27,24 @@ const DEFAULT_MAX_NODES: usize = 8;
 /// NUMA nodes that a resource can be allocated from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TopologyHint {
-    /// `None` where it does not matter.
+    /// `None` if there is no preference.
     pub affinity: Option<NumaNodes>,
-    /// Whether there are no more of them than are needed.
+    /// Whether it uses the minimum number of NUMA nodes.
     pub preferred: bool,
 }
 
-/// Hints by resource: `None` has no preference, and without any hint it cannot be had.
+/// Hints by resource. `None` is no preference; an empty list means that it cannot be allocated.
 pub type Hints = BTreeMap<String, Option<Vec<TopologyHint>>>;
 
-/// Who allocates a resource that is nearer to some NUMA nodes.
+/// A resource manager that provides topology hints and allocates by them.
 pub trait HintProvider {
-    /// Where a container's resources could come from.
+    /// The possible NUMA placements for a container's resources.
     fn topology_hints(&self, pod: &Pod, container: &Container) -> Hints;
 
-    /// Where those of a whole Pod could come from.
+    /// The possible NUMA placements for a whole Pod's resources.
     fn pod_topology_hints(&self, pod: &Pod) -> Hints;
 
-    /// Makes resources a container's, from where the hint says. What it has stays.
+    /// Allocates a container's resources according to the hint. Existing allocations are kept.
     ///
     /// # Errors
     /// It cannot have them.
@@ -56,31 +55,31 @@ pub trait HintProvider {
         hint: TopologyHint,
     ) -> Result<(), Rejection>;
 
-    /// Frees what a Pod has.
+    /// Releases a Pod's allocations.
     fn release(&mut self, uid: &str);
 }
 
-/// How close together the resources have to be.
+/// The topology manager policy: how strictly resources must be aligned.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TopologyManagerPolicy {
-    /// Nobody asks.
+    /// No alignment: hints are not collected.
     #[default]
     None,
     /// As close as can be.
     BestEffort,
     /// At no more NUMA nodes than are needed, or the Pod is refused.
     Restricted,
-    /// At one, or the Pod is refused.
+    /// Everything on one NUMA node, or the Pod is rejected.
     SingleNumaNode,
 }
 
-/// Whose resources have to be close together.
+/// The scope of alignment: container or Pod.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TopologyManagerScope {
-    /// Those of each container.
+    /// Aligns each container separately.
     #[default]
     Container,
-    /// Those of all containers of a Pod.
+    /// Aligns all containers of a Pod together.
     Pod,
 }
 
@@ -127,12 +126,12 @@ impl FromStr for TopologyManagerScope {
     }
 }
 
-/// What a node's configuration says of it.
+/// The topology manager's configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TopologyManagerConfig {
     /// How close together.
     pub policy: TopologyManagerPolicy,
-    /// Whose.
+    /// The scope of alignment: container or Pod.
     pub scope: TopologyManagerScope,
     /// `topologyManagerPolicyOptions`
     pub options: BTreeMap<String, String>,
@@ -161,7 +160,8 @@ impl TopologyManager {
     /// That of a machine.
     ///
     /// # Errors
-    /// The options are wrong, or the policy is not for this machine; upstream's words.
+    /// If the options are invalid or the policy does not suit this machine, with upstream's
+    /// message.
     pub fn new(config: &TopologyManagerConfig, nodes: &[NumaNode]) -> Result<Self, String> {
         let TopologyManagerConfig { policy, scope, options } = config;
         let (mut prefer_closest, mut max_nodes) = (false, DEFAULT_MAX_NODES);
@@ -189,10 +189,10 @@ impl TopologyManager {
         self.distances.keys().copied().collect()
     }
 
-    /// Gives the containers of a new Pod their resources. A Pod that does not get all has none.
+    /// Allocates the resources of a new Pod's containers, all or nothing.
     ///
     /// # Errors
-    /// It does not fit; upstream's reason and words.
+    /// If the Pod does not fit, with upstream's reason and message.
     pub fn admit(
         &self,
         pod: &Pod,
@@ -247,8 +247,8 @@ impl TopologyManager {
     }
 }
 
-/// Has the containers of a Pod that was begun get what they miss, wherever it is to be had: what
-/// they have stays.
+/// Completes the allocations of an already started Pod, without alignment. Existing allocations are
+/// kept.
 ///
 /// # Errors
 /// There is too little.
@@ -279,7 +279,7 @@ pub fn containers(pod: &Pod) -> impl Iterator<Item = &Container> {
     spec.flat_map(|spec| spec.init_containers.iter().flatten().chain(&spec.containers))
 }
 
-/// Why an allocation that nobody expected to fail did.
+/// The rejection for an allocation that failed unexpectedly.
 #[must_use]
 pub fn unexpected(why: &dyn ToString) -> Rejection {
     Rejection {

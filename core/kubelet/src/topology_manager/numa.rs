@@ -1,4 +1,4 @@
-//! Sets of NUMA nodes, and what a machine has at each.
+//! Sets of NUMA nodes, and the resources of each node.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -24,13 +24,13 @@ impl FromIterator<u32> for NumaNodes {
 }
 
 impl NumaNodes {
-    /// How many there are.
+    /// The number of NUMA nodes.
     #[must_use]
     pub fn len(self) -> usize {
         self.0.count_ones() as usize
     }
 
-    /// Whether there is none.
+    /// Whether the set is empty.
     #[must_use]
     pub fn is_empty(self) -> bool {
         self.0 == 0
@@ -42,7 +42,7 @@ impl NumaNodes {
         id <= MAX_ID && self.0 & (1 << id) != 0
     }
 
-    /// Those that are in another set, too.
+    /// The intersection with another set.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         Self(self.0 & other.0)
@@ -87,7 +87,7 @@ fn successor(mut places: Vec<usize>, count: usize) -> Option<Vec<usize>> {
     Some(places)
 }
 
-/// What a machine has at one of its NUMA nodes.
+/// The resources of one NUMA node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NumaNode {
     /// The kernel's number.

@@ -1,6 +1,5 @@
-//! The messages of BGP (RFC 4271) that somebody needs who only announces: with AS numbers of four
-//! octets (RFC 6793), IPv6 routes (RFC 4760) and graceful restarts (RFC 4724). What others announce
-//! is not read.
+//! The BGP messages (RFC 4271) that an announce-only speaker needs, with four-octet AS numbers (RFC
+//! 6793), IPv6 routes (RFC 4760) and graceful restart (RFC 4724). Received routes are not parsed.
 
 use alloc::vec::Vec;
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -34,7 +33,7 @@ const AS_TRANS: u16 = 23_456;
 /// So many routes fit into one message, whatever else is in it.
 const MAX_ROUTES: usize = 200;
 
-/// Why a connection ends, as it is told to the other side: error code and subcode.
+/// The error code and subcode of a NOTIFICATION.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Problem(pub u8, pub u8);
 
@@ -48,7 +47,7 @@ impl Problem {
     pub(super) const BAD_HOLD_TIME: Self = Self(2, 6);
     pub(super) const HOLD_TIMER_EXPIRED: Self = Self(4, 0);
     pub(super) const UNEXPECTED: Self = Self(5, 0);
-    /// This side goes down.
+    /// Administrative shutdown.
     pub const SHUTDOWN: Self = Self(6, 2);
 }
 

@@ -1,7 +1,7 @@
-//! A BGP speaker that announces routes, and takes none.
+//! A BGP speaker that advertises routes and accepts none.
 //!
-//! One [`Session`] is one connection, from when it is there: bytes in, bytes out, and when to look
-//! again. The caller connects, and connects again when a session has ended.
+//! A [`Session`] is one established connection: bytes in, bytes out, and the next timeout. The
+//! caller connects, and reconnects when a session ends.
 
 mod message;
 mod session;
@@ -17,15 +17,14 @@ pub use session::{Ended, Routes, Session};
 pub struct Speaker {
     /// Its AS number.
     pub asn: u32,
-    /// The AS number that the other side has to have.
+    /// The peer's expected AS number.
     pub peer_asn: u32,
     /// Its identifier, unique in the AS.
     pub router_id: Ipv4Addr,
-    /// After how many seconds of silence a side is dead.
+    /// The BGP hold time, in seconds.
     pub hold_seconds: u16,
-    /// Where its routes lead, an address for each family that it announces.
+    /// The next hop for each advertised family.
     pub next_hops: Vec<IpAddr>,
-    /// For how many seconds routers are to keep its routes while this side restarts (RFC 4724);
-    /// `None` for not at all.
+    /// The graceful restart time in seconds (RFC 4724); `None` disables it.
     pub restart_seconds: Option<u16>,
 }

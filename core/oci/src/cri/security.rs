@@ -1,4 +1,4 @@
-//! What a container may do, and what confines it.
+//! CRI security contexts: capabilities, SELinux options and security profiles.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -19,7 +19,7 @@ pub struct Capability {
     pub add_ambient_capabilities: Vec<String>,
 }
 
-/// Parts of an SELinux context; what is empty is the runtime's choice.
+/// The parts of an SELinux context. The runtime chooses those that are empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SeLinuxOption {
@@ -33,7 +33,7 @@ pub struct SeLinuxOption {
     pub level: String,
 }
 
-/// Which filter of system calls holds, or which AppArmor profile.
+/// A seccomp or AppArmor profile.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SecurityProfile {
     /// The runtime's default.
@@ -41,8 +41,7 @@ pub enum SecurityProfile {
     /// None.
     #[default]
     Unconfined,
-    /// One of the node's: a file with a filter by its absolute path, an AppArmor profile by its
-    /// name.
+    /// A profile on the node: a seccomp file by absolute path, or an AppArmor profile by name.
     Localhost(String),
 }
 

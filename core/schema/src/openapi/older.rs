@@ -1,5 +1,5 @@
-//! The older form of the document, `/openapi/v2`: one for all groups. kubectl checks with it what
-//! the server cannot check as a whole, such as a `v1 List`; generators of clients read it too.
+//! OpenAPI v2 (`/openapi/v2`): one document for all groups. kubectl uses it to validate what the
+//! server cannot, such as a `v1 List`; client generators read it too.
 
 use alloc::format;
 use alloc::string::String;
@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 
 use serde_json::{Map, Value, json};
 
-/// Makes a document in the older form of the paths and components of one in the newer form.
+/// Converts the paths and components of an OpenAPI v3 document to v2.
 pub fn openapi_v2(document: &Value) -> Value {
     let each = |path: &str, older: fn(&Value) -> Value| {
         let entries = document.pointer(path).and_then(Value::as_object).into_iter().flatten();

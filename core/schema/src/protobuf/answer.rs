@@ -1,5 +1,5 @@
-//! Answers, which a server has as JSON, as protobuf. Lists are read item by item: the tree of a
-//! long one takes many times its bytes.
+//! Transcodes JSON responses to protobuf. Lists are converted item by item, because the tree of a
+//! long list takes many times its encoded size.
 
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -13,14 +13,14 @@ use super::{Envelope, LIST_META, ProtobufError, refused};
 use crate::table::{Schema, TypeId};
 
 impl Schema {
-    /// The JSON of an object, a list or a Status as protobuf in its envelope. Objects of custom
-    /// kinds are refused: nobody gives their fields numbers.
+    /// Converts the JSON of an object, list or Status to enveloped protobuf. Custom resources are
+    /// rejected, because their fields have no numbers.
     pub fn json_to_protobuf(&self, json: &[u8]) -> Result<Vec<u8>, ProtobufError> {
         let mut reader = serde_json::Deserializer::from_slice(json);
         reader.deserialize_map(Answer(self)).map_err(refused)
     }
 
-    /// An event of a watch behind its length. It has no envelope, but its object has one.
+    /// Encodes a length-prefixed watch event. Only its object has an envelope.
     pub fn event_to_protobuf(&self, event: &Value) -> Result<Vec<u8>, ProtobufError> {
         let object = self.enveloped(&event["object"], None)?;
         let mut out = [0; 4].to_vec();
