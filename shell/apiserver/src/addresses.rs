@@ -36,7 +36,7 @@ impl Server {
         let mut announced = Announced::default();
         while !*drain.borrow() {
             if let Err(error) = self.announce(own, &mut announced).await {
-                warn!(%error, "this server's address could not be renewed");
+                warn!(%error, "failed to renew this server's endpoint lease");
             }
             tokio::select! {
                 () = sleep(RENEW) => {}

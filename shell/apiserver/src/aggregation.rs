@@ -93,7 +93,7 @@ impl Server {
             let path = format!("/apis/apiregistration.k8s.io/v1/apiservices/{name}/status");
             let response = self.send(Method::Patch, path, &patch).await;
             if response.code >= 300 {
-                warn!(name, code = response.code, "the status of an APIService was not taken");
+                warn!(name, code = response.code, "failed to update the status of an APIService");
             }
         }
         found.is_available

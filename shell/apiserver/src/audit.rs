@@ -132,7 +132,7 @@ impl Audit {
             outlet.end.notify_one();
             let all = outlet.room.acquire_many(ROOM as u32);
             if tokio::time::timeout(LAST_WORDS, all).await.is_err() {
-                warn!(plugin = outlet.plugin, "the last audit events are lost");
+                warn!(plugin = outlet.plugin, "failed to flush the last audit events");
             }
         }
     }
@@ -170,7 +170,7 @@ fn write_down(mut file: AuditFile, mut queue: UnboundedReceiver<Item>, counts: &
         let mut batch = vec![first];
         batch.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(BATCH));
         if let Err(error) = batch.iter().try_for_each(|(line, _)| file.write(line)) {
-            warn!(%error, "audit events are lost");
+            warn!(%error, "failed to write audit events; dropping them");
             counts.errors.get_or_create(&[("plugin", "log")]).inc_by(batch.len() as u64);
         }
     }
@@ -196,7 +196,7 @@ async fn call_webhook(
             }
         }
         if let Err(error) = post(&client, &webhook, &batch).await {
-            warn!(%error, events = batch.len(), "audit events are lost");
+            warn!(%error, events = batch.len(), "failed to send audit events; dropping them");
             counts.errors.get_or_create(&[("plugin", "webhook")]).inc_by(batch.len() as u64);
         }
     }

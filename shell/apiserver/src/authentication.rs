@@ -122,7 +122,7 @@ impl Authentication {
                 user
             }
             Err(why) => {
-                warn!(%why, "a webhook did not say whose a token is");
+                warn!(%why, "failed to authenticate a token with the webhook");
                 None
             }
         }
@@ -185,7 +185,8 @@ impl Issuer {
         let answer = self.signer.client.get(endpoint, ca, access_token).await;
         let answer = answer.map_err(|why| format!("distributed claim {claim:?}: {why}"))?;
         let token = str::from_utf8(&answer).map_err(|error| error.to_string())?.trim();
-        let claimed = unverified_issuer(token).ok_or("a distributed claim is in no token")?;
+        let claimed =
+            unverified_issuer(token).ok_or("a distributed claim's source did not return a JWT")?;
         let mut told = self.signer_named(claimed).await.claims(token).await?;
         match told.get_mut(claim) {
             Some(value) => Ok(value.take()),
@@ -239,7 +240,7 @@ impl Signer {
                 return;
             }
             if let Err(why) = signer.refresh().await {
-                warn!(issuer = signer.issuer.url, %why, "an issuer's keys are not known");
+                warn!(issuer = signer.issuer.url, %why, "failed to fetch an issuer's signing keys");
             }
             drop(signer);
             tokio::time::sleep(PAUSE).await;
@@ -249,7 +250,7 @@ impl Signer {
     async fn refresh(&self) -> Result<(), String> {
         let mut asked = self.asked.lock().await;
         if asked.is_some_and(|asked| asked.elapsed() < PAUSE) {
-            let why = "it did not tell its keys a moment ago";
+            let why = "the last attempt to fetch the issuer's keys failed";
             return if self.keys.load().is_empty() { Err(why.to_owned()) } else { Ok(()) };
         }
         *asked = Some(Instant::now());
@@ -259,7 +260,7 @@ impl Signer {
         let discovery = issuer.discovery_url.clone().unwrap_or_else(usual);
         let document = self.get(&discovery).await?;
         if document["issuer"] != *issuer.url {
-            return Err(format!("{discovery} is of the issuer {}", document["issuer"]));
+            return Err(format!("{discovery} names a different issuer: {}", document["issuer"]));
         }
         let found = self.get(document["jwks_uri"].as_str().ok_or("no jwks_uri")?).await?;
         let found = found["keys"].as_array().into_iter().flatten();
@@ -279,7 +280,7 @@ impl Signer {
     async fn claims(&self, token: &str) -> Result<Value, String> {
         let header = jsonwebtoken::decode_header(token).map_err(|error| error.to_string())?;
         if !self.algorithms.contains(&header.alg) {
-            return Err(format!("tokens signed with {:?} are not taken", header.alg));
+            return Err(format!("token signing algorithm {:?} is not allowed", header.alg));
         }
         let claims = match self.verify(token, &header) {
             // It may be signed with a key that is newer than those we know.
@@ -289,7 +290,7 @@ impl Signer {
             }
             known => known,
         };
-        claims.ok_or("no key of the issuer fits")?
+        claims.ok_or("no signing key of the issuer matches the token")?
     }
 
     /// The claims of a token, or why it is not taken; `None` when no known key has signed it.

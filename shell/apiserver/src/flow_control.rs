@@ -198,16 +198,16 @@ impl FlowControl {
         let Counts { dispatched, rejected, executing, waiting, nominal } = &self.counts;
         let name = |what: &str| format!("apiserver_flowcontrol_{what}");
         let rows = [
-            ("current_executing_requests", "Requests that run.", &executing[0]),
-            ("current_executing_seats", "Seats that they take.", &executing[1]),
-            ("current_inqueue_requests", "Requests that wait.", &waiting[0]),
-            ("current_inqueue_seats", "Seats that they wait for.", &waiting[1]),
+            ("current_executing_requests", "Requests currently executing.", &executing[0]),
+            ("current_executing_seats", "Seats occupied by executing requests.", &executing[1]),
+            ("current_inqueue_requests", "Requests waiting in a queue.", &waiting[0]),
+            ("current_inqueue_seats", "Seats requested by queued requests.", &waiting[1]),
         ];
         for (what, help, family) in rows {
             registry.register(name(what), help, family.clone());
         }
         registry.register(name("nominal_limit_seats"), "A level's own seats.", nominal.clone());
-        registry.register(name("dispatched_requests"), "Requests let in.", dispatched.clone());
+        registry.register(name("dispatched_requests"), "Requests dispatched.", dispatched.clone());
         registry.register(name("rejected_requests"), "Requests refused.", rejected.clone());
     }
 
@@ -270,7 +270,7 @@ impl Server {
         };
         // Whoever deletes one meanwhile is told of by the watch.
         if response.code >= 300 && response.code != 404 {
-            warn!(code = response.code, "an object of flow control was not kept");
+            warn!(code = response.code, "failed to write a flow control object");
         }
     }
 }

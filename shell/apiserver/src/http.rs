@@ -82,7 +82,7 @@ pub async fn serve(
             }
             Err(error) => {
                 // Out of descriptors, most likely: connections have to end first.
-                warn!(%error, "accepting a connection failed");
+                warn!(%error, "failed to accept a connection");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }
         }
@@ -105,7 +105,7 @@ async fn connection(
     let stream = match tokio::time::timeout(HANDSHAKE, acceptor.accept(stream)).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => return debug!(%address, %error, "TLS handshake failed"),
-        Err(_) => return debug!(%address, "TLS handshake took too long"),
+        Err(_) => return debug!(%address, "TLS handshake timed out"),
     };
     let certificate = knarr_pki::peer_identity(stream.get_ref().1.peer_certificates());
     let peer = Peer { certificate, address };
@@ -235,7 +235,7 @@ async fn read_body(
             let text = format!("Request entity too large: limit is {MAX_BODY}");
             return Status::new(Reason::RequestEntityTooLarge, text);
         }
-        Status::bad_request(format!("reading the request body failed: {error}"))
+        Status::bad_request(format!("failed to read the request body: {error}"))
     })?;
     match collected.to_bytes() {
         body if body.is_empty() => Ok(body.into()),

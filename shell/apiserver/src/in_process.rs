@@ -46,7 +46,9 @@ impl InProcess for Component {
                 self.server.delegate(backend, posted).await.map_err(ClientError::Refused)
             }
             _ => {
-                let streamed = || ClientError::Unknown(format!("{target} answers with a stream"));
+                let streamed = || {
+                    ClientError::Unknown(format!("{target} returned a stream instead of a body"))
+                };
                 Ok((response.code, response.bytes().ok_or_else(streamed)?))
             }
         }

@@ -44,10 +44,10 @@ const BUCKETS: [f64; 14] =
 
 /// Names and meanings of what the store weighs.
 const WEIGHTS: [(&str, &str); 5] = [
-    ("knarr_store_live_bytes", "What the newest versions weigh in memory."),
-    ("knarr_store_history_bytes", "What the recent past weighs in memory."),
-    ("knarr_store_budget_bytes", "What these two may weigh together."),
-    ("knarr_store_archive_bytes", "What the older past weighs on disk."),
+    ("knarr_store_live_bytes", "Memory used by the current version of all keys."),
+    ("knarr_store_history_bytes", "Memory used by recent history."),
+    ("knarr_store_budget_bytes", "Memory budget for current versions and recent history."),
+    ("knarr_store_archive_bytes", "Disk space used by archived history."),
     ("knarr_store_refused_writes", "Writes refused because they would go over the budget."),
 ];
 
@@ -62,7 +62,7 @@ impl Metrics {
         registry.register("apiserver_request", "Requests by verb and code.", requests.clone());
         registry.register(
             "apiserver_request_duration_seconds",
-            "Seconds until the response headers, watches aside.",
+            "Seconds until the response headers, excluding watches.",
             seconds.clone(),
         );
         registry.register("knarr_store_revision", "The newest durable revision.", revision.clone());
@@ -78,7 +78,7 @@ impl Metrics {
         );
         let audit = AuditCounts::default();
         let AuditCounts { events, errors } = audit.clone();
-        registry.register("apiserver_audit_event", "Audit events made.", events);
+        registry.register("apiserver_audit_event", "Audit events generated.", events);
         registry.register("apiserver_audit_error", "Audit events lost, by plugin.", errors);
         Self { registry, requests, seconds, revision, weights, memory, audit }
     }
@@ -120,7 +120,8 @@ impl Metrics {
 /// How far a member of a group is behind its leader, as far as it knows.
 fn group_lag(store: &Store) -> String {
     let group = store.group().and_then(|group| group.borrow().behind_since(store.now()));
-    let (name, help) = ("knarr_group_lag_seconds", "So long ago this member had everything.");
+    let (name, help) =
+        ("knarr_group_lag_seconds", "Seconds since this member was last in sync with the leader.");
     group.map_or_else(String::new, |millis| {
         format!("# HELP {name} {help}\n# TYPE {name} gauge\n{name} {}\n", millis as f64 / 1000.0)
     })

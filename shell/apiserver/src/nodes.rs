@@ -96,7 +96,7 @@ async fn answer(server: &Arc<Server>, target: ProxyTarget, arrived: Arrived) -> 
     match pass(server, &target, arrived).await {
         Ok(answer) => answer,
         Err(why) => {
-            warn!(host = target.host, %why, "a request was not answered");
+            warn!(host = target.host, %why, "failed to proxy a request");
             match target.mode {
                 ProxyMode::Stream => {
                     let url = format!("https://{}{}", target.host, target.target);
@@ -163,7 +163,11 @@ async fn pass(
     let response = send(server, target, request).await?;
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let open = Open(server.clone(), trail);
-        return switch(response, upgrade.ok_or("an upgrade that nobody asked for")?, open);
+        return switch(
+            response,
+            upgrade.ok_or("the backend sent an unrequested protocol upgrade")?,
+            open,
+        );
     }
     if target.mode == ProxyMode::Stream && !response.status().is_success() {
         return refusal(response).await;
@@ -383,14 +387,14 @@ fn switch(
         let _open = open;
         let (client, behind) = match tokio::try_join!(client, behind) {
             Ok(both) => both,
-            Err(error) => return debug!(%error, "a connection was not upgraded"),
+            Err(error) => return debug!(%error, "failed to upgrade a connection"),
         };
         let (mut client, mut behind) = (TokioIo::new(client), TokioIo::new(behind));
         // Either side may go at any time; the other is told by the end of its stream.
         let moved =
             tokio::io::copy_bidirectional_with_sizes(&mut client, &mut behind, BUFFER, BUFFER);
         if let Err(error) = moved.await {
-            debug!(%error, "a session was cut");
+            debug!(%error, "streaming session was interrupted");
         }
     });
     Ok(response.map(|_| whole(Vec::new())))

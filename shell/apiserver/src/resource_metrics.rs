@@ -86,9 +86,9 @@ async fn read(server: &Arc<Server>, nodes: &[(String, ProxyTarget)]) -> Reading 
             Ok(Ok((200, page))) => {
                 return Some((node.clone(), counters(&String::from_utf8_lossy(&page))));
             }
-            Ok(Ok((code, _))) => debug!(node, code, "a node does not say what it uses"),
-            Ok(Err(error)) => debug!(node, error, "a node does not say what it uses"),
-            Err(_) => debug!(node, "a node does not say in time what it uses"),
+            Ok(Ok((code, _))) => debug!(node, code, "failed to scrape a node's resource metrics"),
+            Ok(Err(error)) => debug!(node, error, "failed to scrape a node's resource metrics"),
+            Err(_) => debug!(node, "timed out scraping a node's resource metrics"),
         }
         None
     });

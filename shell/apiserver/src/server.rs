@@ -308,7 +308,7 @@ impl Server {
             if response.code >= 300 {
                 let why = response.bytes().unwrap_or_default();
                 let why = String::from_utf8_lossy(&why);
-                warn!(%why, "the Service `kubernetes` does not lead to the servers there are");
+                warn!(%why, "failed to reconcile the endpoints of the `kubernetes` Service");
             }
         }
     }
@@ -354,7 +354,7 @@ impl Server {
         let Some(new) = live.and_then(|live| bootstrap::updated(&live, wanted)) else { return };
         match self.send(Method::Put, path.clone(), &new).await.code {
             200 => info!(path, "bootstrap object updated"),
-            code => warn!(path, code, "a bootstrap object was not updated"),
+            code => warn!(path, code, "failed to update a bootstrap object"),
         }
     }
 
@@ -440,7 +440,7 @@ impl Server {
             let from = vec![Ipv4Addr::LOCALHOST.into()];
             request.audit = audit.trail("", uri, &request.user_agent, from);
         }
-        let no_body = async { Err(Status::internal("a request without its body")) };
+        let no_body = async { Err(Status::internal("the request body is missing")) };
         self.call_with_body(request, no_body).await
     }
 
@@ -505,7 +505,7 @@ impl Server {
         kind: Arc<Kind>,
         stored: Vec<KeyValue>,
     ) -> Result<Vec<KeyValue>, Status> {
-        let no_body = async { Err(Status::internal("nobody sent a body")) };
+        let no_body = async { Err(Status::internal("the request has no body")) };
         let answer = self.pump(Call::served(kind, stored), no_body).await;
         answer.unwrap_or_else(|error| Err(Status::internal(error)))
     }
@@ -719,7 +719,7 @@ fn panicked() -> Response {
 }
 
 fn refused(error: &StoreError) -> Response {
-    warn!(%error, "the store refused a request");
+    warn!(%error, "store request failed");
     let status = match error {
         StoreError::Refused(refusal) => Status::internal(refusal),
         StoreError::Encryption(why) | StoreError::Etcd(why) => Status::internal(why),

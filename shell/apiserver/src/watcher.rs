@@ -142,7 +142,11 @@ impl Watcher {
         let (server, of) = (self.server.clone(), kind.clone());
         let served = tokio::spawn(async move { server.served(of, stored).await }).await;
         served.unwrap_or_else(|error| Err(Status::internal(error))).map_err(|why| {
-            warn!(resource = %kind.group_resource(), %why, "a watch of a custom kind ends");
+            warn!(
+                resource = %kind.group_resource(),
+                %why,
+                "failed to convert a custom resource; ending the watch"
+            );
             WatcherEnd::Done
         })
     }
@@ -191,7 +195,7 @@ fn over(error: WatchError, after: Revision) -> WatcherEnd {
     match error {
         WatchError::Compacted(compacted) => WatcherEnd::Expired { after, oldest: compacted.oldest },
         WatchError::Past(error) => {
-            warn!(%error, "a watch ends where history cannot be read");
+            warn!(%error, "failed to read history; ending the watch");
             WatcherEnd::Expired { after, oldest: after }
         }
         WatchError::Closed => WatcherEnd::Done,

@@ -299,5 +299,5 @@ pub async fn fetch_ca(server: &str, hash: &str) -> Result<String, ClientError> {
         knarr_pki::pinned_config(hash).map_err(|error| ClientError::Unknown(error.to_string()))?;
     let remote = Remote::new(Servers::new(server), Session::new(None, &tls));
     remote.send(Method::Get, "/version", (JSON, AGENT), Bytes::new()).await?;
-    ca.get().cloned().ok_or_else(|| ClientError::Unknown("no TLS handshake".to_owned()))
+    ca.get().cloned().ok_or_else(|| ClientError::Unknown("TLS handshake timed out".to_owned()))
 }

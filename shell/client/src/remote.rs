@@ -179,7 +179,7 @@ impl Remote {
         }
         let request = request.body(Full::new(body)).map_err(|error| unknown(&error))?;
         let answer = tokio::time::timeout(ANSWER, pool.request(request)).await;
-        answer.map_err(|_| unknown(&"no answer in time"))?.map_err(|error| {
+        answer.map_err(|_| unknown(&"request timed out"))?.map_err(|error| {
             let mut text = error.to_string();
             let mut cause = std::error::Error::source(&error);
             while let Some(inner) = cause {
@@ -203,7 +203,7 @@ impl Remote {
         let code = response.status().as_u16();
         let unknown = |why: String| ClientError::Unknown(why);
         let body = tokio::time::timeout(ANSWER, response.into_body().collect()).await;
-        let body = body.map_err(|_| unknown("half an answer".to_owned()))?;
+        let body = body.map_err(|_| unknown("incomplete response".to_owned()))?;
         Ok((code, body.map_err(|error| unknown(error.to_string()))?.to_bytes()))
     }
 

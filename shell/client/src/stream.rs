@@ -53,8 +53,8 @@ impl fmt::Display for WatchError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Closed => f.write_str("the watch was closed"),
-            Self::Expired => f.write_str("the watch fell out of the history"),
-            Self::Garbled(why) => write!(f, "the watch is garbled: {why}"),
+            Self::Expired => f.write_str("the watch's resource version is too old"),
+            Self::Garbled(why) => write!(f, "malformed watch event: {why}"),
         }
     }
 }
@@ -111,7 +111,7 @@ async fn next_line(
             return parse(&line.slice(..end));
         }
         if buffer.len() > MAX_LINE {
-            return Err(WatchError::Garbled("a line without an end".to_owned()));
+            return Err(WatchError::Garbled("line is too long".to_owned()));
         }
         let frame = body.frame().await.ok_or(WatchError::Closed)?;
         let frame = frame.inspect_err(|_| server.fail_over()).map_err(|_| WatchError::Closed)?;

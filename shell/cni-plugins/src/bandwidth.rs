@@ -11,7 +11,7 @@ use crate::{PLAIN, Plugin};
 
 pub(crate) const PLUGIN: Plugin = Plugin {
     name: "bandwidth",
-    about: "chained: how much may flow to a container and from it",
+    about: "chained: limits a container's ingress and egress bandwidth",
     add,
     del,
     check,

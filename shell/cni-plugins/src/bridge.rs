@@ -16,7 +16,7 @@ use crate::{PLAIN, Plugin, spoof_check};
 
 pub(crate) const PLUGIN: Plugin = Plugin {
     name: "bridge",
-    about: "containers of a host on one link",
+    about: "connects containers to a Linux bridge",
     add,
     del,
     check,

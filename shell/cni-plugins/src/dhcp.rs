@@ -25,7 +25,7 @@ use crate::{MAX_CONFIG, PLAIN, Plugin};
 
 pub(crate) const PLUGIN: Plugin = Plugin {
     name: "dhcp",
-    about: "IPAM: addresses of a DHCP server; needs `knarr cni dhcp`",
+    about: "IPAM: leases addresses from a DHCP server; needs `knarr cni dhcp`",
     add: |call| pass(call),
     del,
     check: |call| pass(call).map(drop),
@@ -44,7 +44,7 @@ const SHORTEST: Duration = Duration::from_secs(1);
 /// Containers end whatever comes of it: a daemon sees that one is gone when it renews the lease.
 fn del(call: &Call) -> Result<(), Failure> {
     if let Err(failure) = pass(call) {
-        warn!(container = call.container, why = failure.msg, "a lease is not given back yet");
+        warn!(container = call.container, why = failure.msg, "failed to release a DHCP lease");
     }
     Ok(())
 }
@@ -73,7 +73,7 @@ fn pass(call: &Call) -> Result<Success, Failure> {
     };
     let answer = converse().map_err(during(format!("ask the DHCP daemon at {path}")))?;
     let answer: Result<Result<Success, Failure>, _> = serde_json::from_slice(&answer);
-    answer.map_err(|_| format!("what listens at {path} is no DHCP daemon of knarr"))?
+    answer.map_err(|_| format!("the process listening on {path} is not knarr's DHCP daemon"))?
 }
 
 /// A lease, whose it is, and since when by the machine's uptime.
@@ -123,7 +123,10 @@ fn uptime() -> Duration {
 /// When it cannot listen there, or another daemon does.
 pub fn serve(path: &Path) -> io::Result<()> {
     if UnixStream::connect(path).is_ok() {
-        return Err(io::Error::new(io::ErrorKind::AddrInUse, "another daemon listens there"));
+        return Err(io::Error::new(
+            io::ErrorKind::AddrInUse,
+            "another daemon is listening on the socket",
+        ));
     }
     let dir = path.with_extension("leases");
     fs::create_dir_all(&dir)?;
@@ -138,7 +141,7 @@ pub fn serve(path: &Path) -> io::Result<()> {
         let (stream, keeper) = (stream?, keeper.clone());
         std::thread::spawn(move || {
             if let Err(error) = keeper.answer(&stream) {
-                warn!(%error, "a plugin was not answered");
+                warn!(%error, "failed to answer a plugin request");
             }
         });
     }
@@ -156,7 +159,7 @@ impl Keeper {
             let path = entry?.path();
             match serde_json::from_slice::<Record>(&fs::read(&path)?) {
                 Ok(record) => self.hold(record),
-                Err(error) => warn!(path = %path.display(), %error, "a lease cannot be read"),
+                Err(error) => warn!(path = %path.display(), %error, "failed to read a DHCP lease"),
             }
         }
         Ok(())
@@ -194,8 +197,8 @@ impl Keeper {
 
     fn acquire(self: &Arc<Self>, call: &Call) -> Result<Success, Failure> {
         let since = uptime();
-        let lease = ask(call, |asking| asking)?.ok_or("the DHCP server took its offer back")?;
-        info!(container = call.container, address = %lease.address, "a lease");
+        let lease = ask(call, |asking| asking)?.ok_or("the DHCP server withdrew its offer")?;
+        info!(container = call.container, address = %lease.address, "acquired a DHCP lease");
         let answer = lease.success();
         self.hold(Record { call: call.clone(), lease, since });
         Ok(answer)
@@ -217,7 +220,7 @@ impl Keeper {
                 socket.send(&asking.release(lease).say()).map_err(during("release"))
             });
             let name = &call.container;
-            info!(container = name, told = told.is_ok(), "a lease is given back");
+            info!(container = name, told = told.is_ok(), "released a DHCP lease");
         }
     }
 
@@ -239,7 +242,7 @@ impl Keeper {
         let next = path.with_extension("next");
         let write = || fs::write(&next, text?).and_then(|()| fs::rename(&next, &path));
         if let Err(error) = write() {
-            warn!(%error, "a lease is not written down: another daemon would not know of it");
+            warn!(%error, "failed to save a DHCP lease; it will not survive a daemon restart");
         }
     }
 
@@ -262,7 +265,7 @@ impl Keeper {
                     self.write(&held.record);
                 }
                 Err(error) if uptime() < record.end() && Path::new(&record.call.netns).exists() => {
-                    warn!(lease = id, %error, "a lease is not renewed yet");
+                    warn!(lease = id, %error, "failed to renew a DHCP lease; will retry");
                 }
                 _ => {
                     leases.remove(id);
@@ -282,7 +285,7 @@ impl Keeper {
         };
         if down().is_ok() {
             let (container, interface) = (&call.container, &call.interface);
-            warn!(container, interface, "a lease has ended, and its link is down");
+            warn!(container, interface, "DHCP lease expired; the interface is down");
         }
     }
 }
@@ -304,7 +307,7 @@ fn open(call: &Call) -> Result<(DhcpSocket, Asking), Failure> {
 fn ask(call: &Call, what: impl FnOnce(Asking) -> Asking) -> Result<Option<Lease>, Failure> {
     let (socket, asking) = open(call)?;
     let mut asking = what(asking);
-    let failed = |error: io::Error| format!("speak with DHCP servers: {error}");
+    let failed = |error: io::Error| format!("failed to exchange DHCP messages: {error}");
     for pause in PAUSES {
         socket.send(&asking.say()).map_err(failed)?;
         let end = Instant::now() + pause;
@@ -318,5 +321,5 @@ fn ask(call: &Call, what: impl FnOnce(Asking) -> Asking) -> Result<Option<Lease>
             }
         }
     }
-    Err("no DHCP server answers".into())
+    Err("no response from a DHCP server".into())
 }

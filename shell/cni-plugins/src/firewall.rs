@@ -7,7 +7,7 @@ use crate::{PLAIN, Plugin};
 
 pub(crate) const PLUGIN: Plugin = Plugin {
     name: "firewall",
-    about: "chained: packets of a container are let through",
+    about: "chained: allows a container's traffic through the host firewall",
     since: "0.4.0",
     add,
     del,

@@ -14,7 +14,7 @@ use crate::{PLAIN, Plugin};
 
 pub(crate) const PLUGIN: Plugin = Plugin {
     name: "host-device",
-    about: "a link of the host, for as long as the container runs",
+    about: "moves a host interface into the container",
     add,
     del,
     check,

@@ -15,7 +15,7 @@ use crate::{PLAIN, Plugin};
 
 pub(crate) const PLUGIN: Plugin = Plugin {
     name: "host-local",
-    about: "IPAM: addresses of ranges that this host gives out",
+    about: "IPAM: allocates addresses from ranges local to this host",
     add,
     del,
     check,
@@ -103,7 +103,7 @@ impl Store {
             written => written.map_err(during(format!("reserve {ip}")))?,
         }
         let last = write(self.dir.join(format!("{LAST}{set}")), false, &ip.to_string());
-        last.map_err(during("write down the last address"))?;
+        last.map_err(during("save the last reserved address"))?;
         Ok(true)
     }
 

@@ -41,7 +41,7 @@ impl<'a> Ipam<'a> {
     fn own(&self) -> Result<Option<&'static Plugin>, Failure> {
         let own = find(self.kind.as_ref());
         match own.is_some_and(|own| !["dhcp", "host-local", "static"].contains(&own.name)) {
-            true => Err(format!("{:?} is no IPAM plugin", self.kind).into()),
+            true => Err(format!("{:?} is not an IPAM plugin", self.kind).into()),
             false => Ok(own),
         }
     }

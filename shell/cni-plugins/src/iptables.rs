@@ -175,7 +175,7 @@ impl Iptables {
         fill: impl Fn(&[Known], &mut Batch),
     ) -> Result<(), Failure> {
         for _ in 0..ATTEMPTS {
-            let generation = self.generation().map_err(during("read the rules' generation"))?;
+            let generation = self.generation().map_err(during("read the ruleset generation"))?;
             let known = self.rules(family, table).map_err(during("list rules"))?;
             let mut batch = Batch { family, table, out: Messages::default(), count: 0 };
             batch.out.begin(BATCH_BEGIN, 0, 0, SUBSYSTEM);
@@ -184,7 +184,7 @@ impl Iptables {
             fill(&known, &mut batch);
             if batch.count == 0 {
                 // A list that was read while others changed rules may lack some.
-                let now = self.generation().map_err(during("read the rules' generation"))?;
+                let now = self.generation().map_err(during("read the ruleset generation"))?;
                 if now == generation {
                     return Ok(());
                 }
@@ -193,10 +193,10 @@ impl Iptables {
             batch.out.end_batch(SUBSYSTEM);
             match self.socket.exchange(&batch.out, |_| {}) {
                 Err(NetfilterError::Refused(_, errno)) if errno.raw_os_error() == CHANGED => {}
-                done => return done.map_err(during("change packet rules")),
+                done => return done.map_err(during("update nftables rules")),
             }
         }
-        Err("change packet rules: others change them all the time".into())
+        Err("update nftables rules: too many concurrent changes".into())
     }
 
     fn generation(&mut self) -> Result<Vec<u8>, NetfilterError> {

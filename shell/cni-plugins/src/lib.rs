@@ -90,7 +90,7 @@ const PLAIN: Plugin = Plugin {
     name: "",
     about: "",
     since: VERSIONS[0],
-    add: |_| Err("there is no ADD".into()),
+    add: |_| Err("ADD is not supported".into()),
     del: nothing,
     check: nothing,
     gc: nothing,

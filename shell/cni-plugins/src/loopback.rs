@@ -6,8 +6,14 @@ use crate::netns::Space;
 use crate::route::link;
 use crate::{PLAIN, Plugin};
 
-pub(crate) const PLUGIN: Plugin =
-    Plugin { name: "loopback", about: "a container's link to itself", add, del, check, ..PLAIN };
+pub(crate) const PLUGIN: Plugin = Plugin {
+    name: "loopback",
+    about: "brings up the container's loopback interface",
+    add,
+    del,
+    check,
+    ..PLAIN
+};
 
 /// Whatever the caller calls it.
 const NAME: &str = "lo";

@@ -9,7 +9,7 @@ use crate::{PLAIN, Plugin};
 
 pub(crate) const PLUGIN: Plugin = Plugin {
     name: "portmap",
-    about: "chained: ports of the host lead to a container",
+    about: "chained: maps host ports to a container",
     add,
     del,
     check,
@@ -21,7 +21,7 @@ fn add(call: &Call) -> Result<Success, Failure> {
     let previous = call.chained()?;
     let Some(planned) = port_map(call, &previous)? else { return Ok(previous) };
     Iptables::open()?.ensure(&planned.chains)?;
-    forget_flows(&planned.udp).map_err(during("forget UDP flows of these ports"))?;
+    forget_flows(&planned.udp).map_err(during("delete UDP conntrack entries for these ports"))?;
     if let Some(ip) = planned.local {
         let mut host = Space::host()?;
         if let Some(link) = host.way_to(ip)? {

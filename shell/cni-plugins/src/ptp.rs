@@ -9,7 +9,7 @@ use crate::{PLAIN, Plugin};
 
 pub(crate) const PLUGIN: Plugin = Plugin {
     name: "ptp",
-    about: "a link between the host and one container",
+    about: "connects a container to the host with a veth pair",
     add,
     del: container::remove,
     check: |call| container::check(call, "veth"),

@@ -11,13 +11,8 @@ use crate::netns::{Space, during};
 use crate::route::{BOOT, Known, Link, MAIN, SCOPE_LINK};
 use crate::{PLAIN, Plugin};
 
-pub(crate) const PLUGIN: Plugin = Plugin {
-    name: "sbr",
-    about: "chained: packets leave by the link of their source address",
-    add,
-    del,
-    ..PLAIN
-};
+pub(crate) const PLUGIN: Plugin =
+    Plugin { name: "sbr", about: "chained: source-based routing", add, del, ..PLAIN };
 
 const FIRST_TABLE: u32 = 100;
 

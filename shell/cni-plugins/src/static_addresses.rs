@@ -6,7 +6,7 @@ use crate::{PLAIN, Plugin};
 
 pub(crate) const PLUGIN: Plugin = Plugin {
     name: "static",
-    about: "IPAM: addresses that the configuration names",
+    about: "IPAM: assigns static addresses from the configuration",
     add: static_addresses,
     check,
     ..PLAIN

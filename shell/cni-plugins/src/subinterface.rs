@@ -25,7 +25,7 @@ const ALL: Plugin = Plugin {
 
 pub(crate) const MACVLAN: Plugin = Plugin {
     name: "macvlan",
-    about: "a link with a MAC of its own on a link of the host",
+    about: "creates a macvlan interface on a host interface",
     add: |call| add(call, "macvlan", macvlan),
     check: |call| container::check(call, "macvlan"),
     ..ALL
@@ -33,7 +33,7 @@ pub(crate) const MACVLAN: Plugin = Plugin {
 
 pub(crate) const IPVLAN: Plugin = Plugin {
     name: "ipvlan",
-    about: "a link with the MAC of the host's link that it is on",
+    about: "creates an ipvlan interface on a host interface",
     add: |call| add(call, "ipvlan", ipvlan),
     check: |call| container::check(call, "ipvlan"),
     ..ALL
@@ -41,7 +41,7 @@ pub(crate) const IPVLAN: Plugin = Plugin {
 
 pub(crate) const VLAN: Plugin = Plugin {
     name: "vlan",
-    about: "a VLAN of a link of the host",
+    about: "creates a VLAN interface on a host interface",
     add: |call| {
         add(call, "vlan", |config, out| {
             out.put(1, &config.vlan_id.to_ne_bytes());

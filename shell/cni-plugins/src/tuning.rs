@@ -13,7 +13,7 @@ use crate::{PLAIN, Plugin};
 
 pub(crate) const PLUGIN: Plugin = Plugin {
     name: "tuning",
-    about: "chained: kernel settings and properties of a link",
+    about: "chained: sets sysctls and interface attributes",
     add,
     del,
     check,

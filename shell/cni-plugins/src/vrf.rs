@@ -10,7 +10,7 @@ use crate::{PLAIN, Plugin};
 
 pub(crate) const PLUGIN: Plugin = Plugin {
     name: "vrf",
-    about: "chained: a routing domain of some links of a container",
+    about: "chained: adds a container's interface to a VRF",
     since: "0.3.1",
     add,
     del,

@@ -84,10 +84,10 @@ impl fmt::Display for CniError {
                 write!(f, "plugin {which} failed ({}): {why}", verb.word())
             }
             Self::NoAddress(network) => {
-                write!(f, "the network {network:?} gave the Pod no address")
+                write!(f, "network {network:?} assigned no address to the Pod")
             }
             Self::Stuck(network) => {
-                write!(f, "{MAX_STUCK} connections with the network {network} cannot be undone")
+                write!(f, "failed to delete {MAX_STUCK} attachments to network {network}")
             }
             Self::Record(path, error) => write!(f, "{}: {error}", path.display()),
         }

@@ -215,7 +215,7 @@ fn a_network_that_cannot_be_undone_is_not_tried_forever() {
     begin(128, "").unwrap();
     fs::remove_file(&netns).unwrap();
     let why = begin(129, "").unwrap_err();
-    assert_eq!(why, "128 connections with the network ns/back cannot be undone");
+    assert_eq!(why, "failed to delete 128 attachments to network ns/back");
 }
 
 #[tokio::test]
@@ -258,7 +258,7 @@ async fn a_plugin_that_does_not_end_or_says_too_much_is_killed_with_all_it_start
     place.plugin("second", OK);
     let began = Instant::now();
     let why = connect(&place.cni(1)).await.unwrap_err();
-    assert_eq!(why, r#"plugin type="first" failed (add): it did not end within 1 s"#);
+    assert_eq!(why, r#"plugin type="first" failed (add): timed out after 1 s"#);
     assert!(began.elapsed() < Duration::from_secs(30));
     let pid = fs::read_to_string(pid).unwrap();
     let stat = format!("/proc/{}/stat", pid.trim());
@@ -271,7 +271,7 @@ async fn a_plugin_that_does_not_end_or_says_too_much_is_killed_with_all_it_start
 
     place.plugin("first", "yes");
     let why = connect(&place.cni(60)).await.unwrap_err();
-    assert_eq!(why, r#"plugin type="first" failed (add): it says more than 1048576 bytes"#);
+    assert_eq!(why, r#"plugin type="first" failed (add): output exceeds 1048576 bytes"#);
 }
 
 #[tokio::test]
@@ -284,7 +284,7 @@ async fn what_is_no_result_is_no_connection() {
     assert!(why.starts_with(r#"plugin type="first" failed (add): the plugin's result"#), "{why}");
     place.plugin("first", OK);
     let why = connect(&place.cni(60)).await.unwrap_err();
-    assert_eq!(why, r#"the network "net" gave the Pod no address"#);
+    assert_eq!(why, r#"network "net" assigned no address to the Pod"#);
     place.configure("00-first.conf", &json!({"cniVersion": "9", "name": "net", "type": "first"}));
     let why = connect(&place.cni(60)).await.unwrap_err();
     assert!(why.starts_with("failed to load CNI config list file /"), "{why}");

@@ -31,7 +31,7 @@ async fn guarded(
     answer: impl Future<Output = Result<Value, ClientError>>,
 ) -> Result<Value, ClientError> {
     let caught = AssertUnwindSafe(answer).catch_unwind().await;
-    caught.unwrap_or_else(|_| Err(ClientError::Unknown("it ended in a panic".into())))
+    caught.unwrap_or_else(|_| Err(ClientError::Unknown("the controller panicked".into())))
 }
 
 impl PlanExecutor {
@@ -78,7 +78,7 @@ impl PlanExecutor {
     }
 
     fn sign(&self, request: &str, usage: Usage, seconds: u64) -> Result<String, String> {
-        let authority = self.authority.as_ref().ok_or("no CA to sign with")?;
+        let authority = self.authority.as_ref().ok_or("no signing CA is configured")?;
         let usage = match usage {
             Usage::Client => knarr_pki::Usage::Client,
             Usage::Server => knarr_pki::Usage::Server,
@@ -93,10 +93,18 @@ impl PlanExecutor {
             let (controller, resource) = (self.controller, write.resource());
             match judge(write, error) {
                 Verdict::Done | Verdict::Late => {
-                    debug!(controller, %key, %resource, %error, "write came late");
+                    debug!(
+                        controller,
+                        %key,
+                        %resource,
+                        %error,
+                        "write conflicted with a newer change"
+                    );
                 }
                 Verdict::Refused => warn!(controller, %key, %resource, %error, "write refused"),
-                Verdict::Unknown => warn!(controller, %key, %resource, %error, "write unanswered"),
+                Verdict::Unknown => {
+                    warn!(controller, %key, %resource, %error, "write outcome is unknown")
+                }
             }
         }
         answer

@@ -57,7 +57,7 @@ pub async fn lead<F: Future<Output = ()>>(
                 observed = None;
             }
             Ok(false) => {}
-            Err(error) => warn!(lease = lease.name, %error, "the lease cannot be had"),
+            Err(error) => warn!(lease = lease.name, %error, "failed to acquire the leader lease"),
         }
         tokio::select! {
             () = tokio::time::sleep(RETRY) => {}
@@ -74,12 +74,14 @@ async fn keep(client: Client, lease: Lease) {
         let left = DEADLINE.saturating_sub(renewed.elapsed());
         match tokio::time::timeout(left, acquire(&client, &lease, &mut None)).await {
             Ok(Ok(true)) => renewed = Instant::now(),
-            Ok(Ok(false)) => return warn!(lease = lease.name, "somebody else leads"),
-            Ok(Err(error)) => warn!(lease = lease.name, %error, "the lease was not renewed"),
-            Err(_) => return warn!(lease = lease.name, "the lease ran out"),
+            Ok(Ok(false)) => {
+                return warn!(lease = lease.name, "lost the leader lease to another holder");
+            }
+            Ok(Err(error)) => warn!(lease = lease.name, %error, "failed to renew the leader lease"),
+            Err(_) => return warn!(lease = lease.name, "leader lease expired"),
         }
         if renewed.elapsed() >= DEADLINE {
-            return warn!(lease = lease.name, "the lease ran out");
+            return warn!(lease = lease.name, "leader lease expired");
         }
     }
 }

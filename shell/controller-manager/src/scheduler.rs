@@ -75,7 +75,7 @@ pub async fn run_scheduler(
         let ended = tokio::task::spawn_blocking(thread).await;
         gauges.set(None);
         if let Err(panic) = ended {
-            error!(%panic, "the scheduler failed, and begins anew");
+            error!(%panic, "the scheduler panicked; restarting it");
             tokio::select! {
                 () = tokio::time::sleep(AFTER_PANIC) => {}
                 () = drained(&mut drain) => {}
@@ -170,12 +170,12 @@ async fn bind(client: Client, pod: PodRef, binding: Value) -> Answer {
     let outcome = match client.create_sub(PODS, &pod.key, "binding", &binding).await {
         Ok(_) => BindingOutcome::Bound,
         Err(ClientError::Unknown(why)) => {
-            warn!(pod = %pod.key, why, "binding unanswered");
+            warn!(pod = %pod.key, why, "binding outcome is unknown");
             BindingOutcome::Unknown
         }
         Err(error) => {
             if error.is(Reason::NotFound) || error.is(Reason::Conflict) {
-                debug!(pod = %pod.key, %error, "binding came late");
+                debug!(pod = %pod.key, %error, "binding conflicted with a newer change");
             } else {
                 warn!(pod = %pod.key, %error, "binding refused");
             }
@@ -225,7 +225,11 @@ async fn read(client: Client, pod: PodRef) -> Answer {
             }
             Err(error) if error.is(Reason::NotFound) => return Answer::Read(pod, None),
             Err(error) => {
-                warn!(pod = %pod.key, %error, "a Pod whose binding was unanswered cannot be read");
+                warn!(
+                    pod = %pod.key,
+                    %error,
+                    "failed to get a Pod after a binding with unknown outcome"
+                );
                 tokio::time::sleep(wait).await;
                 wait = (wait * 2).min(LAST_RETRY);
             }
@@ -238,12 +242,12 @@ fn take_answer(scheduler: &mut Scheduler, answer: Answer) {
         Answer::Binding(pod, outcome) => scheduler.handle_binding(&pod, outcome, now()),
         Answer::PreBind(_, Ok(())) => {}
         Answer::PreBind(pod, Err((left, error))) => {
-            warn!(pod = %pod.key, %error, "the claims of a Pod were not bound");
+            warn!(pod = %pod.key, %error, "failed to bind a Pod's claims");
             scheduler.handle_pre_bind_refused(&pod, (&left, error.to_string()), now());
         }
         Answer::Extender(call, answer) => {
             if let Err(why) = &answer {
-                warn!(why, "an extender of the scheduler failed");
+                warn!(why, "scheduler extender failed");
             }
             scheduler.handle_extender(&call, answer, now());
         }
@@ -252,13 +256,13 @@ fn take_answer(scheduler: &mut Scheduler, answer: Answer) {
             scheduler.handle_read(&pod, found, now());
         }
         Answer::Status(pod, Err(error)) => {
-            debug!(pod = %pod.key, %error, "the condition of a Pod was not written");
+            debug!(pod = %pod.key, %error, "failed to update a Pod's condition");
             scheduler.handle_status_lost(&pod);
         }
         Answer::Status(_, Ok(())) => {}
         Answer::Preemption(pod, Ok(())) => scheduler.handle_preempted(&pod),
         Answer::Preemption(pod, Err(error)) => {
-            warn!(pod = %pod.key, %error, "a Pod that has to make room was not deleted");
+            warn!(pod = %pod.key, %error, "failed to delete a preempted Pod");
             scheduler.handle_preemption_failed(&pod, now());
         }
     }

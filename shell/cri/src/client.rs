@@ -74,7 +74,7 @@ fn unknown(error: impl std::fmt::Display) -> CriError {
 fn connect(endpoint: &str) -> Result<Channel, CriError> {
     let known = endpoint.strip_prefix("unix://").unwrap_or(endpoint);
     if !known.starts_with('/') {
-        let why = "a container runtime is reached by a socket, such as";
+        let why = "the container runtime endpoint must be a Unix socket, such as";
         return Err(unknown(format!("{endpoint:?}: {why} unix:///run/containerd/containerd.sock")));
     }
     let endpoint = Endpoint::from_shared(format!("unix://{known}")).map_err(unknown)?;
@@ -101,7 +101,7 @@ macro_rules! call {
 
 /// What an answer has to have.
 fn there<T>(part: Option<T>) -> Result<T, CriError> {
-    part.ok_or_else(|| unknown("the container runtime's answer is incomplete"))
+    part.ok_or_else(|| unknown("the container runtime's response is incomplete"))
 }
 
 fn has_own_users(options: &NamespaceOption) -> bool {
@@ -155,7 +155,7 @@ impl RemoteRuntime {
         };
         match linux {
             Some(linux) if linux.cgroup_driver() == wire::CgroupDriver::Systemd => Err(unknown(
-                "it has systemd make control groups, and this node makes them itself: configure it \
+                "it uses the systemd cgroup driver, but this node uses cgroupfs: configure it \
                  for cgroupfs (containerd: SystemdCgroup = false)",
             )),
             _ => Ok(()),
@@ -192,7 +192,7 @@ impl RemoteRuntime {
         let reserved = self.host.users.reserved();
         let sandboxes = self.list_pod_sandbox(&PodSandboxFilter::default()).await?;
         let users = self.host.users.reserve(reserved, &sandboxes);
-        users.map(Some).ok_or_else(|| unknown("no user ids are left for another Pod"))
+        users.map(Some).ok_or_else(|| unknown("no free user ID range for another Pod"))
     }
 
     /// The control group of a sandbox's Pod.

@@ -14,7 +14,7 @@ use crate::{Code, CriError};
 pub trait ImageExtensions: Send + Sync {
     /// Takes in the images of an archive.
     async fn import_images(&self, _archive: &Path) -> Result<Vec<Image>, CriError> {
-        let message = "this container runtime takes no archives over CRI".to_owned();
+        let message = "this container runtime cannot import image archives over CRI".to_owned();
         Err(CriError { code: Code::Unknown, message })
     }
 

@@ -36,7 +36,7 @@ pub(crate) async fn events(
             }
             let found = match list(&*runtime).await {
                 Ok(found) => found,
-                Err(error) => return warn!(%error, "the container runtime does not answer"),
+                Err(error) => return warn!(%error, "failed to reach the container runtime"),
             };
             let (now, events) = compare(&seen, found);
             seen = now;

@@ -98,7 +98,7 @@ fn check_sandbox(asked: &wire::RunPodSandboxRequest) -> Result<(), Status> {
     check(&[
         // A node mounts a file of its own.
         ("dns_config", config.dns_config.is_some_and(|dns| dns != wire::DnsConfig::default())),
-        ("a choice of user ids", maps_ids(context.namespace_options.as_ref())),
+        ("a custom user ID mapping", maps_ids(context.namespace_options.as_ref())),
     ])
 }
 
@@ -108,8 +108,8 @@ fn check_container(config: &wire::ContainerConfig) -> Result<(), Status> {
     let is_mapped =
         |mount: &wire::Mount| !mount.uid_mappings.is_empty() || !mount.gid_mappings.is_empty();
     check(&[
-        ("a choice of user ids", maps_ids(context.namespace_options.as_ref())),
-        ("a choice of user ids", config.mounts.iter().any(is_mapped)),
+        ("a custom user ID mapping", maps_ids(context.namespace_options.as_ref())),
+        ("a custom user ID mapping", config.mounts.iter().any(is_mapped)),
     ])
 }
 
@@ -119,7 +119,7 @@ fn whole(begin: &str, ids: impl Iterator<Item = String>) -> Result<String, Statu
     match (found.next(), found.next()) {
         (Some(id), None) => Ok(id),
         (None, _) => Err(Status::not_found(format!("{begin:?} not found"))),
-        _ => Err(Status::not_found(format!("{begin:?} is the beginning of several ids"))),
+        _ => Err(Status::not_found(format!("ID prefix {begin:?} is ambiguous"))),
     }
 }
 
@@ -127,7 +127,7 @@ fn whole(begin: &str, ids: impl Iterator<Item = String>) -> Result<String, Statu
 struct RuntimeFace(Weak<dyn RuntimeService>);
 
 fn ended() -> Status {
-    Status::unavailable("the node has ended")
+    Status::unavailable("the kubelet has stopped")
 }
 
 impl RuntimeFace {
@@ -213,7 +213,7 @@ impl runtime_service_server::RuntimeService for RuntimeFace {
         &self,
         _: Request<wire::UpdateRuntimeConfigRequest>,
     ) -> Answer<wire::UpdateRuntimeConfigResponse> {
-        Err(Status::permission_denied("the node's Pod addresses come from its cluster"))
+        Err(Status::permission_denied("the node's Pod CIDR is assigned by its cluster"))
     }
 
     async fn run_pod_sandbox(
@@ -429,7 +429,8 @@ impl runtime_service_server::RuntimeService for RuntimeFace {
         let id = self.sandbox(&request.into_inner().pod_sandbox_id).await?;
         let filter = PodSandboxFilter { id: id.clone(), ..PodSandboxFilter::default() };
         let stats = self.own()?.list_pod_sandbox_stats(&filter).await.map_err(refused)?.pop();
-        let stats = stats.ok_or_else(|| Status::not_found(format!("sandbox {id:?} has ended")))?;
+        let stats =
+            stats.ok_or_else(|| Status::not_found(format!("sandbox {id:?} has stopped")))?;
         let stats = Some(pod_measured(stats.encode()));
         Ok(Response::new(wire::PodSandboxStatsResponse { stats }))
     }

@@ -104,11 +104,11 @@ impl Registration for Registry {
         let mut client = DevicePluginClient::new(channel);
         let options = client.get_device_plugin_options(call(Empty {})).await?.into_inner();
         let number = self.plugins.insert(&resource, client.clone(), options);
-        info!(resource, "a device plugin is registered");
+        info!(resource, "registered a device plugin");
         let (plugins, news) = (self.plugins.clone(), self.news.clone());
         tokio::spawn(async move {
             if let Err(error) = follow(client, &resource, &news).await {
-                warn!(resource, why = told(&error), "a device plugin has gone");
+                warn!(resource, why = told(&error), "device plugin disconnected");
             }
             if plugins.remove(&resource, number) {
                 news.send(DeviceNews::Gone(resource)).await.ok();

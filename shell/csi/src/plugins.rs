@@ -97,7 +97,11 @@ impl Watcher {
         use inotify::WatchFlags as Events;
         let events = Events::CREATE | Events::DELETE | Events::MOVED_TO | Events::MOVED_FROM;
         if let Err(error) = inotify::add_watch(&self.0, folder, events | Events::ONLYDIR) {
-            return warn!(folder = %folder.display(), %error, "plugins are not found there");
+            return warn!(
+                folder = %folder.display(),
+                %error,
+                "failed to watch the plugin directory"
+            );
         }
         let entries = fs::read_dir(folder).into_iter().flatten().flatten();
         for entry in entries.filter(|entry| !entry.file_name().as_encoded_bytes().starts_with(b"."))
@@ -165,7 +169,7 @@ impl Registry {
         plugin.task.await.ok();
         let name = plugin.name.lock().unwrap_or_else(PoisonError::into_inner).take();
         let Some((kind, name)) = name else { return };
-        info!(driver = name, ?kind, "a driver has gone");
+        info!(driver = name, ?kind, "deregistered a driver");
         if kind == PluginType::Dra {
             return self.drivers.dra.remove(&name);
         }
@@ -188,13 +192,17 @@ impl Registration {
     async fn run(self) {
         let mut wait = FIRST_RETRY;
         while let Err(why) = self.register().await {
-            warn!(socket = %self.socket.display(), why, "a plugin was not registered");
+            warn!(socket = %self.socket.display(), why, "failed to register a plugin");
             tokio::time::sleep(wait).await;
             wait = (wait * 2).min(LAST_RETRY);
         }
         wait = FIRST_RETRY;
         while let Err(why) = self.tell_capabilities().await {
-            warn!(socket = %self.socket.display(), why, "a CSI driver does not say what it can do");
+            warn!(
+                socket = %self.socket.display(),
+                why,
+                "failed to get a CSI driver's capabilities"
+            );
             tokio::time::sleep(wait).await;
             wait = (wait * 2).min(LAST_RETRY);
         }
@@ -225,7 +233,7 @@ impl Registration {
             self.let_go().await;
         }
         taken.and(heard)?;
-        info!(driver = info.name, kind = info.r#type, "a driver is registered");
+        info!(driver = info.name, kind = info.r#type, "registered a driver");
         Ok(())
     }
 
@@ -287,8 +295,8 @@ impl Registration {
     async fn announce(&self, name: &str, info: Option<NodeInfo>) -> Result<(), String> {
         let (done, heard) = oneshot::channel();
         let announcement = Announcement { driver: name.to_owned(), info, done };
-        let ends = |_| "the node ends".to_owned();
-        self.cluster.send(announcement).await.map_err(|_| "the node ends".to_owned())?;
+        let ends = |_| "the kubelet is stopping".to_owned();
+        self.cluster.send(announcement).await.map_err(|_| "the kubelet is stopping".to_owned())?;
         heard.await.map_err(ends)?
     }
 }

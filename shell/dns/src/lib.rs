@@ -84,13 +84,14 @@ impl std::error::Error for DnsError {}
 impl fmt::Display for DnsError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Link(error) => write!(f, "the cluster's DNS address: {error}"),
-            Self::Tls(error) => write!(f, "cannot ask DNS servers by TLS: {error}"),
-            Self::Threads(error) => write!(f, "no threads for DNS: {error}"),
+            Self::Link(error) => write!(f, "failed to set up the cluster DNS address: {error}"),
+            Self::Tls(error) => write!(f, "failed to set up DNS over TLS: {error}"),
+            Self::Threads(error) => write!(f, "failed to start DNS threads: {error}"),
             Self::Listen(address, port, error) => write!(
                 f,
-                "cannot answer DNS at {address} port {port}: {error} (another program has the \
-                 port, or another cluster here has the same --service-cluster-ip-range)"
+                "failed to serve DNS on {address} port {port}: {error} (another program uses \
+                 the port, or another cluster on this machine has the same \
+                 --service-cluster-ip-range)"
             ),
         }
     }
@@ -149,7 +150,7 @@ pub async fn run(
         };
         rewrites.push(listening.map_err(|error| DnsError::Listen(*address, config.port, error))?);
     }
-    info!(addresses = ?config.addresses, "DNS answers");
+    info!(addresses = ?config.addresses, "serving DNS");
     drain.wait_for(|drain| *drain).await.ok();
     Ok(())
 }
@@ -184,7 +185,7 @@ async fn learn(
             resource => known.zone.apply(resource, &change),
         };
         if let Err(error) = applied {
-            warn!(%resource, %error, "an object that DNS cannot read");
+            warn!(%resource, %error, "failed to decode an object for DNS; ignoring it");
         }
         if known.zone.is_synced() && !*synced.borrow() {
             synced.send_replace(true);

@@ -35,7 +35,7 @@ impl std::str::FromStr for Server {
     /// `192.0.2.1`, `192.0.2.1:5353`, or by TLS `tls://192.0.2.1#dns.example`; without a name its
     /// certificate has to be for the address.
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("{text:?} is no address of a server");
+        let wrong = || format!("{text:?} is not a valid server address");
         let (rest, port) = match text.strip_prefix("tls://") {
             Some(rest) => (rest, TLS_PORT),
             None => (text, PORT),

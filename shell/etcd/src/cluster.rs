@@ -159,7 +159,7 @@ impl EtcdServer {
     /// Waits until this member takes part in its group, and tells the others who it is.
     pub async fn join(&self) {
         while let Err(error) = self.publish().await {
-            tracing::warn!(%error, "this member does not take part in its group yet");
+            tracing::warn!(%error, "failed to publish this member to its cluster; will retry");
             tokio::time::sleep(PAUSE).await;
             self.store.until_not_corrupt().await;
         }
@@ -307,7 +307,9 @@ impl EtcdServer {
                 }
                 return Ok(());
             }
-            false if has_joined => return Err("it was removed from the group".to_owned()),
+            false if has_joined => {
+                return Err("this member was removed from the cluster".to_owned());
+            }
             _ => {}
         }
         self.make_room(&own).await?;
@@ -326,7 +328,9 @@ impl EtcdServer {
     /// Removes those who had the URLs of a new member, unless they vote on data and answer.
     async fn make_room(&self, new: &pb::Member) -> Result<(), String> {
         let Some(group) = self.store.group() else {
-            return Err("this store has no group: start it once with --force-new-cluster".into());
+            return Err(
+                "this store is not replicated: start it once with --force-new-cluster".into()
+            );
         };
         let members = group.borrow().members.clone();
         for old in self.members_and_former().into_iter().filter(|old| old.id != new.id) {
@@ -336,7 +340,7 @@ impl EtcdServer {
             let is_voter = members.get(&old.id).is_some_and(|member| member.role == Role::Voter);
             if is_voter && self.answers(old.id).await? {
                 return Err(format!(
-                    "{} is the URL of {}, which votes and answers: no other member can have it",
+                    "{} is the URL of {}, an active voting member: no other member can use it",
                     new.peer_ur_ls.join(","),
                     old.name
                 ));
@@ -415,8 +419,8 @@ impl Cluster for EtcdServer {
         self.administrator(&request)?;
         if self.store.group().is_none() {
             return Err(Status::unimplemented(
-                "etcdserver: this store has no group: start it once with --force-new-cluster, \
-                 which makes it the first member of one",
+                "etcdserver: this store is not replicated: start it once with \
+                 --force-new-cluster, which makes it the first member of a cluster",
             ));
         }
         let pb::MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
@@ -462,7 +466,7 @@ impl Cluster for EtcdServer {
             self.check_free(&peer_ur_ls, Some(id))?;
             if self.store.group().is_none() {
                 return Err(Status::unimplemented(
-                    "etcdserver: this store has no group, in which others would dial its URLs",
+                    "etcdserver: this store is not replicated, so its peer URLs cannot be changed",
                 ));
             }
             let moved = pb::Member { peer_ur_ls, ..known };

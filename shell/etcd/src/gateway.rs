@@ -211,7 +211,7 @@ fn frames(
                 Some(Ok(piece)) => read.extend_from_slice(&piece.into_data().unwrap_or_default()),
                 Some(Err(status)) => break status,
                 None if read.trim_ascii().is_empty() => return None,
-                None => break malformed("the last message is cut off"),
+                None => break malformed("the last message is truncated"),
             }
         };
         Some((Err(wrong), (Body::empty(), BytesMut::new(), input)))
@@ -272,7 +272,7 @@ async fn single(
             Err(status) => failure(&status),
         },
         Some(Err(status)) => failure(&status),
-        None => failure(&Status::internal("the call had no answer")),
+        None => failure(&Status::internal("the call returned no response")),
     }
 }
 

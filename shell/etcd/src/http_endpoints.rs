@@ -32,7 +32,7 @@ const READYZ: &[Check] = &[
     WRITES,
     ("linearizable_read", EtcdServer::without_leader),
     ("non_learner", |server| {
-        server.group_now().is_learner.then(|| "this member only learns".to_owned())
+        server.group_now().is_learner.then(|| "this member is a learner".to_owned())
     }),
     LOCAL_READ,
 ];

@@ -72,7 +72,7 @@ impl Keepalive {
                     // With it something was heard.
                     let _ = timeout_at(pulse.began + at, pong).await;
                 }
-                Due::End => return "nobody is there".into(),
+                Due::End => return "keepalive ping timed out".into(),
             }
         }
     }

@@ -200,7 +200,10 @@ impl Drop for Waiting {
         let (server, caller) = (self.server.clone(), self.caller.clone());
         tokio::spawn(async move {
             if let Err(status) = server.delete(&caller, place.key).await {
-                tracing::debug!(%status, "a place in a queue ends with its lease");
+                tracing::debug!(
+                    %status,
+                    "failed to delete a waiter's key; it expires with its lease"
+                );
             }
         });
     }

@@ -56,7 +56,9 @@ impl Maintenance for Keeper {
             }
             Ok(AlarmAction::Activate) if is_none => Vec::new(),
             Ok(AlarmAction::Activate) | Err(_) => {
-                return Err(Status::unimplemented("etcdserver: only its cause raises an alarm"));
+                return Err(Status::unimplemented(
+                    "etcdserver: alarms cannot be activated manually",
+                ));
             }
         };
         Ok(Response::new(pb::AlarmResponse { header: self.0.header_now(), alarms }))

@@ -28,12 +28,17 @@ const STREAMS: &[(&str, &str)] = &[
 
 /// What is so for ever where nobody else is in the group. In a group it is not measured.
 const ALONE: &[(&str, &str, &str, u64)] = &[
-    ("etcd_server_heartbeat_send_failures_total", "counter", "Heartbeats not sent.", 0),
-    ("etcd_server_leader_changes_seen_total", "counter", "New leaders: this one.", 1),
+    ("etcd_server_heartbeat_send_failures_total", "counter", "Heartbeats that failed to send.", 0),
+    ("etcd_server_leader_changes_seen_total", "counter", "Leader changes seen.", 1),
     ("etcd_server_learner_promote_successes", "counter", "Learners promoted.", 0),
     ("etcd_server_read_indexes_failed_total", "counter", "Reads that found no leader.", 0),
     ("etcd_server_slow_read_indexes_total", "counter", "Reads that waited for a leader.", 0),
-    ("etcd_server_snapshot_apply_in_progress_total", "gauge", "States taken from a leader.", 0),
+    (
+        "etcd_server_snapshot_apply_in_progress_total",
+        "gauge",
+        "Snapshots received from a leader.",
+        0,
+    ),
 ];
 
 /// Counters of one server.
@@ -107,13 +112,17 @@ impl Metrics {
     }
 
     fn write(&self, text: &mut Text) {
-        text.family("grpc_server_started_total", "counter", "Calls begun.");
+        text.family("grpc_server_started_total", "counter", "RPCs started.");
         for (path, calls) in &self.calls {
             text.row("grpc_server_started_total", &labels(path), read(&calls.started));
         }
         for (name, help, of) in [
-            ("grpc_server_msg_received_total", "Messages that came.", Calls::came as Way),
-            ("grpc_server_msg_sent_total", "Messages that went.", Calls::went as Way),
+            (
+                "grpc_server_msg_received_total",
+                "gRPC stream messages received.",
+                Calls::came as Way,
+            ),
+            ("grpc_server_msg_sent_total", "gRPC stream messages sent.", Calls::went as Way),
         ] {
             text.family(name, "counter", help);
             for (path, calls) in &self.calls {
@@ -121,13 +130,17 @@ impl Metrics {
             }
         }
         for (name, help, of) in [
-            ("etcd_network_client_grpc_received_bytes_total", "What came.", Calls::came as Way),
-            ("etcd_network_client_grpc_sent_bytes_total", "What went.", Calls::went as Way),
+            (
+                "etcd_network_client_grpc_received_bytes_total",
+                "Bytes received.",
+                Calls::came as Way,
+            ),
+            ("etcd_network_client_grpc_sent_bytes_total", "Bytes sent.", Calls::went as Way),
         ] {
             let sum: u64 = self.calls.values().map(|calls| read(&of(calls)[1])).sum();
             text.one(name, "counter", help, sum);
         }
-        text.family("grpc_server_handled_total", "counter", "Calls ended, by code.");
+        text.family("grpc_server_handled_total", "counter", "RPCs completed, by code.");
         for (path, calls) in &self.calls {
             for (code, count) in (0..CODES).zip(&calls.handled) {
                 let (code, count) = (Code::from_i32(code), read(count));
@@ -146,7 +159,7 @@ impl Metrics {
             self.calls.iter().filter_map(|(path, calls)| Some((path, calls.took.as_ref()?)));
         let mut timed = timed.peekable();
         if timed.peek().is_some() {
-            text.family("grpc_server_handling_seconds", "histogram", "How long calls took.");
+            text.family("grpc_server_handling_seconds", "histogram", "RPC latency in seconds.");
         }
         for (path, took) in timed {
             text.histogram("grpc_server_handling_seconds", &labels(path), took);
@@ -257,7 +270,7 @@ impl EtcdServer {
             ("etcd_server_id", "server_id", format!("{:x}", self.store.identity().member)),
         ];
         for (name, label, value) in facts {
-            text.family(name, "gauge", "What it is, as a label.");
+            text.family(name, "gauge", "Always 1; the value is in the label.");
             text.row(name, &format!("{label}=\"{value}\""), 1);
         }
         if let Some(group) = self.store.group() {
@@ -265,13 +278,13 @@ impl EtcdServer {
             let (entries, millis) = (group.entries_behind(), group.behind_since(self.store.now()));
             let help = "Entries that the leader has committed and this member has not applied.";
             text.one("knarr_group_entries_behind", "gauge", help, entries);
-            let help = "A follower that is further behind is late. No write waits for it.";
+            let help = "Lag above which a follower is reported as late. Writes do not wait for it.";
             let limit = knarr_store::group::consensus::Config::LEARNER_LAG;
             let limit = Duration::from_millis(limit).as_secs_f64();
             text.one("knarr_group_follower_lag_limit_seconds", "gauge", help, limit);
             // Who has not caught up since its start does not know.
             if let Some(millis) = millis {
-                let help = "So long ago this member had everything.";
+                let help = "Seconds since this member was last in sync with the leader.";
                 let seconds = Duration::from_millis(millis).as_secs_f64();
                 text.one("knarr_group_lag_seconds", "gauge", help, seconds);
             }
@@ -283,12 +296,12 @@ impl EtcdServer {
         for (name, help, syncs) in [
             (
                 "etcd_disk_wal_fsync_duration_seconds",
-                "Syncs of the log, which writes wait for.",
+                "Latency of log fsyncs, which writes wait for.",
                 &measures.log_syncs,
             ),
             (
                 "etcd_disk_backend_commit_duration_seconds",
-                "Syncs of states and history, which no write waits for.",
+                "Latency of checkpoint and history fsyncs, which writes do not wait for.",
                 &measures.state_syncs,
             ),
         ] {
@@ -324,37 +337,47 @@ impl EtcdServer {
         let leads = group.leader == Some(self.store.identity().member);
         let has_leader = group.leader.is_some().into();
         vec![
-            ("etcd_disk_defrag_inflight", "gauge", "Whether it is defragmented: never.", 0),
+            (
+                "etcd_disk_defrag_inflight",
+                "gauge",
+                "Whether defragmentation is active: always 0.",
+                0,
+            ),
             ("etcd_server_has_leader", "gauge", "Whether there is a leader.", has_leader),
-            ("etcd_server_is_leader", "gauge", "Whether it is this member.", leads.into()),
-            ("etcd_server_is_learner", "gauge", "Whether it only learns.", group.is_learner.into()),
-            ("etcd_debugging_auth_revision", "gauge", "Of users.", self.auth().revision()),
-            ("etcd_debugging_lease_granted_total", "counter", "Granted.", did.granted.get()),
-            ("etcd_debugging_lease_held", "gauge", "Leases that live.", leases),
-            ("etcd_debugging_lease_renewed_total", "counter", "Renewals.", did.renewed.get()),
-            ("etcd_debugging_mvcc_compact_revision", "gauge", "The last compaction.", compacted),
-            ("etcd_debugging_mvcc_current_revision", "gauge", "The newest revision.", revision),
+            ("etcd_server_is_leader", "gauge", "Whether this member is the leader.", leads.into()),
+            (
+                "etcd_server_is_learner",
+                "gauge",
+                "Whether it is a learner.",
+                group.is_learner.into(),
+            ),
+            ("etcd_debugging_auth_revision", "gauge", "Auth revision.", self.auth().revision()),
+            ("etcd_debugging_lease_granted_total", "counter", "Leases granted.", did.granted.get()),
+            ("etcd_debugging_lease_held", "gauge", "Active leases.", leases),
+            ("etcd_debugging_lease_renewed_total", "counter", "Leases renewed.", did.renewed.get()),
+            ("etcd_debugging_mvcc_compact_revision", "gauge", "Compacted revision.", compacted),
+            ("etcd_debugging_mvcc_current_revision", "gauge", "The current revision.", revision),
             ("etcd_debugging_mvcc_db_total_size_in_bytes", "gauge", "Bytes held.", held),
             ("etcd_debugging_mvcc_delete_total", "counter", "Ranges deleted.", deletes),
-            ("etcd_debugging_mvcc_keys_total", "gauge", "Keys, those of the past too.", keys),
+            ("etcd_debugging_mvcc_keys_total", "gauge", "Keys, including history.", keys),
             ("etcd_debugging_mvcc_put_total", "counter", "Keys put.", puts),
             ("etcd_debugging_mvcc_range_total", "counter", "Ranges read.", ranges),
-            ("etcd_debugging_mvcc_txn_total", "counter", "Of several steps.", did.txns.get()),
+            ("etcd_debugging_mvcc_txn_total", "counter", "Multi-step txns.", did.txns.get()),
             ("etcd_debugging_mvcc_watcher_total", "gauge", "Watches.", watchers),
             ("etcd_disk_wal_write_bytes_total", "gauge", "Bytes logged.", did.log_bytes.get()),
             ("etcd_mvcc_db_total_size_in_bytes", "gauge", "Bytes held.", held),
-            ("etcd_mvcc_db_total_size_in_use_in_bytes", "gauge", "Of newest versions.", live),
+            ("etcd_mvcc_db_total_size_in_use_in_bytes", "gauge", "Live data in bytes.", live),
             ("etcd_mvcc_delete_total", "counter", "Ranges deleted.", deletes),
             ("etcd_mvcc_put_total", "counter", "Keys put.", puts),
             ("etcd_mvcc_range_total", "counter", "Ranges read.", ranges),
-            ("etcd_mvcc_txn_total", "counter", "Of several steps.", did.txns.get()),
-            ("etcd_server_health_failures", "counter", "Asked and ill.", ill),
-            ("etcd_server_health_success", "counter", "Asked and well.", healthy),
+            ("etcd_mvcc_txn_total", "counter", "Multi-step txns.", did.txns.get()),
+            ("etcd_server_health_failures", "counter", "Failed health checks.", ill),
+            ("etcd_server_health_success", "counter", "Successful health checks.", healthy),
             ("etcd_server_proposals_applied_total", "gauge", "Entries applied.", group.applied),
-            ("etcd_server_proposals_committed_total", "gauge", "Committed.", group.commit),
-            ("etcd_server_proposals_failed_total", "counter", "Not written.", did.failed.get()),
+            ("etcd_server_proposals_committed_total", "gauge", "Commit index.", group.commit),
+            ("etcd_server_proposals_failed_total", "counter", "Failed writes.", did.failed.get()),
             ("etcd_server_proposals_pending", "gauge", "Unanswered writes.", did.pending()),
-            ("etcd_server_quota_backend_bytes", "gauge", "What may be held.", quota),
+            ("etcd_server_quota_backend_bytes", "gauge", "Storage quota in bytes.", quota),
         ]
     }
 }

@@ -23,15 +23,20 @@ pub(crate) fn rows() -> Vec<Row> {
     let started = booted().zip(field(22)).map(|(boot, ticks)| boot + ticks / TICKS);
     let resident = field(24).map(|pages| pages * PAGE as f64);
     let known = [
-        ("os_fd_limit", "gauge", "The most files that may be open.", most),
-        ("os_fd_used", "gauge", "Files that are open.", open),
-        ("process_cpu_seconds_total", "counter", "Time of processors spent, in seconds.", cpu),
-        ("process_max_fds", "gauge", "The most files that may be open.", most),
-        ("process_open_fds", "gauge", "Files that are open.", open),
-        ("process_resident_memory_bytes", "gauge", "Memory that is held.", resident),
-        ("process_start_time_seconds", "gauge", "When it began, in seconds since 1970.", started),
-        ("process_virtual_memory_bytes", "gauge", "Addresses that are taken.", field(23)),
-        ("process_virtual_memory_max_bytes", "gauge", "The most that may be taken.", space),
+        ("os_fd_limit", "gauge", "Limit on open file descriptors.", most),
+        ("os_fd_used", "gauge", "Open file descriptors.", open),
+        ("process_cpu_seconds_total", "counter", "CPU time in seconds.", cpu),
+        ("process_max_fds", "gauge", "Limit on open file descriptors.", most),
+        ("process_open_fds", "gauge", "Open file descriptors.", open),
+        ("process_resident_memory_bytes", "gauge", "Resident memory in bytes.", resident),
+        (
+            "process_start_time_seconds",
+            "gauge",
+            "Process start time, in seconds since the Unix epoch.",
+            started,
+        ),
+        ("process_virtual_memory_bytes", "gauge", "Virtual memory in bytes.", field(23)),
+        ("process_virtual_memory_max_bytes", "gauge", "Limit on virtual memory in bytes.", space),
     ];
     let row = |(name, kind, help, value): (_, _, _, Option<f64>)| Some((name, kind, help, value?));
     known.into_iter().filter_map(row).collect()

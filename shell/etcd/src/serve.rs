@@ -102,7 +102,7 @@ async fn accept_all(services: Services, listener: Listener, mut drain: watch::Re
             }
             Err(error) => {
                 // Out of descriptors, most likely: connections have to end first.
-                warn!(%error, "accepting a connection failed");
+                warn!(%error, "failed to accept a connection");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }
         }
@@ -148,7 +148,7 @@ async fn secured(
             connection(services, stream, peer, drain).await;
         }
         Ok(Err(error)) => debug!(%error, "TLS handshake failed"),
-        Err(_) => debug!("TLS handshake took too long"),
+        Err(_) => debug!("TLS handshake timed out"),
     }
 }
 
@@ -164,7 +164,7 @@ async fn connection<S>(
     let begun = match timeout(HANDSHAKE, begun(&mut stream)).await {
         Ok(Ok(begun)) => begun,
         Ok(Err(error)) => return debug!(%error, "connection ended"),
-        Err(_) => return debug!("a connection said nothing"),
+        Err(_) => return debug!("timed out waiting for a connection's first bytes"),
     };
     let is_http2 = begun == PREFACE;
     let (read, write) = tokio::io::split(stream);

@@ -198,7 +198,7 @@ impl EtcdServer {
             match self.store.command(Command::Under { settings, command }).await {
                 // Somebody else's rights changed meanwhile, or the caller's: it is judged anew.
                 Err(StoreError::Refused(Refusal::SettingsChanged(_))) => {
-                    tracing::debug!(?caller, "judged again: users or roles changed");
+                    tracing::debug!(?caller, "users or roles changed; authorizing again");
                 }
                 result => return result.map_err(failed),
             }

@@ -61,12 +61,17 @@ impl TlsKeeper {
             Ok(stamps) => match self.files.load() {
                 Ok(config) => {
                     let file = self.files.certificate.display();
-                    tracing::info!(%file, "certificates taken up");
+                    tracing::info!(%file, "reloaded certificates");
                     *current = (stamps, config);
                 }
-                Err(error) => tracing::warn!(%error, "the new certificates are not usable"),
+                Err(error) => {
+                    tracing::warn!(
+                        %error,
+                        "failed to reload certificates; keeping the previous ones"
+                    )
+                }
             },
-            Err(error) => tracing::warn!(%error, "the certificates cannot be looked at"),
+            Err(error) => tracing::warn!(%error, "failed to check the certificate files"),
         }
         current.1.clone()
     }

@@ -91,7 +91,7 @@ fn end(read: &[u8], limit: usize) -> Result<Option<usize>, Status> {
     let [compressed, len @ ..] = *prefix;
     let len = u32::from_be_bytes(len) as usize;
     if compressed != 0 {
-        return Err(Status::unimplemented("compressed messages are not taken here"));
+        return Err(Status::unimplemented("compressed messages are not supported"));
     }
     if len > limit {
         return Err(Status::out_of_range(format!(

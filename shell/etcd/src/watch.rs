@@ -162,7 +162,7 @@ impl Session {
         let judged = self.server.judge(&self.server.auth(), &self.caller, &[need]);
         judged.map_err(|status| status.message().to_owned())?;
         match u64::try_from(request.watch_id) {
-            Err(_) => Err("etcdserver: the watch's ID is below zero".to_owned()),
+            Err(_) => Err("etcdserver: the watch ID is negative".to_owned()),
             Ok(0) => {
                 while self.watches.contains_key(&self.next_id) {
                     self.next_id += 1;

@@ -47,7 +47,7 @@ pub async fn run(mut command: Command, input: &[u8], patience: Duration) -> Resu
     let id = child.id().and_then(|id| Pid::from_raw(id.cast_signed()));
     let mut group = Group(id);
     let ended = tokio::time::timeout(patience, talk(&mut child, input)).await;
-    let ended = ended.map_err(|_| format!("it did not end within {} s", patience.as_secs()))??;
+    let ended = ended.map_err(|_| format!("timed out after {} s", patience.as_secs()))??;
     group.0 = None;
     Ok(ended)
 }
@@ -72,7 +72,7 @@ async fn read(from: Option<impl AsyncRead + Unpin>) -> Result<Vec<u8>, String> {
     let read = from.take(MAX_OUTPUT + 1).read_to_end(&mut bytes).await;
     read.map_err(|error| error.to_string())?;
     match bytes.len() as u64 > MAX_OUTPUT {
-        true => Err(format!("it says more than {MAX_OUTPUT} bytes")),
+        true => Err(format!("output exceeds {MAX_OUTPUT} bytes")),
         false => Ok(bytes),
     }
 }

@@ -42,7 +42,7 @@ impl TimedBody {
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
-        let timed_out = || Some(Err("a body timed out".into()));
+        let timed_out = || Some(Err("timed out reading a body".into()));
         if self.deadline.is_some_and(|deadline| deadline <= Instant::now()) {
             return Poll::Ready(timed_out());
         }

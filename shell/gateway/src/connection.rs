@@ -75,7 +75,7 @@ impl Arrival {
         if self.is_balanced {
             let named = tokio::time::timeout(HANDSHAKE, opening.balanced_client()).await;
             let Ok(Some(named)) = named else {
-                return debug!(balancer = %self.client, "a connection without a PROXY header");
+                return debug!(balancer = %self.client, "connection has no PROXY protocol header");
             };
             self.client = named.unwrap_or(self.client);
         }
@@ -85,7 +85,7 @@ impl Arrival {
                 match tokio::time::timeout(HANDSHAKE, self.begin_tls(opening, &tls)).await {
                     Ok(Some(begun)) => self.go_on(begun).await,
                     Ok(None) => debug!(%client, "TLS handshake failed"),
-                    Err(_) => debug!(%client, "TLS handshake took too long"),
+                    Err(_) => debug!(%client, "TLS handshake timed out"),
                 }
             }
             (Protocol::Http, _) => self.http(opening.replay(), "http", None).await,
@@ -104,7 +104,11 @@ impl Arrival {
         }
         let clients = router.clients(self.port, &name).cloned();
         let config = tls.with(router.certificate(self.port, &name), clients.as_ref());
-        let config = config.inspect_err(|why| debug!(name, why, "no client can be let in")).ok()?;
+        let config = config
+            .inspect_err(|why| {
+                debug!(name, why, "failed to configure client certificate validation")
+            })
+            .ok()?;
         let stream = TlsAcceptor::from(config).accept(opening.replay()).await.ok()?;
         Some(Begun::Open(Handshake { name, clients }, Box::new(stream)))
     }

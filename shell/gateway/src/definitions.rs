@@ -25,7 +25,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// Installs the Gateway API, unless somebody else has, and a GatewayClass for this gateway.
 pub async fn install(client: Client) {
     if let Err(error) = try_install(&client).await {
-        warn!(%error, "the Gateway API cannot be installed");
+        warn!(%error, "failed to install the Gateway API CRDs");
     }
 }
 

@@ -94,11 +94,11 @@ impl Exchange<'_> {
                 Ok(response) => return Ok((address, response)),
                 Err(Some(again)) => again,
                 Err(None) => {
-                    return Err((StatusCode::BAD_GATEWAY, "the endpoint gave no answer\n"));
+                    return Err((StatusCode::BAD_GATEWAY, "no response from the endpoint\n"));
                 }
             };
         }
-        Err((StatusCode::BAD_GATEWAY, "no endpoint can be reached\n"))
+        Err((StatusCode::BAD_GATEWAY, "no endpoint is reachable\n"))
     }
 
     /// Sends a request to one endpoint; it comes back if another one may have it.
@@ -115,7 +115,7 @@ impl Exchange<'_> {
                 None => match self.pool.connect(endpoint.clone()).await {
                     Ok(sender) => sender,
                     Err(error) => {
-                        debug!(?endpoint, %error, "an endpoint cannot be reached");
+                        debug!(?endpoint, %error, "failed to connect to an endpoint");
                         return Err(Some(request));
                     }
                 },
@@ -130,7 +130,7 @@ impl Exchange<'_> {
                 }
                 Err(mut error) => {
                     let back = error.take_message().or(copy);
-                    debug!(?endpoint, error = %error.error(), "an endpoint gave no answer");
+                    debug!(?endpoint, error = %error.error(), "no response from an endpoint");
                     match back {
                         Some(again) if was_idle => request = again,
                         back => return Err(back),
@@ -145,7 +145,7 @@ impl Exchange<'_> {
 async fn within(timeout: Option<Duration>, answer: impl Future<Output = Answered>) -> Answered {
     let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
     let Some(deadline) = deadline else { return answer.await };
-    let late = Err((StatusCode::GATEWAY_TIMEOUT, "no answer in time\n"));
+    let late = Err((StatusCode::GATEWAY_TIMEOUT, "timed out waiting for the endpoint\n"));
     let (endpoint, mut response) =
         tokio::time::timeout_at(deadline, answer).await.unwrap_or(late)?;
     response.body_mut().timed.end_by(deadline);

@@ -48,7 +48,7 @@ impl Recorder {
         tokio::select! {
             Some((_, change)) = self.items.recv() => {
                 if let Err(error) = model.apply_record(&change) {
-                    warn!(%error, "the record of hostnames cannot be read");
+                    warn!(%error, "failed to read the hostname claims");
                 }
             }
             Some(_) = self.writes.join_next() => {}
@@ -67,7 +67,7 @@ async fn write(client: Client, request: ApiRequest) {
     match client.request(&request).await {
         // Another gateway was faster.
         Err(error) if error.is(Reason::Conflict) || error.is(Reason::AlreadyExists) => {}
-        Err(error) => warn!(%error, "the record of hostnames cannot be written; trying again"),
+        Err(error) => warn!(%error, "failed to write the hostname claims; will retry"),
         Ok(_) => {}
     }
 }

@@ -37,7 +37,7 @@ pub(crate) async fn keep(
     while ports.changed().await.is_ok() {
         let Some(wanted) = ports.borrow_and_update().clone() else { continue };
         if let Err(error) = write(&client, &addresses, &wanted).await {
-            warn!(%error, "the Service with the gateway's ports cannot be written; trying again");
+            warn!(%error, "failed to write the Service with the gateway's ports; will retry");
             tokio::time::sleep(RETRY).await;
             ports.mark_changed();
         }

@@ -106,7 +106,7 @@ pub async fn run(
                 while let Some((resource, change)) = next {
                     let applied = Kind::of(resource).map(|kind| model.apply(kind, &change));
                     if let Some(Err(error)) = applied {
-                        warn!(%resource, %error, "an object cannot be read and is left out");
+                        warn!(%resource, %error, "failed to decode an object; ignoring it");
                     }
                     next = items.try_recv().ok();
                 }

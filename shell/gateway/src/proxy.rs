@@ -121,7 +121,7 @@ impl Proxy {
     /// Finds the rule for a request, and where it leads to.
     fn judge(&self, request: &Request<Incoming>) -> Result<Verdict, Refusal> {
         let host = host(request).filter(|_| request.method() != Method::CONNECT);
-        let host = host.ok_or((StatusCode::BAD_REQUEST, "a request for no host, or for two\n"))?;
+        let host = host.ok_or((StatusCode::BAD_REQUEST, "missing or ambiguous host\n"))?;
         let text = host.to_str().unwrap_or_default();
         let lower = normalised(text);
         let name = lower.as_deref().unwrap_or(text);
@@ -138,7 +138,7 @@ impl Proxy {
         };
         let decision = router.route(self.port, &head);
         let decision = decision.map_err(|why| match why {
-            NoRoute::NotFound => (StatusCode::NOT_FOUND, "no rule is for this request\n"),
+            NoRoute::NotFound => (StatusCode::NOT_FOUND, "no route matches this request\n"),
             NoRoute::Denied(Denial::Source) => {
                 (StatusCode::FORBIDDEN, "the client's address is not allowed\n")
             }
@@ -174,7 +174,7 @@ impl Proxy {
         if handshake.is_outdated(router, self.port) {
             // Not every client makes another connection of its own accord.
             self.outdated.notify_one();
-            let why = "other clients are let in since this connection began\n";
+            let why = "client certificate validation changed; reconnect\n";
             return Err((StatusCode::MISDIRECTED_REQUEST, why));
         }
         if router.is_misdirected(self.port, &handshake.name, host) {
@@ -271,7 +271,8 @@ impl Proxy {
         let endpoint = switches.then(|| hyper::upgrade::on(&mut response));
         let protocol = remove_hop_by_hop(response.headers_mut());
         if let Some(endpoint) = endpoint {
-            let unasked = (StatusCode::BAD_GATEWAY, "an upgrade that was not asked for\n");
+            let unasked =
+                (StatusCode::BAD_GATEWAY, "the backend sent an unrequested protocol upgrade\n");
             let (client, protocol) = client.zip(protocol).ok_or(unasked)?;
             let headers = response.headers_mut();
             headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
@@ -355,7 +356,7 @@ fn host(request: &Request<Incoming>) -> Option<HeaderValue> {
 
 /// Brings the path into the form that rules and endpoints both see.
 fn normalise(uri: &mut Uri) -> Result<(), Refusal> {
-    let ambiguous = (StatusCode::BAD_REQUEST, "a path that can be read in two ways\n");
+    let ambiguous = (StatusCode::BAD_REQUEST, "ambiguous request path\n");
     let path = normalised_path(uri.path()).ok_or(ambiguous)?;
     if path != uri.path() {
         *uri = with_path(uri, &path).ok_or(ambiguous)?;

@@ -90,13 +90,13 @@ impl Sockets {
             }
             match self.listen(port).await {
                 Ok(open) => {
-                    info!(?port, "the gateway listens");
+                    info!(?port, "gateway is listening");
                     self.taken.remove(&port);
                     self.open.insert(port, open);
                 }
                 Err(error) => {
                     if self.taken.insert(port) {
-                        warn!(?port, %error, "the gateway cannot have its port, and tries again");
+                        warn!(?port, %error, "failed to bind a gateway port; will retry");
                     }
                     self.retry = Some(Instant::now() + RETRY);
                 }
@@ -194,7 +194,7 @@ impl Place {
                 Ok(accepted) => accepted,
                 Err(error) => {
                     // Out of descriptors, most likely: connections have to end first.
-                    warn!(%error, "accepting a connection failed");
+                    warn!(%error, "failed to accept a connection");
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                     continue;
                 }

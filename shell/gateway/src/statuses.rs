@@ -91,12 +91,12 @@ async fn write(client: Client, update: StatusUpdate) -> Option<StatusUpdate> {
         Ok(()) => None,
         Err(error) if error.is(Reason::Conflict) => Some(update),
         Err(ClientError::Unknown(why)) => {
-            debug!(?update, why, "a status is tried again");
+            debug!(?update, why, "failed to update a status; will retry");
             tokio::time::sleep(RETRY).await;
             Some(update)
         }
         Err(error) => {
-            debug!(?update, %error, "a status is not taken");
+            debug!(?update, %error, "status update was rejected");
             None
         }
     }

@@ -47,9 +47,9 @@ pub(crate) fn read_files(stream: impl Read, dir: &Path, limits: Limits) -> Resul
         tarball::keep_name(&mut names, name.len())?;
         match entry.kind {
             Kind::File => {
-                left = left.checked_sub(entry.size).ok_or_else(|| bad("it is too large"))?;
+                left = left.checked_sub(entry.size).ok_or_else(|| bad("archive is too large"))?;
                 if blobs.add(name, data)? != entry.size {
-                    return Err(bad("it is cut off"));
+                    return Err(bad("archive is truncated"));
                 }
             }
             Kind::Symlink(target) => {
@@ -63,7 +63,7 @@ pub(crate) fn read_files(stream: impl Read, dir: &Path, limits: Limits) -> Resul
                 blobs.link(name, plain_name(&target)?);
             }
             Kind::Dir => {}
-            Kind::Fifo | Kind::Device => return Err(bad("it has special files")),
+            Kind::Fifo | Kind::Device => return Err(bad("archive contains special files")),
         }
         Ok(())
     })
@@ -88,10 +88,10 @@ fn plain_join(dir: &Path, path: &Path) -> io::Result<String> {
             Component::Normal(part) => plain.push(part),
             Component::CurDir => {}
             Component::ParentDir if plain.pop() => {}
-            _ => return Err(bad("a name leads out of the archive")),
+            _ => return Err(bad("an entry's path leaves the archive")),
         }
     }
-    plain.into_os_string().into_string().map_err(|_| bad("a name is no text"))
+    plain.into_os_string().into_string().map_err(|_| bad("an entry's name is not valid UTF-8"))
 }
 
 /// The images of an archive for a platform.
@@ -101,7 +101,8 @@ pub(crate) fn images(blobs: &Blobs, platform: &Platform) -> Result<Vec<Found>, E
         return index.manifests.iter().map(|d| oci_image(blobs, d, platform, 0)).collect();
     }
     let manifest = blobs.get("manifest.json");
-    let manifest = manifest.ok_or_else(|| broken("it has no index.json and no manifest.json"))?;
+    let manifest =
+        manifest.ok_or_else(|| broken("archive has neither index.json nor manifest.json"))?;
     let images: Vec<DockerArchiveImage> = parse(manifest)?;
     images.iter().map(|image| docker_image(blobs, image, platform)).collect()
 }
@@ -120,7 +121,7 @@ fn oci_image(
     let names = descriptor.image_name().map(String::from);
     if descriptor.is_index() {
         if depth == MAX_NESTING {
-            return Err(broken("its indexes are nested too deeply"));
+            return Err(broken("image indexes are nested too deeply"));
         }
         let index: Index = parse(blob)?;
         let mut found = oci_image(blobs, index.choose(platform)?, platform, depth + 1)?;

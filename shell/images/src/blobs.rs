@@ -110,12 +110,12 @@ impl Blobs {
         let bad = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
         let hex = digest.strip_prefix("sha256:").unwrap_or_default();
         if !knarr_oci_core::reference::is_digest(digest) {
-            return Err(bad(format!("{digest:?} is no sha256 digest")));
+            return Err(bad(format!("{digest:?} is not a sha256 digest")));
         }
         let blob = self.get(&format!("blobs/sha256/{hex}"));
         let blob = blob.ok_or_else(|| bad(format!("{digest} is missing")))?;
         if blob.digest != digest {
-            return Err(bad(format!("{digest} has other contents: {}", blob.digest)));
+            return Err(bad(format!("digest mismatch: expected {digest}, got {}", blob.digest)));
         }
         Ok(blob)
     }

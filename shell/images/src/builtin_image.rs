@@ -28,7 +28,7 @@ impl Store {
         if let Some(image) = self.status(&name)? {
             return Ok(image);
         }
-        let failed = || io_error("read this program");
+        let failed = || io_error("read the knarr executable");
         let program = Program::running().map_err(failed())?;
         let diff_ids = [program.diff_id().map_err(failed())?];
         let (dir, layers) = (self.pull_dir()?, chains(&diff_ids));
@@ -39,7 +39,8 @@ impl Store {
         let config_bytes = &config.to_string().into_bytes();
         let (id, names) = (&digest_of(config_bytes), &[name]);
         let arrival = Arrival { id, names, manifest_digest: None, config_bytes, layers };
-        self.adopt(&arrival, &dir.path)?.ok_or_else(|| Error::Archive("its layer is gone".into()))
+        self.adopt(&arrival, &dir.path)?
+            .ok_or_else(|| Error::Archive("the image's layer is missing".into()))
     }
 }
 

@@ -45,7 +45,7 @@ struct Partial {
 }
 
 fn disk(error: &dyn std::fmt::Display) -> RegistryError {
-    RegistryError::Config(format!("cannot keep a layer: {error}"))
+    RegistryError::Config(format!("failed to store a layer: {error}"))
 }
 
 impl Partial {
@@ -212,8 +212,9 @@ fn finished(partial: Partial, blob: &Descriptor, path: PathBuf) -> Result<PathBu
     // Nothing of it can be trusted.
     std::fs::remove_file(&path).map_err(|error| disk(&error))?;
     let (wanted, size) = (&blob.digest, blob.size);
-    let text =
-        format!("blob {wanted} ({size} bytes) has other contents: {digest} ({length} bytes)");
+    let text = format!(
+        "digest mismatch: expected blob {wanted} ({size} bytes), got {digest} ({length} bytes)"
+    );
     Err(RegistryError::Broken(text))
 }
 
@@ -247,7 +248,9 @@ async fn fill(
     let broken = |why: String| RegistryError::Unreachable(format!("blob {}: {why}", blob.digest));
     let outcome = loop {
         match tokio::time::timeout(patience.silence, body.frame()).await {
-            Ok(None) if length < blob.size => break Err(broken("it broke off".to_owned())),
+            Ok(None) if length < blob.size => {
+                break Err(broken("the download was interrupted".to_owned()));
+            }
             Ok(None) => break Ok(()),
             Ok(Some(Ok(frame))) => {
                 let Ok(chunk) = frame.into_data() else { continue };
@@ -260,11 +263,11 @@ async fn fill(
                 }
                 let seconds = began.elapsed().saturating_sub(patience.silence).as_secs();
                 if length - before < seconds * patience.rate {
-                    break Err(broken("it is too slow".to_owned()));
+                    break Err(broken("the download is too slow".to_owned()));
                 }
             }
             Ok(Some(Err(error))) => break Err(broken(causes(&error))),
-            Err(_) => break Err(broken("it fell silent".to_owned())),
+            Err(_) => break Err(broken("the download stalled".to_owned())),
         }
     };
     Ok((writer.end().await?, outcome))

@@ -47,7 +47,7 @@ impl Store {
     ) -> Result<Vec<Image>, Error> {
         let dir = self.pull_dir()?;
         let files = dir.path.join("archive");
-        fs::create_dir(&files).map_err(io_error("make a work folder"))?;
+        fs::create_dir(&files).map_err(io_error("create a staging directory"))?;
         let blobs = archive::read_files(Stoppable(archive, stop.clone()), &files, self.limits())?;
         let found = archive::images(&blobs, self.platform())?;
         let names = found.iter().map(|image| names_of(image, name));
@@ -85,7 +85,7 @@ impl Store {
             // Somebody removed a layer that was there.
             self.unpack_layers(found, dir, stop)?;
         }
-        Err(Error::Archive("its layers are removed while they come".to_owned()))
+        Err(Error::Archive("the image's layers were removed concurrently".to_owned()))
     }
 
     /// Unpacks the layers that the store does not have, below `dir`.

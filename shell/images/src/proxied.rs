@@ -79,12 +79,7 @@ impl Service<Uri> for Connector {
                 return Ok(Stream { tcp: tcp.call(to).await?, asks_proxy: false });
             };
             let by = |error: BoxError| -> BoxError {
-                format!(
-                    "by way of the proxy {}: {}",
-                    proxy.uri(),
-                    crate::transport::causes(&*error)
-                )
-                .into()
+                format!("via proxy {}: {}", proxy.uri(), crate::transport::causes(&*error)).into()
             };
             if proxy.uri().scheme_str() != Some("http") {
                 return Err(by("only http:// proxies can be used".into()));

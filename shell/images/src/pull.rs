@@ -167,7 +167,7 @@ pub(crate) struct Stoppable<R>(pub(crate) R, pub(crate) Stop);
 impl<R: Read> Read for Stoppable<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         match self.1.0.load(Ordering::Relaxed) {
-            true => Err(io::Error::other("it was given up")),
+            true => Err(io::Error::other("the pull was cancelled")),
             false => self.0.read(buffer),
         }
     }
@@ -231,7 +231,7 @@ impl Puller {
                 return Ok(image);
             }
         }
-        Err(failed("copy")(broken("its layers are removed while they come")))
+        Err(failed("copy")(broken("the image's layers were removed concurrently")))
     }
 
     /// Removes what failed pulls left and nobody took up since: unpacked layers, and blobs.
@@ -359,7 +359,7 @@ impl Pull {
         let (manifest, selection) = self.image_manifest(digest, store.platform()).await?;
         let size = manifest.layers.iter().fold(0_u64, |sum, layer| sum.saturating_add(layer.size));
         if let Some(bad) = manifest.parts().find(|part| !is_digest(&part.digest)) {
-            return Err(broken(format!("{:?} is no sha256 digest", bad.digest)));
+            return Err(broken(format!("{:?} is not a sha256 digest", bad.digest)));
         }
         if manifest.layers.len() > MAX_LAYERS || size > store.limits().bytes {
             let count = manifest.layers.len();
@@ -403,13 +403,13 @@ impl Pull {
                 }
                 Ok(DocumentKind::Schema1) => {
                     let text = "the image has docker's manifest schema 1, which is no longer \
-                                supported: push it again with a tool of today";
+                         supported: push it again with a current tool";
                     return Err(broken(text));
                 }
-                Err(other) => return Err(broken(format!("{other:?} is no image manifest"))),
+                Err(other) => return Err(broken(format!("{other:?} is not an image manifest"))),
             }
         }
-        Err(broken("its indexes are nested too deeply"))
+        Err(broken("image indexes are nested too deeply"))
     }
 
     async fn config(&self, config: &Descriptor) -> Result<Vec<u8>, RegistryError> {

@@ -235,7 +235,7 @@ impl Repository {
         let media_type = media_type.split(';').next().unwrap_or_default().trim().to_owned();
         let digest = crate::blobs::digest_of(&bytes);
         if reference.contains(':') && digest != reference {
-            let text = format!("manifest {reference} has other contents: {digest}");
+            let text = format!("digest mismatch: expected manifest {reference}, got {digest}");
             return Err(RegistryError::Broken(text));
         }
         Ok(Document { media_type, digest, bytes })
@@ -251,7 +251,9 @@ impl Repository {
         let (_, bytes) = self.whole(&path, &HeaderMap::new(), limit).await?;
         match crate::blobs::digest_of(&bytes) {
             found if found == digest => Ok(bytes),
-            found => Err(RegistryError::Broken(format!("{digest} has other contents: {found}"))),
+            found => Err(RegistryError::Broken(format!(
+                "digest mismatch: expected {digest}, got {found}"
+            ))),
         }
     }
 
@@ -382,8 +384,7 @@ impl Repository {
                 Challenge::Basic => {}
                 Challenge::Bearer { realm, service, scope } => {
                     if answer.url.starts_with("https:") && !realm.starts_with("https:") {
-                        let text =
-                            format!("the token service is not behind TLS: {}", shown(&realm));
+                        let text = format!("the token service does not use TLS: {}", shown(&realm));
                         return Err(RegistryError::Broken(text).into());
                     }
                     let url = self.token_url(&realm, &service, &scope);
@@ -427,10 +428,12 @@ impl Repository {
             return Err(Failure { error, retry_after });
         }
         let bytes = body(answer.response, MAX_TOKEN, "the token").await?;
-        let told: TokenAnswer = go_json::from_slice(&bytes)
-            .map_err(|error| RegistryError::Broken(format!("the token service: {error}")))?;
-        let token =
-            told.token().ok_or_else(|| RegistryError::Broken("there is no token".into()))?;
+        let told: TokenAnswer = go_json::from_slice(&bytes).map_err(|error| {
+            RegistryError::Broken(format!("invalid token service response: {error}"))
+        })?;
+        let token = told
+            .token()
+            .ok_or_else(|| RegistryError::Broken("the response has no token".into()))?;
         Ok(header(format!("Bearer {token}"))?)
     }
 }
@@ -440,7 +443,8 @@ fn is_challenge(answer: &Answer) -> bool {
 }
 
 fn header(text: String) -> Result<HeaderValue, RegistryError> {
-    HeaderValue::try_from(text).map_err(|_| RegistryError::Broken("a token is no header".into()))
+    HeaderValue::try_from(text)
+        .map_err(|_| RegistryError::Broken("the token is not a valid header value".into()))
 }
 
 fn authorizing(headers: &HeaderMap, proof: Option<HeaderValue>) -> HeaderMap {

@@ -103,7 +103,8 @@ impl Store {
         let platform = Platform::linux(std::env::consts::ARCH);
         let store = Store { root, platform, limits: Limits::default() };
         for name in ["tmp", "layers", "images", "partial", "pulls"] {
-            fs::create_dir_all(store.root.join(name)).map_err(io_error("make the image store"))?;
+            fs::create_dir_all(store.root.join(name))
+                .map_err(io_error("create the image store"))?;
         }
         store.repair()?;
         Ok(store)
@@ -191,7 +192,7 @@ impl Store {
     /// A folder for this process's pulls. Those of processes that are gone are removed, and blobs
     /// that nobody asked for again.
     pub(crate) fn pull_dir(&self) -> Result<PullDir, Error> {
-        let failed = || io_error("make a folder for pulls");
+        let failed = || io_error("create the download directory");
         let _lock = self.lock_file("pulls.lock")?;
         let all = self.root.join("pulls");
         for left in folder_names(&all)? {
@@ -362,7 +363,9 @@ impl Store {
         let fs_dir = dir.join("fs");
         if fs_dir.exists() {
             // An image may have the same empty layer on the same chain only once: chains differ.
-            return Err(Error::Archive(format!("layer {diff_id} appears twice in one place")));
+            return Err(Error::Archive(format!(
+                "layer {diff_id} appears twice with the same chain ID"
+            )));
         }
         fs::create_dir_all(&fs_dir).map_err(io_error("make a layer"))?;
         let refused = |error: io::Error| Error::Archive(format!("layer {diff_id}: {error}"));
@@ -375,7 +378,9 @@ impl Store {
         rest.map_err(refused)?;
         let digest = stream.digest();
         if digest != diff_id {
-            return Err(Error::Archive(format!("layer {diff_id} has other contents: {digest}")));
+            return Err(Error::Archive(format!(
+                "digest mismatch: expected layer {diff_id}, got {digest}"
+            )));
         }
         let size = unpacked.size.to_string();
         fs::write(dir.join("size"), size).map_err(io_error("write a layer"))?;
@@ -428,7 +433,7 @@ impl Store {
     /// A fresh work folder, in place of what an interrupted change has left; under the lock.
     fn work(&self) -> Result<Work, Error> {
         let dir = self.root.join("tmp");
-        let failed = || io_error("make a work folder");
+        let failed = || io_error("create a staging directory");
         for left in folder_names(&dir)? {
             remove_dir_all(dir.join(left)).map_err(failed())?;
         }
@@ -537,7 +542,7 @@ fn sync_dir(dir: &Path) -> io::Result<()> {
 /// Keeps a layer as it came beside what was unpacked of it.
 pub(crate) fn keep_blob(layer: &Path, digest: &str, blob: &Path) -> Result<(), Error> {
     let place = layer.join(format!("{}{BLOB}", hex(digest)));
-    fs::hard_link(blob, place).map_err(io_error("keep a layer for other nodes"))
+    fs::hard_link(blob, place).map_err(io_error("keep a layer blob for other nodes"))
 }
 
 /// Chain ids of layers without `sha256:`, lowest first.

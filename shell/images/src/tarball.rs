@@ -64,7 +64,7 @@ const MAP_ENTRY: u64 = 64;
 /// There is none.
 pub(crate) fn keep_name(left: &mut u64, length: usize) -> io::Result<()> {
     let rest = left.checked_sub(MAP_ENTRY + length as u64);
-    *left = rest.ok_or_else(|| bad("its names are too long"))?;
+    *left = rest.ok_or_else(|| bad("entry names are too long"))?;
     Ok(())
 }
 
@@ -101,7 +101,7 @@ fn read_header(stream: &mut impl Read) -> io::Result<Option<Header>> {
         0 => return Ok(None),
         BLOCK if block.iter().all(|byte| *byte == 0) => return Ok(None),
         BLOCK => {}
-        _ => return Err(bad("a header is cut off")),
+        _ => return Err(bad("a header is truncated")),
     }
     let header = Header::from_byte_slice(&block).clone();
     block[CHECKSUM].fill(b' ');
@@ -121,7 +121,7 @@ fn with_contents(
     read(&mut contents)?;
     io::copy(&mut contents, &mut io::sink())?;
     if contents.limit() > 0 {
-        return Err(bad("an entry is cut off"));
+        return Err(bad("an entry is truncated"));
     }
     // Some tools leave out the padding of the last entry.
     let padding = size.wrapping_neg() % BLOCK as u64;
@@ -196,7 +196,7 @@ impl Extensions {
         let Some(value) = self.pax.get(key) else { return Ok(None) };
         let text = std::str::from_utf8(value).unwrap_or_default();
         let whole = text.split('.').next().unwrap_or_default();
-        whole.parse().map(Some).map_err(|_| bad(format!("{key} is no number")))
+        whole.parse().map(Some).map_err(|_| bad(format!("{key} is not a number")))
     }
 
     /// Extended attributes that an image may set; those that steer overlayfs are not among them.

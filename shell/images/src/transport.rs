@@ -80,7 +80,7 @@ impl Transport {
         let loopback = host.trusts_loopback.then(|| route(Verification::Off)).transpose()?;
         let mut headers = HeaderMap::new();
         for (name, value) in &host.headers {
-            let bad = || RegistryError::Config(format!("{name} is no header"));
+            let bad = || RegistryError::Config(format!("invalid header {name}"));
             let name = HeaderName::try_from(name).map_err(|_| bad())?;
             headers.insert(name, HeaderValue::try_from(value).map_err(|_| bad())?);
         }
@@ -137,7 +137,7 @@ impl Transport {
             }
             if url.starts_with("https:") && !next.starts_with("https:") {
                 let (from, to) = (shown(&url), shown(&next));
-                return Err(RegistryError::Broken(format!("{from} leads to plain HTTP: {to}")));
+                return Err(RegistryError::Broken(format!("{from} redirects to plain HTTP: {to}")));
             }
             url = next;
         }
@@ -164,7 +164,7 @@ impl Transport {
         let answer = self.route(request.uri()).client.request(std::mem::take(request));
         match tokio::time::timeout(ANSWER_TIMEOUT, answer).await {
             Ok(answer) => answer.map_err(|error| failed(causes(&error))),
-            Err(_) => Err(failed("no answer in time".to_owned())),
+            Err(_) => Err(failed("request timed out".to_owned())),
         }
     }
 }
@@ -185,7 +185,7 @@ pub(crate) async fn body(
             Err(RegistryError::Broken(format!("{what} is longer than {limit} bytes")))
         }
         Ok(Err(error)) => Err(RegistryError::Unreachable(format!("{what}: {}", causes(&*error)))),
-        Err(_) => Err(RegistryError::Unreachable(format!("{what}: no answer in time"))),
+        Err(_) => Err(RegistryError::Unreachable(format!("{what}: timed out"))),
     }
 }
 

@@ -180,7 +180,7 @@ impl Layer {
 
     fn add_root(&mut self, entry: &Entry) -> io::Result<()> {
         if entry.kind != Kind::Dir {
-            return Err(bad(Path::new(&entry.path), "the root is no folder"));
+            return Err(bad(Path::new(&entry.path), "the root is not a directory"));
         }
         let root = self.open(Path::new(""), OFlags::RDONLY | OFlags::DIRECTORY)?;
         self.keep(PathBuf::new(), Some(entry.mtime))?;
@@ -239,7 +239,7 @@ impl Layer {
         let fd = rustix::fs::openat(parent, name, flags | OFlags::CLOEXEC, mode)?;
         let mut file = std::fs::File::from(fd.try_clone()?);
         if io::copy(data, &mut file)? != entry.size {
-            return Err(bad(Path::new(name), "the file is cut off"));
+            return Err(bad(Path::new(name), "the file is truncated"));
         }
         file.flush()?;
         set_metadata(&fd, entry)
@@ -311,7 +311,7 @@ fn set_opaque(dir: &OwnedFd) -> io::Result<()> {
 /// Hides a name of the layers below; what this layer itself has there stays.
 fn add_whiteout(parent: &OwnedFd, name: &OsStr) -> io::Result<()> {
     if matches!(name.as_bytes(), b"" | b"." | b"..") {
-        return Err(bad(Path::new(name), "hides no name"));
+        return Err(bad(Path::new(name), "whiteout has an invalid name"));
     }
     match kind_at(parent, name)? {
         None => {
@@ -504,7 +504,7 @@ mod tests {
         };
         unpacked(many(|_| "l/same".into())).expect("a folder counts once");
         let refused = unpacked(many(|number| format!("l/{number}"))).err().expect("too much");
-        assert!(refused.to_string().contains("its names are too long"), "{refused}");
+        assert!(refused.to_string().contains("entry names are too long"), "{refused}");
     }
 
     /// Each link leads through folders that are missing to the next.

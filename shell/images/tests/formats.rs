@@ -61,9 +61,9 @@ async fn broken_tar_framing_is_refused() {
     let mut wrong_checksum = tar_of("a", b"1");
     wrong_checksum[0] = b'b';
     for (layer, reason) in [
-        (entry("a", &[("size", b"9663676416")], 0, b"short"), "cut off"),
+        (entry("a", &[("size", b"9663676416")], 0, b"short"), "truncated"),
         (entry("a", &[("size", b"-1")], 0, b""), "negative"),
-        (tar_of("a", b"1")[..100].to_vec(), "cut off"),
+        (tar_of("a", b"1")[..100].to_vec(), "truncated"),
         (wrong_checksum, "checksum"),
     ] {
         let error = world().pull(Image::of(&[layer], |_| (), |_| ())).await.unwrap_err();
@@ -140,7 +140,7 @@ async fn a_foreign_layer_comes_from_its_urls_without_credentials() {
     };
     let world = world();
     let why = world.refused(&registry("other").name("a:1")).await.to_string();
-    assert!(why.contains("other contents"), "{why}");
+    assert!(why.contains("digest mismatch"), "{why}");
     world.puller.pull(&registry("layer?v=1").name("a:1"), &as_user()).await.unwrap();
     let asked = elsewhere.asked("");
     assert!(asked.iter().all(|(request, _)| request.header("authorization").is_empty()));

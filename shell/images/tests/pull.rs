@@ -241,7 +241,7 @@ async fn other_contents_than_named_are_refused_and_not_kept() {
         });
         let why = world.refused(&fake.name("a:1")).await;
         let RegistryError::Broken(text) = &why else { panic!("{what}: {why:?}") };
-        assert!(text.contains("other contents"), "{what}: {text}");
+        assert!(text.contains("digest mismatch"), "{what}: {text}");
         assert!(!world.partial(&layer).exists(), "{what}: what is wrong is kept");
         assert!(world.store.list().unwrap().is_empty());
     }

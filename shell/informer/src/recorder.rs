@@ -52,7 +52,7 @@ impl Recorder {
     pub fn record(&self, client: &Client, source: EventSource, event: Event) {
         let told = Told { client: client.clone(), source, event };
         if let Err(error) = self.0.try_send(told) {
-            warn!(%error, "too many events: one is lost");
+            warn!(%error, "event queue is full; dropping an event");
         }
     }
 }
@@ -62,7 +62,7 @@ impl RecorderTask {
     /// clones of the recorder must be gone.
     pub async fn finish(mut self) {
         if tokio::time::timeout(STOP_TIMEOUT, self.0.join_next()).await.is_err() {
-            warn!("the last events are not written: the API server does not answer");
+            warn!("failed to flush the last events: the API server is unreachable");
         }
     }
 }
@@ -122,10 +122,12 @@ async fn write(client: &Client, recording: &Recording) {
         }
         match answer {
             Ok(_) => return,
-            Err(ClientError::Unknown(why)) => debug!(%object, why, "an event is tried again"),
-            Err(error) => return debug!(%object, %error, "an event is not taken"),
+            Err(ClientError::Unknown(why)) => {
+                debug!(%object, why, "failed to write an event; will retry")
+            }
+            Err(error) => return debug!(%object, %error, "event was rejected"),
         }
         tokio::time::sleep(RETRY).await;
     }
-    warn!(%object, "an event is lost: the API server does not answer");
+    warn!(%object, "dropping an event: the API server is unreachable");
 }

@@ -98,7 +98,7 @@ pub async fn reflect(client: Client, scope: Scope, restart: Arc<Restart>, send: 
                         send.send((resource, change)).await.ok();
                     }
                 } else {
-                    warn!(%resource, %error, "a watch was not granted");
+                    warn!(%resource, %error, "failed to start a watch");
                 }
                 tokio::time::sleep(wait).await;
                 wait = (wait * 2).min(LAST_RETRY);
@@ -133,7 +133,7 @@ async fn follow(
             }
             Err(WatchError::Closed) => return true,
             Err(error) => {
-                warn!(%resource, %error, "a watch begins anew");
+                warn!(%resource, %error, "watch failed; starting a new one");
                 cursor.begin_anew();
                 return true;
             }

@@ -62,7 +62,7 @@ impl std::error::Error for ProxyError {
 impl fmt::Display for ProxyError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Netfilter(error) => write!(f, "the proxy needs nftables: {error}"),
+            Self::Netfilter(error) => write!(f, "kube-proxy needs nftables: {error}"),
             Self::Bind(address, error) => write!(f, "cannot listen on {address}: {error}"),
         }
     }

@@ -116,7 +116,7 @@ impl Proxy {
             }
         };
         if let Err(error) = taken {
-            warn!(%resource, %error, "an object cannot be read and is left out");
+            warn!(%resource, %error, "failed to decode an object; ignoring it");
         }
     }
 
@@ -136,7 +136,7 @@ impl Proxy {
                 self.tell_balancers(&changed).await;
             }
             Err(error) => {
-                warn!(%error, "packet rules could not be changed; they will be loaded anew");
+                warn!(%error, "failed to update nftables rules; will reload them in full");
                 self.told.failed();
                 self.loaded = false;
                 self.retry = Some(tokio::time::Instant::now() + RETRY);
@@ -154,7 +154,7 @@ impl Proxy {
         if !self.loaded {
             self.rules.learn(nodes, &self.services, &self.changed);
             self.table.replace(&self.rules.everything())?;
-            info!(services = self.services.iter().count(), "packet rules are loaded");
+            info!(services = self.services.iter().count(), "loaded nftables rules");
             self.loaded = true;
             self.retry = None;
             return Ok(true);
@@ -181,7 +181,7 @@ impl Proxy {
             stale.iter().try_for_each(|flow| self.conntrack.forget(flow))
         });
         if let Err(error) = forgotten {
-            warn!(%error, "tracked UDP flows could not be cleaned");
+            warn!(%error, "failed to delete stale UDP conntrack entries");
         }
     }
 
@@ -241,7 +241,7 @@ impl Proxy {
                 let server = tokio::spawn(server).abort_handle();
                 self.health.insert(port, HealthPort { send, server });
             }
-            Err(error) => warn!(port, %error, "a health check port could not be opened"),
+            Err(error) => warn!(port, %error, "failed to open a health check port"),
         }
     }
 }

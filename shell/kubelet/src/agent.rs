@@ -177,13 +177,15 @@ impl fmt::Display for AgentError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::State(error) => write!(f, "the node's state: {error}"),
-            Self::Runtime(error) => write!(f, "the container runtime: {error}"),
-            Self::Allocatable(why) => write!(f, "nothing is left for Pods: {why}"),
+            Self::Runtime(error) => write!(f, "container runtime error: {error}"),
+            Self::Allocatable(why) => {
+                write!(f, "no allocatable resources are left for Pods: {why}")
+            }
             Self::Reserved(group, error) => {
-                write!(f, "the limits of the control group {group}: {error}")
+                write!(f, "failed to set the limits of cgroup {group}: {error}")
             }
             Self::Containers(why) => f.write_str(why),
-            Self::Api(error) => write!(f, "the API server does not take this node: {error}"),
+            Self::Api(error) => write!(f, "failed to register the node: {error}"),
             Self::Listen(port, error) if error.kind() == std::io::ErrorKind::AddrInUse => write!(
                 f,
                 "the node's port {port} is taken by another process: stop it, or choose another \

@@ -67,7 +67,7 @@ async fn update(
         match blocking(move || cgroups.apply(&own.0, &own.1)).await {
             Ok(()) => drop(applied.insert(group, limits)),
             Err(error) => {
-                warn!(group, %error, "the limits of Pods together are not set");
+                warn!(group, %error, "failed to enforce node allocatable limits");
                 let text = format!("Failed to update Node Allocatable Limits {group:?}: {error}");
                 node_status::node_event(node, true, "FailedNodeAllocatableEnforcement", &text);
             }

@@ -110,7 +110,7 @@ impl ContainerManager {
     /// The machine or a file does not go with the configuration; for people.
     pub(crate) fn open(config: &NodeConfig, capacity: &ResourceList) -> Result<Self, String> {
         let nodes = machine::numa_nodes(Path::new("/sys/devices/system/node"));
-        let nodes = nodes.map_err(|error| format!("the machine's NUMA nodes: {error}"))?;
+        let nodes = nodes.map_err(|error| format!("failed to read the NUMA topology: {error}"))?;
         let named = |name: &'static str| move |why: String| format!("the {name}: {why}");
         let topology = TopologyManager::new(&config.topology_manager, &nodes);
         Ok(Self {
@@ -196,7 +196,7 @@ impl Node {
         };
         self.containers.freed.notify_one();
         if let Err(error) = self.write_down(freed).await {
-            warn!(%error, "what is free by now is not written down");
+            warn!(%error, "failed to checkpoint freed resources");
         }
     }
 

@@ -35,7 +35,9 @@ async fn update(node: &Node, applied: &mut BTreeMap<String, String>) {
     let running = ContainerFilter { state: Some(ContainerState::Running), ..Default::default() };
     let running = match node.runtime.list_containers(&running).await {
         Ok(running) => running,
-        Err(error) => return warn!(%error, "containers stay on the CPUs that they have"),
+        Err(error) => {
+            return warn!(%error, "failed to list containers; their cpusets are unchanged");
+        }
     };
     applied.retain(|id, _| running.iter().any(|run| run.id == *id));
     for run in running {
@@ -49,7 +51,7 @@ async fn update(node: &Node, applied: &mut BTreeMap<String, String>) {
         match node.runtime.update_container_resources(&run.id, &limits).await {
             Ok(()) => drop(applied.insert(run.id, cpuset_cpus)),
             Err(error) => {
-                warn!(id = run.id, cpuset_cpus, %error, "a container stays on the CPUs it has");
+                warn!(id = run.id, cpuset_cpus, %error, "failed to update a container's cpuset");
             }
         }
     }

@@ -97,7 +97,7 @@ impl CredentialProviders {
                 Ok(found) => found.into_iter().for_each(|(at, own)| keyring.insert(&at, own)),
                 Err(error) => {
                     let (pod, provider) = (worker::key(pod), &plugin.provider.name);
-                    warn!(%pod, image, provider, error, "a credential provider is of no use");
+                    warn!(%pod, image, provider, error, "credential provider failed");
                 }
             }
         }

@@ -126,7 +126,7 @@ impl Devices {
         let answer = self.plugins.allocate(resource, &devices).await?;
         match self.manager().answered(uid, &container.name, resource, options(answer)) {
             true => Ok(()),
-            false => Err("the Pod has ended".to_owned()),
+            false => Err("the Pod has terminated".to_owned()),
         }
     }
 
@@ -156,7 +156,7 @@ pub(crate) async fn serve(node: Arc<Node>, looks: mpsc::Sender<Look>) {
     let registration = async {
         let plugins = node.devices.plugins.clone();
         if let Err(error) = serve_registration(folder, plugins, send).await {
-            warn!(%error, "no device plugins can register on this node");
+            warn!(%error, "failed to serve device plugin registration");
         }
     };
     let following = async {

@@ -58,7 +58,7 @@ impl DiskUsage {
                     cause: Cause::StorageLimit,
                 });
             }
-            Err(error) => warn!(pod = %key(pod), %error, "its use of the disk cannot be measured"),
+            Err(error) => warn!(pod = %key(pod), %error, "failed to measure a Pod's disk usage"),
         }
         self.next = Some(now() + PERIOD);
     }

@@ -220,7 +220,7 @@ async fn prepare(node: &Node, pod: &Pod) -> Result<PodDevices, String> {
     let key = worker::key(pod);
     let object = node.client.get(PODS, &key).await.map_err(|error| error.to_string())?;
     if object["metadata"]["uid"].as_str() != pod.metadata.uid.as_deref() {
-        return Err(format!("pod {key} is another one by now"));
+        return Err(format!("pod {key} has been replaced"));
     }
     let ObjectKey { namespace, name: pod_name } = key;
     let mut records = Vec::new();
@@ -290,7 +290,11 @@ pub(crate) async fn wipe_resource_slices(node: Arc<Node>) {
         match wipe(&node, &driver).await {
             Ok(()) => drop(due.remove(&driver)),
             Err(error) => {
-                warn!(driver, %error, "the devices of a driver that is away are still offered");
+                warn!(
+                    driver,
+                    %error,
+                    "failed to delete the ResourceSlices of an unregistered driver"
+                );
                 due.insert(driver, Instant::now() + LAST_RETRY);
             }
         }
@@ -301,7 +305,7 @@ async fn wipe(node: &Node, driver: &str) -> Result<(), knarr_client::ClientError
     let mut selector = format!("spec.nodeName={}", node.config.name);
     if !driver.is_empty() {
         selector += &format!(",spec.driver={driver}");
-        info!(driver, "the devices of a driver that is away are not offered any more");
+        info!(driver, "deleted the ResourceSlices of an unregistered driver");
     }
     let target = format!("{}?fieldSelector={}", RESOURCE_SLICES.path(""), encoded(&selector));
     let wiped = node.client.send(Method::Delete, &target, "application/json", Bytes::new()).await;

@@ -69,7 +69,7 @@ async fn follow_one(
             }
             // It has nothing to tell.
             Err(error) if error.code() == Code::Unimplemented => return,
-            Err(error) => debug!(driver = name, %error, "it is not known whether devices work"),
+            Err(error) => debug!(driver = name, %error, "failed to watch device health"),
         }
         let changed = node.dra.health().clear(&name);
         look(&node, &looks, &name, &changed).await;

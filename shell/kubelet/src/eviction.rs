@@ -45,7 +45,7 @@ pub(crate) async fn run(node: Arc<Node>, pods: mpsc::Sender<PodsRequest>) {
                 continue;
             }
             Ok(None) => {}
-            Err(error) => warn!(%error, "it is not known whether the node is short of anything"),
+            Err(error) => warn!(%error, "failed to observe eviction signals"),
         }
         tokio::time::sleep(PERIOD).await;
     }
@@ -74,7 +74,7 @@ async fn synchronize(
     if shortage.is_of_images() {
         delete_unused(node, &ended).await;
         if manager.is_resolved(&observe(node).await?) {
-            info!(resource, "there is enough again without evicting Pods");
+            info!(resource, "reclaimed enough without evicting Pods");
             return Ok(None);
         }
     }
@@ -84,7 +84,7 @@ async fn synchronize(
 async fn observe(node: &Node) -> Result<Observations, Error> {
     let node_fs = machine::file_system(&node.config.pods_dir)?;
     let images = node.images.image_fs_info().await?;
-    let images = images.first().ok_or("the runtime does not say where images are")?;
+    let images = images.first().ok_or("the runtime reports no image filesystem")?;
     let image_fs = machine::file_system(Path::new(&images.fs_id.mountpoint))?;
     let has_image_fs = node_fs.device != image_fs.device;
     let mut signals = BTreeMap::from([(Signal::MemoryAvailable, machine::memory())]);
@@ -108,12 +108,12 @@ async fn delete_unused(node: &Node, ended: &[LocalPod]) {
         for run in containers.iter().filter(|run| run.state != ContainerState::Running) {
             match remove(node, &run.id, Logs::Remove).await {
                 Ok(()) => info!(pod = %key(&pod), id = run.id, "dead container removed"),
-                Err(error) => warn!(pod = %key(&pod), %error, "a dead container stays"),
+                Err(error) => warn!(pod = %key(&pod), %error, "failed to remove a dead container"),
             }
         }
     }
     if let Err(error) = image_gc::delete_unused(node).await {
-        warn!(error, "unused images stay");
+        warn!(error, "failed to remove unused images");
     }
 }
 
@@ -139,18 +139,18 @@ async fn evict(
             && let Err(error) = measure(node, &pod, own).await
         {
             // Nobody stays by what cannot be measured.
-            warn!(pod = %key(&pod), %error, "its use of the disk is not known");
+            warn!(pod = %key(&pod), %error, "failed to measure a Pod's disk usage");
             stats = None;
         }
         candidates.push(Candidate { pod, stats });
     }
     let resource = shortage.signal.resource();
     let Some(victim) = shortage.evict(candidates) else {
-        warn!(resource, "there is no Pod that could be evicted");
+        warn!(resource, "no Pod can be evicted");
         return Ok(None);
     };
     let (pod, message) = (victim.candidate.pod, &victim.eviction.message);
-    warn!(pod = %key(&pod), resource, message, "a Pod is evicted");
+    warn!(pod = %key(&pod), resource, message, "evicting a Pod");
     node_status::annotated_event(node, &pod, "Evicted", message, victim.annotations);
     let evicted = active.into_iter().find(|own| own.pod().metadata.uid == pod.metadata.uid);
     evicted.iter().for_each(|own| own.evict(victim.eviction.clone()));

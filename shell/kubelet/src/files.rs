@@ -241,7 +241,12 @@ pub(crate) fn prepare_sub_paths(container: &Container, mounts: &[Mount]) -> Resu
             false => (SubPathStep::Open, beneath::check(volume, sub_path)),
         };
         result.map_err(|error| {
-            warn!(container = container.name, sub_path, %error, "a part of a volume is of no use");
+            warn!(
+                container = container.name,
+                sub_path,
+                %error,
+                "failed to prepare a volume subPath"
+            );
             sub_path_failed(container, mount, step)
         })?;
     }

@@ -61,7 +61,7 @@ impl Archives {
             serde_json::to_vec(&*known).expect("it is plain data")
         };
         if let Err(error) = knarr_pki::write_private(&self.file, &text) {
-            warn!(%error, "the next start reads image archives again");
+            warn!(%error, "failed to save the import state; a restart imports archives again");
         }
     }
 }
@@ -71,12 +71,16 @@ pub(crate) async fn run(node: Arc<Node>) {
     let folder = node.config.images.archives_dir.clone();
     let mut changes = watch_folder_for(&folder, WatchFlags::CLOSE_WRITE | WatchFlags::MOVED_TO);
     if let Err(error) = &changes {
-        warn!(folder = %folder.display(), %error, "new image archives are seen later");
+        warn!(
+            folder = %folder.display(),
+            %error,
+            "failed to watch the image archive directory; polling it"
+        );
     }
     let reading = async {
         loop {
             if let Err(error) = read_all(&node, &folder).await {
-                warn!(folder = %folder.display(), error, "image archives are not known");
+                warn!(folder = %folder.display(), error, "failed to list image archives");
             }
             node.archives.end_wait();
             tokio::select! {
@@ -105,18 +109,18 @@ async fn read_all(node: &Node, folder: &Path) -> Result<(), String> {
 }
 
 async fn read(node: &Node, path: &Path, name: &str, version: FileVersion) {
-    info!(archive = name, "an image archive is read");
+    info!(archive = name, "importing an image archive");
     match node.images.import_images(path).await {
         Ok(images) => {
             let names: Vec<&String> = images.iter().flat_map(|image| &image.repo_tags).collect();
-            info!(archive = name, ?names, "the images of an archive are here");
+            info!(archive = name, ?names, "imported an image archive");
             let ids = images.into_iter().map(|image| image.id).collect();
             node.archives.note(name, version, Some(ids));
         }
         // It is still being written. The end of that is heard of.
         Err(_) if file_version(path).ok().flatten() != Some(version) => {}
         Err(error) => {
-            warn!(archive = name, %error, "an image archive is of no use");
+            warn!(archive = name, %error, "failed to import an image archive");
             let text = format!("Failed to import the image archive {}: {error}", path.display());
             node_status::node_event(node, true, "FailedImageImport", &text);
             node.archives.note(name, version, None);

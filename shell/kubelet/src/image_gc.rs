@@ -21,7 +21,7 @@ pub(crate) async fn collect(node: Arc<Node>) {
     loop {
         let outcome = round(&node).await;
         if let Err(error) = &outcome {
-            warn!(error, "images could not be collected");
+            warn!(error, "image garbage collection failed");
             // Once may be chance.
             if failed_before {
                 node_status::node_event(&node, true, "ImageGCFailed", error);
@@ -44,7 +44,7 @@ async fn remove(node: &Node, ids: &[String]) -> Result<(), String> {
     for id in ids {
         let removed = node.images.remove_image(&ImageSpec::from(id.as_str())).await;
         removed.map_err(|error| error.to_string())?;
-        info!(id, "image removed: the disk fills up");
+        info!(id, "removed an image to free disk space");
     }
     Ok(())
 }
@@ -70,7 +70,7 @@ async fn round(node: &Node) -> Result<(), String> {
 /// The disk that the images are on.
 async fn disk(node: &Node) -> Result<Disk, String> {
     let info = node.images.image_fs_info().await.map_err(|error| error.to_string())?;
-    let images = info.first().ok_or("the runtime does not say where images are")?;
+    let images = info.first().ok_or("the runtime reports no image filesystem")?;
     let disk = rustix::fs::statvfs(images.fs_id.mountpoint.as_str());
     let disk = disk.map_err(|error| error.to_string())?;
     let (capacity, available) = (disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize);

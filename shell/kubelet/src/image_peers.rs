@@ -106,7 +106,7 @@ impl ImagePeers {
                 // It is busy, or has the layer no more.
                 Ok(Ok(None)) => {}
                 Ok(Err(error)) => {
-                    debug!(peer = peer.name, error, "a node does not give images");
+                    debug!(peer = peer.name, error, "failed to get images from a peer node");
                     self.blame(&peer.name);
                 }
                 Err(_) => self.blame(&peer.name),
@@ -148,12 +148,14 @@ pub(crate) async fn give(
 ) -> Answer {
     let caller = caller.filter(|(_, groups)| groups.iter().any(|group| group == "system:nodes"));
     let Some(asker) = caller.and_then(|(name, _)| name.strip_prefix("system:node:")) else {
-        return answer(403, "images are for other nodes only");
+        return answer(403, "only nodes may fetch images");
     };
     if !node.config.images.are_shared {
-        return answer(404, "this node gives no images");
+        return answer(404, "this node does not share images");
     }
-    let Ok(place) = PLACES.try_acquire() else { return answer(503, "others are served") };
+    let Ok(place) = PLACES.try_acquire() else {
+        return answer(503, "too many concurrent requests");
+    };
     let blobs = node.images.blobs().await;
     let found = blobs.into_iter().find(|(digest, _)| proof(digest, asker) == wanted);
     let opened = blocking(move || found.and_then(|(_, path)| File::open(path).ok())).await;

@@ -36,8 +36,8 @@ impl fmt::Display for JoinError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Pki(error) => error.fmt(f),
-            Self::Api(error) => write!(f, "requesting the node's certificates: {error}"),
-            Self::NotSigned(why) => write!(f, "requesting the node's certificates: {why}"),
+            Self::Api(error) => write!(f, "failed to request the node's certificates: {error}"),
+            Self::NotSigned(why) => write!(f, "failed to request the node's certificates: {why}"),
         }
     }
 }
@@ -84,7 +84,7 @@ async fn request_both(
     };
     let first = Client::connect(config).map_err(JoinError::Pki)?.named("kubelet");
     let client = signed(&first, &identity, client_key, CLIENT_SIGNER, "client auth").await?;
-    info!(node = name, "the node has its client certificate");
+    info!(node = name, "obtained the node's client certificate");
     let config = Kubeconfig { client: Some(client.clone()), token: None, ..config.clone() };
     let own = first.with_credentials(&config).map_err(JoinError::Pki)?;
     // API servers know a node by its name; for that alone nobody has to be asked.
@@ -137,7 +137,9 @@ async fn signed(
     client.create(REQUESTS, "", &object).await.map_err(JoinError::Api)?;
     let waited = tokio::time::timeout(PATIENCE, certificate(client, &name)).await;
     let certificate = waited.map_err(|_| {
-        JoinError::NotSigned(format!("nobody signed the certificate request {name} in time"))
+        JoinError::NotSigned(format!(
+            "timed out waiting for certificate request {name} to be signed"
+        ))
     })??;
     Ok(Signed { certificate, key })
 }

@@ -51,7 +51,7 @@ pub(crate) async fn grow(node: &Node) {
             };
             let size = volume_size(&volume).unsigned_abs();
             if let Err(error) = blocking(move || quota::limit(&folder, size)).await {
-                warn!(%error, "a volume does not become larger yet");
+                warn!(%error, "failed to expand a volume; will retry");
             }
         }
     }
@@ -86,13 +86,13 @@ pub(crate) async fn remove_released(node: &Node, live: &Value) {
         let is_volume = name.starts_with("pvc-")
             && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
         if !is_volume {
-            warn!(name, "the cluster wants something removed that is no volume");
+            warn!(name, "ignoring a removal request with an invalid volume name");
             continue;
         }
         match blocking(move || remove(&folder)).await {
-            Ok(()) => info!(name, "a volume was removed"),
+            Ok(()) => info!(name, "removed a volume"),
             Err(error) => {
-                warn!(name, %error, "a volume was not removed");
+                warn!(name, %error, "failed to remove a volume");
                 left.push(name);
             }
         }
@@ -103,6 +103,6 @@ pub(crate) async fn remove_released(node: &Node, live: &Value) {
         "annotations": {LOCAL_VOLUMES_RELEASED: left.join(",")}}});
     let told = node.client.patch(NODES, &own_key(node), "", PatchType::Merge, &patch).await;
     if let Err(error) = told {
-        warn!(%error, "the cluster has not heard of removed volumes");
+        warn!(%error, "failed to report removed volumes");
     }
 }

@@ -27,7 +27,7 @@ pub(crate) async fn run(node: Arc<Node>) {
     loop {
         tokio::time::sleep(PERIOD).await;
         if let Err(error) = round(&node).await {
-            warn!(%error, "logs are not rotated");
+            warn!(%error, "failed to rotate container logs");
         }
     }
 }
@@ -42,7 +42,7 @@ async fn round(node: &Node) -> Result<(), CriError> {
         let Ok(status) = node.runtime.container_status(&container.id).await else { continue };
         let log = status.log_path;
         if let Err(error) = rotate(node, policy, &container.id, &log).await {
-            warn!(log, %error, "a log cannot be rotated");
+            warn!(log, %error, "failed to rotate a container log");
         }
     }
     Ok(())

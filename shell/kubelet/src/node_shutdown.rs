@@ -49,7 +49,7 @@ trait Logind {
 pub(crate) async fn run(node: Arc<Node>, pods: mpsc::Sender<PodsRequest>) {
     while !node.config.shutdown_grace_periods.is_empty() {
         if let Err(error) = follow(&node, &pods).await {
-            warn!(%error, "nobody says when this machine is shut down");
+            warn!(%error, "failed to watch logind; graceful node shutdown is unavailable");
         }
         tokio::time::sleep(RECONNECT).await;
     }
@@ -66,7 +66,7 @@ async fn follow(node: &Node, pods: &mpsc::Sender<PodsRequest>) -> zbus::Result<(
         warn!(
             seconds,
             ?longest,
-            "logind does not wait that long: set InhibitDelayMaxSec in logind.conf"
+            "shutdown grace period exceeds logind's limit: set InhibitDelayMaxSec in logind.conf"
         );
     }
     let mut signals = logind.receive_prepare_for_shutdown().await?;
@@ -104,11 +104,11 @@ async fn end_pods(node: &Node, pods: &mpsc::Sender<PodsRequest>) {
 
 async fn end_group(node: &Node, period: GracePeriod, pods: &[&LocalPod]) {
     let GracePeriod { priority, seconds } = period;
-    info!(priority, seconds, count = pods.len(), "Pods end, as the machine is shut down");
+    info!(priority, seconds, count = pods.len(), "stopping Pods for node shutdown");
     pods.iter().for_each(|own| own.evict(termination(period)));
     let all = join_all(pods.iter().map(|own| ended(node, own)));
     if tokio::time::timeout(Duration::from_secs(seconds), all).await.is_err() {
-        warn!(priority, seconds, "not all Pods have ended in time");
+        warn!(priority, seconds, "timed out stopping Pods for node shutdown");
     }
 }
 

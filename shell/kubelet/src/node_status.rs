@@ -187,7 +187,7 @@ async fn update_node_status(node: &Arc<Node>) -> Result<Value, ClientError> {
     }
     match node.images.list_images().await {
         Ok(images) => status["images"] = reported(images),
-        Err(error) => warn!(%error, "the images cannot be listed"),
+        Err(error) => warn!(%error, "failed to list images"),
     }
     let old = live.pointer("/status/conditions").and_then(Value::as_array);
     for condition in status["conditions"].as_array_mut().into_iter().flatten() {
@@ -228,7 +228,7 @@ async fn update_pod_cidr(node: &Node, live: &Value) -> bool {
     let config = RuntimeConfig { network_config: NetworkConfig { pod_cidr } };
     let told = node.runtime.update_runtime_config(&config).await;
     if let Err(error) = &told {
-        warn!(?ranges, %error, "the Pod address range is of no use");
+        warn!(?ranges, %error, "failed to apply the Pod CIDR");
     }
     told.is_ok()
 }
@@ -263,18 +263,18 @@ async fn follow_node(node: &Node) {
 async fn report_status(node: &Arc<Node>) {
     let mut images = watch_images(node).await;
     if let Err(error) = &images {
-        warn!(%error, "new images are told of later");
+        warn!(%error, "failed to watch images; reporting them periodically");
     }
     let (mut told, mut pressure) = (None, node.pressure.subscribe());
     let mut shuts_down = node.shuts_down.subscribe();
     let mut devices = node.devices.counts.subscribe();
     for beat in 0_u32.. {
         if let Err(error) = renew_lease(node).await {
-            warn!(%error, "the node's lease was not renewed");
+            warn!(%error, "failed to renew the node lease");
         }
         let trouble = trouble(node, &node.runtime.status().await);
         if trouble != told || beat % REPORT_EVERY == 0 || is_unready(node).await {
-            trouble.iter().for_each(|why| warn!(why, "no Pods can be connected"));
+            trouble.iter().for_each(|why| warn!(why, "Pod network is not ready"));
             try_update_node_status(node).await;
             told = trouble;
         }
@@ -319,7 +319,7 @@ async fn is_unready(node: &Node) -> bool {
 
 async fn try_update_node_status(node: &Arc<Node>) {
     if let Err(error) = update_node_status(node).await {
-        warn!(%error, "the node's status was not taken");
+        warn!(%error, "failed to update the node status");
     }
 }
 
@@ -354,7 +354,7 @@ pub(crate) async fn record(client: Client, mut events: mpsc::Receiver<(String, V
             _ => client.create(EVENTS, &namespace, &event).await,
         };
         if let Err(error) = recorded {
-            debug!(%error, reason = %event["reason"], "an event was not taken");
+            debug!(%error, reason = %event["reason"], "failed to write an event");
         }
     }
 }
@@ -447,6 +447,6 @@ fn event_object(
 fn send_event(node: &Node, key: &ObjectKey, event: Value) {
     let reason = event["reason"].to_string();
     if node.events.try_send((key.namespace.clone(), event)).is_err() {
-        debug!(%key, reason, "too many events: one is dropped");
+        debug!(%key, reason, "too many events; dropping one");
     }
 }

@@ -40,7 +40,7 @@ pub(crate) async fn serve(node: Arc<Node>, pods: mpsc::Sender<PodsRequest>) {
     let lister = Lister { node: Arc::downgrade(&node), pods };
     drop(node);
     if let Err(error) = listen(&folder, lister).await {
-        warn!(%error, "the Pod resources API is not served");
+        warn!(%error, "failed to serve the Pod resources API");
     }
 }
 
@@ -121,7 +121,7 @@ fn cpu_ids(cpus: Option<&CpuSet>) -> Vec<i64> {
 }
 
 fn ended() -> Status {
-    Status::unavailable("the node has ended")
+    Status::unavailable("the kubelet has stopped")
 }
 
 impl Lister {

@@ -68,7 +68,7 @@ pub(crate) async fn follow_events(node: Arc<Node>, send: mpsc::Sender<Look>) {
                     look = Look::Pod(sandbox.map_or_else(String::new, |own| own.metadata.uid));
                 }
             }
-            Err(error) => warn!(%error, "the container runtime does not answer"),
+            Err(error) => warn!(%error, "failed to reach the container runtime"),
         }
         tokio::time::sleep(RUNTIME_RETRY).await;
     }
@@ -253,7 +253,7 @@ impl PodWorkers {
                     Some(listed) => listed.push((pod, bytes)),
                     None => self.handle_pod(pod, &bytes).await,
                 },
-                Err(error) => warn!(%error, "a Pod that cannot be read"),
+                Err(error) => warn!(%error, "failed to decode a Pod"),
             },
             Change::Deleted(bytes, _) => {
                 let Ok(pod) = Pod::decode(&bytes) else { return };
@@ -440,7 +440,7 @@ impl PodWorkers {
     async fn take(&self, bytes: &[u8]) -> Result<(), AdmissionFailure> {
         match self.node.client.get(NODES, &own_key(&self.node)).await {
             Ok(live) => self.node.admission().handle_node(live.to_string().as_bytes()),
-            Err(error) => warn!(%error, "a Pod is judged by the node as it was"),
+            Err(error) => warn!(%error, "failed to get the Node; admitting against the cached one"),
         }
         let victims = self.node.admission().admit(bytes)?;
         for worker in victims.iter().filter_map(|uid| self.running.get(uid)) {
@@ -457,7 +457,7 @@ impl PodWorkers {
 
     fn checkpoint(&self, allocation: &Allocation, pod: &Pod) {
         if let Err(error) = files::write_allocation(&self.node.paths(pod), allocation) {
-            warn!(pod = %key(pod), %error, "what it was promised is known to this agent only");
+            warn!(pod = %key(pod), %error, "failed to checkpoint a Pod's allocated resources");
         }
     }
 
@@ -543,7 +543,10 @@ impl PodWorkers {
         let sandboxes = match sandboxes {
             Ok(sandboxes) => sandboxes,
             Err(error) => {
-                return warn!(%error, "what is left of Pods may stay until the next start");
+                return warn!(
+                    %error,
+                    "failed to clean up orphaned Pods; they may remain until the next start"
+                );
             }
         };
         for sandbox in sandboxes {
@@ -553,7 +556,7 @@ impl PodWorkers {
             if self.is_known(&uid) || !is_uid {
                 continue;
             }
-            info!(pod = name, namespace, uid, "a Pod that the API does not have is taken down");
+            info!(pod = name, namespace, uid, "stopping an orphaned Pod");
             let mut pod = Pod { spec: Some(PodSpec::default()), ..Pod::default() };
             pod.metadata.name = Some(name);
             pod.metadata.namespace = Some(namespace);
@@ -574,16 +577,16 @@ async fn remove_folders(node: Arc<Node>, uid: String) -> String {
     let paths = files::orphan_paths(&node.config, &uid);
     let mut wait = FIRST_RETRY;
     while let Err(why) = let_go(&node, Path::new(&paths.pod)).await {
-        warn!(uid, why, "drivers still have volumes or devices of a Pod that is gone");
+        warn!(uid, why, "failed to release the volumes or devices of an orphaned Pod; will retry");
         tokio::time::sleep(wait).await;
         wait = (wait * 2).min(LAST_RETRY);
     }
     if let Err(error) = csi::release(&node, &uid).await {
-        warn!(uid, error, "volumes that are not in use any more stay attached");
+        warn!(uid, error, "failed to release unused volumes; they stay attached");
     }
     match blocking(move || files::remove_pod(&paths)).await {
-        Ok(()) => info!(uid, "the folders of a Pod that is gone are removed"),
-        Err(error) => warn!(uid, %error, "the folders of a Pod that is gone stay"),
+        Ok(()) => info!(uid, "removed the directories of an orphaned Pod"),
+        Err(error) => warn!(uid, %error, "failed to remove the directories of an orphaned Pod"),
     }
     uid
 }

@@ -60,7 +60,7 @@ pub(crate) struct Intent<'a> {
 impl Drop for Intent<'_> {
     fn drop(&mut self) {
         if let Err(error) = self.access.end(self.repository) {
-            warn!(%error, "the end of a pull could not be noted");
+            warn!(%error, "failed to record a finished image pull");
         }
     }
 }

@@ -101,7 +101,7 @@ async fn tell(node: &Arc<Node>, pod: &Pod, image: &str) -> Result<(), String> {
             Ok(())
         }
         Err(error) => {
-            warn!(pod = %worker::key(pod), image, error, "an image could not be pulled");
+            warn!(pod = %worker::key(pod), image, error, "failed to pull an image");
             pulls::failed(image, &error).iter().for_each(|e| node_status::pod_event(node, pod, e));
             Err(error)
         }
@@ -216,7 +216,12 @@ async fn keyring(node: &Arc<Node>, pod: &Pod) -> (Keyring, Vec<String>) {
             continue;
         };
         if let Err(error) = add_secret(&mut keyring, &secret) {
-            warn!(pod = %worker::key(pod), secret = name, error, "a pull secret is of no use");
+            warn!(
+                pod = %worker::key(pod),
+                secret = name,
+                error,
+                "ignoring an unusable image pull secret"
+            );
         }
     }
     (keyring, missing)

@@ -120,7 +120,7 @@ async fn watch_one(
                 follow_one(stream, send).await;
             }
             Err(error) => {
-                debug!(%resource, namespace, name, %error, "a watch was not granted");
+                debug!(%resource, namespace, name, %error, "failed to start a watch");
                 tell(send, CachedObject::Refused(error.to_string()));
             }
         }
@@ -341,7 +341,7 @@ impl PodVolumes {
         let why = match written {
             Ok(changed) if changed.is_empty() => String::new(),
             Ok(changed) => {
-                info!(pod = %worker::key(pod), ?changed, "volumes written anew");
+                info!(pod = %worker::key(pod), ?changed, "updated volume contents");
                 String::new()
             }
             Err(error) => error,
@@ -437,7 +437,7 @@ impl PodVolumes {
             }
             Err(error) => {
                 self.ask_again = Some(now() + TOKEN_RETRY);
-                warn!(pod = %worker::key(pod), %error, "a service account token was refused");
+                warn!(pod = %worker::key(pod), %error, "failed to get a service account token");
                 match last {
                     Some(last) if last.is_good(now()) => Ok(last.text.clone()),
                     Some(_) => Err(format!("token expired and refresh failed: {error}")),

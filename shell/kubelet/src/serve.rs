@@ -69,7 +69,7 @@ pub(crate) async fn serve(server: Server, listener: TcpListener, mut drain: watc
     let mut certificates = server.node.config.certificates.clone();
     let mut acceptor = match tls_acceptor(&mut certificates, &server.node.config.ca) {
         Ok(acceptor) => acceptor,
-        Err(error) => return warn!(%error, "the node's server has no usable certificate"),
+        Err(error) => return warn!(%error, "failed to load the kubelet's serving certificate"),
     };
     loop {
         let accepted = tokio::select! {
@@ -88,7 +88,7 @@ pub(crate) async fn serve(server: Server, listener: TcpListener, mut drain: watc
             }
             Err(error) => {
                 // Out of descriptors, most likely: connections have to end first.
-                warn!(%error, "accepting a connection failed");
+                warn!(%error, "failed to accept a connection");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }
         }

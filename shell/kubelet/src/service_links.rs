@@ -56,14 +56,14 @@ fn track(endpoints: &mut PodEndpoints, change: &Change) {
         }
     };
     if let Err(error) = taken {
-        warn!(%error, "an EndpointSlice that cannot be read");
+        warn!(%error, "failed to decode an EndpointSlice");
     }
 }
 
 fn take(services: &mut Services, change: &Change) {
     let read = |bytes: &[u8]| {
         let object = serde_json::from_slice::<Value>(bytes);
-        object.inspect_err(|error| warn!(%error, "a Service that cannot be read")).ok()
+        object.inspect_err(|error| warn!(%error, "failed to decode a Service")).ok()
     };
     match change {
         Change::Put(bytes, _) => read(bytes).into_iter().for_each(|object| services.put(&object)),

@@ -45,12 +45,16 @@ pub(crate) async fn run(node: Arc<Node>, folder: PathBuf) {
     let events = WatchFlags::CLOSE_WRITE | WatchFlags::DELETE | WatchFlags::MOVE;
     let mut changes = watch_folder_for(&folder, events);
     if let Err(error) = &changes {
-        warn!(folder = %folder.display(), %error, "changes of static Pods are seen later");
+        warn!(
+            folder = %folder.display(),
+            %error,
+            "failed to watch the static Pod directory; polling it"
+        );
     }
     loop {
         match read_files(&node, &folder).await {
             Ok(pods) => show_all(&node, &pods).await,
-            Err(error) => warn!(%error, "static Pods are not known"),
+            Err(error) => warn!(%error, "failed to load static Pods"),
         }
         tokio::select! {
             () = tokio::time::sleep(PERIOD) => {}
@@ -77,7 +81,7 @@ async fn show_all(node: &Node, pods: &StaticPods) {
     for (uid, mirror) in pods {
         if let Err(error) = show(node, uid, mirror).await {
             let name = &mirror["metadata"]["name"];
-            warn!(pod = %name, %error, "a static Pod is not taken by the API server");
+            warn!(pod = %name, %error, "failed to create a mirror Pod");
         }
     }
 }
@@ -145,9 +149,9 @@ pub(crate) async fn remove_mirror(node: &Node, mirror: &Pod) {
     let options = json!({"gracePeriodSeconds": 0, "preconditions": {"uid": mirror.metadata.uid}});
     let key = key(mirror);
     match node.client.delete(PODS, &key, &options).await {
-        Ok(_) => info!(pod = %key, "a mirror Pod without a file is removed"),
+        Ok(_) => info!(pod = %key, "deleted an orphaned mirror Pod"),
         Err(error) if error.is(Reason::NotFound) => {}
-        Err(error) => warn!(pod = %key, %error, "a mirror Pod without a file stays"),
+        Err(error) => warn!(pod = %key, %error, "failed to delete an orphaned mirror Pod"),
     }
 }
 
@@ -161,7 +165,7 @@ async fn show(node: &Node, uid: &str, mirror: &Value) -> Result<(), ClientError>
     let key = ObjectKey::new(word("namespace"), word("name"));
     match node.client.create(PODS, &key.namespace, mirror).await {
         Err(error) if error.is(Reason::AlreadyExists) => {}
-        made => return made.map(|_| info!(pod = %key, uid, "a static Pod is shown")),
+        made => return made.map(|_| info!(pod = %key, uid, "created a mirror Pod")),
     }
     let live = node.client.get(PODS, &key).await?["metadata"].take();
     if live["deletionTimestamp"].is_null() || live["annotations"][MIRROR] != uid {

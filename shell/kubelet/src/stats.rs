@@ -136,7 +136,7 @@ async fn turn(node: &Node) -> Result<OwnedMutexGuard<()>, CriError> {
     let turn = timeout(TURN_WITHIN, node.usage.turn.clone().lock_owned()).await;
     let late = |_| CriError {
         code: Code::DeadlineExceeded,
-        message: "an earlier look at the volumes has not come to its end".to_owned(),
+        message: "an earlier volume measurement is still running".to_owned(),
     };
     turn.map_err(late)
 }

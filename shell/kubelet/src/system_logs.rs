@@ -72,7 +72,7 @@ fn open(folder: &Path, path: &str) -> io::Result<Found> {
     match FileType::from_raw_mode(rustix::fs::fstat(&found)?.st_mode) {
         FileType::Directory => names(Dir::read_from(&found)?).map(Found::Folder),
         FileType::RegularFile => Ok(Found::File(File::from(found))),
-        _ => Err(io::Error::other("neither a file nor a folder")),
+        _ => Err(io::Error::other("neither a file nor a directory")),
     }
 }
 

@@ -384,7 +384,7 @@ impl Worker {
         match sent {
             Ok(_) => self.reported = patch,
             Err(error) => {
-                debug!(pod = %key, %error, "the status was not taken");
+                debug!(pod = %key, %error, "failed to update the Pod status");
                 self.report_pending = true;
             }
         }
@@ -648,7 +648,7 @@ impl Worker {
         let addresses = addresses.iter().filter_map(|address| address.parse().ok()).collect();
         let (ready, is_ready) = oneshot::channel();
         let new = NewPod { pod: Arc::new(pod.clone()), addresses, ready };
-        let unknown = "network policies are not known yet";
+        let unknown = "network policies are not synced yet";
         events.send(SandboxEvent::Started(new)).await.map_err(|_| unknown)?;
         let in_force = tokio::time::timeout(POLICIES, is_ready).await;
         in_force.ok().and_then(Result::ok).ok_or(unknown)
@@ -787,7 +787,7 @@ impl Worker {
             json!({"gracePeriodSeconds": 0, "preconditions": {"uid": self.node.api_uid(pod)}});
         match self.node.client.delete(PODS, &key(pod), &options).await {
             Ok(_) => info!(pod = %key(pod), "Pod gone"),
-            Err(error) => debug!(pod = %key(pod), %error, "the Pod is gone already"),
+            Err(error) => debug!(pod = %key(pod), %error, "the Pod is already deleted"),
         }
     }
 }

@@ -178,7 +178,7 @@ impl Router {
                 return;
             }
             if let Err(why) = ended {
-                warn!(router = self.name, address = %self.peer.address, %why, "no BGP session");
+                warn!(router = self.name, address = %self.peer.address, %why, "BGP session failed");
             }
             tokio::select! {
                 () = tokio::time::sleep(RETRY) => {}
@@ -206,7 +206,7 @@ impl Router {
         let began = Instant::now();
         let local = stream.local_addr()?.ip();
         if let Err(error) = let_in(local).await {
-            warn!(%error, "packets from outside may not reach Pods");
+            warn!(%error, "failed to enable forwarding; external traffic may not reach Pods");
         }
         let mut session = Session::new(self.speaker(local), began.elapsed());
         told.mark_changed();
@@ -240,7 +240,7 @@ impl Router {
 
     fn established(&self) {
         let (name, address) = (self.name.clone(), self.peer.address);
-        info!(router = name, %address, "a BGP session is there");
+        info!(router = name, %address, "BGP session established");
         if self.peer.advertise_pod_cidrs {
             self.pod_routers.send_modify(|all| all.extend([(name, address)]));
         }

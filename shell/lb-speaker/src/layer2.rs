@@ -130,10 +130,10 @@ impl Announcer {
         let duties = Duties::of(cluster, &self.peers, now);
         let is_new = duties != self.duties;
         for address in duties.addresses.difference(&self.duties.addresses) {
-            info!(%address, "this node answers for the address from now on");
+            info!(%address, "started announcing the address");
         }
         for address in self.duties.addresses.difference(&duties.addresses) {
-            info!(%address, "this node does not answer for the address any more");
+            info!(%address, "stopped announcing the address");
         }
         self.duties = duties;
         if self.duties == Duties::default() {
@@ -177,7 +177,7 @@ impl Announcer {
     async fn look_at_links(&mut self, cluster: &Cluster, now: Time) {
         let links = match self.network.ethernet_links().await {
             Ok(links) => links,
-            Err(error) => return warn!(%error, "links cannot be listed"),
+            Err(error) => return warn!(%error, "failed to list network interfaces"),
         };
         self.looked = Some(Instant::now());
         let own = cluster.addresses();
@@ -186,7 +186,7 @@ impl Announcer {
         for address in &self.duties.addresses {
             match home(&links, own, *address) {
                 Some(link) => drop(wanted.entry(link.index).or_default().insert(*address)),
-                None => warn!(%address, "no link is there to announce the address on"),
+                None => warn!(%address, "no interface to announce the address on"),
             }
         }
         let is_same = |port: &Port| links.contains(&port.link);
@@ -196,12 +196,12 @@ impl Announcer {
             if !self.ports.contains_key(&link.index)
                 && let Err(error) = self.network.forward_from(&link.name)
             {
-                warn!(%error, "packets from outside may not reach Pods");
+                warn!(%error, "failed to enable forwarding; external traffic may not reach Pods");
             }
             let name = link.name.clone();
             let port = self.ports.entry(link.index).or_insert_with(|| Port::new(link));
             if let Err(error) = port.set(addresses, now, &self.frames.0) {
-                warn!(link = name, %error, "addresses cannot be announced");
+                warn!(link = name, %error, "failed to announce addresses on an interface");
             }
         }
     }
@@ -216,7 +216,7 @@ impl Announcer {
         let Some(link) = links.iter().find(|link| link.has(own.address)) else { return };
         match NearSocket::bind(SocketAddr::new(own.address, own.port), &link.name) {
             Ok(socket) => self.heartbeats = Some((own, socket)),
-            Err(error) => warn!(%error, "no heartbeats: addresses move slowly when a node dies"),
+            Err(error) => warn!(%error, "failed to start heartbeats; failover will be slow"),
         }
     }
 }

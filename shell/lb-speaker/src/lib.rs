@@ -57,7 +57,7 @@ impl std::error::Error for AnnounceError {}
 
 impl fmt::Display for AnnounceError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("load balancer addresses cannot be announced: ")?;
+        f.write_str("failed to announce load balancer addresses: ")?;
         match self {
             Self::Network(error) => error.fmt(f),
             Self::Thread(error) => error.fmt(f),
@@ -97,7 +97,7 @@ impl Watches {
         let mut next = self.items.recv().await;
         while let Some((resource, change)) = next {
             if let Err(error) = self.cluster.apply(resource, &change) {
-                warn!(%resource, %error, "an object cannot be read and is left out");
+                warn!(%resource, %error, "failed to decode an object; ignoring it");
             }
             next = self.items.try_recv().ok();
         }

@@ -118,7 +118,7 @@ impl Port {
             Some(Reaction::Answer(answer)) => self.send(&answer),
             Some(Reaction::Claimed { address, mac }) => {
                 let mac = mac.map(|byte| format!("{byte:02x}")).join(":");
-                warn!(%address, mac, "another machine has the address, too");
+                warn!(%address, mac, "address conflict with another machine");
             }
             None => {}
         }
@@ -142,7 +142,7 @@ impl Port {
         let is_arp = frame.get(12..14) == Some(&[0x08, 0x06]);
         let reader = if is_arp { &self.arp } else { &self.ndp }.as_ref();
         if let Some(Err(error)) = reader.map(|reader| reader.socket.send(frame)) {
-            warn!(link = self.link.name, %error, "an address could not be announced");
+            warn!(link = self.link.name, %error, "failed to announce an address");
         }
     }
 }

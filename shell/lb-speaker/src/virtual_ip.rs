@@ -36,13 +36,14 @@ impl fmt::Display for VirtualIpError {
         match self {
             Self::Network(error) => error.fmt(f),
             Self::NoLink(address) => {
-                write!(
-                    f,
-                    "no Ethernet link of this machine has an address in the network of {address}"
-                )
+                write!(f, "no Ethernet interface of this machine is in the subnet of {address}")
             }
             Self::Taken(address, link) => {
-                write!(f, "{address} is this machine's own, on {link}: take one that nobody has")
+                write!(
+                    f,
+                    "{address} is already assigned to {link} on this machine: choose an unused \
+                     address"
+                )
             }
         }
     }
@@ -92,7 +93,7 @@ impl VirtualIp {
         let held = self.try_to_hold().await;
         let trouble = held.map_or_else(|error| error.to_string(), |()| String::new());
         if !trouble.is_empty() && trouble != self.trouble {
-            warn!(address = %self.address, "the virtual IP is missing: {trouble}");
+            warn!(address = %self.address, "failed to hold the virtual IP: {trouble}");
         }
         self.trouble = trouble;
     }
@@ -109,7 +110,7 @@ impl VirtualIp {
         port.announce(now);
         if is_new {
             let link = &*port.link.name;
-            info!(address = %self.address, link, "this machine has the virtual IP");
+            info!(address = %self.address, link, "acquired the virtual IP");
         }
         self.port = Some(port);
         Ok(())
@@ -120,9 +121,9 @@ impl VirtualIp {
         if self.port.take().is_none() {
             return;
         }
-        info!(address = %self.address, "this machine gives the virtual IP up");
+        info!(address = %self.address, "releasing the virtual IP");
         if let Err(error) = self.network.take_back(self.address).await {
-            warn!(%error, "the virtual IP goes in {LASTS} s");
+            warn!(%error, "failed to remove the virtual IP; it expires in {LASTS} s");
         }
     }
 

@@ -46,7 +46,7 @@ pub fn read(volume: &Path, path: &str, max: u64) -> std::io::Result<String> {
     let stat = rustix::fs::fstat(&found)?;
     let is_file = FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile;
     if !is_file || u64::try_from(stat.st_size).map_or(true, |size| size > max) {
-        let why = format!("no file of at most {max} bytes");
+        let why = format!("not a regular file of at most {max} bytes");
         return Err(std::io::Error::new(std::io::ErrorKind::InvalidData, why));
     }
     // Opened only now: a container may have put a device there.

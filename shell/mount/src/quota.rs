@@ -125,7 +125,7 @@ fn give_project(folder: &File) -> io::Result<u32> {
         set_attributes(folder, Attributes { flags: own.flags | INHERIT, project, ..own })?;
         return Ok(project);
     }
-    Err(io::Error::other("all projects are taken"))
+    Err(io::Error::other("no free project ID"))
 }
 
 #[allow(unsafe_code)] // no library has this call

@@ -41,7 +41,7 @@ impl FromStr for Subnet {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let bad = || format!("{text:?} is no address range such as 10.0.0.0/24");
+        let bad = || format!("{text:?} is not a CIDR such as 10.0.0.0/24");
         let (base, prefix) = text.split_once('/').ok_or_else(bad)?;
         let base: IpAddr = base.parse().map_err(|_| bad())?;
         let prefix: u8 = prefix.parse().map_err(|_| bad())?;

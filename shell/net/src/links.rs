@@ -267,7 +267,7 @@ impl Network {
     async fn create_bridge(&self, name: &str, spec: &LinkSpec) -> Result<(), NetError> {
         let mut bridge = LinkBridge::new(name).build();
         bridge.attributes.extend(spec.mac.map(|mac| LinkAttribute::Address(mac.to_vec())));
-        self.host.link().add(bridge).execute().await.map_err(during(format!("make link {name}")))
+        self.host.link().add(bridge).execute().await.map_err(during(format!("create link {name}")))
     }
 
     /// Repairs one link; what had to be restored.

@@ -73,7 +73,7 @@ impl fmt::Display for NetfilterError {
         match self {
             Self::Socket(errno) => write!(f, "netfilter's netlink: {errno}"),
             Self::Refused(at, errno) => write!(f, "netfilter refused message {at}: {errno}"),
-            Self::Unanswered => f.write_str("netfilter's answer got lost"),
+            Self::Unanswered => f.write_str("netfilter's reply was lost"),
         }
     }
 }

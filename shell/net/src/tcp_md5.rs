@@ -29,7 +29,7 @@ struct Md5Signature {
 #[allow(unsafe_code)] // no library has this option
 pub fn sign_segments(socket: impl AsFd, peer: SocketAddr, password: &[u8]) -> io::Result<()> {
     if !(1..=MAX_PASSWORD).contains(&password.len()) {
-        let why = format!("a password has 1 to {MAX_PASSWORD} bytes");
+        let why = format!("a password must have 1 to {MAX_PASSWORD} bytes");
         return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
     }
     let address = SockAddr::from(peer);

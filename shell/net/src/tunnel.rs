@@ -46,7 +46,7 @@ impl Network {
             Some(watched) => change(watched),
             None => Table::open(instance, TableKind::Tunnels).and_then(|mut new| change(&mut new)),
         };
-        changed.map_err(during("guard the tunnel"))
+        changed.map_err(during("load the tunnel's filter rules"))
     }
 
     /// Makes the link if the plan has somebody behind it, and else removes it. Its index. What the
@@ -76,7 +76,7 @@ impl Network {
             // It has no MAC, so udev has none to replace.
             let link = LinkVxlan::new(&name, 0).collect_metadata(true).learning(false).gpe();
             let made = links.add(link.port(TUNNEL_PORT).build()).execute().await;
-            made.map_err(during(format!("make the tunnel {name}")))?;
+            made.map_err(during(format!("create the tunnel {name}")))?;
         }
         self.bring_up(&name, OVERHEAD, plan).await.map(Some)
     }

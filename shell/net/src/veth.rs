@@ -207,7 +207,7 @@ impl Network {
         let peer = InfoVeth::Peer(peer.setns_by_fd(netns.as_raw_fd()).build());
         let veth = LinkVeth::new(name, INSIDE).set_info_data(InfoData::Veth(peer));
         let veth = veth.address(mac.to_vec()).mtu(mtu).up().build();
-        self.host.link().add(veth).execute().await.map_err(during(format!("make link {name}")))
+        self.host.link().add(veth).execute().await.map_err(during(format!("create link {name}")))
     }
 
     pub(crate) async fn route(&self, link: u32, address: IpAddr) -> Result<(), NetError> {
@@ -273,7 +273,7 @@ impl Network {
 }
 
 pub(crate) fn lost(link: &str) -> NetError {
-    during::<Source>(format!("find link {link}"))("it is gone".into())
+    during::<Source>(format!("find link {link}"))("link not found".into())
 }
 
 /// A second line of defence for the time when the table of [`knarr_kube_proxy_core::source_rules`]

@@ -184,11 +184,11 @@ impl Network {
         if find(&self.host, &name).await?.is_none() {
             let made = self.host.link().add(LinkWireguard::new(&name).build()).execute().await;
             made.map_err(during(format!(
-                "make the link {name} (needs a kernel with WireGuard, CONFIG_WIREGUARD)"
+                "create the link {name} (needs a kernel with WireGuard, CONFIG_WIREGUARD)"
             )))?;
         }
         let key = Device::open(&name).and_then(|mut device| device.own_key());
-        key.map_err(during(format!("make a key for {name}")))
+        key.map_err(during(format!("generate a key for {name}")))
     }
 
     /// Has the link encrypt for the plan's peers, and removes it where nothing is to be encrypted.
@@ -207,7 +207,7 @@ impl Network {
             return self.detach(&name).await.map(|()| None);
         };
         let set = Device::open(&name).and_then(|mut device| device.set_peers(peers));
-        set.map_err(during(format!("tell {name} of other nodes")))?;
+        set.map_err(during(format!("configure the peers of {name}")))?;
         self.bring_up(&name, OVERHEAD, plan).await.map(Some)
     }
 }

@@ -189,7 +189,7 @@ impl Enforcer {
         if resource == PODS {
             self.pods.apply(change, &mut self.policies);
         } else if let Err(error) = self.policies.apply(resource, change) {
-            warn!(%resource, %error, "an object cannot be read and is left out");
+            warn!(%resource, %error, "failed to decode an object; ignoring it");
         }
     }
 
@@ -215,12 +215,12 @@ impl Enforcer {
             (Loaded::Table, false) => self.table.change(&delta),
             (_, false) => {
                 let all = self.policies.everything();
-                info!(elements = all.add.len(), "network policies are in force");
+                info!(elements = all.add.len(), "loaded network policy rules");
                 self.table.replace(&all).map(|()| self.loaded = Loaded::Table)
             }
         };
         self.retry = done.err().map(|error| {
-            warn!(%error, "network policies could not be changed; they will be loaded anew");
+            warn!(%error, "failed to update network policy rules; will reload them in full");
             self.loaded = Loaded::Unknown;
             tokio::time::Instant::now() + RETRY
         });

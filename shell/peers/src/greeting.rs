@@ -110,7 +110,7 @@ impl Greeting {
         if protocol != *PROTOCOL {
             let (theirs, ours) = (protocol.escape_ascii(), PROTOCOL.escape_ascii());
             return Err(io::Error::other(format!(
-                "another protocol is spoken: {theirs}, not {ours}"
+                "peer protocol mismatch: got {theirs}, expected {ours}"
             )));
         }
         let (cluster, member) = (stream.read_u64_le().await?, stream.read_u64_le().await?);
@@ -146,7 +146,7 @@ impl Admitted {
     async fn hear(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Self> {
         let promoted_after = stream.read_u64_le().await?;
         let told = Membership::decode(&bytes(stream).await?);
-        let epochs = told.map_err(|_| io::Error::other("its epochs have no meaning"))?.epochs;
+        let epochs = told.map_err(|_| io::Error::other("invalid epochs in the handshake"))?.epochs;
         let is_led = stream.read_u8().await? != 0;
         Ok(Self { promoted_after, epochs, is_led })
     }
@@ -177,7 +177,7 @@ impl Newcomer {
             1 => Role::Witness,
             2 => Role::Learner,
             // Who votes on data has to have it first.
-            _ => return Err(io::Error::other("nobody begins as this")),
+            _ => return Err(io::Error::other("invalid role for a joining member")),
         };
         let member = Member { role, priority: stream.read_u8().await? };
         let (name, site) = (text(stream).await?, text(stream).await?);
@@ -188,11 +188,11 @@ impl Newcomer {
 async fn welcomed(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<()> {
     match stream.read_u8().await? {
         0 => Ok(()),
-        1 => Err(io::Error::other("it belongs to another group, or is another member")),
-        2 => Err(io::Error::other("it does not know this member")),
+        1 => Err(io::Error::other("the peer belongs to another cluster, or has another member ID")),
+        2 => Err(io::Error::other("the peer does not know this member")),
         3 => Err(io::Error::other(text(stream).await?)),
         4 => Err(io::Error::other(Refusal::Superseded)),
-        _ => Err(io::Error::other("it speaks another protocol")),
+        _ => Err(io::Error::other("the peer uses another protocol version")),
     }
 }
 
@@ -213,7 +213,7 @@ async fn text(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<String> {
 async fn bytes(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
     let len = stream.read_u32_le().await?;
     if len > LONGEST {
-        return Err(io::Error::other(format!("{len} bytes are too many")));
+        return Err(io::Error::other(format!("a field of {len} bytes is too long")));
     }
     let mut bytes = vec![0; len as usize];
     stream.read_exact(&mut bytes).await?;

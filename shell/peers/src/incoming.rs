@@ -56,7 +56,7 @@ pub async fn serve(peers: Arc<Peers>, inbox: impl Inbox, listener: TcpListener, 
                 });
             }
             Err(error) => {
-                tracing::warn!(%error, "accepting a connection failed");
+                tracing::warn!(%error, "failed to accept a connection");
                 sleep(ACCEPT_PAUSE).await;
             }
         }
@@ -112,7 +112,7 @@ async fn greeted(
             Some(TakenIn { from, number, ended }) => {
                 return tokio::select! {
                     biased;
-                    _ = ended => Err(io::Error::other("it is no member, or has called again")),
+                    _ = ended => Err(io::Error::other("the peer was removed or has reconnected")),
                     heard = welcome(inbox, from, stream) => {
                         peers.let_go(from, number);
                         heard
@@ -129,7 +129,9 @@ async fn greeted(
     }
     refused.say(&mut stream).await?;
     let LocalMember { cluster, member } = from;
-    Err(io::Error::other(format!("member {member:x} of {cluster:x} called {to:x}: {refused:?}")))
+    Err(io::Error::other(format!(
+        "refused member {member:x} of cluster {cluster:x} connecting to {to:x}: {refused:?}"
+    )))
 }
 
 async fn refuse(
@@ -215,7 +217,7 @@ async fn listen(
     loop {
         let len = stream.read_u32_le().await?;
         if len > LARGEST {
-            return Err(io::Error::other(format!("a frame of {len} bytes")));
+            return Err(io::Error::other(format!("a frame of {len} bytes is too large")));
         }
         // Room is made as the bytes come: the length may be a lie.
         let mut frame = Vec::with_capacity((len as usize).min(1 << 20));

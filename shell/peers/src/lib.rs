@@ -115,7 +115,9 @@ pub enum Refusal {
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Superseded => "another site was promoted, and the group goes on without it",
+            Self::Superseded => {
+                "another site was promoted, and the cluster continues without this member"
+            }
             Self::Because(why) => why,
         })
     }
@@ -269,7 +271,7 @@ impl Peers {
 
     async fn admit(&self, newcomer: Newcomer) -> Result<Admitted, Refusal> {
         let known = self.joining.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let nobody = || Refusal::Because("this member does not decide who joins".to_owned());
+        let nobody = || Refusal::Because("this member does not accept join requests".to_owned());
         let (answer, answered) = oneshot::channel();
         known.ok_or_else(nobody)?.send((newcomer, answer)).await.map_err(|_| nobody())?;
         answered.await.map_err(|_| nobody())?

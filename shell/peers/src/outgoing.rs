@@ -105,7 +105,7 @@ impl Dialer {
                 if was_connected || told.get(&at) != Some(&error) {
                     let member = self.greeting.to;
                     let member = format!("{member:x}");
-                    tracing::warn!(member, %address, error, "no connection to a member");
+                    tracing::warn!(member, %address, error, "failed to connect to a member");
                     told.insert(at, error);
                 }
             }

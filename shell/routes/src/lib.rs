@@ -146,7 +146,7 @@ pub async fn run(
             Some((_, change)) = items.recv() => {
                 match routes.nodes.apply(&change) {
                     Ok(any) => routes.done &= !any,
-                    Err(error) => warn!(%error, "a Node cannot be read and is left out"),
+                    Err(error) => warn!(%error, "failed to decode a Node; ignoring it"),
                 }
                 if items.is_empty() {
                     routes.commit().await;
@@ -246,7 +246,7 @@ impl Routes {
         }
         let key = self.key.map(|key| key.to_string());
         if let Err(error) = self.say(WIREGUARD_KEY, json!(key)).await {
-            warn!(%error, "the Node does not say its WireGuard key");
+            warn!(%error, "failed to publish the Node's WireGuard key");
         }
         false
     }
@@ -264,7 +264,7 @@ impl Routes {
         let words: Vec<String> = routers.iter().map(ToString::to_string).collect();
         let value = (!words.is_empty()).then(|| words.join(","));
         if let Err(error) = self.say(POD_ROUTERS, json!(value)).await {
-            warn!(%error, "the Node does not say which routers know its Pods");
+            warn!(%error, "failed to publish the Node's BGP routers");
         }
         false
     }
@@ -280,7 +280,11 @@ impl Routes {
         }
         let done = self.network.set_pod_routes(&self.config.instance, &plan).await?;
         if done.added + done.removed > 0 {
-            info!(added = done.added, removed = done.removed, "routes to other nodes' Pods");
+            info!(
+                added = done.added,
+                removed = done.removed,
+                "updated routes to other nodes' Pods"
+            );
         }
         if let [first, rest @ ..] = &std::mem::take(&mut self.drifted)[..] {
             let more =
@@ -294,7 +298,10 @@ impl Routes {
 
     async fn follow_uplinks(&mut self, own: &[IpAddr], links: &[Cidr]) {
         if let Err(error) = self.network.forward_from_uplinks(own).await {
-            warn!(%error, "packets from other machines may not reach Pods");
+            warn!(
+                %error,
+                "failed to enable forwarding; traffic from other machines may not reach Pods"
+            );
         }
         if !own.is_empty() {
             self.tell(links).await;
@@ -313,7 +320,7 @@ impl Routes {
         }
         match self.say(LINKS, json!(links)).await {
             Ok(()) => self.told = links,
-            Err(error) => warn!(%error, "the Node does not say where its links lead"),
+            Err(error) => warn!(%error, "failed to publish the Node's link networks"),
         }
     }
 

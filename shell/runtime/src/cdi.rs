@@ -37,7 +37,7 @@ fn specs(folder: &Path) -> Vec<Spec> {
     let read = |path: PathBuf| match read(&path) {
         Ok(spec) => Some(spec),
         Err(error) => {
-            warn!(file = %path.display(), %error, "not a CDI specification");
+            warn!(file = %path.display(), %error, "ignoring an invalid CDI specification");
             None
         }
     };

@@ -166,7 +166,7 @@ async fn blocking<R: Send + 'static>(
 async fn tidy_pulls(inner: Arc<Inner>) {
     loop {
         if let Err(error) = blocking(&inner, |inner| inner.puller.forget_left()).await {
-            warn!(%error, "what failed pulls have left stays");
+            warn!(%error, "failed to clean up after failed image pulls");
         }
         tokio::time::sleep(TIDY_EVERY).await;
     }

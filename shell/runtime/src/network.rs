@@ -87,7 +87,7 @@ impl PodNetwork {
         host_ports.restore(sandboxes, &pool);
         let mut cni = Cni::open(config.cni.clone())?;
         if let Err(error) = cni.collect_garbage().await {
-            warn!(%error, "what CNI plugins have of lost sandboxes stays");
+            warn!(%error, "failed to garbage-collect CNI attachments");
         }
         let this = Self {
             links: Network::open()?.with_pod_mtu(config.pod_mtu),
@@ -147,7 +147,7 @@ impl PodNetwork {
         let subnets: Result<Vec<Subnet>, String> = ranges.split(',').map(str::parse).collect();
         let mut pool = self.pool();
         *pool = Pool::open(&self.addresses_dir, &subnets?)?;
-        info!(ranges, "Pod address range");
+        info!(ranges, "set the Pod CIDR");
         Ok(())
     }
 
@@ -265,7 +265,7 @@ impl PodNetwork {
 /// Ends sandboxes whose connecting was broken off by the end of a runtime.
 pub(crate) async fn end_unconnected(inner: &Arc<Inner>) {
     for id in inner.network.cni.unfinished() {
-        info!(sandbox = id, "a sandbox that was never connected is ended");
+        info!(sandbox = id, "stopping a sandbox whose network was never set up");
         // One that is gone already is what is wanted.
         blocking(inner, move |inner| inner.sandboxes.stop_pod_sandbox(&id)).await.ok();
     }
@@ -306,7 +306,7 @@ async fn sweep(inner: &Inner) {
     let is_gone = |id: &&String| sandboxes.iter().all(|sandbox| sandbox.id != **id);
     for id in connected.iter().filter(is_gone) {
         if let Err(error) = cni.disconnect(id).await {
-            warn!(sandbox = id, %error, "the connection of a lost sandbox stays");
+            warn!(sandbox = id, %error, "failed to tear down the network of a lost sandbox");
         }
     }
 }

@@ -66,7 +66,11 @@ impl AppArmor {
         match load(DEFAULT_PROFILE) {
             Ok(()) => Self::Enabled,
             Err(error) => {
-                warn!(%error, "containers have no AppArmor profile unless they name one");
+                warn!(
+                    %error,
+                    "failed to load the default AppArmor profile; containers without one are \
+                     unconfined"
+                );
                 Self::WithoutDefault
             }
         }

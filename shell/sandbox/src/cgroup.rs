@@ -306,7 +306,7 @@ impl Hierarchies {
                 let _ = sys::kill(*pid, libc::SIGKILL);
             }
             if Instant::now() > deadline {
-                let text = format!("processes {pids:?} of cgroup {path} do not end");
+                let text = format!("processes {pids:?} of cgroup {path} did not exit");
                 return Err(io::Error::new(ErrorKind::TimedOut, text));
             }
             wait_for_end(&pids);

@@ -150,7 +150,8 @@ fn new_id() -> Result<String, Error> {
 /// One request on a connection of its own, which brings the answer.
 fn tell(dir: &SandboxDir, request: &Request) -> Result<OwnedFd, Error> {
     let socket = protocol::connect(&dir.0).map_err(io_error("connect to the pod shim"))?;
-    protocol::send_request(&socket, request, &[]).map_err(io_error("ask the pod shim"))?;
+    protocol::send_request(&socket, request, &[])
+        .map_err(io_error("send a request to the pod shim"))?;
     Ok(socket)
 }
 
@@ -163,7 +164,7 @@ fn hear_end(socket: &OwnedFd, grace: Duration) -> Result<Reply, Error> {
 
 /// The next thing a shim says.
 fn hear(socket: &OwnedFd) -> Result<Reply, Error> {
-    let heard = protocol::receive(socket).map_err(io_error("hear from the pod shim"))?;
+    let heard = protocol::receive(socket).map_err(io_error("read from the pod shim"))?;
     let gone = || Error::Io("pod shim".into(), io::ErrorKind::UnexpectedEof.into());
     heard.map(|(reply, _)| reply).ok_or_else(gone)
 }
@@ -174,8 +175,8 @@ pub(crate) fn unexpected(reply: &Reply) -> Error {
         Reply::Refused { why } => Error::Invalid(why.clone()),
         Reply::StartFailed { message } => Error::Start(message.clone()),
         Reply::ExecExited { timed_out: true, .. } => Error::Timeout,
-        Reply::NotRunning => Error::Invalid("the container does not run".into()),
-        other => Error::Invalid(format!("unexpected answer of the pod shim: {other:?}")),
+        Reply::NotRunning => Error::Invalid("the container is not running".into()),
+        other => Error::Invalid(format!("unexpected reply from the pod shim: {other:?}")),
     }
 }
 
@@ -193,12 +194,12 @@ impl Runtime {
         let shim = config.shim.split_first().map(sealed).transpose();
         let shim = shim.map_err(io_error("seal the pod shim's executable"))?;
         fs::create_dir_all(config.state_dir.join("sandboxes"))
-            .map_err(io_error("make the state folder"))?;
+            .map_err(io_error("create the state directory"))?;
         // Nobody receives before this returns, however much has ended meanwhile; there are never
         // more events than containers and sandboxes.
         let (events, receiver) = std::sync::mpsc::channel();
         let inner = Arc::new(Inner {
-            hierarchies: Hierarchies::detect().map_err(io_error("find the control groups"))?,
+            hierarchies: Hierarchies::detect().map_err(io_error("find the cgroup hierarchy"))?,
             dir: config.state_dir,
             state: Mutex::default(),
             events,
@@ -210,7 +211,7 @@ impl Runtime {
         for id in &ids {
             if let Err(error) = inner.load(id) {
                 // The next start tries again.
-                tracing::error!(sandbox = id, %error, "a sandbox cannot be taken over");
+                tracing::error!(sandbox = id, %error, "failed to adopt a sandbox");
             }
         }
         let watcher = Watcher::start(inner.clone()).map_err(io_error("watch the pod shims"))?;
@@ -252,13 +253,13 @@ impl Runtime {
     fn start_sandbox(&self, id: &str, record: SandboxRecord) -> Result<(), Error> {
         let dir = self.inner.sandbox_dir(id);
         fs::create_dir_all(dir.0.join("containers"))
-            .map_err(io_error("make the sandbox folder"))?;
+            .map_err(io_error("create the sandbox directory"))?;
         state::write(&dir.record(), &record).map_err(io_error("write sandbox.json"))?;
         let limits = pod_resources::with_shim(record.spec.resources.clone().unwrap_or_default());
         self.inner
             .hierarchies
             .create(&record.spec.cgroup_parent, &limits, &[])
-            .map_err(io_error("control group of the Pod"))?;
+            .map_err(io_error("create the Pod's cgroup"))?;
         let shim = self.spawn_shim(&dir)?;
         let netns = match &record.spec.network {
             NetworkNs::Node => None,
@@ -295,7 +296,8 @@ impl Runtime {
         }
         let _ = child.kill();
         let _ = child.wait();
-        let why = if word.is_empty() { "it ended without a word".into() } else { word };
+        let why =
+            if word.is_empty() { "the pod shim exited without a message".into() } else { word };
         Err(Error::Start(format!("pod shim: {why}")))
     }
 
@@ -414,14 +416,14 @@ impl Runtime {
         let is_confined = spec.process.apparmor.is_some();
         let is_asked = config.linux.security_context.apparmor.is_some() && is_confined;
         if version < 6 && (is_asked || !spec.hooks.is_empty()) {
-            let why = "the Pod is from before the node's update, and needs a new sandbox for that";
+            let why = "the sandbox predates the node's upgrade; this needs a new sandbox";
             return Err(Error::Invalid(why.into()));
         }
         let spec = protocol::known_to(version, spec);
         let (version, config) = (protocol::record_version(version), config.clone());
         let record = ContainerRecord { version, config, spec, created_at: state::now() };
         let dir = dir.container(&id);
-        fs::create_dir_all(&dir.0).map_err(io_error("make the container folder"))?;
+        fs::create_dir_all(&dir.0).map_err(io_error("create the container directory"))?;
         state::write(&dir.record(), &record.to_json()).map_err(io_error("write container.json"))?;
         let container = Container::new(&id, sandbox_id, record);
         self.inner.lock().containers.insert(id.clone(), container);
@@ -436,7 +438,7 @@ impl Runtime {
     pub fn start_container(&self, id: &str) -> Result<(), Error> {
         let (sandbox, status) = self.inner.container(id)?;
         if status.state != ContainerState::Created {
-            return Err(Error::Invalid(format!("container {id} was started before")));
+            return Err(Error::Invalid(format!("container {id} was already started")));
         }
         self.inner.bound_memory(&sandbox)?;
         match self.inner.ask(&sandbox, &Request::Start { id: id.to_string() })? {
@@ -671,7 +673,7 @@ impl Inner {
         let mut state = self.lock();
         let taken: Vec<IdRange> = state.users.values().copied().collect();
         let range = IdRange::unused(self.node, &taken)
-            .ok_or_else(|| Error::Invalid("no user ids are left for a user namespace".into()))?;
+            .ok_or_else(|| Error::Invalid("no free user ID range for a user namespace".into()))?;
         state.users.insert(id.to_string(), range);
         Ok(Some(range))
     }
@@ -707,7 +709,7 @@ impl Inner {
     fn in_time(&self, sandbox: &str, answer: Result<Reply, Error>) -> Result<Reply, Error> {
         let late = |error: &io::Error| error.kind() == io::ErrorKind::WouldBlock;
         if matches!(&answer, Err(Error::Io(_, error)) if late(error)) {
-            tracing::error!(sandbox, "a pod shim does not answer and is killed");
+            tracing::error!(sandbox, "pod shim is unresponsive; killing it");
             self.shim_died(sandbox);
         }
         answer
@@ -770,7 +772,7 @@ impl Inner {
             return;
         }
         if let Err(error) = self.take_down(sandbox) {
-            tracing::error!(sandbox, %error, "cannot take down a sandbox whose shim died");
+            tracing::error!(sandbox, %error, "failed to tear down a sandbox whose shim died");
         }
         for id in self.containers_of(sandbox) {
             self.note_recorded_exit(&id, &self.sandbox_dir(sandbox).container(&id));
@@ -782,7 +784,7 @@ impl Inner {
     fn take_down(&self, id: &str) -> Result<(), Error> {
         let shim = self.lock().sandboxes.get_mut(id).and_then(|sandbox| sandbox.shim.take());
         let dir = self.sandbox_dir(id);
-        cleanup::take_down(&self.hierarchies, &dir).map_err(io_error("take down the sandbox"))?;
+        cleanup::take_down(&self.hierarchies, &dir).map_err(io_error("tear down the sandbox"))?;
         if let Some(mut shim) = shim {
             let _ = shim.wait();
         }

@@ -17,16 +17,18 @@ const CONFIG: &str = "/etc/selinux/config";
 /// # Errors
 /// SELinux is off, or its policy knows no containers.
 pub(crate) fn container_contexts() -> Result<ContainerContexts, Error> {
-    let refused = |why: &str| Error::Invalid(format!("SELinux labels are wanted, but {why}"));
+    let refused = |why: &str| Error::Invalid(format!("SELinux labels are requested, but {why}"));
     if !Path::new(ENFORCE).exists() {
-        return Err(refused("the kernel has SELinux switched off"));
+        return Err(refused("SELinux is disabled in the kernel"));
     }
     let config = fs::read_to_string(CONFIG).unwrap_or_default();
     let policy = config.lines().find_map(|line| line.trim().strip_prefix("SELINUXTYPE="));
     let policy = policy.unwrap_or("targeted").trim();
     let path = format!("/etc/selinux/{policy}/contexts/lxc_contexts");
     let contexts = fs::read_to_string(&path).ok().and_then(|text| ContainerContexts::parse(&text));
-    contexts.ok_or_else(|| refused(&format!("{path} has none: install container-selinux")))
+    contexts.ok_or_else(|| {
+        refused(&format!("{path} has no container contexts: install container-selinux"))
+    })
 }
 
 /// Where a process says which context its next program has, and the keys that it makes.

@@ -69,7 +69,7 @@ impl Session {
             Ok(Some((other, _))) => Err(unexpected(&other)),
             Ok(None) => Err(gone()),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
-            Err(error) => Err(Error::Io("hear from the pod shim".into(), error)),
+            Err(error) => Err(Error::Io("read from the pod shim".into(), error)),
         }
     }
 
@@ -128,7 +128,8 @@ impl Runtime {
         let request = Request::Exec { id: id.to_string(), process, timeout_ms };
         if streams.tty {
             let (link, mut fds) = ask(&dir, &request, &[])?;
-            let master = fds.pop().ok_or_else(|| Error::Invalid("no terminal came".into()))?;
+            let master =
+                fds.pop().ok_or_else(|| Error::Invalid("the pod shim sent no terminal".into()))?;
             let session = Session::of_terminal(master, streams).map_err(failed)?;
             return Ok(Session { links: vec![link], ..session });
         }
@@ -227,8 +228,9 @@ fn ask(
     fds: &[BorrowedFd<'_>],
 ) -> Result<(OwnedFd, Vec<OwnedFd>), Error> {
     let link = protocol::connect(&dir.0).map_err(io_error("connect to the pod shim"))?;
-    protocol::send_request(&link, request, fds).map_err(io_error("ask the pod shim"))?;
-    let heard = protocol::receive(&link).map_err(io_error("hear from the pod shim"))?;
+    protocol::send_request(&link, request, fds)
+        .map_err(io_error("send a request to the pod shim"))?;
+    let heard = protocol::receive(&link).map_err(io_error("read from the pod shim"))?;
     match heard {
         Some((Reply::Started { .. } | Reply::Attached, fds)) => {
             unblock(&link).map_err(io_error("pod shim"))?;

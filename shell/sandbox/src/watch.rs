@@ -92,7 +92,7 @@ impl Shared {
                 Ok((events, _)) => events.iter().map(|event| event.data.u64()).collect(),
                 Err(rustix::io::Errno::INTR) => continue,
                 Err(error) => {
-                    tracing::error!(%error, "cannot watch the pod shims any more");
+                    tracing::error!(%error, "failed to watch the pod shims");
                     return;
                 }
             };

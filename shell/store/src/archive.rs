@@ -111,7 +111,10 @@ impl Archive {
                     archive.lock().join(volume, end);
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "history up to here is lost");
+                    tracing::warn!(
+                        %error,
+                        "failed to read the history archive; older history is lost"
+                    );
                     archive.lock().volumes.clear();
                 }
             }
@@ -120,7 +123,11 @@ impl Archive {
         if shelf.volumes.is_empty() || shelf.end < floor {
             if let Some(last) = shelf.volumes.last() {
                 let error = PastError::Damaged { file: last.name(), offset: last.len };
-                tracing::warn!(%error, floor = floor.0, "history up to here is lost");
+                tracing::warn!(
+                    %error,
+                    floor = floor.0,
+                    "the history archive is damaged; older history is lost"
+                );
             }
             *shelf = Shelf { volumes: Vec::new(), end: floor };
         }
@@ -158,7 +165,7 @@ impl Archive {
     /// Zeroes a write that never ended, so that its remains never look valid behind later ones.
     fn cut(&self, volume: &Volume, torn: u64) -> io::Result<()> {
         let (file, offset) = (volume.name(), volume.len);
-        tracing::warn!(file, offset, "cutting off history, which is written again");
+        tracing::warn!(file, offset, "truncating the history archive; the rest will be rewritten");
         let mut file = self.disk.open(&file)?;
         let torn = usize::try_from(torn).map_err(io::Error::other)?;
         file.write_at(offset, &vec![0; torn])?;
@@ -395,7 +402,7 @@ impl Shelf {
         if !self.volumes.is_empty() && volume.after != self.end {
             if let Some(last) = self.volumes.last() {
                 let error = PastError::Damaged { file: last.name(), offset: last.len };
-                tracing::warn!(%error, "history up to here is lost");
+                tracing::warn!(%error, "the history archive is damaged; older history is lost");
             }
             self.volumes.clear();
         }
@@ -526,7 +533,7 @@ impl Reader {
             match item {
                 Item::Mark(mark) => chunk.marks.push(mark),
                 Item::Past(event) => chunk.events.push(event),
-                _ => return Err("a piece of something else".into()),
+                _ => return Err("unexpected item in a history chunk".into()),
             }
             Ok(())
         });

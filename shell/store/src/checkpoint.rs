@@ -168,7 +168,7 @@ pub(crate) fn load(disk: &dyn Disk, index: u64, config: &StoreConfig) -> Result<
     let header = FileHeader::decode(header, Magic::Checkpoint)
         .map_err(|error| OpenError::header(&name, error))?;
     if header.index != index {
-        return Err(damaged(32, "the index is not that of the name"));
+        return Err(damaged(32, "the index does not match the file name"));
     }
     let mut restore = Restore::new();
     for number in 1.. {
@@ -186,7 +186,7 @@ pub(crate) fn load(disk: &dyn Disk, index: u64, config: &StoreConfig) -> Result<
         let term = record.term;
         let keyspace = restore.finish().map_err(|error| damaged(offset, &error.to_string()))?;
         if keyspace.index() != index {
-            return Err(damaged(FILE_HEADER as u64, "the state is not that of the name"));
+            return Err(damaged(FILE_HEADER as u64, "the state does not match the file name"));
         }
         return Ok(Loaded { keyspace, identity: header.identity, term });
     }
@@ -249,9 +249,9 @@ pub(crate) fn read_items(
 ) -> Result<(), String> {
     while let Some((len, rest)) = payload.split_first_chunk::<4>() {
         let len = u32::from_le_bytes(*len) as usize;
-        let (item, rest) = rest.split_at_checked(len).ok_or("an item is cut")?;
+        let (item, rest) = rest.split_at_checked(len).ok_or("an item is truncated")?;
         take(Item::decode(item).map_err(|error| error.to_string())?)?;
         payload = rest;
     }
-    if payload.is_empty() { Ok(()) } else { Err("an item is cut".into()) }
+    if payload.is_empty() { Ok(()) } else { Err("an item is truncated".into()) }
 }

@@ -233,7 +233,7 @@ impl Engine {
                 if let Some(archive) = self.archive.as_ref().filter(|_| starved)
                     && let Err(error) = archive.shed()
                 {
-                    tracing::warn!(%error, "old history could not be removed");
+                    tracing::warn!(%error, "failed to remove old history");
                 }
                 self.refused = self.refused.wrapping_add(1);
                 return Err(self.full());
@@ -399,7 +399,7 @@ impl Engine {
         let (Err(error), Some(archive)) = (result, self.archive.clone()) else {
             return self.hold();
         };
-        tracing::warn!(%error, "history could not be written down");
+        tracing::warn!(%error, "failed to archive history");
         let (bytes, newest) = {
             let keyspace = read_lock(&self.keyspace);
             (keyspace.history_bytes(), keyspace.revision())
@@ -407,9 +407,9 @@ impl Engine {
         let budget = self.config.history_bytes;
         let shed = error.kind() == io::ErrorKind::StorageFull && archive.shed().unwrap_or(false);
         if !shed && bytes > HISTORY_OVERHANG * budget {
-            tracing::warn!(revision = newest.0, "older history is given up");
+            tracing::warn!(revision = newest.0, "discarding older history");
             if let Err(error) = archive.reset(newest) {
-                tracing::warn!(%error, "old history could not be removed");
+                tracing::warn!(%error, "failed to remove old history");
             }
         }
         self.archiving = Archiving::Idle(if shed { 0 } else { bytes + budget / 4 });
@@ -427,7 +427,7 @@ impl Engine {
             // Its index is not one of this log, whose owner has to know of it first.
             Ok(index) if self.log.magic == Magic::GroupLog => self.saved = Some(index),
             Ok(index) => self.retire(index, index, |_| false),
-            Err(error) => tracing::warn!(%error, "no checkpoint could be written"),
+            Err(error) => tracing::warn!(%error, "failed to write a checkpoint"),
         }
     }
 
@@ -511,7 +511,7 @@ impl Engine {
 
     /// Takes no more writes.
     pub(crate) fn give_up(&self, why: String) -> StoreError {
-        tracing::error!(why, "the store takes no more writes");
+        tracing::error!(why, "the store failed and rejects all writes");
         StoreError::Failed(self.failed.get_or_init(|| why.into()).clone())
     }
 }

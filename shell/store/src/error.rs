@@ -173,8 +173,8 @@ impl fmt::Display for OpenError {
             Self::Unusable(why) => f.write_str(why),
             Self::TooLarge { file, budget } => write!(
                 f,
-                "{file} needs more than the {budget} bytes of memory that state and history may \
-                 have: start it with a larger budget; only then can it be made smaller"
+                "{file} needs more than the memory budget of {budget} bytes for state and \
+                 history: start it with a larger budget, then reduce its size"
             ),
             Self::Io { file, source } => write!(f, "{file}: {source}"),
         }
@@ -209,8 +209,8 @@ impl fmt::Display for StoreError {
             Self::Group(why) => f.write_str(why),
             Self::Encryption(why) => write!(f, "encryption at rest: {why}"),
             Self::Etcd(why) => write!(f, "etcd: {why}"),
-            Self::Unreachable(why) => write!(f, "etcd cannot be reached: {why}"),
-            Self::Unknown(why) => write!(f, "nobody knows whether it was written: {why}"),
+            Self::Unreachable(why) => write!(f, "etcd is unreachable: {why}"),
+            Self::Unknown(why) => write!(f, "the outcome of the write is unknown: {why}"),
         }
     }
 }
@@ -227,8 +227,10 @@ impl std::error::Error for StoreError {
 impl fmt::Display for BackupError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::NoSum => f.write_str("it does not end with a sha256: it is cut, or no snapshot"),
-            Self::Sum => f.write_str("its sha256 is wrong: it is damaged"),
+            Self::NoSum => {
+                f.write_str("the file has no sha256 trailer: it is truncated, or not a snapshot")
+            }
+            Self::Sum => f.write_str("sha256 mismatch: the file is damaged"),
             Self::Content(error) => error.fmt(f),
         }
     }
@@ -239,11 +241,11 @@ impl std::error::Error for BackupError {}
 impl fmt::Display for RestoreError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::NotEmpty => f.write_str("there is a store already, or part of one"),
+            Self::NotEmpty => f.write_str("a complete or partial store already exists"),
             Self::Items(error) => error.fmt(f),
             Self::Io(error) => error.fmt(f),
-            Self::Open(error) => write!(f, "what was written cannot be opened: {error}"),
-            Self::Differs => f.write_str("what was written does not read as it was meant"),
+            Self::Open(error) => write!(f, "failed to open the restored store: {error}"),
+            Self::Differs => f.write_str("the restored store does not match the snapshot"),
         }
     }
 }

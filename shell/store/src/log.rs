@@ -220,7 +220,7 @@ impl Log {
         match result {
             Ok(segment) => self.spare = Spare::Ready(segment),
             Err(error) => {
-                tracing::warn!(%error, "the log's next segment is not made ahead");
+                tracing::warn!(%error, "failed to preallocate the next log segment");
                 self.spare = Spare::Refused;
             }
         }

@@ -84,12 +84,13 @@ impl FileHeader {
     }
 
     pub(crate) fn decode(bytes: &[u8], magic: Magic) -> Result<Self, HeaderError> {
-        let bytes = bytes.get(..FILE_HEADER).ok_or(HeaderError::Damaged("the header is cut"))?;
+        let bytes =
+            bytes.get(..FILE_HEADER).ok_or(HeaderError::Damaged("the header is truncated"))?;
         if &bytes[..8] != magic.bytes() {
             let is_of = |magic: Magic| &bytes[..8] == magic.bytes();
             return Err(HeaderError::Damaged(match () {
-                () if is_of(Magic::GroupLog) => "a group's member wrote it",
-                () if is_of(Magic::Witness) => "a witness wrote it",
+                () if is_of(Magic::GroupLog) => "it was written by a member of a replicated store",
+                () if is_of(Magic::Witness) => "it was written by a witness",
                 () => "the magic number is wrong",
             }));
         }

@@ -104,7 +104,7 @@ pub(crate) fn read(
     })?;
     let (newest, floor) = (keyspace.revision(), keyspace.floor());
     if let Some(archive) = archive.as_ref().filter(|archive| archive.end() > newest) {
-        tracing::warn!("the archive knows of changes that never were: it begins anew");
+        tracing::warn!("history archive is ahead of the log; discarding it");
         archive.reset(floor).map_err(io_error("the archive"))?;
     }
     let end = Some(LogEnd { records, segments: files.segments, end });
@@ -166,7 +166,7 @@ pub(crate) fn survey(disk: &dyn Disk) -> io::Result<Files> {
 pub(crate) fn clean(log: &Log, leftovers: &[String]) {
     for name in leftovers {
         if let Err(error) = log.disk.remove(name) {
-            tracing::warn!(name, %error, "a leftover could not be removed");
+            tracing::warn!(name, %error, "failed to remove a leftover file");
         }
     }
 }
@@ -225,7 +225,7 @@ impl Replay {
                 Ok(loaded) => return Ok(Self::at(Some(loaded))),
                 Err(error @ OpenError::TooLarge { .. }) => return Err(error),
                 Err(error) => {
-                    tracing::warn!(%error, "a checkpoint is not usable");
+                    tracing::warn!(%error, "skipping an unusable checkpoint");
                     refused.get_or_insert(error);
                 }
             }
@@ -338,7 +338,7 @@ impl Records {
         let header = FileHeader::decode(bytes, self.magic)
             .map_err(|error| OpenError::header(name, error))?;
         if header.index != first {
-            return Err(OpenError::corrupt(name, 32, "the index is not that of the name"));
+            return Err(OpenError::corrupt(name, 32, "the index does not match the file name"));
         }
         if *self.identity.get_or_insert(header.identity) != header.identity {
             return Err(OpenError::corrupt(name, 16, "another cluster or member wrote this file"));
@@ -355,7 +355,7 @@ impl LogEnd {
         let open = || {
             let mut file = disk.open(&name)?;
             if end.torn == Torn::Yes {
-                tracing::warn!(name, offset = end.offset, "cutting off a write that never ended");
+                tracing::warn!(name, offset = end.offset, "truncating an incomplete write");
                 let rest = usize::try_from(file.len()?).map_err(io::Error::other)? - end.offset;
                 file.write_at(end.offset as u64, &vec![0; rest])?;
                 file.sync_data()?;
@@ -386,7 +386,7 @@ fn judge_tail(tail: &[u8], expected: u64, place: Place) -> Result<Torn, &'static
     let damaged =
         (8..tail.len()).step_by(8).any(|at| Record::decode(&tail[at..]).is_some_and(proof));
     if damaged || place == Place::Inner {
-        return Err("the record here is broken, but was acknowledged");
+        return Err("an acknowledged record is damaged");
     }
     Ok(Torn::Yes)
 }

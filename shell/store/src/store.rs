@@ -131,7 +131,7 @@ impl Store {
         write_lock(&keyspace).renew_all(clock.now());
         let identity = engine.identity();
         let (revision, index) = (engine.revision(), read_lock(&keyspace).index());
-        tracing::info!(revision = revision.0, index, "the store is open");
+        tracing::info!(revision = revision.0, index, "opened the store");
         let (archive, usage) = (engine.archive(), Arc::<Usage>::default());
         let failure = engine.failure();
         let now = clock.now();
@@ -308,7 +308,7 @@ impl Store {
                     other => unreachable!("a question about the group was answered {other:?}"),
                 }
             }
-            _ => Err(StoreError::Group("this store is no member of a group".into())),
+            _ => Err(StoreError::Group("this store is not replicated".into())),
         }
     }
 
@@ -324,14 +324,14 @@ impl Store {
                 let shared = log.ask(group::Input::Promote).await?;
                 log.ask(group::Input::Fresh).await.map(|()| shared)
             }
-            _ => Err(StoreError::Group("this store is no member of a group".into())),
+            _ => Err(StoreError::Group("this store is not replicated".into())),
         }
     }
 
     async fn see_to(&self, question: Question) -> Result<(), StoreError> {
         match &self.shared.backend {
             Backend::Log(log) if log.group.is_some() => log.see_to(question).await,
-            _ => Err(StoreError::Group("this store is no member of a group".into())),
+            _ => Err(StoreError::Group("this store is not replicated".into())),
         }
     }
 

@@ -174,7 +174,7 @@ impl fmt::Debug for Desk {
 /// Does something that must not be left half done.
 fn or_abort<R>(work: impl FnOnce() -> R) -> R {
     catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|_| {
-        tracing::error!("the log writer panicked: aborting, the log has the truth");
+        tracing::error!("the log writer panicked; aborting, a restart recovers from the log");
         process::abort();
     })
 }
@@ -282,7 +282,7 @@ impl Writer {
             end(&mut self.engine);
         }
         if let Err(error) = self.engine.seal() {
-            tracing::warn!(%error, "the log is closed without its mark");
+            tracing::warn!(%error, "failed to seal the log on close");
         }
         drop(self);
         // The one who asked may have left.
@@ -385,11 +385,11 @@ impl Writer {
         let (dir, is_member) = (self.engine.disk().path().display(), self.group.is_some());
         match (was_full, found) {
             (false, false) if is_member => tracing::error!(
-                "no space left on {dir}: this member stops until there is room, and the others go \
-                 on without it"
+                "no space left on {dir}: this member pauses until space is freed, and the \
+                 others continue without it"
             ),
-            (false, false) => tracing::error!("no space left on {dir}: nothing is written"),
-            (true, true) => tracing::info!("{dir} has room again: writes go on"),
+            (false, false) => tracing::error!("no space left on {dir}: writes are rejected"),
+            (true, true) => tracing::info!("{dir} has free space again: writes resume"),
             _ => {}
         }
     }
@@ -420,7 +420,7 @@ impl Writer {
                 self.compactor.done(now, revision);
                 tracing::info!(revision = revision.0, "compacted");
             }
-            Err(error) => tracing::warn!(%error, "compaction has to wait"),
+            Err(error) => tracing::warn!(%error, "failed to compact; will retry"),
         }
     }
 
@@ -450,7 +450,7 @@ impl Writer {
         for chunk in ended.chunks(EXPIRY_BATCH) {
             let entries: Vec<Entry> = chunk.iter().copied().map(revoke).collect();
             if let Err(error) = self.log(entries) {
-                tracing::error!(%error, "ended leases could not be revoked");
+                tracing::error!(%error, "failed to revoke expired leases");
                 self.retry_at = now + EXPIRY_RETRY;
                 return;
             }

@@ -97,10 +97,7 @@ fn the_error_names_file_and_offset() {
     let error = open(&disk).unwrap_err().to_string();
     assert_eq!(
         error,
-        format!(
-            "{name} is damaged at offset 64: {}",
-            "the record here is broken, but was acknowledged"
-        )
+        format!("{name} is damaged at offset 64: {}", "an acknowledged record is damaged")
     );
 }
 

@@ -76,7 +76,7 @@ where
                 let socket = WebSocketStream::from_raw_socket(io, Role::Server, None).await;
                 serve(protocol, socket).await;
             }
-            Err(error) => debug!(%error, "a connection was not upgraded"),
+            Err(error) => debug!(%error, "failed to upgrade a connection"),
         }
     });
     answer
@@ -104,7 +104,7 @@ fn agree<P: Copy>(
     if !wanted.eq_ignore_ascii_case("websocket") {
         let text = match wanted {
             "" => "Upgrade request required".to_owned(),
-            other => format!("upgrading to {other} is not served: ask for a WebSocket"),
+            other => format!("upgrading to {other} is not supported: use a WebSocket"),
         };
         return Err(text);
     }

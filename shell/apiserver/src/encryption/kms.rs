@@ -181,7 +181,7 @@ impl Service {
         match self.renew().await {
             Ok(()) => WELL,
             Err(why) => {
-                warn!(provider = self.client.name, %why, "a key management service is not well");
+                warn!(provider = self.client.name, %why, "KMS provider is unhealthy");
                 UNWELL
             }
         }
@@ -206,7 +206,7 @@ impl Service {
         let EncryptResponse { ciphertext, key_id, annotations } =
             self.client.call("Encrypt", request).await?;
         if ciphertext.is_empty() || ciphertext.len() > 1024 || key_id.is_empty() {
-            return Err("it has encrypted nothing that can be stored".to_owned());
+            return Err("the KMS plugin returned an invalid ciphertext or key ID".to_owned());
         }
         let object = EncryptedObject {
             encrypted_data: Vec::new(),
@@ -305,7 +305,7 @@ impl Client {
             answer.map(tonic::Response::into_inner).map_err(|status| status.to_string())
         };
         let answer = tokio::time::timeout(self.timeout, exchange).await;
-        answer.unwrap_or_else(|_| Err(format!("{method}: no answer in time")))
+        answer.unwrap_or_else(|_| Err(format!("{method}: timed out")))
     }
 }
 

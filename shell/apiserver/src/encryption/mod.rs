@@ -156,7 +156,9 @@ impl Encryption {
         }
         match self.text(&kv.key, &kv.value) {
             Ok(text) => kv.value = text,
-            Err(why) => warn!(key = %kv.key.escape_ascii(), %why, "a value is not decrypted"),
+            Err(why) => {
+                warn!(key = %kv.key.escape_ascii(), %why, "failed to decrypt a stored value")
+            }
         }
     }
 
@@ -227,17 +229,21 @@ async fn follow(encryption: std::sync::Weak<Encryption>, file: PathBuf) {
         let usable = read.and_then(|providers| {
             let unwell = providers.services.iter().find(|(_, service)| !service.is_ready());
             match unwell {
-                Some((kms, _)) => Err(format!("{:?} does not encrypt yet", kms.name)),
+                Some((kms, _)) => Err(format!("KMS provider {:?} is not ready", kms.name)),
                 None => Ok(providers),
             }
         });
         match usable {
             Ok(providers) => {
                 encryption.current.store(Arc::new(providers));
-                info!(file = %file.display(), "another encryption configuration holds");
+                info!(file = %file.display(), "reloaded the encryption configuration");
             }
             Err(why) if text != refused => {
-                warn!(file = %file.display(), %why, "the encryption configuration stays as it was");
+                warn!(
+                    file = %file.display(),
+                    %why,
+                    "failed to reload the encryption configuration; keeping the previous one"
+                );
                 refused = text;
             }
             Err(_) => {}

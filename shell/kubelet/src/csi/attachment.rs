@@ -33,7 +33,7 @@ pub(crate) async fn adopt(node: &Node, live: &Value) -> Result<(), ClientError> 
             }
         }
         Err(why) => {
-            warn!(why, "volumes may be mounted that nobody knows of: they stay attached");
+            warn!(why, "failed to reconstruct mounted volumes; leaving them attached");
             // For no Pod that could let go of them.
             in_use.extend(told(live).map(|name| (name.to_owned(), [String::new()].into())));
         }
@@ -61,7 +61,7 @@ pub(crate) async fn correct(node: &Node, live: &Value) {
     if !told(live).eq(in_use.keys().map(String::as_str))
         && let Err(error) = tell(node, &in_use).await
     {
-        warn!(%error, "the Node's status does not say which volumes are in use");
+        warn!(%error, "failed to update the Node's volumesInUse");
     }
 }
 

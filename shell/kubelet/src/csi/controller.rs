@@ -30,7 +30,7 @@ pub(crate) async fn call(
     let message = match tokio::time::timeout(ARRIVES, message).await {
         Ok(Ok(message)) => message.to_bytes(),
         Ok(Err(error)) => return answer(400, error.to_string()),
-        Err(_) => return answer(408, "the message did not arrive in time"),
+        Err(_) => return answer(408, "timed out reading the request"),
     };
     match driver.call(method, &message).await {
         Ok(message) => typed(JSON, answer(200, message.to_string())),

@@ -37,7 +37,7 @@ impl VolumeMounter {
             return false;
         }
         if let Err(why) = self.expand().await {
-            warn!(volume = self.volume.spec_name, why, "a volume does not become larger yet");
+            warn!(volume = self.volume.spec_name, why, "failed to expand a volume; will retry");
         }
         !self.growth.is_over
     }

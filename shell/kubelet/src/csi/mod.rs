@@ -61,7 +61,7 @@ pub(crate) async fn serve(node: Arc<Node>) {
     let folder = node.config.pods_dir.join("plugins_registry");
     let watch = async {
         if let Err(error) = plugins::run(folder, drivers, send).await {
-            warn!(%error, "no more drivers can register on this node");
+            warn!(%error, "CSI plugin registration stopped");
         }
     };
     tokio::join!(watch, registration::tell(node.clone(), announcements));

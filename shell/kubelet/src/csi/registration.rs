@@ -61,7 +61,7 @@ pub(crate) async fn tell(node: Arc<Node>, mut announcements: mpsc::Receiver<Anno
             TellError::Collision(why) => format!("error updating Node object: {why}"),
         });
         if let Err(error) = &told {
-            warn!(driver, error, "the cluster has not heard of a CSI driver");
+            warn!(driver, error, "failed to publish a CSI driver's node information");
         }
         done.send(told).ok();
     }

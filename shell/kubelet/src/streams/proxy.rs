@@ -49,7 +49,7 @@ async fn join(client: OnUpgrade, server: OnUpgrade, is_websocket: bool) {
         Ok((client, server)) => {
             copy_both(TokioIo::new(client), TokioIo::new(server), is_websocket).await;
         }
-        Err(error) => debug!(%error, "a connection was not upgraded"),
+        Err(error) => debug!(%error, "failed to upgrade a connection"),
     }
 }
 
@@ -78,7 +78,7 @@ async fn copy_both(
     };
     tokio::select! {
         () = upwards => {}
-        Err(error) = downwards => debug!(%error, "a session was cut"),
+        Err(error) = downwards => debug!(%error, "streaming session was interrupted"),
     }
 }
 

@@ -95,7 +95,7 @@ pub(crate) async fn serve(inner: Arc<Inner>, listener: TcpListener) {
             Ok((stream, _)) => drop(connections.spawn(connection(inner.clone(), stream))),
             Err(error) => {
                 // Out of descriptors, most likely: connections have to end first.
-                warn!(%error, "accepting a connection failed");
+                warn!(%error, "failed to accept a connection");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }
         }

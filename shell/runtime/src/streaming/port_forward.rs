@@ -161,7 +161,7 @@ pub(super) fn forward(
         return spdy_clients::upgrade(request, &[("portforward.k8s.io", ()), ("", ())], serve);
     }
     upgrade(request, &PROTOCOLS, move |sharing, socket| {
-        debug!(sandbox, "ports are forwarded");
+        debug!(sandbox, "started port forwarding");
         serve(inner, sandbox, ports, sharing, socket)
     })
 }
@@ -183,7 +183,7 @@ async fn serve(
         Sharing::Channels => by_channels(&mut forwards, &ports, source).await,
     };
     if let Err(error) = ended {
-        debug!(%error, "a client forwards no more");
+        debug!(%error, "port forwarding client disconnected");
     }
     forwards.sink.lock().await.send(Message::Close(None)).await.ok();
 }

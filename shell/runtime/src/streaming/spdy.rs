@@ -159,9 +159,9 @@ impl std::error::Error for SpdyError {}
 impl fmt::Display for SpdyError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Version => "this is not SPDY/3",
+            Self::Version => "unsupported protocol: expected SPDY/3",
             Self::TooLong => "a SPDY frame is too long",
-            Self::Broken => "a SPDY frame is broken",
+            Self::Broken => "a SPDY frame is malformed",
         })
     }
 }

@@ -70,7 +70,7 @@ pub(super) fn upgrade<P: Copy + Send + 'static, F: Future<Output = ()> + Send>(
     tokio::spawn(async move {
         match upgrading.await {
             Ok(upgraded) => serve(version, Box::new(TokioIo::new(upgraded))).await,
-            Err(error) => debug!(%error, "a connection was not upgraded"),
+            Err(error) => debug!(%error, "failed to upgrade a connection"),
         }
     });
     answer

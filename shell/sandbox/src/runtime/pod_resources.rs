@@ -42,7 +42,8 @@ impl Runtime {
         if limit > 0
             && hierarchies.memory_limit(group).is_none_or(|now| limit.saturating_add(SHIM) < now)
         {
-            let usage = hierarchies.usage(group).map_err(io_error("read what the Pod uses"))?;
+            let usage =
+                hierarchies.usage(group).map_err(io_error("read the Pod's resource usage"))?;
             let usage = usage.1.usage_bytes;
             if usage >= limit.unsigned_abs() {
                 return Err(Error::Invalid(format!(
@@ -90,6 +91,6 @@ impl Inner {
             memory_swap_limit_in_bytes: limit,
             ..LinuxContainerResources::default()
         };
-        self.hierarchies.update(&group, &resources).map_err(io_error("bound the Pod's memory"))
+        self.hierarchies.update(&group, &resources).map_err(io_error("limit the Pod's memory"))
     }
 }

@@ -15,7 +15,10 @@ impl Runtime {
         let container = state.containers.get(id).ok_or_else(|| not_found("container", id))?;
         let cgroup = container.record.spec.cgroup.clone();
         drop(state);
-        self.inner.hierarchies.usage(&cgroup).map_err(io_error("read what it uses"))
+        self.inner
+            .hierarchies
+            .usage(&cgroup)
+            .map_err(io_error("read the container's resource usage"))
     }
 
     /// What the Pod of a sandbox uses: processors, memory, and how many processes.
@@ -31,6 +34,6 @@ impl Runtime {
         let usage = hierarchies
             .usage(&group)
             .and_then(|(cpu, memory)| Ok((cpu, memory, hierarchies.process_count(&group)?)));
-        usage.map_err(io_error("read what the Pod uses"))
+        usage.map_err(io_error("read the Pod's resource usage"))
     }
 }

@@ -173,7 +173,7 @@ fn enter(task: &Task<'_>) -> Result<(), Failure> {
 fn join(task: &Task<'_>) -> Result<(), Failure> {
     if let Some(processes) = &task.processes {
         sys::setns(processes.member, libc::CLONE_NEWPID)
-            .doing(|| "join the process namespace".into())?;
+            .doing(|| "join the PID namespace".into())?;
     }
     let Some(users) = task.users else { return Ok(()) };
     sys::setns(users.namespace, libc::CLONE_NEWUSER).doing(|| "join the user namespace".into())?;
@@ -214,7 +214,7 @@ fn succeed(socket: &OwnedFd) -> Result<(), Failure> {
 fn die_with_the_shim(socket: &OwnedFd) -> Result<(), Failure> {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
     sys::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL as u64, 0)
-        .doing(|| "die with the shim".into())?;
+        .doing(|| "set the parent-death signal".into())?;
     let mut fds = [PollFd::new(socket, PollFlags::empty())];
     let _ = poll(&mut fds, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }));
     if fds[0].revents().contains(PollFlags::HUP) {
@@ -272,7 +272,7 @@ fn open_terminal(socket: &OwnedFd) -> Result<[OwnedFd; 3], Failure> {
         let file = open_own("/dev/ptmx", flags)?;
         let found = rustix::fs::fstat(&file)?;
         if found.st_rdev != rustix::fs::makedev(5, 2) {
-            return Err(std::io::Error::other("/dev/ptmx is no multiplexer of terminals"));
+            return Err(std::io::Error::other("/dev/ptmx is not the pseudoterminal multiplexer"));
         }
         rustix::io::ioctl_fionbio(&file, false)?;
         grantpt(&file)?;
@@ -289,9 +289,8 @@ fn open_terminal(socket: &OwnedFd) -> Result<[OwnedFd; 3], Failure> {
 fn lead_session(stdio: Stdio) -> Result<(), Failure> {
     rustix::process::setsid().doing(|| "new session".into())?;
     match stdio {
-        Stdio::Terminal => {
-            sys::control_terminal(std::io::stdin().as_fd()).doing(|| "take the terminal".into())
-        }
+        Stdio::Terminal => sys::control_terminal(std::io::stdin().as_fd())
+            .doing(|| "set the controlling terminal".into()),
         Stdio::Pipes | Stdio::PipesWithInput => Ok(()),
     }
 }

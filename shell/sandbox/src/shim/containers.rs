@@ -116,7 +116,7 @@ fn pipes(stdio: Stdio) -> std::io::Result<Pipes> {
 impl Shim {
     pub(super) fn start_container(&mut self, client: ClientId, id: &str) {
         if self.containers.contains_key(id) {
-            let why = format!("container {id} runs already");
+            let why = format!("container {id} is already running");
             return self.tell(client, &Reply::Refused { why });
         }
         if let Err(message) = self.fork_container(client, id) {
@@ -193,7 +193,7 @@ impl Shim {
         let (process, proc) = match spec.pid {
             NamespaceMode::Container | NamespaceMode::Node => return Ok(None),
             NamespaceMode::Pod => {
-                let init = self.init.as_ref().ok_or("the Pod shares no processes")?;
+                let init = self.init.as_ref().ok_or("the Pod has no shared PID namespace")?;
                 (init, Some(self.dir.proc()))
             }
             NamespaceMode::Target => (&self.running(&spec.pid_target)?.process, None),
@@ -204,7 +204,7 @@ impl Shim {
     /// A container that others may enter: while one starts, its mounts may still be the node's.
     fn running(&self, id: &str) -> Result<&Container, Failure> {
         let running = self.containers.get(id).filter(|container| container.setup.is_none());
-        running.ok_or_else(|| format!("container {id} does not run"))
+        running.ok_or_else(|| format!("container {id} is not running"))
     }
 
     fn users_of(&self, spec: &ContainerSpec) -> Option<Users<'_>> {

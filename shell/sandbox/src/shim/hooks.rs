@@ -60,7 +60,7 @@ fn run_one(hook: &Hook, state: &str) -> Result<(), Failure> {
     if !ends_within(&child, hook.timeout.unwrap_or(TIMEOUT))? {
         let _ = child.kill();
         let _ = child.wait();
-        return Err("it has taken too long".into());
+        return Err("timed out".into());
     }
     let status = child.wait().doing(|| "wait".into())?;
     if status.success() {

@@ -120,7 +120,7 @@ fn start(dir: SandboxDir, agent: &str) -> Result<Shim, Failure> {
     sys::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL as u64, 0).doing(|| "prctl".into())?;
     let parent = rustix::process::getppid().map_or(0, |pid| pid.as_raw_nonzero().get());
     if parent.to_string() != agent {
-        return Err("the agent is gone".into());
+        return Err("the kubelet disconnected".into());
     }
     // Nobody who sees one of this process's children before it is a program looks into it.
     sys::prctl(libc::PR_SET_DUMPABLE, 0, 0).doing(|| "prctl".into())?;
@@ -128,7 +128,7 @@ fn start(dir: SandboxDir, agent: &str) -> Result<Shim, Failure> {
     sys::prctl(libc::PR_SET_NAME, c"knarr-shim".as_ptr() as u64, 0).doing(|| "prctl".into())?;
     rustix::process::setsid().doing(|| "new session".into())?;
     let record: SandboxRecord = state::read(&dir.record()).doing(|| "read sandbox.json".into())?;
-    let hierarchies = Hierarchies::detect().doing(|| "find the control groups".into())?;
+    let hierarchies = Hierarchies::detect().doing(|| "find the cgroup hierarchy".into())?;
     let spec = &record.spec;
     let own = i32::try_from(std::process::id()).expect("process ids are 31 bits");
     hierarchies
@@ -268,7 +268,7 @@ impl Shim {
             self.tell(client, &Reply::Done);
             self.ending = true;
         } else {
-            let why = "containers still run".to_string();
+            let why = "containers are still running".to_string();
             self.tell(client, &Reply::Refused { why });
         }
     }

@@ -112,7 +112,7 @@ fn set_sysctl(path: &str, value: &str) -> std::io::Result<()> {
     let limit = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
     let file = beneath::resolve(&all, path, OFlags::WRONLY | OFlags::CLOEXEC, limit)?;
     if !rootfs::is_on_proc(&file)? {
-        return Err(std::io::Error::other("no kernel parameter"));
+        return Err(std::io::Error::other("not a sysctl"));
     }
     std::io::Write::write_all(&mut fs::File::from(file), value.as_bytes())
 }
@@ -125,7 +125,7 @@ fn set_sysctl(path: &str, value: &str) -> std::io::Result<()> {
 pub(super) fn start_init(proc: &Path) -> Result<Forked, Failure> {
     fs::create_dir_all(proc).doing(|| "make proc".into())?;
     let (ours, theirs) = protocol::pair().doing(|| "socket".into())?;
-    if let Some(forked) = sys::fork(sys::NEWPID).doing(|| "new process namespace".into())? {
+    if let Some(forked) = sys::fork(sys::NEWPID).doing(|| "new PID namespace".into())? {
         drop(theirs);
         // Its end of the socket is closed when it is ready.
         return match protocol::receive::<Failure>(&ours) {

@@ -130,7 +130,7 @@ fn null_device() -> Result<OwnedFd, Failure> {
     let is_device = FileType::from_raw_mode(found.st_mode) == FileType::CharacterDevice;
     match is_device && found.st_rdev == rustix::fs::makedev(1, 3) {
         true => Ok(null),
-        false => Err("the node's /dev/null is none".into()),
+        false => Err("the node's /dev/null is not the null device".into()),
     }
 }
 
@@ -233,7 +233,7 @@ fn mount_overlay(
     let upper = dir.0.join("upper");
     if let Some(Users { range, .. }) = users {
         let root = Some(range.first);
-        std::os::unix::fs::chown(&upper, root, root).doing(|| "own the root".into())?;
+        std::os::unix::fs::chown(&upper, root, root).doing(|| "chown the root".into())?;
     }
     let layers = own_layers(&dir.0.join("layer"), rootfs, users)?;
     let overlay = Overlay { lower: &layers, writable: Some(&dir.0), label };
@@ -576,7 +576,7 @@ impl Root<'_> {
         rustix::process::fchdir(&self.dir).doing(|| "enter the root".into())?;
         rustix::process::pivot_root(".", ".").doing(|| "change the root".into())?;
         rustix::mount::unmount(".", rustix::mount::UnmountFlags::DETACH)
-            .doing(|| "let go of the old root".into())?;
+            .doing(|| "unmount the old root".into())?;
         rustix::process::chdir("/").doing(|| "enter the root".into())
     }
 }

@@ -63,7 +63,7 @@ pub(crate) async fn run(link: Link, every: Duration) {
     loop {
         sleep(every).await;
         if let Err(error) = take(&link, &mut turn).await {
-            tracing::warn!(%error, "etcd was not compacted");
+            tracing::warn!(%error, "failed to compact etcd");
         }
     }
 }
@@ -74,7 +74,7 @@ async fn take(link: &Link, turn: &mut Turn) -> Result<(), StoreError> {
     *turn = next;
     let Some(revision) = compact else { return Ok(()) };
     link.compact(revision).await?;
-    tracing::info!(revision = revision.0, "etcd is compacted");
+    tracing::info!(revision = revision.0, "compacted etcd");
     Ok(())
 }
 

@@ -92,16 +92,16 @@ impl Mirror {
                 }
                 End::Broken(why) => why,
                 End::Foreign(theirs) if foreign < peers.count() => {
-                    format!("it is of cluster {theirs:x}, not {:x}", self.cluster)
+                    format!("the member belongs to cluster {theirs:x}, not {:x}", self.cluster)
                 }
                 End::Foreign(_) | End::RolledBack if self.has_state().await => return,
                 // Following an empty etcd would stop every Pod.
                 End::Foreign(_) | End::RolledBack => {
                     sleep(ANSWER).await;
-                    "it has lost the cluster's state: restore it from a snapshot".to_owned()
+                    "etcd has lost the cluster's state: restore it from a snapshot".to_owned()
                 }
             };
-            tracing::warn!(member = %name, %why, "etcd's watch ended; going on elsewhere");
+            tracing::warn!(member = %name, %why, "etcd watch ended; trying another member");
             peers.leave(turn);
             failed = if *self.announce.borrow() == before { failed + 1 } else { 1 };
             if failed >= peers.count() {
@@ -137,18 +137,18 @@ impl Mirror {
         };
         let opened = tokio::select! {
             opened = timeout(peers.answer_within() * 5, checked) => opened,
-            () = &mut left => return End::Broken("it did not answer somebody".to_owned()),
+            () = &mut left => return End::Broken("a request went unanswered".to_owned()),
         };
         let mut answers = match opened {
             Ok(Ok(answers)) => answers,
             Ok(Err(end)) => return end,
-            Err(_) => return End::Broken("no answer in time".to_owned()),
+            Err(_) => return End::Broken("request timed out".to_owned()),
         };
         let mut pieces = Vec::new();
         loop {
             let answer = tokio::select! {
                 answer = answers.message() => answer,
-                () = &mut left => return End::Broken("it did not answer somebody".to_owned()),
+                () = &mut left => return End::Broken("a request went unanswered".to_owned()),
             };
             let end = match answer {
                 Ok(Some(answer)) => self.take(answer, &mut pieces),
@@ -247,11 +247,11 @@ impl Mirror {
 
     /// Loads everything anew. Watchers that have not seen what was missed are told that it is gone.
     async fn reload(&mut self) {
-        tracing::warn!("etcd no longer has what the mirror lacks: loading everything anew");
+        tracing::warn!("etcd has compacted revisions that the mirror needs; reloading all keys");
         let fresh = loop {
             match load(&self.link).await {
                 Ok(loaded) => break loaded,
-                Err(error) => tracing::warn!(%error, "etcd cannot be loaded; trying again"),
+                Err(error) => tracing::warn!(%error, "failed to load keys from etcd; will retry"),
             }
             sleep(ANSWER / 10).await;
         };

@@ -97,7 +97,7 @@ impl External {
         let mirror::Loaded { keyspace, header, anchor } = mirror::load(&link).await?;
         let is_limited = link.is_limited().await?;
         let (revision, keys) = (keyspace.revision(), keyspace.held_keys());
-        tracing::info!(revision = revision.0, keys, "etcd is loaded");
+        tracing::info!(revision = revision.0, keys, "loaded keys from etcd");
         let (announce, durable) = watch::channel(revision);
         let keyspace = Arc::new(RwLock::new(keyspace));
         let hub = Arc::<Hub>::default();
@@ -161,7 +161,7 @@ impl External {
                 Ok(Ok(_)) => return Ok(()),
                 Ok(Err(_)) => return Err(StoreError::Closed),
                 Err(_) if Instant::now() >= deadline => {
-                    let why = format!("etcd's watch has not brought revision {}", revision.0);
+                    let why = format!("the etcd watch has not reached revision {}", revision.0);
                     return Err(StoreError::Unreachable(why.into()));
                 }
                 Err(_) => self.link.peers.leave(turn),
@@ -216,7 +216,7 @@ impl External {
             | Command::Under { .. }
             | Command::Time { .. }
             | Command::Advance { .. } => {
-                let why = "etcd keeps its own users, settings and times";
+                let why = "this command is not supported with an external etcd";
                 return Err(StoreError::Etcd(why.into()));
             }
         };

@@ -61,7 +61,7 @@ impl Peers {
         let member = |name: &String| Ok((name.clone(), Mutex::new(channel(name, tls, ANSWER)?)));
         let list = endpoints.iter().map(member).collect::<Result<Vec<_>, String>>()?;
         if list.is_empty() {
-            return Err("no etcd server is named".to_owned());
+            return Err("no etcd server is configured".to_owned());
         }
         let (turn, answer_within) = (watch::Sender::new(0), Mutex::new(ANSWER));
         Ok(Self { list, tls: tls.clone(), turn, answer_within })
@@ -107,7 +107,12 @@ impl Peers {
         }
         match channel(name, &self.tls, timeout) {
             Ok(new) => *lock(old) = new,
-            Err(why) => tracing::warn!(%why, "the certificates stay as they were"),
+            Err(why) => {
+                tracing::warn!(
+                    %why,
+                    "failed to reload the etcd client certificates; keeping the previous ones"
+                )
+            }
         }
     }
 
@@ -141,7 +146,7 @@ impl Peers {
                 Repeat::Large => deadline.min(start + LARGE),
                 Repeat::Undone => deadline,
             };
-            let late = |_| Err(Status::new(Code::DeadlineExceeded, "no answer in time"));
+            let late = |_| Err(Status::new(Code::DeadlineExceeded, "request timed out"));
             let answer = timeout_at(limit, call(channel)).await.unwrap_or_else(late);
             let status = match answer {
                 Ok(response) => {
@@ -162,7 +167,7 @@ impl Peers {
             }
             self.leave(turn);
             let why: Arc<str> = format!("{name}: {}", chain(&status)).into();
-            tracing::debug!(%why, "etcd did not answer");
+            tracing::debug!(%why, "etcd request failed");
             if failure == Failure::Unknown && repeat == Repeat::Undone {
                 return Err(StoreError::Unknown(why));
             }

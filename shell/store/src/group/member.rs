@@ -194,7 +194,9 @@ impl Member {
     /// Takes a frame of another member.
     pub(super) fn hear(&mut self, now: u64, from: MemberId, frame: Frame, engine: &Engine) {
         if frame.sender().is_some_and(|sender| sender != from) {
-            return tracing::warn!("member {from:x} speaks for another one");
+            return tracing::warn!(
+                "ignoring a message from member {from:x} with another sender ID"
+            );
         }
         match frame {
             Frame::Raft(message) => {
@@ -315,7 +317,7 @@ impl Member {
         if let Body::Snapshot(piece) = &mut message.body
             && let Err(error) = self.snapshots.read(now, engine, to, piece)
         {
-            tracing::info!(%error, "the checkpoint that member {to:x} is sent is gone");
+            tracing::info!(%error, "failed to read the checkpoint being sent to member {to:x}");
             return self.raft.snapshot_gone(to);
         }
         self.network.send(to, Frame::Raft(message).encode());
@@ -386,7 +388,7 @@ impl Member {
         engine.write([&Record::Received(snapshot).encode()[..]].into_iter())?;
         done.has_applied = true;
         for waiting in self.commands.passed_over() {
-            let why = "this member was sent a state that may have it".into();
+            let why = "this member installed a snapshot that may include the write".into();
             done.answer(waiting, Err(StoreError::Unknown(why)));
         }
         Ok(())
@@ -445,7 +447,9 @@ impl Member {
             }
             for (((_, _, waiting), outcome), told) in commands.into_iter().zip(outcomes).zip(told) {
                 let Some(waiting) = waiting else { continue };
-                let forgotten = || StoreError::Unknown("what it reads is forgotten".into());
+                let forgotten = || {
+                    StoreError::Unknown("the revision that it reads is no longer available".into())
+                };
                 done.answer(waiting, if told { Ok(outcome) } else { Err(forgotten()) });
             }
         }
@@ -479,7 +483,7 @@ impl Member {
         self.revoking.clear();
         self.change = None;
         if self.leads() {
-            tracing::info!(term = %self.applied.0, "this member leads");
+            tracing::info!(term = %self.applied.0, "this member became the leader");
             // Nobody else knew when leases were renewed.
             write_lock(&engine.keyspace()).renew_all(now);
             let first = self.first_commands(engine);
@@ -561,7 +565,7 @@ impl Member {
             Record::Checkpoint(snapshot.clone()).encode(),
         ];
         if let Err(error) = engine.write(records.iter().map(|record| &record[..])) {
-            return tracing::warn!(%error, "the log does not know of its checkpoint");
+            return tracing::warn!(%error, "failed to record the checkpoint in the log");
         }
         // The log in memory keeps what the one before did not have: for who is a little behind.
         self.raft.compact(snapshot, mem::replace(&mut self.disk.checkpoint, index));
@@ -582,7 +586,7 @@ impl Member {
             self.questions.give_up(u64::MAX, &why);
         } else if done.is_full {
             // The others may commit what they were given: it is not seen here.
-            let why = || StoreError::Unknown("this member's disk has no room".into());
+            let why = || StoreError::Unknown("this member's disk is full".into());
             for waiting in self.commands.drain() {
                 let error = if waiting.is_sent() { why() } else { engine.full() };
                 done.answer(waiting, Err(error));
@@ -698,12 +702,10 @@ fn batch(writes: &VecDeque<Write>, mut room: usize) -> Vec<(u64, &[u8])> {
 /// Why the core has stopped.
 fn stopped(ready: &Ready) -> Option<String> {
     let amnesia = |index: u64| {
-        format!(
-            "the disk has lost entries up to {index} that it had: remove this member, and add it \
-             anew"
-        )
+        format!("the disk has lost entries up to {index}: remove this member, and add it again")
     };
-    let fence =
-        ready.fence.map(|fence| format!("another group began after entry {}", fence.received));
+    let fence = ready
+        .fence
+        .map(|fence| format!("another site was promoted after entry {}", fence.received));
     ready.amnesia.map(amnesia).or(fence)
 }

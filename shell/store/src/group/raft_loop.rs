@@ -104,7 +104,7 @@ impl Writer {
             Input::Frame(from, bytes, room) => {
                 match Frame::decode(bytes) {
                     Some(frame) => member.hear(now, from, frame, &self.engine),
-                    None => tracing::warn!("member {from:x} says what has no meaning here"),
+                    None => tracing::warn!("failed to decode a message from member {from:x}"),
                 }
                 self.frames.add_permits(room as usize);
             }

@@ -48,7 +48,7 @@ pub fn keep_shared(
     clear(&**new)?;
     let kept = copy_shared(old, new, config, epochs);
     kept.or_else(|error| {
-        tracing::warn!(%error, "nothing of the old state is kept");
+        tracing::warn!(%error, "failed to reuse the old state; starting empty");
         clear(&**new).map(|()| None)
     })
 }

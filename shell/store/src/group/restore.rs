@@ -57,7 +57,7 @@ impl Journal {
             // An empty one is a mark.
             if !record.payload.is_empty() {
                 let record = Record::decode(Bytes::copy_from_slice(record.payload));
-                self.take(record.ok_or("the record has no meaning")?);
+                self.take(record.ok_or("the record is invalid")?);
             }
             Ok(())
         })?;

@@ -66,7 +66,9 @@ pub fn preview_force(
     let membership = restored.membership();
     if membership.members.is_empty() {
         return Err(OpenError::Unusable(
-            "this member has never received the state of its group: force another one".to_owned(),
+            "this member has never received its cluster's state: force a new cluster from \
+             another member"
+                .to_owned(),
         ));
     }
     let mut state = restore::state(&**disk, &restored, &config.clone().fitted())?;

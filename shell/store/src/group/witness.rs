@@ -72,7 +72,7 @@ impl WitnessStore {
                 let mut records = Records { magic, identity: None, term: 1, last, log_bytes: 0 };
                 let end = records.read(&disk, &files.segments, |record| {
                     let state = decode(Bytes::copy_from_slice(record.payload));
-                    durable = state.ok_or("the record has no meaning")?;
+                    durable = state.ok_or("the record is invalid")?;
                     Ok(())
                 })?;
                 LogEnd { records, segments: files.segments, end }.open(disk, SEGMENT)?
@@ -115,7 +115,7 @@ impl WitnessStore {
         match self.save() {
             Ok(()) => Ok(answers),
             Err(error) if error.kind() == io::ErrorKind::StorageFull => {
-                tracing::warn!(%error, "this witness does not vote");
+                tracing::warn!(%error, "disk is full; this witness cannot vote");
                 Ok(Vec::new())
             }
             Err(error) => Err(error),
@@ -134,7 +134,7 @@ impl WitnessStore {
         if self.log.segments.len() > 1
             && let Err(error) = self.log.retire(self.log.next - 2)
         {
-            tracing::warn!(%error, "older records could not be removed");
+            tracing::warn!(%error, "failed to remove old records");
         }
         Ok(())
     }
@@ -177,7 +177,7 @@ impl WitnessInbox {
     /// Takes a frame that another member of the group has sent, unless too many wait.
     pub fn deliver(&self, from: MemberId, frame: Bytes) {
         if let Err(TrySendError::Full(_)) = self.0.try_send((from, frame)) {
-            tracing::debug!("a frame of member {from:x} is lost: too many wait");
+            tracing::debug!("queue is full; dropping a frame from member {from:x}");
         }
     }
 }

@@ -33,7 +33,10 @@ impl Member {
         begun.map_err(|error| StoreError::Group(error.to_string().into()))?;
         // They were meant for the old group.
         self.questions.give_up(u64::MAX, &StoreError::NoLeader);
-        tracing::warn!(term = %self.raft.term(), "this member goes on without the others");
+        tracing::warn!(
+            term = %self.raft.term(),
+            "promoted this member; continuing without the other members"
+        );
         Ok(revision)
     }
 
