@@ -1,9 +1,9 @@
-//! Whose memory a process takes: mimalloc's in a server, the C library's in the shim of a Pod.
+//! The global allocator, chosen by process role: mimalloc in a server, libc's malloc in a pod shim.
 //!
-//! What one thread takes and another gives back, as every write does, costs mimalloc half of what
-//! it costs the C library. A shim has one thread and lives as long as its Pod: there the 0.6 MB
-//! that mimalloc begins with would be most of it. Which of both a process is never changes, so that
-//! memory always goes back where it came from.
+//! Every write allocates on one thread and frees on another, which costs mimalloc half of what it
+//! costs libc. A shim is single-threaded and lives as long as its Pod, so mimalloc's initial 0.6 MB
+//! would be most of its memory. The role never changes during a process's life, so memory is always
+//! freed by the allocator that allocated it.
 #![allow(unsafe_code, reason = "an allocator hands out raw memory")]
 
 use std::alloc::{GlobalAlloc, Layout, System};

@@ -1,5 +1,7 @@
-//! Which API servers there are. Those that share a store each keep their address in it under a
-//! lease, as upstream's do; the Service `kubernetes` leads to all whose leases last.
+//! The endpoint reconciler for the `kubernetes` Service, like upstream's lease reconciler.
+//!
+//! Each API server that shares a store keeps its address there under a lease. The Service's
+//! endpoints are the servers whose leases have not expired.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};

@@ -1,4 +1,5 @@
-//! Aggregated API servers: whether they answer, what they serve, and whom they are to believe.
+//! The aggregation layer: APIService availability checks, discovery of aggregated API servers, and
+//! the authentication configuration published for them.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,4 +1,5 @@
-//! The audit log: events on their way to a file and to a webhook, past which no request waits.
+//! Audit backends: queues audit events for the log file and the webhook. Requests never block on
+//! them.
 
 use std::net::IpAddr;
 use std::sync::Arc;

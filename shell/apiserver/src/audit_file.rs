@@ -1,4 +1,4 @@
-//! The file of an audit log, put aside when it has become large; names and limits are upstream's.
+//! The audit log file, rotated by size, with upstream's file names and limits.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};

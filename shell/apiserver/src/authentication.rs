@@ -1,4 +1,4 @@
-//! Tokens that somebody else has issued, or answers for.
+//! Authentication of external bearer tokens: OIDC/JWT issuers and the TokenReview webhook.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};

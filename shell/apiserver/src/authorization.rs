@@ -1,4 +1,4 @@
-//! Webhooks that say who may do what.
+//! Authorization webhooks.
 
 use std::collections::HashMap;
 

@@ -1,5 +1,5 @@
-//! What bodies are written in: JSON, YAML, protobuf, or CBOR where that is switched on
-//! (`CBORServingAndStorage`). The pipeline knows JSON only.
+//! Request and response encodings: JSON, YAML, protobuf, and CBOR if `CBORServingAndStorage` is
+//! enabled. The request pipeline handles only JSON.
 
 use std::cmp::Reverse;
 

@@ -1,4 +1,4 @@
-//! Seats for requests: who finds none waits here until its turn comes.
+//! API Priority and Fairness: a request waits here until seats are available for it.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

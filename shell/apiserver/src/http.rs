@@ -1,4 +1,5 @@
-//! HTTP over TLS: connections in, requests to the pump, bodies and streams out.
+//! The HTTPS server: accepts connections, passes requests to [`crate::Server`], and writes response
+//! bodies and streams.
 
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};

@@ -1,8 +1,8 @@
-//! TLS, HTTP and watch streams around the request pipeline.
+//! The API server (kube-apiserver): TLS, HTTP and watch streams around the request pipeline.
 //!
-//! [`Server`] is the pump: it carries a request through [`knarr_apiserver_core::Call`], one step
-//! after the other, and does what the steps ask for. It decides nothing about objects. In-process
-//! clients call [`Server::call`]; everybody else comes over TLS through [`serve`].
+//! [`Server`] drives a request through [`knarr_apiserver_core::Call`] step by step and performs the
+//! I/O that each step asks for. It makes no decisions about objects. In-process clients use
+//! [`Server::call`]; all others connect over TLS through [`serve`].
 
 mod addresses;
 mod aggregation;

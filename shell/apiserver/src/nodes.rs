@@ -1,5 +1,5 @@
-//! Requests that somebody else answers, a node or a Pod: the server carries them there and the
-//! answer back. What is upgraded becomes two byte streams that nobody here looks into.
+//! Proxies requests to kubelets, Pods and other backends. An upgraded connection becomes two opaque
+//! byte streams.
 
 use std::io;
 use std::pin::Pin;

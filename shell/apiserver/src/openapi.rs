@@ -1,7 +1,7 @@
-//! OpenAPI documents with descriptions, made when somebody asks and kept compressed.
+//! OpenAPI documents with descriptions, built on demand and cached in compressed form.
 //!
-//! Clients ask for the same few again and again, and making one means unpacking every description.
-//! A document in JSON is up to two megabytes; compressed, a dozen take less than one of them.
+//! Clients request the same few documents repeatedly, and building one unpacks every description. A
+//! JSON document is up to two megabytes; a dozen compressed ones take less than that.
 
 use std::collections::VecDeque;
 use std::io::{BufWriter, Read, Write as _};

@@ -1,4 +1,4 @@
-//! What the pipeline asks about the past, answered by the store.
+//! Serves the pipeline's history queries from the store.
 
 use std::sync::Arc;
 

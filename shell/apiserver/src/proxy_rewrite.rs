@@ -1,5 +1,5 @@
-//! Links in what a proxied server answers: they are made to lead through the proxy again, in
-//! `Location` headers and in HTML, as upstream's `proxy.Transport` does it.
+//! Rewrites URLs in proxied responses, in `Location` headers and in HTML, so that they point
+//! through the proxy, like upstream's `proxy.Transport`.
 
 use std::ops::Range;
 

@@ -1,6 +1,6 @@
-//! A server whose store is cut off from its group serves no watches: they would stay silent while
-//! the cluster goes on, and their clients would never look for another server. Upstream gets the
-//! same from etcd's `WithRequireLeader`.
+//! Ends watches when this server's store member loses quorum. They would otherwise stay silent
+//! while the cluster moves on, and their clients would never fail over to another server. Upstream
+//! gets the same behaviour from etcd's `WithRequireLeader`.
 
 use std::sync::Weak;
 use std::time::Duration;

@@ -1,7 +1,7 @@
-//! What nodes say of their use, measured when somebody asks.
+//! The resource metrics API (metrics-server's role): scrapes kubelets on demand.
 //!
-//! Nodes count up; two readings make a rate. Whoever asks first waits for a second one, the next
-//! are answered from what is known for [`FRESH`].
+//! Kubelets report cumulative counters, so a rate needs two samples. The first request waits for
+//! the second sample; later ones are served from the cache for [`FRESH`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The pump around the pipeline.
+//! The API server: drives the request pipeline and performs its I/O.
 
 use std::collections::BTreeSet;
 use std::fmt;

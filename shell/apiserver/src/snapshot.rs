@@ -1,5 +1,5 @@
-//! The store as the pipeline reads it: each read holds the keyspace up by itself, so that no long
-//! request stops the writes.
+//! The pipeline's read access to the store. Each read locks the keyspace separately, so a long
+//! request does not block writes.
 
 use std::sync::Arc;
 

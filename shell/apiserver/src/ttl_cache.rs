@@ -1,4 +1,4 @@
-//! Answers that are good for a while.
+//! A cache whose entries expire after a TTL.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};

@@ -1,4 +1,4 @@
-//! One watch: what the pipeline granted, pumped from the store.
+//! One watch: streams from the store the events that the pipeline granted.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

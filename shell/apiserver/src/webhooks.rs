@@ -1,4 +1,4 @@
-//! Requests to webhooks: one client for each name and authority, with its connections kept open.
+//! Webhook clients: one per name and CA, with connections kept alive.
 
 use std::collections::HashMap;
 use std::error::Error;

@@ -1,5 +1,5 @@
-//! Bodies in YAML. A key that stands twice is no error by itself: the last value counts, and the
-//! request says whether that is refused.
+//! YAML request bodies. A duplicate key is not an error in itself: the last value wins, and the
+//! request's field validation decides whether to reject it.
 
 use std::cell::RefCell;
 use std::fmt;

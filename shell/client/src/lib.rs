@@ -1,7 +1,9 @@
-//! One API by two transports: in process, straight into the pipeline, and over TLS.
+//! The Kubernetes API client, with two transports: in process, straight into the request pipeline,
+//! and TLS.
 //!
-//! Components are written against [`Client`] and cannot tell which they are on; both carry the same
-//! requests through authorization, admission and audit. Nothing here knows a kind.
+//! Components are written against [`Client`] and cannot tell which transport they use; both pass
+//! the same requests through authorization, admission and audit. The client is untyped: it knows no
+//! kinds.
 
 mod remote;
 mod retry;

@@ -1,4 +1,4 @@
-//! The transport over TLS.
+//! The TLS transport.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};

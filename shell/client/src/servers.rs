@@ -1,4 +1,4 @@
-//! The API servers that a client knows, and which of them it asks.
+//! The client's list of API servers, and failover between them.
 
 use tokio::sync::watch;
 

@@ -1,4 +1,4 @@
-//! Watches as a client sees them, the same on both roads.
+//! The client side of a watch, identical for both transports.
 
 use std::fmt;
 

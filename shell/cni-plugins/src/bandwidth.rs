@@ -1,5 +1,5 @@
-//! `bandwidth`: a token bucket on the host's end of a container's link, and one on a link of its
-//! own (`ifb`) that packets from the container pass.
+//! The `bandwidth` plugin: a token bucket filter on the host end of the container's veth for
+//! ingress, and one on an `ifb` device for egress.
 
 use knarr_cni_plugins_core::{Call, Failure, Limit, Limits, Success, ifb_name};
 use knarr_net::nfnetlink::{F_CREATE, F_EXCL, Messages};

@@ -1,4 +1,5 @@
-//! `bridge`: containers of a host on one link, which the host may be on, too.
+//! The `bridge` plugin: connects a host's containers to a Linux bridge, on which the host may also
+//! have an address.
 
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,5 @@
-//! What all plugins do that make a container's link: configure it, remove it, look whether it is
-//! still so.
+//! Code shared by the plugins that create a container interface: configuring, deleting and checking
+//! it.
 
 use std::time::{Duration, Instant};
 

@@ -1,6 +1,6 @@
-//! `dhcp`: an address of a DHCP server on the container's link. It has to be renewed for as long as
-//! the container runs, which a plugin does not: a daemon asks for leases and keeps them. What it
-//! keeps is written down beside its socket, so that another one goes on with it.
+//! The `dhcp` IPAM plugin and its daemon. A lease must be renewed for as long as the container
+//! runs, which a short-lived plugin cannot do, so a daemon acquires and renews leases. It saves
+//! them next to its socket, so that a restarted daemon continues with them.
 
 use std::collections::BTreeMap;
 use std::fs;

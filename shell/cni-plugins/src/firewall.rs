@@ -1,4 +1,5 @@
-//! `firewall`: lets packets to a container and from it through where the host forwards none.
+//! The `firewall` plugin: allows traffic to and from a container on a host that drops forwarded
+//! packets.
 
 use knarr_cni_plugins_core::{Call, Failure, Success, firewall};
 

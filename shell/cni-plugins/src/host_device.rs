@@ -1,5 +1,5 @@
-//! `host-device`: a link of the host moves into the container, and back afterwards. What it was
-//! called is noted at the link itself.
+//! The `host-device` plugin: moves a host interface into the container, and back on DEL. Its
+//! original name is stored on the interface itself.
 
 use std::fs;
 use std::path::{Path, PathBuf};

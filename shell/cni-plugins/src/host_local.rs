@@ -1,5 +1,5 @@
-//! `host-local`: who has which address is a file for each, in the reference plugin's folder and
-//! form; who changes them holds a lock.
+//! The `host-local` IPAM plugin: one file per allocated address, in the reference plugin's
+//! directory and format. Changes are made under a lock.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};

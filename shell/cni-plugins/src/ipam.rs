@@ -1,4 +1,4 @@
-//! IPAM plugins, as those that make links call them: here when built in, else as a program.
+//! IPAM delegation: calls a built-in IPAM plugin in process, and executes any other.
 
 use std::io::Write;
 use std::path::Path;

@@ -1,8 +1,8 @@
-//! Rules in the tables of `iptables`, without `iptables`: by netlink, in the very form in which its
-//! nftables variant writes and reads them, so that both know each other's.
+//! Edits `iptables` rules without the `iptables` binary: over netlink, in exactly the form that
+//! `iptables-nft` reads and writes, so that each understands the other's rules.
 //!
-//! A change is one transaction, and is refused when the rules have changed since they were read:
-//! plugins that run at the same time neither lose nor double a rule.
+//! A change is one transaction, which fails if the ruleset has changed since it was read.
+//! Concurrent plugins therefore neither lose nor duplicate a rule.
 
 use std::net::IpAddr;
 

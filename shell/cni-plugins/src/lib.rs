@@ -1,9 +1,10 @@
-//! CNI plugins that are built in: the binary is each of them where it is called by its name.
+//! The built-in CNI plugins. The binary acts as a plugin when it is invoked under that plugin's
+//! name.
 //!
-//! What is decided is `core/cni-plugins`; here are the kernel and files. A plugin is a short life:
-//! it reads its call, changes links, addresses, routes and rules by netlink, and answers. No other
-//! process is started, but for IPAM plugins that are not built in. Files and rules are those of the
-//! reference plugins, so that either undoes what the other did.
+//! `core/cni-plugins` makes the decisions; this crate does the kernel and file I/O. A plugin is
+//! short-lived: it reads its call, changes links, addresses, routes and rules over netlink, and
+//! prints the result. It starts no other process, except for IPAM plugins that are not built in.
+//! Files and rules match those of the reference plugins, so either can undo the other's work.
 
 mod bandwidth;
 mod bridge;

@@ -1,4 +1,4 @@
-//! `loopback`: brings a container's own link to itself up.
+//! The `loopback` plugin: brings up the container's loopback interface.
 
 use knarr_cni_plugins_core::{Call, Failure, Interface, Ip, Success};
 

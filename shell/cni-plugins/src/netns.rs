@@ -1,5 +1,5 @@
-//! Network namespaces: what is in one is asked and changed from outside, by a netlink socket that
-//! was opened in it.
+//! Network namespaces, queried and changed from outside through a netlink socket opened inside
+//! them.
 
 use std::fs::{self, File};
 use std::io;

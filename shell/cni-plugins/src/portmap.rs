@@ -1,4 +1,4 @@
-//! `portmap`: ports of the host lead to a container.
+//! The `portmap` plugin: maps host ports to a container.
 
 use knarr_cni_plugins_core::{Call, Failure, Success, port_map, port_map_chains};
 use knarr_net::Conntrack;

@@ -1,4 +1,4 @@
-//! `ptp`: a container at the end of a link of its own; the host is its gateway.
+//! The `ptp` plugin: a point-to-point veth pair, with the host as the container's gateway.
 
 use knarr_cni_plugins_core::{Call, Command, Failure, IpNet, PtpConfig, Success};
 

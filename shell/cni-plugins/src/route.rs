@@ -1,4 +1,4 @@
-//! Links, addresses and routes of a namespace, as rtnetlink numbers them.
+//! Links, addresses and routes of a network namespace, over rtnetlink.
 
 use std::net::IpAddr;
 

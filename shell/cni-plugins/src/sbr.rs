@@ -1,5 +1,5 @@
-//! `sbr`: packets of a container leave by the link that has their source address. Each address has
-//! a routing table of its own, and a rule that leads there.
+//! The `sbr` plugin (source-based routing): packets leave the container through the interface that
+//! has their source address. Each address gets its own routing table and a rule that selects it.
 
 use std::fs::File;
 

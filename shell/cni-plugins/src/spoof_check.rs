@@ -1,6 +1,6 @@
-//! `macspoofchk` of a `bridge`: frames that do not come from a container's own hardware address are
-//! dropped. By netlink, in the tables and by the names that the reference plugin has, which starts
-//! `nft` for it, so that each finds the other's rules.
+//! The `bridge` plugin's `macspoofchk`: drops frames whose source is not the container's MAC
+//! address. Uses netlink, with the tables and names of the reference plugin (which runs `nft`), so
+//! that each finds the other's rules.
 
 use knarr_cni_plugins_core::{Call, Failure, Sense};
 use knarr_net::nfnetlink::{

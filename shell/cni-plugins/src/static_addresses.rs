@@ -1,4 +1,5 @@
-//! `static`: addresses that the configuration or the caller names. Nothing is kept of them.
+//! The `static` IPAM plugin: assigns the addresses given by the configuration or the caller. It
+//! keeps no state.
 
 use knarr_cni_plugins_core::{Call, Failure, static_addresses};
 

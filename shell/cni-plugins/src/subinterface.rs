@@ -1,5 +1,5 @@
-//! `macvlan`, `ipvlan` and `vlan`: a container's link on a link of the host. They differ in what
-//! the kernel is told of the new link.
+//! The `macvlan`, `ipvlan` and `vlan` plugins: a container interface on top of a host interface.
+//! They differ in the attributes of the new link.
 
 use knarr_cni_plugins_core::{Call, Command, Dns, Failure, Success, UpperConfig};
 use knarr_net::nfnetlink::Messages;

@@ -1,5 +1,5 @@
-//! `tuning`: kernel settings and properties of a container's link. How the link was is written down
-//! where the reference plugin does it, and is so again afterwards.
+//! The `tuning` plugin: sets sysctls and attributes of a container interface. The original
+//! attributes are saved where the reference plugin saves them, and restored on DEL.
 
 use std::fs;
 use std::io;

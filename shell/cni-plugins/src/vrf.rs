@@ -1,4 +1,4 @@
-//! `vrf`: puts a container's link into a routing domain of its own.
+//! The `vrf` plugin: adds a container interface to a VRF (a separate routing domain).
 
 use knarr_api_core::ip::Family;
 use knarr_cni_plugins_core::{Call, Failure, Route, Success, VrfConfig};

@@ -1,8 +1,9 @@
-//! Connects Pods by CNI plugins: reads configurations, runs the programs, keeps what was done.
+//! The runtime side of CNI, like libcni: loads configurations, executes plugins and records
+//! attachments.
 //!
-//! What is said and understood is `core/cni`; here are files and processes. A connection is
-//! written down before its first plugin runs, so that it can be undone whoever dies meanwhile, and
-//! with the configuration it was made by, so that it is undone by the same.
+//! `core/cni` implements the protocol; this crate handles files and processes. An attachment is
+//! recorded before its first plugin runs, so that it can be torn down after any crash. The record
+//! includes the configuration, so that DEL uses the same one as ADD.
 
 mod built_in;
 mod program;

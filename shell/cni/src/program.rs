@@ -1,4 +1,4 @@
-//! Runs a plugin in an environment of its own.
+//! Executes a CNI plugin in its own environment.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Connections, one file each: the files are the state, and survive the agent.
+//! Attachment records, one file each. The files are the state, and survive a kubelet restart.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,5 +1,5 @@
-//! Who is called through the API server: so many calls at a time, so that one that hangs holds up
-//! nobody else.
+//! Limits concurrent calls per callee reached through the API server, so that one that hangs does
+//! not block the others.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};

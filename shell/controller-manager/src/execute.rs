@@ -1,4 +1,4 @@
-//! Sends what a plan asks and writes, as its [`Execution`] says.
+//! Executes a plan's requests and writes, as directed by its [`Execution`].
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Asks the scheduler's extenders, over HTTP.
+//! The HTTP client for scheduler extenders.
 
 use std::collections::BTreeMap;
 use std::error::Error;

@@ -1,7 +1,7 @@
 //! Leader election by a Lease (coordination.k8s.io/v1), as upstream's components do it.
 //!
-//! Who holds the lease works; the others wait. A holder that cannot renew in time stops working
-//! before anybody else may begin: the deadline is shorter than the lease.
+//! The holder of the lease runs; the others wait. A holder that cannot renew in time stops before
+//! another may start, because the renew deadline is shorter than the lease duration.
 
 use std::future::Future;
 use std::time::{Duration, Instant};

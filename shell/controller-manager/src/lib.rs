@@ -1,9 +1,9 @@
-//! Runs controllers: watches in, plans out; and the scheduler ([`run_scheduler`]), which has a loop
-//! and a thread of its own.
+//! The controller manager (kube-controller-manager): runs controllers against watches and executes
+//! their plans. Also runs the scheduler ([`run_scheduler`]), which has its own loop and thread.
 //!
-//! One [`run`] is one ring: it watches what its rows name, feeds the engine, carries out plans
-//! (several at once, bounded), and sleeps until something happens or a deadline that the engine
-//! named. It decides nothing about objects.
+//! One [`run`] is one control loop: it watches the resources that its controllers declare, feeds
+//! the engine, executes plans with bounded concurrency, and sleeps until the next event or the
+//! engine's next deadline. It makes no decisions about objects.
 
 mod call_limits;
 mod execute;

@@ -1,4 +1,4 @@
-//! What the controllers and the scheduler tell about themselves, for whoever serves metrics.
+//! Controller and scheduler metrics, collected for the metrics endpoint.
 
 use std::sync::{Mutex, PoisonError};
 

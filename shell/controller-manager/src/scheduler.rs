@@ -1,8 +1,8 @@
-//! Runs the scheduler: Pods, Nodes and what selects them in by watches; bindings out, each a
-//! request of its own.
+//! The scheduler's event loop (kube-scheduler): watches Pods, Nodes and the objects that select
+//! them, and sends each binding as a separate request.
 //!
-//! Decisions are made on a thread of their own, so that neither a long search for nodes nor a busy
-//! API server holds up the other. What is decided is in `knarr_scheduler_core`.
+//! Scheduling runs on its own thread, so that a long search for nodes and a busy API server do not
+//! delay each other. The decisions are in `knarr_scheduler_core`.
 
 use std::sync::Arc;
 use std::time::Duration;

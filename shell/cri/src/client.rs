@@ -1,4 +1,4 @@
-//! A container runtime of another process, by its socket (`--container-runtime-endpoint`).
+//! The CRI client for an external container runtime (`--container-runtime-endpoint`).
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! What a node asks of images that CRI has no calls for. Only the embedded runtime does it; for the
-//! others these methods say so.
+//! Image operations that CRI has no calls for. Only the embedded runtime implements them; for other
+//! runtimes these methods report that they are unsupported.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,5 @@
-//! What CRI leaves to the node, and the embedded runtime does by itself: the control group of a
-//! Pod, the folders of its logs, and parts of volumes.
+//! Work that CRI leaves to the kubelet, and that the embedded runtime does itself: Pod cgroups, log
+//! directories and volume subPaths.
 
 use std::collections::BTreeMap;
 use std::fs;

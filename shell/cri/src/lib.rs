@@ -1,10 +1,10 @@
-//! The container runtime interface: all that a node asks of its container runtime.
+//! The Container Runtime Interface (CRI): everything the kubelet asks of its container runtime.
 //!
-//! The traits are CRI v1's services, in the form that upstream's `cri-api` gives them; the messages
-//! are in [`knarr_oci_core::cri`]. What a node does not ask for yet is left out.
+//! The traits are CRI v1's services, shaped as in upstream's `cri-api`; the messages are in
+//! [`knarr_oci_core::cri`]. Calls that the kubelet does not use are omitted.
 //!
-//! [`RemoteRuntime`] is any runtime that serves CRI at a socket, [`serve`] serves one of ours so;
-//! both speak by `messages`, a table.
+//! [`RemoteRuntime`] is the client for any runtime that serves CRI on a socket, and [`serve`]
+//! serves the embedded runtime on one. Both convert through the table in `messages`.
 
 mod client;
 mod extensions;

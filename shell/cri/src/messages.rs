@@ -1,5 +1,5 @@
-//! CRI's messages as they go over the wire, from the words of [`knarr_oci_core::cri`] and back: a
-//! row per message, with the fields that both have under one name.
+//! Conversions between the types of [`knarr_oci_core::cri`] and CRI's protobuf messages: one table
+//! row per message, listing the fields that have the same name in both.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! What happened in a runtime between two looks at all that it has. Every CRI runtime can be asked
-//! for that, and upstream's kubelet does so, too (`GenericPLEG`), every second.
+//! Derives container events by relisting the runtime and comparing the results. This works with
+//! every CRI runtime; upstream's kubelet does the same every second (`GenericPLEG`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,6 +1,7 @@
-//! Serves CRI at a socket, for `crictl` and whoever else looks at a node's containers.
+//! The CRI server on a Unix socket, for `crictl` and other tools that inspect a node's containers.
 //!
-//! What a client asks for that our words have no room for is refused, not dropped.
+//! A request that sets a field which our types cannot represent is rejected; the field is not
+//! silently dropped.
 
 use std::fs;
 use std::io;

@@ -1,6 +1,6 @@
-//! Pods with users of their own (`hostUsers: false`): CRI has the node choose the ids.
+//! User namespaces (`hostUsers: false`): CRI has the kubelet allocate the ID ranges.
 //!
-//! Which ones a Pod has is written on its sandbox, where every agent after this one finds it.
+//! A Pod's range is recorded on its sandbox, where a restarted kubelet finds it.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

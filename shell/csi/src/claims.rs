@@ -1,8 +1,8 @@
-//! Has DRA drivers prepare the devices of claims for Pods, and writes down what may be prepared.
+//! Prepares and unprepares ResourceClaims through DRA drivers, and records which may be prepared.
 //!
-//! Before a driver is asked there is a record in the Pod's folder, and that goes last: whoever
-//! finds one, after whatever end of the agent, can undo all that belongs to it. What happens to a
-//! claim happens one after the other, for all Pods of the node.
+//! A record is written to the Pod's directory before a driver is called, and is removed last, so
+//! everything can be undone after any kubelet crash. Operations on one claim are serialised across
+//! all Pods of the node.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

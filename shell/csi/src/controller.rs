@@ -1,5 +1,5 @@
-//! Calls of a driver's Controller service that whoever may ask makes through its node: messages are
-//! JSON, with the names of CSI's definition.
+//! Forwards authorized calls to a CSI driver's Controller service through its node. Messages are
+//! JSON, with the field names of the CSI specification.
 
 use std::time::Duration;
 

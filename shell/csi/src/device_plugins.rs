@@ -1,5 +1,5 @@
-//! Device plugins of a node: they register at a socket of ours, tell of their devices for as long
-//! as they run, and make them ready for containers. Which devices a container gets, others decide.
+//! The device plugin API: plugins register on the kubelet's socket, stream their devices while they
+//! run, and prepare them for containers. Which devices a container gets is decided elsewhere.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

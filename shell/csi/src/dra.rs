@@ -1,4 +1,4 @@
-//! A DRA driver that serves on this node: it makes the devices of claims ready.
+//! The gRPC client for a DRA driver on this node, which prepares the devices of claims.
 
 use std::path::Path;
 use std::time::Duration;

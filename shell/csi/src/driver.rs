@@ -1,4 +1,4 @@
-//! A driver that serves on this node: CSI's services at a socket.
+//! The gRPC client for a CSI driver on this node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

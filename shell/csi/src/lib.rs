@@ -1,9 +1,9 @@
-//! CSI and DRA drivers and device plugins of a node: they register through sockets, and mount
-//! volumes and prepare devices for its Pods.
+//! The kubelet's plugins: CSI drivers, DRA drivers and device plugins. They register through
+//! sockets, and mount volumes and prepare devices for the node's Pods.
 //!
-//! [`plugins::run`] finds the drivers, [`Volumes`] has them mount and unmount, [`Claims`] has them
-//! prepare and unprepare. `knarr_csi_core` decides what CSI drivers are told and what is written
-//! down of it; who asks the API server is the node.
+//! [`plugins::run`] discovers drivers, [`Volumes`] mounts and unmounts through them, and [`Claims`]
+//! prepares and unprepares. `knarr_csi_core` builds the CSI requests and the on-disk records. All
+//! API server requests are left to the kubelet.
 
 mod claims;
 mod controller;

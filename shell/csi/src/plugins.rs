@@ -1,8 +1,8 @@
-//! Finds the drivers of a node: each registers through a socket in the kubelet's
-//! `plugins_registry`, and is registered for as long as that socket is there.
+//! The plugin watcher: a driver registers through a socket in the kubelet's `plugins_registry` and
+//! stays registered while that socket exists.
 //!
-//! The folder tells when something in it changes; what is there then is compared with what was.
-//! Each socket has a task of its own until its driver is registered, so none waits for another.
+//! On each change notification the directory is listed and compared with the previous listing. Each
+//! socket has its own task until its driver is registered, so none waits for another.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,5 +1,4 @@
-//! What is written down before drivers are told to do something, so that whoever finds it can undo
-//! that.
+//! On-disk records, written before a driver is called so that the call can be undone after a crash.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -1,8 +1,8 @@
-//! Has drivers mount and unmount the volumes of Pods, and writes down what may be mounted.
+//! Mounts and unmounts Pod volumes through CSI drivers, and records which may be mounted.
 //!
-//! Before anything is mounted for a Pod there is a `vol_data.json` in its folder, and that goes
-//! last: whoever finds one, after whatever end of the agent, can undo all that belongs to it. What
-//! happens to a volume happens one after the other, for all Pods of the node.
+//! `vol_data.json` is written to the Pod's directory before anything is mounted, and is removed
+//! last, so everything can be undone after any kubelet crash. Operations on one volume are
+//! serialised across all Pods of the node.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,8 +1,8 @@
-//! Reads the descriptions of one type out of its generated source; used by build.rs.
+//! Extracts the descriptions of one type from its generated source; used by build.rs.
 //!
-//! The implementation of `JsonSchema` in each file has them word for word, with the type's name in
-//! OpenAPI and the fields' names in JSON; doc comments have neither. It is read as text: where
-//! something stands is told by its indentation, as the generator writes it.
+//! Each file's `JsonSchema` implementation has them verbatim, with the OpenAPI type name and the
+//! JSON field names; doc comments have neither. The source is parsed as text, relying on the
+//! generator's indentation.
 
 /// Begins a type.
 pub(crate) const TYPE: char = '\u{1d}';

@@ -1,8 +1,8 @@
-//! What types and fields of the API mean, in upstream's words, for `kubectl explain`.
+//! Upstream's descriptions of API types and fields, for `kubectl explain`.
 //!
-//! The prose is not part of this repository. build.rs reads it out of the k8s-openapi crate and
-//! compresses it into the binary; [`Descriptions::unpack`] takes it out, for as long as somebody
-//! makes a document. Unpacked it is more than a megabyte, so nobody should keep it.
+//! The text is not part of this repository. build.rs extracts it from the k8s-openapi crate and
+//! compresses it into the binary; [`Descriptions::unpack`] decompresses it while a document is
+//! built. Unpacked it exceeds a megabyte, so callers should not retain it.
 
 use std::collections::BTreeMap;
 use std::io::Read;

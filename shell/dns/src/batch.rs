@@ -1,5 +1,4 @@
-//! Datagrams received and sent many at a time: of what a question costs, most is the way into the
-//! kernel and back.
+//! Batched UDP receive and send: system calls are most of the cost of a query.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{IpAddr, SocketAddr};

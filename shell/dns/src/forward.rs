@@ -1,6 +1,6 @@
-//! Questions that others answer: asked once for all who wait, remembered while they are good, and
-//! for longer where nobody answers any more (RFC 8767). What is asked often is asked for anew
-//! before its answer ends, as with CoreDNS's `prefetch`.
+//! The forwarder and its cache. Concurrent identical queries share one upstream query. Answers are
+//! cached for their TTL, and served stale when no upstream server responds (RFC 8767). Popular
+//! entries are refreshed before they expire, like CoreDNS's `prefetch`.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};

@@ -1,7 +1,8 @@
-//! The DNS of a node: the cluster's names from memory, the rest from the node's own resolvers.
+//! Cluster DNS (CoreDNS's role): serves cluster names from memory and forwards the rest to the
+//! node's resolvers.
 //!
-//! It answers at the cluster's DNS address on every node, which is an address of the node itself:
-//! no packet to it goes through NAT, and no question leaves the node for a name of the cluster.
+//! Every node serves the cluster DNS address as a local address, so queries need no NAT, and a
+//! query for a cluster name never leaves the node.
 
 mod batch;
 mod forward;

@@ -1,4 +1,4 @@
-//! Whom to ask about names that are not the cluster's.
+//! Upstream resolvers and stub domains, for names outside the cluster.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};

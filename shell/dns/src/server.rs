@@ -1,4 +1,5 @@
-//! Who answers: what the zone knows at once, the rest when others have said it.
+//! The DNS server: answers from the cluster zone immediately, and other queries once the forwarder
+//! has a response.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};

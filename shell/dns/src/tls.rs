@@ -1,5 +1,4 @@
-//! Servers that are asked by TLS (RFC 7858). A connection stays for the questions after the first,
-//! one at a time.
+//! DNS over TLS to upstream servers (RFC 7858). A connection is reused, for one query at a time.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -1,5 +1,5 @@
-//! The Cluster service: who belongs to the group, and changes of that. What members say of
-//! themselves lies in the store's settings; where one has not said anything yet, the flags count.
+//! The Cluster service: lists and changes the membership. Member attributes are published in the
+//! store's settings; the flags apply until a member has published its own.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

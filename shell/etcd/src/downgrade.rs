@@ -1,6 +1,7 @@
-//! `etcdctl downgrade`, for the group's version: version N is "N.0". That never goes back, as logs
-//! may have what older members cannot read. So the one valid target is the version in use, and a
-//! downgrade job keeps the group there: members can go back for as long as it lasts.
+//! `etcdctl downgrade`, applied to the cluster version: version N is "N.0". The version never
+//! decreases, because logs may hold entries that older members cannot read. So the only valid
+//! target is the current version, and a downgrade job pins the cluster to it: members can be rolled
+//! back while the job lasts.
 
 use bytes::Bytes;
 use knarr_etcdpb::etcdserverpb as pb;

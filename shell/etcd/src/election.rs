@@ -1,4 +1,4 @@
-//! The Election service: those who campaign stand in a queue, and the first one leads.
+//! The Election service: candidates form a queue, and the first is the leader.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Refusals as etcd words them: a code of gRPC and a text that clients compare letter by letter.
+//! etcd's errors: a gRPC code and a message that clients compare exactly.
 
 use knarr_etcd_core::auth::AuthError;
 use knarr_mvcc_core::{ReadError, Refusal};

@@ -1,9 +1,10 @@
-//! The services as JSON over HTTP, so that `curl` is enough: a table of paths and one engine.
+//! The gRPC gateway: the services as JSON over HTTP, usable with `curl`. One engine serves a table
+//! of paths.
 //!
-//! A JSON body becomes the message that the method takes, is framed as gRPC would frame it, goes
-//! through the very same service, and its answer comes back the same way. Nothing here knows what a
-//! method does. Names and forms are those of the protocol's own JSON mapping: names as written in
-//! the definitions, bytes as base64, numbers of 64 bits as strings, defaults left out.
+//! A JSON body is converted to the method's request message, framed as in gRPC, and passed to the
+//! same service; the response returns the same way. Nothing here is specific to a method. The
+//! encoding follows the protocol's JSON mapping: field names as in the definitions, bytes as
+//! base64, 64-bit integers as strings, and defaults omitted.
 
 use std::collections::HashMap;
 use std::pin::pin;

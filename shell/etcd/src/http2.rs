@@ -1,7 +1,7 @@
-//! One HTTP/2 connection, one task: its calls are polled where its frames are read and written.
+//! The HTTP/2 server: one task per connection polls its calls and reads and writes its frames.
 //!
-//! A task for each call would cost a call more than all else that is done for it. So whatever takes
-//! long inside a call has a task of its own (a watch), or a thread (a password).
+//! Spawning a task per call would cost more than the rest of the call. Long-running work inside a
+//! call therefore needs its own task (a watch) or thread (password hashing).
 
 use std::future::poll_fn;
 use std::io;

@@ -1,4 +1,4 @@
-//! What a person or a probe reads: version, health, metrics, under etcd's paths and names.
+//! The version, health and metrics endpoints, under etcd's paths and names.
 
 use std::sync::atomic::Ordering;
 

@@ -1,8 +1,8 @@
-//! Whether the other side of a connection is still there: one that left without a word, as by a
-//! power cut, would keep its connection and its watches for ever.
+//! Keepalive: detects peers that vanished without closing, as in a power cut, and would otherwise
+//! keep their connection and watches forever.
 //!
-//! HTTP/2 is asked as gRPC asks: a ping after some silence, and the end when nothing at all comes
-//! after it. What speaks HTTP/1 has no pings; there the kernel asks, as it does for etcd.
+//! HTTP/2 follows gRPC: a ping after an idle period, and the connection is closed if nothing at all
+//! arrives after it. HTTP/1 has no pings, so it uses TCP keepalive, as etcd does.
 
 use std::future::poll_fn;
 use std::io;

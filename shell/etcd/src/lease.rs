@@ -1,4 +1,4 @@
-//! The Lease service: grants, keep-alives, what is left, and who holds what.
+//! The Lease service: grant, revoke, keep-alive, time to live and attached keys.
 
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;

@@ -1,16 +1,17 @@
-//! etcd's servers of the store: gRPC for `etcdctl` and every client of etcd, JSON for `curl`.
+//! The etcd v3 API on top of the store: gRPC for `etcdctl` and other etcd clients, JSON for `curl`.
 //!
-//! * `server` – who asks, may they, and the way to the store; `wire` – requests as transactions;
-//!   `refusal` – refusals as etcd words them.
-//! * `kv`, `watch`, `lease`, `cluster`, `maintenance`, `auth`, `lock`, `election` – a service each.
-//! * `gateway` – the same services as JSON over HTTP; `pages` – version and health;
-//!   `metrics`, with what `process` finds.
-//! * `serve` – connections; `http2` – the calls of one; `alive` – whether somebody is there;
-//!   `unary` – those that make the load, by a
-//!   shorter way; `tls` – certificates that follow their files; `tokens` – who logged in.
+//! * `server` – authentication, authorization and store access; `wire` – requests as transactions;
+//!   `errors` – etcd's error codes and messages.
+//! * `kv`, `watch`, `lease`, `cluster`, `maintenance`, `auth`, `lock`, `election` – one service
+//!   each.
+//! * `gateway` – the same services as JSON over HTTP; `http_endpoints` – version and health;
+//!   `metrics` and `process` – metrics.
+//! * `serve` – listeners; `http2` – the calls of one connection; `keepalive` – dead peer detection;
+//!   `unary` – the fast path for frequent calls; `tls` – certificate reloading; `tokens` – auth
+//!   tokens.
 //!
-//! Invariants: no request reaches the store unjudged, and what was judged by users and roles as
-//! they were holds only if they still are so at its place in the log.
+//! Invariants: no request reaches the store without authorization, and an authorization holds only
+//! if users and roles are unchanged at the request's position in the log.
 
 mod auth;
 mod cluster;

@@ -1,6 +1,7 @@
-//! The Lock service: keys below a name, each under a lease; the oldest one owns it.
+//! The Lock service: each waiter has a leased key under the lock's name, and the oldest key owns
+//! the lock.
 //!
-//! Written as any client would write it, on the other services: a lock is nothing but keys.
+//! It is built on the other services, as a client would build it: a lock consists only of keys.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! The Maintenance service: status, backups, hashes, alarms. What etcd's operators have to do by
-//! hand (defragment, disarm) is not needed here: space is reclaimed, and alarms end, by themselves.
+//! The Maintenance service: status, snapshots, hashes and alarms. Manual defragmentation and
+//! disarming are unnecessary: space is reclaimed and alarms clear automatically.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Metrics under etcd's names: only what is measured here, or follows from what a group of one is.
+//! Metrics under etcd's names, limited to those that are measured here or are constant for a single
+//! member.
 
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};

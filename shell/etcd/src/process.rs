@@ -1,4 +1,4 @@
-//! What the kernel says of this process, under the names that Prometheus has for it.
+//! The standard Prometheus `process_*` metrics, read from the kernel.
 
 use std::fs;
 

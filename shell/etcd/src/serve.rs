@@ -1,4 +1,5 @@
-//! Connections in, calls to the services, answers out. One port speaks gRPC, JSON and pages.
+//! Accepts connections and routes calls to the services. One port serves gRPC, JSON and the HTTP
+//! endpoints.
 
 use std::convert::Infallible;
 use std::error::Error;

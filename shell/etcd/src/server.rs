@@ -1,4 +1,4 @@
-//! Who asks, may they, and the way to the store: what all services share.
+//! State shared by all services: authentication, authorization and store access.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! Certificates that follow their files: who connects after a rotation gets the new one.
+//! Certificate reloading: connections made after a rotation get the new certificate.
 //!
-//! The files' stamps are compared at each handshake, so nothing polls. A rotation that cannot be
-//! used (half written, say) is told, and the last good one stays.
+//! File metadata is compared at each handshake, so nothing polls. An unusable rotation (a
+//! half-written file, for example) is logged, and the last good certificate stays in use.
 
 use std::fmt;
 use std::fs;

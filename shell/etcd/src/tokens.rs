@@ -1,5 +1,4 @@
-//! Who logged in: tokens that this process remembers ("simple"), or that speak for themselves
-//! (JWT).
+//! Auth tokens: "simple" tokens held in this process's memory, or self-contained JWTs.
 
 use std::collections::HashMap;
 use std::fmt;

@@ -1,8 +1,8 @@
-//! The calls that make a store's load, without the layers that a call in general needs: a message
-//! in, the method, a message out.
+//! The fast path for the most frequent unary calls: decode, call the method, encode, without the
+//! general gRPC layers.
 //!
-//! All other methods, and these from the gateway, go through the generated services. A method is
-//! the same function both ways.
+//! All other methods, and these when called through the gateway, use the generated services. Both
+//! paths call the same function.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use h2::RecvStream;

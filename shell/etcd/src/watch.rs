@@ -1,8 +1,8 @@
-//! The Watch service: one stream, many watches, one bell.
+//! The Watch service: many watches on one stream, sharing one notifier.
 //!
-//! It holds cursors and no events: it reads a batch of one watch, sends it, and goes on only
-//! when the client has room. So a slow client costs no memory, and its watches fall off the history
-//! only when the history they still need is compacted.
+//! A stream holds cursors, not events: it reads a batch for one watch, sends it, and continues only
+//! when the client's flow control allows. A slow client therefore costs no memory, and its watches
+//! fail only when the history that they still need is compacted.
 
 use std::collections::BTreeMap;
 use std::future::Future;

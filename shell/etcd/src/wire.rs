@@ -1,5 +1,5 @@
-//! Requests as transactions of the keyspace, and its answers as responses. What a request needs the
-//! right to do is collected on the way.
+//! Converts requests to keyspace transactions, and their results to responses. The permissions that
+//! a request needs are collected during conversion.
 
 use bytes::Bytes;
 use knarr_etcd_core::auth::{Need, Right, range};

@@ -1,4 +1,4 @@
-//! Messages to bytes and back, with buffers of the size that most messages have: a call costs two.
+//! The protobuf codec, with buffers sized for typical messages, because each call allocates two.
 
 use std::marker::PhantomData;
 

@@ -1,7 +1,7 @@
 //! etcd's wire format: messages, clients and servers, generated from `proto/` when building.
 //!
-//! A crate of its own because generated code is slow to build and never changes; the faces and the
-//! backend that speak it are in `knarr-etcd` and `knarr-store`.
+//! This is a separate crate because generated code is slow to build and never changes. The server
+//! that uses it is in `knarr-etcd`, and the external etcd backend in `knarr-store`.
 
 #[allow(clippy::all, missing_docs, reason = "generated")]
 mod generated {

@@ -1,5 +1,5 @@
-//! Runs a program that somebody else wrote, such as a plugin: no shell, limits on its time and on
-//! what is read of it.
+//! Runs a third-party program, such as a plugin, without a shell and with limits on its run time
+//! and output size.
 
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;

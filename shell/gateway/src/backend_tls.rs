@@ -1,4 +1,4 @@
-//! TLS to endpoints, as a BackendTLSPolicy wants it.
+//! TLS to backend endpoints, as configured by a BackendTLSPolicy.
 
 use std::collections::HashMap;
 use std::hash::{Hash, Hasher};

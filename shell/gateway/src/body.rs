@@ -1,4 +1,4 @@
-//! Bodies on their way through the gateway.
+//! Request and response bodies, with timeouts.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};

@@ -1,5 +1,5 @@
-//! A client's connection: TLS, if the port has it, then HTTP/1.1 or HTTP/2; or all of it to an
-//! endpoint.
+//! A client connection: TLS termination if the port uses it, then HTTP/1.1 or HTTP/2; or
+//! passthrough of the whole stream to an endpoint.
 
 use std::convert::Infallible;
 use std::net::{SocketAddr, TcpStream as StdStream};

@@ -1,4 +1,5 @@
-//! Datagrams: those of a client go to one endpoint while it sends some and the route leads there.
+//! The UDP proxy. A client's datagrams go to one endpoint while the flow is active and the route
+//! still includes that endpoint.
 //!
 //! A flow costs a socket and a task. Nothing is queued, and all flows of a port share one buffer.
 

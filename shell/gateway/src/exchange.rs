@@ -1,5 +1,5 @@
-//! A request and its answer: with the next endpoint, if the first does not take it, and again, if
-//! the rule says so.
+//! One request and its response: fails over to the next endpoint if one does not accept the
+//! request, and retries if the rule says so.
 
 use std::net::SocketAddr;
 use std::pin::pin;

@@ -1,4 +1,4 @@
-//! Headers that are not passed on as they came.
+//! Header rewriting: hop-by-hop headers, forwarding headers and header filters.
 
 use std::net::SocketAddr;
 

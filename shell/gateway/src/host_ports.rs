@@ -1,5 +1,5 @@
-//! The Service that has the gateway's ports at the nodes' addresses, so that no LoadBalancer
-//! Service takes its traffic, whoever's that is. Endpoints of its own it has none.
+//! The Service that reserves the gateway's ports on the nodes' addresses, so that no LoadBalancer
+//! Service, whoever owns it, takes the gateway's traffic. It has no endpoints.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

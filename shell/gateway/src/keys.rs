@@ -1,4 +1,4 @@
-//! Certificates: read of Secrets, and chosen by the name that a client asks for.
+//! TLS certificates: loaded from Secrets and selected by SNI.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};

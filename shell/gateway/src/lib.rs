@@ -1,8 +1,8 @@
-//! The gateway: HTTP from outside to Pods, as Ingresses and the Gateway API say.
+//! The ingress controller and Gateway API implementation: proxies external HTTP traffic to Pods.
 //!
-//! One [`run`] keeps a router (`core/gateway`) from watches. Requests are served by threads of
-//! their own, each with its own connections to endpoints; they see the router of the moment, so
-//! that a change needs no reload and closes no connection.
+//! One [`run`] maintains a router (`core/gateway`) from watches. Worker threads serve requests,
+//! each with its own connections to endpoints. They always use the current router, so a change
+//! needs no reload and closes no connection.
 
 mod backend_tls;
 mod body;

@@ -1,4 +1,4 @@
-//! A thread's connections to endpoints.
+//! The per-thread pool of connections to endpoints.
 
 use std::collections::HashMap;
 use std::pin::Pin;

@@ -1,5 +1,5 @@
-//! The first bytes of a connection say whose it is, and for whom. They are read once, and come
-//! again to whoever goes on with the connection.
+//! Reads the first bytes of a connection for the PROXY protocol header and the TLS server name
+//! (SNI). The bytes are read once and replayed to the next handler.
 
 use std::io::Cursor;
 use std::net::SocketAddr;

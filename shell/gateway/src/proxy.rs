@@ -1,4 +1,5 @@
-//! A request: to the rule that is for it, to an endpoint, and the answer back.
+//! The HTTP reverse proxy: matches a request to a rule, forwards it to an endpoint, and returns the
+//! response.
 
 use std::borrow::Cow;
 use std::net::IpAddr;

@@ -1,4 +1,4 @@
-//! Clients that stay with an endpoint: a cookie or header says which one it was.
+//! Session persistence: a cookie or header identifies the client's endpoint.
 
 use std::net::SocketAddr;
 use std::time::{SystemTime, UNIX_EPOCH};

@@ -1,4 +1,4 @@
-//! The ports of the machine that rules ask for. One that cannot be had is tried again.
+//! Listening sockets for the ports that the rules use. A port that cannot be bound is retried.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};

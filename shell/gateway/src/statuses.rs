@@ -1,4 +1,5 @@
-//! Writes statuses, a few at the same time; of several for one object the last.
+//! Writes statuses, a few concurrently. Of several updates for one object, only the last is
+//! written.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

@@ -1,5 +1,5 @@
-//! The threads that serve: a connection stays on the one that it was given to, with all that is
-//! done for it, so that nothing of a request waits for another thread.
+//! Worker threads. A connection and all its work stay on one thread, so a request never waits for
+//! another thread.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,4 +1,4 @@
-//! Image archives: what `docker save`, `skopeo copy oci-archive:` and the like write.
+//! Image archives, as written by `docker save`, `skopeo copy oci-archive:` and similar tools.
 
 use std::ffi::OsStr;
 use std::io::{self, Read};

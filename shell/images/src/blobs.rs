@@ -1,4 +1,4 @@
-//! Files on their way into the store: what an archive brings, each with its digest.
+//! Blobs staged for import: the files of an archive, each with its digest.
 
 use std::collections::BTreeMap;
 use std::fs::File;

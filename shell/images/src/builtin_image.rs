@@ -1,5 +1,5 @@
-//! The image that this program is: pulling it asks no registry, but makes a layer of the running
-//! executable and, unless that is static, of the shared libraries it has loaded.
+//! The built-in image of knarr itself. Pulling it contacts no registry: it builds a layer from the
+//! running executable and, unless that is static, its loaded shared libraries.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};

@@ -1,7 +1,7 @@
-//! One blob, from a registry to a file that survives whatever happens.
+//! Resumable download of one blob from a registry to a file.
 //!
-//! The file grows as bytes come; its digest is taken on the way, where they are written. After a
-//! broken connection, or in the next process, the rest is asked for by `Range`.
+//! The digest is computed as bytes are written. After a broken connection, or in the next process,
+//! the remainder is fetched with a `Range` request.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};

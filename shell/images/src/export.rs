@@ -1,8 +1,8 @@
-//! An image as an OCI archive.
+//! Exports an image as an OCI archive.
 //!
-//! The store keeps layers unpacked and not the bytes they came in, so their tars are written anew,
-//! with names in order. A layer from another tool may get another digest that way, and with it the
-//! image another id; names, files, owners, times and attributes are the same.
+//! The store keeps layers unpacked, not their original bytes, so the tars are regenerated with
+//! sorted names. A layer built by another tool may therefore get a different digest, and the image
+//! a different ID; names, files, owners, times and attributes are preserved.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};

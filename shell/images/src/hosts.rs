@@ -1,13 +1,13 @@
-//! Where a registry's images are really fetched: `certs.d/<host>/hosts.toml`.
+//! Registry mirrors and per-host settings: `certs.d/<host>/hosts.toml`.
 //!
-//! The format is containerd's, because it is what operators of clusters have on their disks
-//! already and what registries' manuals show; k3s's `registries.yaml` is translated into it by
-//! k3s itself. A folder is named after the registry (`host`, `host:port` or `host_port_`), or
-//! `_default` for all that have none. A folder without `hosts.toml` is read as Docker reads it:
-//! `*.crt` are CAs, `NAME.cert` and `NAME.key` a client certificate.
+//! The format is containerd's, because operators already have such files and registries document
+//! them; k3s itself translates its `registries.yaml` to it. A directory is named after the registry
+//! (`host`, `host:port` or `host_port_`), or `_default` for registries without one. A directory
+//! without `hosts.toml` is read as Docker reads it: `*.crt` are CAs, and `NAME.cert` and `NAME.key`
+//! are a client certificate.
 //!
-//! Without a configuration, a registry is spoken to by HTTPS with the system's roots. One on the
-//! loopback may have any certificate, or speak plain HTTP.
+//! Without configuration, a registry is reached over HTTPS with the system's root CAs. A loopback
+//! registry may present any certificate, or use plain HTTP.
 
 use std::ffi::OsStr;
 use std::fs;

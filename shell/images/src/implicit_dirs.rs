@@ -1,8 +1,8 @@
-//! Folders that a layer has only because of what lies in them.
+//! Implicit directories: parents that a layer's tar has no entries for.
 //!
-//! bazel, kaniko and others leave them out of their layers. They are as the layers below have them:
-//! otherwise a layer with nothing but `tmp/x` would make `/tmp` a folder that only root may write
-//! to. Layers are unpacked side by side, so that is known when all of them are there.
+//! bazel, kaniko and others omit them. They inherit their attributes from the lower layers;
+//! otherwise a layer with only `tmp/x` would make `/tmp` writable by root alone. Layers are
+//! unpacked concurrently, so this is applied once all of them are present.
 
 use std::ffi::OsStr;
 use std::fs;

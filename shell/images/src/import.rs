@@ -1,5 +1,5 @@
-//! From an archive to images in the store. As with a pull, the store's lock is taken only to put in
-//! place what is ready: nobody waits for somebody else's archive.
+//! Imports images from an archive. As with a pull, the store's lock is held only to commit the
+//! result, so an import does not block other operations.
 
 use std::fs::{self, File};
 use std::io::{self, Read};

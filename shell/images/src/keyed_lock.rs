@@ -1,5 +1,5 @@
-//! One lock per name, made when wanted and forgotten when free: what makes a layer that two pulls
-//! ask for come once.
+//! One lock per key, created on demand and dropped when free, so that a layer needed by two pulls
+//! is downloaded once.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};

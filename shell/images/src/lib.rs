@@ -1,4 +1,4 @@
-//! Images from registries and OCI archives, unpacked into layers for overlayfs.
+//! The image store: images from registries and OCI archives, unpacked into layers for overlayfs.
 //!
 //! ```text
 //! <root>/lock                      held by whoever changes the store
@@ -14,10 +14,10 @@
 //! <root>/pulls/<n>/                layers on their way in, of one process; locked while it lives
 //! ```
 //!
-//! Everything is made in `tmp` and appears by one rename: layers first, then the image, then its
-//! name. A crash leaves at most unreferenced layers and work in `tmp`, which the next change
-//! removes. Pulls and imports work beside the store, in `partial` and `pulls`, and take the lock
-//! only to put in place what they made.
+//! Everything is built in `tmp` and appears by one rename: layers first, then the image, then its
+//! name. A crash leaves at most unreferenced layers and files in `tmp`, which the next change
+//! removes. Pulls and imports are staged in `partial` and `pulls`, and take the lock only to
+//! commit.
 
 mod archive;
 mod blobs;

@@ -1,4 +1,4 @@
-//! Whether an image has something at a path, as the kernel will show its layers over each other.
+//! Checks whether a path exists in an image, as overlayfs will merge its layers.
 
 use std::fs::{self, Metadata};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};

@@ -1,6 +1,6 @@
-//! Connections by way of a proxy, where `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY` want one: a
-//! tunnel for HTTPS; a plain request is given to the proxy itself. The variables mean what they
-//! mean to Go, so `ALL_PROXY` has no effect.
+//! HTTP proxy support (`HTTPS_PROXY`, `HTTP_PROXY`, `NO_PROXY`): HTTPS is tunnelled, and plain HTTP
+//! requests are sent to the proxy. The variables are interpreted as in Go, so `ALL_PROXY` has no
+//! effect.
 
 use std::error::Error;
 use std::future::Future;

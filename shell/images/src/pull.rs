@@ -1,9 +1,9 @@
-//! Pulling: from a name to an image in the store.
+//! Image pulls.
 //!
-//! Resolve the name to a digest; fetch manifest and configuration, small documents with limits;
-//! fetch the layers the store lacks, some at a time, and unpack each as soon as it is whole, while
-//! the next ones come; put all in place at once. A pull that is dropped stops; what it fetched is
-//! taken up by the next. Nothing here holds the store's lock but the last step.
+//! Resolves the name to a digest; fetches the manifest and configuration, with size limits;
+//! downloads missing layers with bounded concurrency, unpacking each as soon as it is complete;
+//! then commits everything at once. Dropping a pull cancels it, and the next pull resumes its
+//! downloads. Only the last step holds the store's lock.
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};

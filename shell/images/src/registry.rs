@@ -1,10 +1,11 @@
-//! One repository of one host: the distribution specification's pull half, with its token flow.
+//! The registry client for one repository on one host: the pull half of the OCI distribution
+//! specification, with token authentication.
 //!
-//! A request is repeated only where that helps and a registry expects it: after a broken
-//! connection, 429 (as late as `Retry-After` says) and 5xx, a bounded number of times.
+//! A request is retried, a bounded number of times, only where that helps and registries expect it:
+//! after a broken connection, 429 (honouring `Retry-After`) and 5xx.
 //!
-//! Credentials go to the host itself and to the token service that it names. A host that it
-//! redirects to is answered with an anonymous token at most.
+//! Credentials are sent to the host itself and to the token service that it names. A redirect
+//! target gets an anonymous token at most.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;

@@ -1,7 +1,7 @@
-//! Connections to one host: HTTP/1.1 over TCP or TLS, redirects followed.
+//! The HTTP transport to one host: HTTP/1.1 over TCP or TLS, following redirects.
 //!
-//! A redirect to another host never takes credentials along: registries send blobs to object
-//! stores whose owners are others. One from HTTPS to plain HTTP is refused.
+//! A redirect to another host never carries credentials, because registries redirect blobs to
+//! third-party object stores. A redirect from HTTPS to plain HTTP is refused.
 
 use std::time::Duration;
 

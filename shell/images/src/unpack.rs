@@ -1,10 +1,9 @@
-//! One layer, from a tar stream to a folder that overlayfs can stack.
+//! Unpacks one layer from a tar stream into a directory that overlayfs can stack.
 //!
-//! The stream is hostile until its digest has been checked, and for its maker's purposes after
-//! that too. Every path is looked up with the layer's folder as the limit, so a symbolic link in
-//! the layer leads nowhere else, and a leading slash is that folder; names with `..` are refused,
-//! because no honest tool writes them. Device nodes are left out: every container gets its own
-//! /dev.
+//! The stream is untrusted before its digest is verified, and its author may be malicious even
+//! after that. Every path is resolved with the layer's directory as the root, so symbolic links and
+//! absolute paths cannot escape it. Names with `..` are rejected, because no legitimate tool writes
+//! them. Device nodes are skipped: every container gets its own /dev.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};

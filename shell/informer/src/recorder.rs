@@ -1,7 +1,8 @@
-//! Writes Events, beside what they are about: nobody who tells one waits for it.
+//! The Event recorder. Events are written asynchronously, so recording one never blocks.
 //!
-//! Which are written, and how, is decided in [`EventCorrelator`]. Several are written at the same
-//! time, but one Event never twice: of what comes while it is being written only the last counts.
+//! [`EventCorrelator`] decides which are written, and how. Several are written concurrently, but
+//! never the same Event twice at once: of the updates that arrive during a write, only the last is
+//! kept.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

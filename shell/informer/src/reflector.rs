@@ -1,4 +1,4 @@
-//! One watch per resource, begun again whenever it ends.
+//! The reflector: one watch per resource, restarted whenever it ends.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

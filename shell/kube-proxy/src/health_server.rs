@@ -1,5 +1,5 @@
-//! The few pages a proxy serves, over plain HTTP: its health, its metrics, and at a port of each
-//! Service that wants it, whether this node has endpoints.
+//! kube-proxy's plain HTTP endpoints: health, metrics, and each Service's `healthCheckNodePort`,
+//! which reports whether this node has endpoints.
 
 use std::fmt::Write;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

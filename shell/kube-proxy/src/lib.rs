@@ -1,8 +1,8 @@
-//! The Service proxy of a node: watches in, packet rules out.
+//! kube-proxy: watches Services and their endpoints, and programs nftables rules.
 //!
-//! One [`run`] keeps the node's table as `core/kube-proxy` plans it. What has come in together is
-//! committed together; nothing is committed before everything there is has been told once. When the
-//! proxy ends, the rules stay: packets go on without it.
+//! One [`run`] maintains the node's table as planned by `core/kube-proxy`. Changes that arrive
+//! together are committed together, and nothing is committed before the initial sync. The rules
+//! stay when the proxy exits, so traffic keeps flowing.
 
 mod health_server;
 mod sync_loop;

@@ -1,4 +1,4 @@
-//! What has come in, into the kernel.
+//! kube-proxy's sync loop: applies watched changes to the kernel.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv6Addr, SocketAddr};

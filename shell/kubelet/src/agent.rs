@@ -1,4 +1,5 @@
-//! The agent as a whole: its parts, and the dispatch of changes to Pod workers.
+//! The kubelet's top level: its configuration and components, and the dispatch of changes to Pod
+//! workers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -1,7 +1,7 @@
-//! Files of a volume that change together, in upstream's layout.
+//! Atomic updates of a volume's files, in the layout of upstream's `AtomicWriter`.
 //!
-//! They lie in a folder of their own, `..data` names it, and each visible name points through
-//! `..data`: a reader sees the old set or the new one, never a mixture.
+//! The files are in a separate directory that `..data` links to, and each visible name links
+//! through `..data`. A reader sees the old set or the new one, never a mixture.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -1,5 +1,6 @@
-//! Who may call the node's server: whom the API server knows, by a certificate or a token, and lets
-//! do that with this node (upstream: `pkg/kubelet/server/auth.go`, webhook mode).
+//! Authentication and authorization for the kubelet's server: a caller is identified by certificate
+//! or token, and the API server decides its access to this node (upstream:
+//! `pkg/kubelet/server/auth.go`, webhook mode).
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -1,5 +1,5 @@
-//! The control groups above those of Pods: what all Pods may take together, and how those that
-//! asked for little share the processors.
+//! The cgroups above the Pods': node allocatable limits for all Pods together, and CPU shares of
+//! the QoS classes.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,8 +1,8 @@
-//! What the containers of this node have for themselves: CPUs, memory of NUMA nodes, devices.
+//! The container manager: exclusive CPUs, NUMA memory and devices for this node's containers.
 //!
-//! The managers of these decide about a Pod together ([`TopologyManager`]), so they are locked
-//! together, always in the same order. What they gave out is written down before anything of the
-//! Pod begins.
+//! The CPU, memory and device managers admit a Pod together ([`TopologyManager`]), so they are
+//! locked together, always in the same order. Allocations are checkpointed before any part of the
+//! Pod starts.
 
 use std::fs;
 use std::io;

@@ -1,4 +1,5 @@
-//! Has running containers stay off the CPUs that others have alone.
+//! The CPU manager's reconcile loop: keeps running containers off CPUs that are allocated
+//! exclusively to others.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! Asks credential provider plugins for the credentials of registries.
+//! Image credential provider plugins.
 //!
-//! What they are told and what their answers mean is decided by [`knarr_kubelet_core`]. Neither
-//! what a plugin answers nor a Pod's token is ever logged.
+//! [`knarr_kubelet_core`] builds the requests and interprets the responses. Plugin responses and
+//! Pod tokens are never logged.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! The devices that one Pod was given when it was admitted: made ready, and looked at.
+//! The devices allocated to one Pod at admission: their preparation and status.
 
 use std::collections::BTreeMap;
 

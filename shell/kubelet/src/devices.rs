@@ -1,5 +1,5 @@
-//! Devices of plugins for the containers of this node. `knarr_kubelet_core::devices` decides which
-//! a container gets, and what the node says that it has.
+//! The device manager: device plugin resources for this node's containers.
+//! `knarr_kubelet_core::devices` decides allocations and the capacity that the node reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

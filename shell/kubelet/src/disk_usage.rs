@@ -1,5 +1,5 @@
-//! What the Pods here take of the node's disk: measured for those that have a limit, every ten
-//! seconds, as upstream's kubelet does.
+//! Ephemeral storage usage of Pods that have a limit, measured every ten seconds, as in upstream's
+//! kubelet.
 
 use std::collections::BTreeMap;
 use std::io;

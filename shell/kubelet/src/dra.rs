@@ -1,7 +1,7 @@
-//! Devices of resource claims: DRA drivers prepare them for the Pods of the node.
+//! Dynamic Resource Allocation (DRA): has drivers prepare the ResourceClaims of the node's Pods.
 //!
-//! A Pod's claims have a task of their own ([`PodClaims`]), whose end is news for its worker. What
-//! fails is told in an Event and tried again, later each time, and when a driver comes.
+//! A Pod's claims have their own task ([`PodClaims`]), which wakes the Pod worker when it finishes.
+//! Failures are reported as Events, and retried with backoff and when a driver registers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;

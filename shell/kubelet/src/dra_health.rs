@@ -1,5 +1,5 @@
-//! Whether the devices of DRA drivers work: they tell it for as long as they are registered, and
-//! the Pods that have such devices show it.
+//! DRA device health: drivers stream it while they are registered, and it appears in the status of
+//! the Pods that use the devices.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

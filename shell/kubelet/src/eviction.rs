@@ -1,5 +1,5 @@
-//! Looks every ten seconds whether the node runs out of memory, disk or process ids, and does about
-//! it what podlife says.
+//! The eviction manager: checks every ten seconds for memory, disk and PID pressure, and takes the
+//! actions that `knarr_kubelet_core` decides.
 
 use std::collections::BTreeMap;
 use std::path::Path;

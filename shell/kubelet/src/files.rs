@@ -1,4 +1,4 @@
-//! A Pod's folders, volumes and the files that all its containers see.
+//! A Pod's directories, volumes and the files shared by all its containers.
 
 use std::collections::BTreeMap;
 use std::fs;

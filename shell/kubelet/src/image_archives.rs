@@ -1,7 +1,7 @@
-//! Has the images of archives that lie in a folder of the node.
+//! Imports image archives from a directory on the node.
 //!
-//! What is there at the start is read before Pods need it: those whose image is missing wait for
-//! that. Nothing else does, and a damaged archive holds up none of the others.
+//! Archives present at startup are imported before Pods need them: only Pods whose image is missing
+//! wait for that. A damaged archive does not block the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

@@ -1,4 +1,5 @@
-//! Keeps the disk from filling up with images: looks now and then, and removes what podlife says.
+//! Image garbage collection: periodically removes the images that `knarr_kubelet_core` selects, to
+//! keep the disk from filling up.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

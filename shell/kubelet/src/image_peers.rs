@@ -1,5 +1,5 @@
-//! Nodes that give each other layers of images. Each proves by its certificate which node it is,
-//! and by [`proof`] that it may have a layer; what comes is judged by who pulls.
+//! Peer-to-peer sharing of image layers between nodes. A node authenticates with its certificate
+//! and shows with [`proof`] that it may have a layer. The pulling node verifies what it receives.
 
 use std::collections::BTreeMap;
 use std::error::Error;

@@ -1,4 +1,4 @@
-//! How a node gets its identity: by bootstrap token and CertificateSigningRequest (TLS bootstrap).
+//! Kubelet TLS bootstrap and certificate renewal, by bootstrap token and CertificateSigningRequest.
 
 use std::fmt;
 use std::time::Duration;

@@ -1,9 +1,10 @@
-//! The node agent: pumps podlife against the runtime, and reports.
+//! The kubelet: applies the decisions of `knarr_kubelet_core` to the container runtime, and reports
+//! status.
 //!
-//! One task per Pod asks [`knarr_kubelet_core::decide`] what to do, does it, and asks again; it
-//! sleeps until its Pod changes, its containers do, or a time that the decision named. What runs
-//! belongs to the runtime, so an agent that is stopped or killed leaves its Pods running and adopts
-//! them when it is back. It knows containers, images and the Pods' network by CRI alone.
+//! One worker task per Pod calls [`knarr_kubelet_core::decide`], performs the result, and repeats.
+//! It sleeps until its Pod or containers change, or until the decision's deadline. The runtime owns
+//! the processes, so a stopped or killed kubelet leaves its Pods running and adopts them on
+//! restart. Containers, images and Pod networking are accessed only through CRI.
 
 mod agent;
 mod atomic;

@@ -1,5 +1,5 @@
-//! Folders of this node that are PersistentVolumes. Which there are and which are to go,
-//! `knarr_controllers_core::local_path_provisioner` decides.
+//! The directories on this node that back local-path PersistentVolumes.
+//! `knarr_controllers_core::local_path_provisioner` decides which exist and which are deleted.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};

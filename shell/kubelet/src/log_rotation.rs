@@ -1,5 +1,4 @@
-//! Keeps containers' logs from filling the disk: every ten seconds those that have grown are
-//! rotated.
+//! Container log rotation: every ten seconds, logs that have grown too large are rotated.
 
 use std::fs::{self, File};
 use std::io;

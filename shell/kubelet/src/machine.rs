@@ -1,4 +1,4 @@
-//! What the machine has, and how much of it is left.
+//! The machine's capacity, topology and available resources.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,5 +1,5 @@
-//! Further networks of a Pod: what its annotation names is read from the cluster when its sandbox
-//! is made, and what came of it is told in another.
+//! A Pod's secondary networks: those named by its annotation are fetched from the API when the
+//! sandbox is created, and the result is reported in another annotation.
 
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_cni_core::{NETWORK_STATUS, NETWORKS, attachments};

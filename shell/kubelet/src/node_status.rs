@@ -1,4 +1,4 @@
-//! What the node tells the API server of itself, and asks it for its Pods.
+//! Node registration, status updates, lease heartbeats and Events.
 
 use std::collections::BTreeMap;
 use std::io;

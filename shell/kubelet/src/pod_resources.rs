@@ -1,5 +1,5 @@
-//! The Pod resources API: which devices, CPUs and memory the containers of this node have for
-//! themselves, for monitoring agents.
+//! The Pod resources API: reports the devices, CPUs and memory allocated exclusively to this node's
+//! containers, for monitoring agents.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -1,4 +1,4 @@
-//! What the runtime has of a Pod.
+//! A Pod's status as reported by the container runtime.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! A task for each Pod, and the dispatch of what happens to those whom it concerns.
+//! Pod workers: one task per Pod, and the dispatch of events to the affected workers.
 
 use std::collections::{HashMap, HashSet};
 use std::path::Path;

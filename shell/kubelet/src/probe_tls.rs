@@ -1,4 +1,4 @@
-//! TLS to a container that is checked: its certificate is nobody's business, as upstream has it.
+//! TLS for HTTPS probes. As upstream, the container's certificate is not verified.
 
 use knarr_pki::{Trust, client_config};
 use rustls::pki_types::ServerName;

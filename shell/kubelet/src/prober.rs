@@ -1,5 +1,5 @@
-//! Carries out checks of containers: commands, pages, connections, the gRPC health service. Texts
-//! are those that a Go client gives, because people and tools look for them.
+//! Runs exec, HTTP, TCP and gRPC probes, and lifecycle hooks. Error messages match those of Go's
+//! clients, because people and tools search for them.
 
 use std::convert::Infallible;
 use std::sync::Arc;

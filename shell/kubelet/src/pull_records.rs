@@ -1,9 +1,8 @@
-//! Who may use an image that is here: a Pod that could have pulled it.
+//! Image pull records (KEP-2535): a Pod may use a cached image only if it could have pulled it.
 //!
-//! An image that came with a secret is not for everybody on the node (KEP-2535). For each image
-//! and repository it is kept which credentials brought it, as hashes; a Pod without any of those
-//! has to ask the registry itself. Images that no Pod's pull brought are for all. What is about to
-//! be pulled is noted before, so that a crash opens nothing.
+//! For each image and repository, hashes of the credentials that pulled it are recorded; a Pod with
+//! none of them must authenticate to the registry itself. Images that no Pod pulled are available
+//! to all. The intent to pull is recorded first, so that a crash does not expose an image.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

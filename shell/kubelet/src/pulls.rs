@@ -1,7 +1,7 @@
-//! Images on their way: the pulls of one Pod, each a task that wakes the Pod's worker at its end.
+//! A Pod's image pulls, each a task that wakes the Pod worker when it finishes.
 //!
-//! Nobody waits for a pull: the worker asks for one, goes on with everything else, and sees how it
-//! went at its next look. When the worker is gone, so are its pulls; what they fetched stays.
+//! The worker never waits for a pull: it starts one, continues, and reads the result in its next
+//! sync. Pulls are cancelled when the worker exits; downloaded data is kept.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -1,4 +1,4 @@
-//! The query of a request to the node's server.
+//! Query string parsing for the kubelet's server.
 
 /// Its parameters, decoded, in order.
 pub(crate) struct Query(Vec<(String, String)>);

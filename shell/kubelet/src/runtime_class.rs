@@ -1,4 +1,4 @@
-//! Which of its handlers a runtime runs a Pod by.
+//! Resolves a Pod's RuntimeClass to a runtime handler.
 
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_client::ClientError;

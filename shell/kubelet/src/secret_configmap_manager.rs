@@ -1,8 +1,9 @@
-//! What Pods refer to, as it is now, and the volumes that show it.
+//! The watch-based cache of the ConfigMaps and Secrets that Pods reference, service account tokens,
+//! and the volumes that project them.
 //!
-//! Each ConfigMap and Secret is watched once, by its name, for all Pods of the node that refer to
-//! it, and no longer than the last of them: the watch ends when nobody listens to it any more.
-//! Nothing is polled; a token names the time at which it is to be replaced.
+//! Each ConfigMap and Secret has one watch, by name, shared by all Pods of the node that reference
+//! it; the watch ends with the last of them. Nothing is polled: a token carries its own refresh
+//! time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -1,5 +1,5 @@
-//! The node's own server: logs, sessions, health, and what everything uses. Who calls it needs the
-//! rights to the node's subresources that upstream asks for.
+//! The kubelet's HTTPS server: logs, streaming sessions, health and resource usage. Callers need
+//! the same permissions on the node's subresources as upstream requires.
 
 use std::convert::Infallible;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Follows Services, for the variables that containers get (`enableServiceLinks`), and
-//! EndpointSlices, for the Pods that still get new connections.
+//! Watches Services, for containers' environment variables (`enableServiceLinks`), and
+//! EndpointSlices, to know which Pods still receive new connections.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,9 +1,9 @@
-//! PersistentVolumes that one Pod at a time may have (`ReadWriteOncePod`), as far as the node makes
-//! them available itself: `knarr_csi::Volumes` sees to those of drivers.
+//! Enforces `ReadWriteOncePod` for PersistentVolumes that the kubelet mounts itself;
+//! `knarr_csi::Volumes` does so for CSI volumes.
 //!
-//! The scheduler keeps to that, too, but not every Pod comes from there. A Pod's folder says which
-//! it has, so that an agent that begins anew knows, and gives them to no other before that one has
-//! ended.
+//! The scheduler also enforces it, but not every Pod goes through the scheduler. A Pod's directory
+//! records the volumes that it holds, so that a restarted kubelet gives them to no other Pod until
+//! that one has terminated.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,5 +1,5 @@
-//! Pods from files of the node: reads them, and has the API server show each as a mirror Pod. What
-//! comes back from there is run.
+//! Static Pods: reads their manifests and creates a mirror Pod for each. The kubelet runs the Pod
+//! that the API server returns.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};

@@ -1,4 +1,4 @@
-//! Looks at what the node, its Pods and their containers use.
+//! Collects resource usage statistics of the node, its Pods and their containers.
 
 use std::collections::BTreeMap;
 use std::fs;

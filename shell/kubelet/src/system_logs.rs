@@ -1,7 +1,7 @@
-//! `/logs/`: the files below the machine's log folder, which administrators read by
-//! `kubectl get --raw /api/v1/nodes/NODE/proxy/logs/`.
+//! `/logs/`: serves the files under the machine's log directory, for `kubectl get --raw
+//! /api/v1/nodes/NODE/proxy/logs/`.
 //!
-//! A Pod may write there (`hostPath`): links lead nowhere but below that folder.
+//! A Pod may write there (`hostPath`), so symbolic links cannot lead outside that directory.
 
 use std::fs::File;
 use std::io;

@@ -1,4 +1,4 @@
-//! One Pod's task: look, decide, do, look again.
+//! The Pod worker: one Pod's sync loop, which observes, decides, acts and repeats.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Tells routers where addresses are: a task for each router, which connects and keeps connecting.
+//! BGP speakers: one task per router, which advertises addresses and reconnects when needed.
 
 use std::collections::BTreeMap;
 use std::io;

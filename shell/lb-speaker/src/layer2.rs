@@ -1,5 +1,5 @@
-//! Announces addresses by ARP and NDP, and tells the nodes that would take over that this one
-//! lives.
+//! Layer 2 mode: announces addresses by ARP and NDP, and sends heartbeats to the nodes that would
+//! take over.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};

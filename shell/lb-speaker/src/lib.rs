@@ -1,8 +1,8 @@
-//! Load balancer addresses of IPPools, announced by a node: watches in, frames and heartbeats out,
-//! or routes to routers.
+//! The load balancer speaker: announces the addresses of IPPools from a node, by ARP and NDP with
+//! heartbeats, or by BGP.
 //!
-//! `core/lb-speaker` decides. Without a pool no Services are watched. The packets that come in for
-//! an address are the Service proxy's work, on every node.
+//! `core/lb-speaker` makes the decisions. Services are not watched unless a pool exists. Traffic
+//! that arrives for an address is handled by kube-proxy, on every node.
 
 mod bgp;
 mod layer2;

@@ -1,4 +1,4 @@
-//! A link on which addresses are announced: its sockets, and who is answered there.
+//! An interface on which addresses are announced: its sockets, and the requests answered on it.
 
 use std::collections::BTreeSet;
 use std::io;

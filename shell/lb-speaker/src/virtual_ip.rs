@@ -1,5 +1,5 @@
-//! An address that belongs to no machine: one of several has it at a time, on the link where it is
-//! a neighbour's, and tells the others there. Who is to have it is decided elsewhere.
+//! A virtual IP: one of several machines holds it at a time, on the interface in its subnet, and
+//! announces it there. The holder is chosen elsewhere.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -1,8 +1,8 @@
-//! Paths inside a volume, whatever its containers put in their way.
+//! Safe path resolution inside a volume that containers can modify.
 //!
-//! A container may replace any part of such a path by a symbolic link, at any moment. So the
-//! kernel resolves the whole path in one step and refuses to leave the volume
-//! (`RESOLVE_BENEATH`), and what it found is used by its descriptor, never by its name.
+//! A container may replace any component of a path with a symbolic link at any moment. So the
+//! kernel resolves the whole path in one step and refuses to leave the volume (`RESOLVE_BENEATH`),
+//! and the result is used by descriptor, never by name.
 
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::Path;

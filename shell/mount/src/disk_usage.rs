@@ -1,4 +1,4 @@
-//! How much of the disk a folder takes.
+//! Disk usage of a directory.
 
 use std::collections::HashSet;
 use std::io;

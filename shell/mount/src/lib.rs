@@ -1,5 +1,5 @@
-//! The node's files and mounts where containers have a hand in: paths inside a volume, what is
-//! mounted below a folder, and how much of the disk lies there.
+//! File and mount operations on trees that containers can modify: path resolution inside a volume,
+//! mounts below a directory, and disk usage.
 
 pub mod beneath;
 mod disk_usage;

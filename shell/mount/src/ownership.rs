@@ -1,8 +1,8 @@
-//! Giving a volume to a group (`fsGroup`), or an SELinux context, while containers may write to it.
+//! Applies `fsGroup` ownership or an SELinux label to a volume while containers may write to it.
 //!
-//! Everything is opened without following links, and changed by its descriptor: what a container
-//! puts in its place meanwhile is not touched. A hard link cannot lead out of a volume either,
-//! because the kernel makes none across mounts.
+//! Files are opened without following links and changed by descriptor, so anything that a container
+//! swaps in meanwhile is untouched. A hard link cannot lead out of a volume either, because the
+//! kernel creates none across mounts.
 
 use std::fs::Permissions;
 use std::io;

@@ -1,9 +1,8 @@
-//! Bounds for what a folder holds: project quotas of ext4 and XFS, where they are mounted with
-//! `prjquota`.
+//! Directory size limits by project quotas, on ext4 and XFS mounted with `prjquota`.
 //!
-//! A folder has a project of its own, which whatever is made in it is counted for. `statvfs` then
-//! tells the bound as its size. Who owns a file may give it to another project (`chattr -p`), but
-//! for users of a user namespace: this holds for those who do not try to get around it.
+//! Each directory has its own project, to which everything created in it is charged. `statvfs` then
+//! reports the limit as its size. Except in a user namespace, a file's owner can move it to another
+//! project (`chattr -p`), so the limit does not stop deliberate evasion.
 
 use std::fs::{self, File};
 use std::io;

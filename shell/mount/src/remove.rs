@@ -1,4 +1,4 @@
-//! Removing what containers and images could write.
+//! Safe recursive removal of trees written by containers or images.
 
 use std::ffi::CStr;
 use std::io;

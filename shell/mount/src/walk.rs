@@ -1,9 +1,9 @@
-//! Going through a tree that containers made, and may change meanwhile.
+//! Walks a tree that containers created and may modify concurrently.
 //!
-//! Such a tree may be deeper than a thread's stack allows calls, than a path may be long, and than
-//! a process may have files open. So there is no recursion and no path: only the outermost folders
-//! stay open. One further in is closed while its subfolders are visited, found again by `..`, and
-//! used only if it is the same as before: a folder that was moved meanwhile leads nowhere else.
+//! Such a tree may be deep enough to exceed the thread's stack, the path length limit and the open
+//! file limit. So the walk uses neither recursion nor paths, and only the outermost directories
+//! stay open. A deeper one is closed while its subdirectories are visited, reopened through `..`,
+//! and used only if it is still the same directory: moving a directory cannot redirect the walk.
 
 use std::ffi::CStr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};

@@ -1,5 +1,5 @@
-//! The network between nodes of one machine: a bridge, which is the first node's link, and a veth
-//! to each further node's network namespace.
+//! The network between nodes on one machine: a bridge, which is the first node's interface, and a
+//! veth to each additional node's network namespace.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

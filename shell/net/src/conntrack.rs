@@ -1,4 +1,4 @@
-//! The kernel's table of tracked flows: UDP ones are listed and forgotten.
+//! Lists and deletes UDP conntrack entries.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

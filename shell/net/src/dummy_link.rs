@@ -1,4 +1,4 @@
-//! Addresses that a node itself answers at, on a link that is there for nothing else.
+//! A dummy interface for addresses that the node itself serves.
 
 use std::net::IpAddr;
 

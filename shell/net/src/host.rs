@@ -1,8 +1,8 @@
-//! What the parts of a node share about the network namespace that they all configure.
+//! State that a node's components share about the network namespace that they all configure.
 //!
-//! A namespace is state of the process, not of one component, so this is found through the calling
-//! thread's namespace. Whoever makes a link or writes a watched table takes part without being
-//! handed anything, and cannot forget to.
+//! A namespace belongs to the process, not to one component, so this state is looked up by the
+//! calling thread's namespace. Code that creates a link or writes a watched table takes part
+//! without being passed a handle, and cannot forget to.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;

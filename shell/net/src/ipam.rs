@@ -1,6 +1,6 @@
-//! Host-local addresses: one file per address in use, its content is the owner.
+//! Host-local IPAM: one file per allocated address, containing its owner.
 //!
-//! The files are the state: they survive the agent, and whoever looks can see who has what.
+//! The files are the state: they survive a kubelet restart, and operators can inspect them.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,5 +1,5 @@
-//! Addresses that a machine has for a moment only. The kernel takes them away again unless they are
-//! renewed, so that none outlives the process that holds it, however that ends.
+//! Addresses with a limited lifetime (`valid_lft`). The kernel removes them unless they are
+//! renewed, so none outlives the process that holds it, however that process exits.
 
 use std::net::IpAddr;
 

@@ -1,11 +1,11 @@
-//! Links, addresses and routes of Pods, packet rules and tracked flows, by netlink.
+//! Pod links, addresses and routes, nftables rules and conntrack, over netlink.
 //!
-//! The default link is a routed veth: each Pod has its addresses as /32 (or /128), the node has a
-//! route to each over the host end, and the Pod's default gateway is a link-local address that no
-//! machine has (its neighbour entry is permanent and names the host end's MAC). Nothing is bridged,
-//! no machine-wide setting is touched, and every link carries the instance's name.
+//! The default Pod interface is a routed veth: each Pod has its addresses as /32 (or /128), the
+//! node routes each through the host end, and the Pod's default gateway is an unassigned link-local
+//! address with a permanent neighbour entry for the host end's MAC. Nothing is bridged, no
+//! machine-wide setting is changed, and every link name includes the instance's name.
 //!
-//! What is written is also kept: other programs flush tables and reconfigure links. Links are
+//! Other programs flush tables and reconfigure links, so this state is also repaired. Links are
 //! reconciled by [`Network::reconcile_links`]; the owner of a table waits on its [`TableWatch`],
 //! and the owner of routes on a [`RouteWatch`]. Repairs are reported through [`HostNetwork`].
 

@@ -1,4 +1,4 @@
-//! Network namespaces that last: each is kept by a mount on a file, whoever lives in it or not.
+//! Persistent network namespaces: a bind mount on a file keeps each alive, even without processes.
 
 use std::fs::{self, File};
 use std::io;

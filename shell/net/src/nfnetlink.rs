@@ -1,8 +1,8 @@
-//! Netlink as it is: messages with nested attributes, batches, answers. Netfilter's, and the one
-//! about links and routes where somebody wants to ask it without a runtime.
+//! Low-level netlink: messages with nested attributes, batches and replies. Used for netfilter, and
+//! for rtnetlink by callers without an async runtime.
 //!
-//! The kernel works a request off while it is sent, so answers are there when `send` returns and
-//! nothing ever waits. A batch is one datagram and one transaction.
+//! The kernel processes a request during `send`, so replies are available when it returns and
+//! nothing blocks. A batch is one datagram and one transaction.
 
 use std::fmt;
 use std::os::fd::OwnedFd;

@@ -1,4 +1,5 @@
-//! A table of `core/kube-proxy` into the kernel: one transaction per change, without any process.
+//! Loads an nftables table of `core/kube-proxy` into the kernel: one netlink transaction per
+//! change, without running `nft`.
 
 use knarr_kube_proxy_core::nft::{
     Chain, Element, Field, Load, Rule, Sense, Side, Statement, Value, Verdict,

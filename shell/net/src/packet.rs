@@ -1,5 +1,5 @@
-//! Speaking with the neighbours on a link: who asks for an address and is answered, by frames; and
-//! datagrams that no router may have passed on.
+//! Link-local sockets: raw frames for ARP, NDP and DHCP, and datagrams that must not have crossed a
+//! router.
 
 use std::io::{self, Read};
 use std::mem::size_of;

@@ -1,4 +1,4 @@
-//! What `knarr check host` tries of the kernel's networking, and reads of the host's routes.
+//! The kernel networking probes and host route queries of `knarr check host`.
 
 use std::fs::File;
 

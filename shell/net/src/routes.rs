@@ -1,5 +1,5 @@
-//! Routes to other nodes' Pods. They carry a protocol number of our own, and a metric of the
-//! instance's own: so those of an earlier life are found, and nobody else's are touched.
+//! Routes to other nodes' Pods. They carry knarr's own protocol number and a per-instance metric,
+//! so routes from an earlier run are found and foreign routes are never touched.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

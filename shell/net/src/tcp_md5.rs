@@ -1,4 +1,4 @@
-//! TCP segments that are signed with a password (RFC 2385), as routers want them of BGP.
+//! TCP MD5 signatures (RFC 2385), for BGP sessions with a password.
 
 use std::io;
 use std::mem::size_of;

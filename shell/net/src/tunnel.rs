@@ -1,6 +1,6 @@
-//! The link through which packets get to nodes that are no neighbours. It is one for all of them:
-//! the routes say where each packet goes (`external`), and what arrives is an IP packet without a
-//! frame (`gpe`), so that nobody has to learn or be told any hardware address.
+//! The VXLAN tunnel to nodes that are not on the same link. One device serves all of them: routes
+//! carry each packet's destination (`external`), and the payload is an IP packet without an
+//! Ethernet header (`gpe`), so no MAC addresses need to be learned or distributed.
 
 use std::net::IpAddr;
 

@@ -1,5 +1,6 @@
-//! The link that encrypts packets for other nodes' Pods. Its private key is made here and never
-//! leaves the kernel: it lives as long as the link, which is until the machine restarts.
+//! The WireGuard interface that encrypts traffic to other nodes' Pods. Its private key is generated
+//! here and never leaves the kernel; it lasts as long as the interface, that is, until the machine
+//! reboots.
 
 use std::net::IpAddr;
 

@@ -1,12 +1,12 @@
-//! NetworkPolicies and ClusterNetworkPolicies of a node: watches in, packet rules out.
+//! Enforces NetworkPolicies and ClusterNetworkPolicies on a node with nftables.
 //!
-//! `core/kube-proxy` plans the table ([`Policies`]). Pods are known by the API, but the node tells
-//! of their sandboxes ([`SandboxEvent`]): a new Pod starts its containers when the rules for its
-//! addresses are in force, and these stay until its sandbox has stopped. Without policies there is
-//! no table. A table that another program changes is loaded again.
+//! `core/kube-proxy` plans the table ([`Policies`]). Pods come from the API, and the kubelet
+//! reports their sandboxes ([`SandboxEvent`]): a new Pod's containers start once the rules for its
+//! addresses are loaded, and those rules stay until its sandbox has stopped. Without policies there
+//! is no table. A table that another program changes is reloaded.
 //!
-//! When the node's agent ends, the rules stay. Policies that are too large for a node are told of
-//! in the log and by Events.
+//! The rules stay when the kubelet exits. Policies that are too large for a node are reported in
+//! the log and as Events.
 
 mod pods;
 

@@ -1,8 +1,8 @@
-//! The node's Pods, from two sides: the API says what they are, the node's agent whether they still
-//! have a network.
+//! The node's Pods, merged from two sources: the API describes them, and the kubelet reports
+//! whether they still have a network.
 //!
-//! The API may forget a Pod, or say that it has ended, while its containers run on
-//! (`kubectl delete pod --force`, or a node that was away). Its policies stay in force until its
+//! The API may delete a Pod, or mark it as terminated, while its containers still run (`kubectl
+//! delete pod --force`, or a node that was unreachable). Its policies stay in force until its
 //! sandbox has stopped.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,20 +1,22 @@
-//! How a connection begins: 8 bytes that name the protocol; group, caller and called as numbers of
-//! 8 bytes, little endian; the versions of a group that the caller can take part in, the oldest and
-//! the newest, 4 bytes each; its URLs, a line each, with their length before them. The answer is a
-//! byte; a refusal is followed by its reason, with its length before it.
+//! The handshake of a peer connection.
 //!
-//! The URLs are for members that do not know the caller: it may have joined later than all that
-//! they have in their logs.
+//! The caller sends 8 bytes that identify the protocol; the cluster ID, its own member ID and the
+//! callee's, each 8 bytes, little endian; the oldest and newest cluster versions that it supports,
+//! 4 bytes each; and its URLs, one per line, length-prefixed. The reply is one byte; a refusal is
+//! followed by its length-prefixed reason.
 //!
-//! A member that does not know yet who it is says zeros for all three. The answer is followed by
-//! its group and its id, by a byte that says whether it has taken part before, by the id of who
-//! answers, and by the others: how many, and of each its id and its URLs.
+//! The URLs are for members that do not know the caller, which may have joined after the last entry
+//! in their logs.
 //!
-//! Who says an id of its own, and no member that it calls, belongs to the group as what it says
-//! then, or wants to: it says its group, or zero if it has none yet. The answer is the same one,
-//! and behind it the last revision from before the group went on elsewhere, and where it did so, as
-//! a membership, and a byte that says whether who answers hears of a leader; or that the group went
-//! on without it ([`Refusal::Superseded`]).
+//! A member that does not yet know its identity sends zero for all three IDs. The reply is followed
+//! by its cluster ID and member ID, a byte that says whether it has participated before, the
+//! responder's ID, and the other members: a count, then each one's ID and URLs.
+//!
+//! A caller that sends its own ID but no callee is, or asks to become, a member as it then
+//! describes itself; it sends its cluster ID, or zero if it has none yet. It gets the same reply,
+//! followed by the last revision before the latest promotion, the promotions' positions encoded as
+//! a membership, and a byte that says whether the responder has a leader. Alternatively it is told
+//! that the cluster has continued without it ([`Refusal::Superseded`]).
 
 use std::io;
 

@@ -1,4 +1,4 @@
-//! Connections of the other members.
+//! Incoming connections from other members.
 
 use std::io;
 use std::sync::Arc;

@@ -1,12 +1,11 @@
-//! Connections between the members of a group: what the store's consensus wants sent goes out, and
-//! what others send comes in.
+//! The Raft peer transport: sends the store's messages to other members and delivers theirs.
 //!
-//! A connection carries frames one way. It begins with a greeting that names the group, who calls
-//! and who is called, which is answered; then each frame follows its length. Whoever connects has
-//! to be a member: by a certificate of the group's authority where there is TLS.
+//! A connection carries frames in one direction. It starts with a handshake that names the cluster,
+//! the caller and the callee, and gets a reply; after that each frame is length-prefixed. The
+//! caller must be a member, which with TLS is proven by a certificate from the cluster's CA.
 //!
-//! * `outgoing` – one connection to each other member, made anew when it breaks; `incoming` – those
-//!   of the others; `greeting` – how they begin.
+//! * `outgoing` – one connection to each other member, re-established when it breaks; `incoming` –
+//!   connections from the others; `greeting` – the handshake.
 
 mod greeting;
 mod incoming;

@@ -1,5 +1,5 @@
-//! The connection to another member. What is to be sent while there is none is lost: consensus
-//! sends what still matters again.
+//! The outgoing connection to another member. Frames sent while disconnected are dropped; Raft
+//! resends those that still matter.
 
 use std::collections::BTreeMap;
 use std::io;

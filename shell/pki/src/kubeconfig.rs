@@ -1,4 +1,4 @@
-//! Kubeconfigs: where a cluster is, and who talks to it.
+//! Kubeconfig files: a cluster's address and CA, and the client's credentials.
 
 use std::path::Path;
 

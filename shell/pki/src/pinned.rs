@@ -1,5 +1,5 @@
-//! Meeting a cluster for the first time: the server sends its CA along, and a hash in the join
-//! token says whether that is the right one. Nothing is sent before it is known to be.
+//! CA pinning for first contact with a cluster: the server sends its CA, which is verified against
+//! the hash in the join token. Nothing is sent before that check passes.
 
 use std::sync::{Arc, OnceLock};
 

@@ -1,4 +1,4 @@
-//! TLS settings made of our certificates.
+//! TLS client and server configurations built from knarr's certificates.
 
 use std::sync::{Arc, OnceLock};
 

@@ -1,7 +1,7 @@
-//! The way to other nodes' Pods: Nodes in, routes out, as `core/kube-proxy` plans them.
+//! Routes to other nodes' Pods: watches Nodes and installs the routes that `core/kube-proxy` plans.
 //!
-//! Routes that the kernel or another program removes are restored. When this ends the routes stay:
-//! packets go on without it.
+//! Routes that the kernel or another program removes are restored. The routes stay on exit, so
+//! traffic keeps flowing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -1,5 +1,5 @@
-//! Reads what vendors say of their devices (Container Device Interface): files in some folders, as
-//! they are when a container is made.
+//! Container Device Interface (CDI): reads vendors' specification files each time a container is
+//! created.
 
 use std::fs::{self, File};
 use std::io::{self, Read};

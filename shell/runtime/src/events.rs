@@ -1,4 +1,4 @@
-//! What happens to containers, for all who listen.
+//! Broadcasts container events to subscribers.
 
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{SystemTime, UNIX_EPOCH};

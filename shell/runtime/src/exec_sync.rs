@@ -1,8 +1,9 @@
-//! Running a command in a container to its end, with the beginning of what it writes.
+//! CRI's `ExecSync`: runs a command in a container to completion and captures the start of its
+//! output.
 //!
-//! No thread waits for it, and dropping the call kills it. The command's own end counts, not that
-//! of its streams: a child it leaves behind may hold them for ever, and a probe must not hang on
-//! it.
+//! No thread waits for it, and dropping the call kills it. The call ends when the command exits,
+//! not when its streams close: a leftover child may hold them open forever, and a probe must not
+//! hang on that.
 
 use std::convert::Infallible;
 use std::io;

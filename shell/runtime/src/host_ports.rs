@@ -1,7 +1,7 @@
-//! Ports of the node that lead to sandboxes of the built-in network (`hostPort`).
+//! `hostPort` mappings for sandboxes on the built-in network.
 //!
-//! What leads where is in the sandboxes' configurations, so that a runtime which begins anew finds
-//! it. The packet rules are there only as long as a sandbox has such a port.
+//! The mappings are stored in the sandboxes' configurations, where a restarted runtime finds them.
+//! The nftables rules exist only while a sandbox has a host port.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -1,9 +1,9 @@
 //! The embedded container runtime: CRI's services over this machine's sandboxes, images and
 //! network.
 //!
-//! Sandboxes belong to their shims, so a runtime that ends leaves them running, and the next one
-//! finds them. What a sandbox is to have of a network is connected after it is made and undone
-//! before it ends; what a runtime that was killed has left half done is undone by the next.
+//! Sandboxes belong to their shims, so they keep running when the runtime exits, and the next
+//! runtime adopts them. A sandbox's network is set up after it is created and torn down before it
+//! stops. Work that a killed runtime left half done is undone by the next.
 
 mod cdi;
 mod events;

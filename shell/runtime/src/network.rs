@@ -1,7 +1,7 @@
-//! A sandbox's network: by CNI plugins where a configuration is there, else the built-in veth.
+//! Sandbox networking: CNI plugins if a configuration exists, otherwise the built-in veth.
 //!
-//! The configuration is read for each sandbox, so a new one counts from the next on; what is
-//! connected is undone the way it was made.
+//! The configuration is read for each sandbox, so a change applies from the next one. A network is
+//! torn down the same way it was set up.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};

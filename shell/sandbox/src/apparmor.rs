@@ -1,7 +1,7 @@
-//! AppArmor: which profile confines a container, and the one of those that ask for none.
+//! AppArmor: selects a container's profile, and loads the default profile.
 //!
-//! As with other runtimes the kernel takes profiles from `apparmor_parser` only; where that is not
-//! installed, those that ask for nothing are not confined.
+//! As with other runtimes, profiles are loaded only through `apparmor_parser`. If it is not
+//! installed, containers that request no profile run unconfined.
 
 use std::fs;
 use std::io::{self, Write};

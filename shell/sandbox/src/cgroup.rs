@@ -1,8 +1,8 @@
-//! Control groups of version 1, of version 2, and of both mounted side by side.
+//! cgroup v1, cgroup v2, and the hybrid of both.
 //!
-//! A path such as `/kubepods/podX/Y` is the same in every hierarchy. With version 1 one folder is
-//! made per controller used here, and, where version 2 is mounted beside it, one there too: it
-//! has the only way to kill a group at once (`cgroup.kill`).
+//! A path such as `/kubepods/podX/Y` is the same in every hierarchy. With v1, one directory is
+//! created per controller in use, plus one in the v2 hierarchy if that is also mounted, because
+//! only v2 can kill a group at once (`cgroup.kill`).
 
 mod subtree_control;
 

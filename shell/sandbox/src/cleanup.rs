@@ -1,6 +1,6 @@
-//! Taking down what is left: of one sandbox, or of a whole instance after any kind of death.
+//! Tears down the remains of one sandbox, or of a whole instance after any kind of crash.
 //!
-//! Processes are found by control group, never by a remembered process id.
+//! Processes are found by cgroup, never by a stored PID.
 
 use std::io::{self, ErrorKind};
 use std::path::Path;

@@ -1,6 +1,6 @@
 //! Pods as Linux processes: namespaces, cgroups, mounts, seccomp, and the shim that holds them.
 //!
-//! The life of a Pod, as an agent calls it:
+//! The life of a Pod, as the kubelet drives it:
 //!
 //! 1. networking makes a network namespace and names it by a path ([`NetworkNs::Path`]);
 //! 2. [`Runtime::run_pod_sandbox`] makes the Pod's control group and starts its shim;
@@ -11,9 +11,9 @@
 //! 5. [`Runtime::remove_container`], [`Runtime::stop_pod_sandbox`],
 //!    [`Runtime::remove_pod_sandbox`]; then networking removes its namespace.
 //!
-//! Control groups above the Pod's (`/kubepods/…`) are the agent's: see [`Hierarchies`]. The
-//! program must call [`shim_main`] before it starts a thread when it is run as `pod-shim`.
-//! Refused alternative: one shim per container, whose memory a node pays per container.
+//! The cgroups above the Pod's (`/kubepods/…`) belong to the kubelet: see [`Hierarchies`]. When run
+//! as `pod-shim`, the program must call [`shim_main`] before it starts a thread. Rejected
+//! alternative: one shim per container, which costs memory per container.
 //!
 //! [`NetworkNs::Path`]: knarr_oci_core::spec::NetworkNs::Path
 

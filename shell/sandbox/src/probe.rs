@@ -1,4 +1,4 @@
-//! Tests by trying whether this machine can run containers: cgroups and overlay mounts.
+//! Probes whether this machine can run containers, by trying cgroups and overlay mounts.
 
 use std::fs;
 use std::io::{self, ErrorKind};

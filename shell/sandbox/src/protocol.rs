@@ -1,14 +1,15 @@
-//! What an agent and a shim say to each other: JSON, one message per packet of a Unix socket.
+//! The protocol between the runtime and a shim: JSON, one message per packet on a Unix socket.
 //!
-//! A request that is too long for a packet travels in a file in memory beside an empty one.
+//! A request that is too long for a packet is passed as an in-memory file attached to an empty
+//! packet.
 //!
-//! A connection carries one request and its answer, except after [`Request::Subscribe`], which is
-//! answered by [`Reply::Hello`] and then by [`Reply::Exited`] for every exit. Standard streams of
-//! an `Exec` travel beside the request as descriptors, so the shim moves no bytes of them; a
-//! terminal's master travels back beside [`Reply::Started`]. So do those of an attachment, which
-//! lasts as long as its connection. A shim of an older build answers what it does not know with
-//! [`Reply::Refused`]; [`VERSION`] is told in `Hello`, and an agent must speak to every version it
-//! may find.
+//! A connection carries one request and its reply, except for [`Request::Subscribe`], which is
+//! answered by [`Reply::Hello`] and then by [`Reply::Exited`] for every exit. The standard streams
+//! of an `Exec` are passed with the request as descriptors, so the shim copies none of their bytes;
+//! a terminal's master is passed back with [`Reply::Started`]. The streams of an attachment, which
+//! lasts as long as its connection, are passed as descriptors too. An older shim answers unknown
+//! requests with [`Reply::Refused`]. `Hello` carries [`VERSION`], and the runtime must support
+//! every version that it may find.
 
 use std::fs;
 use std::io::{self, IoSlice, IoSliceMut, Read, Seek, Write};

@@ -1,8 +1,9 @@
-//! The agent's side of the embedded runtime: CRI's RuntimeService as blocking calls.
+//! The kubelet's side of the embedded runtime: CRI's RuntimeService as blocking calls.
 //!
-//! Configuration is the agent's and lies in the state folder; what happens is the shims', who tell
-//! of it on one subscription each. One thread waits for all subscriptions. Nothing is polled, and
-//! nothing here outlives the call: an agent that dies leaves the shims and finds them again.
+//! This side owns the configuration, stored in the state directory. The shims own the process state
+//! and report it on one subscription each; one thread waits on all subscriptions. Nothing is
+//! polled, and nothing here outlives the call: a kubelet that dies leaves the shims running and
+//! finds them again.
 
 mod adopt;
 mod labels;

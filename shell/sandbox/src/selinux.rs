@@ -1,4 +1,4 @@
-//! SELinux: which contexts this machine's policy has for containers, and how a program gets one.
+//! SELinux: reads the policy's container contexts, and applies a context to a program.
 
 use std::fs;
 use std::io::{self, Write};

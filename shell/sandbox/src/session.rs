@@ -1,7 +1,7 @@
-//! Sessions with a container: a command with live streams, what already runs, or a port.
+//! Streaming sessions with a container: exec, attach and port-forward.
 //!
-//! A session owns the near ends of its streams and a connection to the shim for each thing that
-//! must end with it: dropping it kills the command, ends the attachment, hangs up the terminal.
+//! A session owns the local ends of its streams, and a shim connection for each thing that must end
+//! with it. Dropping it kills the command, ends the attachment and hangs up the terminal.
 
 use std::fs;
 use std::io;

@@ -1,4 +1,4 @@
-//! The state folder: what is where, and how it is written so that a crash leaves whole files.
+//! The state directory: its layout, and atomic writes that leave whole files after a crash.
 //!
 //! ```text
 //! <state>/sandboxes/<sandbox id>/

@@ -1,4 +1,4 @@
-//! One thread that waits for what all shims have to tell.
+//! One thread that waits for events from all shims.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,6 +1,6 @@
-//! A file that grows at its end, past the page cache where that can be: what is written is written
-//! in whole blocks, so the one that holds the end is kept in memory and written again with what
-//! comes behind it. The same bytes: a torn write cannot harm them. Behind the end there are zeros.
+//! An append-only file, using direct I/O where available. Writes are whole blocks, so the last
+//! block is kept in memory and rewritten together with the new data. Its existing bytes do not
+//! change, so a torn write cannot damage them. The file is zero-filled after the end.
 
 use std::io;
 

@@ -1,11 +1,12 @@
-//! History that memory has let go: files of the past.
+//! The history archive: files with the history that has been evicted from memory.
 //!
-//! `hist-<first revision>` is a header and records as in the log; each payload is a run of items as
-//! in a checkpoint: the marks that date the changes, then the changes with what they replaced. A
-//! record says which revisions it covers: above its term, up to its index. All this is derived from
-//! the log, off the path of writes, so nothing here may stop a start: what is damaged is reported
-//! and costs history. The one rule: nothing is forgotten before it is durable here, so that the
-//! archive always reaches the history in memory (and that of every checkpoint).
+//! `hist-<first revision>` is a header and records as in the log. Each payload is a run of items as
+//! in a checkpoint: the marks that timestamp the changes, then the changes with their previous
+//! values. A record covers the revisions above its term, up to its index.
+//!
+//! The archive is derived from the log, off the write path, so nothing here may prevent startup:
+//! damage is reported and loses only history. Invariant: nothing is evicted before it is durable
+//! here, so the archive always reaches the history in memory (and that of every checkpoint).
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};

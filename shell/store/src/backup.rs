@@ -1,4 +1,5 @@
-//! Backups: snapshots in etcd's format out of a store, and items into a new data directory.
+//! Backup and restore: writes snapshots in etcd's format, and restores items into a new data
+//! directory.
 
 use std::io;
 use std::sync::{Arc, RwLock};

@@ -1,11 +1,11 @@
-//! Checkpoints: the full state in one file, so that the log before it can go.
+//! Checkpoints: the full state in one file, which allows the log before it to be deleted.
 //!
-//! Written under a temporary name, synced, renamed, and the directory synced; only then may the log
-//! shrink. The file is a header and records as in the log: each payload is a run of items, each
-//! with its length (4 bytes) before it; an empty payload ends the file.
+//! A checkpoint is written under a temporary name, synced and renamed, and the directory is synced;
+//! only then may the log be truncated. The file is a header and records as in the log: each payload
+//! is a run of items, each with a 4-byte length prefix; an empty payload ends the file.
 //!
-//! A checkpoint shows one moment, but is read from the state in short steps while writes go on, as
-//! [`Items`] does.
+//! A checkpoint is a point-in-time view, but is read in short steps while writes continue, as by
+//! [`Items`].
 
 use std::io;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! The clock seam: one clock for deadlines, and the one on the wall, which may jump and only dates
-//! what happened.
+//! The clock abstraction: a monotonic clock for deadlines, and the wall clock, which may jump and
+//! is used only for timestamps.
 
 use std::fmt::Debug;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};

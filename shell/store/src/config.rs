@@ -1,4 +1,4 @@
-//! What a store can be told.
+//! Store configuration.
 
 use std::time::Duration;
 

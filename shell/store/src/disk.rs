@@ -1,4 +1,4 @@
-//! The disk seam: one flat directory, and the few calls whose order decides what survives.
+//! The disk abstraction: one flat directory, and the few calls whose order determines durability.
 
 use std::fmt::Debug;
 use std::fs::{self, DirBuilder, File, OpenOptions};

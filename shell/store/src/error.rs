@@ -1,4 +1,4 @@
-//! What can go wrong, per boundary.
+//! The store's error types, one per API boundary.
 
 use std::fmt;
 use std::io;

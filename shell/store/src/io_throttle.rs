@@ -1,8 +1,7 @@
-//! Work on the disk that must not stand in the way of the log.
+//! Throttles background disk I/O so that it does not delay the log.
 //!
-//! A device that is told to make one file durable waits for everybody's bytes: who writes much has
-//! to do it in small pieces, each sent to the device before the next, and to leave it alone for as
-//! long as a piece took.
+//! Syncing one file waits for all of the device's pending writes. Bulk writers therefore write in
+//! small pieces, flush each before the next, and pause for as long as the piece took.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

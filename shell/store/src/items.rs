@@ -1,5 +1,5 @@
-//! The whole state as it is at one moment, read in short steps while writes go on: the keyspace
-//! knows its past, and holds it until the last step.
+//! A point-in-time iterator over the whole state, read in short steps while writes continue. The
+//! keyspace retains the needed history until the last step.
 
 use std::sync::{Arc, RwLock};
 use std::vec;

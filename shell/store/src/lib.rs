@@ -1,31 +1,29 @@
-//! The log on disk and the pump around the keyspace.
+//! The storage engine: a write-ahead log on disk, and the writer that applies it to the keyspace.
 //!
-//! One totally ordered log of commands is the truth. A command is appended, made durable by one
-//! fdatasync it shares with its neighbours, and only then applied to the keyspace, in log order:
-//! so no revision is ever shown before it is durable, and a failed append leaves nothing to undo.
-//! A transaction is decided where it stands in the log, never against what its sender last read.
-//! (Refused: applying at append time and hiding the result until the sync. It answers no sooner,
-//! it needs an undo for a failed append, and it cannot be kept once a majority has to agree.)
+//! One totally ordered log of commands is the source of truth. A command is appended, made durable
+//! by an fdatasync shared with its batch, and only then applied to the keyspace, in log order. So
+//! no revision is visible before it is durable, and a failed append leaves nothing to undo. A
+//! transaction is evaluated at its position in the log, never against what its sender last read.
+//! (Rejected: applying at append time and hiding the result until the sync. It answers no sooner,
+//! needs an undo for a failed append, and does not work once a quorum has to agree.)
 //!
-//! Life of a write: [`Store::txn`] → bounded queue → the writer takes what is waiting as one
-//! batch → `Log::append` → fdatasync → `Keyspace::apply` → answers and watchers. The writer has a
-//! thread; a command that is alone ([`Store::together`]) may be committed by who sent it.
+//! Life of a write: [`Store::txn`] → bounded queue → the writer takes all pending commands as one
+//! batch → `Log::append` → fdatasync → `Keyspace::apply` → replies and watchers. The writer has its
+//! own thread; a lone command ([`Store::together`]) may be committed by the sending thread.
 //!
-//! * `disk`, `clock`, `spawn` – the seams; `sim` – their simulated halves, for the tests of every
-//!   crate.
-//! * `record` – file headers and records as bytes; `append` – a file that grows, past the page
-//!   cache, `ahead` – what a start reads; `log` – segments; `items` – a state read in steps;
-//!   `checkpoint` – one on disk; `recovery` – what a start makes of them; `archive` – history that
-//!   memory let go; `past` – the two read as one.
-//! * `engine` – the above as one deterministic machine; `queue`, `writer` – what drives it;
-//!   `store` – its handle; `watch` – cursors; `backup` – states in etcd's format out, and into a
-//!   new directory; `usage` – what it weighs; `measure` – what it did, and how long its disk took.
+//! * `disk`, `clock`, `spawn` – I/O abstractions; `sim` – their simulated implementations, for the
+//!   tests of every crate.
+//! * `record` – the encoding of file headers and records; `append` – direct I/O appends;
+//!   `read_ahead` – reads at startup; `log` – segments; `items` – incremental iteration over the
+//!   state; `checkpoint` – the state on disk; `recovery` – startup from these files; `archive` –
+//!   history evicted from memory; `past` – reads across memory and archive.
+//! * `engine` – the above as one deterministic machine; `queue`, `writer` – its driver; `store` –
+//!   its handle; `watch` – cursors; `backup` – snapshots in etcd's format, and restore; `usage` –
+//!   size accounting; `measure` – counters and disk latency.
+//! * `group` – the replicated store, where Raft decides what is committed.
+//! * `external` – the other backend: an external etcd, mirrored behind the same handle.
 //!
-//! * `group` – a store that is a member of a group: consensus in place of the writer's own
-//!   decision.
-//! * `external` – the other backend: an etcd, and a mirror of it behind the same handle.
-//!
-//! Invariants: only this crate touches the data directory. Nothing here looks into a value.
+//! Invariants: only this crate touches the data directory. Values are opaque here.
 
 mod append;
 mod archive;

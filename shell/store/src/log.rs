@@ -1,8 +1,8 @@
-//! The segmented log: where the next record goes, and when it is durable.
+//! The segmented write-ahead log.
 //!
-//! Segments are files of one size, zeroed and synced before they get their name, so that an append
-//! needs no new space and its sync no metadata. A batch never spans two segments: room for all of
-//! it is made before any of it is written, so a full disk refuses a batch and leaves no trace.
+//! Segments are fixed-size files, zeroed and synced before they get their name, so that an append
+//! needs no new space and its sync no metadata. A batch never spans two segments: space for all of
+//! it is reserved before any of it is written, so a full disk rejects a batch and leaves no trace.
 
 use std::io;
 use std::sync::Arc;

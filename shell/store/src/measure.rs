@@ -1,5 +1,5 @@
-//! What a store did and how long its disk took, counted where it happens: the disk is looked at
-//! from outside, through its own seam.
+//! Store metrics: operation counters, and disk latency measured by a wrapper around the disk
+//! abstraction.
 
 use std::io;
 use std::path::Path;

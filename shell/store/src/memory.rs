@@ -1,4 +1,4 @@
-//! How much memory a store may take when nobody says: half of what this process can have.
+//! The default memory budget: half of the memory available to this process.
 
 use std::fs;
 

@@ -1,8 +1,8 @@
-//! Reading the past, wherever it is: in memory what is recent, in the archive what is older.
+//! Historical reads: recent history comes from memory, older history from the archive.
 //!
-//! A state that memory no longer has is the oldest one it has, with the archive's changes in
-//! between undone; changes are read from the archive up to where memory begins. Nothing is
-//! forgotten before it is in the archive, so the two always meet.
+//! A state that is no longer in memory is rebuilt from the oldest one that is, by undoing the
+//! archived changes in between. Changes are read from the archive up to where memory begins.
+//! Nothing is evicted before it is archived, so the two always meet.
 
 use std::io;
 use std::ops::ControlFlow;

@@ -1,7 +1,7 @@
-//! What waits for the writer, and when the writer is told.
+//! The writer's command queue, and when the writer is woken.
 //!
-//! Who has several commands to send sends them together: were the writer told of the first at once,
-//! it would make that one durable alone, and the others wait for it.
+//! A caller with several commands submits them together. If the writer were woken for the first, it
+//! would sync that one alone while the others wait.
 
 use std::collections::VecDeque;
 use std::mem;

@@ -1,7 +1,6 @@
-//! Files that are read ahead of who takes them in, past the page cache where that can be.
+//! Read-ahead for files, using direct I/O where available.
 //!
-//! The memory of a piece that was taken in is read into again: pages that are new to a process cost
-//! as much as what is read into them.
+//! Consumed buffers are reused, because faulting in fresh pages costs as much as reading into them.
 
 use std::io;
 use std::sync::mpsc::{self, Receiver, Sender};

@@ -1,9 +1,9 @@
-//! What a start makes of the files: the newest valid checkpoint, then the log behind it.
+//! Crash recovery: loads the newest valid checkpoint, then replays the log after it.
 //!
-//! The rule at the end of the last segment: the longest valid prefix is the log. What follows is
-//! either zeros (a clean end), or a batch whose sync never returned (cut off and zeroed, so that
-//! its remains never look valid behind later records), or — when a later record proves that it was
-//! durable — damage, which is refused with file and offset. Damage anywhere else is refused too.
+//! In the last segment, the longest valid prefix is the log. What follows is either zeros (a clean
+//! end); or a batch whose sync never returned, which is truncated and zeroed so that its remains
+//! never look valid after later records; or, if a later record proves that it was durable, damage,
+//! which fails recovery with the file and offset. Damage anywhere else also fails recovery.
 
 use std::io;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
-//! The simulated halves of the seams: a disk that forgets, tears, fills up and fails by seed, a
-//! clock that moves when told, and a writer that does one thing at a time, when told. For the tests
-//! of every crate; nothing here is random or timed.
+//! Deterministic simulation, for the tests of every crate: a disk that loses and tears writes,
+//! fills up and fails according to a seed, a manually advanced clock, and a single-stepped writer.
+//! Nothing here uses real randomness or time.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;

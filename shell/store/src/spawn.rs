@@ -1,4 +1,4 @@
-//! The spawn seam: where work runs that the writer does not wait for.
+//! The abstraction for spawning background work that the writer does not wait for.
 
 use std::io;
 use std::thread;

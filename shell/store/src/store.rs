@@ -1,4 +1,4 @@
-//! The handle everybody holds.
+//! The store's shared handle.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};

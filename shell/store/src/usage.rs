@@ -1,4 +1,4 @@
-//! What a store weighs, and how often it had to say no.
+//! The store's memory and disk usage, and its count of rejected writes.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 

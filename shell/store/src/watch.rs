@@ -1,8 +1,9 @@
-//! A watch is a cursor over the history: it holds no events and cannot fall behind, only off.
+//! Watches. A watch is a cursor over the history and buffers no events, so a slow one fails only
+//! when its position is compacted.
 //!
-//! It is not woken by every change either: the hub knows which ranges are watched, and rings the
-//! bells of those that a change touches. So a thousand watchers of a thousand keys cost one wake-up
-//! per change, and a watcher that nothing touched stands where the store stands.
+//! The hub indexes the watched ranges and notifies only the watches that a change touches. A
+//! thousand watchers of a thousand keys thus cost one wake-up per change, and an untouched watcher
+//! is implicitly at the store's revision.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};

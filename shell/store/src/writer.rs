@@ -1,9 +1,9 @@
-//! The writer: takes what is waiting as one batch, commits it, answers.
+//! The writer (group commit): takes all pending commands as one batch, commits it, and replies.
 //!
-//! It has a thread. A command that comes alone, to a disk that answers at once, is committed by
-//! the thread that sends it: waking another and being woken takes longer than the disk does. Only
-//! one at a time may touch the log. Should it panic the process aborts: a half-applied batch must
-//! not be served, and the log has everything a restart needs.
+//! It has its own thread. On a fast disk, a lone command is committed by the sending thread,
+//! because two thread wake-ups take longer than the sync. Only one thread at a time may touch the
+//! log. A panic aborts the process: a half-applied batch must not be served, and the log has
+//! everything that a restart needs.
 
 use std::collections::BTreeMap;
 use std::fmt;

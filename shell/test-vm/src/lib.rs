@@ -1,10 +1,9 @@
 //! An emulated machine for tests that need another kernel than the one they run on: Debian's cloud
 //! kernel with all its modules, pure cgroup v2, AppArmor, and whatever a test puts on its disk.
 //!
-//! Only tests depend on this crate, and `scripts/setup` fetches the kernel. Modules load by
-//! themselves, as on any machine (`ip link add type vrf`, `mount -t xfs`); [`Guest::module`] has
-//! one there from the start. It boots in seconds; programs run some ten times slower in it, and
-//! there is no network but its own.
+//! Only tests depend on this crate, and `scripts/setup` fetches the kernel. Modules load on demand,
+//! as on any machine (`ip link add type vrf`, `mount -t xfs`); [`Guest::module`] loads one at boot.
+//! The guest boots in seconds, runs programs about ten times slower, and has no external network.
 //!
 //! ```no_run
 //! let mut guest = knarr_test_vm::Guest::new();

@@ -1,4 +1,4 @@
-//! WebSockets (RFC 6455) for what is streamed: agreeing on a subprotocol, and passing frames on.
+//! WebSockets (RFC 6455) for streaming endpoints: subprotocol negotiation and frame forwarding.
 
 use std::io;
 use std::time::Duration;

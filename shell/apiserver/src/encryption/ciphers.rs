@@ -1,4 +1,5 @@
-//! The ciphers, in upstream's formats: what they need to be read again stands before the text.
+//! The ciphers for encryption at rest (AES-GCM, AES-CBC, secretbox), in upstream's formats: the
+//! nonce or IV and other decryption parameters precede the ciphertext.
 
 use aws_lc_rs::aead::{
     AES_128_GCM, AES_192_GCM, AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey,

@@ -1,7 +1,7 @@
-//! Key management services: KMS v2, over gRPC on a unix socket.
+//! The KMS v2 provider, over gRPC on a Unix socket.
 //!
-//! A service encrypts no objects but one seed, from which the key of each object is derived. It is
-//! asked again only for seeds of other servers, and every minute for the key that it uses now.
+//! The plugin encrypts one seed, not objects; each object's key is derived from that seed. It is
+//! called again only to decrypt other servers' seeds, and every minute for its current key ID.
 
 use std::collections::HashMap;
 use std::path::PathBuf;

@@ -1,8 +1,8 @@
-//! Encryption at rest: what is written is encrypted on its way into the store, so that log,
-//! checkpoints, history and backups hold nothing else, and decrypted where the server reads it.
+//! Encryption at rest. Values are encrypted before they reach the store, so the log, checkpoints,
+//! history and backups hold only ciphertext, and are decrypted when the server reads them.
 //!
-//! A value that is not encrypted passes after a look at its first bytes. One that cannot be
-//! decrypted stays as it is, and the pipeline refuses to show it.
+//! An unencrypted value is recognised by its prefix and passed through. A value that cannot be
+//! decrypted is left unchanged, and the pipeline refuses to serve it.
 
 mod ciphers;
 mod kms;

@@ -1,8 +1,8 @@
-//! Waits until volumes are attached to this node, and tells the cluster when they may be detached.
+//! Waits for volumes to be attached to this node, and reports when they may be detached.
 //!
-//! Upstream's protocol between a node and the attach/detach controller: first the Node's status
-//! says that a volume is in use here, and only what it says is attached after that is mounted. So
-//! nothing is detached that a Pod begins to use.
+//! This is upstream's protocol between the kubelet and the attach/detach controller: the kubelet
+//! first lists a volume in the Node's `volumesInUse`, and mounts it only if the status shows it as
+//! attached after that. A volume is therefore never detached while a Pod starts using it.
 
 use std::collections::BTreeMap;
 

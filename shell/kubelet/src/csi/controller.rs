@@ -1,5 +1,5 @@
-//! The Controller services of the node's drivers, for whoever may use the node's proxy: the control
-//! plane provisions, attaches and expands volumes by them.
+//! Exposes the Controller services of the node's CSI drivers to callers authorized for the node's
+//! proxy. The control plane provisions, attaches and expands volumes through them.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Has drivers make larger what is on a volume that has become larger. `knarr_csi_core::Expansion`
-//! decides when, and what the claim says of it.
+//! Node-side volume expansion: has CSI drivers grow the file system of an expanded volume.
+//! `knarr_csi_core::Expansion` decides when, and the claim's resulting status.
 
 use std::path::Path;
 

@@ -1,8 +1,8 @@
-//! Volumes of CSI drivers: what the API server knows of them, and is told.
+//! CSI volumes in the kubelet: the API objects that it reads and updates for them.
 //!
-//! `knarr_csi` finds the drivers and speaks with them; `knarr_csi_core` decides what they are
-//! told. A Pod's volumes are mounted by a task of their own ([`PodMounts`]), whose end is news for
-//! its worker.
+//! `knarr_csi` discovers and calls the drivers; `knarr_csi_core` builds the requests. A Pod's
+//! volumes are mounted by a separate task ([`PodMounts`]), which wakes the Pod worker when it
+//! finishes.
 
 mod attachment;
 mod controller;

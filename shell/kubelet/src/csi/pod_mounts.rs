@@ -1,7 +1,8 @@
-//! A Pod's volumes that drivers mount: a task for all of them, as long as the Pod needs them.
+//! Mounts a Pod's CSI volumes: one task for all of them, for as long as the Pod needs them.
 //!
-//! What fails is told in an Event and tried again, later each time; what a driver wants to be asked
-//! for again and again is. The task never gives up a call that a driver is at: it ends after it.
+//! Failures are reported as Events and retried with backoff. Volumes are republished periodically
+//! if the driver requires it. The task never cancels a driver call in progress; it exits after the
+//! call.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! Tells the cluster which drivers serve here: CSINode, and labels and an annotation of the Node.
+//! Publishes the node's CSI drivers: the CSINode object, and the Node's labels and annotation.
 
 use std::sync::Arc;
 

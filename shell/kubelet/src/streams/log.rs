@@ -1,4 +1,5 @@
-//! A container's log as messages of a WebSocket, for clients that cannot read an endless answer.
+//! Streams a container's log as WebSocket messages, for clients that cannot read an unbounded HTTP
+//! response.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;

@@ -1,7 +1,7 @@
-//! What a node streams to a client: commands, attachments and forwarded ports, which the runtime
-//! serves by URLs, and logs.
+//! The kubelet's streaming endpoints: exec, attach and port-forward, which the runtime serves at
+//! URLs, and logs.
 //!
-//! The API server passes a client's WebSocket on untouched, and so does the node.
+//! The API server and the kubelet both proxy a client's WebSocket unchanged.
 
 mod log;
 mod proxy;

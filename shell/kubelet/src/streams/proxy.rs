@@ -1,4 +1,4 @@
-//! Passes a request that is to be upgraded on to the runtime's streaming server.
+//! Proxies an upgrade request to the runtime's streaming server.
 
 use http::Uri;
 use http::header::HOST;

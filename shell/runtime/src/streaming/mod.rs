@@ -1,5 +1,5 @@
-//! Serves what `exec`, `attach` and `port_forward` have prepared, each by a URL that is good once
-//! and not for long. It listens on the loopback address, as containerd's streaming server does.
+//! The streaming server: serves the sessions that `exec`, `attach` and `port_forward` have
+//! prepared, each at a short-lived, single-use URL. It listens on loopback, like containerd's.
 
 mod channels;
 mod port_forward;

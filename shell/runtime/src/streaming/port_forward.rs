@@ -1,7 +1,7 @@
 //! `port-forward`: connections to a Pod's ports, many on one WebSocket.
 //!
-//! kubectl tunnels SPDY through it and opens two streams for each connection, one for bytes and
-//! one for what went wrong; other clients name their ports first and have two channels for each.
+//! kubectl tunnels SPDY through it and opens two streams per connection, one for data and one for
+//! errors. Other clients name their ports up front and get two channels for each.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,8 +1,8 @@
-//! SPDY/3.1 as sessions with Pods need it: frames to and from bytes, without IO.
+//! A sans-IO SPDY/3.1 frame codec for Pod streaming sessions.
 //!
-//! Only what a server is sent and sends: streams are opened by the client, there is no flow
-//! control (Kubernetes' clients and servers have none either), header blocks are compressed with
-//! one dictionary per direction.
+//! It implements only the server side: the client opens streams, there is no flow control
+//! (Kubernetes clients and servers have none either), and header blocks are compressed with one
+//! dictionary per direction.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,5 +1,6 @@
-//! Clients that speak SPDY/3.1 itself, as client-go's `NewSPDYExecutor` and its dialer for
-//! `port-forward` do. What they say is told to the server of WebSockets as messages, and back.
+//! Support for native SPDY/3.1 clients, such as client-go's `NewSPDYExecutor` and its
+//! `port-forward` dialer. Their streams are translated to and from messages of the WebSocket
+//! server.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

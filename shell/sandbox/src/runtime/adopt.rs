@@ -1,4 +1,4 @@
-//! Taking over the sandboxes that an earlier agent, maybe of another version, has left.
+//! Adopts the sandboxes left by an earlier kubelet process, possibly of another version.
 
 use std::io;
 

@@ -1,4 +1,4 @@
-//! Which SELinux contexts sandboxes and containers get.
+//! Assigns SELinux contexts to sandboxes and containers.
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -1,8 +1,8 @@
-//! The resources of a Pod as a whole: what the caller asks for, or else a bound of its memory.
+//! Pod-level cgroup resources: those that the caller requests, or else a derived memory limit.
 //!
-//! What a container leaves in a volume of memory outlives it, and counts against no container after
-//! it. So a Pod's group has what its containers may take together, if each of them has a limit, and
-//! never less than it had: which is what a kubelet makes of the Pod's definition.
+//! Data that a container leaves in a memory-backed volume outlives it and is charged to no later
+//! container. So if every container has a limit, the Pod's cgroup is limited to their sum, and
+//! never to less than its previous limit. A kubelet derives the same from the Pod's spec.
 
 use knarr_oci_core::cri::{ContainerState, LinuxContainerResources};
 use knarr_oci_core::generate::updated;

@@ -1,4 +1,4 @@
-//! What CRI shows of sandboxes and containers.
+//! CRI status of sandboxes and containers.
 
 use knarr_oci_core::cri;
 

@@ -1,4 +1,4 @@
-//! What containers and Pods use.
+//! Resource usage of containers and Pods.
 
 use knarr_oci_core::cri;
 

@@ -1,8 +1,8 @@
-//! Attachments: who else gets what a container writes, and who writes to it.
+//! Attach: copies a container's output to attached clients, and their input to the container.
 //!
-//! An attachment lives as long as its connection. What it is given goes into a pipe of the agent;
-//! while that is full the container's stream is not read, so that nothing is lost and nothing is
-//! gathered here: whoever attaches and does not read holds the container up, as a terminal does.
+//! An attachment lasts as long as its connection. Output goes into a pipe to the kubelet. While
+//! that pipe is full the container's stream is not read, so nothing is lost or buffered here: a
+//! client that attaches and does not read blocks the container, as a terminal does.
 
 use std::io;
 use std::os::fd::OwnedFd;

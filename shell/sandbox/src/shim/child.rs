@@ -1,12 +1,12 @@
-//! The way from a fresh fork to the user's program.
+//! Container process setup, from fork to exec.
 //!
-//! This runs in the child. It has a socket to the shim: it waits there for the word to go, sends
-//! one message when it fails (or a terminal's master when there is one), and execve closes it.
+//! This runs in the child. On its socket to the shim it waits for the signal to proceed, and sends
+//! one message on failure (or the terminal's master, if there is one); execve closes the socket.
 //!
-//! Where others live in the process namespace that the program goes into, this process does not go
-//! there: they could look at it (`/proc/PID/root`) or take it over while it has the shim's rights.
-//! It gives up all that the program must not have, then forks a sibling into that namespace, which
-//! has nothing left to lose.
+//! If the target PID namespace has other processes, this process does not enter it: they could
+//! inspect it (`/proc/PID/root`) or take it over while it has the shim's privileges. It first drops
+//! everything that the program must not have, then forks an unprivileged sibling into that
+//! namespace.
 
 use std::ffi::CString;
 use std::fs;

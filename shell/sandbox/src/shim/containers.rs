@@ -1,4 +1,4 @@
-//! Containers and execs in the shim: forked, watched, stopped, and how they ended.
+//! Containers and exec processes in the shim: forking, monitoring, stopping and exit status.
 
 use std::fs;
 use std::io::ErrorKind;

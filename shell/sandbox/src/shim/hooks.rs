@@ -1,9 +1,8 @@
-//! Programs of the node that change a container's root file system before it is entered: the
-//! `createContainer` hooks of the runtime specification, which vendors of devices bring.
+//! OCI `createContainer` hooks: host programs, supplied by device vendors, that modify a
+//! container's root file system before it is entered.
 //!
-//! Such a program sees the node's files, and the container's below them, in a mount namespace that
-//! is the container's already. It is told where by a state on its standard input, which names a
-//! folder with a `config.json`.
+//! A hook runs in the container's mount namespace, but still sees the node's files, with the
+//! container's below them. The state on its standard input names a directory with a `config.json`.
 
 use std::fs::File;
 use std::io::{Read, Seek, Write};

@@ -1,4 +1,4 @@
-//! The log file of a container: what its pipes bring, in CRI's format, straight to the disk.
+//! Container logs: writes the output pipes straight to disk in CRI's log format.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};

@@ -1,8 +1,8 @@
 //! The shim: one small, single-threaded process per Pod that is the parent of its containers.
 //!
-//! It holds the Pod's namespaces, forks containers, writes their logs, keeps how they ended, and
-//! answers the agent on a socket. It waits in one epoll for everything that can happen and wakes
-//! for nothing else. When it dies, all its containers die (`PR_SET_PDEATHSIG`).
+//! It holds the Pod's namespaces, forks containers, writes their logs, records their exit status,
+//! and serves the kubelet on a socket. It waits for all events in one epoll and has no other
+//! wake-ups. When it dies, all its containers die (`PR_SET_PDEATHSIG`).
 
 mod attach;
 mod child;

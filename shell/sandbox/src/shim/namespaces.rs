@@ -1,7 +1,7 @@
-//! The namespaces of a sandbox. The shim lives in them itself, so they last as long as it does,
-//! and what it forks is in them without further ado. Its mount namespace stays the node's, so
-//! that containers started later see volumes mounted later; so do its users, and a Pod's own are
-//! joined by its containers alone.
+//! A sandbox's namespaces. The shim runs in them, so they last as long as it does and its children
+//! inherit them. It stays in the node's mount namespace, so that containers started later see
+//! volumes mounted later. It also stays in the node's user namespace; only containers join the
+//! Pod's.
 
 use std::fs;
 use std::os::fd::{AsFd, OwnedFd};

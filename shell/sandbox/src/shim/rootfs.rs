@@ -1,14 +1,13 @@
 //! The root file system of a container, built inside its own mount namespace.
 //!
-//! What is mounted here ends with the container. In the node's mount namespace a Pod has at most
-//! two mounts, in its sandbox's folder: `shm` and, for a shared process namespace, `proc`. The
-//! agent unmounts both when it takes the sandbox down ([`knarr_mount::unmount_below`]).
+//! These mounts end with the container. In the node's mount namespace a Pod has at most two mounts,
+//! in its sandbox directory: `shm` and, for a shared PID namespace, `proc`. The runtime unmounts
+//! both when it tears down the sandbox ([`knarr_mount::unmount_below`]).
 //!
-//! Every place in the container is looked up with the container's root as the limit
-//! (`RESOLVE_IN_ROOT`): a symbolic link of an image leads to a place in the container, never on the
-//! node. /proc and the masked and read-only paths are put where no link led to, and made of the
-//! node's own things, opened and looked at before: a volume may hold anything, and change at any
-//! moment.
+//! Every container path is resolved within the container's root (`RESOLVE_IN_ROOT`), so a symbolic
+//! link in an image never leads to the node. /proc and the masked and read-only paths are mounted
+//! only on targets reached without symbolic links, from node sources that were opened and verified
+//! beforehand, because a volume may hold anything and change at any moment.
 
 mod devices;
 mod mount_points;

@@ -1,7 +1,7 @@
-//! Upstream's agreement on who compacts a shared etcd: everybody counts one key up at an interval,
-//! and who does it first compacts to where etcd stood at his last turn. So it happens once per
-//! interval however many servers there are, of upstream's make or ours, and nothing younger than an
-//! interval is lost.
+//! Upstream's protocol for compacting a shared etcd. At each interval every server tries to
+//! increment one key, and the winner compacts to the revision that it saw in its previous round.
+//! Compaction thus happens once per interval for any number of servers, upstream's or knarr's, and
+//! nothing younger than one interval is lost.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What a call that failed has left behind: nothing, a refusal, or nobody knows.
+//! Classifies a failed etcd call: not executed, rejected, or outcome unknown.
 
 use std::error::Error;
 use std::sync::Arc;

@@ -1,9 +1,9 @@
-//! How new the mirror must be: etcd is asked for its revision, once for all who want to know at the
-//! same time. An answer serves only those who came before it was asked for.
+//! The read barrier for the mirror: asks etcd for its current revision, once for all concurrent
+//! readers. A response serves only readers that arrived before the request was sent.
 //!
-//! The same question tells how old it may be: it is asked at the oldest revision that can be read
-//! here, which etcd refuses once somebody has compacted beyond it. Nothing else would say so: a
-//! watch that has caught up is not told, and who compacts need not be one of us.
+//! The same request detects compaction: it reads at the mirror's oldest readable revision, which
+//! etcd rejects once that is compacted. There is no other signal, since a watch that has caught up
+//! is not notified, and the compactor need not be knarr.
 
 use std::sync::{Arc, RwLock};
 

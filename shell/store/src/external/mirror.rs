@@ -1,15 +1,16 @@
-//! The mirror: everything of ours in etcd, loaded once and then followed by one watch.
+//! The mirror: an in-memory copy of our keys in etcd, loaded once and then kept current by one
+//! watch.
 //!
-//! The watch is on *all* of etcd's keys, so that every revision arrives and the mirror's revision
-//! is always one that etcd has shown in full. (Refused: a watch on our keys alone, moved on by
-//! progress notifications when others write. Those sent on request overtook events in etcd before
-//! 3.4.25, Debian's among them, and would have made the mirror claim what it had not seen.) An
-//! etcd user that may read only our prefix gets a watch on that.
+//! The watch covers *all* of etcd's keys, so that every revision arrives and the mirror's revision
+//! is always one that it has received in full. (Rejected: watching only our keys and advancing by
+//! progress notifications. Before etcd 3.4.25, including Debian's, requested notifications could
+//! overtake events, and the mirror would have claimed revisions that it had not seen.) If the etcd
+//! user may read only our prefix, the watch covers that prefix.
 //!
 //! Each new watch first checks that etcd still has the history that was followed. After a restore
-//! it does not, and the mirror ends: every cache above it is wrong, too.
+//! it does not, and the mirror stops, because every cache built on it is also invalid.
 //!
-//! Invariants: a revision is applied whole or not at all; in order; once.
+//! Invariants: revisions are applied atomically, in order, and exactly once.
 
 use std::sync::{Arc, RwLock};
 

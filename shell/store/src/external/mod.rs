@@ -1,14 +1,14 @@
-//! The store on an etcd of its own, which several servers may share (`--etcd-servers`).
+//! The store backend for an external etcd, which several servers may share (`--etcd-servers`).
 //!
-//! The keyspace is a mirror: reads and watches are served from it, writes are etcd's. A write is
-//! answered once the mirror has it, and [`External::fresh`] waits until the mirror has what anybody
-//! was answered before, so what is read here is what one store would show.
+//! Reads and watches are served from an in-memory mirror, and writes go to etcd. A write is
+//! acknowledged once the mirror has it, and [`External::fresh`] waits until the mirror has every
+//! write previously acknowledged to any client, so reads behave as on a single store.
 //!
-//! * `peers` – whom to ask; `wire` – in which words; `failure` – what a failed call left behind.
-//! * `mirror` – loading and following; `fresh` – how new is new enough, and how old.
-//! * `compact` – upstream's agreement on who compacts.
+//! * `peers` – endpoint selection; `wire` – message conversion; `failure` – error classification.
+//! * `mirror` – loading and watching; `fresh` – the read barrier and compaction detection.
+//! * `compact` – upstream's compaction protocol.
 //!
-//! Invariant: nothing that may have been written is sent twice.
+//! Invariant: a write that may have been applied is never resent.
 
 mod compact;
 mod failure;

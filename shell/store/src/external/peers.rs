@@ -1,10 +1,10 @@
-//! etcd's members, of which one is asked and followed at a time: the last that worked. Who finds
-//! that it does not work ends its turn for everybody.
+//! etcd endpoint selection and failover. One member is used at a time: the last that worked. A
+//! caller that sees it fail moves all callers to the next.
 //!
-//! Connections are made when they are needed. Between two calls nothing is asked: that the member
-//! a watch hangs on is gone is told by the kernel, or by HTTP/2 pings on the watch's connection.
-//! Those are rare, because etcd throws clients out that ping more often than every 5 s; what waits
-//! for an answer finds out earlier, by asking the next.
+//! Connections are made on demand, and there are no health checks between calls. The kernel or
+//! HTTP/2 pings on the watch connection detect the loss of the watched member. Pings are
+//! infrequent, because etcd disconnects clients that ping more often than every 5 s; a pending
+//! request detects the failure sooner, by trying the next member.
 
 use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -1,5 +1,5 @@
-//! What is asked of etcd and what it answers, in its words: our types to messages and back, keys
-//! renamed and values turned on the way.
+//! Conversions between the store's types and etcd's messages, including key renaming and value
+//! transformation.
 
 use std::fmt;
 use std::sync::Arc;

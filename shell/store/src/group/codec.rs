@@ -1,5 +1,5 @@
-//! What a group's members write down and tell each other, as bytes: numbers of 8 bytes, little
-//! endian, and byte strings and lists with their length before them.
+//! The binary encoding of Raft log records and peer messages: 8-byte little-endian integers, and
+//! length-prefixed byte strings and lists.
 
 use bytes::{Buf as _, Bytes};
 use knarr_raft_core::{Entry, Membership, Payload, Position, Snapshot, Term};

@@ -1,9 +1,9 @@
-//! How the state goes on after a promotion. Clients may have seen revisions that are lost with the
-//! old group, and these must never stand for something else: before the new epoch's first write the
-//! revision is bumped and all before it compacted, as by `etcdutl snapshot restore --bump-revision
+//! The first commands after a promotion. Clients may have seen revisions that were lost with the
+//! old cluster, and those must never be reused: before the new epoch's first write, the revision is
+//! bumped and everything before it is compacted, as by `etcdutl snapshot restore --bump-revision
 //! --mark-compacted`.
 //!
-//! What is left to do is read from the state, so a crash at any point only delays it.
+//! The remaining steps are derived from the state, so a crash at any point only delays them.
 
 use bytes::Bytes;
 use knarr_mvcc_core::{Change, Command, Keyspace, Revision};

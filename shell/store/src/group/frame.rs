@@ -1,5 +1,4 @@
-//! What members tell each other, as bytes: the messages of consensus, and what only the leader can
-//! do for the others.
+//! The wire format of peer frames: Raft messages, and requests that only the leader can serve.
 
 use bytes::Bytes;
 use knarr_mvcc_core::LeaseId;

@@ -1,5 +1,5 @@
-//! One member: the core of consensus, and what it wants done with the disk, the state, the others
-//! and those who wait.
+//! One Raft member: drives the Raft core and performs its disk writes, state changes, peer messages
+//! and replies to callers.
 
 mod corruption;
 mod promotion;

@@ -1,20 +1,21 @@
-//! A store that is a member of a group: consensus decides what is committed, and in which order.
+//! The replicated store: a member of a Raft group, where consensus decides what is committed and in
+//! which order.
 //!
-//! The log of such a store has records of consensus instead of commands ([`record`]); checkpoints,
-//! history and everything else are as in a store of its own. Its writer's thread drives the core of
-//! `knarr_raft_core`: it takes what callers and other members sent, makes durable what the core
-//! wants written, applies what is committed, and answers. Every member takes writes, and hands them
-//! to the leader.
+//! Its log holds Raft records instead of commands ([`record`]); checkpoints, history and everything
+//! else are as in a standalone store. The writer thread drives `knarr_raft_core`: it takes input
+//! from callers and peers, persists what Raft requires, applies committed entries, and replies.
+//! Every member accepts writes and forwards them to the leader.
 //!
-//! * `member` – the core and what surrounds it; `pump` – the writer with a member in it; `waiting`
-//!   – who waits for what; `snapshots` – checkpoints from and to other members;
+//! * `member` – the Raft core and its I/O; `raft_loop` – the writer's loop for a member; `waiting`
+//!   – pending requests; `snapshots` – checkpoint transfer between members;
 //! * `witness` – a member that only votes, without a store;
-//! * `record` – the log's records; `frame` – what members tell each other; `codec` – the bytes of
-//!   both; `restore` – what a start makes of the log; `rejoin` – what a member keeps whose group
-//!   went on elsewhere; `epoch` – the first commands after a promotion;
-//! * `start` – founding a group, and forcing a new epoch; `marker` – facts that outlive a restart.
+//! * `record` – log records; `frame` – peer messages; `codec` – the encoding of both; `restore` –
+//!   recovery at startup; `rejoin` – the state that a member keeps after another site's promotion;
+//!   `epoch` – the first commands after a promotion;
+//! * `start` – bootstrapping a group, and forcing a new epoch; `marker` – facts that outlive a
+//!   restart.
 //!
-//! Invariant: no command is given to a leader while it may be in the log of another one.
+//! Invariant: a command is never proposed to a leader while it may be in the log of another one.
 
 mod codec;
 mod epoch;

@@ -1,4 +1,4 @@
-//! What a purge of history keeps of a member: see [`crate::purge_history`].
+//! The state of a member that a history purge keeps: see [`crate::purge_history`].
 
 use std::sync::Arc;
 

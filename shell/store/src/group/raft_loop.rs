@@ -1,4 +1,5 @@
-//! The writer of a member: what it does instead of committing by itself.
+//! The Raft loop: the writer of a replicated store, which proposes commands instead of committing
+//! them itself.
 
 use bytes::Bytes;
 use knarr_mvcc_core::{Command, Revision};

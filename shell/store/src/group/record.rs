@@ -1,5 +1,5 @@
-//! What a member's log says. A later record about an index replaces what earlier ones say of it and
-//! of all after it.
+//! The records of a member's Raft log. A later record for an index supersedes earlier records for
+//! that index and all after it.
 
 use bytes::Bytes;
 use knarr_raft_core::{Entry, HardState, Snapshot, Term};

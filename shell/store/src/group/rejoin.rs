@@ -1,5 +1,5 @@
-//! A member whose group went on elsewhere begins again with what both have: the newer group sends
-//! only the rest.
+//! Rejoining after another site's promotion: the member keeps the state that both histories share,
+//! so the new cluster sends only the rest.
 
 use std::sync::{Arc, RwLock};
 

@@ -1,4 +1,5 @@
-//! What a member starts with: the checkpoint that its log names last, and the entries after it.
+//! A member's recovery at startup: the last checkpoint that its log names, and the entries after
+//! it.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Checkpoints on their way from one member to another that is behind the log.
+//! Raft snapshot transfer (`InstallSnapshot`): sends a checkpoint to a member that is behind the
+//! start of the log.
 
 use std::collections::BTreeMap;
 use std::io;

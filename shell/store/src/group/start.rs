@@ -1,5 +1,5 @@
-//! What is done to a data directory before a member opens it: a store becomes the first member of a
-//! group, or a member is forced into a new epoch. The binary and the simulator both start this way.
+//! Prepares a data directory before a member opens it: makes a standalone store the first member of
+//! a group, or forces a member into a new epoch. The binary and the simulator both start this way.
 
 use std::sync::{Arc, RwLock};
 

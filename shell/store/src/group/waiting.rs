@@ -1,5 +1,5 @@
-//! Who waits for the group: for a command to be applied, for a look at the newest state, for what
-//! only the leader can tell.
+//! Pending requests of a member: proposals waiting to be applied, linearizable reads, and requests
+//! to the leader.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;

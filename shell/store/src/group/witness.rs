@@ -1,8 +1,8 @@
-//! A witness: the vote of a third room, with term, vote and the log's position on its disk, and no
-//! objects.
+//! A witness: a member at a third site that votes for quorum. It persists term, vote and log
+//! position, but no objects.
 //!
-//! Its log has a record for each change of these; the last one counts. It has the files, and with
-//! them the judgement of what was torn or damaged, of every other log.
+//! Its log has one record per change of these; the last one counts. It uses the same files as every
+//! other log, and the same detection of torn writes and damage.
 
 use std::fmt::Debug;
 use std::io;

@@ -1,5 +1,5 @@
-//! A member's part in a new epoch: beginning it, skipping the lost revisions, and fencing the
-//! members that it has left behind.
+//! A member's part in a promotion: starting the new epoch, skipping the lost revisions, and fencing
+//! the members left behind.
 
 use knarr_mvcc_core::{Command, Revision};
 

@@ -1,4 +1,4 @@
-//! What only the leader can tell or see to: how it is asked, and when it answers.
+//! Requests that only the leader can serve: how they are forwarded, and when they are answered.
 
 use knarr_mvcc_core::LeaseId;
 use knarr_raft_core::ProposeError;
