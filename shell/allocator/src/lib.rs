@@ -16,14 +16,14 @@ use libmimalloc_sys::{
 };
 use rustix::fs::{Mode, OFlags, open};
 
-/// The allocator of a binary that is a shim where its first argument is this word.
+/// The global allocator. The process is a shim if its first argument is this string.
 #[derive(Debug)]
 pub struct ByRole(pub &'static str);
 
 impl ByRole {
-    /// Free memory goes back to the system soon, where a second is mimalloc's own choice: a store
-    /// under load would hold 10 MB for that long, all the time. (Refused: at once. A write costs
-    /// more where memory goes back that the next one needs.)
+    /// Shortens mimalloc's purge delay from its default of one second, during which a store under
+    /// load would permanently hold an extra 10 MB. (Rejected: purging immediately, which makes each
+    /// write pay for memory that the next one needs again.)
     pub fn give_back_soon(&self) {
         if !self.is_shim() {
             // SAFETY: an option may be set at any time; one that is read meanwhile is a number.
@@ -33,8 +33,8 @@ impl ByRole {
 }
 
 impl ByRole {
-    /// Gives back what has been free for long enough. To be called now and then: mimalloc itself
-    /// looks only when more is taken.
+    /// Returns memory that has been free long enough to the system. Call it periodically: mimalloc
+    /// itself checks only when it allocates.
     pub fn give_back(&self) {
         if !self.is_shim() {
             // SAFETY: it may be called at any time.

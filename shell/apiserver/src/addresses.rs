@@ -32,7 +32,8 @@ struct Announced {
 }
 
 impl Server {
-    /// Says that this server is here, and who else is, until it goes down.
+    /// Renews this server's endpoint lease and reconciles the `kubernetes` Service's endpoints
+    /// until shutdown.
     pub async fn stay_announced(self: Arc<Self>, mut drain: watch::Receiver<bool>) {
         let Some(own) = self.reachable() else { return };
         let mut announced = Announced::default();

@@ -50,8 +50,8 @@ pub(crate) fn authentication(authority: &Authority) -> Value {
 }
 
 impl Server {
-    /// Keeps the conditions of APIServices and what is known of their servers true, until this one
-    /// goes down.
+    /// Keeps APIService conditions and the cached data of aggregated servers current until
+    /// shutdown.
     pub async fn check_api_services(self: Arc<Self>, mut drain: watch::Receiver<bool>) {
         let views = self.views();
         let kind = views.catalog.preferred(API_SERVICES).expect("it is built in");
@@ -100,11 +100,11 @@ impl Server {
         found.is_available
     }
 
-    /// What another server, or a node, answers to a GET, or to a POST of JSON: its code and its
+    /// Sends a GET, or a POST of JSON, to another server or a node; returns the status code and
     /// body.
     ///
     /// # Errors
-    /// ServiceUnavailable when it does not.
+    /// ServiceUnavailable if there is no response.
     pub async fn delegate(
         self: &Arc<Self>,
         target: &ProxyTarget,

@@ -29,23 +29,23 @@ const ATTEMPTS: u32 = 5;
 /// How long the end of the process waits for what is not written yet.
 const LAST_WORDS: Duration = Duration::from_secs(5);
 
-/// What is told of requests, and to whom.
+/// The audit policy and backends.
 pub struct AuditConfig {
-    /// How much is told of which requests.
+    /// Selects the audit level of each request.
     pub policy: Policy,
     /// A file, or the standard output.
     pub log: Option<AuditLog>,
-    /// A server that takes `EventList`s.
+    /// A webhook that receives `EventList`s.
     pub webhook: Option<AuditWebhook>,
 }
 
-/// A server that takes events.
+/// The audit webhook backend.
 pub struct AuditWebhook {
-    /// Where it is, and how it is trusted.
+    /// The webhook's address and credentials.
     pub config: Kubeconfig,
-    /// How long to wait before a call is tried again.
+    /// Delay before the first retry.
     pub initial_backoff: Duration,
-    /// How long events wait for others to go with them.
+    /// Maximum time that an event waits for its batch to fill.
     pub batch_max_wait: Duration,
 }
 

@@ -8,25 +8,25 @@ use std::time::{Duration, SystemTime};
 
 use crate::server::now;
 
-/// A file, and how much of the past is kept beside it.
+/// The audit log file and its rotation limits.
 #[derive(Clone, Debug)]
 pub struct AuditLog {
     /// `-` is the standard output.
     pub path: PathBuf,
-    /// How events are written.
+    /// The output format.
     pub format: Format,
-    /// How large the file becomes, in bytes.
+    /// Size at which the file is rotated, in bytes.
     pub max_size: u64,
-    /// How old files become that were put aside; zero: any age.
+    /// Maximum age of rotated files; zero means no limit.
     pub max_age: Duration,
-    /// How many of them are kept; zero: all.
+    /// Maximum number of rotated files; zero means no limit.
     pub max_backups: usize,
 }
 
-/// How events are written.
+/// The audit log format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
-    /// An object a line.
+    /// One JSON object per line.
     Json,
     /// A line of text.
     Legacy,

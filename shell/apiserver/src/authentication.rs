@@ -33,14 +33,14 @@ const MAX_OTHERS: usize = 8;
 /// How long a webhook may take.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Whose tokens are taken, besides the cluster's own.
+/// Authenticators for tokens that the cluster did not issue.
 #[derive(Default)]
 pub struct AuthenticationConfig {
     /// Issuers of JSON Web Tokens.
     pub issuers: Vec<Authenticator>,
-    /// How those may be signed.
+    /// The accepted signing algorithms.
     pub algorithms: Vec<Algorithm>,
-    /// A server that answers TokenReviews, and how long its answers are remembered.
+    /// The TokenReview webhook, and the TTL of its cached responses.
     pub webhook: Option<(Kubeconfig, Duration)>,
 }
 

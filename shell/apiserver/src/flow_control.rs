@@ -236,7 +236,7 @@ impl FlowControl {
 }
 
 impl Server {
-    /// Keeps the objects of flow control as they are to be, until this server goes down.
+    /// Maintains the bootstrap flow control objects until shutdown.
     pub async fn keep_flow_control(self: Arc<Self>, mut drain: watch::Receiver<bool>) {
         let of = |resource| GroupResource { group: "flowcontrol.apiserver.k8s.io", resource };
         let ranges = ["flowschemas", "prioritylevelconfigurations"].map(|resource| {

@@ -62,7 +62,8 @@ struct Peer {
     address: SocketAddr,
 }
 
-/// Serves connections until `drain` says so; requests in flight are finished, watches are closed.
+/// Serves connections until `drain` is signalled; requests in flight are finished, watches are
+/// closed.
 pub async fn serve(
     server: Arc<Server>,
     listener: TcpListener,

@@ -51,31 +51,31 @@ const LOOK_AGAIN: Duration = Duration::from_secs(5);
 /// How long a request waits for others to write something before it looks again.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Makes a page of JSON whenever it is asked for.
+/// Renders a JSON page on each request.
 pub type Page = Box<dyn Fn() -> BoxFuture<'static, serde_json::Value> + Send + Sync>;
 
-/// What a server is made of.
+/// The API server's configuration.
 pub struct ServerConfig {
-    /// What the pipeline has to know.
+    /// The request pipeline's configuration.
     pub pipeline: Config,
     /// The client certificate for talking to nodes.
     pub node_client: Signed,
-    /// What is told of requests, if anything.
+    /// Audit logging, if enabled.
     pub audit: Option<AuditConfig>,
-    /// What is encrypted in the store, if anything.
+    /// Encryption at rest, if enabled.
     pub encryption: Option<EncryptionConfig>,
-    /// Whose tokens are taken, besides the cluster's own.
+    /// Authenticators for tokens that the cluster did not issue.
     pub authentication: AuthenticationConfig,
-    /// On how many requests it works at once.
+    /// Maximum number of concurrently executing requests.
     pub max_requests_inflight: u32,
-    /// Whether it takes and serves CBOR (`CBORServingAndStorage`).
+    /// Whether CBOR is accepted and served (`CBORServingAndStorage`).
     pub cbor: bool,
-    /// `/sites`: how the members of the store's group stand.
+    /// `/sites`: the status of the store's members.
     pub sites: Option<Page>,
 }
 
 impl ServerConfig {
-    /// A server that audits and encrypts nothing.
+    /// A configuration without auditing or encryption.
     pub fn new(pipeline: Config, node_client: Signed) -> Self {
         Self {
             pipeline,
@@ -93,11 +93,11 @@ impl ServerConfig {
 /// Why a server cannot start.
 #[derive(Debug)]
 pub enum StartError {
-    /// Keys or certificates are of no use.
+    /// Keys or certificates are invalid.
     Pki(PkiError),
     /// A bootstrap object was refused.
     Bootstrap(String),
-    /// A configuration is of no use.
+    /// The configuration is invalid.
     Configuration(String),
 }
 
@@ -172,10 +172,11 @@ fn front_proxy(authority: &Authority) -> Result<ArcSwap<Signed>, StartError> {
 }
 
 impl Server {
-    /// A server over a store. It answers requests; [`Server::bootstrap`] makes it ready.
+    /// Creates a server on a store. It serves requests at once; [`Server::bootstrap`] makes it
+    /// ready.
     ///
     /// # Errors
-    /// When the key material is of no use.
+    /// The key material is invalid.
     pub async fn new(
         store: Store,
         authority: &Authority,
@@ -236,11 +237,11 @@ impl Server {
         }
     }
 
-    /// Lets others in, or has others decide, from now on.
+    /// Replaces the authentication and authorization configuration.
     ///
     /// # Errors
-    /// When a webhook's kubeconfig is of no use, or an issuer does not tell its keys; nothing
-    /// changes then.
+    /// A webhook's kubeconfig is invalid, or an issuer's keys cannot be fetched; nothing changes
+    /// then.
     pub async fn replace_access(
         &self,
         access: Access,
@@ -254,10 +255,10 @@ impl Server {
         Ok(())
     }
 
-    /// Talks to nodes with another certificate from now on.
+    /// Replaces the client certificate used for kubelets.
     ///
     /// # Errors
-    /// When it is of no use.
+    /// The certificate is invalid.
     pub fn renew_node_client(
         &self,
         authority: &Authority,
@@ -268,8 +269,8 @@ impl Server {
         Ok(())
     }
 
-    /// Makes the objects that every cluster starts with, where they are missing. Returns whether
-    /// all exist: in an existing cluster a webhook may refuse one until its Pod runs.
+    /// Creates the missing bootstrap objects. Returns whether all exist: in an existing cluster a
+    /// webhook may reject one until its Pod runs.
     ///
     /// # Errors
     /// When one of them is refused in a new cluster.
@@ -430,7 +431,7 @@ impl Server {
         }
     }
 
-    /// Carries a request through the pipeline. One that panics is answered with a 500.
+    /// Runs a request through the pipeline. A panic results in a 500.
     pub async fn call(self: &Arc<Self>, mut request: Request) -> Response {
         if let Some(audit) = &self.audit {
             let uri = match &*request.query {
@@ -471,7 +472,7 @@ impl Server {
         }
     }
 
-    /// Waits for what the audit log has not written yet.
+    /// Flushes pending audit events.
     pub async fn finish_audit(&self) {
         if let Some(audit) = &self.audit {
             audit.finish().await;
@@ -589,7 +590,7 @@ impl Server {
         snapshot(&self.store, self.encryption.as_ref())
     }
 
-    /// Encrypts what a transaction writes past the pipeline.
+    /// Encrypts the values of a transaction that bypasses the pipeline.
     ///
     /// # Errors
     /// A provider failed; the transaction must not be written.

@@ -24,26 +24,27 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(45 * 60);
 /// How many objects it looks at before others have their turn.
 const PIECE: usize = 500;
 
-/// Why a watch is over.
+/// Why a watch ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WatcherEnd {
-    /// Its time is up, or the server goes down.
+    /// The watch timed out, or the server is shutting down.
     Done,
-    /// Its cursor lies before what the history still holds: list again.
+    /// Its position is older than the retained history; the client must relist.
     Expired {
-        /// The revision it had come to.
+        /// The revision that it had reached.
         after: Revision,
-        /// The oldest revision there is.
+        /// The oldest available revision.
         oldest: Revision,
     },
 }
 
-/// What comes next on a watch.
+/// The next item of a watch.
 #[derive(Clone, Debug)]
 pub enum Next {
-    /// Something happened.
+    /// A change to an object.
     Seen(Seen),
-    /// All that happened up to here has been told; `initial` closes the initial objects.
+    /// All events up to this revision have been sent; `initial` marks the end of the initial
+    /// objects.
     Bookmark(Revision, bool),
 }
 
@@ -72,15 +73,15 @@ impl Watcher {
         Self { spec, server, watch, events, queue, end, bookmark, _open, _counted }
     }
 
-    /// What was granted.
+    /// The watch as the pipeline granted it.
     pub fn spec(&self) -> &WatchSpec {
         &self.spec
     }
 
-    /// What comes next; waits for it. Cancel safe.
+    /// Waits for the next item. Cancel safe.
     ///
     /// # Errors
-    /// [`WatcherEnd`] when the watch is over.
+    /// [`WatcherEnd`] when the watch has ended.
     pub async fn next(&mut self) -> Result<Next, WatcherEnd> {
         loop {
             if let Some(next) = self.queue.pop_front() {
@@ -96,7 +97,7 @@ impl Watcher {
         }
     }
 
-    /// What is ready without waiting, after [`Watcher::next`] gave something.
+    /// The next item if one is ready, after [`Watcher::next`] has returned one.
     pub fn ready(&mut self) -> Option<Next> {
         self.queue.pop_front()
     }

@@ -70,16 +70,16 @@ impl Client {
         Self { transport: Transport::InProcess(server), agent: AGENT }
     }
 
-    /// A client of a server somewhere.
+    /// A client for a remote server.
     ///
     /// # Errors
-    /// When the kubeconfig's key material is of no use.
+    /// The kubeconfig's key material is invalid.
     pub fn connect(config: &Kubeconfig) -> Result<Self, PkiError> {
         let remote = Remote::new(Servers::new(&config.server), Session::of(config)?);
         Ok(Self { transport: Transport::Tls(Arc::new(remote)), agent: AGENT })
     }
 
-    /// A client with the credentials of a kubeconfig that asks the same servers as this one.
+    /// A client for the same servers, with the credentials of a kubeconfig.
     ///
     /// # Errors
     /// As [`Client::connect`].
@@ -89,8 +89,7 @@ impl Client {
         Ok(Self { transport: Transport::Tls(Arc::new(remote)), agent: self.agent })
     }
 
-    /// Has this client and its clones use the credentials of a kubeconfig from now on. One in the
-    /// server's process has none.
+    /// Replaces the credentials of this client and its clones. An in-process client has none.
     ///
     /// # Errors
     /// As [`Client::connect`]; nothing changes then.
@@ -101,20 +100,20 @@ impl Client {
         Ok(())
     }
 
-    /// Says which servers it may ask, with commas between them. It stays with the one that it has,
-    /// if that is among them; one in the server's process always does.
+    /// Sets the comma-separated server URLs. The client stays on its current server if that is
+    /// listed; an in-process client always does.
     pub fn set_servers(&self, urls: &str) {
         if let Transport::Tls(remote) = &self.transport {
             remote.servers.set(urls);
         }
     }
 
-    /// The same client for a component that upstream's name for it tells (`kubelet`).
+    /// The same client with the user agent of an upstream component, such as `kubelet`.
     pub fn named(self, agent: &'static str) -> Self {
         Self { agent, ..self }
     }
 
-    /// Sends a request and gives the body of a successful answer.
+    /// Sends a request and returns the body of a successful response.
     ///
     /// # Errors
     /// [`ClientError`].
@@ -154,7 +153,7 @@ impl Client {
         serde_json::from_slice(&answer).map_err(|error| ClientError::Unknown(error.to_string()))
     }
 
-    /// Carries out a request that is answered with JSON.
+    /// Sends a request and parses the JSON response.
     ///
     /// # Errors
     /// [`ClientError`].
@@ -185,7 +184,7 @@ impl Client {
         self.json(Method::Get, &target, JSON, None).await
     }
 
-    /// Creates an object and gives it as it was stored.
+    /// Creates an object and returns it as stored.
     ///
     /// # Errors
     /// [`ClientError`].
@@ -213,7 +212,7 @@ impl Client {
         self.json(Method::Post, &target, JSON, Some(body)).await
     }
 
-    /// Replaces an object, or a part of it.
+    /// Replaces an object or a subresource.
     ///
     /// # Errors
     /// [`ClientError`].
@@ -228,7 +227,7 @@ impl Client {
         self.json(Method::Put, &target, JSON, Some(body)).await
     }
 
-    /// Patches an object, or a part of it.
+    /// Patches an object or a subresource.
     ///
     /// # Errors
     /// [`ClientError`].
@@ -258,8 +257,8 @@ impl Client {
         self.json(Method::Delete, &target, JSON, Some(options)).await
     }
 
-    /// Watches a collection from `query` on (encoded, without `watch`). With an empty query or
-    /// `resourceVersion=0` it begins with everything there is.
+    /// Watches a collection with `query` (encoded, without `watch`). With an empty query or
+    /// `resourceVersion=0` it starts with all existing objects.
     ///
     /// # Errors
     /// [`ClientError`] when the watch is not granted.
@@ -292,10 +291,10 @@ const JSON: &str = "application/json";
 /// `User-Agent` of a program that has no name of its own.
 const AGENT: &str = "knarr";
 
-/// The CA of a server that is only known by its hash (from a join token), PEM.
+/// Fetches a server's CA as PEM, verified against the hash from a join token.
 ///
 /// # Errors
-/// When the server cannot be reached, or is another one.
+/// The server is unreachable, or its CA does not match.
 pub async fn fetch_ca(server: &str, hash: &str) -> Result<String, ClientError> {
     let (tls, ca) =
         knarr_pki::pinned_config(hash).map_err(|error| ClientError::Unknown(error.to_string()))?;

@@ -15,35 +15,35 @@ use crate::servers::Current;
 /// A line longer than this is not an object that a server sends.
 const MAX_LINE: usize = 32 << 20;
 
-/// What a watch tells.
+/// An item of a watch.
 #[derive(Clone, Debug)]
 pub enum StreamItem {
-    /// Something happened to an object.
+    /// A change to an object.
     Event {
-        /// What.
+        /// The event type.
         event: EventType,
         /// The object's JSON. Its resourceVersion may be missing from it; `revision` has it.
         object: Bytes,
         /// The revision at which it happened.
         revision: u64,
     },
-    /// Everything up to this revision has been told.
+    /// All events up to this revision have been delivered.
     Bookmark {
         /// The revision.
         revision: u64,
-        /// Whether this closes the objects that were there at the beginning.
+        /// Whether this marks the end of the initial objects.
         initial_end: bool,
     },
 }
 
-/// Why a watch is over.
+/// Why a watch ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchError {
     /// The server ended it: watch again from the last revision.
     Closed,
-    /// The history it asks for is gone: begin anew.
+    /// The requested resource version is too old: relist.
     Expired,
-    /// What came is no watch.
+    /// The response is not a valid watch stream.
     Garbled(String),
 }
 
@@ -83,10 +83,10 @@ impl WatchStream {
         Self(Source::Remote(body, BytesMut::new(), server))
     }
 
-    /// What comes next; waits for it. Cancel safe.
+    /// Waits for the next item. Cancel safe.
     ///
     /// # Errors
-    /// [`WatchError`]; the watch is over then.
+    /// [`WatchError`]; the watch has then ended.
     pub async fn next(&mut self) -> Result<StreamItem, WatchError> {
         match &mut self.0 {
             Source::InProcess(watcher) => watcher.next().await,

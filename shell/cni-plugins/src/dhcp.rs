@@ -34,7 +34,7 @@ pub(crate) const PLUGIN: Plugin = Plugin {
     ..PLAIN
 };
 
-/// Where the daemon is, if nobody says otherwise.
+/// The daemon's default socket path.
 pub const SOCKET: &str = "/run/cni/dhcp.sock";
 /// How long a container that ends waits for the daemon.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -117,10 +117,11 @@ fn uptime() -> Duration {
     Duration::from_secs_f64(seconds.unwrap_or_default())
 }
 
-/// Keeps leases for plugins that ask at a socket, and does not return.
+/// Runs the DHCP daemon, which maintains leases for plugins that call its socket. Returns only on
+/// error.
 ///
 /// # Errors
-/// When it cannot listen there, or another daemon does.
+/// The socket cannot be bound, or another daemon is listening on it.
 pub fn serve(path: &Path) -> io::Result<()> {
     if UnixStream::connect(path).is_ok() {
         return Err(io::Error::new(

@@ -40,11 +40,11 @@ const MAX_CONFIG: u64 = 1 << 20;
 /// What a plugin does at a command that makes nothing.
 type Act = fn(&Call) -> Result<(), Failure>;
 
-/// A plugin: one file each.
+/// A built-in plugin; each has its own module.
 pub struct Plugin {
-    /// The name it is called by.
+    /// The plugin's binary name.
     pub name: &'static str,
-    /// What it is for, in a few words.
+    /// A short description.
     pub about: &'static str,
     /// The first version of the specification that it speaks.
     since: &'static str,
@@ -66,7 +66,7 @@ fn nothing(_: &Call) -> Result<(), Failure> {
     Ok(())
 }
 
-/// All of them.
+/// All built-in plugins.
 pub static PLUGINS: &[Plugin] = &[
     bandwidth::PLUGIN,
     bridge::PLUGIN,
@@ -98,14 +98,14 @@ const PLAIN: Plugin = Plugin {
     status: nothing,
 };
 
-/// The plugin of a name, or of a path that ends in it.
+/// Finds a plugin by name, or by a path that ends in its name.
 pub fn find(program: &OsStr) -> Option<&'static Plugin> {
     let name = Path::new(program).file_name()?;
     PLUGINS.iter().find(|plugin| name == plugin.name)
 }
 
 impl Plugin {
-    /// Does what the environment and standard input ask for, and answers on standard output.
+    /// Runs the CNI call given by the environment and standard input, and prints the result.
     pub fn main(&self) -> ExitCode {
         let variable = |name: &str| std::env::var(name).unwrap_or_default();
         let mut stdin = Vec::new();
@@ -135,11 +135,11 @@ impl Plugin {
         code
     }
 
-    /// Does what a call asks for, in the network namespace of the calling thread; `variable` knows
-    /// the call's environment.
+    /// Runs a CNI call in the calling thread's network namespace; `variable` looks up the call's
+    /// environment.
     ///
     /// # Errors
-    /// As the specification has them.
+    /// As defined by the CNI specification.
     pub fn answer(
         &self,
         variable: impl Fn(&str) -> String,

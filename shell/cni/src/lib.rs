@@ -26,9 +26,9 @@ use serde_json::Value;
 use records::Records;
 use selection::Selection;
 
-/// How long upstream waits for a call of the runtime.
+/// Upstream's timeout for a runtime call.
 pub const PATIENCE: Duration = Duration::from_secs(120);
-/// How [`CniError::NotInitialized`] begins; containerd's words, which users search for.
+/// The prefix of [`CniError::NotInitialized`]: containerd's wording, which users search for.
 pub const NOT_INITIALIZED: &str = "cni plugin not initialized";
 /// For STATUS and GC, which the node's heartbeat and its start wait for.
 const BRIEF_PATIENCE: Duration = Duration::from_secs(10);
@@ -38,35 +38,36 @@ const OWN: &str = "/proc/self/exe";
 /// Pod may leave one where a definition is wrong, and all are tried again and again.
 const MAX_STUCK: usize = 128;
 
-/// Where things lie.
+/// Directories and settings for CNI.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Configurations; the first counts that is not podman's or nerdctl's.
+    /// The configuration directory. The first file that is not podman's or nerdctl's is used.
     pub conf_dir: PathBuf,
     /// Whether Pods wait for a configuration, rather than use the built-in network without one.
     pub wait_for_config: bool,
-    /// Plugins, looked for in this order; what is undone also uses those it was made by.
+    /// Plugin directories, in search order. Teardown also searches those used for setup.
     pub bin_dirs: Vec<PathBuf>,
-    /// What was connected. Links to the built-in plugins are beside it, with the extension `bin`.
+    /// The attachment records. Links to the built-in plugins are next to it, with the extension
+    /// `bin`.
     pub state_dir: PathBuf,
-    /// How long a plugin may take.
+    /// Timeout of one plugin call.
     pub patience: Duration,
 }
 
-/// Why a Pod is not connected, or is still.
+/// Why a Pod's network could not be set up or torn down.
 #[derive(Debug)]
 pub enum CniError {
-    /// A configuration is of no use.
+    /// A configuration is invalid.
     Config(PathBuf, Box<dyn std::error::Error + Send + Sync>),
-    /// A configuration is awaited in this directory.
+    /// This directory has no configuration yet.
     NotInitialized(PathBuf),
-    /// A plugin failed: how it is called, at what, and what it says.
+    /// A plugin failed: its name, the operation, and its message.
     Plugin(String, Verb, String),
-    /// The network gave the Pod no address.
+    /// The network assigned no address to the Pod.
     NoAddress(String),
-    /// A further network has too many connections that cannot be undone.
+    /// A secondary network has too many attachments that cannot be deleted.
     Stuck(String),
-    /// What is being done cannot be written down or read.
+    /// An attachment record cannot be written or read.
     Record(PathBuf, io::Error),
 }
 
@@ -95,7 +96,7 @@ impl fmt::Display for CniError {
     }
 }
 
-/// The Pods that plugins connected.
+/// The CNI attachments of a node's Pods.
 #[derive(Debug)]
 pub struct Cni {
     config: Config,
@@ -106,7 +107,7 @@ pub struct Cni {
 }
 
 impl Cni {
-    /// Reads what is connected.
+    /// Loads the attachment records.
     ///
     /// # Errors
     /// [`CniError::Record`].
@@ -118,10 +119,10 @@ impl Cni {
         Ok(Self { config, records, selection: Mutex::default(), built_in })
     }
 
-    /// The configured network, as it is now; none when there is no configuration.
+    /// The currently configured network; `None` without a configuration.
     ///
     /// # Errors
-    /// [`CniError::Config`]: the first file is of no use. [`CniError::NotInitialized`].
+    /// [`CniError::Config`] if the first file is invalid, or [`CniError::NotInitialized`].
     pub fn network(&self) -> Result<Option<List>, CniError> {
         match self.configured()? {
             None if self.config.wait_for_config => {
@@ -137,10 +138,10 @@ impl Cni {
         Ok(network)
     }
 
-    /// Asks the configured network whether it can connect Pods (STATUS).
+    /// Asks the configured network whether it is ready for Pods (STATUS).
     ///
     /// # Errors
-    /// As [`Self::network`]; the first plugin that cannot.
+    /// As [`Self::network`]; the first plugin that is not ready.
     pub async fn check_status(&self) -> Result<(), CniError> {
         let Some(list) = self.network()? else { return Ok(()) };
         for (plugin, input) in list.status_calls() {
@@ -149,8 +150,8 @@ impl Cni {
         Ok(())
     }
 
-    /// Has the configured network free what it has for connections that are not known here (GC).
-    /// Nothing may be connected meanwhile.
+    /// Has the configured network free the resources of unknown attachments (GC). No attachment may
+    /// be created meanwhile.
     ///
     /// # Errors
     /// As [`Self::network`]; the first plugin that failed, after all were called.
@@ -178,8 +179,8 @@ impl Cni {
         said.await.map(drop).map_err(failed)
     }
 
-    /// Connects a Pod with a network; its addresses there, of which its own network has to give
-    /// some. After an error [`Self::disconnect`] is due.
+    /// Attaches a Pod to a network and returns its addresses; the primary network must assign at
+    /// least one. After an error, call [`Self::disconnect`].
     ///
     /// # Errors
     /// The first plugin that failed.
@@ -188,11 +189,11 @@ impl Cni {
         self.complete(begun).await
     }
 
-    /// Writes down a connection that [`Self::complete`] is to make: until then the sandbox is one
-    /// of [`Self::unfinished`].
+    /// Records an attachment for [`Self::complete`] to create. Until then the sandbox is listed by
+    /// [`Self::unfinished`].
     ///
     /// # Errors
-    /// A plugin is missing; nothing is to be undone then. [`CniError::Stuck`],
+    /// A plugin is missing, in which case there is nothing to undo; [`CniError::Stuck`];
     /// [`CniError::Record`].
     pub fn begin(&self, list: List, wanted: Wanted) -> Result<Attachment, CniError> {
         let bin_dirs: Vec<String> = self.bin_dirs().collect();
@@ -213,7 +214,7 @@ impl Cni {
         Ok(begun)
     }
 
-    /// Makes a connection that was begun; answers like [`Self::connect`].
+    /// Creates an attachment that was recorded; returns the same as [`Self::connect`].
     ///
     /// # Errors
     /// The first plugin that failed.
@@ -233,11 +234,10 @@ impl Cni {
         Ok(given)
     }
 
-    /// Undoes a sandbox's connections, however far they came; nothing when there are none. Safe to
-    /// repeat.
+    /// Deletes a sandbox's attachments, if any, even incomplete ones. Idempotent.
     ///
     /// # Errors
-    /// The first plugin that failed; the connection is still known then.
+    /// The first plugin that failed; the attachment stays recorded.
     pub async fn disconnect(&self, sandbox: &str) -> Result<(), CniError> {
         let all: Vec<Attachment> = self.records().of(sandbox).cloned().collect();
         for done in all.into_iter().rev() {
@@ -289,13 +289,13 @@ impl Cni {
         self.records.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The addresses that a sandbox has by a plugin.
+    /// The addresses that plugins assigned to a sandbox.
     pub fn addresses(&self, sandbox: &str) -> Vec<IpAddr> {
         self.records().first(sandbox).map(given).unwrap_or_default()
     }
 
-    /// What a Pod with further networks is told of all that plugins connected it with, its own
-    /// first. Others are told nothing.
+    /// The network status of a Pod with secondary networks, its primary network first. Empty for
+    /// other Pods.
     pub fn status(&self, sandbox: &str) -> Vec<Value> {
         let records = self.records();
         if records.of(sandbox).all(|known| known.wanted.network.is_empty()) {
@@ -309,12 +309,12 @@ impl Cni {
         told.collect()
     }
 
-    /// The sandboxes that are connected, or were about to be.
+    /// The sandboxes with an attachment, complete or not.
     pub fn sandboxes(&self) -> Vec<String> {
         self.records().all().map(|known| known.wanted.sandbox.clone()).collect()
     }
 
-    /// Those whose connecting never came to its end.
+    /// The sandboxes whose setup never completed.
     pub fn unfinished(&self) -> Vec<String> {
         let records = self.records();
         let unfinished = records.all().filter(|known| known.result.is_none());

@@ -21,18 +21,18 @@ const DURATION: Duration = Duration::from_secs(15);
 const DEADLINE: Duration = Duration::from_secs(10);
 const RETRY: Duration = Duration::from_secs(2);
 
-/// A lease to hold.
+/// A leader election lease.
 #[derive(Clone, Debug)]
 pub struct Lease {
     /// Its name in kube-system, such as `kube-scheduler`.
     pub name: &'static str,
-    /// Who wants it: unique among all processes.
+    /// The candidate's identity, unique among all processes.
     pub holder: String,
 }
 
-/// Runs `work` whenever the lease is held, until `drain` says so. Then `work` is told to end, by a
-/// signal of its own, and the lease is given up after that. When the lease is lost, `work` is
-/// dropped where it is: somebody else may have begun.
+/// Runs `work` whenever the lease is held, until `drain` is signalled. `work` then gets its own
+/// stop signal, and the lease is released after it ends. If the lease is lost, `work` is dropped
+/// immediately, because another leader may have started.
 pub async fn lead<F: Future<Output = ()>>(
     client: Client,
     lease: Lease,

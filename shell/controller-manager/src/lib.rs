@@ -39,19 +39,19 @@ const MAX_JOBS: usize = 64;
 /// Watch items waiting for the engine.
 const MAX_ITEMS: usize = 1024;
 
-/// What a ring needs.
+/// The inputs of a control loop.
 pub struct ControllerManager {
-    /// Its rows.
+    /// The controllers to run.
     pub controllers: Vec<Controller>,
-    /// The client that watches.
+    /// The client used for watches.
     pub watcher: Client,
-    /// What its controllers are told.
+    /// The controllers' configuration.
     pub config: Config,
-    /// Who signs certificates, where a controller asks for that.
+    /// The CA for controllers that sign certificates.
     pub authority: Option<Arc<Authority>>,
     /// A client for a controller's user.
     pub client_of: Box<dyn Fn(&str) -> Client + Send>,
-    /// Where it tells about itself while it runs.
+    /// Receives its metrics while it runs.
     pub gauges: Arc<Gauges>,
 }
 
@@ -70,7 +70,7 @@ fn seed() -> u64 {
 const GUARD: Guard =
     |function| std::panic::catch_unwind(std::panic::AssertUnwindSafe(function)).is_ok();
 
-/// Runs a ring until `drain` says so. What is being written then is finished.
+/// Runs the controllers until `drain` is signalled. Writes in flight are completed.
 pub async fn run(ring: ControllerManager, mut drain: watch::Receiver<bool>) {
     let mut engine = Engine::new(ring.controllers, ring.config).with_guard(GUARD);
     let (send, mut items) = mpsc::channel::<(Resource, Change)>(MAX_ITEMS);

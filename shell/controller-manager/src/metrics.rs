@@ -4,26 +4,26 @@ use std::sync::{Mutex, PoisonError};
 
 use knarr_scheduler_core::{Attempts, PendingPods};
 
-/// Figures of one component.
+/// The metrics of one component.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Figures {
-    /// Keys waiting, by controller.
+    /// Work queue depth, by controller.
     Controllers(Vec<(&'static str, usize)>),
-    /// Pods waiting, and what came of attempts to schedule some.
+    /// Pending Pods, and the results of scheduling attempts.
     Scheduler(PendingPods, Attempts),
 }
 
-/// The latest figures of one component, shared between it and those who read them.
+/// The latest metrics of one component, shared with their readers.
 #[derive(Debug, Default)]
 pub struct Gauges(Mutex<Option<Figures>>);
 
 impl Gauges {
-    /// The figures; `None` while the component does not run, since its lease is somebody else's.
+    /// The metrics; `None` while the component is not the leader.
     pub fn get(&self) -> Option<Figures> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Replaces what [`Gauges::get`] says.
+    /// Replaces the value that [`Gauges::get`] returns.
     pub fn set(&self, figures: Option<Figures>) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = figures;
     }

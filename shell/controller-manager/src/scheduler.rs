@@ -48,8 +48,8 @@ enum Answer {
     Extender(ExtenderCall, Result<Value, String>),
 }
 
-/// Runs the scheduler of a configuration until `drain` says so.
-/// Requests on their way are given up then: who leads next decides anew.
+/// Runs the scheduler until `drain` is signalled. Requests in flight are abandoned; the next leader
+/// schedules those Pods again.
 pub async fn run_scheduler(
     client: Client,
     configuration: Configuration,

@@ -36,16 +36,16 @@ const MAX_MESSAGE: usize = 33 << 20;
 /// Where a sandbox keeps the name of its Pod's control group.
 const CGROUP_PARENT: &str = "knarr.io/cgroup-parent";
 
-/// Where another runtime serves, and what the node does for its Pods.
+/// The endpoints of an external runtime, and the host resources that the kubelet manages for it.
 #[derive(Clone)]
 pub struct RemoteConfig {
-    /// The socket of its sandboxes and containers, `unix:///run/containerd/containerd.sock`.
+    /// The RuntimeService socket, such as `unix:///run/containerd/containerd.sock`.
     pub runtime_endpoint: String,
-    /// That of its images, if it is another one.
+    /// The ImageService socket, if different.
     pub image_endpoint: Option<String>,
-    /// Pods' folders, by uid (`/var/lib/kubelet/pods`).
+    /// Pods' directories, by uid (`/var/lib/kubelet/pods`).
     pub pods_dir: PathBuf,
-    /// Who makes the control groups of Pods.
+    /// Creates the Pods' cgroups.
     pub cgroups: Arc<dyn CgroupManager>,
 }
 
@@ -113,10 +113,10 @@ fn seconds(time: Duration) -> i64 {
 }
 
 impl RemoteRuntime {
-    /// The runtime at a socket, once it has answered.
+    /// Connects to the runtime and waits for its first response.
     ///
     /// # Errors
-    /// It does not answer, or has another driver of control groups than a node here.
+    /// It does not respond, or uses a different cgroup driver than the kubelet.
     pub async fn connect(config: RemoteConfig) -> Result<Self, CriError> {
         let images = config.image_endpoint.as_ref().unwrap_or(&config.runtime_endpoint);
         let (runtime, images) = (connect(&config.runtime_endpoint)?, connect(images)?);
@@ -130,7 +130,7 @@ impl RemoteRuntime {
         Ok(remote)
     }
 
-    /// Removes the Pods whose control groups are below one.
+    /// Removes the Pods whose cgroups are below `group`.
     ///
     /// # Errors
     /// One of them cannot be removed.

@@ -9,31 +9,31 @@ use knarr_oci_core::cri::{Image, ImageSpec};
 
 use crate::{Code, CriError};
 
-/// Images, beyond CRI.
+/// Image operations beyond CRI.
 #[async_trait]
 pub trait ImageExtensions: Send + Sync {
-    /// Takes in the images of an archive.
+    /// Imports the images of an archive.
     async fn import_images(&self, _archive: &Path) -> Result<Vec<Image>, CriError> {
         let message = "this container runtime cannot import image archives over CRI".to_owned();
         Err(CriError { code: Code::Unknown, message })
     }
 
-    /// How far a pull of an image is.
+    /// The progress of an image pull.
     async fn pull_progress(&self, _image: &ImageSpec) -> Option<PullProgress> {
         None
     }
 
-    /// Files with layers as registries have them, by digest.
+    /// Layer blobs in their registry form, by digest.
     async fn blobs(&self) -> BTreeMap<String, PathBuf> {
         BTreeMap::new()
     }
 }
 
-/// How far a pull is.
+/// The progress of a pull.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PullProgress {
-    /// Bytes that have come.
+    /// Bytes downloaded.
     pub fetched: u64,
-    /// Bytes that are to come in all.
+    /// Total bytes to download.
     pub total: u64,
 }

@@ -17,21 +17,21 @@ use rustix::fs::FileType;
 
 use crate::users::UserNamespaces;
 
-/// Control groups by their paths, the same in each hierarchy.
+/// Manages cgroups by path, which is the same in each hierarchy.
 pub trait CgroupManager: Send + Sync {
-    /// Makes a group if there is none, and sets its limits; those that are unset stay.
+    /// Creates a cgroup if needed and sets its limits; unset limits are unchanged.
     ///
     /// # Errors
     /// The kernel refuses something.
     fn apply(&self, group: &str, limits: &LinuxContainerResources) -> io::Result<()>;
 
-    /// What the processes of a group use.
+    /// The memory usage of a cgroup.
     ///
     /// # Errors
     /// There is no such group.
     fn memory_usage(&self, group: &str) -> io::Result<MemoryUsage>;
 
-    /// All that is known of what a group uses; nothing of one that is not there.
+    /// All available statistics of a cgroup; empty if it does not exist.
     fn stats(&self, group: &str) -> CgroupStats;
 
     /// Whether a group has an interface file of cgroup v2, such as `memory.swap.max`.
@@ -40,7 +40,7 @@ pub trait CgroupManager: Send + Sync {
     /// Processes of a group and those below it.
     fn processes(&self, group: &str) -> Vec<i32>;
 
-    /// Removes a group that holds nothing; any other stays.
+    /// Removes a cgroup if it is empty.
     fn remove_if_empty(&self, group: &str);
 }
 

@@ -34,23 +34,23 @@ use knarr_oci_core::cri::{
 };
 use tokio::sync::mpsc;
 
-/// What kind of failure it is; gRPC's codes, as far as a node tells them apart.
+/// The gRPC status codes that the kubelet distinguishes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Code {
     /// Anything else.
     Unknown,
     /// There is no sandbox, container or image of this name.
     NotFound,
-    /// It took longer than allowed.
+    /// The call timed out.
     DeadlineExceeded,
 }
 
-/// Why a runtime has not done what it was asked for.
+/// A failed runtime call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CriError {
-    /// What kind of failure it is.
+    /// The kind of failure.
     pub code: Code,
-    /// What went wrong, for people.
+    /// A human-readable message.
     pub message: String,
 }
 
@@ -62,37 +62,37 @@ impl fmt::Display for CriError {
 
 impl std::error::Error for CriError {}
 
-/// Sandboxes and containers. Stopping and removing are safe to repeat.
+/// CRI's RuntimeService: sandboxes and containers. Stopping and removing are idempotent.
 #[async_trait]
 pub trait RuntimeService: Send + Sync {
     /// Name and version of the runtime.
     async fn version(&self) -> Result<VersionResponse, CriError>;
 
-    /// Whether it can work, and what it can do.
+    /// The runtime's conditions and features.
     async fn status(&self) -> Result<StatusResponse, CriError>;
 
-    /// Tells it what only the cluster knows.
+    /// Passes cluster configuration, such as the Pod CIDR, to the runtime.
     async fn update_runtime_config(&self, config: &RuntimeConfig) -> Result<(), CriError>;
 
-    /// What happens from now on. When the channel ends, whoever listens asks anew and lists.
+    /// Subscribes to container events. When the channel closes, resubscribe and relist.
     async fn get_container_events(
         &self,
     ) -> Result<mpsc::Receiver<ContainerEventResponse>, CriError>;
 
-    /// Whether it makes the sandbox's further `networks`. Through a socket no runtime does.
+    /// Whether it attaches a sandbox's secondary `networks`. No remote runtime does.
     fn attaches_networks(&self) -> bool {
         false
     }
 
-    /// Makes a sandbox with its network; its id. Nothing is left of one that fails. The handler is
-    /// that of the Pod's RuntimeClass, or empty.
+    /// Creates a sandbox with its network and returns its ID. A failure leaves nothing behind. The
+    /// handler is that of the Pod's RuntimeClass, or empty.
     async fn run_pod_sandbox(
         &self,
         config: &PodSandboxConfig,
         runtime_handler: &str,
     ) -> Result<String, CriError>;
 
-    /// Ends a sandbox with what runs in it, and gives its network back.
+    /// Stops a sandbox and its containers, and releases its network.
     async fn stop_pod_sandbox(&self, pod_sandbox_id: &str) -> Result<(), CriError>;
 
     /// Removes a sandbox with its containers.
@@ -101,13 +101,13 @@ pub trait RuntimeService: Send + Sync {
     /// The status of a sandbox.
     async fn pod_sandbox_status(&self, pod_sandbox_id: &str) -> Result<PodSandboxStatus, CriError>;
 
-    /// The sandboxes that fit a filter.
+    /// The sandboxes that match a filter.
     async fn list_pod_sandbox(
         &self,
         filter: &PodSandboxFilter,
     ) -> Result<Vec<PodSandbox>, CriError>;
 
-    /// Makes a container in a sandbox, which was made by `sandbox_config`; its id.
+    /// Creates a container in the sandbox created with `sandbox_config`, and returns its ID.
     async fn create_container(
         &self,
         pod_sandbox_id: &str,
@@ -118,51 +118,52 @@ pub trait RuntimeService: Send + Sync {
     /// Starts a container.
     async fn start_container(&self, container_id: &str) -> Result<(), CriError>;
 
-    /// Ends a container: its stop signal, and SIGKILL after `timeout`. Returns when it has ended.
+    /// Sends a container its stop signal, and SIGKILL after `timeout`. Returns when it has exited.
     async fn stop_container(&self, container_id: &str, timeout: Duration) -> Result<(), CriError>;
 
     /// Removes a container.
     async fn remove_container(&self, container_id: &str) -> Result<(), CriError>;
 
-    /// The containers that fit a filter.
+    /// The containers that match a filter.
     async fn list_containers(&self, filter: &ContainerFilter) -> Result<Vec<Container>, CriError>;
 
     /// The status of a container.
     async fn container_status(&self, container_id: &str) -> Result<ContainerStatus, CriError>;
 
-    /// Changes the limits of a Pod as a whole; those that are unset stay.
+    /// Updates the Pod-level limits; unset limits are unchanged.
     async fn update_pod_sandbox_resources(
         &self,
         pod_sandbox_id: &str,
         resources: &LinuxContainerResources,
     ) -> Result<(), CriError>;
 
-    /// Changes the limits of a container while it runs; those that are unset stay.
+    /// Updates a running container's limits; unset limits are unchanged.
     async fn update_container_resources(
         &self,
         container_id: &str,
         linux: &LinuxContainerResources,
     ) -> Result<(), CriError>;
 
-    /// What a container uses.
+    /// A container's resource usage.
     async fn container_stats(&self, container_id: &str) -> Result<ContainerStats, CriError>;
 
-    /// What running containers use that fit a filter; their writable layers are not measured.
+    /// Resource usage of the running containers that match a filter, excluding their writable
+    /// layers.
     async fn list_container_stats(
         &self,
         filter: &ContainerFilter,
     ) -> Result<Vec<ContainerStats>, CriError>;
 
-    /// What the Pods of ready sandboxes use that fit a filter.
+    /// Resource usage of the Pods whose ready sandboxes match a filter.
     async fn list_pod_sandbox_stats(
         &self,
         filter: &PodSandboxFilter,
     ) -> Result<Vec<PodSandboxStats>, CriError>;
 
-    /// Opens a container's log by its path again, after a rotation.
+    /// Reopens a container's log file after a rotation.
     async fn reopen_container_log(&self, container_id: &str) -> Result<(), CriError>;
 
-    /// Runs a command in a container and waits for it. A zero `timeout` is none.
+    /// Runs a command in a container and waits for it. A zero `timeout` means no limit.
     async fn exec_sync(
         &self,
         container_id: &str,
@@ -170,35 +171,35 @@ pub trait RuntimeService: Send + Sync {
         timeout: Duration,
     ) -> Result<ExecSyncResponse, CriError>;
 
-    /// Prepares a command with live streams: the URL that serves it, once.
+    /// Prepares a streaming exec session and returns its single-use URL.
     async fn exec(&self, request: &ExecRequest) -> Result<String, CriError>;
 
-    /// Prepares an attachment to what runs: the URL that serves it, once.
+    /// Prepares an attach session and returns its single-use URL.
     async fn attach(&self, request: &AttachRequest) -> Result<String, CriError>;
 
-    /// Prepares connections to ports of a sandbox: the URL that serves them, once.
+    /// Prepares a port-forward session and returns its single-use URL.
     async fn port_forward(&self, request: &PortForwardRequest) -> Result<String, CriError>;
 }
 
-/// Images.
+/// CRI's ImageService.
 #[async_trait]
 pub trait ImageService: ImageExtensions {
     /// All images.
     async fn list_images(&self) -> Result<Vec<Image>, CriError>;
 
-    /// An image, if it is here.
+    /// An image's status, if it is present.
     async fn image_status(&self, image: &ImageSpec) -> Result<Option<Image>, CriError>;
 
-    /// Pulls an image; its id.
+    /// Pulls an image and returns its ID.
     async fn pull_image(
         &self,
         image: &ImageSpec,
         auth: Option<&AuthConfig>,
     ) -> Result<String, CriError>;
 
-    /// Removes an image; one that is not here is fine.
+    /// Removes an image; a missing image is not an error.
     async fn remove_image(&self, image: &ImageSpec) -> Result<(), CriError>;
 
-    /// The file systems that images lie on.
+    /// The file systems that store images.
     async fn image_fs_info(&self) -> Result<Vec<FilesystemUsage>, CriError>;
 }

@@ -28,11 +28,11 @@ use crate::{Code, CriError, ImageService, RuntimeService, wire};
 
 type Answer<T> = Result<Response<T>, Status>;
 
-/// Serves a runtime at a socket, which only root may use, until `drain` says so. No client that
-/// stays connected keeps a runtime that ends.
+/// Serves CRI on a root-only socket until `drain` is signalled. A connected client does not keep a
+/// stopped runtime alive.
 ///
 /// # Errors
-/// There can be no socket.
+/// The socket cannot be created.
 pub async fn serve(
     socket: &Path,
     runtime: Weak<dyn RuntimeService>,

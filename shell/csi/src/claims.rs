@@ -17,7 +17,7 @@ use crate::dra::DraDriver;
 use crate::driver::Drivers;
 use crate::records::{absent, entries, io_failed, make_dir, read, write};
 
-/// The records' folder in that of a Pod.
+/// The subdirectory of a Pod's directory that holds the records.
 pub const CLAIMS_DIR: &str = "resource-claims";
 const KIND: &str = "json";
 /// What is to become a record, and may have been broken off.
@@ -32,7 +32,7 @@ pub struct ClaimRecord {
     pub name: String,
     /// Its uid.
     pub uid: String,
-    /// Whose devices it has.
+    /// The drivers of its devices.
     pub drivers: Vec<String>,
 }
 
@@ -45,7 +45,7 @@ pub struct Claims {
 }
 
 impl Claims {
-    /// Those below a kubelet's folder.
+    /// Manages the claims under a kubelet directory.
     pub fn new(dir: PathBuf, drivers: Drivers<DraDriver>) -> Self {
         Self { dir, drivers, locks: Mutex::default() }
     }
@@ -60,10 +60,10 @@ impl Claims {
         lock.lock_owned().await
     }
 
-    /// Has a claim's devices prepared for a Pod. Safe to repeat.
+    /// Prepares a claim's devices for a Pod. Idempotent.
     ///
     /// # Errors
-    /// Text for an event. Something may be prepared all the same.
+    /// A message for an Event. Some devices may have been prepared.
     pub async fn prepare(
         &self,
         pod_dir: &Path,
@@ -84,10 +84,10 @@ impl Claims {
         Ok(devices)
     }
 
-    /// Has the devices of all claims of a Pod let go that no other Pod has. Safe to repeat.
+    /// Unprepares those of a Pod's claims that no other Pod uses. Idempotent.
     ///
     /// # Errors
-    /// Text for people; something may be prepared still.
+    /// A human-readable message; some devices may remain prepared.
     pub async fn unprepare(&self, pod_dir: &Path) -> Result<(), String> {
         let dir = pod_dir.join(CLAIMS_DIR);
         for file in entries(&dir).await.map_err(io_failed(&dir))? {

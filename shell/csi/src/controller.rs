@@ -21,9 +21,9 @@ const WITHIN: Duration = Duration::from_secs(60);
 /// Why a driver was not called.
 #[derive(Debug, PartialEq, Eq)]
 pub enum NotCalled {
-    /// Nobody calls this method here.
+    /// The method is not supported.
     NoSuchMethod,
-    /// The message is none of that method; it is not shown.
+    /// The message is invalid for the method; its content is not included.
     BadMessage(String),
 }
 

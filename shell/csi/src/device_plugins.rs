@@ -28,11 +28,11 @@ const VERSION: &str = "v1beta1";
 /// How long a plugin may take for a call; upstream's bound for PreStartContainer.
 const WITHIN: Duration = Duration::from_secs(30);
 
-/// What a plugin tells.
+/// An update from a device plugin.
 pub enum DeviceNews {
-    /// These are its devices now.
+    /// The plugin's current devices.
     Devices(String, Vec<Device>),
-    /// It has gone.
+    /// The plugin has disconnected.
     Gone(String),
 }
 
@@ -44,14 +44,14 @@ struct Plugin {
     number: u64,
 }
 
-/// The plugins that are registered, by their resources.
+/// The registered plugins, by resource name.
 #[derive(Clone, Default)]
 pub struct DevicePlugins(Arc<Mutex<(u64, BTreeMap<String, Plugin>)>>);
 
-/// Serves registration at a socket in a folder, until that cannot be served any more.
+/// Serves the Registration service on a socket in `folder` until it fails.
 ///
 /// # Errors
-/// There can be no socket.
+/// The socket cannot be created.
 pub async fn serve_registration(
     folder: PathBuf,
     plugins: DevicePlugins,
@@ -176,10 +176,10 @@ impl DevicePlugins {
         found.ok_or_else(|| format!("endpoint {resource} has been stopped"))
     }
 
-    /// Which of the available devices a plugin would give; none if it does not care.
+    /// The plugin's preferred allocation among the available devices; none if it has no preference.
     ///
     /// # Errors
-    /// The plugin's.
+    /// The plugin's error.
     pub async fn preferred(
         &self,
         resource: &str,
@@ -205,10 +205,10 @@ impl DevicePlugins {
         Ok(responses.into_iter().flat_map(|own| own.device_i_ds).collect())
     }
 
-    /// Has devices made ready for a container.
+    /// Calls `Allocate` to prepare devices for a container.
     ///
     /// # Errors
-    /// The plugin's.
+    /// The plugin's error.
     pub async fn allocate(
         &self,
         resource: &str,
@@ -222,10 +222,10 @@ impl DevicePlugins {
         first.ok_or_else(|| "no containers return in allocation response".to_owned())
     }
 
-    /// Tells a plugin that a container with these devices is about to start, if it wants to know.
+    /// Calls `PreStartContainer` for these devices, if the plugin requires it.
     ///
     /// # Errors
-    /// The plugin's.
+    /// The plugin's error.
     pub async fn pre_start(
         &self,
         resource: &str,

@@ -23,7 +23,7 @@ const V1: &str = "v1.DRAPlugin";
 /// What is spoken here, as plugins say it.
 pub(crate) const SERVICES: [&str; 2] = [V1, "v1beta1.DRAPlugin"];
 
-/// A DRA driver. Nothing is connected before the first call.
+/// A DRA driver client. It connects on the first call.
 #[derive(Clone)]
 pub struct DraDriver {
     service: Service,
@@ -83,10 +83,10 @@ impl DraDriver {
         Ok(Self { service, health })
     }
 
-    /// What it tells of its devices, for as long as it does.
+    /// Streams the health of the driver's devices.
     ///
     /// # Errors
-    /// It does not.
+    /// The driver does not provide the stream.
     pub async fn watch_health(&mut self) -> Result<Streaming<NodeWatchResourcesResponse>, Status> {
         let stream = self.health.node_watch_resources(NodeWatchResourcesRequest {}).await?;
         Ok(stream.into_inner())
@@ -146,7 +146,7 @@ impl Drivers<DraDriver> {
     /// A driver by its name.
     ///
     /// # Errors
-    /// There is none; upstream's words.
+    /// The driver is not registered; the message is upstream's.
     pub fn get(&self, name: &str) -> Result<DraDriver, String> {
         self.find(name).ok_or_else(|| format!("DRA driver {name} is not registered"))
     }

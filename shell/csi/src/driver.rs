@@ -33,22 +33,21 @@ const EXPAND_VOLUME: i32 = 3;
 const SINGLE_NODE_MULTI_WRITER: i32 = 5;
 const VOLUME_MOUNT_GROUP: i32 = 6;
 
-/// A driver. Nothing is connected before the first call, and a driver that begins anew at its
-/// socket is found again.
+/// A CSI driver client. It connects on the first call, and reconnects to a restarted driver.
 #[derive(Clone)]
 pub struct Driver {
     node: NodeClient<Channel>,
     channel: Channel,
 }
 
-/// Why a volume is not larger on its node, as the driver says it.
+/// Why `NodeExpandVolume` failed, according to the driver.
 #[derive(Debug)]
 pub enum ExpandError {
-    /// It cannot be while it is used: nobody need ask again.
+    /// The volume cannot be expanded while in use; do not retry.
     InUse(String),
-    /// It can never be.
+    /// The expansion can never succeed.
     Infeasible(String),
-    /// It may be the next time.
+    /// A retry may succeed.
     Other(String),
 }
 
@@ -104,20 +103,20 @@ impl Driver {
     /// The driver at a socket.
     ///
     /// # Errors
-    /// That can be no socket.
+    /// The path is not a valid socket address.
     pub fn at(socket: &Path) -> Result<Self, String> {
         connect(socket).map(|channel| Self { node: NodeClient::new(channel.clone()), channel })
     }
 
-    /// Calls a method of its Controller or Identity service, by its name, with a message as JSON.
+    /// Calls a Controller or Identity method by name, with a JSON message.
     ///
     /// # Errors
-    /// It was not called.
+    /// The driver was not called.
     pub async fn call(&self, method: &str, message: &[u8]) -> Result<Value, NotCalled> {
         controller::call(self.channel.clone(), method, message).await
     }
 
-    /// All that it can do that others in the cluster have to know.
+    /// The driver's capabilities that the rest of the cluster needs to know.
     ///
     /// # Errors
     /// See [`Self::node_get_info`].
@@ -151,10 +150,10 @@ impl Driver {
         Ok(Some(names.map(|own| own.as_str_name().to_owned()).collect()))
     }
 
-    /// What it says of the node.
+    /// Calls `NodeGetInfo`.
     ///
     /// # Errors
-    /// The driver's, as people read it; so for all calls.
+    /// The driver's error as a human-readable message; the same applies to all calls.
     pub async fn node_get_info(&mut self) -> Result<NodeInfo, String> {
         let answer = self.node.node_get_info(call(NodeGetInfoRequest {})).await;
         let answer = answer.map_err(|error| told(&error))?.into_inner();
@@ -166,7 +165,7 @@ impl Driver {
         })
     }
 
-    /// What it can do.
+    /// Calls `NodeGetCapabilities`.
     ///
     /// # Errors
     /// See [`Self::node_get_info`].
@@ -266,7 +265,7 @@ impl Driver {
     }
 }
 
-/// The drivers that are registered, by name; each copy shows the same.
+/// The registered drivers, by name; clones share the same state.
 pub struct Drivers<D = Driver>(Arc<watch::Sender<BTreeMap<String, D>>>);
 
 impl<D> Default for Drivers<D> {
@@ -291,7 +290,7 @@ impl<D: Clone> Drivers<D> {
         self.0.borrow().keys().cloned().collect()
     }
 
-    /// Hears when one comes or goes.
+    /// Notifies when a driver is registered or deregistered.
     pub fn subscribe(&self) -> watch::Receiver<BTreeMap<String, D>> {
         self.0.subscribe()
     }
@@ -309,7 +308,7 @@ impl Drivers {
     /// A driver by its name.
     ///
     /// # Errors
-    /// There is none; upstream's words.
+    /// The driver is not registered; the message is upstream's.
     pub fn get(&self, name: &str) -> Result<Driver, String> {
         self.find(name).ok_or_else(|| {
             format!("driver name {name} not found in the list of registered CSI drivers")

@@ -37,29 +37,29 @@ const WITHIN: Duration = Duration::from_secs(5);
 const FIRST_RETRY: Duration = Duration::from_millis(100);
 const LAST_RETRY: Duration = Duration::from_secs(120);
 
-/// The drivers that register through one folder.
+/// The drivers registered through one directory.
 #[derive(Clone, Default)]
 pub struct Plugins {
-    /// Those that mount volumes.
+    /// CSI drivers.
     pub csi: Drivers,
-    /// Those that prepare devices.
+    /// DRA drivers.
     pub dra: Drivers<DraDriver>,
 }
 
-/// What the cluster is to be told of a CSI driver.
+/// A CSI driver's registration change, to be published to the cluster.
 pub struct Announcement {
     /// The driver's name.
     pub driver: String,
-    /// What it says of the node; `None` when it has gone.
+    /// Its node information; `None` when it was deregistered.
     pub info: Option<NodeInfo>,
-    /// Hears whether the cluster has taken it.
+    /// Receives the result of publishing it.
     pub done: oneshot::Sender<Result<(), String>>,
 }
 
-/// Keeps `plugins` as the sockets in a folder say, until that cannot be watched any more.
+/// Keeps `plugins` in sync with the sockets in `folder`, until watching fails.
 ///
 /// # Errors
-/// The folder cannot be watched.
+/// The directory cannot be watched.
 pub async fn run(
     folder: PathBuf,
     plugins: Plugins,

@@ -39,13 +39,13 @@ pub struct Volumes {
 pub struct Mount<'a> {
     /// The volume.
     pub volume: &'a Volume,
-    /// The Pod's folder.
+    /// The Pod's directory.
     pub pod_dir: &'a Path,
     /// The node's name.
     pub node: &'a str,
-    /// What the driver is told to stage it, if it does that.
+    /// The staging request, if the driver supports staging.
     pub stage: Option<MountRequest>,
-    /// What it is told to publish it.
+    /// The publish request.
     pub publish: MountRequest,
 }
 
@@ -80,7 +80,7 @@ async fn remove_mount_point(dir: &Path) -> Result<(), String> {
 }
 
 impl Volumes {
-    /// Those below a kubelet's folder.
+    /// Manages the volumes under a kubelet directory.
     pub fn new(dir: PathBuf, drivers: Drivers) -> Self {
         Self { dir, drivers, locks: Mutex::default() }
     }
@@ -98,10 +98,10 @@ impl Volumes {
         lock.lock_owned().await
     }
 
-    /// Mounts a volume for a Pod, and says where. Safe to repeat.
+    /// Mounts a volume for a Pod and returns the mount path. Idempotent.
     ///
     /// # Errors
-    /// Text for a FailedMount event. Something may be mounted all the same.
+    /// A message for a FailedMount Event. The volume may be partly mounted.
     pub async fn mount(&self, mut driver: Driver, mount: &Mount<'_>) -> Result<PathBuf, String> {
         let volume = mount.volume;
         let mut staged = self.lock(&volume.driver, &volume.handle).await;
@@ -120,10 +120,10 @@ impl Volumes {
         Ok(target)
     }
 
-    /// Has what is on a volume that is mounted for a Pod use all of a size.
+    /// Expands the file system of a volume that is mounted for a Pod to the given size.
     ///
     /// # Errors
-    /// The driver's.
+    /// The driver's error.
     pub async fn expand(
         &self,
         mut driver: Driver,
@@ -168,10 +168,10 @@ impl Volumes {
         Ok(target)
     }
 
-    /// Unmounts all volumes of a Pod, whoever mounted them. Safe to repeat.
+    /// Unmounts all volumes of a Pod, including those of an earlier process. Idempotent.
     ///
     /// # Errors
-    /// Text for people; something may be mounted still.
+    /// A human-readable message; some volumes may remain mounted.
     pub async fn unmount(&self, pod_dir: &Path) -> Result<(), String> {
         let volumes = pod_dir.join(pod_volumes_dir());
         for dir in entries(&volumes).await.map_err(io_failed(&volumes))? {
@@ -220,10 +220,10 @@ impl Volumes {
         remove_mount_point(&dir).await
     }
 
-    /// What is written down for Pods: the folder of each volume, and its record.
+    /// The on-disk records of all Pods: each volume's directory and record.
     ///
     /// # Errors
-    /// Something cannot be read: there may be more.
+    /// A record cannot be read, so the list would be incomplete.
     pub async fn records(&self) -> Result<Vec<(PathBuf, VolumeRecord)>, String> {
         let mut found = Vec::new();
         let pods = self.dir.join("pods");

@@ -24,7 +24,7 @@ pub struct Descriptions {
 }
 
 impl Descriptions {
-    /// Takes them out of the binary.
+    /// Decompresses the descriptions embedded in the binary.
     pub fn unpack() -> Self {
         let mut text = String::new();
         DeflateDecoder::new(PACKED).read_to_string(&mut text).expect("build.rs packed this");

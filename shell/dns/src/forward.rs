@@ -134,7 +134,7 @@ fn is_failure(message: &[u8]) -> bool {
     matches!(message[3] & 15, SERVFAIL | REFUSED)
 }
 
-/// Asks others.
+/// Forwards queries to upstream servers and caches the answers.
 pub struct Forwarder {
     pub(crate) resolvers: Resolvers,
     /// `None` where none is asked so.
@@ -145,10 +145,10 @@ pub struct Forwarder {
 }
 
 impl Forwarder {
-    /// A forwarder that remembers nothing yet. Servers by TLS have to be trusted so.
+    /// A forwarder with an empty cache. `trust` verifies DNS over TLS servers.
     ///
     /// # Errors
-    /// When there is nobody to trust.
+    /// There are no trusted roots.
     pub fn new(resolvers: Resolvers, trust: Trust<'_>) -> Result<Self, PkiError> {
         let tls = match resolvers.use_tls() {
             true => Some(TlsServers::new(client_config(trust, None)?)),
@@ -163,7 +163,7 @@ impl Forwarder {
         })
     }
 
-    /// The answer to a question, made out to who asked; `None` when nobody has one.
+    /// The response to a query, addressed to its sender; `None` if no server has one.
     pub async fn ask(self: &Arc<Self>, query: &Query) -> Option<Vec<u8>> {
         let (name, kind, flags) = query.key();
         let key = (name.to_owned(), kind, flags);

@@ -46,37 +46,37 @@ const MAX_ITEMS: usize = 1024;
 const STANDARD_PORT: u16 = 53;
 const PODS: Resource = Resource::new("v1", "pods");
 
-/// What a node's DNS is told.
+/// The configuration of a node's cluster DNS.
 #[derive(Clone, Debug)]
 pub struct DnsConfig {
-    /// Where it answers: the cluster IPs of the Service `kube-dns`.
+    /// The listen addresses: the cluster IPs of the `kube-dns` Service.
     pub addresses: Vec<IpAddr>,
-    /// The port there.
+    /// The listen port.
     pub port: u16,
-    /// The link that holds the addresses; none when they are there already.
+    /// The interface that gets the addresses; `None` if they are already assigned.
     pub link: Option<String>,
     /// The cluster's domain.
     pub domain: String,
-    /// The cluster's own addresses: their reverse names are answered here.
+    /// The cluster's address ranges, whose reverse lookups are answered locally.
     pub ranges: Vec<Cidr>,
-    /// Where the node's own resolvers are named (`resolv.conf`).
+    /// The node's `resolv.conf`, which names the upstream resolvers.
     pub resolv_conf: PathBuf,
-    /// Domains that other servers know.
+    /// Domains that are forwarded to specific servers.
     pub stub_domains: Vec<StubDomain>,
-    /// The node whose Pods' search paths are walked for them; empty for none.
+    /// The node whose Pods get server-side search path expansion (autopath); empty disables it.
     pub node: String,
 }
 
-/// Why a node's DNS cannot work.
+/// Why cluster DNS cannot start.
 #[derive(Debug)]
 pub enum DnsError {
-    /// Its address cannot be had.
+    /// The address cannot be assigned.
     Link(NetError),
-    /// It cannot listen there.
+    /// The address cannot be bound.
     Listen(IpAddr, u16, std::io::Error),
-    /// Servers that are asked by TLS cannot be trusted.
+    /// The trust roots for DNS over TLS cannot be loaded.
     Tls(PkiError),
-    /// It gets no threads.
+    /// The threads cannot be started.
     Threads(std::io::Error),
 }
 
@@ -98,7 +98,7 @@ impl fmt::Display for DnsError {
     }
 }
 
-/// What is known, shared by all that answer.
+/// The cluster state shared by all serving threads.
 #[derive(Debug)]
 pub struct Known {
     /// The cluster's names.
@@ -107,10 +107,10 @@ pub struct Known {
     pub clients: Clients,
 }
 
-/// Runs a node's DNS until `drain` says so.
+/// Runs a node's DNS until `drain` is signalled.
 ///
 /// # Errors
-/// [`DnsError`] when it cannot begin.
+/// [`DnsError`] if it cannot start.
 pub async fn run(
     config: DnsConfig,
     client: Client,

@@ -14,12 +14,12 @@ const PORT: u16 = 53;
 /// Of DNS over TLS (RFC 7858).
 const TLS_PORT: u16 = 853;
 
-/// A server, and how it is asked.
+/// An upstream server and its transport.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Server {
-    /// Where it is.
+    /// The server's address.
     pub address: SocketAddr,
-    /// Whom its certificate has to be for; `None` for one that is asked in the clear.
+    /// The name to verify in its certificate; `None` for plain DNS.
     pub tls: Option<ServerName<'static>>,
 }
 
@@ -66,12 +66,12 @@ impl fmt::Display for Server {
     }
 }
 
-/// A domain that certain servers know (`stubDomains`).
+/// A domain that is forwarded to specific servers (`stubDomains`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StubDomain {
-    /// The domain, in lower case, without dots at its ends; empty for all others.
+    /// The domain, in lower case, without leading or trailing dots; empty matches all other names.
     pub domain: String,
-    /// Who knows it.
+    /// The servers for the domain.
     pub servers: Vec<Server>,
 }
 
@@ -105,7 +105,7 @@ pub(crate) struct Host {
     search: Vec<String>,
 }
 
-/// The node's resolvers, as its `resolv.conf` names them at the moment, and stub domains.
+/// The resolvers currently in the node's `resolv.conf`, and the stub domains.
 #[derive(Debug)]
 pub struct Resolvers {
     path: PathBuf,
@@ -115,7 +115,7 @@ pub struct Resolvers {
 }
 
 impl Resolvers {
-    /// What a configuration says.
+    /// The resolvers of a configuration.
     pub fn new(config: &DnsConfig) -> Self {
         let mut stubs = config.stub_domains.clone();
         // The longest domain that fits is the one that counts.
@@ -128,7 +128,7 @@ impl Resolvers {
         }
     }
 
-    /// Whom to ask about a name.
+    /// The upstream servers for a name.
     pub fn servers_for(&self, name: &str) -> Vec<Server> {
         let below = |domain: &str| {
             let rest = name.strip_suffix(domain);

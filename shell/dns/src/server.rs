@@ -28,16 +28,16 @@ const MAX_THREADS: usize = 4;
 const BACKLOG: i32 = 512;
 const SOCKET_BUFFER: usize = 1 << 20;
 
-/// How many questions there were.
+/// Query counters.
 #[derive(Debug, Default)]
 pub struct Counters {
-    /// All.
+    /// All queries.
     pub requests: AtomicU64,
-    /// Those that were passed on.
+    /// Forwarded queries.
     pub forwarded: AtomicU64,
 }
 
-/// Answers questions.
+/// Answers DNS queries.
 pub struct Answerer {
     known: Arc<RwLock<Known>>,
     forwarder: Arc<Forwarder>,
@@ -59,7 +59,7 @@ enum First {
 }
 
 impl Answerer {
-    /// An answerer for what is known and what others know.
+    /// Answers from `known`, and forwards other queries.
     pub fn new(known: Arc<RwLock<Known>>, forwarder: Forwarder) -> Self {
         Self {
             known,
@@ -74,7 +74,8 @@ impl Answerer {
         read(&self.known.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Answers a message; `limit` in bytes where the client does not say. `None` for no answer.
+    /// Answers a message; `limit` is the response size in bytes if the client advertises none.
+    /// `None` means no response.
     pub async fn answer(
         &self,
         message: &[u8],
@@ -208,25 +209,25 @@ fn fit(query: &Query, reply: Vec<u8>, limit: usize) -> Vec<u8> {
     cut
 }
 
-/// The threads that answer: no question waits for the rest of a node. They have ended, and their
-/// sockets are closed, when this is dropped.
+/// Dedicated serving threads, so that queries never wait for the rest of the node. Dropping this
+/// joins them and closes their sockets.
 pub struct Threads(Option<Runtime>);
 
 impl Threads {
-    /// Starts them.
+    /// Starts the threads.
     ///
     /// # Errors
-    /// When the process can have no more threads or files.
+    /// The process is out of threads or file descriptors.
     pub fn start() -> io::Result<Self> {
         let count = available_parallelism().map_or(1, usize::from).min(MAX_THREADS);
         let mut builder = Builder::new_multi_thread();
         Ok(Self(Some(builder.worker_threads(count).thread_name("dns").enable_all().build()?)))
     }
 
-    /// Listens at an address, by UDP (one socket a thread) and TCP. For port 0 the kernel picks.
+    /// Listens on an address over UDP (one socket per thread) and TCP. For port 0 the kernel picks.
     ///
     /// # Errors
-    /// When the address cannot be had.
+    /// The address cannot be bound.
     pub fn serve(&self, answerer: &Arc<Answerer>, mut address: SocketAddr) -> io::Result<Ports> {
         let runtime = self.0.as_ref().expect("it is there until the drop");
         let _inside = runtime.enter();

@@ -36,32 +36,32 @@ pub(crate) struct GroupNow {
     pub(crate) is_learner: bool,
 }
 
-/// Somebody who joins a group by itself: a witness, which has no objects to say so in, or a
-/// follower.
+/// A member that joins the cluster on its own request: a follower, or a witness, which has no store
+/// in which to publish its attributes.
 #[derive(Clone, Debug)]
 pub struct Joiner {
-    /// An id that nobody had before, or its own.
+    /// A previously unused ID, or its existing one.
     pub id: u64,
-    /// Whether it belongs to the group already, as far as it knows.
+    /// Whether it believes that it is already a member.
     pub has_joined: bool,
-    /// What it is for.
+    /// Its role.
     pub member: Member,
     /// Its name and its URLs.
     pub named: Named,
-    /// Where it stands.
+    /// Its site.
     pub site: String,
 }
 
-/// A member and where it stands.
+/// A member and its site.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Placed {
-    /// Who.
+    /// The member ID.
     pub id: u64,
-    /// What people call it.
+    /// The member's name.
     pub name: String,
-    /// Where it stands, if somebody said so.
+    /// Its site, if configured.
     pub site: String,
-    /// What it is for.
+    /// Its role.
     pub member: Member,
 }
 
@@ -95,8 +95,8 @@ impl EtcdServer {
         }
     }
 
-    /// The members that have taken part in the group: one of them that comes with nothing has lost
-    /// its disk.
+    /// The members that have participated in the cluster. One of them that joins with empty state
+    /// has lost its disk.
     pub fn begun(&self) -> Vec<u64> {
         let has_begun = |member: &pb::Member| {
             told(&self.store, member.id).is_some_and(|told| !told.name.is_empty())
@@ -104,7 +104,7 @@ impl EtcdServer {
         self.members().iter().filter(|member| has_begun(member)).map(|member| member.id).collect()
     }
 
-    /// What is known of the group, if this is a member of one.
+    /// The Raft group's status, if the store is replicated.
     pub fn group(&self) -> Option<watch::Receiver<GroupStatus>> {
         self.store.group()
     }
@@ -126,17 +126,17 @@ impl EtcdServer {
         GroupNow { leader, commit, applied, is_learner }
     }
 
-    /// The group's id.
+    /// The cluster ID.
     pub fn cluster(&self) -> u64 {
         self.store.identity().cluster
     }
 
-    /// The other members as the configuration has them.
+    /// The other members according to the configuration.
     pub fn known_members(&self) -> &BTreeMap<u64, Named> {
         &self.config.members
     }
 
-    /// Everybody who belongs to the group, by id.
+    /// All members, sorted by ID.
     pub fn members(&self) -> Vec<pb::Member> {
         let Some(group) = self.store.group() else { return vec![self.own()] };
         let members = group.borrow().members.clone();
@@ -156,7 +156,7 @@ impl EtcdServer {
         members.into_iter().map(member).collect()
     }
 
-    /// Waits until this member takes part in its group, and tells the others who it is.
+    /// Waits until this member participates in its cluster, and publishes its attributes.
     pub async fn join(&self) {
         while let Err(error) = self.publish().await {
             tracing::warn!(%error, "failed to publish this member to its cluster; will retry");
@@ -212,8 +212,8 @@ impl EtcdServer {
         members.into_iter().map(|member| member.id).filter(is_full).collect()
     }
 
-    /// Says whether this member has no room for more, and refuses what another one has none for:
-    /// all members hold the same.
+    /// Publishes whether this member is out of space, and rejects writes that another member has no
+    /// space for, since all members hold the same data.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -224,12 +224,12 @@ impl EtcdServer {
         self.note(vec![(setting(FULL, own), is_full.then(Bytes::new))]).await
     }
 
-    /// The version that the group has agreed on, if it has.
+    /// The agreed cluster version, if any.
     pub fn agreed(&self) -> Option<u32> {
         self.store.read(|keyspace, _| agreed(keyspace))
     }
 
-    /// Has the group go on to a version, unless a downgrade job keeps it. It never goes back.
+    /// Advances the cluster version, unless a downgrade job pins it. It never decreases.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -247,7 +247,7 @@ impl EtcdServer {
         }
     }
 
-    /// Who belonged to the group before another site was promoted, and has not joined again.
+    /// The members from before another site's promotion that have not rejoined.
     pub fn former(&self) -> Vec<pb::Member> {
         let Some(group) = self.store.group() else { return Vec::new() };
         let members = group.borrow().members.clone();
@@ -255,18 +255,17 @@ impl EtcdServer {
         former.into_iter().filter_map(|id| told(&self.store, id)).collect()
     }
 
-    /// Whether another site was promoted while this member belonged to the group, and it has not
-    /// joined again.
+    /// Whether another site was promoted while this was a member, and it has not rejoined.
     pub fn went_on_without(&self, id: u64) -> bool {
         self.promoted_after() > 0 && self.former().iter().any(|member| member.id == id)
     }
 
-    /// The last revision from before the newest promotion; 0 if there was none.
+    /// The last revision before the latest promotion; 0 if there was none.
     pub fn promoted_after(&self) -> u64 {
         self.store.read(|keyspace, _| promoted_after(keyspace)).map_or(0, |last| last.0)
     }
 
-    /// Where everybody stands who belongs to the group.
+    /// All members with their sites.
     pub fn placed(&self) -> Vec<Placed> {
         let Some(group) = self.store.group() else { return Vec::new() };
         let members = group.borrow().members.clone();
@@ -282,12 +281,12 @@ impl EtcdServer {
         members.into_iter().map(placed).collect()
     }
 
-    /// Has somebody belong to the group as it says, and notes who it is. Who comes with nothing has
-    /// a new id, and takes the place of the one that had its URLs: what that one had promised is
-    /// not asked of it.
+    /// Adds or updates a member as requested, and records its attributes. A joiner with empty state
+    /// has a new ID and replaces the member that had its URLs, without inheriting that member's
+    /// Raft promises.
     ///
     /// # Errors
-    /// Why it cannot.
+    /// The reason for the refusal.
     pub async fn admit(&self, joiner: Joiner) -> Result<(), String> {
         let Joiner { id, has_joined, member, named, site } = joiner;
         let known = told(&self.store, id).unwrap_or_default();

@@ -18,7 +18,7 @@ use crate::server::EtcdServer;
 const TARGET: Bytes = Bytes::from_static(b"downgrade");
 
 impl EtcdServer {
-    /// Whether a downgrade job keeps the group at its version.
+    /// Whether a downgrade job pins the cluster version.
     pub fn is_downgrading(&self) -> bool {
         self.store.read(|keyspace, _| {
             let target = keyspace.settings().get(&TARGET);

@@ -7,7 +7,7 @@ use knarr_etcdpb::etcdserverpb::AlarmType;
 pub(crate) use crate::metrics::Metrics;
 use crate::server::EtcdServer;
 
-/// The version of etcd's API that is spoken here; clients decide by it what they may ask.
+/// The etcd API version served; clients use it to select features.
 pub const ETCD_VERSION: &str = "3.6.6";
 /// The same, without what only mends.
 pub(crate) const ETCD_CLUSTER_VERSION: &str = "3.6.0";

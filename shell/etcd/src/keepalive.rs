@@ -23,12 +23,12 @@ use crate::serve::Broken;
 /// How long a TCP connection is silent before the kernel asks, and how often it asks then.
 const TCP_SILENCE: Duration = Duration::from_secs(30);
 
-/// When a connection is asked whether somebody is there. gRPC's own times are the default.
+/// Keepalive ping settings. The defaults are gRPC's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Keepalive {
-    /// How long it may be silent before that.
+    /// Idle time before a ping is sent.
     pub interval: Duration,
-    /// How long it may be silent after that.
+    /// Time to wait for any data after a ping.
     pub timeout: Duration,
 }
 

@@ -60,22 +60,21 @@ const OVERHEAD: usize = 512 << 10;
 /// Why a connection ended before it was to.
 pub(crate) type Broken = Box<dyn Error + Send + Sync>;
 
-/// Where clients connect.
+/// A client listener.
 #[derive(Debug)]
 pub enum Listener {
     /// TCP, with TLS where there are certificates.
     Tcp(TcpListener, Option<Arc<TlsKeeper>>),
-    /// A socket in the file system.
+    /// A Unix socket.
     Unix(UnixListener),
 }
 
-/// Serves connections until `drain` says so; calls in flight are finished.
+/// Serves connections until `drain` is signalled; calls in flight are finished.
 pub async fn serve(server: Arc<EtcdServer>, listener: Listener, drain: watch::Receiver<bool>) {
     accept_all(Services::new(server, false), listener, drain).await;
 }
 
-/// Serves metrics and health and nothing else until `drain` says so: for who gathers them, and has
-/// no certificate.
+/// Serves only metrics and health until `drain` is signalled, for scrapers without a certificate.
 pub async fn serve_pages(
     server: Arc<EtcdServer>,
     listener: Listener,

@@ -18,47 +18,47 @@ use crate::keepalive::Keepalive;
 use crate::tokens::{TokenError, TokenKind, Tokens};
 use crate::wire::signed;
 
-/// What a server is told.
+/// The etcd server's configuration.
 #[derive(Clone, Debug)]
 pub struct EtcdConfig {
     /// The member's name.
     pub name: String,
-    /// Where it stands, if somebody said so.
+    /// Its site, if configured.
     pub site: String,
-    /// What peers would be told to dial.
+    /// The advertised peer URLs.
     pub peer_urls: Vec<String>,
-    /// What clients are told to dial.
+    /// The advertised client URLs.
     pub client_urls: Vec<String>,
-    /// The members of the group as they were when it began, by id.
+    /// The cluster's initial members, by ID.
     pub members: BTreeMap<u64, Named>,
-    /// The most operations of one list of a transaction.
+    /// Maximum number of operations in each list of a transaction.
     pub max_txn_ops: usize,
     /// The largest request, in bytes.
     pub max_request_bytes: usize,
-    /// Keys with this prefix belong to somebody else: they are read here, never written.
+    /// Keys with this prefix are read-only through this server.
     pub protected: Option<Bytes>,
-    /// What those get who log in.
+    /// The kind of auth token issued.
     pub tokens: TokenKind,
     /// The work factor of password hashes, 4 to 31.
     pub bcrypt_cost: u32,
-    /// How often a quiet watcher that wants to hears how far it has come.
+    /// Interval of watch progress notifications.
     pub progress_interval: Duration,
-    /// When a connection of HTTP/2 is asked whether somebody is there.
+    /// HTTP/2 keepalive settings.
     pub keepalive: Keepalive,
-    /// The most calls that are under way on one.
+    /// Maximum concurrent streams per connection.
     pub max_streams: u32,
-    /// Whether there is a gateway that makes calls of JSON.
+    /// Whether the JSON gRPC gateway is enabled.
     pub gateway: bool,
-    /// Whether it is measured how long calls take.
+    /// Whether call latency is measured.
     pub timed: bool,
 }
 
-/// A member as somebody else knows it.
+/// A member's name and peer URLs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Named {
     /// Its name.
     pub name: String,
-    /// Where the others reach it.
+    /// Its peer URLs.
     pub peer_urls: Vec<String>,
 }
 
@@ -92,7 +92,7 @@ pub(crate) struct PeerName(pub(crate) Arc<str>);
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Caller(Option<(String, Option<u64>)>);
 
-/// etcd's servers of one store.
+/// The etcd v3 services of one store.
 #[derive(Debug)]
 pub struct EtcdServer {
     pub(crate) store: Store,
@@ -103,10 +103,10 @@ pub struct EtcdServer {
 }
 
 impl EtcdServer {
-    /// Faces of a store.
+    /// Creates the services for a store.
     ///
     /// # Errors
-    /// [`TokenError`] when keys for tokens are of no use.
+    /// [`TokenError`] if the token keys are invalid.
     pub fn new(store: Store, config: EtcdConfig) -> Result<Arc<Self>, TokenError> {
         let auth = store.read(|keyspace, _| Auth::read(keyspace.settings()));
         Ok(Arc::new(Self {

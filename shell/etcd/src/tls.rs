@@ -13,27 +13,27 @@ use std::sync::{Arc, Mutex, PoisonError};
 use knarr_pki::{Clients, PkiError, Signed};
 use rustls::ServerConfig;
 
-/// Where certificates lie.
+/// Paths of the TLS files.
 #[derive(Clone, Debug)]
 pub struct TlsFiles {
-    /// The server's certificate with those between it and its authority, PEM.
+    /// The server's certificate and its intermediates, PEM.
     pub certificate: PathBuf,
     /// Its key, PEM.
     pub key: PathBuf,
-    /// Authorities of clients, PEM: with it, every client needs a certificate of theirs.
+    /// Client CAs, PEM. If set, every client needs a certificate from one of them.
     pub client_ca: Option<PathBuf>,
 }
 
-/// Why TLS cannot be had.
+/// Why TLS cannot be configured.
 #[derive(Debug)]
 pub enum TlsError {
     /// A file cannot be read.
     Read(PathBuf, io::Error),
-    /// What is in them is of no use.
+    /// A file's content is invalid.
     Pki(PkiError),
 }
 
-/// The settings as the files have them.
+/// The TLS configuration, reloaded when its files change.
 #[derive(Debug)]
 pub struct TlsKeeper {
     files: TlsFiles,

@@ -12,28 +12,28 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
-/// What those get who log in.
+/// The kind of auth token.
 #[derive(Clone, Debug)]
 pub enum TokenKind {
-    /// Random words, remembered here; their life begins anew with each use.
+    /// Random tokens held in memory; each use resets the TTL.
     Simple {
-        /// How long one lives without being used.
+        /// Idle time after which a token expires.
         ttl: Duration,
     },
-    /// Signed words, remembered nowhere.
+    /// Signed, stateless tokens.
     Jwt {
         /// Such as `RS256`.
         algorithm: Algorithm,
         /// PEM of the public key, or the secret of an HMAC.
         public: PathBuf,
-        /// PEM of the private key; without one nobody can log in here.
+        /// PEM of the private key; without it this server cannot issue tokens.
         private: Option<PathBuf>,
-        /// How long one lives.
+        /// The token lifetime.
         ttl: Duration,
     },
 }
 
-/// Why there cannot be tokens.
+/// Why tokens cannot be configured.
 #[derive(Debug)]
 pub struct TokenError(String);
 

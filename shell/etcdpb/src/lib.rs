@@ -27,5 +27,5 @@ mod codec;
 pub use codec::Codec;
 pub use generated::{authpb, etcdserverpb, mvccpb, v3electionpb, v3lockpb};
 
-/// The description of all of it: an encoded `google.protobuf.FileDescriptorSet`.
+/// The encoded `google.protobuf.FileDescriptorSet` of the protocol.
 pub const DESCRIPTION: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/etcd.bin"));

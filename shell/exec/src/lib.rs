@@ -34,10 +34,10 @@ impl Drop for Group {
     }
 }
 
-/// Runs a program that reads `input`, for as long as `patience` lasts.
+/// Runs a program with `input` on its standard input and `patience` as its timeout.
 ///
 /// # Errors
-/// It cannot be started, says too much, or does not end.
+/// It cannot be started, exceeds the output limit, or times out.
 pub async fn run(mut command: Command, input: &[u8], patience: Duration) -> Result<Ended, String> {
     command.process_group(0).kill_on_drop(true);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());

@@ -22,7 +22,7 @@ const BUNDLE: &str = "/metadata/annotations/gateway.networking.k8s.io~1bundle-ve
 const TRIES: usize = 50;
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Installs the Gateway API, unless somebody else has, and a GatewayClass for this gateway.
+/// Installs the Gateway API CRDs unless they already exist, and a GatewayClass for this gateway.
 pub async fn install(client: Client) {
     if let Err(error) = try_install(&client).await {
         warn!(%error, "failed to install the Gateway API CRDs");

@@ -28,7 +28,7 @@ impl PartialEq for KeyPair {
 /// Reads a certificate and its key, PEM.
 ///
 /// # Errors
-/// What is wrong with them.
+/// The certificate or key is invalid.
 pub fn read(certificate: &[u8], key: &[u8]) -> Result<KeyPair, String> {
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(certificate).collect();
     let chain = chain.map_err(|error| format!("tls.crt: {error}"))?;

@@ -48,7 +48,7 @@ use statuses::Statuses;
 /// Watch items waiting for the gateway.
 const MAX_ITEMS: usize = 1024;
 
-/// What requests are judged by now.
+/// The current routing table.
 pub type Current = Arc<ArcSwap<Router<KeyPair>>>;
 
 /// Waits until everybody is to finish.
@@ -78,7 +78,7 @@ impl Watches {
     }
 }
 
-/// Runs a gateway until `drain` says so; requests in flight are finished.
+/// Runs a gateway until `drain` is signalled; requests in flight are finished.
 ///
 /// Connections from `balancers` begin with the PROXY protocol.
 pub async fn run(

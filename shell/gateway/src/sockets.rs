@@ -28,7 +28,7 @@ const DRAIN: Duration = Duration::from_secs(10);
 /// Connections at the same time, where the process may have so many files.
 const MAX_CONNECTIONS: u64 = 1 << 16;
 
-/// All that is listened at.
+/// The gateway's listening sockets.
 pub struct Sockets {
     current: Current,
     balancers: Arc<[Cidr]>,
@@ -47,7 +47,7 @@ pub struct Sockets {
 }
 
 impl Sockets {
-    /// Nothing is listened at yet. Connections from `balancers` begin with the PROXY protocol.
+    /// Starts without sockets. Connections from `balancers` begin with a PROXY protocol header.
     pub fn new(current: Current, balancers: &[Cidr]) -> Self {
         let ((drain, _), (routed, _)) = (watch::channel(false), watch::channel(()));
         // The API server may be in this process, and needs some, too.
@@ -77,7 +77,7 @@ impl Sockets {
         }
     }
 
-    /// Listens where the router wants it, and nowhere else; the ports that cannot be had.
+    /// Opens and closes sockets to match the router; returns the ports that cannot be bound.
     pub async fn follow(&mut self) -> BTreeSet<LocalPort> {
         self.routed.send_replace(());
         let wanted = self.current.load().ports();
@@ -142,7 +142,7 @@ impl Sockets {
         Ok(acceptor)
     }
 
-    /// Takes no more connections, and waits for requests in flight.
+    /// Stops accepting connections, and waits for requests in flight.
     pub async fn drain(mut self) {
         self.open.clear();
         self.drain.send_replace(true);

@@ -17,30 +17,30 @@ use tokio::sync::watch;
 
 pub use node_status::record_events;
 
-/// What becomes of the host's firewall.
+/// How the host's firewall is handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FirewallMode {
     /// Rules that accept packets of Pod interfaces are added where they are needed.
     Manage,
-    /// It is left as it is.
+    /// The firewall is left unchanged.
     Ignore,
 }
 
-/// The node whose host network is kept.
+/// The node whose host network is maintained.
 #[derive(Clone, Debug)]
 pub struct HostNetworkConfig {
     /// The Node that gets Events and the condition.
     pub node_name: String,
-    /// Tells this node's links from others' on the machine.
+    /// Distinguishes this node's links from others on the machine.
     pub instance: String,
-    /// What becomes of the host's firewall.
+    /// How the host's firewall is handled.
     pub firewall: FirewallMode,
 }
 
-/// Runs until `drain` says so. What was added to other software stays, as Pods keep running.
+/// Runs until `drain` is signalled. What was added to other software stays, as Pods keep running.
 ///
 /// # Errors
-/// At the start only: netlink cannot be used.
+/// Only at startup: netlink cannot be used.
 pub async fn run(
     config: HostNetworkConfig,
     client: Client,
@@ -67,7 +67,7 @@ pub async fn run(
 /// Removes all that an instance added to firewalls and network managers.
 ///
 /// # Errors
-/// What is left, and why; everything else was removed.
+/// Describes what could not be removed; everything else was.
 pub async fn remove(instance: &str) -> Result<(), String> {
     let mut failures = bus::remove(instance).await;
     failures.extend(HostFirewall::new(instance).remove_rules().err().map(|why| why.to_string()));

@@ -25,7 +25,7 @@ const CLOSE: Duration = Duration::from_secs(10);
 /// Serves a connection until it ends, is idle, or `drain` completes and its requests are answered.
 ///
 /// # Errors
-/// Those of the connection.
+/// The connection failed.
 pub async fn serve_connection<F, B>(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     handle: impl Fn(Request<Incoming>) -> F,

@@ -13,7 +13,7 @@ use crate::blobs::{Hashing, digest_of};
 use crate::store::{Arrival, Store, chains};
 use crate::{Error, io_error};
 
-/// Its name. No registry can have that domain (RFC 2606).
+/// The built-in image's name. No registry can have that domain (RFC 2606).
 pub const OWN_IMAGE: &str = concat!("knarr.invalid/knarr:", env!("CARGO_PKG_VERSION"));
 /// Not by name: an upgrade may have put another file there.
 const EXECUTABLE: &str = "/proc/self/exe";

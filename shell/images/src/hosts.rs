@@ -77,7 +77,7 @@ enum OneOrMany {
     Many(Vec<PathBuf>),
 }
 
-/// How a registry without a file is spoken to.
+/// The protocol for a registry without a `hosts.toml`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Scheme {
     /// HTTPS; on the loopback, plain HTTP if the registry does not speak TLS.

@@ -16,7 +16,7 @@ use crate::{Error, io_error};
 
 impl Store {
     /// Imports an OCI or docker archive, plain, gzip or zstd. `name` is used for an image that the
-    /// archive does not name. The images, each with all its names.
+    /// archive does not name. Returns the images, each with all its names.
     ///
     /// # Errors
     /// [`Error::Archive`] when the archive is refused; nothing of it is left then.
@@ -24,7 +24,7 @@ impl Store {
         self.import_until(&Stop::default(), archive, name)
     }
 
-    /// Imports an archive of the disk, until the call is dropped.
+    /// Imports an archive file. Dropping the future cancels the import.
     ///
     /// # Errors
     /// As [`Store::import`]; the file cannot be read.

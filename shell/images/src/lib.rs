@@ -52,14 +52,14 @@ pub use pull::{PeerBody, Peers, Progress, PullOptions, Puller, Stage, Watcher};
 pub use registry::RegistryError;
 pub use store::{Store, Unpacked};
 
-/// What an archive may cost; more is refused.
+/// Resource limits for an archive; exceeding one rejects it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Bytes of the archive's files, and of all its layers unpacked.
     pub bytes: u64,
     /// Files of the archive, and of each layer.
     pub entries: u64,
-    /// Memory for the names that are kept of the archive's files, and of each layer's folders.
+    /// Memory for the retained names of the archive's files, and of each layer's directories.
     pub names: u64,
 }
 
@@ -69,26 +69,26 @@ impl Default for Limits {
     }
 }
 
-/// What went wrong, for the caller.
+/// An image store error.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Error {
     /// No image of that name or id.
     NotFound(String),
-    /// A name that is none.
+    /// An invalid image reference.
     Reference(String, ReferenceError),
     /// The archive is broken, hostile, or not an image for this machine; the text says how.
     Archive(String),
-    /// A registry did not give the image.
+    /// A pull from a registry failed.
     Pull {
         /// The reference in full.
         image: String,
         /// `resolve` or `copy`.
         step: &'static str,
-        /// What went wrong.
+        /// The cause.
         why: RegistryError,
     },
-    /// The kernel refused something.
+    /// An I/O error.
     Io(String, io::Error),
 }
 

@@ -7,8 +7,8 @@ use std::path::{Component, Path, PathBuf};
 use crate::Unpacked;
 
 impl Unpacked {
-    /// Whether there is something at a path. Nobody looks beyond a symbolic link here: what it
-    /// leads to, the kernel says when the path is mounted.
+    /// Whether a path exists. Symbolic links are not followed here; the kernel resolves them when
+    /// the path is mounted.
     #[must_use]
     pub fn contains(&self, path: &str) -> bool {
         let mut places: Vec<PathBuf> = self.rootfs.lower.iter().map(PathBuf::from).collect();

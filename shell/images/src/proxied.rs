@@ -22,7 +22,7 @@ use tracing::warn;
 
 type BoxError = Box<dyn Error + Send + Sync>;
 
-/// Connects, directly or by way of a proxy.
+/// Connects directly or through a proxy.
 #[derive(Clone, Debug)]
 pub struct Connector {
     tcp: HttpConnector,
@@ -31,7 +31,7 @@ pub struct Connector {
 }
 
 impl Connector {
-    /// Proxies are those of this process's environment.
+    /// Takes the proxies from this process's environment.
     pub fn new(tcp: HttpConnector) -> Self {
         Self::with(tcp, |name| std::env::var(name).ok())
     }
@@ -106,7 +106,7 @@ fn tunnel(proxy: &Intercept, tcp: HttpConnector) -> Tunnel<HttpConnector> {
     }
 }
 
-/// A connection, and whether requests on it are the proxy's to carry out.
+/// A connection, and whether its requests are addressed to a proxy.
 #[derive(Debug)]
 pub struct Stream {
     tcp: TokioIo<TcpStream>,

@@ -46,60 +46,60 @@ pub(crate) const MAX_LEFT_AGE: Duration = Duration::from_secs(24 * 3600);
 /// How often a pull begins anew because another process removed a layer it counted on.
 pub(crate) const MAX_ROUNDS: u32 = 3;
 
-/// Where a layer of a pull is.
+/// The state of a layer during a pull.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
-    /// Others come first.
+    /// Queued behind other layers.
     Waiting,
-    /// That many bytes are here.
+    /// Downloading; the bytes received so far.
     Downloading(u64),
-    /// All bytes are here and become files.
+    /// Downloaded and being unpacked.
     Unpacking,
-    /// It is here.
+    /// Complete.
     Done,
-    /// It was here before.
+    /// Already in the store.
     Present,
 }
 
-/// News of one layer.
+/// A progress update for one layer.
 #[derive(Clone, Debug)]
 pub struct Progress<'a> {
     /// `sha256:…` of the layer as the registry has it.
     pub digest: &'a str,
-    /// Its bytes.
+    /// Its size in bytes.
     pub size: u64,
-    /// How far it is.
+    /// Its state.
     pub stage: Stage,
 }
 
-/// Who is told of progress.
+/// A progress callback.
 pub type Watcher = Arc<dyn Fn(Progress<'_>) + Send + Sync>;
 
-/// What another node sends.
+/// A response body from a peer node.
 pub type PeerBody = UnsyncBoxBody<Bytes, hyper::Error>;
 
 /// Other nodes, which may have layers that are to be pulled.
 #[async_trait]
 pub trait Peers: Send + Sync {
-    /// What one of them, by its name, says is the blob of a digest, of an image
-    /// (`registry/repository@digest`).
+    /// Fetches a blob of an image (`registry/repository@digest`) from a peer; returns the peer's
+    /// name and the unverified body.
     async fn fetch(&self, image: &str, digest: &str) -> Option<(String, PeerBody)>;
 
-    /// Hears that what a node sent was of no use.
+    /// Reports that a peer sent unusable data.
     fn blame(&self, name: &str);
 }
 
 /// How to pull.
 #[derive(Clone, Default)]
 pub struct PullOptions {
-    /// Who asks.
+    /// The registry credentials.
     pub credentials: Option<AuthConfig>,
-    /// How a registry without a configuration is spoken to.
+    /// The protocol for a registry without configuration.
     pub scheme: Scheme,
-    /// Who is told of progress.
+    /// The progress callback.
     pub watcher: Option<Watcher>,
-    /// Who is asked for layers before the registry. They are kept as they came, too, so that others
-    /// can have them ([`Store::blobs`]).
+    /// Peers to try for layers before the registry. Layer blobs are then also kept, to serve them
+    /// to other nodes ([`Store::blobs`]).
     pub peers: Option<Arc<dyn Peers>>,
 }
 
@@ -181,7 +181,7 @@ impl Puller {
     /// A puller into a store; `certs_d` holds the configuration of registries.
     ///
     /// # Errors
-    /// The store has no room for work.
+    /// The staging directory cannot be created.
     pub fn open(store: Arc<Store>, certs_d: Option<PathBuf>) -> Result<Puller, Error> {
         let dir = store.pull_dir()?;
         let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
@@ -189,10 +189,10 @@ impl Puller {
         Ok(Puller(Arc::new(Inner { store, certs_d, dir, locks: Keyed::default(), unpackers })))
     }
 
-    /// Pulls the image of a name; the tag is asked for anew even if the image is here.
+    /// Pulls an image by name; the tag is resolved again even if the image is present.
     ///
     /// # Errors
-    /// [`Error::Pull`]; what came meanwhile is kept for the next try.
+    /// [`Error::Pull`]; downloaded data is kept for the next attempt.
     pub async fn pull(&self, name: &str, options: &PullOptions) -> Result<Image, Error> {
         let reference = parse(name)?;
         if reference.to_string() == crate::OWN_IMAGE {
@@ -234,7 +234,7 @@ impl Puller {
         Err(failed("copy")(broken("the image's layers were removed concurrently")))
     }
 
-    /// Removes what failed pulls left and nobody took up since: unpacked layers, and blobs.
+    /// Removes the unpacked layers and blobs of failed pulls that were not resumed.
     ///
     /// # Errors
     /// It cannot be removed.

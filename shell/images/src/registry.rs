@@ -36,21 +36,21 @@ const MAX_MANIFEST: usize = 4 << 20;
 const MAX_TOKEN: usize = 1 << 20;
 const MAX_COMPLAINT: usize = 64 << 10;
 
-/// Why a registry did not give what was asked for.
+/// Why a registry request failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum RegistryError {
     /// There is no such image.
     NotFound(String),
-    /// The registry wants other credentials, or any.
+    /// The credentials are missing or were rejected.
     Denied(String),
-    /// It cannot be reached, or breaks off again and again.
+    /// The registry is unreachable, or the connection keeps breaking.
     Unreachable(String),
-    /// It answered with an error.
+    /// The registry returned an error status.
     Status(u16, String),
-    /// What it gave is not what was asked for, or cannot be used here.
+    /// The response does not match the request, or is unsupported.
     Broken(String),
-    /// The configuration for it is wrong.
+    /// The registry's configuration is invalid.
     Config(String),
     /// The last host's error, and those of the hosts that were tried before it.
     Several(Box<RegistryError>, Vec<(String, RegistryError)>),

@@ -26,14 +26,14 @@ const BLOB: &str = ".blob";
 /// The names are kept twice, because nothing else could tell them again. The first copy counts.
 const NAME_FILES: [&str; 2] = ["names.json", "names.backup.json"];
 
-/// A local image store below one folder. Calls block; several processes may share it.
+/// A local image store below one directory. Calls block; several processes may share it.
 pub struct Store {
     root: PathBuf,
     platform: Platform,
     limits: Limits,
 }
 
-/// What a container needs of an image.
+/// An image's layers and configuration, for creating a container.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unpacked {
     /// Read-only layers.
@@ -98,7 +98,7 @@ impl Store {
     /// damaged.
     ///
     /// # Errors
-    /// The folders cannot be made, or the files cannot be read.
+    /// The directories cannot be made, or the files cannot be read.
     pub fn open(root: PathBuf) -> Result<Store, Error> {
         let platform = Platform::linux(std::env::consts::ARCH);
         let store = Store { root, platform, limits: Limits::default() };
@@ -210,7 +210,7 @@ impl Store {
         Ok(PullDir { path, _lock })
     }
 
-    /// Removes what pulls that broke off have left; blobs that come right now stay.
+    /// Removes the remains of interrupted pulls; blobs being downloaded stay.
     ///
     /// # Errors
     /// It cannot be removed.
@@ -218,7 +218,7 @@ impl Store {
         self.forget_partials(Duration::ZERO)
     }
 
-    /// Layers as they came, by their digests, as far as they are kept for other nodes.
+    /// The layer blobs kept for other nodes, by digest.
     ///
     /// # Errors
     /// The store cannot be read.
@@ -269,10 +269,10 @@ impl Store {
         self.ids()?.iter().map(|id| self.image(id, &names)).collect()
     }
 
-    /// The image of a name (as a user writes it), of a name with a digest, or of an id.
+    /// Looks up an image by name (as a user writes it), by name with digest, or by ID.
     ///
     /// # Errors
-    /// The store cannot be read; the text is no name.
+    /// The store cannot be read, or the reference is invalid.
     pub fn status(&self, reference: &str) -> Result<Option<Image>, Error> {
         let names = self.names()?;
         self.find(reference, &names)?.map(|id| self.image(&id, &names)).transpose()
@@ -291,12 +291,12 @@ impl Store {
         Ok(Unpacked { rootfs: Rootfs { lower }, config })
     }
 
-    /// Forgets a name, or by id all names; without a name left, the image goes, and with it the
-    /// layers that no other image needs. Layers in `in_use` (folders, as in [`Rootfs`]) stay until
-    /// the next removal. A missing image is fine.
+    /// Removes a name, or all names if given an ID. An image without names is deleted, along with
+    /// the layers that no other image needs. Layers in `in_use` (directories, as in [`Rootfs`])
+    /// stay until the next removal. A missing image is not an error.
     ///
     /// # Errors
-    /// The store cannot be changed; the text is no name.
+    /// The store cannot be changed, or the reference is invalid.
     pub fn remove(&self, reference: &str, in_use: &BTreeSet<String>) -> Result<(), Error> {
         let _lock = self.lock()?;
         let work = self.work()?;

@@ -33,11 +33,11 @@ struct Told {
     event: Event,
 }
 
-/// Has Events written; clones share the queue.
+/// Records Events; clones share the queue.
 #[derive(Clone)]
 pub struct Recorder(mpsc::Sender<Told>);
 
-/// What writes the Events of a [`Recorder`]; it ends when dropped.
+/// The task that writes the Events of a [`Recorder`]; it stops when dropped.
 pub struct RecorderTask(JoinSet<()>);
 
 impl Recorder {
@@ -49,7 +49,7 @@ impl Recorder {
         (Self(send), RecorderTask(task))
     }
 
-    /// Has an event written by this client. Never waits.
+    /// Queues an Event to be written with this client. Never blocks.
     pub fn record(&self, client: &Client, source: EventSource, event: Event) {
         let told = Told { client: client.clone(), source, event };
         if let Err(error) = self.0.try_send(told) {
@@ -59,8 +59,8 @@ impl Recorder {
 }
 
 impl RecorderTask {
-    /// Waits until the Events told so far are written, or for as long as a stop may take. All
-    /// clones of the recorder must be gone.
+    /// Flushes the queued Events, within the shutdown timeout. All clones of the recorder must have
+    /// been dropped.
     pub async fn finish(mut self) {
         if tokio::time::timeout(STOP_TIMEOUT, self.0.join_next()).await.is_err() {
             warn!("failed to flush the last events: the API server is unreachable");

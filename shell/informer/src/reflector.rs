@@ -15,14 +15,14 @@ const LAST_RETRY: Duration = Duration::from_secs(10);
 
 type Sender = mpsc::Sender<(Resource, Change)>;
 
-/// What is watched.
+/// The resource and selector of a watch.
 #[derive(Clone, Debug)]
 pub struct Scope {
     /// The resource, in all namespaces.
     pub resource: Resource,
-    /// A selector as a part of the query, encoded; empty for all objects.
+    /// An encoded selector query; empty for all objects.
     pub selector: String,
-    /// Whether there may be no such kind: then there are no objects of it.
+    /// Whether the resource may be undefined, which is treated as having no objects.
     pub is_custom: bool,
 }
 
@@ -32,7 +32,7 @@ impl Scope {
         Self { resource, selector: String::new(), is_custom: false }
     }
 
-    /// Every object of a kind that somebody has to define first.
+    /// Every object of a custom resource, whose CRD may not exist.
     pub fn custom(resource: Resource) -> Self {
         Self { is_custom: true, ..Self::all(resource) }
     }
@@ -49,7 +49,7 @@ impl Scope {
     }
 }
 
-/// Has a reflector read everything anew.
+/// Forces a reflector to relist.
 #[derive(Debug, Default)]
 pub struct Restart {
     asked: AtomicU64,
@@ -57,7 +57,8 @@ pub struct Restart {
 }
 
 impl Restart {
-    /// Asks for it; how often that was done by now, as [`Change::Restarted`] says of the reading.
+    /// Requests a relist and returns the request count, which [`Change::Restarted`] reports for
+    /// that relist.
     pub fn ask(&self) -> u64 {
         let asked = self.asked.fetch_add(1, Ordering::AcqRel) + 1;
         self.notify.notify_one();
@@ -69,7 +70,7 @@ impl Restart {
     }
 }
 
-/// Keeps a resource's changes coming until nobody listens.
+/// Streams a resource's changes until the receiver is dropped.
 pub async fn reflect(client: Client, scope: Scope, restart: Arc<Restart>, send: Sender) {
     let resource = scope.resource;
     let selector = match scope.selector.as_str() {

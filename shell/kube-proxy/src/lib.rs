@@ -24,29 +24,29 @@ pub use sync_loop::Proxy;
 /// Watch items waiting for the proxy.
 const MAX_ITEMS: usize = 1024;
 
-/// What a proxy is told.
+/// kube-proxy's configuration.
 #[derive(Clone, Debug)]
 pub struct ProxyConfig {
-    /// The node it is on.
+    /// The name of this node.
     pub node_name: String,
-    /// What tells its table from others' on the machine.
+    /// Distinguishes its nftables table from others on the machine.
     pub instance: String,
-    /// Where Pods get their addresses from.
+    /// The cluster's Pod CIDRs.
     pub cluster_cidrs: Vec<Cidr>,
-    /// Which of the node's addresses have node ports; empty for all.
+    /// The ranges of node addresses that serve node ports; empty for all.
     pub node_port_addresses: Vec<Cidr>,
-    /// Where to say whether it works; `None` for nowhere.
+    /// The health endpoint's address; `None` disables it.
     pub healthz: Option<SocketAddr>,
-    /// Where to show metrics; `None` for nowhere.
+    /// The metrics endpoint's address; `None` disables it.
     pub metrics: Option<SocketAddr>,
 }
 
-/// Why there is no proxy.
+/// Why kube-proxy cannot start.
 #[derive(Debug)]
 pub enum ProxyError {
     /// Netfilter cannot be used.
     Netfilter(NetfilterError),
-    /// An address for health or metrics cannot be had.
+    /// The health or metrics address cannot be bound.
     Bind(SocketAddr, std::io::Error),
 }
 
@@ -73,10 +73,10 @@ async fn drained(drain: &mut watch::Receiver<bool>) {
     drain.wait_for(|drain| *drain).await.ok();
 }
 
-/// Runs a node's proxy until `drain` says so.
+/// Runs a node's proxy until `drain` is signalled.
 ///
 /// # Errors
-/// [`ProxyError`], at the start only.
+/// [`ProxyError`], only at startup.
 pub async fn run(
     config: ProxyConfig,
     client: Client,

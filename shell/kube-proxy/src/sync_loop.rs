@@ -106,7 +106,7 @@ impl Proxy {
         self.retry
     }
 
-    /// Takes a watch item in.
+    /// Applies a watch event to the cached state.
     pub fn take(&mut self, resource: Resource, change: &Change) {
         let taken = match resource {
             NodeTable::NODES => self.nodes.apply(change).map(|any| self.nodes_changed |= any),
@@ -120,7 +120,7 @@ impl Proxy {
         }
     }
 
-    /// Commits what has come in, once everything there is has been told.
+    /// Commits the pending changes to the kernel, once the initial sync is complete.
     pub async fn commit(&mut self) {
         if !self.services.is_synced() || !self.nodes.is_synced() {
             return;

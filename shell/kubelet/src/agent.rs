@@ -58,60 +58,60 @@ const MAX_ITEMS: usize = 256;
 /// Events waiting to be recorded; more are dropped.
 const MAX_EVENTS: usize = 1024;
 
-/// A node's configuration.
+/// The kubelet's configuration.
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
     /// The node's name.
     pub name: String,
     /// Labels that a new Node gets.
     pub labels: Vec<(String, String)>,
-    /// Taints that a new Node gets, as its spec has them.
+    /// Taints that a new Node gets, in the format of its spec.
     pub taints: Vec<serde_json::Value>,
-    /// Tells this instance's control groups from others' on the machine.
+    /// Distinguishes this instance's cgroups from others on the machine.
     pub instance: String,
-    /// Own state.
+    /// The kubelet's state directory.
     pub state_dir: PathBuf,
-    /// Pods' folders (`/var/lib/kubelet`).
+    /// Pods' directories (`/var/lib/kubelet`).
     pub pods_dir: PathBuf,
     /// Pods' logs (`/var/log/pods`).
     pub logs_dir: PathBuf,
     /// The machine's logs (`/var/log`), which administrators read through the node.
     pub system_logs_dir: PathBuf,
-    /// The configuration that holds, as upstream's KubeletConfiguration has it.
+    /// The effective configuration, as upstream's KubeletConfiguration.
     pub configuration: Value,
-    /// How it comes to its images, and when they go.
+    /// Image pull and garbage collection settings.
     pub images: ImageConfig,
-    /// Which kernel parameters Pods may set.
+    /// The sysctls that Pods may set.
     pub sysctls: SysctlAllowlist,
     /// Whether containers can be confined by AppArmor.
     pub has_apparmor: bool,
-    /// How system calls are filtered for containers that do not say.
+    /// The seccomp profile of containers that specify none.
     pub seccomp_default: SecurityProfile,
-    /// When Pods are evicted.
+    /// Eviction thresholds.
     pub eviction: EvictionConfig,
-    /// What is kept from Pods.
+    /// Resources reserved for system use, and so not allocatable to Pods.
     pub reservations: Reservations,
-    /// Which containers have CPUs of their own.
+    /// The CPU manager's policy.
     pub cpu_manager: CpuManagerConfig,
-    /// Which containers have memory of certain NUMA nodes.
+    /// The memory manager's policy.
     pub memory_manager: MemoryManagerConfig,
-    /// How close together the resources of containers have to be.
+    /// The topology manager's policy.
     pub topology_manager: TopologyManagerConfig,
-    /// How many Pods the node takes.
+    /// Maximum number of Pods.
     pub max_pods: u32,
-    /// Where Pods of the node's own have their files.
+    /// The path of static Pod manifests.
     pub static_pod_path: Option<PathBuf>,
-    /// How many processes a Pod may have.
+    /// Maximum number of processes per Pod.
     pub pod_pids_limit: Option<u32>,
-    /// How long Pods have to end when the machine is shut down, in order of their priorities.
+    /// Graceful node shutdown periods, in order of Pod priority.
     pub shutdown_grace_periods: Vec<GracePeriod>,
     /// Becomes true when the machine shuts down. The node stops its Pods and then drops it.
     pub stop_pods: Option<watch::Receiver<bool>>,
-    /// When containers' logs are rotated.
+    /// The container log rotation policy.
     pub log_rotation: log_rotation::Policy,
-    /// Where the cluster's names are answered.
+    /// The cluster DNS settings for Pods.
     pub cluster_dns: ClusterDns,
-    /// Where the node's own resolvers are named.
+    /// The node's `resolv.conf`.
     pub resolv_conf: PathBuf,
     /// The node's own address.
     pub address: IpAddr,
@@ -119,7 +119,7 @@ pub struct NodeConfig {
     pub second_address: Option<IpAddr>,
     /// Port of the node's server.
     pub port: u16,
-    /// The cluster's CA, PEM: who may call the node's server.
+    /// The cluster's CA, PEM, which verifies clients of the kubelet's server.
     pub ca: String,
     /// The node's current certificates; new connections use renewed ones.
     pub certificates: watch::Receiver<Certificates>,
@@ -127,22 +127,22 @@ pub struct NodeConfig {
     pub node_key: String,
     /// What the node reports as its version.
     pub version: String,
-    /// Who is told of Pods' networks, and says when the containers of a new one may start.
+    /// Receives sandbox network events, and signals when a new Pod's containers may start.
     pub sandbox_events: Option<mpsc::Sender<SandboxEvent>>,
 }
 
-/// How a node comes to its images, and when they go.
+/// Image pull and garbage collection settings.
 #[derive(Clone, Debug, Default)]
 pub struct ImageConfig {
-    /// How many are pulled at a time.
+    /// Maximum number of parallel pulls.
     pub max_parallel_pulls: usize,
-    /// Programs that know the credentials of registries.
+    /// Image credential provider plugins.
     pub credential_providers: CredentialProviderConfig,
-    /// Where archives lie whose images it is to have.
+    /// The directory of image archives to import.
     pub archives_dir: PathBuf,
-    /// Whether other nodes get layers from it.
+    /// Whether layers are served to other nodes.
     pub are_shared: bool,
-    /// When they are removed because the disk fills up.
+    /// The image garbage collection policy.
     pub gc: Policy,
 }
 
@@ -153,18 +153,18 @@ impl NodeConfig {
     }
 }
 
-/// Why an agent cannot work.
+/// Why the kubelet cannot start.
 #[derive(Debug)]
 pub enum AgentError {
-    /// The agent's own state cannot be read.
+    /// The kubelet's own state cannot be read.
     State(std::io::Error),
     /// The container runtime does not answer.
     Runtime(CriError),
-    /// The node has less than is to be kept from Pods.
+    /// The reservations exceed the node's capacity.
     Allocatable(String),
-    /// A control group cannot be held to what is reserved for it.
+    /// The limits of a reserved cgroup cannot be enforced.
     Reserved(String, std::io::Error),
-    /// The node's CPUs or memory cannot be given out as it is configured.
+    /// The node's CPUs or memory cannot be allocated as configured.
     Containers(String),
     /// The API server refuses the node.
     Api(ClientError),
@@ -335,10 +335,10 @@ pub(crate) async fn blocking<R: Send + 'static>(call: impl FnOnce() -> R + Send 
     tokio::task::spawn_blocking(call).await.expect("blocking calls do not panic")
 }
 
-/// Runs the agent until `drain` says so. Pods keep running when it ends.
+/// Runs the kubelet until `drain` is signalled. Pods keep running when it ends.
 ///
 /// # Errors
-/// [`AgentError`] when it cannot begin.
+/// [`AgentError`] if it cannot start.
 pub async fn run(
     mut config: NodeConfig,
     cri: Cri,

@@ -34,12 +34,12 @@ const TOKEN_SECONDS: i64 = 3600;
 /// How much is logged of what a plugin complains of.
 const MAX_COMPLAINT: usize = 1000;
 
-/// The plugins of a node.
+/// The node's image credential provider configuration.
 #[derive(Clone, Debug, Default)]
 pub struct CredentialProviderConfig {
-    /// Where their programs are.
+    /// The directory of the plugin binaries.
     pub bin_dir: PathBuf,
-    /// What they are asked for, in this order.
+    /// The providers, in the order in which they are called.
     pub providers: Vec<CredentialProvider>,
     /// The home directory whose Docker configuration holds credentials for the whole node.
     pub home: Option<PathBuf>,

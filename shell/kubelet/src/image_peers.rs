@@ -43,7 +43,7 @@ static PLACES: Semaphore = Semaphore::const_new(8);
 /// Watch items that wait.
 const MAX_ITEMS: usize = 256;
 
-/// The other nodes, as one that pulls asks them.
+/// The client for fetching layers from other nodes.
 pub struct ImagePeers {
     name: String,
     ca: String,
@@ -63,7 +63,7 @@ fn read(object: &Bytes) -> Value {
 }
 
 impl ImagePeers {
-    /// Begins to learn which images other nodes have.
+    /// Starts tracking which images other nodes have.
     pub fn start(
         name: &str,
         ca: &str,
@@ -89,8 +89,8 @@ impl ImagePeers {
         Self { name, ca, certificates, nodes, blamed: Mutex::default(), _watch: watch }
     }
 
-    /// A layer of an image (`registry/repository@digest`) from a node that says it has that: the
-    /// node's name, and what it sends.
+    /// Fetches a layer of an image (`registry/repository@digest`) from a node that reports having
+    /// it; returns the node's name and the body.
     pub async fn fetch(
         &self,
         image: &str,
@@ -115,7 +115,7 @@ impl ImagePeers {
         None
     }
 
-    /// Asks a node no more for a while.
+    /// Excludes a node for a while.
     pub fn blame(&self, name: &str) {
         locked(&self.blamed).insert(name.to_owned(), Instant::now());
     }

@@ -19,14 +19,14 @@ const SERVING_SIGNER: &str = "kubernetes.io/kubelet-serving";
 /// Somebody has to approve; in a cluster of ours a controller does, at once.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// Why a node got no certificates.
+/// Why a node could not obtain certificates.
 #[derive(Debug)]
 pub enum JoinError {
     /// Keys could not be made or used.
     Pki(PkiError),
     /// The API server refused.
     Api(ClientError),
-    /// A request was denied, or nobody approved it.
+    /// A request was denied, or not approved in time.
     NotSigned(String),
 }
 

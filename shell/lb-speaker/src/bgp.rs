@@ -68,7 +68,7 @@ impl Passwords {
     }
 }
 
-/// The routers that have this node's Pod CIDRs by a session that is established, by name.
+/// The routers, by name, to which this node's Pod CIDRs are advertised over an established session.
 pub type PodRouters = watch::Sender<BTreeMap<String, IpAddr>>;
 
 /// The routers that this node speaks with.

@@ -32,24 +32,24 @@ pub use virtual_ip::{VirtualIp, VirtualIpError};
 /// Watch items waiting.
 const MAX_ITEMS: usize = 1024;
 
-/// What is told.
+/// The speaker's configuration.
 #[derive(Clone, Debug)]
 pub struct AnnounceConfig {
-    /// The node it is on.
+    /// The name of this node.
     pub node_name: String,
-    /// Where it says which routers know the way to the node's Pods.
+    /// Receives the routers that have routes to this node's Pods.
     pub pod_routers: PodRouters,
 }
 
 /// How much more of the processor its thread gets than others, as `nice` has it.
 const PRIORITY: i32 = -10;
 
-/// Why nothing is announced.
+/// Why the speaker cannot start.
 #[derive(Debug)]
 pub enum AnnounceError {
-    /// There is no netlink.
+    /// Netlink is unavailable.
     Network(NetError),
-    /// There is no thread for it.
+    /// Its thread cannot be started.
     Thread(std::io::Error),
 }
 
@@ -109,11 +109,11 @@ async fn drained(drain: &mut watch::Receiver<bool>) {
     drain.wait_for(|drain| *drain).await.ok();
 }
 
-/// Announces addresses until `drain` says so. It has a thread of its own, once it is needed:
-/// who is kept waiting by the rest of a node counts as dead with others.
+/// Announces addresses until `drain` is signalled. It starts its own thread when first needed,
+/// because other nodes would consider it dead if the rest of the node delayed it.
 ///
 /// # Errors
-/// [`AnnounceError`], at the start only.
+/// [`AnnounceError`], only at startup.
 pub async fn run(
     config: AnnounceConfig,
     client: Client,

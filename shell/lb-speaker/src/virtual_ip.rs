@@ -18,14 +18,14 @@ const MAX_FRAMES: usize = 16;
 /// or that hangs, does not keep it from the next one.
 const LASTS: u32 = 2;
 
-/// Why a machine cannot have a virtual IP.
+/// Why a machine cannot hold a virtual IP.
 #[derive(Debug)]
 pub enum VirtualIpError {
-    /// There is no netlink.
+    /// Netlink is unavailable.
     Network(NetError),
-    /// No link leads to its network.
+    /// No interface is in its subnet.
     NoLink(IpAddr),
-    /// A machine has it for good.
+    /// The address is permanently assigned to an interface.
     Taken(IpAddr, String),
 }
 
@@ -49,7 +49,7 @@ impl fmt::Display for VirtualIpError {
     }
 }
 
-/// A virtual IP, as one of the machines that may have it sees it.
+/// One candidate machine's view of a virtual IP.
 pub struct VirtualIp {
     address: IpAddr,
     network: Network,
@@ -62,7 +62,7 @@ pub struct VirtualIp {
 }
 
 impl VirtualIp {
-    /// Prepares to have it: with a link for it, and not yet here.
+    /// Finds the interface for the address, without assigning it yet.
     ///
     /// # Errors
     /// [`VirtualIpError`].
@@ -88,7 +88,7 @@ impl VirtualIp {
         nearest.ok_or(VirtualIpError::NoLink(self.address))
     }
 
-    /// Has it here, or has it for longer. To be repeated at least once a second.
+    /// Acquires or renews the address. Call it at least once a second.
     pub async fn hold(&mut self) {
         let held = self.try_to_hold().await;
         let trouble = held.map_or_else(|error| error.to_string(), |()| String::new());
@@ -116,7 +116,7 @@ impl VirtualIp {
         Ok(())
     }
 
-    /// Does not have it any more.
+    /// Releases the address.
     pub async fn release(&mut self) {
         if self.port.take().is_none() {
             return;
@@ -127,7 +127,8 @@ impl VirtualIp {
         }
     }
 
-    /// Hears of others that say they have it, for ever, and contradicts while it is here.
+    /// Listens for conflicting announcements forever, and re-announces the address while it is
+    /// held.
     pub async fn defend(&mut self) {
         while let Some((_, frame)) = self.frames.1.recv().await {
             if let Some(port) = &mut self.port {

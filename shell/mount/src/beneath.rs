@@ -13,15 +13,15 @@ use rustix::io::Errno;
 /// Opens a path beneath a volume, for use as the source of a mount.
 ///
 /// # Errors
-/// It leads out of the volume, or nowhere.
+/// The path leaves the volume or does not exist.
 pub fn open(volume: &Path, path: &str) -> Result<OwnedFd, Errno> {
     find(&root(volume)?, path)
 }
 
-/// Makes folders beneath a volume, where they are missing, with the mode of the volume.
+/// Creates missing directories beneath a volume, with the volume's mode.
 ///
 /// # Errors
-/// The path leads out of the volume, or through something that is no folder.
+/// The path leaves the volume, or a component is not a directory.
 pub fn make_dir(volume: &Path, path: &str) -> std::io::Result<()> {
     let root = root(volume)?;
     let mode = Mode::from_raw_mode(rustix::fs::fstat(&root)?.st_mode & 0o7777);
@@ -31,15 +31,15 @@ pub fn make_dir(volume: &Path, path: &str) -> std::io::Result<()> {
 /// Whether a path beneath a volume can be opened.
 ///
 /// # Errors
-/// It leads out of the volume, or nowhere.
+/// The path leaves the volume or does not exist.
 pub fn check(volume: &Path, path: &str) -> std::io::Result<()> {
     Ok(open(volume, path).map(drop)?)
 }
 
-/// Reads a text file beneath a volume, whose links lead to what is beneath it, too.
+/// Reads a text file beneath a volume; symbolic links must also stay beneath it.
 ///
 /// # Errors
-/// It is not there, no file, no text, or larger than `max` bytes.
+/// It is missing, not a regular file, not text, or larger than `max` bytes.
 pub fn read(volume: &Path, path: &str, max: u64) -> std::io::Result<String> {
     let limit = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
     let found = resolve(&root(volume)?, path, OFlags::PATH | OFlags::CLOEXEC, limit)?;
@@ -71,8 +71,8 @@ fn find(root: impl AsFd, path: &str) -> Result<OwnedFd, Errno> {
     resolve(&root, path, flags, limit)
 }
 
-/// openat2 with a limit. A rename or mount anywhere on the machine makes the kernel give up on a
-/// `..` with EAGAIN (openat2(2)): it is to be asked again, and is, so often.
+/// openat2 with resolve flags. A rename or mount anywhere on the machine makes the kernel fail a
+/// `..` lookup with EAGAIN (openat2(2)), so the call is retried a bounded number of times.
 ///
 /// # Errors
 /// Those of openat2(2).

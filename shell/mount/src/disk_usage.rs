@@ -14,12 +14,12 @@ const MAX_LINKS: usize = 1_000_000;
 /// How often it is tried while folders are moved.
 const MAX_TRIES: usize = 3;
 
-/// What a folder takes on the disk.
+/// The disk usage of a directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskUsage {
     /// Bytes.
     pub bytes: i64,
-    /// Files and folders.
+    /// Files and directories.
     pub inodes: i64,
 }
 
@@ -33,11 +33,10 @@ impl DiskUsage {
     }
 }
 
-/// What a file, or all below a folder, takes on the disk, each inode once; nothing if it is not
-/// there.
+/// The disk usage of a file or directory tree, counting each inode once; zero if it is missing.
 ///
-/// Containers change it meanwhile: links are not followed, what is gone again counts nothing, and
-/// what is made so that it cannot be measured counts as more than any limit.
+/// Containers may modify the tree concurrently: links are not followed, vanished files count as
+/// zero, and a tree built so that it cannot be measured exceeds any limit.
 ///
 /// # Errors
 /// Something cannot be read.

@@ -18,7 +18,7 @@ pub use remove::{remove_dir_all, remove_dir_all_at};
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 
-/// Unmounts everything at or below a folder, the latest first.
+/// Unmounts everything at or below a directory, the latest first.
 ///
 /// # Errors
 /// The mount table cannot be read, or something cannot be unmounted.

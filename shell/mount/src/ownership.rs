@@ -18,7 +18,7 @@ use crate::walk::{Passes, Walk};
 /// What is made in such a folder belongs to the group, too (the set-group-id bit).
 const FOLDER_MODE: u32 = 0o2110;
 
-/// Gives a folder to a group, with these permissions for files at least.
+/// Sets a directory's group, and grants at least these file permissions.
 ///
 /// # Errors
 /// It is not there, or the kernel refuses.
@@ -26,8 +26,8 @@ pub fn give_folder(path: &Path, group: u32, files: u32) -> io::Result<()> {
     give(&open_top(path)?, group, files).map(drop)
 }
 
-/// Gives a folder and all in it to a group, with these permissions for files at least. What is
-/// mounted below is left as it is.
+/// Recursively sets a directory's group, and grants at least these file permissions. Mounts below
+/// it are skipped.
 ///
 /// # Errors
 /// It is not there, changes too much meanwhile, or the kernel refuses.
@@ -35,8 +35,8 @@ pub fn give_all(path: &Path, group: u32, files: u32) -> io::Result<()> {
     change_all(open_top(path)?, |file| give(file, group, files))
 }
 
-/// Gives a file, or a folder and all in it, an SELinux context, where file systems keep one. What
-/// is mounted below is left as it is.
+/// Recursively sets the SELinux context, on file systems that support one. Mounts below the path
+/// are skipped.
 ///
 /// # Errors
 /// As [`give_all`].

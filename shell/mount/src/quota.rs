@@ -50,16 +50,16 @@ const SIZES: u32 = 1;
 /// Where the kubelet's projects begin, too: people give theirs small numbers.
 const FIRST_PROJECT: u32 = 0x10_0000;
 
-/// Has a folder of this machine hold no more than some bytes, where its file system can do that.
-/// One that was filled without a bound gets none.
+/// Limits a directory to `bytes`, if its file system supports project quotas. A directory that was
+/// filled without a limit gets none.
 ///
 /// # Errors
-/// The folder cannot be opened, or has no bound though its file system keeps some.
+/// The directory cannot be opened, or no limit was set although the file system supports one.
 pub fn limit(folder: &Path, bytes: u64) -> io::Result<()> {
     set(folder, bytes.div_ceil(1024).max(1))
 }
 
-/// Takes the bound of a folder back, before that is removed.
+/// Removes a directory's limit, before the directory is deleted.
 ///
 /// # Errors
 /// As [`limit`].
@@ -67,7 +67,7 @@ pub fn lift(folder: &Path) -> io::Result<()> {
     set(folder, 0)
 }
 
-/// Whether a folder has a bound of its own.
+/// Whether a directory has its own quota.
 ///
 /// # Errors
 /// It cannot be opened, or its file system has no such quotas.

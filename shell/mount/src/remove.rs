@@ -10,8 +10,8 @@ use rustix::io::Errno;
 
 use crate::walk::{self, Pass, Passes, Walk};
 
-/// Removes a folder and all in it, however deep it is; a missing one is fine. Links are not
-/// followed, and nothing is removed that is mounted below.
+/// Removes a directory tree of any depth; a missing one is not an error. Links are not followed,
+/// and nothing in a mount below it is removed.
 ///
 /// # Errors
 /// Something cannot be removed, or is a mount.
@@ -19,10 +19,10 @@ pub fn remove_dir_all(path: impl AsRef<Path>) -> io::Result<()> {
     remove_dir_all_at(CWD, path.as_ref())
 }
 
-/// As [`remove_dir_all`], for a path from an open folder on.
+/// As [`remove_dir_all`], with a path relative to an open directory.
 ///
 /// # Errors
-/// As there.
+/// As [`remove_dir_all`].
 pub fn remove_dir_all_at(parent: impl AsFd, path: &Path) -> io::Result<()> {
     loop {
         match rustix::fs::unlinkat(&parent, path, AtFlags::REMOVEDIR) {

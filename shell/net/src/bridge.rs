@@ -18,14 +18,14 @@ use crate::veth::{
 pub struct Seat {
     /// The address.
     pub address: IpAddr,
-    /// Leading bits that all nodes share.
+    /// The prefix length.
     pub prefix: u8,
-    /// The first node, where everything else is.
+    /// The default gateway, which is the first node.
     pub gateway: IpAddr,
 }
 
 impl Network {
-    /// Makes the bridge `name` with the first node's addresses. Safe to repeat.
+    /// Creates the bridge `name` with the first node's addresses. Idempotent.
     ///
     /// # Errors
     /// [`NetError`].
@@ -38,7 +38,7 @@ impl Network {
         self.keep_bridge(name, spec).await
     }
 
-    /// Connects a namespace with the bridge by a veth whose end here is `link`. Safe to repeat.
+    /// Connects a namespace to the bridge with a veth whose local end is `link`. Idempotent.
     ///
     /// # Errors
     /// [`NetError`].
@@ -72,7 +72,7 @@ impl Network {
         set.map_err(during(format!("set hairpin mode of {link}")))
     }
 
-    /// Whether one of the machine's addresses or links is in a range, but for the link `but`.
+    /// Whether any of the machine's addresses or links is in a range, ignoring the link `but`.
     ///
     /// # Errors
     /// [`NetError`].

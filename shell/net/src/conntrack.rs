@@ -14,7 +14,7 @@ const UDP: u8 = 17;
 const TUPLE_ORIGINAL: u16 = 1;
 const TUPLE_REPLY: u16 = 2;
 
-/// Tracked flows of the calling thread's network namespace.
+/// The conntrack table of the calling thread's network namespace.
 #[derive(Debug)]
 pub struct Conntrack {
     socket: Socket,
@@ -76,7 +76,7 @@ fn put_tuple(out: &mut Messages, flow: &Flow) {
 }
 
 impl Conntrack {
-    /// Opens it.
+    /// Opens the netlink socket.
     ///
     /// # Errors
     /// [`NetfilterError::Socket`].
@@ -99,7 +99,7 @@ impl Conntrack {
         Ok(flows)
     }
 
-    /// Forgets a flow; one that is gone already is no error.
+    /// Deletes a flow; a missing one is not an error.
     ///
     /// # Errors
     /// [`NetfilterError`].

@@ -10,8 +10,8 @@ use crate::links::host_prefix;
 use crate::veth::{NetError, Network, during, find};
 
 impl Network {
-    /// Makes a link (a bridge without ports) that holds exactly these addresses, so that packets
-    /// to them end on this machine. Safe to repeat.
+    /// Creates a link (a bridge without ports) with exactly these addresses, so that packets to
+    /// them are delivered locally. Idempotent.
     ///
     /// # Errors
     /// [`NetError`].

@@ -46,7 +46,7 @@ fn legacy_fingerprints() -> [Option<Vec<u8>>; 2] {
 }
 
 impl HostFirewall {
-    /// That of the calling thread's network namespace; nothing is changed yet.
+    /// The firewall of the calling thread's network namespace; nothing is changed yet.
     pub fn new(instance: &str) -> Self {
         Self { links: format!("kn{instance}") }
     }
@@ -127,10 +127,10 @@ impl HostFirewall {
         Self::foreign_drop_chains().into_iter().map(describe).collect()
     }
 
-    /// Keeps the rules in place, for ever.
+    /// Keeps the rules in place, forever.
     ///
     /// # Errors
-    /// At the start only: notifications cannot be subscribed to.
+    /// Only at startup: notifications cannot be subscribed to.
     pub async fn reconcile(self) -> Result<Infallible, NetError> {
         let subscription = Subscription::nftables().map_err(during("watch the host firewall"))?;
         let mut monitor = Monitor::new(subscription, firewall_change);

@@ -32,9 +32,10 @@ pub struct Notice {
 /// The state of the tables that network policies need.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PolicyTables {
-    /// Why tables cannot be written, by table.
+    /// Write errors, by table.
     pub failures: BTreeMap<String, String>,
-    /// Whether this process has written the policies yet. Until then no failure means nothing.
+    /// Whether this process has written the policies yet. Until then, the absence of failures
+    /// proves nothing.
     pub written: bool,
 }
 
@@ -55,7 +56,7 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl HostNetwork {
-    /// That of the calling thread.
+    /// The state of the calling thread's network namespace.
     pub fn current() -> Arc<Self> {
         static ALL: Mutex<BTreeMap<u64, Arc<HostNetwork>>> = Mutex::new(BTreeMap::new());
         let namespace = std::fs::metadata("/proc/thread-self/ns/net").map_or(0, |file| file.ino());
@@ -69,17 +70,17 @@ impl HostNetwork {
         lock(&ALL).entry(namespace).or_insert_with(|| Arc::new(new())).clone()
     }
 
-    /// Sets the period of the comparison that backs up notifications.
+    /// Sets the period of the full resync that backs up notifications.
     pub fn set_resync_period(&self, period: Duration) {
         *lock(&self.resync_period) = period;
     }
 
-    /// The period of the comparison that backs up notifications.
+    /// The period of the full resync that backs up notifications.
     pub fn resync_period(&self) -> Duration {
         *lock(&self.resync_period)
     }
 
-    /// Notices from now on.
+    /// Subscribes to notices.
     pub fn notices(&self) -> broadcast::Receiver<Notice> {
         self.notices.subscribe()
     }

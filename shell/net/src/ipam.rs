@@ -10,7 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-/// Why there is no address.
+/// Why an address cannot be allocated.
 #[derive(Debug)]
 pub enum PoolError {
     /// All addresses of the subnet are in use.
@@ -81,10 +81,10 @@ pub struct Pool {
 }
 
 impl Pool {
-    /// Reads what is in use.
+    /// Loads the existing allocations.
     ///
     /// # Errors
-    /// When the folder cannot be made or read.
+    /// When the directory cannot be made or read.
     pub fn open(dir: &Path, subnets: &[Subnet]) -> Result<Self, PoolError> {
         let io = |error| PoolError::Io(dir.to_owned(), error);
         fs::create_dir_all(dir).map_err(io)?;
@@ -103,11 +103,11 @@ impl Pool {
         Ok(Self { dir: dir.to_owned(), subnets, used })
     }
 
-    /// The addresses that `owner` has, or the next free one of each subnet. The first two and the
-    /// last of a subnet are not given out.
+    /// Returns `owner`'s addresses, or allocates the next free one in each subnet. The first two
+    /// and the last address of a subnet are reserved.
     ///
     /// # Errors
-    /// [`PoolError`]; what was given out is taken back.
+    /// [`PoolError`]; partial allocations are rolled back.
     pub fn allocate(&mut self, owner: &str) -> Result<Vec<IpAddr>, PoolError> {
         for at in 0..self.subnets.len() {
             if let Err(error) = self.allocate_of(at, owner) {
@@ -141,7 +141,7 @@ impl Pool {
         Err(PoolError::Exhausted(subnet))
     }
 
-    /// Gives back what `owner` has.
+    /// Releases `owner`'s addresses.
     ///
     /// # Errors
     /// When its file cannot be removed.
@@ -169,7 +169,7 @@ impl Pool {
         own
     }
 
-    /// Everybody who has an address.
+    /// The owners of all allocated addresses.
     pub fn owners(&self) -> impl Iterator<Item = &str> {
         self.used.values().map(String::as_str)
     }

@@ -9,8 +9,8 @@ use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, CacheI
 use crate::veth::{NetError, Network, adding, during};
 
 impl Network {
-    /// Gives a link an address of its own for so many seconds, or that many more. Nobody sends from
-    /// it by itself.
+    /// Adds an address to a link with a lifetime of `seconds`, or renews it. The kernel does not
+    /// select it as a source address.
     ///
     /// # Errors
     /// [`NetError`].
@@ -23,7 +23,7 @@ impl Network {
         request.execute().await.map_err(during(format!("add address {address}")))
     }
 
-    /// Takes an address away from where it was lent, and from nowhere else. Safe to repeat.
+    /// Removes an address added by [`Self::lend`], and no other. Idempotent.
     ///
     /// # Errors
     /// [`NetError`].

@@ -337,10 +337,10 @@ impl Network {
         }
     }
 
-    /// Reconciles the links that this process configured in the namespace, for ever.
+    /// Reconciles the links that this process configured in the namespace, forever.
     ///
     /// # Errors
-    /// At the start only: notifications cannot be subscribed to.
+    /// Only at startup: notifications cannot be subscribed to.
     pub async fn reconcile_links(self) -> Result<std::convert::Infallible, NetError> {
         let mut monitor = Monitor::routes().map_err(during("subscribe to link changes"))?;
         let mut reported = Vec::new();

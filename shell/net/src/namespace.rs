@@ -19,10 +19,10 @@ pub struct Namespace {
 }
 
 impl Namespace {
-    /// The namespace of that path; made if there is none.
+    /// Opens the namespace at `path`, creating it if missing.
     ///
     /// # Errors
-    /// Without the right to make one.
+    /// The process lacks the privilege to create one.
     pub fn open_or_make(path: &Path) -> io::Result<Self> {
         let space = Self { path: path.to_owned() };
         if !space.is_there() {
@@ -47,7 +47,7 @@ impl Namespace {
         })
     }
 
-    /// Where it is.
+    /// The path of its bind mount.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -64,7 +64,7 @@ impl Namespace {
         })
     }
 
-    /// Removes it; those who are still in it keep it.
+    /// Unmounts it; processes still inside keep it alive.
     ///
     /// # Errors
     /// When it is there and cannot be unmounted.

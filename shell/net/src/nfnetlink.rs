@@ -22,17 +22,17 @@ const ANSWERS: usize = 4 << 20;
 const ANSWER: usize = 128 << 10;
 
 const F_REQUEST: u16 = 1;
-/// `NLM_F_ACK`: an answer is wanted.
+/// `NLM_F_ACK`: request an acknowledgement.
 pub const F_ACK: u16 = 4;
-/// `NLM_F_REPLACE`: in the place of what is there.
+/// `NLM_F_REPLACE`: replace an existing object.
 pub const F_REPLACE: u16 = 0x100;
-/// `NLM_F_EXCL`: what is there already is an error.
+/// `NLM_F_EXCL`: fail if the object exists.
 pub const F_EXCL: u16 = 0x200;
 /// `NLM_F_CREATE`.
 pub const F_CREATE: u16 = 0x400;
-/// `NLM_F_APPEND`: behind what is there.
+/// `NLM_F_APPEND`: add to the end of the list.
 pub const F_APPEND: u16 = 0x800;
-/// `NLM_F_DUMP`: all there are.
+/// `NLM_F_DUMP`: return all objects.
 pub const F_DUMP: u16 = 0x300;
 const F_NESTED: u16 = 0x8000;
 
@@ -41,14 +41,14 @@ const NLMSG_DONE: u16 = 3;
 const BATCH_BEGIN: u16 = 0x10;
 const BATCH_END: u16 = 0x11;
 
-/// Why the kernel does not have what it was told.
+/// Why a netlink request failed.
 #[derive(Debug)]
 pub enum NetfilterError {
-    /// There is no such socket, or it cannot carry this.
+    /// The socket cannot be opened, or cannot carry the request.
     Socket(Errno),
-    /// The kernel refused a message: which one of the batch, and why.
+    /// The kernel rejected a message: its position in the batch, and the error.
     Refused(u32, Errno),
-    /// The kernel's answer got lost; what holds now is unknown.
+    /// The kernel's reply was lost, so the outcome is unknown.
     Unanswered,
 }
 
@@ -78,7 +78,7 @@ impl fmt::Display for NetfilterError {
     }
 }
 
-/// Messages under construction, one after the other.
+/// A builder for a sequence of netlink messages.
 #[derive(Debug, Default)]
 pub struct Messages {
     bytes: Vec<u8>,
@@ -121,7 +121,7 @@ impl Messages {
         self.bytes.resize(self.bytes.len().next_multiple_of(4), 0);
     }
 
-    /// An attribute.
+    /// Appends an attribute.
     pub fn put(&mut self, kind: u16, value: &[u8]) {
         let length = u16::try_from(value.len() + 4).expect("an attribute is below 64 KiB");
         self.bytes.extend(length.to_ne_bytes());
@@ -130,29 +130,29 @@ impl Messages {
         self.pad();
     }
 
-    /// Attributes that were written elsewhere.
+    /// Appends already encoded attributes.
     pub fn raw(&mut self, attributes: &[u8]) {
         self.bytes.extend(attributes);
     }
 
-    /// A string, ended by a zero.
+    /// Appends a NUL-terminated string.
     pub fn text(&mut self, kind: u16, text: impl fmt::Display) {
         self.put(kind, format!("{text}\0").as_bytes());
     }
 
-    /// A number in network order, as netfilter has all of them.
+    /// Appends a number in network byte order, which netfilter uses throughout.
     pub fn number(&mut self, kind: u16, number: u32) {
         self.put(kind, &number.to_be_bytes());
     }
 
-    /// An attribute of attributes.
+    /// Appends a nested attribute.
     pub fn nest(&mut self, kind: u16, inner: impl FnOnce(&mut Self)) {
         let start = self.open_nest(kind);
         inner(self);
         self.close_nest(start);
     }
 
-    /// Begins an attribute of attributes; where it began.
+    /// Begins a nested attribute and returns its offset.
     pub fn open_nest(&mut self, kind: u16) -> usize {
         let start = self.bytes.len();
         self.bytes.extend([0; 2]);
@@ -172,7 +172,7 @@ impl Messages {
         self.end();
     }
 
-    /// Ends a batch; its last message before is acknowledged.
+    /// Ends a batch, requesting an acknowledgement for its last message.
     pub fn end_batch(&mut self, subsystem: u16) {
         let flags = self.open + 6;
         let with_ack = u16::from_ne_bytes([self.bytes[flags], self.bytes[flags + 1]]) | F_ACK;
@@ -181,7 +181,7 @@ impl Messages {
         self.end();
     }
 
-    /// What is sent.
+    /// The encoded messages.
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
     }
@@ -239,7 +239,7 @@ pub struct Socket {
 }
 
 impl Socket {
-    /// Opens it.
+    /// Opens a netfilter socket.
     ///
     /// # Errors
     /// [`NetfilterError::Socket`].
@@ -247,8 +247,7 @@ impl Socket {
         Self::to(Some(netlink::NETFILTER), FAMILY_HEADER)
     }
 
-    /// Opens one to what knows links, addresses and routes. What it hands out begins with the
-    /// family's header.
+    /// Opens an rtnetlink socket. Its payloads begin with the family's header.
     ///
     /// # Errors
     /// [`NetfilterError::Socket`].
@@ -256,8 +255,8 @@ impl Socket {
         Self::to(None, 0)
     }
 
-    /// Opens one to generic netlink, whose families have numbers that are asked for. What it hands
-    /// out are attributes.
+    /// Opens a generic netlink socket, whose family IDs must be looked up. Its payloads are
+    /// attributes.
     ///
     /// # Errors
     /// [`NetfilterError::Socket`].
@@ -279,7 +278,7 @@ impl Socket {
         bound.map_err(NetfilterError::Socket)
     }
 
-    /// Sends messages at once and reads what comes back; whatever is no answer goes to `each`.
+    /// Sends the messages together and reads the replies; all but acknowledgements go to `each`.
     ///
     /// # Errors
     /// [`NetfilterError`].

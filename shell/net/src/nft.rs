@@ -79,10 +79,10 @@ impl Table {
         Ok(self.watch.insert(watch).clone())
     }
 
-    /// Replaces the whole table, whatever it was. Packets meet the old or the new one.
+    /// Atomically replaces the whole table: packets see either the old or the new one.
     ///
     /// # Errors
-    /// [`NetfilterError`]; what was there stays, unless the answer got lost.
+    /// [`NetfilterError`]; the old table stays, unless the reply was lost.
     pub fn replace(&mut self, everything: &Delta) -> Result<(), NetfilterError> {
         let kind = self.kind;
         self.transact(Transaction::Replace(everything), |batch| {

@@ -42,12 +42,12 @@ pub struct EthernetLink {
 }
 
 impl EthernetLink {
-    /// Whether the machine has an address there.
+    /// Whether the address is assigned to this link.
     pub fn has(&self, address: IpAddr) -> bool {
         self.addresses.iter().any(|(own, _)| *own == address)
     }
 
-    /// The longest prefix by which an address is a neighbour's.
+    /// The longest prefix that makes an address on-link.
     pub fn nearness(&self, address: IpAddr) -> Option<u8> {
         let near = |(own, prefix): &&(IpAddr, u8)| {
             Cidr::new(*own, *prefix).is_some_and(|range| range.contains(address))
@@ -94,9 +94,9 @@ impl Network {
         Ok(links)
     }
 
-    /// Lets packets in from a link be forwarded, as load balancer addresses there need it. Of IPv6
-    /// only where a link may insist on it (Linux 6.17): elsewhere it is a setting of the machine,
-    /// which changes how the machine gets its own routes.
+    /// Enables forwarding of packets that arrive on a link, as load balancer addresses need. For
+    /// IPv6 this requires per-link forced forwarding (Linux 6.17); on older kernels it is a
+    /// machine-wide setting, which changes how the machine learns its own routes.
     ///
     /// # Errors
     /// [`NetError`].
@@ -105,7 +105,7 @@ impl Network {
     }
 }
 
-/// How neighbours learn who has an address.
+/// An address resolution protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Resolution {
     /// ARP, for IPv4.
@@ -144,8 +144,8 @@ impl Resolution {
     }
 }
 
-/// Frames of a link about who has which address. Read and written as datagrams are: tokio has no
-/// type for packet sockets.
+/// A packet socket for a link's ARP or NDP frames. It is used as a datagram socket, because tokio
+/// has no type for packet sockets.
 #[derive(Debug)]
 pub struct ResolutionSocket(UdpSocket);
 
@@ -153,7 +153,7 @@ impl ResolutionSocket {
     /// Opens one on a link.
     ///
     /// # Errors
-    /// When the kernel refuses, for want of CAP_NET_RAW or of the link.
+    /// When the kernel refuses, because CAP_NET_RAW or the link is missing.
     pub fn open(link: u32, kind: Resolution) -> io::Result<Self> {
         // Without a protocol nothing arrives before the filter is there.
         let socket = Socket::new(Domain::PACKET, Type::RAW, None)?;
@@ -174,7 +174,7 @@ impl ResolutionSocket {
         Ok(frame)
     }
 
-    /// Sends a frame; one that there is no room for is lost, as on any link.
+    /// Sends a frame, dropping it if the buffer is full.
     ///
     /// # Errors
     /// When the link is gone or down.
@@ -183,8 +183,8 @@ impl ResolutionSocket {
     }
 }
 
-/// Frames of a link for DHCP clients: a link without an address gets no datagrams. Whoever opens it
-/// is in the link's network namespace, and waits for answers.
+/// A packet socket for DHCP clients, because a link without an address receives no datagrams. It
+/// must be opened in the link's network namespace, and receiving blocks.
 #[derive(Debug)]
 pub struct DhcpSocket(Socket);
 
@@ -192,7 +192,7 @@ impl DhcpSocket {
     /// Opens one on a link.
     ///
     /// # Errors
-    /// When the kernel refuses, for want of CAP_NET_RAW or of the link.
+    /// When the kernel refuses, because CAP_NET_RAW or the link is missing.
     pub fn open(link: u32) -> io::Result<Self> {
         const LOAD_BYTE: u16 = 0x30;
         const LOAD_TWO: u16 = 0x28;
@@ -253,8 +253,8 @@ fn link_address(link: u32, ether_type: u16) -> SockAddr {
     unsafe { SockAddr::new(storage, length) }
 }
 
-/// Datagrams between neighbours on a link. Those of anybody else are dropped: of Pods, too, whose
-/// packets are routed.
+/// A UDP socket for on-link neighbours only. Routed datagrams, including those from Pods, are
+/// dropped.
 #[derive(Debug)]
 pub struct NearSocket(UdpSocket);
 
@@ -281,10 +281,10 @@ impl NearSocket {
         UdpSocket::from_std(socket.into()).map(Self)
     }
 
-    /// The next datagram of a neighbour: its length, and who sent it.
+    /// Receives a neighbour's datagram; returns its length and sender.
     ///
     /// # Errors
-    /// As the kernel has them; they pass.
+    /// Socket errors, which are transient.
     pub async fn receive(&self, buffer: &mut [u8]) -> io::Result<(usize, IpAddr)> {
         loop {
             let read = || read_near(&self.0, buffer);
@@ -294,7 +294,7 @@ impl NearSocket {
         }
     }
 
-    /// The next datagram of a neighbour if there is one already, though tokio may not know of it.
+    /// Receives a neighbour's datagram if one is queued, even if tokio has not seen it yet.
     pub fn try_receive(&self, buffer: &mut [u8]) -> Option<(usize, IpAddr)> {
         loop {
             match read_near(&self.0, buffer) {
@@ -305,10 +305,10 @@ impl NearSocket {
         }
     }
 
-    /// Sends a datagram; one that there is no room for is lost.
+    /// Sends a datagram, dropping it if the buffer is full.
     ///
     /// # Errors
-    /// As the kernel has them; they pass.
+    /// Socket errors, which are transient.
     pub fn send(&self, datagram: &[u8], to: SocketAddr) -> io::Result<()> {
         sent(SockRef::from(&self.0).send_to(datagram, &to.into()))
     }

@@ -14,7 +14,7 @@ use rtnetlink::{LinkBridge, LinkVeth, RouteMessageBuilder};
 use crate::veth::{NetError, Network, during, within};
 use crate::{Table, inside};
 
-/// A network namespace that ends with this value, and with it all that was tried there.
+/// A temporary network namespace, destroyed with its contents when dropped.
 pub struct Scratch(File);
 
 impl Scratch {

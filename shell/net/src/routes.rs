@@ -26,12 +26,12 @@ const PROTOCOL: RouteProtocol = RouteProtocol::Other(b'k');
 /// Routes of people, which have smaller metrics, come first.
 const FIRST_METRIC: u32 = 1024;
 
-/// What was done.
+/// The result of a route update.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RoutesChanged {
     /// New routes.
     pub added: usize,
-    /// Routes that are no more.
+    /// Removed routes.
     pub removed: usize,
 }
 
@@ -48,8 +48,8 @@ impl RouteWatch {
         Monitor::routes().map(Self).map_err(during("subscribe to route changes"))
     }
 
-    /// Waits until routes, or the links and addresses that they depend on, may have changed. Safe
-    /// to cancel.
+    /// Waits until routes, or the links and addresses that they depend on, may have changed. Cancel
+    /// safe.
     pub async fn changed(&mut self) {
         let matters = |change| match change {
             // The kernel removes the IPv4 routes of a link or an address without a notification.
@@ -76,7 +76,7 @@ fn metric(instance: &str) -> u32 {
 }
 
 impl Network {
-    /// The ranges that this machine's links lead to without another machine between.
+    /// The machine's directly connected (on-link) subnets.
     ///
     /// # Errors
     /// [`NetError`].
@@ -127,7 +127,7 @@ impl Network {
         Ok(done)
     }
 
-    /// The routes in which the kernel differs from a plan: missing ones, and ones too many.
+    /// The routes in which the kernel differs from a plan: missing and surplus ones.
     ///
     /// # Errors
     /// [`NetError`].
@@ -179,8 +179,8 @@ impl Network {
         Some(read_link(&link).2.mtu)
     }
 
-    /// Has nothing leave in the clear for Pods of the cluster's ranges, until it is known who has
-    /// them: packets that are encrypted already go on.
+    /// Blocks unencrypted traffic to the cluster's Pod CIDRs until their nodes are known. Traffic
+    /// that is already encrypted continues.
     ///
     /// # Errors
     /// [`NetError`]; some may have been changed.
@@ -251,8 +251,8 @@ impl Network {
         Ok(found)
     }
 
-    /// Has the links with one of the node's addresses or a default route forward what comes in:
-    /// Linux goes by the link where a packet arrives, and those for Pods arrive there.
+    /// Enables forwarding on the links that have one of the node's addresses or a default route.
+    /// Linux checks the setting of the ingress link, and packets for Pods arrive on these.
     ///
     /// # Errors
     /// [`NetError`].

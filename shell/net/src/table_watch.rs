@@ -77,7 +77,7 @@ impl TableWatch {
     }
 
     /// Waits until the table is no longer as its owner wrote it. The owner then has to replace or
-    /// remove it, and to retry until that succeeds. Safe to cancel.
+    /// remove it, and to retry until that succeeds. Cancel safe.
     pub async fn drifted(&self) {
         while let Some(deadline) = self.0.poll() {
             self.0.subscription.wait(deadline).await;

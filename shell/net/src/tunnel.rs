@@ -100,7 +100,7 @@ impl Network {
         Ok(find(&self.host, name).await?.ok_or_else(|| lost(name))?.index)
     }
 
-    /// The largest packet that leaves by the link with one of these addresses.
+    /// The MTU of the link that has one of these addresses.
     ///
     /// # Errors
     /// [`NetError`].

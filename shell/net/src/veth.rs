@@ -27,7 +27,7 @@ const GATEWAY_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
 /// The name of a link in a Pod, or in a further node.
 pub(crate) const INSIDE: &str = "eth0";
 
-/// What went wrong, and while doing what.
+/// A failed network operation and its cause.
 #[derive(Debug)]
 pub struct NetError {
     what: String,
@@ -54,7 +54,7 @@ pub(crate) fn during<E: Into<Source>>(what: impl Into<String>) -> impl FnOnce(E)
     move |error| NetError { what, source: error.into() }
 }
 
-/// What a Pod's network is to be.
+/// The desired network attachment of a Pod.
 #[derive(Clone, Debug)]
 pub struct Attachment {
     /// Name of the host end, at most 15 bytes, unique on the machine.
@@ -116,7 +116,7 @@ impl Network {
     /// Opens netlink in the network namespace of the calling thread.
     ///
     /// # Errors
-    /// When there is no netlink.
+    /// Netlink is unavailable.
     pub fn open() -> Result<Self, NetError> {
         let (connection, host, _) = rtnetlink::new_connection().map_err(during("open netlink"))?;
         tokio::spawn(connection);
@@ -130,10 +130,10 @@ impl Network {
         Self { pod_mtu, ..self }
     }
 
-    /// Connects a Pod's network namespace, named by a path. Safe to repeat.
+    /// Connects a Pod's network namespace, named by a path. Idempotent.
     ///
     /// # Errors
-    /// [`NetError`]; what was made is removed again.
+    /// [`NetError`]; partial changes are rolled back.
     pub async fn attach(&self, netns: &Path, want: &Attachment) -> Result<(), NetError> {
         let result = self.connect(netns, want).await;
         if result.is_err() {
@@ -235,7 +235,7 @@ impl Network {
         self.keep_sysctls(link, &[Sysctl::RouteLocalnet])
     }
 
-    /// Removes a Pod's link, and its routes with it. Safe to repeat.
+    /// Removes a Pod's link, and its routes with it. Idempotent.
     ///
     /// # Errors
     /// [`NetError`].

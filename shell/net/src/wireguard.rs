@@ -176,7 +176,7 @@ pub(crate) fn link_name(instance: &str) -> String {
 }
 
 impl Network {
-    /// Makes the link that encrypts, if it is not there; its public key.
+    /// Creates the WireGuard link if it is missing, and returns its public key.
     ///
     /// # Errors
     /// [`NetError`], also where the kernel has no WireGuard.

@@ -45,29 +45,30 @@ pub struct NewPod {
     pub pod: Arc<Pod>,
     /// Its addresses; the API does not know them yet.
     pub addresses: Vec<IpAddr>,
-    /// Told when its rules are in force.
+    /// Signalled when its rules are in force.
     pub ready: oneshot::Sender<()>,
 }
 
-/// What the node's agent tells of Pods' sandboxes.
+/// A sandbox network event from the kubelet.
 #[derive(Debug)]
 pub enum SandboxEvent {
-    /// One has its network.
+    /// A sandbox's network is set up.
     Started(NewPod),
-    /// That of the Pod with this uid has none any more, whatever the API says of the Pod.
+    /// The sandbox of the Pod with this UID has lost its network, whatever the API says about the
+    /// Pod.
     Stopped(String),
 }
 
-/// What is told.
+/// The configuration of network policy enforcement.
 #[derive(Clone, Debug)]
 pub struct PoliciesConfig {
     /// The node.
     pub node_name: String,
-    /// What tells its table from others' on the machine.
+    /// Distinguishes its nftables table from others on the machine.
     pub instance: String,
 }
 
-/// Enforces the policies of a node's Pods until `drain` says so.
+/// Enforces the policies of a node's Pods until `drain` is signalled.
 ///
 /// # Errors
 /// Where netfilter cannot be used.

@@ -24,9 +24,9 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// The largest frame: a command has to fit.
 const LARGEST: u32 = 256 << 20;
 
-/// Who takes what other members send.
+/// The receiver of frames from other members.
 pub trait Inbox: Clone + Send + Sync + 'static {
-    /// Takes a frame; may have the sender wait while there are many.
+    /// Delivers a frame; may apply backpressure to the sender.
     fn deliver(&self, from: MemberId, frame: Bytes) -> impl Future<Output = ()> + Send;
 }
 
@@ -42,7 +42,7 @@ impl Inbox for WitnessInbox {
     }
 }
 
-/// Takes what other members send, until it is dropped. A secure listener wants certificates.
+/// Accepts connections from other members until dropped. A secure listener requires certificates.
 pub async fn serve(peers: Arc<Peers>, inbox: impl Inbox, listener: TcpListener, is_secure: bool) {
     let mut connections = JoinSet::new();
     loop {

@@ -37,77 +37,76 @@ pub type MemberId = u64;
 /// Where a member listens for the others.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Address {
-    /// A name or an address.
+    /// A host name or IP address.
     pub host: String,
-    /// TCP.
+    /// The TCP port.
     pub port: u16,
-    /// Whether it wants TLS.
+    /// Whether it uses TLS.
     pub is_secure: bool,
 }
 
-/// Key material, asked for with each connection: files may have changed.
+/// TLS configuration, fetched for each connection because the files may have changed.
 pub trait Tls: fmt::Debug + Send + Sync + 'static {
-    /// For a connection that comes; `None` refuses it.
+    /// For an incoming connection; `None` refuses it.
     fn server(&self) -> Option<Arc<ServerConfig>>;
     /// For a connection to another member.
     fn client(&self) -> Option<Arc<ClientConfig>>;
 }
 
-/// Who this is.
+/// The identity of the local member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LocalMember {
-    /// The group.
+    /// The cluster ID.
     pub cluster: u64,
-    /// The member.
+    /// The member ID.
     pub member: MemberId,
 }
 
-/// What every caller says of itself.
+/// The attributes that every caller sends in the handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Caller {
-    /// The versions of a group that it can take part in.
+    /// The cluster versions that it supports.
     pub versions: Versions,
-    /// Where the others reach it.
+    /// Its peer URLs.
     pub urls: Vec<String>,
 }
 
-/// Somebody who joins a group by itself, or tells it what has changed.
+/// A request to join a cluster, or to update a member's attributes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Newcomer {
-    /// Who it is; the group is 0 until it belongs to one.
+    /// Its identity; the cluster ID is 0 until it has joined.
     pub own: LocalMember,
-    /// Its versions, and where the others reach it.
+    /// Its supported versions and peer URLs.
     pub caller: Caller,
-    /// What it is for.
+    /// Its role.
     pub member: Member,
-    /// What people call it.
+    /// Its name.
     pub name: String,
-    /// Where it stands.
+    /// Its site.
     pub site: String,
 }
 
-/// A question whether somebody may join, and where the answer goes: the last revision from before
-/// the group went on elsewhere, or why not.
+/// A join request and the channel for its reply.
 pub type Joining = (Newcomer, oneshot::Sender<Result<Admitted, Refusal>>);
 
-/// What somebody is told who belongs to a group.
+/// The reply to an accepted join request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Admitted {
-    /// The last revision from before the group went on elsewhere, if it did.
+    /// The last revision before the latest promotion, if there was one.
     pub promoted_after: u64,
-    /// Where in the log it did, each time.
+    /// The log position of each promotion.
     pub epochs: Vec<EpochStart>,
-    /// Whether who answers hears of a leader. If not, the group may have gone on without it.
+    /// Whether the responder has a leader. If not, the cluster may have continued without it.
     pub is_led: bool,
 }
 
-/// Why somebody does not belong to a group.
+/// Why a join request was refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// Another site was promoted, and the group goes on without it. It may join again under an id
-    /// that nobody had before, and with nothing of what it had.
+    /// Another site was promoted, and the cluster continues without this member. It may rejoin
+    /// under a previously unused ID, without its old state.
     Superseded,
-    /// Something else.
+    /// Any other reason.
     Because(String),
 }
 
@@ -135,17 +134,17 @@ const GRACE: Duration = Duration::from_secs(10);
 const OUTSIDERS: usize = 16;
 const OUTSIDER_SILENCE: Duration = Duration::from_secs(10);
 
-/// Somebody who calls this member as one of its group, and is none. It may be part of a second
-/// cluster: the one that a restored backup or a new epoch was meant to replace.
+/// A caller that claims to be a member but is not. It may belong to a second cluster: the one that
+/// a restored backup or a new epoch was meant to replace.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Outsider {
-    /// Where it listens.
+    /// Its peer URLs.
     pub urls: Vec<String>,
     /// Whether it has another cluster id; if not, it was removed or is not known here.
     pub is_foreign: bool,
 }
 
-/// The way to the other members.
+/// The transport to the other members.
 #[derive(Debug)]
 pub struct Peers {
     own: LocalMember,
@@ -209,19 +208,20 @@ struct TakenIn {
 }
 
 impl Peers {
-    /// Knows nobody yet.
+    /// A transport without peers.
     pub fn new(own: LocalMember, caller: Caller, tls: Arc<dyn Tls>) -> Arc<Self> {
         let (known, joining, met) = (Mutex::default(), Mutex::default(), Notify::new());
         let versions = watch::Sender::new(BTreeMap::from([(own.member, caller.versions)]));
         Arc::new(Self { own, caller, tls, known, hints: Hints::default(), versions, joining, met })
     }
 
-    /// The versions of all members whose connections are there, this one among them.
+    /// The supported versions of all connected members, including this one.
     pub fn versions(&self) -> watch::Receiver<BTreeMap<MemberId, Versions>> {
         self.versions.subscribe()
     }
 
-    /// Says where the operator has members. These addresses are tried after the recorded ones.
+    /// Sets the member addresses configured by the operator. They are tried after the recorded
+    /// ones.
     pub fn configure(&self, members: BTreeMap<MemberId, Vec<Address>>) {
         self.hints.lock().configure(members);
     }
@@ -256,12 +256,12 @@ impl Peers {
         outsiders.insert(outsider, Instant::now());
     }
 
-    /// Says which version the group has agreed on: who does not know it is refused.
+    /// Sets the agreed cluster version; callers that do not support it are refused.
     pub fn agree(&self, version: Option<u32>) {
         self.lock().agreed = version;
     }
 
-    /// Those who want to join from now on; somebody has to decide about each.
+    /// Subscribes to join requests, each of which must be answered.
     pub fn joining(&self) -> mpsc::Receiver<Joining> {
         let (send, joining) = mpsc::channel(JOINING);
         *self.joining.lock().unwrap_or_else(PoisonError::into_inner) = Some(send);
@@ -276,18 +276,18 @@ impl Peers {
         answered.await.map_err(|_| nobody())?
     }
 
-    /// Waits until somebody has called who is not known here.
+    /// Waits until an unknown caller connects.
     pub async fn stranger(&self) {
         self.met.notified().await;
     }
 
-    /// The URLs of the last one that called and was not known; nothing if there was none.
+    /// The URLs of the last unknown caller; empty if there was none.
     pub fn last_stranger(&self) -> Vec<String> {
         self.lock().stranger.clone()
     }
 
-    /// Whether the group went on without this member, as somebody says who may belong to a newer
-    /// one; `name` and `site` are what is known of this member.
+    /// Asks `other`, which may belong to a newer epoch, whether the cluster has continued without
+    /// this member. `name` and `site` describe this member.
     pub async fn is_superseded_by(&self, other: &Address, name: String, site: String) -> bool {
         let (own, caller) = (self.own, self.caller.clone());
         // What it is for is known where it belongs to the group.
@@ -297,26 +297,26 @@ impl Peers {
         told.is_err_and(|error| is_superseded(&error))
     }
 
-    /// Says who leads, as far as this member hears. Without a leader it lets in whoever calls with
-    /// the group's certificates: its log may end before those joined that it needs to hear of.
+    /// Sets the current leader. Without one, any caller with the cluster's certificates is
+    /// accepted, because this member's log may end before the current members joined.
     pub fn follow(&self, leader: Option<MemberId>) {
         self.lock().leader = Some(Heard(leader));
     }
 
-    /// Says whether callers that are no members are let in even while there is a leader.
+    /// Sets whether non-members are accepted even while there is a leader.
     pub fn admit_strangers(&self, admits: bool) {
         self.lock().admits_strangers = admits;
     }
 
-    /// Where callers are who are no members as far as this one knows, and may lead.
+    /// The URLs of callers that are not known as members, and may be the leader.
     pub fn guests(&self) -> Vec<Vec<String>> {
         let known = self.lock();
         let links = known.guests.iter().filter_map(|id| known.links.get(id));
         links.map(|link| link.addresses().iter().map(Address::to_string).collect()).collect()
     }
 
-    /// Says who the others are, and where, and who of all members has taken part in the group.
-    /// Connections to those who stay where they are go on. To be called where tasks can be spawned.
+    /// Sets the other members' addresses, and which members have participated in the cluster.
+    /// Connections to unchanged addresses are kept. Must be called within a Tokio runtime.
     pub fn set(
         self: &Arc<Self>,
         members: BTreeMap<MemberId, Vec<Address>>,
@@ -443,14 +443,14 @@ impl Network for Peers {
     }
 }
 
-/// The id of a member that began its group, from the group's token and the member's URLs.
+/// The ID of an initial member, derived from the cluster token and the member's URLs.
 pub fn member_id(token: &str, urls: &[String]) -> MemberId {
     let mut urls: Vec<&str> = urls.iter().map(String::as_str).collect();
     urls.sort_unstable();
     first_number(&[&[token], &urls[..]].concat().join("\n"))
 }
 
-/// The id of a group, from those of its first members.
+/// The cluster ID, derived from the IDs of the initial members.
 pub fn cluster_id<'a>(members: impl IntoIterator<Item = &'a MemberId>) -> u64 {
     let members: BTreeSet<&MemberId> = members.into_iter().collect();
     let members: Vec<String> = members.into_iter().map(MemberId::to_string).collect();
@@ -463,7 +463,7 @@ fn first_number(text: &str) -> u64 {
     u64::from_le_bytes(*sum.first_chunk().expect("32 bytes"))
 }
 
-/// Why a text is no [`Address`].
+/// The text is not a valid [`Address`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BadAddress;
 

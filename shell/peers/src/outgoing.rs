@@ -162,23 +162,23 @@ async fn dial(address: &Address, tls: &dyn Tls) -> io::Result<Box<dyn Stream>> {
     Ok(Box::new(TlsConnector::from(config).connect(name, stream).await?))
 }
 
-/// Who a member is, as another one says.
+/// A member's identity, as reported by another member.
 #[derive(Clone, Debug)]
 pub struct Introduction {
-    /// Who it is.
+    /// Its cluster and member IDs.
     pub own: LocalMember,
-    /// It has taken part in the group before.
+    /// Whether it has participated in the cluster before.
     pub has_begun: bool,
     /// The others, with their URLs.
     pub others: BTreeMap<MemberId, Vec<String>>,
-    /// For who joins the group.
+    /// The reply to a join request.
     pub admitted: Admitted,
 }
 
-/// Asks a member who the one is that has the caller's URLs: for one that starts for the first time.
+/// Asks a member for the identity that belongs to the caller's URLs; used on first start.
 ///
 /// # Errors
-/// When it does not answer, or knows nobody there.
+/// The member does not respond, or knows no member with these URLs.
 pub async fn introduce(
     address: &Address,
     caller: &Caller,
@@ -192,7 +192,7 @@ pub async fn introduce(
     Ok(introduction(address, told))
 }
 
-/// Asks a member to have somebody belong to the group, who then hears who the others are.
+/// Asks a member to add the newcomer to the cluster; the reply lists the other members.
 ///
 /// # Errors
 /// When it does not answer, or refuses; see [`is_superseded`].
@@ -208,13 +208,14 @@ pub async fn join(
     Ok(Introduction { admitted, ..introduction(address, told) })
 }
 
-/// Whether [`join`] failed because the group went on without who asked ([`Refusal::Superseded`]).
+/// Whether [`join`] failed because the cluster has continued without the caller
+/// ([`Refusal::Superseded`]).
 pub fn is_superseded(error: &io::Error) -> bool {
     let refusal = error.get_ref().and_then(|error| error.downcast_ref());
     refusal.is_some_and(|refusal| matches!(refusal, Refusal::Superseded))
 }
 
-/// Whether somebody takes connections there.
+/// Whether the address accepts connections.
 pub async fn is_there(address: &Address) -> bool {
     let connected = timeout(CONNECTING, TcpStream::connect((&address.host[..], address.port)));
     connected.await.is_ok_and(|connected| connected.is_ok())

@@ -30,7 +30,7 @@ const NODES: &str = "kubernetes-kubelet-serving";
 /// And where it vouches for headers that say who asks.
 pub(crate) const FRONT_PROXY: &str = "front-proxy-ca";
 
-/// What went wrong with keys and certificates.
+/// A key or certificate error.
 #[derive(Debug)]
 pub enum PkiError {
     /// A file could not be read or written.
@@ -65,7 +65,7 @@ pub enum Usage {
     Client,
 }
 
-/// Who a certificate is for.
+/// The subject and alternative names of a certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
     /// Common name: the user.
@@ -87,12 +87,12 @@ pub struct Signed {
     pub key: String,
 }
 
-/// The CA: its certificate, and the key to sign with.
+/// The CA: its certificate and signing key.
 ///
-/// What nodes serve with is signed by the same key under another name, [`NODES`]: Pods and people
-/// trust the CA by name and key, so no node can pass for an API server to them, however it is
-/// called. Only API servers and other nodes trust the other name, and only for nodes. A third name,
-/// [`FRONT_PROXY`], vouches to aggregated API servers for who asks.
+/// Kubelet serving certificates are signed by the same key under another issuer name, [`NODES`].
+/// Pods and users trust the CA by name and key, so no node can impersonate an API server to them,
+/// whatever its name. Only API servers and other nodes trust that issuer, and only for nodes. A
+/// third name, [`FRONT_PROXY`], authenticates the front proxy to aggregated API servers.
 pub struct Authority {
     certificate: String,
     issuer: Issuer<'static, KeyPair>,
@@ -124,21 +124,21 @@ impl Authority {
         &self.certificate
     }
 
-    /// Whom an API server trusts to vouch for nodes, PEM. The CA itself is among them: nodes that
-    /// joined long ago have its certificates.
+    /// The CA bundle with which an API server verifies kubelets, PEM. It includes the CA itself,
+    /// which signed the certificates of nodes that joined long ago.
     pub fn for_nodes(&self) -> String {
         format!("{}{}", self.nodes.0, self.certificate)
     }
 
-    /// Who vouches for headers that say who asks, PEM.
+    /// The front proxy (request header) CA, PEM.
     pub fn front_proxy(&self) -> &str {
         &self.front_proxy.0
     }
 
-    /// The certificate with which an API server passes requests on to aggregated ones.
+    /// Issues the front proxy client certificate, used for requests to aggregated API servers.
     ///
     /// # Errors
-    /// When there is no randomness.
+    /// The random number generator failed.
     pub fn issue_front_proxy(&self) -> Result<Signed, PkiError> {
         let identity = Identity { name: "front-proxy-client".to_owned(), ..Identity::default() };
         self.issue_by(&self.front_proxy.1, &identity, Usage::Client)
@@ -157,7 +157,7 @@ impl Authority {
     /// A new key and a certificate for it.
     ///
     /// # Errors
-    /// When a name cannot stand in a certificate.
+    /// When a name is not valid in a certificate.
     pub fn issue(&self, identity: &Identity, usage: Usage) -> Result<Signed, PkiError> {
         self.issue_by(&self.issuer, identity, usage)
     }
@@ -174,8 +174,8 @@ impl Authority {
         Ok(Signed { certificate, key: key.serialize_pem() })
     }
 
-    /// The certificate of `dir/NAME.crt` with its key, made anew when it is missing, damaged, not
-    /// valid yet, near its end, or for somebody else.
+    /// Loads `dir/NAME.crt` and its key, reissuing them if they are missing, damaged, not yet
+    /// valid, about to expire, or for another identity.
     ///
     /// # Errors
     /// As [`Authority::issue`], and those of the file system.
@@ -204,7 +204,7 @@ impl Authority {
     /// [`Usage::Server`] is for the servers of nodes.
     ///
     /// # Errors
-    /// When the request does not parse or asks for what we do not sign.
+    /// The request is malformed, or asks for something that this CA does not sign.
     pub fn sign_request(
         &self,
         request: &str,
@@ -230,7 +230,7 @@ pub(crate) fn named_for_nodes() -> Result<String, PkiError> {
 /// A new key and a request to sign a certificate for it, both PEM: (key, request).
 ///
 /// # Errors
-/// When a name cannot stand in a certificate.
+/// When a name is not valid in a certificate.
 pub fn new_request(identity: &Identity) -> Result<(String, String), PkiError> {
     let key = new_key()?;
     let request = request_for_key(identity, &key)?;
@@ -240,7 +240,7 @@ pub fn new_request(identity: &Identity) -> Result<(String, String), PkiError> {
 /// A new private key, PEM.
 ///
 /// # Errors
-/// When there is no randomness.
+/// The random number generator failed.
 pub fn new_key() -> Result<String, PkiError> {
     Ok(KeyPair::generate()?.serialize_pem())
 }
@@ -256,7 +256,7 @@ pub fn public_key(key: &str) -> Result<Vec<u8>, PkiError> {
 /// A certificate request for an existing key, both PEM.
 ///
 /// # Errors
-/// When the text holds no key, or a name cannot stand in a certificate.
+/// When the text holds no key, or a name is not valid in a certificate.
 pub fn request_for_key(identity: &Identity, key: &str) -> Result<String, PkiError> {
     Ok(named_params(identity)?.serialize_request(&KeyPair::from_pem(key)?)?.pem()?)
 }

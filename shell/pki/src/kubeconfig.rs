@@ -11,7 +11,7 @@ use crate::authority::{PkiError, Signed};
 /// The part of a kubeconfig that we write and read: one cluster, one user, one context.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Kubeconfig {
-    /// `https://host:port`; for components of knarr several, with commas between them.
+    /// `https://host:port`; knarr's components accept a comma-separated list.
     pub server: String,
     /// The cluster's CA, PEM.
     pub ca: String,
@@ -24,8 +24,8 @@ pub struct Kubeconfig {
 }
 
 impl Kubeconfig {
-    /// As the YAML (of the JSON kind) that every client reads. Cluster, user and context are called
-    /// by `name`, so that it can be merged with others.
+    /// Renders it as JSON, which every client reads as YAML. Cluster, user and context are all
+    /// called `name`, so that it can be merged with other kubeconfigs.
     pub fn render(&self, name: &str) -> String {
         let encoded = |text: &str| Value::String(STANDARD.encode(text));
         let mut credentials = json!({});

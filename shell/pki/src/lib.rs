@@ -28,27 +28,27 @@ use std::path::Path;
 
 use serde::de::DeserializeOwned;
 
-/// Reads YAML that may hold keys: what is wrong with it is told without the lines around it.
+/// Parses YAML that may contain secrets: errors do not quote the surrounding lines.
 ///
 /// # Errors
-/// Where it is not what is wanted, and why.
+/// The position and cause of the parse error.
 pub fn yaml<T: DeserializeOwned>(text: &str) -> Result<T, String> {
     let options = serde_saphyr::options! { with_snippet: false };
     serde_saphyr::from_str_with_options(text, options).map_err(|error| error.to_string())
 }
 
-/// Writes a file that only its owner may read, whole or not at all.
+/// Atomically writes a file that only its owner may read.
 ///
 /// # Errors
-/// Those of the file system, with the path.
+/// File system errors, with the path.
 pub fn write_private(path: &Path, text: &[u8]) -> Result<(), PkiError> {
     write_with_mode(path, text, 0o600)
 }
 
-/// Writes a file that everybody may read, whole or not at all.
+/// Atomically writes a world-readable file.
 ///
 /// # Errors
-/// Those of the file system, with the path.
+/// File system errors, with the path.
 pub fn write_public(path: &Path, text: &[u8]) -> Result<(), PkiError> {
     write_with_mode(path, text, 0o644)
 }
@@ -56,7 +56,7 @@ pub fn write_public(path: &Path, text: &[u8]) -> Result<(), PkiError> {
 /// Removes a file, and the temporary files of writers that were killed. No writer may be running.
 ///
 /// # Errors
-/// Those of the file system, with the path. A missing file is not an error.
+/// File system errors, with the path. A missing file is not an error.
 pub fn remove_file(path: &Path) -> Result<(), PkiError> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     for entry in std::fs::read_dir(parent(path)).into_iter().flatten().flatten() {

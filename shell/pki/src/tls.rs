@@ -46,14 +46,14 @@ fn resolver(signed: &Signed) -> Result<Arc<SingleCertAndKey>, PkiError> {
     Ok(Arc::new(certified_key(chain, key)?.into()))
 }
 
-/// Whose connections a server takes; authorities are PEM.
+/// A server's client authentication policy; CAs are PEM.
 #[derive(Clone, Copy, Debug)]
 pub enum Clients<'a> {
-    /// Everybody's; certificates are not asked for.
+    /// No client certificate is requested.
     Anyone,
-    /// Everybody's; a certificate, where one is shown, must be of this authority.
+    /// A client certificate is optional, and must be from this CA if presented.
     MayShow(&'a str),
-    /// Only those with a certificate of this authority.
+    /// A client certificate from this CA is required.
     MustShow(&'a str),
 }
 
@@ -85,17 +85,17 @@ pub fn server_config(signed: &Signed, clients: Clients<'_>) -> Result<Arc<Server
 /// Which servers a client trusts; certificates are PEM.
 #[derive(Clone, Copy, Debug)]
 pub enum Trust<'a> {
-    /// Those that these certificates have signed, and these themselves.
+    /// These certificates, and those that they have signed.
     Authority(&'a str),
-    /// The servers of nodes, by the certificate of the CA.
+    /// Kubelet servers, given the CA's certificate.
     Nodes(&'a str),
     /// The same as [`Trust::Authority`], for a `caBundle`.
     Bundle(&'a str),
-    /// Those that the system trusts.
+    /// The system's root CAs.
     System,
     /// Those of [`Trust::System`] and of [`Trust::Authority`].
     SystemAnd(&'a str),
-    /// All: encrypted, not authenticated.
+    /// Any server: encrypted, but not authenticated.
     Anyone,
 }
 

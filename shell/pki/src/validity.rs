@@ -14,7 +14,7 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// That of the first certificate of a PEM text; `None` if there is none.
+    /// The validity of the first certificate in a PEM text; `None` if there is none.
     pub fn of(certificate: &str) -> Option<Self> {
         let (_, pem) = x509_parser::pem::parse_x509_pem(certificate.as_bytes()).ok()?;
         let parsed = pem.parse_x509().ok()?;
@@ -29,7 +29,7 @@ pub(crate) fn now() -> i64 {
     since.as_secs().cast_signed()
 }
 
-/// When a certificate (PEM) ends, in seconds since 1970; `None` when it is none.
+/// When a certificate (PEM) expires, in seconds since 1970; `None` if it cannot be parsed.
 pub fn ends_at(certificate: &str) -> Option<i64> {
     Validity::of(certificate).map(|validity| validity.not_after)
 }

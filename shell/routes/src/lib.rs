@@ -28,26 +28,26 @@ const RETRY: Duration = Duration::from_secs(1);
 /// After a start, BGP sessions have so long to come back before their routers are given up.
 const SESSIONS_BACK: Duration = Duration::from_secs(5);
 
-/// How packets for other nodes' Pods are protected on their way.
+/// The encryption of Pod traffic between nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Encryption {
-    /// Not at all.
+    /// No encryption.
     #[default]
     None,
-    /// By WireGuard; nodes without it are not reached.
+    /// WireGuard; nodes without it are unreachable.
     WireGuard,
 }
 
-/// What a node's routes are told.
+/// The configuration of a node's Pod routes.
 #[derive(Clone, Debug)]
 pub struct RoutesConfig {
-    /// The node it is on.
+    /// The name of this node.
     pub node_name: String,
-    /// What tells its routes from others' on the machine.
+    /// Distinguishes its routes from others on the machine.
     pub instance: String,
-    /// Whether others may read what Pods send to those of other nodes.
+    /// The encryption of Pod traffic between nodes.
     pub encryption: Encryption,
-    /// Where Pods of the cluster have their addresses from.
+    /// The cluster's Pod CIDRs.
     pub cluster_cidrs: Vec<Cidr>,
     /// The routers that have this node's Pod CIDRs by BGP, by name.
     pub pod_routers: watch::Receiver<BTreeMap<String, IpAddr>>,
@@ -96,7 +96,7 @@ async fn drained(drain: &mut watch::Receiver<bool>) {
     drain.wait_for(|drain| *drain).await.ok();
 }
 
-/// Has a node that encrypts send nothing in the clear, from before it has Pods.
+/// Blocks unencrypted Pod traffic on a node with encryption, before it has Pods.
 ///
 /// # Errors
 /// [`NetError`].
@@ -109,10 +109,10 @@ pub async fn prepare(config: &RoutesConfig) -> Result<(), NetError> {
     }
 }
 
-/// Keeps a node's routes until `drain` says so. Call [`prepare`] first.
+/// Maintains a node's routes until `drain` is signalled. Call [`prepare`] first.
 ///
 /// # Errors
-/// [`NetError`], at the start only.
+/// [`NetError`], only at startup.
 pub async fn run(
     config: RoutesConfig,
     client: Client,

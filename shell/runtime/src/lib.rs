@@ -33,23 +33,23 @@ use crate::streaming::StreamingServer;
 /// How often leftovers are looked for.
 const TIDY_EVERY: Duration = Duration::from_secs(300);
 
-/// What a runtime works with.
+/// The embedded runtime's configuration.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Own state: sandboxes, images, addresses.
+    /// The state directory: sandboxes, images, addresses.
     pub state_dir: PathBuf,
-    /// Tells this instance's links from others' on the machine; lower-case letters and digits, at
-    /// most 4.
+    /// Distinguishes this instance's links from others on the machine; at most 4 lower-case letters
+    /// and digits.
     pub instance: String,
     /// Executable and leading arguments of a pod shim.
     pub shim: Vec<String>,
-    /// Which node of this machine it works for (0 … 99).
+    /// The node's index on this machine (0 … 99).
     pub index: u16,
     /// Whether containers get SELinux contexts.
     pub selinux: bool,
-    /// How registries are spoken to: folders with a `hosts.toml`, as containerd has them.
+    /// Registry configuration: directories with a `hosts.toml`, as in containerd.
     pub certs_dir: PathBuf,
-    /// Where vendors describe their devices (CDI); what later folders say counts more.
+    /// Directories of CDI specifications; later ones take precedence.
     pub cdi_dirs: Vec<PathBuf>,
     /// Networks other than the built-in one.
     pub cni: knarr_cni::Config,
@@ -57,7 +57,7 @@ pub struct Config {
     pub pod_mtu: Option<u32>,
 }
 
-/// Why a runtime cannot work here.
+/// Why the runtime cannot start.
 #[derive(Debug)]
 pub struct OpenError(Box<dyn std::error::Error + Send + Sync>);
 
@@ -69,7 +69,7 @@ impl fmt::Display for OpenError {
 
 impl std::error::Error for OpenError {}
 
-/// The runtime. What it does in the background ends with it.
+/// The embedded runtime. Its background tasks stop when it is dropped.
 pub struct Runtime {
     inner: Arc<Inner>,
     _tasks: JoinSet<()>,
@@ -91,8 +91,8 @@ struct Inner {
 }
 
 impl Runtime {
-    /// Opens the state folder and takes over what runs. `peers` are asked for layers of images.
-    /// The built-in network forwards no `reserved` port, not even to a sandbox that is adopted.
+    /// Opens the state directory and adopts running sandboxes. Image layers are requested from
+    /// `peers`. The built-in network forwards no `reserved` port, not even to an adopted sandbox.
     ///
     /// # Errors
     /// The state cannot be read, or this machine lacks what containers need.

@@ -37,7 +37,7 @@ pub struct Hierarchies {
 }
 
 impl Hierarchies {
-    /// Looks at this process's mounts.
+    /// Detects the hierarchies from this process's mounts.
     ///
     /// # Errors
     /// The mount table cannot be read.
@@ -68,7 +68,7 @@ impl Hierarchies {
         found
     }
 
-    /// Whether only version 2 is there.
+    /// Whether only cgroup v2 is mounted.
     #[must_use]
     pub fn is_unified(&self) -> bool {
         self.v1.is_empty()
@@ -114,10 +114,10 @@ impl Hierarchies {
         self.v1.iter().map(|(names, point)| (Some(names.join(",")), under(point, path))).collect()
     }
 
-    /// Makes a group (and its parents) and puts limits on it.
+    /// Creates a group (and its parents) and puts limits on it.
     ///
     /// # Errors
-    /// The kernel refuses a folder or a limit.
+    /// The kernel refuses a directory or a limit.
     pub fn create(
         &self,
         path: &str,
@@ -221,8 +221,7 @@ impl Hierarchies {
         limit.filter(|limit| *limit < i64::MAX / 2)
     }
 
-    /// What the processes of a group use. Files that are kept in memory and were not used for long
-    /// do not count, as upstream has it.
+    /// The CPU and memory usage of a cgroup. Inactive file cache is excluded, as upstream does.
     ///
     /// # Errors
     /// There is no such group.
@@ -254,7 +253,7 @@ impl Hierarchies {
         Ok((CpuUsage { usage_core_nano_seconds }, memory))
     }
 
-    /// All that is known of what a group uses; nothing of one that is not there.
+    /// All available statistics of a cgroup; empty if it does not exist.
     #[must_use]
     pub fn stats(&self, path: &str) -> CgroupStats {
         let read = |dir: PathBuf, file: &str| fs::read_to_string(dir.join(file)).ok();
@@ -278,7 +277,7 @@ impl Hierarchies {
     /// Processes of a group and those below it, in any hierarchy.
     ///
     /// # Errors
-    /// A folder cannot be read.
+    /// A directory cannot be read.
     pub fn processes(&self, path: &str) -> Vec<i32> {
         let mut pids: Vec<i32> = self.dirs(path).flat_map(|dir| processes_below(&dir)).collect();
         pids.sort_unstable();
@@ -320,7 +319,7 @@ impl Hierarchies {
     pub fn remove(&self, path: &str) -> io::Result<()> {
         self.dirs(path).try_for_each(|dir| remove_tree(&dir))
     }
-    /// Removes a group that holds nothing; any other stays.
+    /// Removes a cgroup if it is empty.
     pub fn remove_if_empty(&self, path: &str) {
         for dir in self.dirs(path) {
             let _ = fs::remove_dir(dir);

@@ -11,9 +11,9 @@ use crate::cgroup::Hierarchies;
 use crate::protocol;
 use crate::state::{self, Groups, SandboxDir, SandboxGroups};
 
-/// Kills and removes all sandboxes of a state folder, and the folder.
+/// Kills and removes all sandboxes of a state directory, and the directory.
 ///
-/// For use when no runtime has the folder open.
+/// For use when no runtime has the directory open.
 ///
 /// # Errors
 /// Something does not end or cannot be removed.

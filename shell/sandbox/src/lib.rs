@@ -40,7 +40,7 @@ pub use session::{Session, StreamOptions};
 pub use shim::shim_main;
 pub use state::{check_records, layers_in_use};
 
-/// What went wrong, for the caller.
+/// A sandbox runtime error.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Error {
@@ -52,7 +52,7 @@ pub enum Error {
     Start(String),
     /// An exec ran longer than allowed.
     Timeout,
-    /// The kernel refused something.
+    /// A system call failed.
     Io(String, std::io::Error),
 }
 

@@ -47,20 +47,20 @@ const MAX_PROFILE: u64 = 1 << 20;
 /// Where a runtime keeps its state and how it starts shims.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// State folder; everything below it belongs to this runtime.
+    /// State directory; everything below it belongs to this runtime.
     pub state_dir: PathBuf,
     /// Executable and leading arguments of a shim, normally `/proc/self/exe pod-shim`. They are
     /// followed by the arguments of [`crate::shim_main`]. The executable is held from the start on:
     /// another may take its place on the disk while this process runs.
     pub shim: Vec<String>,
-    /// Which node of the machine this is (0 … 99): those that share one have different user ids
-    /// for their Pods.
+    /// The node's index on this machine (0 … 99). Nodes that share a machine use different user ID
+    /// ranges for their Pods.
     pub node: u16,
     /// Whether containers get SELinux contexts.
     pub selinux: bool,
 }
 
-/// What happened without being asked for.
+/// An asynchronous runtime event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// A container's first process ended; the status says how.
@@ -69,19 +69,19 @@ pub enum Event {
     SandboxNotReady(String),
 }
 
-/// What `create_container` needs.
+/// The arguments of `create_container`.
 pub struct CreateContainer<'a> {
-    /// Sandbox it goes into.
+    /// The sandbox to create it in.
     pub sandbox_id: &'a str,
-    /// What is asked for.
+    /// The requested configuration.
     pub config: &'a cri::ContainerConfig,
     /// Configuration of the image.
     pub image: &'a ImageConfig,
     /// Read-only layers of the image.
     pub rootfs: Rootfs,
-    /// Those of the images that it mounts, by id.
+    /// The layers of its image volumes, by image ID.
     pub image_volumes: BTreeMap<String, Rootfs>,
-    /// What its devices change of it.
+    /// The CDI edits of its devices.
     pub edits: ContainerEdits,
 }
 
@@ -182,10 +182,11 @@ pub(crate) fn unexpected(reply: &Reply) -> Error {
 }
 
 impl Runtime {
-    /// Opens the state folder, adopts what runs, and reports what ended meanwhile as events.
+    /// Opens the state directory, adopts running sandboxes, and reports exits since the last run as
+    /// events.
     ///
     /// # Errors
-    /// The state folder or the control groups cannot be read.
+    /// The state directory or the cgroups cannot be read.
     pub fn open(config: Config) -> Result<(Runtime, Events), Error> {
         // Containers that see a process of the shim see its executable, too (`/proc/PID/exe`).
         let sealed = |(program, args): (&String, &[String])| {
@@ -224,7 +225,7 @@ impl Runtime {
         Ok((Runtime { inner, shim, _watcher: watcher }, receiver))
     }
 
-    /// Makes a sandbox and its shim; its id.
+    /// Creates a sandbox and its shim, and returns its ID.
     ///
     /// # Errors
     /// The shim could not start; nothing is left of it.
@@ -305,7 +306,7 @@ impl Runtime {
     /// Kills the sandbox's containers and ends its shim. Stopping twice is fine.
     ///
     /// # Errors
-    /// Processes do not end.
+    /// Its processes do not exit.
     pub fn stop_pod_sandbox(&self, id: &str) -> Result<(), Error> {
         if self.inner.lock().unreadable.contains_key(id) {
             return self.inner.take_down(id);
@@ -330,7 +331,7 @@ impl Runtime {
     /// Stops a sandbox and removes it with its containers. Removing twice is fine.
     ///
     /// # Errors
-    /// Processes do not end, or a folder cannot be removed.
+    /// Its processes do not exit, or a directory cannot be removed.
     pub fn remove_pod_sandbox(&self, id: &str) -> Result<(), Error> {
         self.stop_pod_sandbox(id)?;
         let dir = self.inner.sandbox_dir(id);
@@ -347,7 +348,7 @@ impl Runtime {
     /// The status of a sandbox, without its addresses, which networking knows.
     ///
     /// # Errors
-    /// There is none of this id.
+    /// The ID is unknown.
     pub fn pod_sandbox_status(&self, id: &str) -> Result<cri::PodSandboxStatus, Error> {
         let state = self.inner.lock();
         let missing = || state.unreadable.get(id).map_or(not_found("sandbox", id), |s| s.error(id));
@@ -362,11 +363,10 @@ impl Runtime {
         state.sandboxes.iter().map(|(id, sandbox)| sandbox.listed(id)).chain(unreadable).collect()
     }
 
-    /// What a sandbox was asked for with, and the path that names its network namespace; none for
-    /// the node's.
+    /// A sandbox's configuration and the path of its network namespace; `None` for the host's.
     ///
     /// # Errors
-    /// There is none of this id.
+    /// The ID is unknown.
     pub fn config_and_netns(
         &self,
         id: &str,
@@ -379,7 +379,7 @@ impl Runtime {
         Ok((sandbox.record.config.clone(), sandbox.netns.clone()))
     }
 
-    /// Decides everything about a container and writes it down; its id. Nothing runs yet.
+    /// Resolves and stores a container's full specification, and returns its ID. Nothing runs yet.
     ///
     /// # Errors
     /// The request contradicts itself.
@@ -455,8 +455,8 @@ impl Runtime {
         }
     }
 
-    /// Ends a container: its stop signal, and SIGKILL after `timeout`. Returns when it has ended,
-    /// with its whole sandbox if the shim does not answer.
+    /// Sends a container its stop signal, and SIGKILL after `timeout`. Returns when it has exited;
+    /// if the shim is unresponsive, the whole sandbox is killed.
     ///
     /// # Errors
     /// The shim is gone.
@@ -475,7 +475,8 @@ impl Runtime {
         Ok(())
     }
 
-    /// Begins to end a container as [`Runtime::stop_container`] does; its end is an event.
+    /// Starts stopping a container as [`Runtime::stop_container`] does; its exit is reported as an
+    /// event.
     ///
     /// # Errors
     /// The shim does not answer.
@@ -503,7 +504,7 @@ impl Runtime {
     /// Stops a container and removes all of it. Removing twice is fine.
     ///
     /// # Errors
-    /// It does not end, or its folder cannot be removed.
+    /// It does not end, or its directory cannot be removed.
     pub fn remove_container(&self, id: &str) -> Result<(), Error> {
         let Ok(dir) = self.inner.container_dir(id) else { return Ok(()) };
         self.stop_container(id, Duration::ZERO)?;
@@ -515,7 +516,7 @@ impl Runtime {
     /// The status of a container.
     ///
     /// # Errors
-    /// There is none of this id.
+    /// The ID is unknown.
     pub fn container_status(&self, id: &str) -> Result<cri::ContainerStatus, Error> {
         self.inner.container(id).map(|(_, status)| status)
     }
@@ -529,29 +530,29 @@ impl Runtime {
     /// The sandbox that a container lives in.
     ///
     /// # Errors
-    /// There is none of this id.
+    /// The ID is unknown.
     pub fn pod_sandbox_id(&self, id: &str) -> Result<String, Error> {
         self.inner.container(id).map(|(sandbox, _)| sandbox)
     }
 
-    /// The first process of a container while it runs, else 0.
+    /// The PID of a container's first process while it runs, else 0.
     ///
     /// # Errors
-    /// There is none of this id.
+    /// The ID is unknown.
     pub fn pid(&self, id: &str) -> Result<i32, Error> {
         let state = self.inner.lock();
         state.containers.get(id).map(|own| own.pid).ok_or_else(|| not_found("container", id))
     }
 
-    /// Where a container's changes to its image lie on the node.
+    /// The host path of a container's writable layer.
     ///
     /// # Errors
-    /// There is none of this id.
+    /// The ID is unknown.
     pub fn writable_layer(&self, id: &str) -> Result<PathBuf, Error> {
         self.inner.container_dir(id).map(|dir| dir.0.join("upper"))
     }
 
-    /// Layers that containers stand on, for the image store's `remove`.
+    /// The layers used by containers, for the image store's `remove`.
     ///
     /// # Errors
     /// The records of a sandbox cannot be read, so any layer may be in use.
@@ -563,7 +564,7 @@ impl Runtime {
         Ok(state.containers.values().flat_map(|c| state::layers_of(&c.record.spec)).collect())
     }
 
-    /// Changes the limits of a container; unset ones stay.
+    /// Updates a container's limits; unset limits are unchanged.
     ///
     /// # Errors
     /// The kernel refuses a limit.
@@ -591,10 +592,10 @@ impl Runtime {
         self.inner.bound_memory(&sandbox)
     }
 
-    /// Opens a container's log by its path again, after a rotation.
+    /// Reopens a container's log file after a rotation.
     ///
     /// # Errors
-    /// It does not run, or the file cannot be opened.
+    /// It is not running, or the file cannot be opened.
     pub fn reopen_container_log(&self, id: &str) -> Result<(), Error> {
         let sandbox = self.pod_sandbox_id(id)?;
         match self.inner.ask(&sandbox, &Request::ReopenLog { id: id.to_string() })? {

@@ -34,7 +34,7 @@ pub struct StreamOptions {
     pub tty: bool,
 }
 
-/// The near ends, none of which blocks.
+/// The local ends of a session's streams, all non-blocking.
 #[derive(Debug, Default)]
 pub struct Session {
     /// Where to write its standard input.
@@ -50,7 +50,7 @@ pub struct Session {
 }
 
 impl Session {
-    /// The connection on which a command's end is told, to wait for and [`Session::hear_exit`].
+    /// The connection that reports the command's exit; poll it, then call [`Session::hear_exit`].
     ///
     /// # Panics
     /// On a session that no runtime has opened.
@@ -59,10 +59,10 @@ impl Session {
         self.links.first().expect("a session has a connection to its shim").as_fd()
     }
 
-    /// How the command ended; `None` while it runs. Does not block.
+    /// The command's exit code; `None` while it runs. Does not block.
     ///
     /// # Errors
-    /// [`Error::Timeout`] when it was killed in time; the shim is gone.
+    /// [`Error::Timeout`] if it was killed at its timeout; the shim is gone.
     pub fn hear_exit(control: BorrowedFd<'_>) -> Result<Option<i32>, Error> {
         match protocol::receive(control) {
             Ok(Some((Reply::ExecExited { code, timed_out: false }, _))) => Ok(Some(code)),
@@ -144,7 +144,7 @@ impl Runtime {
     /// Attaches to a container that runs. Its outputs end when it has ended.
     ///
     /// # Errors
-    /// It does not run.
+    /// It is not running.
     pub fn attach(&self, id: &str, streams: StreamOptions) -> Result<Session, Error> {
         let failed = |error: io::Error| Error::Io("attach".into(), error);
         let (dir, config) = self.folder_and_config(id)?;
@@ -172,7 +172,7 @@ impl Runtime {
         Ok(session)
     }
 
-    /// Ends an attachment's part in the container's standard input.
+    /// Closes an attachment's connection to the container's standard input.
     pub fn close_input(session: &mut Session) {
         session.input = None;
         session.links.truncate(1);
@@ -181,7 +181,7 @@ impl Runtime {
     /// Connects to a port on a sandbox's own loopback, IPv4 before IPv6.
     ///
     /// # Errors
-    /// Nobody listens there; the text says what was tried.
+    /// Nothing is listening; the message says what was tried.
     pub fn connect(&self, sandbox: &str, port: u16) -> Result<TcpStream, Error> {
         let (_, netns) = self.config_and_netns(sandbox)?;
         let four = SocketAddr::from((Ipv4Addr::LOCALHOST, port));

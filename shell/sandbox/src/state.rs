@@ -144,7 +144,7 @@ pub fn check_records(state_dir: &Path) -> io::Result<()> {
     layers_in_use(state_dir).map(drop)
 }
 
-/// Image layers of the containers in a state folder, whether or not a runtime has it open.
+/// Image layers of the containers in a state directory, whether or not a runtime has it open.
 ///
 /// # Errors
 /// A container's record cannot be read.

@@ -549,8 +549,8 @@ impl Reader {
     }
 }
 
-/// History to be written down. It reads the keyspace in short steps, so that any thread may
-/// [`ArchiveJob::run`] it while the store goes on.
+/// A job that archives history. It reads the keyspace in short steps, so any thread may
+/// [`ArchiveJob::run`] it while the store keeps serving.
 #[derive(Debug)]
 pub struct ArchiveJob {
     pub(crate) archive: Arc<Archive>,
@@ -561,10 +561,10 @@ pub struct ArchiveJob {
 }
 
 impl ArchiveJob {
-    /// Writes a part of what memory is to forget, and makes it durable.
+    /// Writes and syncs part of the history that is due for eviction.
     ///
     /// # Errors
-    /// The disk's; what was not written stays in memory.
+    /// A disk error; unwritten history stays in memory.
     pub fn run(self) -> io::Result<()> {
         let mut left = read_lock(&self.keyspace).history_bytes();
         let mut start = Instant::now();

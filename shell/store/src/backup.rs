@@ -26,20 +26,21 @@ const PIECE: usize = 64 << 10;
 /// Length of a sha256.
 const SUM: usize = 32;
 
-/// A snapshot in etcd's format on its way out: an iterator over the pieces of a file, of which the
-/// last is the sha256 of all others. It shares the state's values and needs no lock.
+/// A snapshot in etcd's format, as an iterator over file chunks; the last is the sha256 of all
+/// others. It shares the state's values and needs no lock.
 pub struct EtcdSnapshot {
     file: Writer,
     sum: Option<Sha256>,
 }
 
 impl EtcdSnapshot {
-    /// A snapshot of a state. Takes time for a large one: not on a thread that serves.
+    /// Builds a snapshot of a state. This is slow for a large one, so do not call it on a serving
+    /// thread.
     pub fn new(items: impl IntoIterator<Item = Item>) -> Self {
         Self { file: Image::new(items).file(), sum: Some(Sha256::new()) }
     }
 
-    /// Bytes of all pieces together.
+    /// The total size in bytes.
     pub fn size(&self) -> u64 {
         self.file.size() + SUM as u64
     }
@@ -66,13 +67,13 @@ impl Iterator for EtcdSnapshot {
 /// Whether a file has to end with its sha256.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HashCheck {
-    /// It has to: a snapshot that was saved.
+    /// Required: a saved snapshot.
     Required,
-    /// It need not: the file `member/snap/db` of a member that was stopped.
+    /// Not required: the `member/snap/db` file of a stopped member.
     Skipped,
 }
 
-/// Reads a snapshot in etcd's format, whoever made it.
+/// Reads a snapshot in etcd's format, written by knarr or etcd.
 ///
 /// # Errors
 /// [`BackupError`].
@@ -91,8 +92,8 @@ pub fn read_etcd_snapshot(file: &[u8], check: HashCheck) -> Result<Vec<Item>, Ba
     knarr_etcd_core::read(database).map_err(BackupError::Content)
 }
 
-/// Makes a new store of the items of a snapshot, durable; gives the state as it was read back. Its
-/// identity is that of the configuration; its leases begin anew when it is opened.
+/// Creates a durable new store from a snapshot's items, and returns the state as read back. It
+/// takes its identity from the configuration; lease TTLs restart when it is opened.
 ///
 /// # Errors
 /// [`RestoreError`]. Unless it is `NotEmpty`, the directory holds remains that no store opens.

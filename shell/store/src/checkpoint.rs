@@ -39,8 +39,8 @@ pub(crate) fn parse_checkpoint(name: &str) -> Option<u64> {
     parse_indexed(name, CHECKPOINT)
 }
 
-/// A checkpoint to be written. It reads the keyspace in short steps, so that any thread may
-/// [`CheckpointJob::run`] it while the store goes on.
+/// A job that writes a checkpoint. It reads the keyspace in short steps, so any thread may
+/// [`CheckpointJob::run`] it while the store keeps serving.
 #[derive(Debug)]
 pub struct CheckpointJob {
     disk: Arc<dyn Disk>,
@@ -61,10 +61,10 @@ impl CheckpointJob {
         Self { disk, identity, term, items, pace }
     }
 
-    /// Writes the file and makes it durable; the index it stands for.
+    /// Writes and syncs the file, and returns its log index.
     ///
     /// # Errors
-    /// The disk's; the log is as it was, and a later checkpoint may succeed.
+    /// A disk error; the log is unchanged, and a later checkpoint may succeed.
     pub fn run(mut self) -> io::Result<u64> {
         let index = self.items.meta().index;
         let temporary = format!("{TEMPORARY}checkpoint");

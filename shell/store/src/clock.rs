@@ -4,11 +4,11 @@
 use std::fmt::Debug;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-/// A clock that only goes forward.
+/// A monotonic clock.
 pub trait Clock: Debug + Send + Sync + 'static {
     /// Milliseconds since some fixed moment of this process.
     fn now(&self) -> u64;
-    /// Milliseconds since 1970, as the machine believes.
+    /// The wall clock, in milliseconds since 1970.
     fn wall(&self) -> u64;
 }
 

@@ -6,12 +6,12 @@ pub use knarr_mvcc_core::AutoCompaction;
 
 use crate::memory;
 
-/// Who wrote a file: files of different clusters or members are never mixed.
+/// The writer of a file, so that files of different clusters or members are never mixed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
-    /// The cluster, random at its birth.
+    /// The cluster ID, chosen randomly at creation.
     pub cluster: u64,
-    /// The member of the cluster.
+    /// The member ID.
     pub member: u64,
 }
 
@@ -25,35 +25,36 @@ pub struct StoreConfig {
     pub segment_bytes: usize,
     /// A checkpoint is written after this much log.
     pub checkpoint_bytes: usize,
-    /// And not before the log is so long beside the state: writing a larger one takes more.
+    /// The minimum log size before a checkpoint, as a percentage of the state's size, since a
+    /// larger state costs more to write.
     pub checkpoint_percent: u64,
     /// Recent history kept in memory for watchers and reads of older revisions.
     pub history_bytes: usize,
     /// Writes waiting for the writer; beyond it callers wait.
     pub queue_bytes: usize,
-    /// Whether a command that is alone may be committed by the thread that sends it, which then
-    /// waits for a disk that was prompt of late: for processes that have nothing else to do.
+    /// Whether the sending thread may commit a lone command itself, blocking on a disk that has
+    /// recently been fast. For processes that have nothing else to do.
     pub senders_commit: bool,
     /// How often a member starts a corruption check while it leads, in milliseconds; 0 is never.
     pub corrupt_check_interval: u64,
     /// The largest encoded command.
     pub command_bytes: usize,
-    /// What state and history may weigh together; what would grow beyond is refused.
+    /// The memory budget for state and history; writes that would exceed it are rejected.
     pub memory_bytes: usize,
     /// History on disk.
     pub archive: ArchiveConfig,
-    /// When to compact without being told.
+    /// The automatic compaction policy.
     pub auto_compaction: AutoCompaction,
-    /// What one batch of a watcher weighs at most (one revision may exceed it).
+    /// The maximum size of one watch batch (a single revision may exceed it).
     pub watch_batch_bytes: usize,
 }
 
-/// How much history that memory has let go is kept on disk. What memory holds is not counted.
+/// Retention of the history archive on disk. History in memory is not counted.
 #[derive(Clone, Copy, Debug)]
 pub struct ArchiveConfig {
-    /// At most so many bytes (a sixteenth more while a file fills up); 0: none at all.
+    /// The maximum size in bytes (plus a sixteenth while a file fills up); 0 disables the archive.
     pub bytes: u64,
-    /// At least so long, if the bytes suffice; zero: none at all.
+    /// The minimum retention, if the size allows; zero disables the archive.
     pub age: Duration,
 }
 

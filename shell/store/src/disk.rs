@@ -20,7 +20,7 @@ pub trait Disk: Debug + Send + Sync + 'static {
     fn list(&self) -> io::Result<Vec<String>>;
     /// Opens an existing file.
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>>;
-    /// Makes an empty file, or empties an existing one.
+    /// Creates an empty file, or empties an existing one.
     fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>>;
     /// Renames, replacing what is there. Durable after [`Disk::sync_dir`].
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
@@ -46,9 +46,9 @@ pub trait DiskFile: Debug + Send {
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<()>;
     /// Writes all of `data` at `offset`. Durable after [`DiskFile::sync_data`].
     fn write_at(&mut self, offset: u64, data: &[u8]) -> io::Result<()>;
-    /// Lets reads and writes pass the page cache from now on, where the file system can do that.
-    /// Returns the bytes at whose multiples they have to begin and end, of which [`BLOCK`] is one:
-    /// 1 where nothing changed. The size of such a file is not looked at any more.
+    /// Enables direct I/O if the file system supports it. Returns the required alignment of offsets
+    /// and lengths, which divides [`BLOCK`], or 1 if nothing changed. The size of such a file is
+    /// not queried afterwards.
     fn direct(&mut self) -> io::Result<usize> {
         Ok(1)
     }
@@ -59,7 +59,7 @@ pub trait DiskFile: Debug + Send {
     fn sync_data(&mut self) -> io::Result<()>;
 }
 
-/// What direct writes are aligned to: a page, which is what the cache would have written.
+/// The alignment of direct writes: one page, which is what the page cache would write.
 pub const BLOCK: usize = 4096;
 
 /// A directory of this machine, locked against other processes for as long as this value lives.
@@ -155,15 +155,15 @@ impl Disk for RealDisk {
     }
 }
 
-/// A directory that is only read, whoever owns it.
+/// A read-only view of a directory, which another process may own.
 #[derive(Debug)]
 pub struct ReadDisk(PathBuf);
 
 impl ReadDisk {
-    /// A directory that is there.
+    /// Opens an existing directory.
     ///
     /// # Errors
-    /// When it is not.
+    /// It does not exist.
     pub fn open(dir: impl Into<PathBuf>) -> io::Result<Self> {
         let dir = dir.into();
         if fs::metadata(&dir)?.is_dir() {

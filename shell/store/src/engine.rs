@@ -35,7 +35,7 @@ const STARVED_EVERY: u32 = 64;
 /// worked off, and no batch waits for more than that.
 const FORGET_PIECE: usize = 64;
 
-/// A command and its bytes.
+/// A command and its encoding.
 #[derive(Clone, Debug)]
 pub struct Entry {
     /// What to apply.
@@ -132,7 +132,7 @@ impl Engine {
         engine
     }
 
-    /// The state and all that is known of its past.
+    /// The state and its full retained history.
     pub fn past(&self) -> Past {
         Past { keyspace: self.keyspace.clone(), archive: self.archive.clone() }
     }
@@ -151,13 +151,13 @@ impl Engine {
         write_lock(&self.keyspace).hold(archived);
     }
 
-    /// Forgets a piece of what is to be forgotten; whether there is more.
+    /// Discards one batch of the history that is due for removal; returns whether more remains.
     pub fn forget(&mut self) -> bool {
         write_lock(&self.keyspace).forget(self.config.history_bytes, FORGET_PIECE)
     }
 
-    /// Whether there is room for a command beside `pending` bytes that wait in front of it; if so
-    /// they become more.
+    /// Whether a command fits the budget after `pending` bytes queued before it; if so, adds its
+    /// size to them.
     pub fn admits(&self, command: &Command, pending: &mut usize) -> bool {
         read_lock(&self.keyspace).admits(command, self.config.memory_bytes, pending)
     }
@@ -180,22 +180,22 @@ impl Engine {
         read_lock(&self.keyspace).revision()
     }
 
-    /// The term that new records have.
+    /// The term of new records.
     pub fn term(&self) -> u64 {
         self.log.term
     }
 
-    /// Who this store is.
+    /// The store's cluster and member IDs.
     pub fn identity(&self) -> Identity {
         self.log.identity
     }
 
-    /// What one batch may cost: a quarter of a segment, so that little of one is left unused.
+    /// The maximum size of a batch: a quarter of a segment, so that little of one is left unused.
     pub fn batch_bytes(&self) -> usize {
         self.config.segment_bytes.saturating_sub(FILE_HEADER) / 4
     }
 
-    /// What an entry costs in the log.
+    /// An entry's size in the log.
     pub fn cost(bytes: &[u8]) -> usize {
         Record::size(bytes.len())
     }
@@ -324,12 +324,12 @@ impl Engine {
         }
     }
 
-    /// Whether there is room for a batch, asked of a disk that had none.
+    /// Checks whether a full disk has space for a batch again.
     pub fn finds_room(&mut self) -> bool {
         self.log.reserve([self.batch_bytes()].into_iter()).is_ok()
     }
 
-    /// Jobs in the background are waited for: they take no more rests.
+    /// Disables the throttling of background jobs, because something waits for them.
     pub fn hurry(&self) {
         self.pace.set(Tempo::Hurried);
     }
@@ -373,7 +373,7 @@ impl Engine {
             && self.log_bytes >= state() / 100 * checkpoint_percent
     }
 
-    /// The history that is due to be written down, to be run anywhere; the result goes to
+    /// The archive job that is due, to be run on any thread; its result goes to
     /// [`Engine::end_archive`].
     pub fn begin_archive(&mut self) -> Option<ArchiveJob> {
         let Archiving::Idle(not_before) = self.archiving else { return None };
@@ -392,8 +392,8 @@ impl Engine {
         Some(ArchiveJob { archive, keyspace, budget, pace })
     }
 
-    /// Takes the result of writing history down. What could not be written waits in memory, up to
-    /// a bound; then it is given up.
+    /// Handles the result of an archive job. Unwritten history stays in memory up to a limit, and
+    /// is then discarded.
     pub fn end_archive(&mut self, result: io::Result<()>) {
         self.archiving = Archiving::Idle(0);
         let (Err(error), Some(archive)) = (result, self.archive.clone()) else {
@@ -416,7 +416,7 @@ impl Engine {
         self.hold();
     }
 
-    /// Takes the result of a checkpoint, and removes what it replaces.
+    /// Handles the result of a checkpoint, and removes the files that it replaces.
     pub fn end_checkpoint(&mut self, result: io::Result<u64>) {
         if let Checkpoint::Running(covered) = self.checkpoint {
             // After a failure the next one is due only when as much log has come again.
@@ -469,13 +469,14 @@ impl Engine {
         }
     }
 
-    /// The segment that comes after the present one, to be made anywhere; the result goes to
+    /// The job that preallocates the next segment, to be run on any thread; its result goes to
     /// [`Engine::end_segment`].
     pub fn begin_segment(&mut self) -> Option<SegmentJob> {
         self.failed.get().is_none().then(|| self.log.begin_segment())?
     }
 
-    /// Takes a segment. One that could not be made is made when it is needed, or refused then.
+    /// Handles a preallocated segment. After a failure, the segment is created when needed, or the
+    /// write is rejected then.
     pub fn end_segment(&mut self, result: io::Result<Segment>) {
         self.log.end_segment(result);
     }

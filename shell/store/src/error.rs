@@ -17,36 +17,36 @@ pub enum OpenError {
         /// The holder's process id, where it is known.
         pid: Option<u32>,
     },
-    /// The files contradict what was acknowledged: somebody or something changed them.
+    /// The files contradict acknowledged writes: they were damaged or modified.
     Corrupt {
-        /// Which file.
+        /// The file name.
         file: String,
-        /// Where in it, in bytes.
+        /// The offset in the file, in bytes.
         offset: u64,
-        /// What is wrong there.
+        /// The kind of damage.
         what: String,
     },
     /// The files were written by a newer knarr that says this one must not read them.
     TooNew {
-        /// Which file.
+        /// The file name.
         file: String,
         /// The oldest format version that may read it.
         oldest_reader: u32,
     },
-    /// The files are intact, but cannot be used by this build or in this way; why not.
+    /// The files are intact, but cannot be used by this build or in this mode; holds the reason.
     Unusable(String),
-    /// The state needs more memory than it may have. Nothing is wrong with it.
+    /// The state is intact, but exceeds the memory budget.
     TooLarge {
-        /// Which file.
+        /// The file name.
         file: String,
-        /// What state and history may weigh, in bytes.
+        /// The memory budget for state and history, in bytes.
         budget: usize,
     },
     /// The disk failed.
     Io {
         /// Which file or directory.
         file: String,
-        /// How.
+        /// The cause.
         source: io::Error,
     },
 }
@@ -61,8 +61,8 @@ pub enum StoreError {
     /// No space on the disk that has this directory. Nothing was written; later writes succeed once
     /// there is space.
     Full(Arc<Path>),
-    /// State and history have all the memory they may have, and this would add to it. Nothing was
-    /// written; deletions and compactions pass, and later writes succeed once there is room.
+    /// The write would exceed the memory budget for state and history. Nothing was written;
+    /// deletions and compactions are still accepted, and later writes succeed once there is room.
     NoSpace,
     /// The disk failed earlier. Whether the write survives shows after a restart.
     Failed(Arc<str>),
@@ -72,41 +72,42 @@ pub enum StoreError {
     NoLeader,
     /// A majority of the group disagrees with this member's state; nothing was read or written.
     Corrupt,
-    /// The group cannot be changed in this way.
+    /// The membership or leadership change is not allowed.
     Group(Arc<str>),
-    /// It cannot be encrypted, and is not written in the clear.
+    /// Encryption failed; the value is never written unencrypted.
     Encryption(Arc<str>),
-    /// An etcd refused it, in its words; nothing was written.
+    /// The external etcd rejected it with this message; nothing was written.
     Etcd(Arc<str>),
-    /// No etcd answers; nothing was written.
+    /// The external etcd is unreachable; nothing was written.
     Unreachable(Arc<str>),
-    /// The connection to etcd broke on the way: it may have happened, or may yet.
+    /// The outcome is unknown, as after a broken connection to etcd: the write may have been
+    /// applied, or may still be.
     Unknown(Arc<str>),
 }
 
-/// Why a file is no snapshot in etcd's format.
+/// Why a file is not a valid etcd snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BackupError {
     /// It does not end with a sha256.
     NoSum,
-    /// Its sha256 is another.
+    /// Its sha256 does not match.
     Sum,
     /// Its content is damaged, or not etcd's.
     Content(knarr_etcd_core::ReadError),
 }
 
-/// Why no store could be made of a snapshot.
+/// Why a snapshot could not be restored.
 #[derive(Debug)]
 pub enum RestoreError {
     /// There are files already; none was touched.
     NotEmpty,
-    /// The items are no snapshot.
+    /// The items are not a valid snapshot.
     Items(knarr_mvcc_core::RestoreError),
     /// The disk failed.
     Io(io::Error),
-    /// What was written cannot be opened.
+    /// The restored store cannot be opened.
     Open(OpenError),
-    /// What was written says something else.
+    /// The restored store does not match the snapshot.
     Differs,
 }
 
@@ -121,32 +122,33 @@ pub enum WatchError {
     Closed,
 }
 
-/// Why the past cannot be told.
+/// Why a historical read failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PastError {
-    /// It goes back only so far.
+    /// The request is older than the retained history.
     Gone {
-        /// The oldest revision there is.
+        /// The oldest available revision.
         oldest: Revision,
-        /// When that was left behind, in milliseconds since 1970, if it is known.
+        /// When that revision was superseded, in milliseconds since 1970, if known.
         since: Option<u64>,
     },
-    /// It was compacted away, and compaction was to count; the oldest revision that is left.
+    /// The revision was compacted, and the read honours compaction; holds the oldest remaining
+    /// revision.
     Compacted(Revision),
-    /// It has not happened yet; the newest revision.
+    /// The revision is in the future; holds the newest revision.
     Future(Revision),
-    /// A file of the past is damaged.
+    /// A history archive file is damaged.
     Damaged {
-        /// Which file.
+        /// The file name.
         file: String,
-        /// Where in it, in bytes.
+        /// The offset in the file, in bytes.
         offset: u64,
     },
-    /// A file of the past cannot be read.
+    /// A history archive file cannot be read.
     Io {
-        /// Which file.
+        /// The file name.
         file: String,
-        /// Why.
+        /// The cause.
         why: String,
     },
 }

@@ -8,8 +8,8 @@ use knarr_mvcc_core::{Item, Keyspace, Meta, Walk};
 
 use crate::store::{read_lock, write_lock};
 
-/// The items of a snapshot, in their order. Each few are read under the shared lock of the store:
-/// not on a thread that must not block.
+/// The items of a snapshot, in order. Each batch is read under the store's shared lock, so do not
+/// iterate on a thread that must not block.
 #[derive(Debug)]
 pub struct Items {
     keyspace: Arc<RwLock<Keyspace>>,
@@ -30,7 +30,7 @@ impl Items {
         Self { keyspace, walk, read: vec::IntoIter::default() }
     }
 
-    /// The numbers of the state.
+    /// The snapshot's metadata.
     pub fn meta(&self) -> Meta {
         self.walk.meta()
     }

@@ -65,7 +65,7 @@ pub(crate) enum Spare {
     Ready(Segment),
 }
 
-/// Makes a segment beside the writer.
+/// A job that preallocates a segment off the writer thread.
 #[derive(Debug)]
 pub struct SegmentJob {
     disk: Arc<dyn Disk>,
@@ -73,10 +73,10 @@ pub struct SegmentJob {
 }
 
 impl SegmentJob {
-    /// Makes it.
+    /// Creates the segment.
     ///
     /// # Errors
-    /// The disk's.
+    /// A disk error.
     pub fn run(self) -> io::Result<Segment> {
         Segment::make(&*self.disk, SPARE, self.bytes)
     }

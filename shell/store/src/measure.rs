@@ -16,7 +16,7 @@ use crate::log::{MADE, SPARE, parse_segment};
 /// The upper ends of a histogram's buckets but the last, which has none: doubling from 1 ms.
 const BUCKETS: usize = 14;
 
-/// Durations, sorted into buckets.
+/// A histogram of durations.
 #[derive(Debug, Default)]
 pub struct Histogram {
     counts: [AtomicU64; BUCKETS + 1],
@@ -24,7 +24,7 @@ pub struct Histogram {
 }
 
 impl Histogram {
-    /// One more, that took so long.
+    /// Records one observation.
     pub fn note(&self, took: Duration) {
         let at = (0..BUCKETS).find(|&n| took <= Self::end(n)).unwrap_or(BUCKETS);
         self.counts[at].fetch_add(1, Ordering::Relaxed);
@@ -36,7 +36,7 @@ impl Histogram {
         Duration::from_millis(1 << bucket)
     }
 
-    /// The bounded buckets: how long at most, and how many took no longer.
+    /// The finite buckets: upper bound and cumulative count.
     pub fn buckets(&self) -> impl Iterator<Item = (Duration, u64)> {
         let mut sum = 0;
         self.counts[..BUCKETS].iter().enumerate().map(move |(n, count)| {
@@ -45,23 +45,23 @@ impl Histogram {
         })
     }
 
-    /// How many there were.
+    /// The number of observations.
     pub fn count(&self) -> u64 {
         self.counts.iter().map(|count| count.load(Ordering::Relaxed)).sum()
     }
 
-    /// How long they took together.
+    /// The sum of all observations.
     pub fn sum(&self) -> Duration {
         Duration::from_nanos(self.nanos.load(Ordering::Relaxed))
     }
 }
 
-/// A number that only grows.
+/// A monotonic counter.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 
 impl Counter {
-    /// What it has come to.
+    /// The current value.
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
@@ -71,7 +71,7 @@ impl Counter {
     }
 }
 
-/// What was counted since the store was opened.
+/// Metrics since the store was opened.
 #[derive(Debug, Default)]
 pub struct Measures {
     /// Syncs of the log: what a write waits for.
@@ -92,7 +92,7 @@ pub struct Measures {
     pub granted: Counter,
     /// Leases renewed.
     pub renewed: Counter,
-    /// Commands that were not carried out, and not because the state forbids them.
+    /// Commands that failed for reasons other than being rejected by the state.
     pub failed: Counter,
     begun: Counter,
     ended: Counter,

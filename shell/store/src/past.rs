@@ -27,27 +27,27 @@ use crate::store::read_lock;
 /// How often files are read again that their owner was changing.
 const ATTEMPTS: usize = 5;
 
-/// All that is known of a store's past. Its calls may read files for a while.
+/// A store's full retained history. Its methods may block on file reads.
 #[derive(Clone, Debug)]
 pub struct Past {
     pub(crate) keyspace: Arc<RwLock<Keyspace>>,
     pub(crate) archive: Option<Arc<Archive>>,
 }
 
-/// A range as it was.
+/// A range at a past revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PastState {
-    /// Of which revision.
+    /// The revision.
     pub revision: Revision,
-    /// When that was made, in milliseconds since 1970, if it is known.
+    /// The revision's time, in milliseconds since 1970, if known.
     pub wall_ms: Option<u64>,
     /// In key order.
     pub kvs: Vec<KeyValue>,
 }
 
 impl Past {
-    /// Reads a data directory without changing it, also beside the process that owns it: what was
-    /// durable when this began is there.
+    /// Opens a data directory read-only, even while its owner is running. It includes everything
+    /// that was durable when the call began.
     ///
     /// # Errors
     /// [`OpenError`].
@@ -81,10 +81,10 @@ impl Past {
         Ok(Self { keyspace: Arc::new(RwLock::new(keyspace)), archive })
     }
 
-    /// A past out of a backup: the items of its state, and its files of older history, by name.
+    /// Builds the history from a backup: the items of its state, and its archive files by name.
     ///
     /// # Errors
-    /// [`RestoreError`]; what is damaged of older history only costs that.
+    /// [`RestoreError`]; damage in an archive file loses only that history.
     pub fn restored(
         items: impl IntoIterator<Item = Item>,
         files: impl IntoIterator<Item = (String, Vec<u8>)>,
@@ -112,26 +112,26 @@ impl Past {
         self.archive.iter().flat_map(|archive| archive.names()).collect()
     }
 
-    /// What one of these files has; `None` when it is gone by now.
+    /// The content of one of these files; `None` if it has since been removed.
     ///
     /// # Errors
-    /// The disk's.
+    /// A disk error.
     pub fn file(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
         self.archive.as_ref().map_or(Ok(None), |archive| archive.bytes_of(name))
     }
 
-    /// When the revisions were made that memory knows.
+    /// The timestamps of the revisions in memory.
     pub fn marks(&self) -> Vec<Mark> {
         read_lock(&self.keyspace).marks().iter().collect()
     }
 
-    /// The state as it is, as a snapshot in etcd's format.
+    /// The current state as a snapshot in etcd's format.
     pub fn etcd_snapshot(&self) -> EtcdSnapshot {
         EtcdSnapshot::new(Items::new(self.keyspace.clone(), usize::MAX))
     }
 
-    /// The same with all the history that memory has, whatever was compacted: that is where the
-    /// [files](Self::files) of older history end.
+    /// The same, with all history in memory regardless of compaction. That history begins where the
+    /// archive [files](Self::files) end.
     pub fn etcd_snapshot_with_history(&self) -> EtcdSnapshot {
         let whole = |item| match item {
             Item::Meta(meta) => Item::Meta(Meta { compacted: meta.floor, ..meta }),
@@ -145,14 +145,14 @@ impl Past {
         read_lock(&self.keyspace).revision()
     }
 
-    /// The oldest revision whose state can be told.
+    /// The oldest revision whose state can be reconstructed.
     pub fn oldest(&self) -> Revision {
         let archived = self.archive.as_ref().and_then(|archive| archive.oldest());
         let floor = read_lock(&self.keyspace).floor();
         archived.map_or(floor, |archived| archived.min(floor))
     }
 
-    /// The state of a range at a revision, whatever was compacted.
+    /// The state of a range at a revision, ignoring compaction.
     ///
     /// # Errors
     /// [`PastError`].
@@ -177,8 +177,8 @@ impl Past {
         Ok(PastState { revision: at, wall_ms: self.time_of(at)?, kvs })
     }
 
-    /// The whole state at a revision as a snapshot of its own, without a past: for a data directory
-    /// that is to go on from there. Leases and settings are those of now, as they have no history.
+    /// The whole state at a revision as a snapshot without history, to seed a new data directory.
+    /// Leases and settings are the current ones, as they have no history.
     ///
     /// # Errors
     /// [`PastError`].
@@ -222,8 +222,8 @@ impl Past {
         self.archive.as_deref().ok_or_else(gone)
     }
 
-    /// The changes of a range with `after < revision <= upto`, whatever was compacted, until they
-    /// weigh `budget` bytes or much has been looked at.
+    /// The changes of a range with `after < revision <= upto`, ignoring compaction, until they
+    /// reach `budget` bytes or a scan limit.
     ///
     /// # Errors
     /// [`PastError`].
@@ -244,7 +244,7 @@ impl Past {
         }
     }
 
-    /// The newest revision made before a moment (to the second, which is how often time is noted).
+    /// The newest revision before a time, to the second, which is the resolution of timestamps.
     ///
     /// # Errors
     /// [`PastError::Gone`] when history begins later.
@@ -271,7 +271,7 @@ impl Past {
         if found >= oldest { Ok(found) } else { gone(oldest) }
     }
 
-    /// When a revision was made, in milliseconds since 1970; `None` when that was never noted.
+    /// A revision's time, in milliseconds since 1970; `None` if it was never recorded.
     ///
     /// # Errors
     /// [`PastError`] when the archive cannot be read.

@@ -20,7 +20,7 @@ use crate::writer::Writer;
 /// The unit a power cut keeps or loses.
 const SECTOR: usize = 512;
 
-/// A small random number generator (splitmix64): one seed, one sequence, for ever.
+/// A small random number generator (splitmix64): one seed, one sequence, forever.
 #[derive(Clone, Debug)]
 pub struct Rng(u64);
 
@@ -50,7 +50,7 @@ impl Rng {
     }
 }
 
-/// A clock that stands until it is moved.
+/// A manually advanced clock.
 #[derive(Debug, Default)]
 pub struct SimClock {
     now: AtomicU64,
@@ -58,13 +58,13 @@ pub struct SimClock {
 }
 
 impl SimClock {
-    /// Moves it on. A store notices at its next message, or after [`Store::wake`].
+    /// Advances it. A store notices at its next message, or after [`Store::wake`].
     pub fn advance(&self, millis: u64) {
         self.now.fetch_add(millis, Ordering::SeqCst);
         self.wall.fetch_add(millis, Ordering::SeqCst);
     }
 
-    /// Sets the clock on the wall, forward or back.
+    /// Sets the wall clock, forward or back.
     pub fn set_wall(&self, millis: u64) {
         self.wall.store(millis, Ordering::SeqCst);
     }
@@ -84,7 +84,7 @@ impl Clock for SimClock {
 #[derive(Clone, Debug)]
 pub struct SimDisk(Arc<Mutex<Platter>>);
 
-/// What the disk does wrong. Nothing by default.
+/// An injected disk fault; none by default.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// Nothing.
@@ -168,8 +168,9 @@ impl Default for SimDisk {
 }
 
 impl SimDisk {
-    /// The power goes: everything synced stays; of the rest each sector, size and directory change
-    /// stays or goes by seed. Open files are dead; faults and fuse are gone.
+    /// Simulates a power cut: synced data survives, and the seed decides the fate of each unsynced
+    /// sector, size and directory change. Open files become invalid; faults and scheduled crashes
+    /// are cleared.
     pub fn crash(&self, seed: u64) {
         let mut rng = Rng::new(seed);
         let mut platter = self.lock();
@@ -201,7 +202,7 @@ impl SimDisk {
         self.lock().fault = fault;
     }
 
-    /// Lets every fdatasync take so long, on a clock.
+    /// Makes every fdatasync advance `clock` by `millis`.
     pub fn set_slow(&self, clock: &Arc<SimClock>, millis: u64) {
         self.lock().slow = Some((clock.clone(), millis));
     }
@@ -221,7 +222,7 @@ impl SimDisk {
         self.lock().changes
     }
 
-    /// Whether it has neither a fault nor a fuse.
+    /// Whether it has neither a fault nor a scheduled crash.
     pub fn healthy(&self) -> bool {
         let platter = self.lock();
         platter.fault == Fault::None && platter.fuse.is_none()
@@ -528,8 +529,8 @@ impl DiskFile for SimFile {
     }
 }
 
-/// The writer of a store, and the work beside it, driven by hand. A pump that is dropped leaves the
-/// store as a killed process would: nothing more is written, and nobody is answered.
+/// A store's writer and background jobs, stepped manually. Dropping it is like killing the process:
+/// nothing more is written, and no caller gets a reply.
 pub struct Pump {
     writer: Option<Writer>,
     aside: Arc<Later>,
@@ -562,8 +563,8 @@ impl Later {
 }
 
 impl Pump {
-    /// Takes what waits, as the writer's thread would next. False when nothing is to be done, now
-    /// or because the store is closed.
+    /// Runs one iteration of the writer. Returns false if there is nothing to do, or the store is
+    /// closed.
     pub fn step(&mut self) -> bool {
         let Some(writer) = &mut self.writer else { return false };
         let Some(message) = writer.poll() else { return false };
@@ -575,7 +576,7 @@ impl Pump {
         true
     }
 
-    /// Does the oldest work that was put aside, all of it. False when there is none.
+    /// Runs the oldest background job to completion. Returns false if there is none.
     pub fn work(&mut self) -> bool {
         self.aside.work()
     }
@@ -619,7 +620,7 @@ impl Store {
         Ok((store, pump))
     }
 
-    /// A store on a simulated disk that goes with its last handle, for tests.
+    /// A store on a simulated disk that is dropped with its last handle, for tests.
     pub fn in_memory() -> Self {
         let config = StoreConfig {
             segment_bytes: 4 << 20,

@@ -92,7 +92,8 @@ impl Store {
         Self::begin(disk, clock, config, None, Arc::new(Threads), run)
     }
 
-    /// Opens the store of a member of a group, or begins one. It answers once the group does.
+    /// Opens or creates the store of a Raft group's member. It serves requests once the group is
+    /// available.
     ///
     /// # Errors
     /// [`OpenError`].
@@ -175,8 +176,8 @@ impl Store {
         Ok(Self { shared: Arc::new(shared) })
     }
 
-    /// Mirrors an etcd, which is where writes go from then on. Of `config` only what concerns
-    /// memory counts, and the member.
+    /// Mirrors an external etcd, which receives all writes. Only the memory settings and the member
+    /// of `config` are used.
     ///
     /// # Errors
     /// [`StoreError`] when etcd cannot be loaded.
@@ -215,7 +216,7 @@ impl Store {
         }
     }
 
-    /// What is known of the group, if this is a member of one.
+    /// The Raft group's status, if the store is replicated.
     pub fn group(&self) -> Option<watch::Receiver<GroupStatus>> {
         match &self.shared.backend {
             Backend::Log(log) => log.group.clone(),
@@ -279,7 +280,7 @@ impl Store {
         ]
     }
 
-    /// Lets another member lead, and waits until it does.
+    /// Transfers leadership to another member, and waits until it leads.
     ///
     /// # Errors
     /// `Group` when it cannot; otherwise as [`Store::fresh`].
@@ -287,7 +288,7 @@ impl Store {
         self.see_to(Question::MoveLeader(to)).await
     }
 
-    /// Has a member belong to the group in this way, or not any more, and waits until that is so.
+    /// Adds, updates or removes a member, and waits until the change takes effect.
     ///
     /// # Errors
     /// As [`Store::move_leader`].
@@ -295,7 +296,7 @@ impl Store {
         self.see_to(Question::Member(id, member)).await
     }
 
-    /// How the group stands, and what it would cost to lose each of these sets of members.
+    /// The cluster's status, and the effect of losing each of these sets of members.
     ///
     /// # Errors
     /// As [`Store::move_leader`].
@@ -312,12 +313,12 @@ impl Store {
         }
     }
 
-    /// Makes this member a group of its own. What the others have and it has not is lost, so that
-    /// a person has to know that they are gone. The revision up to which both are the same; newer
-    /// ones begin [`group::BUMP`] later.
+    /// Promotes this member to a group of its own. Entries that only the others have are lost, so
+    /// an operator must know that they are gone. Returns the last shared revision; new revisions
+    /// begin [`group::BUMP`] later.
     ///
     /// # Errors
-    /// `Group` when it leads, or hears of a leader.
+    /// `Group` if it is the leader or has one.
     pub async fn promote(&self) -> Result<Revision, StoreError> {
         match &self.shared.backend {
             Backend::Log(log) if log.group.is_some() => {
@@ -335,7 +336,7 @@ impl Store {
         }
     }
 
-    /// Takes a frame that another member of the group has sent; waits while there are many.
+    /// Delivers a frame from another member; waits while the queue is full.
     pub async fn deliver(&self, from: u64, frame: Bytes) {
         let Backend::Log(log) = &self.shared.backend else { return };
         let weight = kib(frame.len()).min(kib(self.shared.config.queue_bytes));
@@ -346,8 +347,8 @@ impl Store {
         }
     }
 
-    /// Waits until reads here show everything that anybody was answered before this call. Alone on
-    /// a log they always do.
+    /// The linearizable read barrier: waits until local reads reflect every write acknowledged
+    /// before this call. On a standalone store they always do.
     ///
     /// # Errors
     /// [`StoreError`] when etcd does not answer.
@@ -364,7 +365,7 @@ impl Store {
     /// after it was queued, the transaction still happens.
     ///
     /// # Errors
-    /// [`StoreError`]; after `Failed` and `Unknown` nobody knows the outcome, after all others
+    /// [`StoreError`]; after `Failed` and `Unknown` the outcome is unknown, after all others
     /// nothing happened.
     pub async fn txn(&self, txn: Txn) -> Result<TxnResponse, StoreError> {
         match self.command(Command::Txn(txn)).await? {
@@ -373,15 +374,15 @@ impl Store {
         }
     }
 
-    /// Gives up the right to read before `revision`.
+    /// Compacts the history before `revision`.
     ///
     /// # Errors
-    /// As [`Store::txn`]; refused when it is compacted already or not there yet.
+    /// As [`Store::txn`]; rejected if the revision is already compacted or in the future.
     pub async fn compact(&self, revision: Revision) -> Result<(), StoreError> {
         self.command(Command::Compact { revision }).await.map(drop)
     }
 
-    /// Makes a lease of `ttl_secs` seconds; id 0 lets the store choose. Its id and time to live.
+    /// Grants a lease of `ttl_secs` seconds; ID 0 lets the store choose. Returns its ID and TTL.
     ///
     /// # Errors
     /// As [`Store::txn`].
@@ -397,7 +398,7 @@ impl Store {
         }
     }
 
-    /// Ends a lease and deletes its keys; the revision after that.
+    /// Revokes a lease and deletes its keys; returns the resulting revision.
     ///
     /// # Errors
     /// As [`Store::txn`]; refused when there is no such lease.
@@ -408,7 +409,8 @@ impl Store {
         }
     }
 
-    /// Renews a lease; its time to live in seconds, or `None` when it is gone. Stays off the log.
+    /// Renews a lease; returns its TTL in seconds, or `None` if it is gone. Renewals are not
+    /// logged.
     ///
     /// # Errors
     /// [`StoreError`] when an etcd does not answer.
@@ -427,10 +429,10 @@ impl Store {
         Ok(renewed)
     }
 
-    /// How long a lease lives on, in milliseconds, and what it was granted, in seconds.
+    /// A lease's remaining time in milliseconds, and its granted TTL in seconds.
     ///
     /// # Errors
-    /// [`StoreError`] when the group has no leader, who alone knows.
+    /// [`StoreError`] if the group has no leader, since only the leader tracks lease deadlines.
     pub async fn lease_left(&self, id: LeaseId) -> Result<Option<(u64, i64)>, StoreError> {
         if let Backend::Log(log) = &self.shared.backend
             && log.group.is_some()
@@ -451,12 +453,12 @@ impl Store {
         f(&keyspace, keyspace.revision())
     }
 
-    /// The state as it is, to be read in steps while writes go on.
+    /// The current state, to be read in steps while writes continue.
     pub fn items(&self) -> Items {
         Items::new(self.shared.keyspace.clone(), usize::MAX)
     }
 
-    /// A snapshot in etcd's format of the state as it is. Takes time for a large state.
+    /// The current state as a snapshot in etcd's format. Slow for a large state.
     pub fn etcd_snapshot(&self) -> EtcdSnapshot {
         EtcdSnapshot::new(self.items())
     }
@@ -471,7 +473,7 @@ impl Store {
         self.shared.durable.clone()
     }
 
-    /// The most bytes that a command is encoded in.
+    /// The maximum size of an encoded command, in bytes.
     pub fn command_bytes(&self) -> usize {
         self.shared.config.command_bytes
     }
@@ -494,13 +496,14 @@ impl Store {
         self.shared.clock.now()
     }
 
-    /// The changes of a range after a revision, from there on.
+    /// Watches a range for changes after a revision.
     pub fn watch(&self, range: KeyRange, after: Revision) -> Watch {
         Watch::new(self.clone(), range, after, Arc::default(), 0)
     }
 
-    /// The same, for one of several watches that are waited for together: `bell` rings with `token`
-    /// when there are changes, and at first when it is asked ([`Watch::try_next`]).
+    /// As [`Store::watch`], for one of several watches that share a notifier: `bell` is notified
+    /// with `token` when there are changes, and initially when the watch is polled
+    /// ([`Watch::try_next`]).
     pub fn watch_with(
         &self,
         range: KeyRange,
@@ -511,8 +514,7 @@ impl Store {
         Watch::new(self.clone(), range, after, bell.clone(), token)
     }
 
-    /// The version of the settings: all that were changed by an answered command have come to pass.
-    /// Costs no lock.
+    /// The version of the settings, reflecting every acknowledged command. Takes no lock.
     pub fn settings_version(&self) -> u64 {
         self.shared.hub.settings()
     }
@@ -521,7 +523,8 @@ impl Store {
         &self.shared.hub
     }
 
-    /// All that is known of its past. Its calls may read files: on a thread that may block.
+    /// The full retained history. Its methods may read files, so call them on a thread that may
+    /// block.
     pub fn past(&self) -> Past {
         let archive = match &self.shared.backend {
             Backend::Log(log) => log.archive.upgrade(),
@@ -553,10 +556,10 @@ impl Store {
         }
     }
 
-    /// Reads the past on a thread that may block.
+    /// Runs a historical read on a thread that may block.
     ///
     /// # Errors
-    /// Those of the reading.
+    /// Those of `read`.
     pub async fn aside<T: Send + 'static>(
         &self,
         read: impl FnOnce(&Past) -> Result<T, PastError> + Send + 'static,
@@ -593,12 +596,12 @@ impl Store {
         }
     }
 
-    /// What was counted since it was opened.
+    /// Metrics since the store was opened.
     pub fn measures(&self) -> &Measures {
         &self.shared.measures
     }
 
-    /// Why nothing is written any more, if the disk failed.
+    /// The disk failure that stopped writes, if any.
     pub fn failure(&self) -> Option<Arc<str>> {
         match &self.shared.backend {
             Backend::Log(log) => log.failure.get().cloned(),
@@ -628,8 +631,8 @@ impl Store {
         }
     }
 
-    /// Finishes the queued writes and lets the data directory go. Dropping the last handle does the
-    /// same, but nobody knows when: only after this call may the directory be opened again.
+    /// Finishes the queued writes and releases the data directory. Dropping the last handle does
+    /// the same at an unspecified time; only after this call may the directory be reopened.
     pub async fn close(&self) {
         match &self.shared.backend {
             Backend::Log(log) => log.close().await,
@@ -637,9 +640,9 @@ impl Store {
         }
     }
 
-    /// Runs something that sends commands, as many as there are, without waiting for them: the log
-    /// takes them together. It says whether it did anything, and so does this; and whether one that
-    /// was alone was committed by this thread ([`StoreConfig::senders_commit`]).
+    /// Runs `send`, which submits commands without awaiting them, so that they are logged as one
+    /// batch. Returns `send`'s result (whether it did anything), and whether a lone command was
+    /// committed by this thread ([`StoreConfig::senders_commit`]).
     pub fn together(&self, send: impl FnOnce() -> bool) -> (bool, bool) {
         match &self.shared.backend {
             Backend::Log(log) => log.together(send),

@@ -39,27 +39,27 @@ impl Usage {
     }
 }
 
-/// What a store weighs, in bytes.
+/// A store's memory and disk usage, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Weights {
-    /// The newest versions, in memory.
+    /// Current versions, in memory.
     pub live: usize,
-    /// The recent past, in memory.
+    /// Recent history, in memory.
     pub history: usize,
-    /// What these two may weigh together.
+    /// The budget for these two together.
     pub budget: usize,
-    /// The older past, on disk.
+    /// Archived history, on disk.
     pub archive: u64,
     /// Writes refused so far because they would have gone over the budget.
     pub refused: u64,
-    /// What memory held at the last of them.
+    /// Memory usage at the last rejected write.
     pub refused_at: usize,
-    /// Whether the disk had no room for a write when that was tried last.
+    /// Whether the disk was full at the last write attempt.
     pub disk_full: bool,
 }
 
 impl Weights {
-    /// Whether it weighs more than it may, or no less than when it last had to refuse a write.
+    /// Whether usage exceeds the budget, or has not dropped since a write was last rejected.
     pub fn is_full(&self) -> bool {
         let held = self.live + self.history;
         held > self.budget || self.refused > 0 && held >= self.refused_at
@@ -67,8 +67,8 @@ impl Weights {
 }
 
 impl Store {
-    /// Says whether another member of the group has no room. Meanwhile this one refuses what the
-    /// other could not hold either.
+    /// Sets whether another member is out of space. While it is, this member rejects writes that
+    /// the other could not hold.
     pub fn set_crowded(&self, is_crowded: bool) {
         let (_, Some(usage)) = self.budget() else { return };
         if is_crowded != (usage.limit() < usize::MAX) {
@@ -77,14 +77,14 @@ impl Store {
         }
     }
 
-    /// Forgets that a write was refused: it is full again with the next one that does not fit.
+    /// Clears the record of a rejected write; the next write that does not fit sets it again.
     pub fn disarm(&self) {
         if let (_, Some(usage)) = self.budget() {
             usage.refused_at.store(usize::MAX, Ordering::Relaxed);
         }
     }
 
-    /// What it weighs now.
+    /// The current usage.
     pub fn weights(&self) -> Weights {
         let (budget, usage) = self.budget();
         let past = self.past();

@@ -16,7 +16,7 @@ use tokio::sync::{Notify, watch};
 use crate::error::WatchError;
 use crate::store::Store;
 
-/// Tells whoever holds it which of their watches have news. One bell may serve many watches.
+/// Reports which watches have pending changes. Many watches may share one notifier.
 #[derive(Debug, Default)]
 pub struct WatchNotifier {
     rung: Mutex<Rung>,
@@ -31,8 +31,8 @@ struct Rung {
 }
 
 impl WatchNotifier {
-    /// Waits until a watch has news, or the store is closed; the tokens of those that have.
-    /// They stay rung until they are read.
+    /// Waits until a watch has changes or the store is closed, and returns the tokens of those with
+    /// changes. They stay pending until they are read.
     pub async fn wait(&self) -> Vec<u64> {
         loop {
             let notified = self.notify.notified();
@@ -230,11 +230,11 @@ impl Watch {
         Self { store, range, cursor: after, level: false, bell, token }
     }
 
-    /// The next changes; waits until there are some. Never splits a revision. Cancel safe: a
-    /// dropped call loses nothing. Not for watches that share a bell.
+    /// Waits for the next changes. Never splits a revision. Cancel safe: a dropped call loses
+    /// nothing. Not for watches that share a notifier.
     ///
     /// # Errors
-    /// [`WatchError`]; the watch is over then.
+    /// [`WatchError`]; the watch has then ended.
     pub async fn next(&mut self) -> Result<EventBatch, WatchError> {
         loop {
             if let Some(batch) = self.try_next().await? {
@@ -244,11 +244,11 @@ impl Watch {
         }
     }
 
-    /// The next changes, if there are some; waits only for the disk, where what is older lies.
-    /// Never splits a revision. Cancel safe.
+    /// The next changes, if any; waits only for disk reads of archived history. Never splits a
+    /// revision. Cancel safe.
     ///
     /// # Errors
-    /// [`WatchError`]; the watch is over then.
+    /// [`WatchError`]; the watch has then ended.
     pub async fn try_next(&mut self) -> Result<Option<EventBatch>, WatchError> {
         // Read before the bell: all that touches the range up to here has rung.
         let published = self.store.hub().published();

@@ -55,7 +55,7 @@ sync
 poweroff -f
 ";
 
-/// A machine that is being furnished.
+/// A builder for an emulated machine.
 #[derive(Debug)]
 pub struct Guest {
     dir: tempfile::TempDir,
@@ -95,7 +95,7 @@ impl Guest {
         Self { dir, programs, modules, parameters, memory: 1024 }
     }
 
-    /// Sets how much memory it has, in MiB; 1024 if not said.
+    /// Sets its memory in MiB; the default is 1024.
     pub fn memory(&mut self, mebibytes: u32) {
         self.memory = mebibytes;
     }
@@ -105,8 +105,8 @@ impl Guest {
         write!(self.parameters, " {word}").unwrap();
     }
 
-    /// Loads a module of the kernel before anything runs. One that two programs need at the same
-    /// moment is not there for the second, as busybox loads them.
+    /// Loads a kernel module before anything runs. With busybox's on-demand loading, the second of
+    /// two programs that need a module at once does not get it.
     pub fn module(&mut self, name: &str) {
         writeln!(self.modules, "modprobe {name}").unwrap();
     }
@@ -116,7 +116,7 @@ impl Guest {
         self.programs.insert(path.into());
     }
 
-    /// Adds all programs or libraries of a folder.
+    /// Adds all programs or libraries of a directory.
     pub fn programs(&mut self, dir: impl AsRef<Path>) {
         let all = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
         self.programs.extend(all.filter(|path| path.is_file()));
@@ -133,7 +133,7 @@ impl Guest {
         self.dir.path().join("root").join(path.strip_prefix("/").unwrap())
     }
 
-    /// Boots it, runs a script, and hands back all that came to its console.
+    /// Boots it, runs a script, and returns the console output.
     pub fn run(mut self, script: &str) -> String {
         self.file("/script", self.modules.clone() + script);
         self.file("/init", PREPARE);

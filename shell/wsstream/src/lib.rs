@@ -26,16 +26,16 @@ const PAIR_BUFFER: usize = 64 << 10;
 /// Most bytes of a frame that are held at a time.
 const MAX_PIECE: u64 = 64 << 10;
 
-/// How bytes stand in messages.
+/// The encoding of data in WebSocket messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Encoding {
-    /// As they are.
+    /// Binary messages.
     Binary,
-    /// As text.
+    /// Base64 in text messages.
     Base64,
 }
 
-/// What a WebSocket lies on.
+/// The transport under a WebSocket.
 pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
@@ -53,8 +53,9 @@ pub async fn pair() -> (Socket, Socket) {
     tokio::join!(end(server, Role::Server), end(client, Role::Client))
 }
 
-/// Makes a WebSocket of a request, with the first subprotocol of the client's that is known here;
-/// `serve` gets what belongs to it. The answer to send now, with the reason if it is a refusal.
+/// Upgrades a request to a WebSocket with the client's first subprotocol that is in `known`;
+/// `serve` gets the associated value. Returns the response to send, with the reason if it is a
+/// refusal.
 pub fn upgrade<P, F>(
     request: &mut http::Request<Incoming>,
     known: &[(&'static str, P)],
@@ -138,9 +139,9 @@ fn agree<P: Copy>(
     Ok((answer, protocol))
 }
 
-/// Ends a WebSocket from this side, and waits until the client has done so too: what is on its way
-/// would be lost if the connection were closed before. A client that looks at its connection only
-/// when something comes on it is woken by the end of this half.
+/// Closes a WebSocket and waits for the client's close, because closing the connection earlier
+/// would lose data in flight. A client that checks its connection only when data arrives is woken
+/// by the half-close.
 pub async fn close(mut socket: Socket) {
     let normal = CloseFrame { code: CloseCode::Normal, reason: "".into() };
     socket.send(Message::Close(Some(normal))).await.ok();
@@ -150,8 +151,8 @@ pub async fn close(mut socket: Socket) {
     tokio::time::timeout(CLOSING, tokio::io::copy(connection, &mut rest)).await.ok();
 }
 
-/// Passes frames on until there are no more, none together with another: over TLS each gets a
-/// record of its own, as clients need that ask the system whether there is something to read.
+/// Forwards frames until the stream ends, one write per frame, so that each gets its own TLS
+/// record. Clients that poll the socket for readability need this.
 ///
 /// # Errors
 /// Either side is gone, or ends in the middle of a frame.

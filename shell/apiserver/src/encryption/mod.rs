@@ -27,12 +27,12 @@ use crate::server::StartError;
 /// How often the configuration is looked at, if it may change.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 
-/// Where a server is told what it encrypts.
+/// The configuration of encryption at rest.
 #[derive(Clone, Debug)]
 pub struct EncryptionConfig {
     /// An `EncryptionConfiguration`.
     pub file: PathBuf,
-    /// Whether changes of the file count while the server runs.
+    /// Whether the file is reloaded when it changes.
     pub reload: bool,
 }
 

@@ -23,11 +23,11 @@ pub(super) fn with_shim(mut resources: LinuxContainerResources) -> LinuxContaine
 }
 
 impl Runtime {
-    /// Changes the limits of a Pod as a whole; unset ones stay. Its memory is not lowered below
-    /// what it uses: a kernel would end its containers for that.
+    /// Updates the Pod-level limits; unset limits are unchanged. The memory limit is never lowered
+    /// below current usage, which would make the kernel kill its containers.
     ///
     /// # Errors
-    /// It uses more, or the kernel refuses a limit.
+    /// The Pod uses more memory than the new limit, or the kernel rejects a limit.
     pub fn update_pod_sandbox_resources(
         &self,
         id: &str,

@@ -6,10 +6,10 @@ use super::{Runtime, io_error, not_found};
 use crate::Error;
 
 impl Runtime {
-    /// What the processes of a container use.
+    /// A container's CPU and memory usage.
     ///
     /// # Errors
-    /// It does not run.
+    /// It is not running.
     pub fn container_usage(&self, id: &str) -> Result<(cri::CpuUsage, cri::MemoryUsage), Error> {
         let state = self.inner.lock();
         let container = state.containers.get(id).ok_or_else(|| not_found("container", id))?;
@@ -21,7 +21,7 @@ impl Runtime {
             .map_err(io_error("read the container's resource usage"))
     }
 
-    /// What the Pod of a sandbox uses: processors, memory, and how many processes.
+    /// The CPU usage, memory usage and process count of a sandbox's Pod.
     ///
     /// # Errors
     /// It is gone.

@@ -86,8 +86,8 @@ struct Shim {
 
 /// Runs a shim; to be called from `main` before any thread exists.
 ///
-/// `args` are the folder of the sandbox and the process id of the agent. The outcome of the start
-/// is written to standard output: `ok`, or the error's text.
+/// `args` are the directory of the sandbox and the process id of the kubelet. The outcome of the
+/// start is written to standard output: `ok`, or the error's text.
 #[must_use]
 pub fn shim_main(args: &[String]) -> ExitCode {
     let [dir, agent] = args else { return ExitCode::from(2) };

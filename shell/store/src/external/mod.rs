@@ -43,16 +43,16 @@ pub use tls::Tls;
 /// How long a watch of our prefix gets to deliver a revision before a write moves it on.
 const DELIVERY: Duration = Duration::from_millis(10);
 
-/// Where etcd is, and what is ours in it.
+/// The connection to an external etcd, and the keys used in it.
 #[derive(Clone)]
 pub struct ExternalConfig {
     /// Its members' addresses, `https://HOST:PORT`.
     pub endpoints: Vec<String>,
-    /// How we know each other.
+    /// The TLS files.
     pub tls: Tls,
     /// Which keys are ours.
     pub scope: Scope,
-    /// How often etcd is compacted; zero: not by us.
+    /// The compaction interval; zero disables compaction by this server.
     pub compact_every: Duration,
 }
 

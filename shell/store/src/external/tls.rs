@@ -18,8 +18,8 @@ use crate::external::failure::chain;
 /// What the address of a member with TLS begins with.
 pub(crate) const SECURE: &str = "https://";
 
-/// With what etcd and we prove who we are: files (PEM), which are read again when a member no
-/// longer answers. Without an authority the system's are trusted.
+/// The PEM files for mutual TLS with etcd, reloaded when a member stops responding. Without a CA,
+/// the system's roots are trusted.
 #[derive(Clone, Debug, Default)]
 pub struct Tls {
     /// The authority that signed etcd's certificates.
@@ -29,11 +29,11 @@ pub struct Tls {
 }
 
 impl Tls {
-    /// A channel to a member, by its address as upstream's `--etcd-servers` has it. It connects at
-    /// the first call; `configure` sets its HTTP/2 options.
+    /// A channel to a member, by its address in the format of upstream's `--etcd-servers`. It
+    /// connects on the first call; `configure` sets its HTTP/2 options.
     ///
     /// # Errors
-    /// What is wrong with the address, or with which file.
+    /// The address or a file is invalid; the message says which.
     pub fn channel(
         &self,
         name: &str,

@@ -15,17 +15,17 @@ use knarr_mvcc_core::{
     Query, RangeEnd, RangeResult, Revision, Txn, TxnResponse, Version,
 };
 
-/// Makes of what others wrote under a key what we would have written.
+/// Converts a value that another writer stored under a key to our canonical form.
 pub type Canonical = Arc<dyn Fn(&[u8], Bytes) -> Bytes + Send + Sync>;
 
-/// Which keys of etcd are ours, and how they and their values look here.
+/// The etcd keys that belong to this store, and the mapping of keys and values.
 #[derive(Clone)]
 pub struct Scope {
-    /// What our keys begin with here.
+    /// The local key prefix.
     pub ours: Bytes,
-    /// What they begin with in etcd.
+    /// The key prefix in etcd.
     pub theirs: Bytes,
-    /// How their values look here.
+    /// Converts values read from etcd.
     pub canonical: Canonical,
     /// How our values are written to etcd; `canonical` undoes it.
     pub outgoing: Canonical,
@@ -65,7 +65,7 @@ impl Scope {
         rename(key, &self.theirs, &self.ours).filter(|_| !is_hidden)
     }
 
-    /// A key-value of etcd as it is here, if it is ours.
+    /// Converts an etcd key-value to the local form, if it is in scope.
     pub fn key_value(&self, kv: mvccpb::KeyValue) -> Option<KeyValue> {
         let key = self.key(&kv.key)?;
         Some(KeyValue {
@@ -98,7 +98,7 @@ impl Scope {
         named(&KeyRange { start, end })
     }
 
-    /// A read.
+    /// Converts a query to a range request.
     pub fn query(&self, query: &Query) -> pb::RangeRequest {
         let (key, range_end) = self.bounds(&query.range);
         let order = query.order.map_or(SortOrder::None, |order| match order.descending {
@@ -129,7 +129,7 @@ impl Scope {
         }
     }
 
-    /// A transaction.
+    /// Converts a transaction to a request.
     pub fn txn(&self, txn: &Txn) -> pb::TxnRequest {
         let ops = |ops: &[Op]| ops.iter().map(|op| self.op(op)).collect();
         pb::TxnRequest {
@@ -193,7 +193,7 @@ impl Scope {
         }
     }
 
-    /// The answer to a read.
+    /// Converts a range response.
     pub fn found(&self, answer: pb::RangeResponse) -> RangeResult {
         RangeResult {
             kvs: self.key_values(answer.kvs),
@@ -202,7 +202,7 @@ impl Scope {
         }
     }
 
-    /// The answer to a transaction.
+    /// Converts a transaction response.
     pub fn done(&self, answer: pb::TxnResponse) -> TxnResponse {
         let at = answer.header.as_ref().map_or(Revision(0), |header| revision(header.revision));
         self.done_at(answer, at)
@@ -227,7 +227,7 @@ impl Scope {
     }
 }
 
-/// A range as etcd names it: a zero byte is the first key, and as an end no end.
+/// A range as etcd encodes it: a zero byte means the first key as start, and unbounded as end.
 pub fn named(range: &KeyRange) -> (Bytes, Bytes) {
     const ZERO: Bytes = Bytes::from_static(b"\0");
     let end = match &range.end {

@@ -9,18 +9,18 @@ use bytes::Bytes;
 use knarr_mvcc_core::{Change, Command, Keyspace, Revision};
 use knarr_raft_core::{EpochStart, MemberId, Members};
 
-/// How far revisions go on after a state that somebody may have seen the rest of: as many as etcd's
-/// `--bump-revision` is told in its own documentation.
+/// How far the revision is bumped past a state whose lost successors clients may have seen. This is
+/// the value in etcd's documentation of `--bump-revision`.
 pub const BUMP: u64 = 1_000_000_000;
-/// The version of a group that knows [`Command::Advance`].
+/// The first cluster version that supports [`Command::Advance`].
 pub const KNOWS_ADVANCE: u32 = 2;
-/// The version of a group whose members compare hashes of their states.
+/// The first cluster version whose members compare state hashes.
 pub const KNOWS_HASHES: u32 = 3;
 /// The prefix of the settings that record members' names and addresses, by id.
 pub const MEMBERS: &str = "members/";
 /// The prefix of the settings that mark members whose removal was asked for, by id.
 pub const LEAVING: &str = "leaving/";
-/// The setting that has the version that the group has agreed on.
+/// The setting that holds the agreed cluster version.
 pub const VERSION: Bytes = Bytes::from_static(b"version");
 /// Before the terms that began with a promotion, each with the last revision from before it.
 const EPOCHS: &str = "epochs/";
@@ -29,7 +29,7 @@ fn number<T: std::str::FromStr>(text: &Bytes) -> Option<T> {
     str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// The version that the group has agreed on, if it has.
+/// The agreed cluster version, if any.
 pub fn agreed(state: &Keyspace) -> Option<u32> {
     number(state.settings().get(&VERSION)?)
 }

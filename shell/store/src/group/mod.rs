@@ -53,81 +53,82 @@ pub use start::{ForcePreview, plan_start, prepare_start, preview_force};
 pub(crate) use waiting::{Asker, Question, Told};
 pub use witness::{WitnessInbox, WitnessStore};
 
-/// The way to other members.
+/// The transport to other members.
 pub trait Network: Debug + Send + Sync + 'static {
-    /// Sends a frame, which goes to [`crate::Store::deliver`] there. It may be lost, and must not
-    /// wait; but none comes twice, and what comes was sent by a member. Whether it is on its way:
-    /// if not, it never comes.
+    /// Sends a frame, which the peer passes to [`crate::Store::deliver`]. Must not block. Frames
+    /// may be lost, but are never duplicated, and only come from members. Returns false if the
+    /// frame will certainly not arrive.
     fn send(&self, to: MemberId, frame: Bytes) -> bool;
 }
 
-/// What a member of a group is told.
+/// A member's Raft configuration.
 #[derive(Clone, Debug)]
 pub struct GroupConfig {
-    /// Who begins a new group; nobody for a member that joins one. Only looked at when the
-    /// directory is new.
+    /// The initial members of a new group; empty when joining one. Used only if the directory is
+    /// new.
     pub members: Members,
-    /// Without a leader for so many milliseconds, and up to twice as many, a member campaigns.
+    /// The election timeout in milliseconds; a member campaigns after between one and two times
+    /// this without a leader.
     pub election_timeout: u64,
-    /// How often a leader is heard of, in milliseconds.
+    /// The leader's heartbeat interval, in milliseconds.
     pub heartbeat_interval: u64,
-    /// How it knows that it still leads when it answers a read.
+    /// How the leader confirms its leadership for a read.
     pub reads: ReadMode,
-    /// The versions of a group that it takes part in.
+    /// The cluster versions that this member supports.
     pub versions: Versions,
-    /// A random number, another one at each start.
+    /// A random seed, different at each start.
     pub seed: u64,
-    /// The way to the others.
+    /// The transport to the other members.
     pub network: Arc<dyn Network>,
 }
 
-/// What a member knows of its group. Who watches it is not told of each entry.
+/// The group's status as seen by this member. Watchers are not notified for every entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupStatus {
     /// The newest term.
     pub term: u64,
-    /// Who leads.
+    /// The current leader.
     pub leader: Option<MemberId>,
     /// The last entry that is known to be committed.
     pub commit: u64,
     /// The last one that is applied here.
     pub applied: u64,
-    /// Who belongs to it. A learner with a priority is to be a voter once it has caught up.
+    /// The membership. A learner with a priority is promoted to voter once it has caught up.
     pub members: Members,
-    /// Where it went on without most of its members, each time.
+    /// The start of each epoch, where the group continued without a majority of its members.
     pub epochs: Vec<EpochStart>,
-    /// The version of the store's settings, where members say who they are.
+    /// The version of the store's settings, which hold the members' attributes.
     pub settings: u64,
     /// The newest entry that the leader is known to have committed.
     pub heard: u64,
-    /// When this member last had everything up to there, by the store's clock; `None` if it has not
-    /// since it was started.
+    /// When this member was last caught up with that entry, by the store's clock; `None` if not
+    /// since it started.
     pub synced_at: Option<u64>,
     /// A newer group began without this member, which has stopped.
     pub is_superseded: bool,
 }
 
 impl GroupStatus {
-    /// How many entries are committed, as far as this member heard, that it has not applied.
+    /// The number of entries known to be committed but not yet applied here.
     pub fn entries_behind(&self) -> u64 {
         self.heard.saturating_sub(self.applied)
     }
 
-    /// How many milliseconds ago it had everything.
+    /// Milliseconds since this member was last caught up.
     pub fn behind_since(&self, now: u64) -> Option<u64> {
         self.synced_at.map(|at| now.saturating_sub(at))
     }
 }
 
-/// How a group stands, as its leader knows.
+/// The cluster's status as seen by its leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterStatus {
-    /// Who leads.
+    /// The current leader.
     pub leader: MemberId,
     /// The last committed entry.
     pub commit: u64,
-    /// How everybody keeps up.
+    /// Each member's replication progress.
     pub members: Vec<MemberStatus>,
-    /// What it would cost to lose each of the sets of members that were asked about.
+    /// The effect of losing each of the requested sets of members.
     pub losses: Vec<Loss>,
 }

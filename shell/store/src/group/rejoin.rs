@@ -31,10 +31,10 @@ pub struct Kept {
     pub revision: Revision,
 }
 
-/// Makes of a member's old directory, which stays as it is, the beginning of a new one: the state
-/// up to where its group and a newer one, which has these `epochs`, were the same. The new member
-/// has the identity in `config`, which nobody had before. The last entry that is kept; `None` if
-/// nothing can be, and everything has to be sent.
+/// Seeds a new directory from a member's old one, which is not modified, with the state that its
+/// group shares with the newer group that has these `epochs`. The new member gets the previously
+/// unused identity in `config`. Returns the last entry kept, or `None` if nothing can be kept and a
+/// full transfer is needed.
 ///
 /// # Errors
 /// [`OpenError`] of the new directory.

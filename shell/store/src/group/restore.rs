@@ -85,12 +85,12 @@ impl Journal {
     }
 }
 
-/// Whose data a directory has.
+/// The kind of store that owns a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Owner {
-    /// There is none.
+    /// The directory has no data.
     Nobody,
-    /// A store of its own.
+    /// A standalone store.
     Store,
     /// A member of a group.
     Member(Identity),
@@ -98,7 +98,7 @@ pub enum Owner {
     Witness(Identity),
 }
 
-/// Whose data a directory has.
+/// Determines which kind of store owns a directory.
 ///
 /// # Errors
 /// [`OpenError`].

@@ -31,7 +31,7 @@ pub struct ForcePreview {
     pub state: Keyspace,
     /// The last entry of the log. The member with the highest term, then index, loses least.
     pub last: knarr_raft_core::Position,
-    /// The members that it leaves behind, and that could go on beside it. They must be off.
+    /// The members left behind that could continue as a rival cluster. They must be stopped.
     pub rivals: Vec<MemberId>,
     /// Whether a majority has found its state corrupt.
     pub is_corrupt: bool,

@@ -43,15 +43,16 @@ pub struct WitnessStore {
     durable: WitnessState,
 }
 
-/// The way to a witness that runs.
+/// The frame queue of a running witness.
 #[derive(Clone, Debug)]
 pub struct WitnessInbox(SyncSender<(MemberId, Bytes)>);
 
 impl WitnessStore {
-    /// Reads a witness's directory back, or begins a new one; `identity` is only looked at then.
+    /// Loads a witness's directory, or initialises a new one; `identity` is used only for a new
+    /// one.
     ///
     /// # Errors
-    /// [`OpenError`]; what it has promised is not known then, and it must not vote.
+    /// [`OpenError`]; its earlier votes are then unknown, so it must not vote.
     pub fn open(
         disk: Arc<dyn Disk>,
         identity: Identity,
@@ -84,21 +85,21 @@ impl WitnessStore {
         Ok(Self { witness, identity, log, durable })
     }
 
-    /// Which group it belongs to, and which member of it this is.
+    /// Its cluster and member IDs.
     pub fn identity(&self) -> Identity {
         self.identity
     }
 
-    /// What it keeps.
+    /// Its persistent state.
     pub fn state(&self) -> WitnessState {
         self.durable
     }
 
-    /// Takes what members have sent, and says what each is answered. All that the answers promise
-    /// is durable: while the disk is full there are none.
+    /// Handles frames from members and returns the replies. Everything that the replies promise is
+    /// durable; while the disk is full there are none.
     ///
     /// # Errors
-    /// The disk's. Nobody knows what it holds then: the witness has to start anew.
+    /// A disk error. The on-disk state is then unknown, and the witness must restart.
     pub fn hear(
         &mut self,
         now: u64,
@@ -139,11 +140,11 @@ impl WitnessStore {
         Ok(())
     }
 
-    /// Answers on a thread of its own for as long as there is an inbox. The receiver hears why it
-    /// has stopped otherwise.
+    /// Runs on its own thread until the inbox is dropped. If it stops for another reason, the
+    /// receiver gets the error.
     ///
     /// # Errors
-    /// There can be no thread.
+    /// The thread cannot be started.
     pub fn run(
         mut self,
         clock: Arc<dyn Clock>,
@@ -174,7 +175,7 @@ impl WitnessStore {
 }
 
 impl WitnessInbox {
-    /// Takes a frame that another member of the group has sent, unless too many wait.
+    /// Queues a frame from another member, or drops it if the queue is full.
     pub fn deliver(&self, from: MemberId, frame: Bytes) {
         if let Err(TrySendError::Full(_)) = self.0.try_send((from, frame)) {
             tracing::debug!("queue is full; dropping a frame from member {from:x}");
