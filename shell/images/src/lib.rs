@@ -1,17 +1,17 @@
 //! The image store: images from registries and OCI archives, unpacked into layers for overlayfs.
 //!
 //! ```text
-//! <root>/lock                      held by whoever changes the store
+//! <root>/lock                      held while the store is changed
 //! <root>/tmp/                      work that may be thrown away at any time
 //! <root>/layers/<chain id>/fs      one layer, unpacked; shared by the images above it
-//! <root>/layers/<chain id>/<digest>.blob   the same as it came, where other nodes may have it
+//! <root>/layers/<chain id>/<digest>.blob   the original blob, if shared with other nodes
 //! <root>/images/<id>/record.json   layers, manifest digest, size
 //! <root>/images/<id>/config.json   the configuration, byte for byte
 //! <root>/names.json                full reference -> id
 //! <root>/names.backup.json         a second copy of it
 //! <root>/damaged/                  what could not be parsed; only an operator deletes it
-//! <root>/partial/<digest>          a blob that a pull is fetching, or was when it broke off
-//! <root>/pulls/<n>/                layers on their way in, of one process; locked while it lives
+//! <root>/partial/<digest>          a blob that a pull is fetching, or an interrupted download
+//! <root>/pulls/<n>/                staged layers of one process; locked while it runs
 //! ```
 //!
 //! Everything is built in `tmp` and appears by one rename: layers first, then the image, then its

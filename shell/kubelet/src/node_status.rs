@@ -274,7 +274,7 @@ async fn report_status(node: &Arc<Node>) {
         }
         let trouble = trouble(node, &node.runtime.status().await);
         if trouble != told || beat % REPORT_EVERY == 0 || is_unready(node).await {
-            trouble.iter().for_each(|why| warn!(why, "Pod network is not ready"));
+            trouble.iter().for_each(|why| warn!(why, "node is not ready"));
             try_update_node_status(node).await;
             told = trouble;
         }

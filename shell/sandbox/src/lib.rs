@@ -2,11 +2,11 @@
 //!
 //! The life of a Pod, as the kubelet drives it:
 //!
-//! 1. networking makes a network namespace and names it by a path ([`NetworkNs::Path`]);
-//! 2. [`Runtime::run_pod_sandbox`] makes the Pod's control group and starts its shim;
+//! 1. networking creates a network namespace, identified by a path ([`NetworkNs::Path`]);
+//! 2. [`Runtime::run_pod_sandbox`] creates the Pod's cgroup and starts its shim;
 //! 3. for each container [`Runtime::create_container`] (with layers and configuration from the
 //!    image store), then [`Runtime::start_container`];
-//! 4. exits come as [`Event`]s; [`Runtime::stop_container`] ends one with grace; meanwhile
+//! 4. exits arrive as [`Event`]s; [`Runtime::stop_container`] stops one gracefully; meanwhile
 //!    [`Runtime::exec`] and [`Runtime::attach`] open a [`Session`], [`Runtime::connect`] a socket;
 //! 5. [`Runtime::remove_container`], [`Runtime::stop_pod_sandbox`],
 //!    [`Runtime::remove_pod_sandbox`]; then networking removes its namespace.
