@@ -1,9 +1,9 @@
-//! Whose memory a process takes: mimalloc's in a server, the C library's in the shim of a Pod.
+//! The global allocator, chosen by process role: mimalloc in a server, libc's malloc in a pod shim.
 //!
-//! What one thread takes and another gives back, as every write does, costs mimalloc half of what
-//! it costs the C library. A shim has one thread and lives as long as its Pod: there the 0.6 MB
-//! that mimalloc begins with would be most of it. Which of both a process is never changes, so that
-//! memory always goes back where it came from.
+//! Every write allocates on one thread and frees on another, which costs mimalloc half of what it
+//! costs libc. A shim is single-threaded and lives as long as its Pod, so mimalloc's initial 0.6 MB
+//! would be most of its memory. The role never changes during a process's life, so memory is always
+//! freed by the allocator that allocated it.
 #![allow(unsafe_code, reason = "an allocator hands out raw memory")]
 
 use std::alloc::{GlobalAlloc, Layout, System};
@@ -16,14 +16,14 @@ use libmimalloc_sys::{
 };
 use rustix::fs::{Mode, OFlags, open};
 
-/// The allocator of a binary that is a shim where its first argument is this word.
+/// The global allocator. The process is a shim if its first argument is this string.
 #[derive(Debug)]
 pub struct ByRole(pub &'static str);
 
 impl ByRole {
-    /// Free memory goes back to the system soon, where a second is mimalloc's own choice: a store
-    /// under load would hold 10 MB for that long, all the time. (Refused: at once. A write costs
-    /// more where memory goes back that the next one needs.)
+    /// Shortens mimalloc's purge delay from its default of one second, during which a store under
+    /// load would permanently hold an extra 10 MB. (Rejected: purging immediately, which makes each
+    /// write pay for memory that the next one needs again.)
     pub fn give_back_soon(&self) {
         if !self.is_shim() {
             // SAFETY: an option may be set at any time; one that is read meanwhile is a number.
@@ -33,8 +33,8 @@ impl ByRole {
 }
 
 impl ByRole {
-    /// Gives back what has been free for long enough. To be called now and then: mimalloc itself
-    /// looks only when more is taken.
+    /// Returns memory that has been free long enough to the system. Call it periodically: mimalloc
+    /// itself checks only when it allocates.
     pub fn give_back(&self) {
         if !self.is_shim() {
             // SAFETY: it may be called at any time.

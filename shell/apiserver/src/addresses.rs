@@ -1,5 +1,7 @@
-//! Which API servers there are. Those that share a store each keep their address in it under a
-//! lease, as upstream's do; the Service `kubernetes` leads to all whose leases last.
+//! The endpoint reconciler for the `kubernetes` Service, like upstream's lease reconciler.
+//!
+//! Each API server that shares a store keeps its address there under a lease. The Service's
+//! endpoints are the servers whose leases have not expired.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -30,13 +32,14 @@ struct Announced {
 }
 
 impl Server {
-    /// Says that this server is here, and who else is, until it goes down.
+    /// Renews this server's endpoint lease and reconciles the `kubernetes` Service's endpoints
+    /// until shutdown.
     pub async fn stay_announced(self: Arc<Self>, mut drain: watch::Receiver<bool>) {
         let Some(own) = self.reachable() else { return };
         let mut announced = Announced::default();
         while !*drain.borrow() {
             if let Err(error) = self.announce(own, &mut announced).await {
-                warn!(%error, "this server's address could not be renewed");
+                warn!(%error, "failed to renew this server's endpoint lease");
             }
             tokio::select! {
                 () = sleep(RENEW) => {}

@@ -1,4 +1,5 @@
-//! Aggregated API servers: whether they answer, what they serve, and whom they are to believe.
+//! The aggregation layer: APIService availability checks, discovery of aggregated API servers, and
+//! the authentication configuration published for them.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -49,8 +50,8 @@ pub(crate) fn authentication(authority: &Authority) -> Value {
 }
 
 impl Server {
-    /// Keeps the conditions of APIServices and what is known of their servers true, until this one
-    /// goes down.
+    /// Keeps APIService conditions and the cached data of aggregated servers current until
+    /// shutdown.
     pub async fn check_api_services(self: Arc<Self>, mut drain: watch::Receiver<bool>) {
         let views = self.views();
         let kind = views.catalog.preferred(API_SERVICES).expect("it is built in");
@@ -93,17 +94,17 @@ impl Server {
             let path = format!("/apis/apiregistration.k8s.io/v1/apiservices/{name}/status");
             let response = self.send(Method::Patch, path, &patch).await;
             if response.code >= 300 {
-                warn!(name, code = response.code, "the status of an APIService was not taken");
+                warn!(name, code = response.code, "failed to update the status of an APIService");
             }
         }
         found.is_available
     }
 
-    /// What another server, or a node, answers to a GET, or to a POST of JSON: its code and its
+    /// Sends a GET, or a POST of JSON, to another server or a node; returns the status code and
     /// body.
     ///
     /// # Errors
-    /// ServiceUnavailable when it does not.
+    /// ServiceUnavailable if there is no response.
     pub async fn delegate(
         self: &Arc<Self>,
         target: &ProxyTarget,

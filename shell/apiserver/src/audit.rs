@@ -1,4 +1,5 @@
-//! The audit log: events on their way to a file and to a webhook, past which no request waits.
+//! Audit backends: queues audit events for the log file and the webhook. Requests never block on
+//! them.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -28,23 +29,23 @@ const ATTEMPTS: u32 = 5;
 /// How long the end of the process waits for what is not written yet.
 const LAST_WORDS: Duration = Duration::from_secs(5);
 
-/// What is told of requests, and to whom.
+/// The audit policy and backends.
 pub struct AuditConfig {
-    /// How much is told of which requests.
+    /// Selects the audit level of each request.
     pub policy: Policy,
     /// A file, or the standard output.
     pub log: Option<AuditLog>,
-    /// A server that takes `EventList`s.
+    /// A webhook that receives `EventList`s.
     pub webhook: Option<AuditWebhook>,
 }
 
-/// A server that takes events.
+/// The audit webhook backend.
 pub struct AuditWebhook {
-    /// Where it is, and how it is trusted.
+    /// The webhook's address and credentials.
     pub config: Kubeconfig,
-    /// How long to wait before a call is tried again.
+    /// Delay before the first retry.
     pub initial_backoff: Duration,
-    /// How long events wait for others to go with them.
+    /// Maximum time that an event waits for its batch to fill.
     pub batch_max_wait: Duration,
 }
 
@@ -132,7 +133,7 @@ impl Audit {
             outlet.end.notify_one();
             let all = outlet.room.acquire_many(ROOM as u32);
             if tokio::time::timeout(LAST_WORDS, all).await.is_err() {
-                warn!(plugin = outlet.plugin, "the last audit events are lost");
+                warn!(plugin = outlet.plugin, "failed to flush the last audit events");
             }
         }
     }
@@ -170,7 +171,7 @@ fn write_down(mut file: AuditFile, mut queue: UnboundedReceiver<Item>, counts: &
         let mut batch = vec![first];
         batch.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(BATCH));
         if let Err(error) = batch.iter().try_for_each(|(line, _)| file.write(line)) {
-            warn!(%error, "audit events are lost");
+            warn!(%error, "failed to write audit events; dropping them");
             counts.errors.get_or_create(&[("plugin", "log")]).inc_by(batch.len() as u64);
         }
     }
@@ -196,7 +197,7 @@ async fn call_webhook(
             }
         }
         if let Err(error) = post(&client, &webhook, &batch).await {
-            warn!(%error, events = batch.len(), "audit events are lost");
+            warn!(%error, events = batch.len(), "failed to send audit events; dropping them");
             counts.errors.get_or_create(&[("plugin", "webhook")]).inc_by(batch.len() as u64);
         }
     }

@@ -1,4 +1,4 @@
-//! Seats for requests: who finds none waits here until its turn comes.
+//! API Priority and Fairness: a request waits here until seats are available for it.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -198,16 +198,16 @@ impl FlowControl {
         let Counts { dispatched, rejected, executing, waiting, nominal } = &self.counts;
         let name = |what: &str| format!("apiserver_flowcontrol_{what}");
         let rows = [
-            ("current_executing_requests", "Requests that run.", &executing[0]),
-            ("current_executing_seats", "Seats that they take.", &executing[1]),
-            ("current_inqueue_requests", "Requests that wait.", &waiting[0]),
-            ("current_inqueue_seats", "Seats that they wait for.", &waiting[1]),
+            ("current_executing_requests", "Requests currently executing.", &executing[0]),
+            ("current_executing_seats", "Seats occupied by executing requests.", &executing[1]),
+            ("current_inqueue_requests", "Requests waiting in a queue.", &waiting[0]),
+            ("current_inqueue_seats", "Seats requested by queued requests.", &waiting[1]),
         ];
         for (what, help, family) in rows {
             registry.register(name(what), help, family.clone());
         }
         registry.register(name("nominal_limit_seats"), "A level's own seats.", nominal.clone());
-        registry.register(name("dispatched_requests"), "Requests let in.", dispatched.clone());
+        registry.register(name("dispatched_requests"), "Requests dispatched.", dispatched.clone());
         registry.register(name("rejected_requests"), "Requests refused.", rejected.clone());
     }
 
@@ -236,7 +236,7 @@ impl FlowControl {
 }
 
 impl Server {
-    /// Keeps the objects of flow control as they are to be, until this server goes down.
+    /// Maintains the bootstrap flow control objects until shutdown.
     pub async fn keep_flow_control(self: Arc<Self>, mut drain: watch::Receiver<bool>) {
         let of = |resource| GroupResource { group: "flowcontrol.apiserver.k8s.io", resource };
         let ranges = ["flowschemas", "prioritylevelconfigurations"].map(|resource| {
@@ -270,7 +270,7 @@ impl Server {
         };
         // Whoever deletes one meanwhile is told of by the watch.
         if response.code >= 300 && response.code != 404 {
-            warn!(code = response.code, "an object of flow control was not kept");
+            warn!(code = response.code, "failed to write a flow control object");
         }
     }
 }

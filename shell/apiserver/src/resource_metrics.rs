@@ -1,7 +1,7 @@
-//! What nodes say of their use, measured when somebody asks.
+//! The resource metrics API (metrics-server's role): scrapes kubelets on demand.
 //!
-//! Nodes count up; two readings make a rate. Whoever asks first waits for a second one, the next
-//! are answered from what is known for [`FRESH`].
+//! Kubelets report cumulative counters, so a rate needs two samples. The first request waits for
+//! the second sample; later ones are served from the cache for [`FRESH`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -86,9 +86,9 @@ async fn read(server: &Arc<Server>, nodes: &[(String, ProxyTarget)]) -> Reading 
             Ok(Ok((200, page))) => {
                 return Some((node.clone(), counters(&String::from_utf8_lossy(&page))));
             }
-            Ok(Ok((code, _))) => debug!(node, code, "a node does not say what it uses"),
-            Ok(Err(error)) => debug!(node, error, "a node does not say what it uses"),
-            Err(_) => debug!(node, "a node does not say in time what it uses"),
+            Ok(Ok((code, _))) => debug!(node, code, "failed to scrape a node's resource metrics"),
+            Ok(Err(error)) => debug!(node, error, "failed to scrape a node's resource metrics"),
+            Err(_) => debug!(node, "timed out scraping a node's resource metrics"),
         }
         None
     });

@@ -1,5 +1,5 @@
-//! `bandwidth`: a token bucket on the host's end of a container's link, and one on a link of its
-//! own (`ifb`) that packets from the container pass.
+//! The `bandwidth` plugin: a token bucket filter on the host end of the container's veth for
+//! ingress, and one on an `ifb` device for egress.
 
 use knarr_cni_plugins_core::{Call, Failure, Limit, Limits, Success, ifb_name};
 use knarr_net::nfnetlink::{F_CREATE, F_EXCL, Messages};
@@ -11,7 +11,7 @@ use crate::{PLAIN, Plugin};
 
 pub(crate) const PLUGIN: Plugin = Plugin {
     name: "bandwidth",
-    about: "chained: how much may flow to a container and from it",
+    about: "chained: limits a container's ingress and egress bandwidth",
     add,
     del,
     check,

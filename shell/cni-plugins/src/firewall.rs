@@ -1,4 +1,5 @@
-//! `firewall`: lets packets to a container and from it through where the host forwards none.
+//! The `firewall` plugin: allows traffic to and from a container on a host that drops forwarded
+//! packets.
 
 use knarr_cni_plugins_core::{Call, Failure, Success, firewall};
 
@@ -7,7 +8,7 @@ use crate::{PLAIN, Plugin};
 
 pub(crate) const PLUGIN: Plugin = Plugin {
     name: "firewall",
-    about: "chained: packets of a container are let through",
+    about: "chained: allows a container's traffic through the host firewall",
     since: "0.4.0",
     add,
     del,

@@ -1,5 +1,5 @@
-//! `host-local`: who has which address is a file for each, in the reference plugin's folder and
-//! form; who changes them holds a lock.
+//! The `host-local` IPAM plugin: one file per allocated address, in the reference plugin's
+//! directory and format. Changes are made under a lock.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -15,7 +15,7 @@ use crate::{PLAIN, Plugin};
 
 pub(crate) const PLUGIN: Plugin = Plugin {
     name: "host-local",
-    about: "IPAM: addresses of ranges that this host gives out",
+    about: "IPAM: allocates addresses from ranges local to this host",
     add,
     del,
     check,
@@ -103,7 +103,7 @@ impl Store {
             written => written.map_err(during(format!("reserve {ip}")))?,
         }
         let last = write(self.dir.join(format!("{LAST}{set}")), false, &ip.to_string());
-        last.map_err(during("write down the last address"))?;
+        last.map_err(during("save the last reserved address"))?;
         Ok(true)
     }
 

@@ -1,4 +1,4 @@
-//! IPAM plugins, as those that make links call them: here when built in, else as a program.
+//! IPAM delegation: calls a built-in IPAM plugin in process, and executes any other.
 
 use std::io::Write;
 use std::path::Path;
@@ -41,7 +41,7 @@ impl<'a> Ipam<'a> {
     fn own(&self) -> Result<Option<&'static Plugin>, Failure> {
         let own = find(self.kind.as_ref());
         match own.is_some_and(|own| !["dhcp", "host-local", "static"].contains(&own.name)) {
-            true => Err(format!("{:?} is no IPAM plugin", self.kind).into()),
+            true => Err(format!("{:?} is not an IPAM plugin", self.kind).into()),
             false => Ok(own),
         }
     }

@@ -1,8 +1,8 @@
-//! Rules in the tables of `iptables`, without `iptables`: by netlink, in the very form in which its
-//! nftables variant writes and reads them, so that both know each other's.
+//! Edits `iptables` rules without the `iptables` binary: over netlink, in exactly the form that
+//! `iptables-nft` reads and writes, so that each understands the other's rules.
 //!
-//! A change is one transaction, and is refused when the rules have changed since they were read:
-//! plugins that run at the same time neither lose nor double a rule.
+//! A change is one transaction, which fails if the ruleset has changed since it was read.
+//! Concurrent plugins therefore neither lose nor duplicate a rule.
 
 use std::net::IpAddr;
 
@@ -175,7 +175,7 @@ impl Iptables {
         fill: impl Fn(&[Known], &mut Batch),
     ) -> Result<(), Failure> {
         for _ in 0..ATTEMPTS {
-            let generation = self.generation().map_err(during("read the rules' generation"))?;
+            let generation = self.generation().map_err(during("read the ruleset generation"))?;
             let known = self.rules(family, table).map_err(during("list rules"))?;
             let mut batch = Batch { family, table, out: Messages::default(), count: 0 };
             batch.out.begin(BATCH_BEGIN, 0, 0, SUBSYSTEM);
@@ -184,7 +184,7 @@ impl Iptables {
             fill(&known, &mut batch);
             if batch.count == 0 {
                 // A list that was read while others changed rules may lack some.
-                let now = self.generation().map_err(during("read the rules' generation"))?;
+                let now = self.generation().map_err(during("read the ruleset generation"))?;
                 if now == generation {
                     return Ok(());
                 }
@@ -193,10 +193,10 @@ impl Iptables {
             batch.out.end_batch(SUBSYSTEM);
             match self.socket.exchange(&batch.out, |_| {}) {
                 Err(NetfilterError::Refused(_, errno)) if errno.raw_os_error() == CHANGED => {}
-                done => return done.map_err(during("change packet rules")),
+                done => return done.map_err(during("update nftables rules")),
             }
         }
-        Err("change packet rules: others change them all the time".into())
+        Err("update nftables rules: too many concurrent changes".into())
     }
 
     fn generation(&mut self) -> Result<Vec<u8>, NetfilterError> {

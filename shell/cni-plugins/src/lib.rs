@@ -1,9 +1,10 @@
-//! CNI plugins that are built in: the binary is each of them where it is called by its name.
+//! The built-in CNI plugins. The binary acts as a plugin when it is invoked under that plugin's
+//! name.
 //!
-//! What is decided is `core/cni-plugins`; here are the kernel and files. A plugin is a short life:
-//! it reads its call, changes links, addresses, routes and rules by netlink, and answers. No other
-//! process is started, but for IPAM plugins that are not built in. Files and rules are those of the
-//! reference plugins, so that either undoes what the other did.
+//! `core/cni-plugins` makes the decisions; this crate does the kernel and file I/O. A plugin is
+//! short-lived: it reads its call, changes links, addresses, routes and rules over netlink, and
+//! prints the result. It starts no other process, except for IPAM plugins that are not built in.
+//! Files and rules match those of the reference plugins, so either can undo the other's work.
 
 mod bandwidth;
 mod bridge;
@@ -39,11 +40,11 @@ const MAX_CONFIG: u64 = 1 << 20;
 /// What a plugin does at a command that makes nothing.
 type Act = fn(&Call) -> Result<(), Failure>;
 
-/// A plugin: one file each.
+/// A built-in plugin; each has its own module.
 pub struct Plugin {
-    /// The name it is called by.
+    /// The plugin's binary name.
     pub name: &'static str,
-    /// What it is for, in a few words.
+    /// A short description.
     pub about: &'static str,
     /// The first version of the specification that it speaks.
     since: &'static str,
@@ -65,7 +66,7 @@ fn nothing(_: &Call) -> Result<(), Failure> {
     Ok(())
 }
 
-/// All of them.
+/// All built-in plugins.
 pub static PLUGINS: &[Plugin] = &[
     bandwidth::PLUGIN,
     bridge::PLUGIN,
@@ -90,21 +91,21 @@ const PLAIN: Plugin = Plugin {
     name: "",
     about: "",
     since: VERSIONS[0],
-    add: |_| Err("there is no ADD".into()),
+    add: |_| Err("ADD is not supported".into()),
     del: nothing,
     check: nothing,
     gc: nothing,
     status: nothing,
 };
 
-/// The plugin of a name, or of a path that ends in it.
+/// Finds a plugin by name, or by a path that ends in its name.
 pub fn find(program: &OsStr) -> Option<&'static Plugin> {
     let name = Path::new(program).file_name()?;
     PLUGINS.iter().find(|plugin| name == plugin.name)
 }
 
 impl Plugin {
-    /// Does what the environment and standard input ask for, and answers on standard output.
+    /// Runs the CNI call given by the environment and standard input, and prints the result.
     pub fn main(&self) -> ExitCode {
         let variable = |name: &str| std::env::var(name).unwrap_or_default();
         let mut stdin = Vec::new();
@@ -134,11 +135,11 @@ impl Plugin {
         code
     }
 
-    /// Does what a call asks for, in the network namespace of the calling thread; `variable` knows
-    /// the call's environment.
+    /// Runs a CNI call in the calling thread's network namespace; `variable` looks up the call's
+    /// environment.
     ///
     /// # Errors
-    /// As the specification has them.
+    /// As defined by the CNI specification.
     pub fn answer(
         &self,
         variable: impl Fn(&str) -> String,

@@ -1,5 +1,5 @@
-//! `sbr`: packets of a container leave by the link that has their source address. Each address has
-//! a routing table of its own, and a rule that leads there.
+//! The `sbr` plugin (source-based routing): packets leave the container through the interface that
+//! has their source address. Each address gets its own routing table and a rule that selects it.
 
 use std::fs::File;
 
@@ -11,13 +11,8 @@ use crate::netns::{Space, during};
 use crate::route::{BOOT, Known, Link, MAIN, SCOPE_LINK};
 use crate::{PLAIN, Plugin};
 
-pub(crate) const PLUGIN: Plugin = Plugin {
-    name: "sbr",
-    about: "chained: packets leave by the link of their source address",
-    add,
-    del,
-    ..PLAIN
-};
+pub(crate) const PLUGIN: Plugin =
+    Plugin { name: "sbr", about: "chained: source-based routing", add, del, ..PLAIN };
 
 const FIRST_TABLE: u32 = 100;
 

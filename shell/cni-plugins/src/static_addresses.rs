@@ -1,4 +1,5 @@
-//! `static`: addresses that the configuration or the caller names. Nothing is kept of them.
+//! The `static` IPAM plugin: assigns the addresses given by the configuration or the caller. It
+//! keeps no state.
 
 use knarr_cni_plugins_core::{Call, Failure, static_addresses};
 
@@ -6,7 +7,7 @@ use crate::{PLAIN, Plugin};
 
 pub(crate) const PLUGIN: Plugin = Plugin {
     name: "static",
-    about: "IPAM: addresses that the configuration names",
+    about: "IPAM: assigns static addresses from the configuration",
     add: static_addresses,
     check,
     ..PLAIN

@@ -1,4 +1,4 @@
-//! `vrf`: puts a container's link into a routing domain of its own.
+//! The `vrf` plugin: adds a container interface to a VRF (a separate routing domain).
 
 use knarr_api_core::ip::Family;
 use knarr_cni_plugins_core::{Call, Failure, Route, Success, VrfConfig};
@@ -10,7 +10,7 @@ use crate::{PLAIN, Plugin};
 
 pub(crate) const PLUGIN: Plugin = Plugin {
     name: "vrf",
-    about: "chained: a routing domain of some links of a container",
+    about: "chained: adds a container's interface to a VRF",
     since: "0.3.1",
     add,
     del,

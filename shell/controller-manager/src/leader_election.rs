@@ -1,7 +1,7 @@
 //! Leader election by a Lease (coordination.k8s.io/v1), as upstream's components do it.
 //!
-//! Who holds the lease works; the others wait. A holder that cannot renew in time stops working
-//! before anybody else may begin: the deadline is shorter than the lease.
+//! The holder of the lease runs; the others wait. A holder that cannot renew in time stops before
+//! another may start, because the renew deadline is shorter than the lease duration.
 
 use std::future::Future;
 use std::time::{Duration, Instant};
@@ -21,18 +21,18 @@ const DURATION: Duration = Duration::from_secs(15);
 const DEADLINE: Duration = Duration::from_secs(10);
 const RETRY: Duration = Duration::from_secs(2);
 
-/// A lease to hold.
+/// A leader election lease.
 #[derive(Clone, Debug)]
 pub struct Lease {
     /// Its name in kube-system, such as `kube-scheduler`.
     pub name: &'static str,
-    /// Who wants it: unique among all processes.
+    /// The candidate's identity, unique among all processes.
     pub holder: String,
 }
 
-/// Runs `work` whenever the lease is held, until `drain` says so. Then `work` is told to end, by a
-/// signal of its own, and the lease is given up after that. When the lease is lost, `work` is
-/// dropped where it is: somebody else may have begun.
+/// Runs `work` whenever the lease is held, until `drain` is signalled. `work` then gets its own
+/// stop signal, and the lease is released after it ends. If the lease is lost, `work` is dropped
+/// immediately, because another leader may have started.
 pub async fn lead<F: Future<Output = ()>>(
     client: Client,
     lease: Lease,
@@ -57,7 +57,7 @@ pub async fn lead<F: Future<Output = ()>>(
                 observed = None;
             }
             Ok(false) => {}
-            Err(error) => warn!(lease = lease.name, %error, "the lease cannot be had"),
+            Err(error) => warn!(lease = lease.name, %error, "failed to acquire the leader lease"),
         }
         tokio::select! {
             () = tokio::time::sleep(RETRY) => {}
@@ -74,12 +74,14 @@ async fn keep(client: Client, lease: Lease) {
         let left = DEADLINE.saturating_sub(renewed.elapsed());
         match tokio::time::timeout(left, acquire(&client, &lease, &mut None)).await {
             Ok(Ok(true)) => renewed = Instant::now(),
-            Ok(Ok(false)) => return warn!(lease = lease.name, "somebody else leads"),
-            Ok(Err(error)) => warn!(lease = lease.name, %error, "the lease was not renewed"),
-            Err(_) => return warn!(lease = lease.name, "the lease ran out"),
+            Ok(Ok(false)) => {
+                return warn!(lease = lease.name, "lost the leader lease to another holder");
+            }
+            Ok(Err(error)) => warn!(lease = lease.name, %error, "failed to renew the leader lease"),
+            Err(_) => return warn!(lease = lease.name, "leader lease expired"),
         }
         if renewed.elapsed() >= DEADLINE {
-            return warn!(lease = lease.name, "the lease ran out");
+            return warn!(lease = lease.name, "leader lease expired");
         }
     }
 }

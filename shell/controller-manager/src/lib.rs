@@ -1,9 +1,9 @@
-//! Runs controllers: watches in, plans out; and the scheduler ([`run_scheduler`]), which has a loop
-//! and a thread of its own.
+//! The controller manager (kube-controller-manager): runs controllers against watches and executes
+//! their plans. Also runs the scheduler ([`run_scheduler`]), which has its own loop and thread.
 //!
-//! One [`run`] is one ring: it watches what its rows name, feeds the engine, carries out plans
-//! (several at once, bounded), and sleeps until something happens or a deadline that the engine
-//! named. It decides nothing about objects.
+//! One [`run`] is one control loop: it watches the resources that its controllers declare, feeds
+//! the engine, executes plans with bounded concurrency, and sleeps until the next event or the
+//! engine's next deadline. It makes no decisions about objects.
 
 mod call_limits;
 mod execute;
@@ -39,19 +39,19 @@ const MAX_JOBS: usize = 64;
 /// Watch items waiting for the engine.
 const MAX_ITEMS: usize = 1024;
 
-/// What a ring needs.
+/// The inputs of a control loop.
 pub struct ControllerManager {
-    /// Its rows.
+    /// The controllers to run.
     pub controllers: Vec<Controller>,
-    /// The client that watches.
+    /// The client used for watches.
     pub watcher: Client,
-    /// What its controllers are told.
+    /// The controllers' configuration.
     pub config: Config,
-    /// Who signs certificates, where a controller asks for that.
+    /// The CA for controllers that sign certificates.
     pub authority: Option<Arc<Authority>>,
     /// A client for a controller's user.
     pub client_of: Box<dyn Fn(&str) -> Client + Send>,
-    /// Where it tells about itself while it runs.
+    /// Receives its metrics while it runs.
     pub gauges: Arc<Gauges>,
 }
 
@@ -70,7 +70,7 @@ fn seed() -> u64 {
 const GUARD: Guard =
     |function| std::panic::catch_unwind(std::panic::AssertUnwindSafe(function)).is_ok();
 
-/// Runs a ring until `drain` says so. What is being written then is finished.
+/// Runs the controllers until `drain` is signalled. Writes in flight are completed.
 pub async fn run(ring: ControllerManager, mut drain: watch::Receiver<bool>) {
     let mut engine = Engine::new(ring.controllers, ring.config).with_guard(GUARD);
     let (send, mut items) = mpsc::channel::<(Resource, Change)>(MAX_ITEMS);

@@ -1,4 +1,4 @@
-//! A container runtime of another process, by its socket (`--container-runtime-endpoint`).
+//! The CRI client for an external container runtime (`--container-runtime-endpoint`).
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -36,16 +36,16 @@ const MAX_MESSAGE: usize = 33 << 20;
 /// Where a sandbox keeps the name of its Pod's control group.
 const CGROUP_PARENT: &str = "knarr.io/cgroup-parent";
 
-/// Where another runtime serves, and what the node does for its Pods.
+/// The endpoints of an external runtime, and the host resources that the kubelet manages for it.
 #[derive(Clone)]
 pub struct RemoteConfig {
-    /// The socket of its sandboxes and containers, `unix:///run/containerd/containerd.sock`.
+    /// The RuntimeService socket, such as `unix:///run/containerd/containerd.sock`.
     pub runtime_endpoint: String,
-    /// That of its images, if it is another one.
+    /// The ImageService socket, if different.
     pub image_endpoint: Option<String>,
-    /// Pods' folders, by uid (`/var/lib/kubelet/pods`).
+    /// Pods' directories, by uid (`/var/lib/kubelet/pods`).
     pub pods_dir: PathBuf,
-    /// Who makes the control groups of Pods.
+    /// Creates the Pods' cgroups.
     pub cgroups: Arc<dyn CgroupManager>,
 }
 
@@ -74,7 +74,7 @@ fn unknown(error: impl std::fmt::Display) -> CriError {
 fn connect(endpoint: &str) -> Result<Channel, CriError> {
     let known = endpoint.strip_prefix("unix://").unwrap_or(endpoint);
     if !known.starts_with('/') {
-        let why = "a container runtime is reached by a socket, such as";
+        let why = "the container runtime endpoint must be a Unix socket, such as";
         return Err(unknown(format!("{endpoint:?}: {why} unix:///run/containerd/containerd.sock")));
     }
     let endpoint = Endpoint::from_shared(format!("unix://{known}")).map_err(unknown)?;
@@ -101,7 +101,7 @@ macro_rules! call {
 
 /// What an answer has to have.
 fn there<T>(part: Option<T>) -> Result<T, CriError> {
-    part.ok_or_else(|| unknown("the container runtime's answer is incomplete"))
+    part.ok_or_else(|| unknown("the container runtime's response is incomplete"))
 }
 
 fn has_own_users(options: &NamespaceOption) -> bool {
@@ -113,10 +113,10 @@ fn seconds(time: Duration) -> i64 {
 }
 
 impl RemoteRuntime {
-    /// The runtime at a socket, once it has answered.
+    /// Connects to the runtime and waits for its first response.
     ///
     /// # Errors
-    /// It does not answer, or has another driver of control groups than a node here.
+    /// It does not respond, or uses a different cgroup driver than the kubelet.
     pub async fn connect(config: RemoteConfig) -> Result<Self, CriError> {
         let images = config.image_endpoint.as_ref().unwrap_or(&config.runtime_endpoint);
         let (runtime, images) = (connect(&config.runtime_endpoint)?, connect(images)?);
@@ -130,7 +130,7 @@ impl RemoteRuntime {
         Ok(remote)
     }
 
-    /// Removes the Pods whose control groups are below one.
+    /// Removes the Pods whose cgroups are below `group`.
     ///
     /// # Errors
     /// One of them cannot be removed.
@@ -155,7 +155,7 @@ impl RemoteRuntime {
         };
         match linux {
             Some(linux) if linux.cgroup_driver() == wire::CgroupDriver::Systemd => Err(unknown(
-                "it has systemd make control groups, and this node makes them itself: configure it \
+                "it uses the systemd cgroup driver, but this node uses cgroupfs: configure it \
                  for cgroupfs (containerd: SystemdCgroup = false)",
             )),
             _ => Ok(()),
@@ -192,7 +192,7 @@ impl RemoteRuntime {
         let reserved = self.host.users.reserved();
         let sandboxes = self.list_pod_sandbox(&PodSandboxFilter::default()).await?;
         let users = self.host.users.reserve(reserved, &sandboxes);
-        users.map(Some).ok_or_else(|| unknown("no user ids are left for another Pod"))
+        users.map(Some).ok_or_else(|| unknown("no free user ID range for another Pod"))
     }
 
     /// The control group of a sandbox's Pod.

@@ -1,6 +1,7 @@
-//! Serves CRI at a socket, for `crictl` and whoever else looks at a node's containers.
+//! The CRI server on a Unix socket, for `crictl` and other tools that inspect a node's containers.
 //!
-//! What a client asks for that our words have no room for is refused, not dropped.
+//! A request that sets a field which our types cannot represent is rejected; the field is not
+//! silently dropped.
 
 use std::fs;
 use std::io;
@@ -27,11 +28,11 @@ use crate::{Code, CriError, ImageService, RuntimeService, wire};
 
 type Answer<T> = Result<Response<T>, Status>;
 
-/// Serves a runtime at a socket, which only root may use, until `drain` says so. No client that
-/// stays connected keeps a runtime that ends.
+/// Serves CRI on a root-only socket until `drain` is signalled. A connected client does not keep a
+/// stopped runtime alive.
 ///
 /// # Errors
-/// There can be no socket.
+/// The socket cannot be created.
 pub async fn serve(
     socket: &Path,
     runtime: Weak<dyn RuntimeService>,
@@ -98,7 +99,7 @@ fn check_sandbox(asked: &wire::RunPodSandboxRequest) -> Result<(), Status> {
     check(&[
         // A node mounts a file of its own.
         ("dns_config", config.dns_config.is_some_and(|dns| dns != wire::DnsConfig::default())),
-        ("a choice of user ids", maps_ids(context.namespace_options.as_ref())),
+        ("a custom user ID mapping", maps_ids(context.namespace_options.as_ref())),
     ])
 }
 
@@ -108,8 +109,8 @@ fn check_container(config: &wire::ContainerConfig) -> Result<(), Status> {
     let is_mapped =
         |mount: &wire::Mount| !mount.uid_mappings.is_empty() || !mount.gid_mappings.is_empty();
     check(&[
-        ("a choice of user ids", maps_ids(context.namespace_options.as_ref())),
-        ("a choice of user ids", config.mounts.iter().any(is_mapped)),
+        ("a custom user ID mapping", maps_ids(context.namespace_options.as_ref())),
+        ("a custom user ID mapping", config.mounts.iter().any(is_mapped)),
     ])
 }
 
@@ -119,7 +120,7 @@ fn whole(begin: &str, ids: impl Iterator<Item = String>) -> Result<String, Statu
     match (found.next(), found.next()) {
         (Some(id), None) => Ok(id),
         (None, _) => Err(Status::not_found(format!("{begin:?} not found"))),
-        _ => Err(Status::not_found(format!("{begin:?} is the beginning of several ids"))),
+        _ => Err(Status::not_found(format!("ID prefix {begin:?} is ambiguous"))),
     }
 }
 
@@ -127,7 +128,7 @@ fn whole(begin: &str, ids: impl Iterator<Item = String>) -> Result<String, Statu
 struct RuntimeFace(Weak<dyn RuntimeService>);
 
 fn ended() -> Status {
-    Status::unavailable("the node has ended")
+    Status::unavailable("the kubelet has stopped")
 }
 
 impl RuntimeFace {
@@ -213,7 +214,7 @@ impl runtime_service_server::RuntimeService for RuntimeFace {
         &self,
         _: Request<wire::UpdateRuntimeConfigRequest>,
     ) -> Answer<wire::UpdateRuntimeConfigResponse> {
-        Err(Status::permission_denied("the node's Pod addresses come from its cluster"))
+        Err(Status::permission_denied("the node's Pod CIDR is assigned by its cluster"))
     }
 
     async fn run_pod_sandbox(
@@ -429,7 +430,8 @@ impl runtime_service_server::RuntimeService for RuntimeFace {
         let id = self.sandbox(&request.into_inner().pod_sandbox_id).await?;
         let filter = PodSandboxFilter { id: id.clone(), ..PodSandboxFilter::default() };
         let stats = self.own()?.list_pod_sandbox_stats(&filter).await.map_err(refused)?.pop();
-        let stats = stats.ok_or_else(|| Status::not_found(format!("sandbox {id:?} has ended")))?;
+        let stats =
+            stats.ok_or_else(|| Status::not_found(format!("sandbox {id:?} has stopped")))?;
         let stats = Some(pod_measured(stats.encode()));
         Ok(Response::new(wire::PodSandboxStatsResponse { stats }))
     }

@@ -1,5 +1,5 @@
-//! Calls of a driver's Controller service that whoever may ask makes through its node: messages are
-//! JSON, with the names of CSI's definition.
+//! Forwards authorized calls to a CSI driver's Controller service through its node. Messages are
+//! JSON, with the field names of the CSI specification.
 
 use std::time::Duration;
 
@@ -21,9 +21,9 @@ const WITHIN: Duration = Duration::from_secs(60);
 /// Why a driver was not called.
 #[derive(Debug, PartialEq, Eq)]
 pub enum NotCalled {
-    /// Nobody calls this method here.
+    /// The method is not supported.
     NoSuchMethod,
-    /// The message is none of that method; it is not shown.
+    /// The message is invalid for the method; its content is not included.
     BadMessage(String),
 }
 

@@ -1,7 +1,8 @@
-//! The DNS of a node: the cluster's names from memory, the rest from the node's own resolvers.
+//! Cluster DNS (CoreDNS's role): serves cluster names from memory and forwards the rest to the
+//! node's resolvers.
 //!
-//! It answers at the cluster's DNS address on every node, which is an address of the node itself:
-//! no packet to it goes through NAT, and no question leaves the node for a name of the cluster.
+//! Every node serves the cluster DNS address as a local address, so queries need no NAT, and a
+//! query for a cluster name never leaves the node.
 
 mod batch;
 mod forward;
@@ -45,37 +46,37 @@ const MAX_ITEMS: usize = 1024;
 const STANDARD_PORT: u16 = 53;
 const PODS: Resource = Resource::new("v1", "pods");
 
-/// What a node's DNS is told.
+/// The configuration of a node's cluster DNS.
 #[derive(Clone, Debug)]
 pub struct DnsConfig {
-    /// Where it answers: the cluster IPs of the Service `kube-dns`.
+    /// The listen addresses: the cluster IPs of the `kube-dns` Service.
     pub addresses: Vec<IpAddr>,
-    /// The port there.
+    /// The listen port.
     pub port: u16,
-    /// The link that holds the addresses; none when they are there already.
+    /// The interface that gets the addresses; `None` if they are already assigned.
     pub link: Option<String>,
     /// The cluster's domain.
     pub domain: String,
-    /// The cluster's own addresses: their reverse names are answered here.
+    /// The cluster's address ranges, whose reverse lookups are answered locally.
     pub ranges: Vec<Cidr>,
-    /// Where the node's own resolvers are named (`resolv.conf`).
+    /// The node's `resolv.conf`, which names the upstream resolvers.
     pub resolv_conf: PathBuf,
-    /// Domains that other servers know.
+    /// Domains that are forwarded to specific servers.
     pub stub_domains: Vec<StubDomain>,
-    /// The node whose Pods' search paths are walked for them; empty for none.
+    /// The node whose Pods get server-side search path expansion (autopath); empty disables it.
     pub node: String,
 }
 
-/// Why a node's DNS cannot work.
+/// Why cluster DNS cannot start.
 #[derive(Debug)]
 pub enum DnsError {
-    /// Its address cannot be had.
+    /// The address cannot be assigned.
     Link(NetError),
-    /// It cannot listen there.
+    /// The address cannot be bound.
     Listen(IpAddr, u16, std::io::Error),
-    /// Servers that are asked by TLS cannot be trusted.
+    /// The trust roots for DNS over TLS cannot be loaded.
     Tls(PkiError),
-    /// It gets no threads.
+    /// The threads cannot be started.
     Threads(std::io::Error),
 }
 
@@ -84,19 +85,20 @@ impl std::error::Error for DnsError {}
 impl fmt::Display for DnsError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Link(error) => write!(f, "the cluster's DNS address: {error}"),
-            Self::Tls(error) => write!(f, "cannot ask DNS servers by TLS: {error}"),
-            Self::Threads(error) => write!(f, "no threads for DNS: {error}"),
+            Self::Link(error) => write!(f, "failed to set up the cluster DNS address: {error}"),
+            Self::Tls(error) => write!(f, "failed to set up DNS over TLS: {error}"),
+            Self::Threads(error) => write!(f, "failed to start DNS threads: {error}"),
             Self::Listen(address, port, error) => write!(
                 f,
-                "cannot answer DNS at {address} port {port}: {error} (another program has the \
-                 port, or another cluster here has the same --service-cluster-ip-range)"
+                "failed to serve DNS on {address} port {port}: {error} (another program uses \
+                 the port, or another cluster on this machine has the same \
+                 --service-cluster-ip-range)"
             ),
         }
     }
 }
 
-/// What is known, shared by all that answer.
+/// The cluster state shared by all serving threads.
 #[derive(Debug)]
 pub struct Known {
     /// The cluster's names.
@@ -105,10 +107,10 @@ pub struct Known {
     pub clients: Clients,
 }
 
-/// Runs a node's DNS until `drain` says so.
+/// Runs a node's DNS until `drain` is signalled.
 ///
 /// # Errors
-/// [`DnsError`] when it cannot begin.
+/// [`DnsError`] if it cannot start.
 pub async fn run(
     config: DnsConfig,
     client: Client,
@@ -149,7 +151,7 @@ pub async fn run(
         };
         rewrites.push(listening.map_err(|error| DnsError::Listen(*address, config.port, error))?);
     }
-    info!(addresses = ?config.addresses, "DNS answers");
+    info!(addresses = ?config.addresses, "serving DNS");
     drain.wait_for(|drain| *drain).await.ok();
     Ok(())
 }
@@ -184,7 +186,7 @@ async fn learn(
             resource => known.zone.apply(resource, &change),
         };
         if let Err(error) = applied {
-            warn!(%resource, %error, "an object that DNS cannot read");
+            warn!(%resource, %error, "failed to decode an object for DNS; ignoring it");
         }
         if known.zone.is_synced() && !*synced.borrow() {
             synced.send_replace(true);

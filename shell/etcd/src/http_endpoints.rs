@@ -1,4 +1,4 @@
-//! What a person or a probe reads: version, health, metrics, under etcd's paths and names.
+//! The version, health and metrics endpoints, under etcd's paths and names.
 
 use std::sync::atomic::Ordering;
 
@@ -7,7 +7,7 @@ use knarr_etcdpb::etcdserverpb::AlarmType;
 pub(crate) use crate::metrics::Metrics;
 use crate::server::EtcdServer;
 
-/// The version of etcd's API that is spoken here; clients decide by it what they may ask.
+/// The etcd API version served; clients use it to select features.
 pub const ETCD_VERSION: &str = "3.6.6";
 /// The same, without what only mends.
 pub(crate) const ETCD_CLUSTER_VERSION: &str = "3.6.0";
@@ -32,7 +32,7 @@ const READYZ: &[Check] = &[
     WRITES,
     ("linearizable_read", EtcdServer::without_leader),
     ("non_learner", |server| {
-        server.group_now().is_learner.then(|| "this member only learns".to_owned())
+        server.group_now().is_learner.then(|| "this member is a learner".to_owned())
     }),
     LOCAL_READ,
 ];

@@ -1,8 +1,8 @@
-//! Whether the other side of a connection is still there: one that left without a word, as by a
-//! power cut, would keep its connection and its watches for ever.
+//! Keepalive: detects peers that vanished without closing, as in a power cut, and would otherwise
+//! keep their connection and watches forever.
 //!
-//! HTTP/2 is asked as gRPC asks: a ping after some silence, and the end when nothing at all comes
-//! after it. What speaks HTTP/1 has no pings; there the kernel asks, as it does for etcd.
+//! HTTP/2 follows gRPC: a ping after an idle period, and the connection is closed if nothing at all
+//! arrives after it. HTTP/1 has no pings, so it uses TCP keepalive, as etcd does.
 
 use std::future::poll_fn;
 use std::io;
@@ -23,12 +23,12 @@ use crate::serve::Broken;
 /// How long a TCP connection is silent before the kernel asks, and how often it asks then.
 const TCP_SILENCE: Duration = Duration::from_secs(30);
 
-/// When a connection is asked whether somebody is there. gRPC's own times are the default.
+/// Keepalive ping settings. The defaults are gRPC's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Keepalive {
-    /// How long it may be silent before that.
+    /// Idle time before a ping is sent.
     pub interval: Duration,
-    /// How long it may be silent after that.
+    /// Time to wait for any data after a ping.
     pub timeout: Duration,
 }
 
@@ -72,7 +72,7 @@ impl Keepalive {
                     // With it something was heard.
                     let _ = timeout_at(pulse.began + at, pong).await;
                 }
-                Due::End => return "nobody is there".into(),
+                Due::End => return "keepalive ping timed out".into(),
             }
         }
     }

@@ -1,6 +1,7 @@
-//! The Lock service: keys below a name, each under a lease; the oldest one owns it.
+//! The Lock service: each waiter has a leased key under the lock's name, and the oldest key owns
+//! the lock.
 //!
-//! Written as any client would write it, on the other services: a lock is nothing but keys.
+//! It is built on the other services, as a client would build it: a lock consists only of keys.
 
 use std::sync::Arc;
 
@@ -200,7 +201,10 @@ impl Drop for Waiting {
         let (server, caller) = (self.server.clone(), self.caller.clone());
         tokio::spawn(async move {
             if let Err(status) = server.delete(&caller, place.key).await {
-                tracing::debug!(%status, "a place in a queue ends with its lease");
+                tracing::debug!(
+                    %status,
+                    "failed to delete a waiter's key; it expires with its lease"
+                );
             }
         });
     }

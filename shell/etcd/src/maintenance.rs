@@ -1,5 +1,5 @@
-//! The Maintenance service: status, backups, hashes, alarms. What etcd's operators have to do by
-//! hand (defragment, disarm) is not needed here: space is reclaimed, and alarms end, by themselves.
+//! The Maintenance service: status, snapshots, hashes and alarms. Manual defragmentation and
+//! disarming are unnecessary: space is reclaimed and alarms clear automatically.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,7 +56,9 @@ impl Maintenance for Keeper {
             }
             Ok(AlarmAction::Activate) if is_none => Vec::new(),
             Ok(AlarmAction::Activate) | Err(_) => {
-                return Err(Status::unimplemented("etcdserver: only its cause raises an alarm"));
+                return Err(Status::unimplemented(
+                    "etcdserver: alarms cannot be activated manually",
+                ));
             }
         };
         Ok(Response::new(pb::AlarmResponse { header: self.0.header_now(), alarms }))

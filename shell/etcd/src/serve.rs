@@ -1,4 +1,5 @@
-//! Connections in, calls to the services, answers out. One port speaks gRPC, JSON and pages.
+//! Accepts connections and routes calls to the services. One port serves gRPC, JSON and the HTTP
+//! endpoints.
 
 use std::convert::Infallible;
 use std::error::Error;
@@ -59,22 +60,21 @@ const OVERHEAD: usize = 512 << 10;
 /// Why a connection ended before it was to.
 pub(crate) type Broken = Box<dyn Error + Send + Sync>;
 
-/// Where clients connect.
+/// A client listener.
 #[derive(Debug)]
 pub enum Listener {
     /// TCP, with TLS where there are certificates.
     Tcp(TcpListener, Option<Arc<TlsKeeper>>),
-    /// A socket in the file system.
+    /// A Unix socket.
     Unix(UnixListener),
 }
 
-/// Serves connections until `drain` says so; calls in flight are finished.
+/// Serves connections until `drain` is signalled; calls in flight are finished.
 pub async fn serve(server: Arc<EtcdServer>, listener: Listener, drain: watch::Receiver<bool>) {
     accept_all(Services::new(server, false), listener, drain).await;
 }
 
-/// Serves metrics and health and nothing else until `drain` says so: for who gathers them, and has
-/// no certificate.
+/// Serves only metrics and health until `drain` is signalled, for scrapers without a certificate.
 pub async fn serve_pages(
     server: Arc<EtcdServer>,
     listener: Listener,
@@ -102,7 +102,7 @@ async fn accept_all(services: Services, listener: Listener, mut drain: watch::Re
             }
             Err(error) => {
                 // Out of descriptors, most likely: connections have to end first.
-                warn!(%error, "accepting a connection failed");
+                warn!(%error, "failed to accept a connection");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }
         }
@@ -148,7 +148,7 @@ async fn secured(
             connection(services, stream, peer, drain).await;
         }
         Ok(Err(error)) => debug!(%error, "TLS handshake failed"),
-        Err(_) => debug!("TLS handshake took too long"),
+        Err(_) => debug!("TLS handshake timed out"),
     }
 }
 
@@ -164,7 +164,7 @@ async fn connection<S>(
     let begun = match timeout(HANDSHAKE, begun(&mut stream)).await {
         Ok(Ok(begun)) => begun,
         Ok(Err(error)) => return debug!(%error, "connection ended"),
-        Err(_) => return debug!("a connection said nothing"),
+        Err(_) => return debug!("timed out waiting for a connection's first bytes"),
     };
     let is_http2 = begun == PREFACE;
     let (read, write) = tokio::io::split(stream);

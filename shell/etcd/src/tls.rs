@@ -1,7 +1,7 @@
-//! Certificates that follow their files: who connects after a rotation gets the new one.
+//! Certificate reloading: connections made after a rotation get the new certificate.
 //!
-//! The files' stamps are compared at each handshake, so nothing polls. A rotation that cannot be
-//! used (half written, say) is told, and the last good one stays.
+//! File metadata is compared at each handshake, so nothing polls. An unusable rotation (a
+//! half-written file, for example) is logged, and the last good certificate stays in use.
 
 use std::fmt;
 use std::fs;
@@ -13,27 +13,27 @@ use std::sync::{Arc, Mutex, PoisonError};
 use knarr_pki::{Clients, PkiError, Signed};
 use rustls::ServerConfig;
 
-/// Where certificates lie.
+/// Paths of the TLS files.
 #[derive(Clone, Debug)]
 pub struct TlsFiles {
-    /// The server's certificate with those between it and its authority, PEM.
+    /// The server's certificate and its intermediates, PEM.
     pub certificate: PathBuf,
     /// Its key, PEM.
     pub key: PathBuf,
-    /// Authorities of clients, PEM: with it, every client needs a certificate of theirs.
+    /// Client CAs, PEM. If set, every client needs a certificate from one of them.
     pub client_ca: Option<PathBuf>,
 }
 
-/// Why TLS cannot be had.
+/// Why TLS cannot be configured.
 #[derive(Debug)]
 pub enum TlsError {
     /// A file cannot be read.
     Read(PathBuf, io::Error),
-    /// What is in them is of no use.
+    /// A file's content is invalid.
     Pki(PkiError),
 }
 
-/// The settings as the files have them.
+/// The TLS configuration, reloaded when its files change.
 #[derive(Debug)]
 pub struct TlsKeeper {
     files: TlsFiles,
@@ -61,12 +61,17 @@ impl TlsKeeper {
             Ok(stamps) => match self.files.load() {
                 Ok(config) => {
                     let file = self.files.certificate.display();
-                    tracing::info!(%file, "certificates taken up");
+                    tracing::info!(%file, "reloaded certificates");
                     *current = (stamps, config);
                 }
-                Err(error) => tracing::warn!(%error, "the new certificates are not usable"),
+                Err(error) => {
+                    tracing::warn!(
+                        %error,
+                        "failed to reload certificates; keeping the previous ones"
+                    )
+                }
             },
-            Err(error) => tracing::warn!(%error, "the certificates cannot be looked at"),
+            Err(error) => tracing::warn!(%error, "failed to check the certificate files"),
         }
         current.1.clone()
     }

@@ -1,8 +1,8 @@
-//! The Watch service: one stream, many watches, one bell.
+//! The Watch service: many watches on one stream, sharing one notifier.
 //!
-//! It holds cursors and no events: it reads a batch of one watch, sends it, and goes on only
-//! when the client has room. So a slow client costs no memory, and its watches fall off the history
-//! only when the history they still need is compacted.
+//! A stream holds cursors, not events: it reads a batch for one watch, sends it, and continues only
+//! when the client's flow control allows. A slow client therefore costs no memory, and its watches
+//! fail only when the history that they still need is compacted.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -162,7 +162,7 @@ impl Session {
         let judged = self.server.judge(&self.server.auth(), &self.caller, &[need]);
         judged.map_err(|status| status.message().to_owned())?;
         match u64::try_from(request.watch_id) {
-            Err(_) => Err("etcdserver: the watch's ID is below zero".to_owned()),
+            Err(_) => Err("etcdserver: the watch ID is negative".to_owned()),
             Ok(0) => {
                 while self.watches.contains_key(&self.next_id) {
                     self.next_id += 1;

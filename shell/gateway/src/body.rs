@@ -1,4 +1,4 @@
-//! Bodies on their way through the gateway.
+//! Request and response bodies, with timeouts.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -42,7 +42,7 @@ impl TimedBody {
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
-        let timed_out = || Some(Err("a body timed out".into()));
+        let timed_out = || Some(Err("timed out reading a body".into()));
         if self.deadline.is_some_and(|deadline| deadline <= Instant::now()) {
             return Poll::Ready(timed_out());
         }

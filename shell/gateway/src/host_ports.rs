@@ -1,5 +1,5 @@
-//! The Service that has the gateway's ports at the nodes' addresses, so that no LoadBalancer
-//! Service takes its traffic, whoever's that is. Endpoints of its own it has none.
+//! The Service that reserves the gateway's ports on the nodes' addresses, so that no LoadBalancer
+//! Service, whoever owns it, takes the gateway's traffic. It has no endpoints.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -37,7 +37,7 @@ pub(crate) async fn keep(
     while ports.changed().await.is_ok() {
         let Some(wanted) = ports.borrow_and_update().clone() else { continue };
         if let Err(error) = write(&client, &addresses, &wanted).await {
-            warn!(%error, "the Service with the gateway's ports cannot be written; trying again");
+            warn!(%error, "failed to write the Service with the gateway's ports; will retry");
             tokio::time::sleep(RETRY).await;
             ports.mark_changed();
         }

@@ -1,8 +1,8 @@
-//! The gateway: HTTP from outside to Pods, as Ingresses and the Gateway API say.
+//! The ingress controller and Gateway API implementation: proxies external HTTP traffic to Pods.
 //!
-//! One [`run`] keeps a router (`core/gateway`) from watches. Requests are served by threads of
-//! their own, each with its own connections to endpoints; they see the router of the moment, so
-//! that a change needs no reload and closes no connection.
+//! One [`run`] maintains a router (`core/gateway`) from watches. Worker threads serve requests,
+//! each with its own connections to endpoints. They always use the current router, so a change
+//! needs no reload and closes no connection.
 
 mod backend_tls;
 mod body;
@@ -48,7 +48,7 @@ use statuses::Statuses;
 /// Watch items waiting for the gateway.
 const MAX_ITEMS: usize = 1024;
 
-/// What requests are judged by now.
+/// The current routing table.
 pub type Current = Arc<ArcSwap<Router<KeyPair>>>;
 
 /// Waits until everybody is to finish.
@@ -78,7 +78,7 @@ impl Watches {
     }
 }
 
-/// Runs a gateway until `drain` says so; requests in flight are finished.
+/// Runs a gateway until `drain` is signalled; requests in flight are finished.
 ///
 /// Connections from `balancers` begin with the PROXY protocol.
 pub async fn run(
@@ -106,7 +106,7 @@ pub async fn run(
                 while let Some((resource, change)) = next {
                     let applied = Kind::of(resource).map(|kind| model.apply(kind, &change));
                     if let Some(Err(error)) = applied {
-                        warn!(%resource, %error, "an object cannot be read and is left out");
+                        warn!(%resource, %error, "failed to decode an object; ignoring it");
                     }
                     next = items.try_recv().ok();
                 }

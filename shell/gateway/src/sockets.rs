@@ -1,4 +1,4 @@
-//! The ports of the machine that rules ask for. One that cannot be had is tried again.
+//! Listening sockets for the ports that the rules use. A port that cannot be bound is retried.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -28,7 +28,7 @@ const DRAIN: Duration = Duration::from_secs(10);
 /// Connections at the same time, where the process may have so many files.
 const MAX_CONNECTIONS: u64 = 1 << 16;
 
-/// All that is listened at.
+/// The gateway's listening sockets.
 pub struct Sockets {
     current: Current,
     balancers: Arc<[Cidr]>,
@@ -47,7 +47,7 @@ pub struct Sockets {
 }
 
 impl Sockets {
-    /// Nothing is listened at yet. Connections from `balancers` begin with the PROXY protocol.
+    /// Starts without sockets. Connections from `balancers` begin with a PROXY protocol header.
     pub fn new(current: Current, balancers: &[Cidr]) -> Self {
         let ((drain, _), (routed, _)) = (watch::channel(false), watch::channel(()));
         // The API server may be in this process, and needs some, too.
@@ -77,7 +77,7 @@ impl Sockets {
         }
     }
 
-    /// Listens where the router wants it, and nowhere else; the ports that cannot be had.
+    /// Opens and closes sockets to match the router; returns the ports that cannot be bound.
     pub async fn follow(&mut self) -> BTreeSet<LocalPort> {
         self.routed.send_replace(());
         let wanted = self.current.load().ports();
@@ -90,13 +90,13 @@ impl Sockets {
             }
             match self.listen(port).await {
                 Ok(open) => {
-                    info!(?port, "the gateway listens");
+                    info!(?port, "gateway is listening");
                     self.taken.remove(&port);
                     self.open.insert(port, open);
                 }
                 Err(error) => {
                     if self.taken.insert(port) {
-                        warn!(?port, %error, "the gateway cannot have its port, and tries again");
+                        warn!(?port, %error, "failed to bind a gateway port; will retry");
                     }
                     self.retry = Some(Instant::now() + RETRY);
                 }
@@ -142,7 +142,7 @@ impl Sockets {
         Ok(acceptor)
     }
 
-    /// Takes no more connections, and waits for requests in flight.
+    /// Stops accepting connections, and waits for requests in flight.
     pub async fn drain(mut self) {
         self.open.clear();
         self.drain.send_replace(true);
@@ -194,7 +194,7 @@ impl Place {
                 Ok(accepted) => accepted,
                 Err(error) => {
                     // Out of descriptors, most likely: connections have to end first.
-                    warn!(%error, "accepting a connection failed");
+                    warn!(%error, "failed to accept a connection");
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                     continue;
                 }

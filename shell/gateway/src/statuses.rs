@@ -1,4 +1,5 @@
-//! Writes statuses, a few at the same time; of several for one object the last.
+//! Writes statuses, a few concurrently. Of several updates for one object, only the last is
+//! written.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -91,12 +92,12 @@ async fn write(client: Client, update: StatusUpdate) -> Option<StatusUpdate> {
         Ok(()) => None,
         Err(error) if error.is(Reason::Conflict) => Some(update),
         Err(ClientError::Unknown(why)) => {
-            debug!(?update, why, "a status is tried again");
+            debug!(?update, why, "failed to update a status; will retry");
             tokio::time::sleep(RETRY).await;
             Some(update)
         }
         Err(error) => {
-            debug!(?update, %error, "a status is not taken");
+            debug!(?update, %error, "status update was rejected");
             None
         }
     }

@@ -1,5 +1,5 @@
-//! The image that this program is: pulling it asks no registry, but makes a layer of the running
-//! executable and, unless that is static, of the shared libraries it has loaded.
+//! The built-in image of knarr itself. Pulling it contacts no registry: it builds a layer from the
+//! running executable and, unless that is static, its loaded shared libraries.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -13,7 +13,7 @@ use crate::blobs::{Hashing, digest_of};
 use crate::store::{Arrival, Store, chains};
 use crate::{Error, io_error};
 
-/// Its name. No registry can have that domain (RFC 2606).
+/// The built-in image's name. No registry can have that domain (RFC 2606).
 pub const OWN_IMAGE: &str = concat!("knarr.invalid/knarr:", env!("CARGO_PKG_VERSION"));
 /// Not by name: an upgrade may have put another file there.
 const EXECUTABLE: &str = "/proc/self/exe";
@@ -28,7 +28,7 @@ impl Store {
         if let Some(image) = self.status(&name)? {
             return Ok(image);
         }
-        let failed = || io_error("read this program");
+        let failed = || io_error("read the knarr executable");
         let program = Program::running().map_err(failed())?;
         let diff_ids = [program.diff_id().map_err(failed())?];
         let (dir, layers) = (self.pull_dir()?, chains(&diff_ids));
@@ -39,7 +39,8 @@ impl Store {
         let config_bytes = &config.to_string().into_bytes();
         let (id, names) = (&digest_of(config_bytes), &[name]);
         let arrival = Arrival { id, names, manifest_digest: None, config_bytes, layers };
-        self.adopt(&arrival, &dir.path)?.ok_or_else(|| Error::Archive("its layer is gone".into()))
+        self.adopt(&arrival, &dir.path)?
+            .ok_or_else(|| Error::Archive("the image's layer is missing".into()))
     }
 }
 

@@ -1,5 +1,5 @@
-//! From an archive to images in the store. As with a pull, the store's lock is taken only to put in
-//! place what is ready: nobody waits for somebody else's archive.
+//! Imports images from an archive. As with a pull, the store's lock is held only to commit the
+//! result, so an import does not block other operations.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -16,7 +16,7 @@ use crate::{Error, io_error};
 
 impl Store {
     /// Imports an OCI or docker archive, plain, gzip or zstd. `name` is used for an image that the
-    /// archive does not name. The images, each with all its names.
+    /// archive does not name. Returns the images, each with all its names.
     ///
     /// # Errors
     /// [`Error::Archive`] when the archive is refused; nothing of it is left then.
@@ -24,7 +24,7 @@ impl Store {
         self.import_until(&Stop::default(), archive, name)
     }
 
-    /// Imports an archive of the disk, until the call is dropped.
+    /// Imports an archive file. Dropping the future cancels the import.
     ///
     /// # Errors
     /// As [`Store::import`]; the file cannot be read.
@@ -47,7 +47,7 @@ impl Store {
     ) -> Result<Vec<Image>, Error> {
         let dir = self.pull_dir()?;
         let files = dir.path.join("archive");
-        fs::create_dir(&files).map_err(io_error("make a work folder"))?;
+        fs::create_dir(&files).map_err(io_error("create a staging directory"))?;
         let blobs = archive::read_files(Stoppable(archive, stop.clone()), &files, self.limits())?;
         let found = archive::images(&blobs, self.platform())?;
         let names = found.iter().map(|image| names_of(image, name));
@@ -85,7 +85,7 @@ impl Store {
             // Somebody removed a layer that was there.
             self.unpack_layers(found, dir, stop)?;
         }
-        Err(Error::Archive("its layers are removed while they come".to_owned()))
+        Err(Error::Archive("the image's layers were removed concurrently".to_owned()))
     }
 
     /// Unpacks the layers that the store does not have, below `dir`.

@@ -1,23 +1,23 @@
-//! Images from registries and OCI archives, unpacked into layers for overlayfs.
+//! The image store: images from registries and OCI archives, unpacked into layers for overlayfs.
 //!
 //! ```text
-//! <root>/lock                      held by whoever changes the store
+//! <root>/lock                      held while the store is changed
 //! <root>/tmp/                      work that may be thrown away at any time
 //! <root>/layers/<chain id>/fs      one layer, unpacked; shared by the images above it
-//! <root>/layers/<chain id>/<digest>.blob   the same as it came, where other nodes may have it
+//! <root>/layers/<chain id>/<digest>.blob   the original blob, if shared with other nodes
 //! <root>/images/<id>/record.json   layers, manifest digest, size
 //! <root>/images/<id>/config.json   the configuration, byte for byte
 //! <root>/names.json                full reference -> id
 //! <root>/names.backup.json         a second copy of it
 //! <root>/damaged/                  what could not be parsed; only an operator deletes it
-//! <root>/partial/<digest>          a blob that a pull is fetching, or was when it broke off
-//! <root>/pulls/<n>/                layers on their way in, of one process; locked while it lives
+//! <root>/partial/<digest>          a blob that a pull is fetching, or an interrupted download
+//! <root>/pulls/<n>/                staged layers of one process; locked while it runs
 //! ```
 //!
-//! Everything is made in `tmp` and appears by one rename: layers first, then the image, then its
-//! name. A crash leaves at most unreferenced layers and work in `tmp`, which the next change
-//! removes. Pulls and imports work beside the store, in `partial` and `pulls`, and take the lock
-//! only to put in place what they made.
+//! Everything is built in `tmp` and appears by one rename: layers first, then the image, then its
+//! name. A crash leaves at most unreferenced layers and files in `tmp`, which the next change
+//! removes. Pulls and imports are staged in `partial` and `pulls`, and take the lock only to
+//! commit.
 
 mod archive;
 mod blobs;
@@ -52,14 +52,14 @@ pub use pull::{PeerBody, Peers, Progress, PullOptions, Puller, Stage, Watcher};
 pub use registry::RegistryError;
 pub use store::{Store, Unpacked};
 
-/// What an archive may cost; more is refused.
+/// Resource limits for an archive; exceeding one rejects it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Bytes of the archive's files, and of all its layers unpacked.
     pub bytes: u64,
     /// Files of the archive, and of each layer.
     pub entries: u64,
-    /// Memory for the names that are kept of the archive's files, and of each layer's folders.
+    /// Memory for the retained names of the archive's files, and of each layer's directories.
     pub names: u64,
 }
 
@@ -69,26 +69,26 @@ impl Default for Limits {
     }
 }
 
-/// What went wrong, for the caller.
+/// An image store error.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Error {
     /// No image of that name or id.
     NotFound(String),
-    /// A name that is none.
+    /// An invalid image reference.
     Reference(String, ReferenceError),
     /// The archive is broken, hostile, or not an image for this machine; the text says how.
     Archive(String),
-    /// A registry did not give the image.
+    /// A pull from a registry failed.
     Pull {
         /// The reference in full.
         image: String,
         /// `resolve` or `copy`.
         step: &'static str,
-        /// What went wrong.
+        /// The cause.
         why: RegistryError,
     },
-    /// The kernel refused something.
+    /// An I/O error.
     Io(String, io::Error),
 }
 

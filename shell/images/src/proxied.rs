@@ -1,6 +1,6 @@
-//! Connections by way of a proxy, where `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY` want one: a
-//! tunnel for HTTPS; a plain request is given to the proxy itself. The variables mean what they
-//! mean to Go, so `ALL_PROXY` has no effect.
+//! HTTP proxy support (`HTTPS_PROXY`, `HTTP_PROXY`, `NO_PROXY`): HTTPS is tunnelled, and plain HTTP
+//! requests are sent to the proxy. The variables are interpreted as in Go, so `ALL_PROXY` has no
+//! effect.
 
 use std::error::Error;
 use std::future::Future;
@@ -22,7 +22,7 @@ use tracing::warn;
 
 type BoxError = Box<dyn Error + Send + Sync>;
 
-/// Connects, directly or by way of a proxy.
+/// Connects directly or through a proxy.
 #[derive(Clone, Debug)]
 pub struct Connector {
     tcp: HttpConnector,
@@ -31,7 +31,7 @@ pub struct Connector {
 }
 
 impl Connector {
-    /// Proxies are those of this process's environment.
+    /// Takes the proxies from this process's environment.
     pub fn new(tcp: HttpConnector) -> Self {
         Self::with(tcp, |name| std::env::var(name).ok())
     }
@@ -79,12 +79,7 @@ impl Service<Uri> for Connector {
                 return Ok(Stream { tcp: tcp.call(to).await?, asks_proxy: false });
             };
             let by = |error: BoxError| -> BoxError {
-                format!(
-                    "by way of the proxy {}: {}",
-                    proxy.uri(),
-                    crate::transport::causes(&*error)
-                )
-                .into()
+                format!("via proxy {}: {}", proxy.uri(), crate::transport::causes(&*error)).into()
             };
             if proxy.uri().scheme_str() != Some("http") {
                 return Err(by("only http:// proxies can be used".into()));
@@ -111,7 +106,7 @@ fn tunnel(proxy: &Intercept, tcp: HttpConnector) -> Tunnel<HttpConnector> {
     }
 }
 
-/// A connection, and whether requests on it are the proxy's to carry out.
+/// A connection, and whether its requests are addressed to a proxy.
 #[derive(Debug)]
 pub struct Stream {
     tcp: TokioIo<TcpStream>,

@@ -1,10 +1,11 @@
-//! One repository of one host: the distribution specification's pull half, with its token flow.
+//! The registry client for one repository on one host: the pull half of the OCI distribution
+//! specification, with token authentication.
 //!
-//! A request is repeated only where that helps and a registry expects it: after a broken
-//! connection, 429 (as late as `Retry-After` says) and 5xx, a bounded number of times.
+//! A request is retried, a bounded number of times, only where that helps and registries expect it:
+//! after a broken connection, 429 (honouring `Retry-After`) and 5xx.
 //!
-//! Credentials go to the host itself and to the token service that it names. A host that it
-//! redirects to is answered with an anonymous token at most.
+//! Credentials are sent to the host itself and to the token service that it names. A redirect
+//! target gets an anonymous token at most.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -35,21 +36,21 @@ const MAX_MANIFEST: usize = 4 << 20;
 const MAX_TOKEN: usize = 1 << 20;
 const MAX_COMPLAINT: usize = 64 << 10;
 
-/// Why a registry did not give what was asked for.
+/// Why a registry request failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum RegistryError {
     /// There is no such image.
     NotFound(String),
-    /// The registry wants other credentials, or any.
+    /// The credentials are missing or were rejected.
     Denied(String),
-    /// It cannot be reached, or breaks off again and again.
+    /// The registry is unreachable, or the connection keeps breaking.
     Unreachable(String),
-    /// It answered with an error.
+    /// The registry returned an error status.
     Status(u16, String),
-    /// What it gave is not what was asked for, or cannot be used here.
+    /// The response does not match the request, or is unsupported.
     Broken(String),
-    /// The configuration for it is wrong.
+    /// The registry's configuration is invalid.
     Config(String),
     /// The last host's error, and those of the hosts that were tried before it.
     Several(Box<RegistryError>, Vec<(String, RegistryError)>),
@@ -235,7 +236,7 @@ impl Repository {
         let media_type = media_type.split(';').next().unwrap_or_default().trim().to_owned();
         let digest = crate::blobs::digest_of(&bytes);
         if reference.contains(':') && digest != reference {
-            let text = format!("manifest {reference} has other contents: {digest}");
+            let text = format!("digest mismatch: expected manifest {reference}, got {digest}");
             return Err(RegistryError::Broken(text));
         }
         Ok(Document { media_type, digest, bytes })
@@ -251,7 +252,9 @@ impl Repository {
         let (_, bytes) = self.whole(&path, &HeaderMap::new(), limit).await?;
         match crate::blobs::digest_of(&bytes) {
             found if found == digest => Ok(bytes),
-            found => Err(RegistryError::Broken(format!("{digest} has other contents: {found}"))),
+            found => Err(RegistryError::Broken(format!(
+                "digest mismatch: expected {digest}, got {found}"
+            ))),
         }
     }
 
@@ -382,8 +385,7 @@ impl Repository {
                 Challenge::Basic => {}
                 Challenge::Bearer { realm, service, scope } => {
                     if answer.url.starts_with("https:") && !realm.starts_with("https:") {
-                        let text =
-                            format!("the token service is not behind TLS: {}", shown(&realm));
+                        let text = format!("the token service does not use TLS: {}", shown(&realm));
                         return Err(RegistryError::Broken(text).into());
                     }
                     let url = self.token_url(&realm, &service, &scope);
@@ -427,10 +429,12 @@ impl Repository {
             return Err(Failure { error, retry_after });
         }
         let bytes = body(answer.response, MAX_TOKEN, "the token").await?;
-        let told: TokenAnswer = go_json::from_slice(&bytes)
-            .map_err(|error| RegistryError::Broken(format!("the token service: {error}")))?;
-        let token =
-            told.token().ok_or_else(|| RegistryError::Broken("there is no token".into()))?;
+        let told: TokenAnswer = go_json::from_slice(&bytes).map_err(|error| {
+            RegistryError::Broken(format!("invalid token service response: {error}"))
+        })?;
+        let token = told
+            .token()
+            .ok_or_else(|| RegistryError::Broken("the response has no token".into()))?;
         Ok(header(format!("Bearer {token}"))?)
     }
 }
@@ -440,7 +444,8 @@ fn is_challenge(answer: &Answer) -> bool {
 }
 
 fn header(text: String) -> Result<HeaderValue, RegistryError> {
-    HeaderValue::try_from(text).map_err(|_| RegistryError::Broken("a token is no header".into()))
+    HeaderValue::try_from(text)
+        .map_err(|_| RegistryError::Broken("the token is not a valid header value".into()))
 }
 
 fn authorizing(headers: &HeaderMap, proof: Option<HeaderValue>) -> HeaderMap {

@@ -26,14 +26,14 @@ const BLOB: &str = ".blob";
 /// The names are kept twice, because nothing else could tell them again. The first copy counts.
 const NAME_FILES: [&str; 2] = ["names.json", "names.backup.json"];
 
-/// A local image store below one folder. Calls block; several processes may share it.
+/// A local image store below one directory. Calls block; several processes may share it.
 pub struct Store {
     root: PathBuf,
     platform: Platform,
     limits: Limits,
 }
 
-/// What a container needs of an image.
+/// An image's layers and configuration, for creating a container.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unpacked {
     /// Read-only layers.
@@ -98,12 +98,13 @@ impl Store {
     /// damaged.
     ///
     /// # Errors
-    /// The folders cannot be made, or the files cannot be read.
+    /// The directories cannot be made, or the files cannot be read.
     pub fn open(root: PathBuf) -> Result<Store, Error> {
         let platform = Platform::linux(std::env::consts::ARCH);
         let store = Store { root, platform, limits: Limits::default() };
         for name in ["tmp", "layers", "images", "partial", "pulls"] {
-            fs::create_dir_all(store.root.join(name)).map_err(io_error("make the image store"))?;
+            fs::create_dir_all(store.root.join(name))
+                .map_err(io_error("create the image store"))?;
         }
         store.repair()?;
         Ok(store)
@@ -191,7 +192,7 @@ impl Store {
     /// A folder for this process's pulls. Those of processes that are gone are removed, and blobs
     /// that nobody asked for again.
     pub(crate) fn pull_dir(&self) -> Result<PullDir, Error> {
-        let failed = || io_error("make a folder for pulls");
+        let failed = || io_error("create the download directory");
         let _lock = self.lock_file("pulls.lock")?;
         let all = self.root.join("pulls");
         for left in folder_names(&all)? {
@@ -209,7 +210,7 @@ impl Store {
         Ok(PullDir { path, _lock })
     }
 
-    /// Removes what pulls that broke off have left; blobs that come right now stay.
+    /// Removes the remains of interrupted pulls; blobs being downloaded stay.
     ///
     /// # Errors
     /// It cannot be removed.
@@ -217,7 +218,7 @@ impl Store {
         self.forget_partials(Duration::ZERO)
     }
 
-    /// Layers as they came, by their digests, as far as they are kept for other nodes.
+    /// The layer blobs kept for other nodes, by digest.
     ///
     /// # Errors
     /// The store cannot be read.
@@ -268,10 +269,10 @@ impl Store {
         self.ids()?.iter().map(|id| self.image(id, &names)).collect()
     }
 
-    /// The image of a name (as a user writes it), of a name with a digest, or of an id.
+    /// Looks up an image by name (as a user writes it), by name with digest, or by ID.
     ///
     /// # Errors
-    /// The store cannot be read; the text is no name.
+    /// The store cannot be read, or the reference is invalid.
     pub fn status(&self, reference: &str) -> Result<Option<Image>, Error> {
         let names = self.names()?;
         self.find(reference, &names)?.map(|id| self.image(&id, &names)).transpose()
@@ -290,12 +291,12 @@ impl Store {
         Ok(Unpacked { rootfs: Rootfs { lower }, config })
     }
 
-    /// Forgets a name, or by id all names; without a name left, the image goes, and with it the
-    /// layers that no other image needs. Layers in `in_use` (folders, as in [`Rootfs`]) stay until
-    /// the next removal. A missing image is fine.
+    /// Removes a name, or all names if given an ID. An image without names is deleted, along with
+    /// the layers that no other image needs. Layers in `in_use` (directories, as in [`Rootfs`])
+    /// stay until the next removal. A missing image is not an error.
     ///
     /// # Errors
-    /// The store cannot be changed; the text is no name.
+    /// The store cannot be changed, or the reference is invalid.
     pub fn remove(&self, reference: &str, in_use: &BTreeSet<String>) -> Result<(), Error> {
         let _lock = self.lock()?;
         let work = self.work()?;
@@ -362,7 +363,9 @@ impl Store {
         let fs_dir = dir.join("fs");
         if fs_dir.exists() {
             // An image may have the same empty layer on the same chain only once: chains differ.
-            return Err(Error::Archive(format!("layer {diff_id} appears twice in one place")));
+            return Err(Error::Archive(format!(
+                "layer {diff_id} appears twice with the same chain ID"
+            )));
         }
         fs::create_dir_all(&fs_dir).map_err(io_error("make a layer"))?;
         let refused = |error: io::Error| Error::Archive(format!("layer {diff_id}: {error}"));
@@ -375,7 +378,9 @@ impl Store {
         rest.map_err(refused)?;
         let digest = stream.digest();
         if digest != diff_id {
-            return Err(Error::Archive(format!("layer {diff_id} has other contents: {digest}")));
+            return Err(Error::Archive(format!(
+                "digest mismatch: expected layer {diff_id}, got {digest}"
+            )));
         }
         let size = unpacked.size.to_string();
         fs::write(dir.join("size"), size).map_err(io_error("write a layer"))?;
@@ -428,7 +433,7 @@ impl Store {
     /// A fresh work folder, in place of what an interrupted change has left; under the lock.
     fn work(&self) -> Result<Work, Error> {
         let dir = self.root.join("tmp");
-        let failed = || io_error("make a work folder");
+        let failed = || io_error("create a staging directory");
         for left in folder_names(&dir)? {
             remove_dir_all(dir.join(left)).map_err(failed())?;
         }
@@ -537,7 +542,7 @@ fn sync_dir(dir: &Path) -> io::Result<()> {
 /// Keeps a layer as it came beside what was unpacked of it.
 pub(crate) fn keep_blob(layer: &Path, digest: &str, blob: &Path) -> Result<(), Error> {
     let place = layer.join(format!("{}{BLOB}", hex(digest)));
-    fs::hard_link(blob, place).map_err(io_error("keep a layer for other nodes"))
+    fs::hard_link(blob, place).map_err(io_error("keep a layer blob for other nodes"))
 }
 
 /// Chain ids of layers without `sha256:`, lowest first.

@@ -1,7 +1,8 @@
-//! Writes Events, beside what they are about: nobody who tells one waits for it.
+//! The Event recorder. Events are written asynchronously, so recording one never blocks.
 //!
-//! Which are written, and how, is decided in [`EventCorrelator`]. Several are written at the same
-//! time, but one Event never twice: of what comes while it is being written only the last counts.
+//! [`EventCorrelator`] decides which are written, and how. Several are written concurrently, but
+//! never the same Event twice at once: of the updates that arrive during a write, only the last is
+//! kept.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -32,11 +33,11 @@ struct Told {
     event: Event,
 }
 
-/// Has Events written; clones share the queue.
+/// Records Events; clones share the queue.
 #[derive(Clone)]
 pub struct Recorder(mpsc::Sender<Told>);
 
-/// What writes the Events of a [`Recorder`]; it ends when dropped.
+/// The task that writes the Events of a [`Recorder`]; it stops when dropped.
 pub struct RecorderTask(JoinSet<()>);
 
 impl Recorder {
@@ -48,21 +49,21 @@ impl Recorder {
         (Self(send), RecorderTask(task))
     }
 
-    /// Has an event written by this client. Never waits.
+    /// Queues an Event to be written with this client. Never blocks.
     pub fn record(&self, client: &Client, source: EventSource, event: Event) {
         let told = Told { client: client.clone(), source, event };
         if let Err(error) = self.0.try_send(told) {
-            warn!(%error, "too many events: one is lost");
+            warn!(%error, "event queue is full; dropping an event");
         }
     }
 }
 
 impl RecorderTask {
-    /// Waits until the Events told so far are written, or for as long as a stop may take. All
-    /// clones of the recorder must be gone.
+    /// Flushes the queued Events, within the shutdown timeout. All clones of the recorder must have
+    /// been dropped.
     pub async fn finish(mut self) {
         if tokio::time::timeout(STOP_TIMEOUT, self.0.join_next()).await.is_err() {
-            warn!("the last events are not written: the API server does not answer");
+            warn!("failed to flush the last events: the API server is unreachable");
         }
     }
 }
@@ -122,10 +123,12 @@ async fn write(client: &Client, recording: &Recording) {
         }
         match answer {
             Ok(_) => return,
-            Err(ClientError::Unknown(why)) => debug!(%object, why, "an event is tried again"),
-            Err(error) => return debug!(%object, %error, "an event is not taken"),
+            Err(ClientError::Unknown(why)) => {
+                debug!(%object, why, "failed to write an event; will retry")
+            }
+            Err(error) => return debug!(%object, %error, "event was rejected"),
         }
         tokio::time::sleep(RETRY).await;
     }
-    warn!(%object, "an event is lost: the API server does not answer");
+    warn!(%object, "dropping an event: the API server is unreachable");
 }

@@ -1,8 +1,8 @@
-//! The Service proxy of a node: watches in, packet rules out.
+//! kube-proxy: watches Services and their endpoints, and programs nftables rules.
 //!
-//! One [`run`] keeps the node's table as `core/kube-proxy` plans it. What has come in together is
-//! committed together; nothing is committed before everything there is has been told once. When the
-//! proxy ends, the rules stay: packets go on without it.
+//! One [`run`] maintains the node's table as planned by `core/kube-proxy`. Changes that arrive
+//! together are committed together, and nothing is committed before the initial sync. The rules
+//! stay when the proxy exits, so traffic keeps flowing.
 
 mod health_server;
 mod sync_loop;
@@ -24,29 +24,29 @@ pub use sync_loop::Proxy;
 /// Watch items waiting for the proxy.
 const MAX_ITEMS: usize = 1024;
 
-/// What a proxy is told.
+/// kube-proxy's configuration.
 #[derive(Clone, Debug)]
 pub struct ProxyConfig {
-    /// The node it is on.
+    /// The name of this node.
     pub node_name: String,
-    /// What tells its table from others' on the machine.
+    /// Distinguishes its nftables table from others on the machine.
     pub instance: String,
-    /// Where Pods get their addresses from.
+    /// The cluster's Pod CIDRs.
     pub cluster_cidrs: Vec<Cidr>,
-    /// Which of the node's addresses have node ports; empty for all.
+    /// The ranges of node addresses that serve node ports; empty for all.
     pub node_port_addresses: Vec<Cidr>,
-    /// Where to say whether it works; `None` for nowhere.
+    /// The health endpoint's address; `None` disables it.
     pub healthz: Option<SocketAddr>,
-    /// Where to show metrics; `None` for nowhere.
+    /// The metrics endpoint's address; `None` disables it.
     pub metrics: Option<SocketAddr>,
 }
 
-/// Why there is no proxy.
+/// Why kube-proxy cannot start.
 #[derive(Debug)]
 pub enum ProxyError {
     /// Netfilter cannot be used.
     Netfilter(NetfilterError),
-    /// An address for health or metrics cannot be had.
+    /// The health or metrics address cannot be bound.
     Bind(SocketAddr, std::io::Error),
 }
 
@@ -62,7 +62,7 @@ impl std::error::Error for ProxyError {
 impl fmt::Display for ProxyError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Netfilter(error) => write!(f, "the proxy needs nftables: {error}"),
+            Self::Netfilter(error) => write!(f, "kube-proxy needs nftables: {error}"),
             Self::Bind(address, error) => write!(f, "cannot listen on {address}: {error}"),
         }
     }
@@ -73,10 +73,10 @@ async fn drained(drain: &mut watch::Receiver<bool>) {
     drain.wait_for(|drain| *drain).await.ok();
 }
 
-/// Runs a node's proxy until `drain` says so.
+/// Runs a node's proxy until `drain` is signalled.
 ///
 /// # Errors
-/// [`ProxyError`], at the start only.
+/// [`ProxyError`], only at startup.
 pub async fn run(
     config: ProxyConfig,
     client: Client,

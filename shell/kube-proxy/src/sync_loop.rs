@@ -1,4 +1,4 @@
-//! What has come in, into the kernel.
+//! kube-proxy's sync loop: applies watched changes to the kernel.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv6Addr, SocketAddr};
@@ -106,7 +106,7 @@ impl Proxy {
         self.retry
     }
 
-    /// Takes a watch item in.
+    /// Applies a watch event to the cached state.
     pub fn take(&mut self, resource: Resource, change: &Change) {
         let taken = match resource {
             NodeTable::NODES => self.nodes.apply(change).map(|any| self.nodes_changed |= any),
@@ -116,11 +116,11 @@ impl Proxy {
             }
         };
         if let Err(error) = taken {
-            warn!(%resource, %error, "an object cannot be read and is left out");
+            warn!(%resource, %error, "failed to decode an object; ignoring it");
         }
     }
 
-    /// Commits what has come in, once everything there is has been told.
+    /// Commits the pending changes to the kernel, once the initial sync is complete.
     pub async fn commit(&mut self) {
         if !self.services.is_synced() || !self.nodes.is_synced() {
             return;
@@ -136,7 +136,7 @@ impl Proxy {
                 self.tell_balancers(&changed).await;
             }
             Err(error) => {
-                warn!(%error, "packet rules could not be changed; they will be loaded anew");
+                warn!(%error, "failed to update nftables rules; will reload them in full");
                 self.told.failed();
                 self.loaded = false;
                 self.retry = Some(tokio::time::Instant::now() + RETRY);
@@ -154,7 +154,7 @@ impl Proxy {
         if !self.loaded {
             self.rules.learn(nodes, &self.services, &self.changed);
             self.table.replace(&self.rules.everything())?;
-            info!(services = self.services.iter().count(), "packet rules are loaded");
+            info!(services = self.services.iter().count(), "loaded nftables rules");
             self.loaded = true;
             self.retry = None;
             return Ok(true);
@@ -181,7 +181,7 @@ impl Proxy {
             stale.iter().try_for_each(|flow| self.conntrack.forget(flow))
         });
         if let Err(error) = forgotten {
-            warn!(%error, "tracked UDP flows could not be cleaned");
+            warn!(%error, "failed to delete stale UDP conntrack entries");
         }
     }
 
@@ -241,7 +241,7 @@ impl Proxy {
                 let server = tokio::spawn(server).abort_handle();
                 self.health.insert(port, HealthPort { send, server });
             }
-            Err(error) => warn!(port, %error, "a health check port could not be opened"),
+            Err(error) => warn!(port, %error, "failed to open a health check port"),
         }
     }
 }

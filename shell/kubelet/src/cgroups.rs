@@ -1,5 +1,5 @@
-//! The control groups above those of Pods: what all Pods may take together, and how those that
-//! asked for little share the processors.
+//! The cgroups above the Pods': node allocatable limits for all Pods together, and CPU shares of
+//! the QoS classes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -67,7 +67,7 @@ async fn update(
         match blocking(move || cgroups.apply(&own.0, &own.1)).await {
             Ok(()) => drop(applied.insert(group, limits)),
             Err(error) => {
-                warn!(group, %error, "the limits of Pods together are not set");
+                warn!(group, %error, "failed to enforce node allocatable limits");
                 let text = format!("Failed to update Node Allocatable Limits {group:?}: {error}");
                 node_status::node_event(node, true, "FailedNodeAllocatableEnforcement", &text);
             }

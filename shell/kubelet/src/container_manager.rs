@@ -1,8 +1,8 @@
-//! What the containers of this node have for themselves: CPUs, memory of NUMA nodes, devices.
+//! The container manager: exclusive CPUs, NUMA memory and devices for this node's containers.
 //!
-//! The managers of these decide about a Pod together ([`TopologyManager`]), so they are locked
-//! together, always in the same order. What they gave out is written down before anything of the
-//! Pod begins.
+//! The CPU, memory and device managers admit a Pod together ([`TopologyManager`]), so they are
+//! locked together, always in the same order. Allocations are checkpointed before any part of the
+//! Pod starts.
 
 use std::fs;
 use std::io;
@@ -110,7 +110,7 @@ impl ContainerManager {
     /// The machine or a file does not go with the configuration; for people.
     pub(crate) fn open(config: &NodeConfig, capacity: &ResourceList) -> Result<Self, String> {
         let nodes = machine::numa_nodes(Path::new("/sys/devices/system/node"));
-        let nodes = nodes.map_err(|error| format!("the machine's NUMA nodes: {error}"))?;
+        let nodes = nodes.map_err(|error| format!("failed to read the NUMA topology: {error}"))?;
         let named = |name: &'static str| move |why: String| format!("the {name}: {why}");
         let topology = TopologyManager::new(&config.topology_manager, &nodes);
         Ok(Self {
@@ -196,7 +196,7 @@ impl Node {
         };
         self.containers.freed.notify_one();
         if let Err(error) = self.write_down(freed).await {
-            warn!(%error, "what is free by now is not written down");
+            warn!(%error, "failed to checkpoint freed resources");
         }
     }
 

@@ -1,4 +1,5 @@
-//! Has running containers stay off the CPUs that others have alone.
+//! The CPU manager's reconcile loop: keeps running containers off CPUs that are allocated
+//! exclusively to others.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,7 +36,9 @@ async fn update(node: &Node, applied: &mut BTreeMap<String, String>) {
     let running = ContainerFilter { state: Some(ContainerState::Running), ..Default::default() };
     let running = match node.runtime.list_containers(&running).await {
         Ok(running) => running,
-        Err(error) => return warn!(%error, "containers stay on the CPUs that they have"),
+        Err(error) => {
+            return warn!(%error, "failed to list containers; their cpusets are unchanged");
+        }
     };
     applied.retain(|id, _| running.iter().any(|run| run.id == *id));
     for run in running {
@@ -49,7 +52,7 @@ async fn update(node: &Node, applied: &mut BTreeMap<String, String>) {
         match node.runtime.update_container_resources(&run.id, &limits).await {
             Ok(()) => drop(applied.insert(run.id, cpuset_cpus)),
             Err(error) => {
-                warn!(id = run.id, cpuset_cpus, %error, "a container stays on the CPUs it has");
+                warn!(id = run.id, cpuset_cpus, %error, "failed to update a container's cpuset");
             }
         }
     }

@@ -1,7 +1,7 @@
-//! Asks credential provider plugins for the credentials of registries.
+//! Image credential provider plugins.
 //!
-//! What they are told and what their answers mean is decided by [`knarr_kubelet_core`]. Neither
-//! what a plugin answers nor a Pod's token is ever logged.
+//! [`knarr_kubelet_core`] builds the requests and interprets the responses. Plugin responses and
+//! Pod tokens are never logged.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -34,12 +34,12 @@ const TOKEN_SECONDS: i64 = 3600;
 /// How much is logged of what a plugin complains of.
 const MAX_COMPLAINT: usize = 1000;
 
-/// The plugins of a node.
+/// The node's image credential provider configuration.
 #[derive(Clone, Debug, Default)]
 pub struct CredentialProviderConfig {
-    /// Where their programs are.
+    /// The directory of the plugin binaries.
     pub bin_dir: PathBuf,
-    /// What they are asked for, in this order.
+    /// The providers, in the order in which they are called.
     pub providers: Vec<CredentialProvider>,
     /// The home directory whose Docker configuration holds credentials for the whole node.
     pub home: Option<PathBuf>,
@@ -97,7 +97,7 @@ impl CredentialProviders {
                 Ok(found) => found.into_iter().for_each(|(at, own)| keyring.insert(&at, own)),
                 Err(error) => {
                     let (pod, provider) = (worker::key(pod), &plugin.provider.name);
-                    warn!(%pod, image, provider, error, "a credential provider is of no use");
+                    warn!(%pod, image, provider, error, "credential provider failed");
                 }
             }
         }

@@ -1,5 +1,5 @@
-//! Whether the devices of DRA drivers work: they tell it for as long as they are registered, and
-//! the Pods that have such devices show it.
+//! DRA device health: drivers stream it while they are registered, and it appears in the status of
+//! the Pods that use the devices.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -69,7 +69,7 @@ async fn follow_one(
             }
             // It has nothing to tell.
             Err(error) if error.code() == Code::Unimplemented => return,
-            Err(error) => debug!(driver = name, %error, "it is not known whether devices work"),
+            Err(error) => debug!(driver = name, %error, "failed to watch device health"),
         }
         let changed = node.dra.health().clear(&name);
         look(&node, &looks, &name, &changed).await;

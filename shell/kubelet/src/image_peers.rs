@@ -1,5 +1,5 @@
-//! Nodes that give each other layers of images. Each proves by its certificate which node it is,
-//! and by [`proof`] that it may have a layer; what comes is judged by who pulls.
+//! Peer-to-peer sharing of image layers between nodes. A node authenticates with its certificate
+//! and shows with [`proof`] that it may have a layer. The pulling node verifies what it receives.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -43,7 +43,7 @@ static PLACES: Semaphore = Semaphore::const_new(8);
 /// Watch items that wait.
 const MAX_ITEMS: usize = 256;
 
-/// The other nodes, as one that pulls asks them.
+/// The client for fetching layers from other nodes.
 pub struct ImagePeers {
     name: String,
     ca: String,
@@ -63,7 +63,7 @@ fn read(object: &Bytes) -> Value {
 }
 
 impl ImagePeers {
-    /// Begins to learn which images other nodes have.
+    /// Starts tracking which images other nodes have.
     pub fn start(
         name: &str,
         ca: &str,
@@ -89,8 +89,8 @@ impl ImagePeers {
         Self { name, ca, certificates, nodes, blamed: Mutex::default(), _watch: watch }
     }
 
-    /// A layer of an image (`registry/repository@digest`) from a node that says it has that: the
-    /// node's name, and what it sends.
+    /// Fetches a layer of an image (`registry/repository@digest`) from a node that reports having
+    /// it; returns the node's name and the body.
     pub async fn fetch(
         &self,
         image: &str,
@@ -106,7 +106,7 @@ impl ImagePeers {
                 // It is busy, or has the layer no more.
                 Ok(Ok(None)) => {}
                 Ok(Err(error)) => {
-                    debug!(peer = peer.name, error, "a node does not give images");
+                    debug!(peer = peer.name, error, "failed to get images from a peer node");
                     self.blame(&peer.name);
                 }
                 Err(_) => self.blame(&peer.name),
@@ -115,7 +115,7 @@ impl ImagePeers {
         None
     }
 
-    /// Asks a node no more for a while.
+    /// Excludes a node for a while.
     pub fn blame(&self, name: &str) {
         locked(&self.blamed).insert(name.to_owned(), Instant::now());
     }
@@ -148,12 +148,14 @@ pub(crate) async fn give(
 ) -> Answer {
     let caller = caller.filter(|(_, groups)| groups.iter().any(|group| group == "system:nodes"));
     let Some(asker) = caller.and_then(|(name, _)| name.strip_prefix("system:node:")) else {
-        return answer(403, "images are for other nodes only");
+        return answer(403, "only nodes may fetch images");
     };
     if !node.config.images.are_shared {
-        return answer(404, "this node gives no images");
+        return answer(404, "this node does not share images");
     }
-    let Ok(place) = PLACES.try_acquire() else { return answer(503, "others are served") };
+    let Ok(place) = PLACES.try_acquire() else {
+        return answer(503, "too many concurrent requests");
+    };
     let blobs = node.images.blobs().await;
     let found = blobs.into_iter().find(|(digest, _)| proof(digest, asker) == wanted);
     let opened = blocking(move || found.and_then(|(_, path)| File::open(path).ok())).await;

@@ -1,7 +1,7 @@
-//! Images on their way: the pulls of one Pod, each a task that wakes the Pod's worker at its end.
+//! A Pod's image pulls, each a task that wakes the Pod worker when it finishes.
 //!
-//! Nobody waits for a pull: the worker asks for one, goes on with everything else, and sees how it
-//! went at its next look. When the worker is gone, so are its pulls; what they fetched stays.
+//! The worker never waits for a pull: it starts one, continues, and reads the result in its next
+//! sync. Pulls are cancelled when the worker exits; downloaded data is kept.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -101,7 +101,7 @@ async fn tell(node: &Arc<Node>, pod: &Pod, image: &str) -> Result<(), String> {
             Ok(())
         }
         Err(error) => {
-            warn!(pod = %worker::key(pod), image, error, "an image could not be pulled");
+            warn!(pod = %worker::key(pod), image, error, "failed to pull an image");
             pulls::failed(image, &error).iter().for_each(|e| node_status::pod_event(node, pod, e));
             Err(error)
         }
@@ -216,7 +216,12 @@ async fn keyring(node: &Arc<Node>, pod: &Pod) -> (Keyring, Vec<String>) {
             continue;
         };
         if let Err(error) = add_secret(&mut keyring, &secret) {
-            warn!(pod = %worker::key(pod), secret = name, error, "a pull secret is of no use");
+            warn!(
+                pod = %worker::key(pod),
+                secret = name,
+                error,
+                "ignoring an unusable image pull secret"
+            );
         }
     }
     (keyring, missing)

@@ -1,8 +1,9 @@
-//! What Pods refer to, as it is now, and the volumes that show it.
+//! The watch-based cache of the ConfigMaps and Secrets that Pods reference, service account tokens,
+//! and the volumes that project them.
 //!
-//! Each ConfigMap and Secret is watched once, by its name, for all Pods of the node that refer to
-//! it, and no longer than the last of them: the watch ends when nobody listens to it any more.
-//! Nothing is polled; a token names the time at which it is to be replaced.
+//! Each ConfigMap and Secret has one watch, by name, shared by all Pods of the node that reference
+//! it; the watch ends with the last of them. Nothing is polled: a token carries its own refresh
+//! time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -120,7 +121,7 @@ async fn watch_one(
                 follow_one(stream, send).await;
             }
             Err(error) => {
-                debug!(%resource, namespace, name, %error, "a watch was not granted");
+                debug!(%resource, namespace, name, %error, "failed to start a watch");
                 tell(send, CachedObject::Refused(error.to_string()));
             }
         }
@@ -341,7 +342,7 @@ impl PodVolumes {
         let why = match written {
             Ok(changed) if changed.is_empty() => String::new(),
             Ok(changed) => {
-                info!(pod = %worker::key(pod), ?changed, "volumes written anew");
+                info!(pod = %worker::key(pod), ?changed, "updated volume contents");
                 String::new()
             }
             Err(error) => error,
@@ -437,7 +438,7 @@ impl PodVolumes {
             }
             Err(error) => {
                 self.ask_again = Some(now() + TOKEN_RETRY);
-                warn!(pod = %worker::key(pod), %error, "a service account token was refused");
+                warn!(pod = %worker::key(pod), %error, "failed to get a service account token");
                 match last {
                     Some(last) if last.is_good(now()) => Ok(last.text.clone()),
                     Some(_) => Err(format!("token expired and refresh failed: {error}")),

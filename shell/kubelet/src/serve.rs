@@ -1,5 +1,5 @@
-//! The node's own server: logs, sessions, health, and what everything uses. Who calls it needs the
-//! rights to the node's subresources that upstream asks for.
+//! The kubelet's HTTPS server: logs, streaming sessions, health and resource usage. Callers need
+//! the same permissions on the node's subresources as upstream requires.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -69,7 +69,7 @@ pub(crate) async fn serve(server: Server, listener: TcpListener, mut drain: watc
     let mut certificates = server.node.config.certificates.clone();
     let mut acceptor = match tls_acceptor(&mut certificates, &server.node.config.ca) {
         Ok(acceptor) => acceptor,
-        Err(error) => return warn!(%error, "the node's server has no usable certificate"),
+        Err(error) => return warn!(%error, "failed to load the kubelet's serving certificate"),
     };
     loop {
         let accepted = tokio::select! {
@@ -88,7 +88,7 @@ pub(crate) async fn serve(server: Server, listener: TcpListener, mut drain: watc
             }
             Err(error) => {
                 // Out of descriptors, most likely: connections have to end first.
-                warn!(%error, "accepting a connection failed");
+                warn!(%error, "failed to accept a connection");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }
         }

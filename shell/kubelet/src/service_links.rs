@@ -1,5 +1,5 @@
-//! Follows Services, for the variables that containers get (`enableServiceLinks`), and
-//! EndpointSlices, for the Pods that still get new connections.
+//! Watches Services, for containers' environment variables (`enableServiceLinks`), and
+//! EndpointSlices, to know which Pods still receive new connections.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,14 +56,14 @@ fn track(endpoints: &mut PodEndpoints, change: &Change) {
         }
     };
     if let Err(error) = taken {
-        warn!(%error, "an EndpointSlice that cannot be read");
+        warn!(%error, "failed to decode an EndpointSlice");
     }
 }
 
 fn take(services: &mut Services, change: &Change) {
     let read = |bytes: &[u8]| {
         let object = serde_json::from_slice::<Value>(bytes);
-        object.inspect_err(|error| warn!(%error, "a Service that cannot be read")).ok()
+        object.inspect_err(|error| warn!(%error, "failed to decode a Service")).ok()
     };
     match change {
         Change::Put(bytes, _) => read(bytes).into_iter().for_each(|object| services.put(&object)),

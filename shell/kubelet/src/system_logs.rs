@@ -1,7 +1,7 @@
-//! `/logs/`: the files below the machine's log folder, which administrators read by
-//! `kubectl get --raw /api/v1/nodes/NODE/proxy/logs/`.
+//! `/logs/`: serves the files under the machine's log directory, for `kubectl get --raw
+//! /api/v1/nodes/NODE/proxy/logs/`.
 //!
-//! A Pod may write there (`hostPath`): links lead nowhere but below that folder.
+//! A Pod may write there (`hostPath`), so symbolic links cannot lead outside that directory.
 
 use std::fs::File;
 use std::io;
@@ -72,7 +72,7 @@ fn open(folder: &Path, path: &str) -> io::Result<Found> {
     match FileType::from_raw_mode(rustix::fs::fstat(&found)?.st_mode) {
         FileType::Directory => names(Dir::read_from(&found)?).map(Found::Folder),
         FileType::RegularFile => Ok(Found::File(File::from(found))),
-        _ => Err(io::Error::other("neither a file nor a folder")),
+        _ => Err(io::Error::other("neither a file nor a directory")),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Tells routers where addresses are: a task for each router, which connects and keeps connecting.
+//! BGP speakers: one task per router, which advertises addresses and reconnects when needed.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -68,7 +68,7 @@ impl Passwords {
     }
 }
 
-/// The routers that have this node's Pod CIDRs by a session that is established, by name.
+/// The routers, by name, to which this node's Pod CIDRs are advertised over an established session.
 pub type PodRouters = watch::Sender<BTreeMap<String, IpAddr>>;
 
 /// The routers that this node speaks with.
@@ -178,7 +178,7 @@ impl Router {
                 return;
             }
             if let Err(why) = ended {
-                warn!(router = self.name, address = %self.peer.address, %why, "no BGP session");
+                warn!(router = self.name, address = %self.peer.address, %why, "BGP session failed");
             }
             tokio::select! {
                 () = tokio::time::sleep(RETRY) => {}
@@ -206,7 +206,7 @@ impl Router {
         let began = Instant::now();
         let local = stream.local_addr()?.ip();
         if let Err(error) = let_in(local).await {
-            warn!(%error, "packets from outside may not reach Pods");
+            warn!(%error, "failed to enable forwarding; external traffic may not reach Pods");
         }
         let mut session = Session::new(self.speaker(local), began.elapsed());
         told.mark_changed();
@@ -240,7 +240,7 @@ impl Router {
 
     fn established(&self) {
         let (name, address) = (self.name.clone(), self.peer.address);
-        info!(router = name, %address, "a BGP session is there");
+        info!(router = name, %address, "BGP session established");
         if self.peer.advertise_pod_cidrs {
             self.pod_routers.send_modify(|all| all.extend([(name, address)]));
         }

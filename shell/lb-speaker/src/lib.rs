@@ -1,8 +1,8 @@
-//! Load balancer addresses of IPPools, announced by a node: watches in, frames and heartbeats out,
-//! or routes to routers.
+//! The load balancer speaker: announces the addresses of IPPools from a node, by ARP and NDP with
+//! heartbeats, or by BGP.
 //!
-//! `core/lb-speaker` decides. Without a pool no Services are watched. The packets that come in for
-//! an address are the Service proxy's work, on every node.
+//! `core/lb-speaker` makes the decisions. Services are not watched unless a pool exists. Traffic
+//! that arrives for an address is handled by kube-proxy, on every node.
 
 mod bgp;
 mod layer2;
@@ -32,24 +32,24 @@ pub use virtual_ip::{VirtualIp, VirtualIpError};
 /// Watch items waiting.
 const MAX_ITEMS: usize = 1024;
 
-/// What is told.
+/// The speaker's configuration.
 #[derive(Clone, Debug)]
 pub struct AnnounceConfig {
-    /// The node it is on.
+    /// The name of this node.
     pub node_name: String,
-    /// Where it says which routers know the way to the node's Pods.
+    /// Receives the routers that have routes to this node's Pods.
     pub pod_routers: PodRouters,
 }
 
 /// How much more of the processor its thread gets than others, as `nice` has it.
 const PRIORITY: i32 = -10;
 
-/// Why nothing is announced.
+/// Why the speaker cannot start.
 #[derive(Debug)]
 pub enum AnnounceError {
-    /// There is no netlink.
+    /// Netlink is unavailable.
     Network(NetError),
-    /// There is no thread for it.
+    /// Its thread cannot be started.
     Thread(std::io::Error),
 }
 
@@ -57,7 +57,7 @@ impl std::error::Error for AnnounceError {}
 
 impl fmt::Display for AnnounceError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("load balancer addresses cannot be announced: ")?;
+        f.write_str("failed to announce load balancer addresses: ")?;
         match self {
             Self::Network(error) => error.fmt(f),
             Self::Thread(error) => error.fmt(f),
@@ -97,7 +97,7 @@ impl Watches {
         let mut next = self.items.recv().await;
         while let Some((resource, change)) = next {
             if let Err(error) = self.cluster.apply(resource, &change) {
-                warn!(%resource, %error, "an object cannot be read and is left out");
+                warn!(%resource, %error, "failed to decode an object; ignoring it");
             }
             next = self.items.try_recv().ok();
         }
@@ -109,11 +109,11 @@ async fn drained(drain: &mut watch::Receiver<bool>) {
     drain.wait_for(|drain| *drain).await.ok();
 }
 
-/// Announces addresses until `drain` says so. It has a thread of its own, once it is needed:
-/// who is kept waiting by the rest of a node counts as dead with others.
+/// Announces addresses until `drain` is signalled. It starts its own thread when first needed,
+/// because other nodes would consider it dead if the rest of the node delayed it.
 ///
 /// # Errors
-/// [`AnnounceError`], at the start only.
+/// [`AnnounceError`], only at startup.
 pub async fn run(
     config: AnnounceConfig,
     client: Client,

@@ -1,5 +1,5 @@
-//! An address that belongs to no machine: one of several has it at a time, on the link where it is
-//! a neighbour's, and tells the others there. Who is to have it is decided elsewhere.
+//! A virtual IP: one of several machines holds it at a time, on the interface in its subnet, and
+//! announces it there. The holder is chosen elsewhere.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -18,14 +18,14 @@ const MAX_FRAMES: usize = 16;
 /// or that hangs, does not keep it from the next one.
 const LASTS: u32 = 2;
 
-/// Why a machine cannot have a virtual IP.
+/// Why a machine cannot hold a virtual IP.
 #[derive(Debug)]
 pub enum VirtualIpError {
-    /// There is no netlink.
+    /// Netlink is unavailable.
     Network(NetError),
-    /// No link leads to its network.
+    /// No interface is in its subnet.
     NoLink(IpAddr),
-    /// A machine has it for good.
+    /// The address is permanently assigned to an interface.
     Taken(IpAddr, String),
 }
 
@@ -36,19 +36,20 @@ impl fmt::Display for VirtualIpError {
         match self {
             Self::Network(error) => error.fmt(f),
             Self::NoLink(address) => {
-                write!(
-                    f,
-                    "no Ethernet link of this machine has an address in the network of {address}"
-                )
+                write!(f, "no Ethernet interface of this machine is in the subnet of {address}")
             }
             Self::Taken(address, link) => {
-                write!(f, "{address} is this machine's own, on {link}: take one that nobody has")
+                write!(
+                    f,
+                    "{address} is already assigned to {link} on this machine: choose an unused \
+                     address"
+                )
             }
         }
     }
 }
 
-/// A virtual IP, as one of the machines that may have it sees it.
+/// One candidate machine's view of a virtual IP.
 pub struct VirtualIp {
     address: IpAddr,
     network: Network,
@@ -61,7 +62,7 @@ pub struct VirtualIp {
 }
 
 impl VirtualIp {
-    /// Prepares to have it: with a link for it, and not yet here.
+    /// Finds the interface for the address, without assigning it yet.
     ///
     /// # Errors
     /// [`VirtualIpError`].
@@ -87,12 +88,12 @@ impl VirtualIp {
         nearest.ok_or(VirtualIpError::NoLink(self.address))
     }
 
-    /// Has it here, or has it for longer. To be repeated at least once a second.
+    /// Acquires or renews the address. Call it at least once a second.
     pub async fn hold(&mut self) {
         let held = self.try_to_hold().await;
         let trouble = held.map_or_else(|error| error.to_string(), |()| String::new());
         if !trouble.is_empty() && trouble != self.trouble {
-            warn!(address = %self.address, "the virtual IP is missing: {trouble}");
+            warn!(address = %self.address, "failed to hold the virtual IP: {trouble}");
         }
         self.trouble = trouble;
     }
@@ -109,24 +110,25 @@ impl VirtualIp {
         port.announce(now);
         if is_new {
             let link = &*port.link.name;
-            info!(address = %self.address, link, "this machine has the virtual IP");
+            info!(address = %self.address, link, "acquired the virtual IP");
         }
         self.port = Some(port);
         Ok(())
     }
 
-    /// Does not have it any more.
+    /// Releases the address.
     pub async fn release(&mut self) {
         if self.port.take().is_none() {
             return;
         }
-        info!(address = %self.address, "this machine gives the virtual IP up");
+        info!(address = %self.address, "releasing the virtual IP");
         if let Err(error) = self.network.take_back(self.address).await {
-            warn!(%error, "the virtual IP goes in {LASTS} s");
+            warn!(%error, "failed to remove the virtual IP; it expires in {LASTS} s");
         }
     }
 
-    /// Hears of others that say they have it, for ever, and contradicts while it is here.
+    /// Listens for conflicting announcements forever, and re-announces the address while it is
+    /// held.
     pub async fn defend(&mut self) {
         while let Some((_, frame)) = self.frames.1.recv().await {
             if let Some(port) = &mut self.port {

@@ -1,8 +1,8 @@
-//! Paths inside a volume, whatever its containers put in their way.
+//! Safe path resolution inside a volume that containers can modify.
 //!
-//! A container may replace any part of such a path by a symbolic link, at any moment. So the
-//! kernel resolves the whole path in one step and refuses to leave the volume
-//! (`RESOLVE_BENEATH`), and what it found is used by its descriptor, never by its name.
+//! A container may replace any component of a path with a symbolic link at any moment. So the
+//! kernel resolves the whole path in one step and refuses to leave the volume (`RESOLVE_BENEATH`),
+//! and the result is used by descriptor, never by name.
 
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::Path;
@@ -13,15 +13,15 @@ use rustix::io::Errno;
 /// Opens a path beneath a volume, for use as the source of a mount.
 ///
 /// # Errors
-/// It leads out of the volume, or nowhere.
+/// The path leaves the volume or does not exist.
 pub fn open(volume: &Path, path: &str) -> Result<OwnedFd, Errno> {
     find(&root(volume)?, path)
 }
 
-/// Makes folders beneath a volume, where they are missing, with the mode of the volume.
+/// Creates missing directories beneath a volume, with the volume's mode.
 ///
 /// # Errors
-/// The path leads out of the volume, or through something that is no folder.
+/// The path leaves the volume, or a component is not a directory.
 pub fn make_dir(volume: &Path, path: &str) -> std::io::Result<()> {
     let root = root(volume)?;
     let mode = Mode::from_raw_mode(rustix::fs::fstat(&root)?.st_mode & 0o7777);
@@ -31,22 +31,22 @@ pub fn make_dir(volume: &Path, path: &str) -> std::io::Result<()> {
 /// Whether a path beneath a volume can be opened.
 ///
 /// # Errors
-/// It leads out of the volume, or nowhere.
+/// The path leaves the volume or does not exist.
 pub fn check(volume: &Path, path: &str) -> std::io::Result<()> {
     Ok(open(volume, path).map(drop)?)
 }
 
-/// Reads a text file beneath a volume, whose links lead to what is beneath it, too.
+/// Reads a text file beneath a volume; symbolic links must also stay beneath it.
 ///
 /// # Errors
-/// It is not there, no file, no text, or larger than `max` bytes.
+/// It is missing, not a regular file, not text, or larger than `max` bytes.
 pub fn read(volume: &Path, path: &str, max: u64) -> std::io::Result<String> {
     let limit = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
     let found = resolve(&root(volume)?, path, OFlags::PATH | OFlags::CLOEXEC, limit)?;
     let stat = rustix::fs::fstat(&found)?;
     let is_file = FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile;
     if !is_file || u64::try_from(stat.st_size).map_or(true, |size| size > max) {
-        let why = format!("no file of at most {max} bytes");
+        let why = format!("not a regular file of at most {max} bytes");
         return Err(std::io::Error::new(std::io::ErrorKind::InvalidData, why));
     }
     // Opened only now: a container may have put a device there.
@@ -71,8 +71,8 @@ fn find(root: impl AsFd, path: &str) -> Result<OwnedFd, Errno> {
     resolve(&root, path, flags, limit)
 }
 
-/// openat2 with a limit. A rename or mount anywhere on the machine makes the kernel give up on a
-/// `..` with EAGAIN (openat2(2)): it is to be asked again, and is, so often.
+/// openat2 with resolve flags. A rename or mount anywhere on the machine makes the kernel fail a
+/// `..` lookup with EAGAIN (openat2(2)), so the call is retried a bounded number of times.
 ///
 /// # Errors
 /// Those of openat2(2).

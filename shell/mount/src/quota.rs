@@ -1,9 +1,8 @@
-//! Bounds for what a folder holds: project quotas of ext4 and XFS, where they are mounted with
-//! `prjquota`.
+//! Directory size limits by project quotas, on ext4 and XFS mounted with `prjquota`.
 //!
-//! A folder has a project of its own, which whatever is made in it is counted for. `statvfs` then
-//! tells the bound as its size. Who owns a file may give it to another project (`chattr -p`), but
-//! for users of a user namespace: this holds for those who do not try to get around it.
+//! Each directory has its own project, to which everything created in it is charged. `statvfs` then
+//! reports the limit as its size. Except in a user namespace, a file's owner can move it to another
+//! project (`chattr -p`), so the limit does not stop deliberate evasion.
 
 use std::fs::{self, File};
 use std::io;
@@ -51,16 +50,16 @@ const SIZES: u32 = 1;
 /// Where the kubelet's projects begin, too: people give theirs small numbers.
 const FIRST_PROJECT: u32 = 0x10_0000;
 
-/// Has a folder of this machine hold no more than some bytes, where its file system can do that.
-/// One that was filled without a bound gets none.
+/// Limits a directory to `bytes`, if its file system supports project quotas. A directory that was
+/// filled without a limit gets none.
 ///
 /// # Errors
-/// The folder cannot be opened, or has no bound though its file system keeps some.
+/// The directory cannot be opened, or no limit was set although the file system supports one.
 pub fn limit(folder: &Path, bytes: u64) -> io::Result<()> {
     set(folder, bytes.div_ceil(1024).max(1))
 }
 
-/// Takes the bound of a folder back, before that is removed.
+/// Removes a directory's limit, before the directory is deleted.
 ///
 /// # Errors
 /// As [`limit`].
@@ -68,7 +67,7 @@ pub fn lift(folder: &Path) -> io::Result<()> {
     set(folder, 0)
 }
 
-/// Whether a folder has a bound of its own.
+/// Whether a directory has its own quota.
 ///
 /// # Errors
 /// It cannot be opened, or its file system has no such quotas.
@@ -125,7 +124,7 @@ fn give_project(folder: &File) -> io::Result<u32> {
         set_attributes(folder, Attributes { flags: own.flags | INHERIT, project, ..own })?;
         return Ok(project);
     }
-    Err(io::Error::other("all projects are taken"))
+    Err(io::Error::other("no free project ID"))
 }
 
 #[allow(unsafe_code)] // no library has this call

@@ -1,4 +1,4 @@
-//! Addresses that a node itself answers at, on a link that is there for nothing else.
+//! A dummy interface for addresses that the node itself serves.
 
 use std::net::IpAddr;
 
@@ -10,8 +10,8 @@ use crate::links::host_prefix;
 use crate::veth::{NetError, Network, during, find};
 
 impl Network {
-    /// Makes a link (a bridge without ports) that holds exactly these addresses, so that packets
-    /// to them end on this machine. Safe to repeat.
+    /// Creates a link (a bridge without ports) with exactly these addresses, so that packets to
+    /// them are delivered locally. Idempotent.
     ///
     /// # Errors
     /// [`NetError`].

@@ -1,5 +1,5 @@
-//! Addresses that a machine has for a moment only. The kernel takes them away again unless they are
-//! renewed, so that none outlives the process that holds it, however that ends.
+//! Addresses with a limited lifetime (`valid_lft`). The kernel removes them unless they are
+//! renewed, so none outlives the process that holds it, however that process exits.
 
 use std::net::IpAddr;
 
@@ -9,8 +9,8 @@ use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, CacheI
 use crate::veth::{NetError, Network, adding, during};
 
 impl Network {
-    /// Gives a link an address of its own for so many seconds, or that many more. Nobody sends from
-    /// it by itself.
+    /// Adds an address to a link with a lifetime of `seconds`, or renews it. The kernel does not
+    /// select it as a source address.
     ///
     /// # Errors
     /// [`NetError`].
@@ -23,7 +23,7 @@ impl Network {
         request.execute().await.map_err(during(format!("add address {address}")))
     }
 
-    /// Takes an address away from where it was lent, and from nowhere else. Safe to repeat.
+    /// Removes an address added by [`Self::lend`], and no other. Idempotent.
     ///
     /// # Errors
     /// [`NetError`].

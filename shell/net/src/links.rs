@@ -267,7 +267,7 @@ impl Network {
     async fn create_bridge(&self, name: &str, spec: &LinkSpec) -> Result<(), NetError> {
         let mut bridge = LinkBridge::new(name).build();
         bridge.attributes.extend(spec.mac.map(|mac| LinkAttribute::Address(mac.to_vec())));
-        self.host.link().add(bridge).execute().await.map_err(during(format!("make link {name}")))
+        self.host.link().add(bridge).execute().await.map_err(during(format!("create link {name}")))
     }
 
     /// Repairs one link; what had to be restored.
@@ -337,10 +337,10 @@ impl Network {
         }
     }
 
-    /// Reconciles the links that this process configured in the namespace, for ever.
+    /// Reconciles the links that this process configured in the namespace, forever.
     ///
     /// # Errors
-    /// At the start only: notifications cannot be subscribed to.
+    /// Only at startup: notifications cannot be subscribed to.
     pub async fn reconcile_links(self) -> Result<std::convert::Infallible, NetError> {
         let mut monitor = Monitor::routes().map_err(during("subscribe to link changes"))?;
         let mut reported = Vec::new();

@@ -1,4 +1,5 @@
-//! A table of `core/kube-proxy` into the kernel: one transaction per change, without any process.
+//! Loads an nftables table of `core/kube-proxy` into the kernel: one netlink transaction per
+//! change, without running `nft`.
 
 use knarr_kube_proxy_core::nft::{
     Chain, Element, Field, Load, Rule, Sense, Side, Statement, Value, Verdict,
@@ -78,10 +79,10 @@ impl Table {
         Ok(self.watch.insert(watch).clone())
     }
 
-    /// Replaces the whole table, whatever it was. Packets meet the old or the new one.
+    /// Atomically replaces the whole table: packets see either the old or the new one.
     ///
     /// # Errors
-    /// [`NetfilterError`]; what was there stays, unless the answer got lost.
+    /// [`NetfilterError`]; the old table stays, unless the reply was lost.
     pub fn replace(&mut self, everything: &Delta) -> Result<(), NetfilterError> {
         let kind = self.kind;
         self.transact(Transaction::Replace(everything), |batch| {

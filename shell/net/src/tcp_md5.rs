@@ -1,4 +1,4 @@
-//! TCP segments that are signed with a password (RFC 2385), as routers want them of BGP.
+//! TCP MD5 signatures (RFC 2385), for BGP sessions with a password.
 
 use std::io;
 use std::mem::size_of;
@@ -29,7 +29,7 @@ struct Md5Signature {
 #[allow(unsafe_code)] // no library has this option
 pub fn sign_segments(socket: impl AsFd, peer: SocketAddr, password: &[u8]) -> io::Result<()> {
     if !(1..=MAX_PASSWORD).contains(&password.len()) {
-        let why = format!("a password has 1 to {MAX_PASSWORD} bytes");
+        let why = format!("a password must have 1 to {MAX_PASSWORD} bytes");
         return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
     }
     let address = SockAddr::from(peer);

@@ -1,6 +1,6 @@
-//! The link through which packets get to nodes that are no neighbours. It is one for all of them:
-//! the routes say where each packet goes (`external`), and what arrives is an IP packet without a
-//! frame (`gpe`), so that nobody has to learn or be told any hardware address.
+//! The VXLAN tunnel to nodes that are not on the same link. One device serves all of them: routes
+//! carry each packet's destination (`external`), and the payload is an IP packet without an
+//! Ethernet header (`gpe`), so no MAC addresses need to be learned or distributed.
 
 use std::net::IpAddr;
 
@@ -46,7 +46,7 @@ impl Network {
             Some(watched) => change(watched),
             None => Table::open(instance, TableKind::Tunnels).and_then(|mut new| change(&mut new)),
         };
-        changed.map_err(during("guard the tunnel"))
+        changed.map_err(during("load the tunnel's filter rules"))
     }
 
     /// Makes the link if the plan has somebody behind it, and else removes it. Its index. What the
@@ -76,7 +76,7 @@ impl Network {
             // It has no MAC, so udev has none to replace.
             let link = LinkVxlan::new(&name, 0).collect_metadata(true).learning(false).gpe();
             let made = links.add(link.port(TUNNEL_PORT).build()).execute().await;
-            made.map_err(during(format!("make the tunnel {name}")))?;
+            made.map_err(during(format!("create the tunnel {name}")))?;
         }
         self.bring_up(&name, OVERHEAD, plan).await.map(Some)
     }
@@ -100,7 +100,7 @@ impl Network {
         Ok(find(&self.host, name).await?.ok_or_else(|| lost(name))?.index)
     }
 
-    /// The largest packet that leaves by the link with one of these addresses.
+    /// The MTU of the link that has one of these addresses.
     ///
     /// # Errors
     /// [`NetError`].

@@ -1,5 +1,6 @@
-//! The link that encrypts packets for other nodes' Pods. Its private key is made here and never
-//! leaves the kernel: it lives as long as the link, which is until the machine restarts.
+//! The WireGuard interface that encrypts traffic to other nodes' Pods. Its private key is generated
+//! here and never leaves the kernel; it lasts as long as the interface, that is, until the machine
+//! reboots.
 
 use std::net::IpAddr;
 
@@ -175,7 +176,7 @@ pub(crate) fn link_name(instance: &str) -> String {
 }
 
 impl Network {
-    /// Makes the link that encrypts, if it is not there; its public key.
+    /// Creates the WireGuard link if it is missing, and returns its public key.
     ///
     /// # Errors
     /// [`NetError`], also where the kernel has no WireGuard.
@@ -184,11 +185,11 @@ impl Network {
         if find(&self.host, &name).await?.is_none() {
             let made = self.host.link().add(LinkWireguard::new(&name).build()).execute().await;
             made.map_err(during(format!(
-                "make the link {name} (needs a kernel with WireGuard, CONFIG_WIREGUARD)"
+                "create the link {name} (needs a kernel with WireGuard, CONFIG_WIREGUARD)"
             )))?;
         }
         let key = Device::open(&name).and_then(|mut device| device.own_key());
-        key.map_err(during(format!("make a key for {name}")))
+        key.map_err(during(format!("generate a key for {name}")))
     }
 
     /// Has the link encrypt for the plan's peers, and removes it where nothing is to be encrypted.
@@ -207,7 +208,7 @@ impl Network {
             return self.detach(&name).await.map(|()| None);
         };
         let set = Device::open(&name).and_then(|mut device| device.set_peers(peers));
-        set.map_err(during(format!("tell {name} of other nodes")))?;
+        set.map_err(during(format!("configure the peers of {name}")))?;
         self.bring_up(&name, OVERHEAD, plan).await.map(Some)
     }
 }

@@ -1,12 +1,12 @@
-//! NetworkPolicies and ClusterNetworkPolicies of a node: watches in, packet rules out.
+//! Enforces NetworkPolicies and ClusterNetworkPolicies on a node with nftables.
 //!
-//! `core/kube-proxy` plans the table ([`Policies`]). Pods are known by the API, but the node tells
-//! of their sandboxes ([`SandboxEvent`]): a new Pod starts its containers when the rules for its
-//! addresses are in force, and these stay until its sandbox has stopped. Without policies there is
-//! no table. A table that another program changes is loaded again.
+//! `core/kube-proxy` plans the table ([`Policies`]). Pods come from the API, and the kubelet
+//! reports their sandboxes ([`SandboxEvent`]): a new Pod's containers start once the rules for its
+//! addresses are loaded, and those rules stay until its sandbox has stopped. Without policies there
+//! is no table. A table that another program changes is reloaded.
 //!
-//! When the node's agent ends, the rules stay. Policies that are too large for a node are told of
-//! in the log and by Events.
+//! The rules stay when the kubelet exits. Policies that are too large for a node are reported in
+//! the log and as Events.
 
 mod pods;
 
@@ -45,29 +45,30 @@ pub struct NewPod {
     pub pod: Arc<Pod>,
     /// Its addresses; the API does not know them yet.
     pub addresses: Vec<IpAddr>,
-    /// Told when its rules are in force.
+    /// Signalled when its rules are in force.
     pub ready: oneshot::Sender<()>,
 }
 
-/// What the node's agent tells of Pods' sandboxes.
+/// A sandbox network event from the kubelet.
 #[derive(Debug)]
 pub enum SandboxEvent {
-    /// One has its network.
+    /// A sandbox's network is set up.
     Started(NewPod),
-    /// That of the Pod with this uid has none any more, whatever the API says of the Pod.
+    /// The sandbox of the Pod with this UID has lost its network, whatever the API says about the
+    /// Pod.
     Stopped(String),
 }
 
-/// What is told.
+/// The configuration of network policy enforcement.
 #[derive(Clone, Debug)]
 pub struct PoliciesConfig {
     /// The node.
     pub node_name: String,
-    /// What tells its table from others' on the machine.
+    /// Distinguishes its nftables table from others on the machine.
     pub instance: String,
 }
 
-/// Enforces the policies of a node's Pods until `drain` says so.
+/// Enforces the policies of a node's Pods until `drain` is signalled.
 ///
 /// # Errors
 /// Where netfilter cannot be used.
@@ -189,7 +190,7 @@ impl Enforcer {
         if resource == PODS {
             self.pods.apply(change, &mut self.policies);
         } else if let Err(error) = self.policies.apply(resource, change) {
-            warn!(%resource, %error, "an object cannot be read and is left out");
+            warn!(%resource, %error, "failed to decode an object; ignoring it");
         }
     }
 
@@ -215,12 +216,12 @@ impl Enforcer {
             (Loaded::Table, false) => self.table.change(&delta),
             (_, false) => {
                 let all = self.policies.everything();
-                info!(elements = all.add.len(), "network policies are in force");
+                info!(elements = all.add.len(), "loaded network policy rules");
                 self.table.replace(&all).map(|()| self.loaded = Loaded::Table)
             }
         };
         self.retry = done.err().map(|error| {
-            warn!(%error, "network policies could not be changed; they will be loaded anew");
+            warn!(%error, "failed to update network policy rules; will reload them in full");
             self.loaded = Loaded::Unknown;
             tokio::time::Instant::now() + RETRY
         });

@@ -1,20 +1,22 @@
-//! How a connection begins: 8 bytes that name the protocol; group, caller and called as numbers of
-//! 8 bytes, little endian; the versions of a group that the caller can take part in, the oldest and
-//! the newest, 4 bytes each; its URLs, a line each, with their length before them. The answer is a
-//! byte; a refusal is followed by its reason, with its length before it.
+//! The handshake of a peer connection.
 //!
-//! The URLs are for members that do not know the caller: it may have joined later than all that
-//! they have in their logs.
+//! The caller sends 8 bytes that identify the protocol; the cluster ID, its own member ID and the
+//! callee's, each 8 bytes, little endian; the oldest and newest cluster versions that it supports,
+//! 4 bytes each; and its URLs, one per line, length-prefixed. The reply is one byte; a refusal is
+//! followed by its length-prefixed reason.
 //!
-//! A member that does not know yet who it is says zeros for all three. The answer is followed by
-//! its group and its id, by a byte that says whether it has taken part before, by the id of who
-//! answers, and by the others: how many, and of each its id and its URLs.
+//! The URLs are for members that do not know the caller, which may have joined after the last entry
+//! in their logs.
 //!
-//! Who says an id of its own, and no member that it calls, belongs to the group as what it says
-//! then, or wants to: it says its group, or zero if it has none yet. The answer is the same one,
-//! and behind it the last revision from before the group went on elsewhere, and where it did so, as
-//! a membership, and a byte that says whether who answers hears of a leader; or that the group went
-//! on without it ([`Refusal::Superseded`]).
+//! A member that does not yet know its identity sends zero for all three IDs. The reply is followed
+//! by its cluster ID and member ID, a byte that says whether it has participated before, the
+//! responder's ID, and the other members: a count, then each one's ID and URLs.
+//!
+//! A caller that sends its own ID but no callee is, or asks to become, a member as it then
+//! describes itself; it sends its cluster ID, or zero if it has none yet. It gets the same reply,
+//! followed by the last revision before the latest promotion, the promotions' positions encoded as
+//! a membership, and a byte that says whether the responder has a leader. Alternatively it is told
+//! that the cluster has continued without it ([`Refusal::Superseded`]).
 
 use std::io;
 
@@ -110,7 +112,7 @@ impl Greeting {
         if protocol != *PROTOCOL {
             let (theirs, ours) = (protocol.escape_ascii(), PROTOCOL.escape_ascii());
             return Err(io::Error::other(format!(
-                "another protocol is spoken: {theirs}, not {ours}"
+                "peer protocol mismatch: got {theirs}, expected {ours}"
             )));
         }
         let (cluster, member) = (stream.read_u64_le().await?, stream.read_u64_le().await?);
@@ -146,7 +148,7 @@ impl Admitted {
     async fn hear(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Self> {
         let promoted_after = stream.read_u64_le().await?;
         let told = Membership::decode(&bytes(stream).await?);
-        let epochs = told.map_err(|_| io::Error::other("its epochs have no meaning"))?.epochs;
+        let epochs = told.map_err(|_| io::Error::other("invalid epochs in the handshake"))?.epochs;
         let is_led = stream.read_u8().await? != 0;
         Ok(Self { promoted_after, epochs, is_led })
     }
@@ -177,7 +179,7 @@ impl Newcomer {
             1 => Role::Witness,
             2 => Role::Learner,
             // Who votes on data has to have it first.
-            _ => return Err(io::Error::other("nobody begins as this")),
+            _ => return Err(io::Error::other("invalid role for a joining member")),
         };
         let member = Member { role, priority: stream.read_u8().await? };
         let (name, site) = (text(stream).await?, text(stream).await?);
@@ -188,11 +190,11 @@ impl Newcomer {
 async fn welcomed(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<()> {
     match stream.read_u8().await? {
         0 => Ok(()),
-        1 => Err(io::Error::other("it belongs to another group, or is another member")),
-        2 => Err(io::Error::other("it does not know this member")),
+        1 => Err(io::Error::other("the peer belongs to another cluster, or has another member ID")),
+        2 => Err(io::Error::other("the peer does not know this member")),
         3 => Err(io::Error::other(text(stream).await?)),
         4 => Err(io::Error::other(Refusal::Superseded)),
-        _ => Err(io::Error::other("it speaks another protocol")),
+        _ => Err(io::Error::other("the peer uses another protocol version")),
     }
 }
 
@@ -213,7 +215,7 @@ async fn text(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<String> {
 async fn bytes(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
     let len = stream.read_u32_le().await?;
     if len > LONGEST {
-        return Err(io::Error::other(format!("{len} bytes are too many")));
+        return Err(io::Error::other(format!("a field of {len} bytes is too long")));
     }
     let mut bytes = vec![0; len as usize];
     stream.read_exact(&mut bytes).await?;

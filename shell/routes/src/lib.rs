@@ -1,7 +1,7 @@
-//! The way to other nodes' Pods: Nodes in, routes out, as `core/kube-proxy` plans them.
+//! Routes to other nodes' Pods: watches Nodes and installs the routes that `core/kube-proxy` plans.
 //!
-//! Routes that the kernel or another program removes are restored. When this ends the routes stay:
-//! packets go on without it.
+//! Routes that the kernel or another program removes are restored. The routes stay on exit, so
+//! traffic keeps flowing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -28,26 +28,26 @@ const RETRY: Duration = Duration::from_secs(1);
 /// After a start, BGP sessions have so long to come back before their routers are given up.
 const SESSIONS_BACK: Duration = Duration::from_secs(5);
 
-/// How packets for other nodes' Pods are protected on their way.
+/// The encryption of Pod traffic between nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Encryption {
-    /// Not at all.
+    /// No encryption.
     #[default]
     None,
-    /// By WireGuard; nodes without it are not reached.
+    /// WireGuard; nodes without it are unreachable.
     WireGuard,
 }
 
-/// What a node's routes are told.
+/// The configuration of a node's Pod routes.
 #[derive(Clone, Debug)]
 pub struct RoutesConfig {
-    /// The node it is on.
+    /// The name of this node.
     pub node_name: String,
-    /// What tells its routes from others' on the machine.
+    /// Distinguishes its routes from others on the machine.
     pub instance: String,
-    /// Whether others may read what Pods send to those of other nodes.
+    /// The encryption of Pod traffic between nodes.
     pub encryption: Encryption,
-    /// Where Pods of the cluster have their addresses from.
+    /// The cluster's Pod CIDRs.
     pub cluster_cidrs: Vec<Cidr>,
     /// The routers that have this node's Pod CIDRs by BGP, by name.
     pub pod_routers: watch::Receiver<BTreeMap<String, IpAddr>>,
@@ -96,7 +96,7 @@ async fn drained(drain: &mut watch::Receiver<bool>) {
     drain.wait_for(|drain| *drain).await.ok();
 }
 
-/// Has a node that encrypts send nothing in the clear, from before it has Pods.
+/// Blocks unencrypted Pod traffic on a node with encryption, before it has Pods.
 ///
 /// # Errors
 /// [`NetError`].
@@ -109,10 +109,10 @@ pub async fn prepare(config: &RoutesConfig) -> Result<(), NetError> {
     }
 }
 
-/// Keeps a node's routes until `drain` says so. Call [`prepare`] first.
+/// Maintains a node's routes until `drain` is signalled. Call [`prepare`] first.
 ///
 /// # Errors
-/// [`NetError`], at the start only.
+/// [`NetError`], only at startup.
 pub async fn run(
     config: RoutesConfig,
     client: Client,
@@ -146,7 +146,7 @@ pub async fn run(
             Some((_, change)) = items.recv() => {
                 match routes.nodes.apply(&change) {
                     Ok(any) => routes.done &= !any,
-                    Err(error) => warn!(%error, "a Node cannot be read and is left out"),
+                    Err(error) => warn!(%error, "failed to decode a Node; ignoring it"),
                 }
                 if items.is_empty() {
                     routes.commit().await;
@@ -246,7 +246,7 @@ impl Routes {
         }
         let key = self.key.map(|key| key.to_string());
         if let Err(error) = self.say(WIREGUARD_KEY, json!(key)).await {
-            warn!(%error, "the Node does not say its WireGuard key");
+            warn!(%error, "failed to publish the Node's WireGuard key");
         }
         false
     }
@@ -264,7 +264,7 @@ impl Routes {
         let words: Vec<String> = routers.iter().map(ToString::to_string).collect();
         let value = (!words.is_empty()).then(|| words.join(","));
         if let Err(error) = self.say(POD_ROUTERS, json!(value)).await {
-            warn!(%error, "the Node does not say which routers know its Pods");
+            warn!(%error, "failed to publish the Node's BGP routers");
         }
         false
     }
@@ -280,7 +280,11 @@ impl Routes {
         }
         let done = self.network.set_pod_routes(&self.config.instance, &plan).await?;
         if done.added + done.removed > 0 {
-            info!(added = done.added, removed = done.removed, "routes to other nodes' Pods");
+            info!(
+                added = done.added,
+                removed = done.removed,
+                "updated routes to other nodes' Pods"
+            );
         }
         if let [first, rest @ ..] = &std::mem::take(&mut self.drifted)[..] {
             let more =
@@ -294,7 +298,10 @@ impl Routes {
 
     async fn follow_uplinks(&mut self, own: &[IpAddr], links: &[Cidr]) {
         if let Err(error) = self.network.forward_from_uplinks(own).await {
-            warn!(%error, "packets from other machines may not reach Pods");
+            warn!(
+                %error,
+                "failed to enable forwarding; traffic from other machines may not reach Pods"
+            );
         }
         if !own.is_empty() {
             self.tell(links).await;
@@ -313,7 +320,7 @@ impl Routes {
         }
         match self.say(LINKS, json!(links)).await {
             Ok(()) => self.told = links,
-            Err(error) => warn!(%error, "the Node does not say where its links lead"),
+            Err(error) => warn!(%error, "failed to publish the Node's link networks"),
         }
     }
 

@@ -1,6 +1,6 @@
-//! Taking down what is left: of one sandbox, or of a whole instance after any kind of death.
+//! Tears down the remains of one sandbox, or of a whole instance after any kind of crash.
 //!
-//! Processes are found by control group, never by a remembered process id.
+//! Processes are found by cgroup, never by a stored PID.
 
 use std::io::{self, ErrorKind};
 use std::path::Path;
@@ -11,9 +11,9 @@ use crate::cgroup::Hierarchies;
 use crate::protocol;
 use crate::state::{self, Groups, SandboxDir, SandboxGroups};
 
-/// Kills and removes all sandboxes of a state folder, and the folder.
+/// Kills and removes all sandboxes of a state directory, and the directory.
 ///
-/// For use when no runtime has the folder open.
+/// For use when no runtime has the directory open.
 ///
 /// # Errors
 /// Something does not end or cannot be removed.

@@ -1,19 +1,19 @@
 //! Pods as Linux processes: namespaces, cgroups, mounts, seccomp, and the shim that holds them.
 //!
-//! The life of a Pod, as an agent calls it:
+//! The life of a Pod, as the kubelet drives it:
 //!
-//! 1. networking makes a network namespace and names it by a path ([`NetworkNs::Path`]);
-//! 2. [`Runtime::run_pod_sandbox`] makes the Pod's control group and starts its shim;
+//! 1. networking creates a network namespace, identified by a path ([`NetworkNs::Path`]);
+//! 2. [`Runtime::run_pod_sandbox`] creates the Pod's cgroup and starts its shim;
 //! 3. for each container [`Runtime::create_container`] (with layers and configuration from the
 //!    image store), then [`Runtime::start_container`];
-//! 4. exits come as [`Event`]s; [`Runtime::stop_container`] ends one with grace; meanwhile
+//! 4. exits arrive as [`Event`]s; [`Runtime::stop_container`] stops one gracefully; meanwhile
 //!    [`Runtime::exec`] and [`Runtime::attach`] open a [`Session`], [`Runtime::connect`] a socket;
 //! 5. [`Runtime::remove_container`], [`Runtime::stop_pod_sandbox`],
 //!    [`Runtime::remove_pod_sandbox`]; then networking removes its namespace.
 //!
-//! Control groups above the Pod's (`/kubepods/…`) are the agent's: see [`Hierarchies`]. The
-//! program must call [`shim_main`] before it starts a thread when it is run as `pod-shim`.
-//! Refused alternative: one shim per container, whose memory a node pays per container.
+//! The cgroups above the Pod's (`/kubepods/…`) belong to the kubelet: see [`Hierarchies`]. When run
+//! as `pod-shim`, the program must call [`shim_main`] before it starts a thread. Rejected
+//! alternative: one shim per container, which costs memory per container.
 //!
 //! [`NetworkNs::Path`]: knarr_oci_core::spec::NetworkNs::Path
 
@@ -40,7 +40,7 @@ pub use session::{Session, StreamOptions};
 pub use shim::shim_main;
 pub use state::{check_records, layers_in_use};
 
-/// What went wrong, for the caller.
+/// A sandbox runtime error.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Error {
@@ -52,7 +52,7 @@ pub enum Error {
     Start(String),
     /// An exec ran longer than allowed.
     Timeout,
-    /// The kernel refused something.
+    /// A system call failed.
     Io(String, std::io::Error),
 }
 

@@ -1,8 +1,9 @@
-//! The agent's side of the embedded runtime: CRI's RuntimeService as blocking calls.
+//! The kubelet's side of the embedded runtime: CRI's RuntimeService as blocking calls.
 //!
-//! Configuration is the agent's and lies in the state folder; what happens is the shims', who tell
-//! of it on one subscription each. One thread waits for all subscriptions. Nothing is polled, and
-//! nothing here outlives the call: an agent that dies leaves the shims and finds them again.
+//! This side owns the configuration, stored in the state directory. The shims own the process state
+//! and report it on one subscription each; one thread waits on all subscriptions. Nothing is
+//! polled, and nothing here outlives the call: a kubelet that dies leaves the shims running and
+//! finds them again.
 
 mod adopt;
 mod labels;
@@ -46,20 +47,20 @@ const MAX_PROFILE: u64 = 1 << 20;
 /// Where a runtime keeps its state and how it starts shims.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// State folder; everything below it belongs to this runtime.
+    /// State directory; everything below it belongs to this runtime.
     pub state_dir: PathBuf,
     /// Executable and leading arguments of a shim, normally `/proc/self/exe pod-shim`. They are
     /// followed by the arguments of [`crate::shim_main`]. The executable is held from the start on:
     /// another may take its place on the disk while this process runs.
     pub shim: Vec<String>,
-    /// Which node of the machine this is (0 … 99): those that share one have different user ids
-    /// for their Pods.
+    /// The node's index on this machine (0 … 99). Nodes that share a machine use different user ID
+    /// ranges for their Pods.
     pub node: u16,
     /// Whether containers get SELinux contexts.
     pub selinux: bool,
 }
 
-/// What happened without being asked for.
+/// An asynchronous runtime event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// A container's first process ended; the status says how.
@@ -68,19 +69,19 @@ pub enum Event {
     SandboxNotReady(String),
 }
 
-/// What `create_container` needs.
+/// The arguments of `create_container`.
 pub struct CreateContainer<'a> {
-    /// Sandbox it goes into.
+    /// The sandbox to create it in.
     pub sandbox_id: &'a str,
-    /// What is asked for.
+    /// The requested configuration.
     pub config: &'a cri::ContainerConfig,
     /// Configuration of the image.
     pub image: &'a ImageConfig,
     /// Read-only layers of the image.
     pub rootfs: Rootfs,
-    /// Those of the images that it mounts, by id.
+    /// The layers of its image volumes, by image ID.
     pub image_volumes: BTreeMap<String, Rootfs>,
-    /// What its devices change of it.
+    /// The CDI edits of its devices.
     pub edits: ContainerEdits,
 }
 
@@ -150,7 +151,8 @@ fn new_id() -> Result<String, Error> {
 /// One request on a connection of its own, which brings the answer.
 fn tell(dir: &SandboxDir, request: &Request) -> Result<OwnedFd, Error> {
     let socket = protocol::connect(&dir.0).map_err(io_error("connect to the pod shim"))?;
-    protocol::send_request(&socket, request, &[]).map_err(io_error("ask the pod shim"))?;
+    protocol::send_request(&socket, request, &[])
+        .map_err(io_error("send a request to the pod shim"))?;
     Ok(socket)
 }
 
@@ -163,7 +165,7 @@ fn hear_end(socket: &OwnedFd, grace: Duration) -> Result<Reply, Error> {
 
 /// The next thing a shim says.
 fn hear(socket: &OwnedFd) -> Result<Reply, Error> {
-    let heard = protocol::receive(socket).map_err(io_error("hear from the pod shim"))?;
+    let heard = protocol::receive(socket).map_err(io_error("read from the pod shim"))?;
     let gone = || Error::Io("pod shim".into(), io::ErrorKind::UnexpectedEof.into());
     heard.map(|(reply, _)| reply).ok_or_else(gone)
 }
@@ -174,16 +176,17 @@ pub(crate) fn unexpected(reply: &Reply) -> Error {
         Reply::Refused { why } => Error::Invalid(why.clone()),
         Reply::StartFailed { message } => Error::Start(message.clone()),
         Reply::ExecExited { timed_out: true, .. } => Error::Timeout,
-        Reply::NotRunning => Error::Invalid("the container does not run".into()),
-        other => Error::Invalid(format!("unexpected answer of the pod shim: {other:?}")),
+        Reply::NotRunning => Error::Invalid("the container is not running".into()),
+        other => Error::Invalid(format!("unexpected reply from the pod shim: {other:?}")),
     }
 }
 
 impl Runtime {
-    /// Opens the state folder, adopts what runs, and reports what ended meanwhile as events.
+    /// Opens the state directory, adopts running sandboxes, and reports exits since the last run as
+    /// events.
     ///
     /// # Errors
-    /// The state folder or the control groups cannot be read.
+    /// The state directory or the cgroups cannot be read.
     pub fn open(config: Config) -> Result<(Runtime, Events), Error> {
         // Containers that see a process of the shim see its executable, too (`/proc/PID/exe`).
         let sealed = |(program, args): (&String, &[String])| {
@@ -193,12 +196,12 @@ impl Runtime {
         let shim = config.shim.split_first().map(sealed).transpose();
         let shim = shim.map_err(io_error("seal the pod shim's executable"))?;
         fs::create_dir_all(config.state_dir.join("sandboxes"))
-            .map_err(io_error("make the state folder"))?;
+            .map_err(io_error("create the state directory"))?;
         // Nobody receives before this returns, however much has ended meanwhile; there are never
         // more events than containers and sandboxes.
         let (events, receiver) = std::sync::mpsc::channel();
         let inner = Arc::new(Inner {
-            hierarchies: Hierarchies::detect().map_err(io_error("find the control groups"))?,
+            hierarchies: Hierarchies::detect().map_err(io_error("find the cgroup hierarchy"))?,
             dir: config.state_dir,
             state: Mutex::default(),
             events,
@@ -210,7 +213,7 @@ impl Runtime {
         for id in &ids {
             if let Err(error) = inner.load(id) {
                 // The next start tries again.
-                tracing::error!(sandbox = id, %error, "a sandbox cannot be taken over");
+                tracing::error!(sandbox = id, %error, "failed to adopt a sandbox");
             }
         }
         let watcher = Watcher::start(inner.clone()).map_err(io_error("watch the pod shims"))?;
@@ -222,7 +225,7 @@ impl Runtime {
         Ok((Runtime { inner, shim, _watcher: watcher }, receiver))
     }
 
-    /// Makes a sandbox and its shim; its id.
+    /// Creates a sandbox and its shim, and returns its ID.
     ///
     /// # Errors
     /// The shim could not start; nothing is left of it.
@@ -252,13 +255,13 @@ impl Runtime {
     fn start_sandbox(&self, id: &str, record: SandboxRecord) -> Result<(), Error> {
         let dir = self.inner.sandbox_dir(id);
         fs::create_dir_all(dir.0.join("containers"))
-            .map_err(io_error("make the sandbox folder"))?;
+            .map_err(io_error("create the sandbox directory"))?;
         state::write(&dir.record(), &record).map_err(io_error("write sandbox.json"))?;
         let limits = pod_resources::with_shim(record.spec.resources.clone().unwrap_or_default());
         self.inner
             .hierarchies
             .create(&record.spec.cgroup_parent, &limits, &[])
-            .map_err(io_error("control group of the Pod"))?;
+            .map_err(io_error("create the Pod's cgroup"))?;
         let shim = self.spawn_shim(&dir)?;
         let netns = match &record.spec.network {
             NetworkNs::Node => None,
@@ -295,14 +298,15 @@ impl Runtime {
         }
         let _ = child.kill();
         let _ = child.wait();
-        let why = if word.is_empty() { "it ended without a word".into() } else { word };
+        let why =
+            if word.is_empty() { "the pod shim exited without a message".into() } else { word };
         Err(Error::Start(format!("pod shim: {why}")))
     }
 
     /// Kills the sandbox's containers and ends its shim. Stopping twice is fine.
     ///
     /// # Errors
-    /// Processes do not end.
+    /// Its processes do not exit.
     pub fn stop_pod_sandbox(&self, id: &str) -> Result<(), Error> {
         if self.inner.lock().unreadable.contains_key(id) {
             return self.inner.take_down(id);
@@ -327,7 +331,7 @@ impl Runtime {
     /// Stops a sandbox and removes it with its containers. Removing twice is fine.
     ///
     /// # Errors
-    /// Processes do not end, or a folder cannot be removed.
+    /// Its processes do not exit, or a directory cannot be removed.
     pub fn remove_pod_sandbox(&self, id: &str) -> Result<(), Error> {
         self.stop_pod_sandbox(id)?;
         let dir = self.inner.sandbox_dir(id);
@@ -344,7 +348,7 @@ impl Runtime {
     /// The status of a sandbox, without its addresses, which networking knows.
     ///
     /// # Errors
-    /// There is none of this id.
+    /// The ID is unknown.
     pub fn pod_sandbox_status(&self, id: &str) -> Result<cri::PodSandboxStatus, Error> {
         let state = self.inner.lock();
         let missing = || state.unreadable.get(id).map_or(not_found("sandbox", id), |s| s.error(id));
@@ -359,11 +363,10 @@ impl Runtime {
         state.sandboxes.iter().map(|(id, sandbox)| sandbox.listed(id)).chain(unreadable).collect()
     }
 
-    /// What a sandbox was asked for with, and the path that names its network namespace; none for
-    /// the node's.
+    /// A sandbox's configuration and the path of its network namespace; `None` for the host's.
     ///
     /// # Errors
-    /// There is none of this id.
+    /// The ID is unknown.
     pub fn config_and_netns(
         &self,
         id: &str,
@@ -376,7 +379,7 @@ impl Runtime {
         Ok((sandbox.record.config.clone(), sandbox.netns.clone()))
     }
 
-    /// Decides everything about a container and writes it down; its id. Nothing runs yet.
+    /// Resolves and stores a container's full specification, and returns its ID. Nothing runs yet.
     ///
     /// # Errors
     /// The request contradicts itself.
@@ -414,14 +417,14 @@ impl Runtime {
         let is_confined = spec.process.apparmor.is_some();
         let is_asked = config.linux.security_context.apparmor.is_some() && is_confined;
         if version < 6 && (is_asked || !spec.hooks.is_empty()) {
-            let why = "the Pod is from before the node's update, and needs a new sandbox for that";
+            let why = "the sandbox predates the node's upgrade; this needs a new sandbox";
             return Err(Error::Invalid(why.into()));
         }
         let spec = protocol::known_to(version, spec);
         let (version, config) = (protocol::record_version(version), config.clone());
         let record = ContainerRecord { version, config, spec, created_at: state::now() };
         let dir = dir.container(&id);
-        fs::create_dir_all(&dir.0).map_err(io_error("make the container folder"))?;
+        fs::create_dir_all(&dir.0).map_err(io_error("create the container directory"))?;
         state::write(&dir.record(), &record.to_json()).map_err(io_error("write container.json"))?;
         let container = Container::new(&id, sandbox_id, record);
         self.inner.lock().containers.insert(id.clone(), container);
@@ -436,7 +439,7 @@ impl Runtime {
     pub fn start_container(&self, id: &str) -> Result<(), Error> {
         let (sandbox, status) = self.inner.container(id)?;
         if status.state != ContainerState::Created {
-            return Err(Error::Invalid(format!("container {id} was started before")));
+            return Err(Error::Invalid(format!("container {id} was already started")));
         }
         self.inner.bound_memory(&sandbox)?;
         match self.inner.ask(&sandbox, &Request::Start { id: id.to_string() })? {
@@ -452,8 +455,8 @@ impl Runtime {
         }
     }
 
-    /// Ends a container: its stop signal, and SIGKILL after `timeout`. Returns when it has ended,
-    /// with its whole sandbox if the shim does not answer.
+    /// Sends a container its stop signal, and SIGKILL after `timeout`. Returns when it has exited;
+    /// if the shim is unresponsive, the whole sandbox is killed.
     ///
     /// # Errors
     /// The shim is gone.
@@ -472,7 +475,8 @@ impl Runtime {
         Ok(())
     }
 
-    /// Begins to end a container as [`Runtime::stop_container`] does; its end is an event.
+    /// Starts stopping a container as [`Runtime::stop_container`] does; its exit is reported as an
+    /// event.
     ///
     /// # Errors
     /// The shim does not answer.
@@ -500,7 +504,7 @@ impl Runtime {
     /// Stops a container and removes all of it. Removing twice is fine.
     ///
     /// # Errors
-    /// It does not end, or its folder cannot be removed.
+    /// It does not end, or its directory cannot be removed.
     pub fn remove_container(&self, id: &str) -> Result<(), Error> {
         let Ok(dir) = self.inner.container_dir(id) else { return Ok(()) };
         self.stop_container(id, Duration::ZERO)?;
@@ -512,7 +516,7 @@ impl Runtime {
     /// The status of a container.
     ///
     /// # Errors
-    /// There is none of this id.
+    /// The ID is unknown.
     pub fn container_status(&self, id: &str) -> Result<cri::ContainerStatus, Error> {
         self.inner.container(id).map(|(_, status)| status)
     }
@@ -526,29 +530,29 @@ impl Runtime {
     /// The sandbox that a container lives in.
     ///
     /// # Errors
-    /// There is none of this id.
+    /// The ID is unknown.
     pub fn pod_sandbox_id(&self, id: &str) -> Result<String, Error> {
         self.inner.container(id).map(|(sandbox, _)| sandbox)
     }
 
-    /// The first process of a container while it runs, else 0.
+    /// The PID of a container's first process while it runs, else 0.
     ///
     /// # Errors
-    /// There is none of this id.
+    /// The ID is unknown.
     pub fn pid(&self, id: &str) -> Result<i32, Error> {
         let state = self.inner.lock();
         state.containers.get(id).map(|own| own.pid).ok_or_else(|| not_found("container", id))
     }
 
-    /// Where a container's changes to its image lie on the node.
+    /// The host path of a container's writable layer.
     ///
     /// # Errors
-    /// There is none of this id.
+    /// The ID is unknown.
     pub fn writable_layer(&self, id: &str) -> Result<PathBuf, Error> {
         self.inner.container_dir(id).map(|dir| dir.0.join("upper"))
     }
 
-    /// Layers that containers stand on, for the image store's `remove`.
+    /// The layers used by containers, for the image store's `remove`.
     ///
     /// # Errors
     /// The records of a sandbox cannot be read, so any layer may be in use.
@@ -560,7 +564,7 @@ impl Runtime {
         Ok(state.containers.values().flat_map(|c| state::layers_of(&c.record.spec)).collect())
     }
 
-    /// Changes the limits of a container; unset ones stay.
+    /// Updates a container's limits; unset limits are unchanged.
     ///
     /// # Errors
     /// The kernel refuses a limit.
@@ -588,10 +592,10 @@ impl Runtime {
         self.inner.bound_memory(&sandbox)
     }
 
-    /// Opens a container's log by its path again, after a rotation.
+    /// Reopens a container's log file after a rotation.
     ///
     /// # Errors
-    /// It does not run, or the file cannot be opened.
+    /// It is not running, or the file cannot be opened.
     pub fn reopen_container_log(&self, id: &str) -> Result<(), Error> {
         let sandbox = self.pod_sandbox_id(id)?;
         match self.inner.ask(&sandbox, &Request::ReopenLog { id: id.to_string() })? {
@@ -671,7 +675,7 @@ impl Inner {
         let mut state = self.lock();
         let taken: Vec<IdRange> = state.users.values().copied().collect();
         let range = IdRange::unused(self.node, &taken)
-            .ok_or_else(|| Error::Invalid("no user ids are left for a user namespace".into()))?;
+            .ok_or_else(|| Error::Invalid("no free user ID range for a user namespace".into()))?;
         state.users.insert(id.to_string(), range);
         Ok(Some(range))
     }
@@ -707,7 +711,7 @@ impl Inner {
     fn in_time(&self, sandbox: &str, answer: Result<Reply, Error>) -> Result<Reply, Error> {
         let late = |error: &io::Error| error.kind() == io::ErrorKind::WouldBlock;
         if matches!(&answer, Err(Error::Io(_, error)) if late(error)) {
-            tracing::error!(sandbox, "a pod shim does not answer and is killed");
+            tracing::error!(sandbox, "pod shim is unresponsive; killing it");
             self.shim_died(sandbox);
         }
         answer
@@ -770,7 +774,7 @@ impl Inner {
             return;
         }
         if let Err(error) = self.take_down(sandbox) {
-            tracing::error!(sandbox, %error, "cannot take down a sandbox whose shim died");
+            tracing::error!(sandbox, %error, "failed to tear down a sandbox whose shim died");
         }
         for id in self.containers_of(sandbox) {
             self.note_recorded_exit(&id, &self.sandbox_dir(sandbox).container(&id));
@@ -782,7 +786,7 @@ impl Inner {
     fn take_down(&self, id: &str) -> Result<(), Error> {
         let shim = self.lock().sandboxes.get_mut(id).and_then(|sandbox| sandbox.shim.take());
         let dir = self.sandbox_dir(id);
-        cleanup::take_down(&self.hierarchies, &dir).map_err(io_error("take down the sandbox"))?;
+        cleanup::take_down(&self.hierarchies, &dir).map_err(io_error("tear down the sandbox"))?;
         if let Some(mut shim) = shim {
             let _ = shim.wait();
         }

@@ -1,4 +1,4 @@
-//! The state folder: what is where, and how it is written so that a crash leaves whole files.
+//! The state directory: its layout, and atomic writes that leave whole files after a crash.
 //!
 //! ```text
 //! <state>/sandboxes/<sandbox id>/
@@ -144,7 +144,7 @@ pub fn check_records(state_dir: &Path) -> io::Result<()> {
     layers_in_use(state_dir).map(drop)
 }
 
-/// Image layers of the containers in a state folder, whether or not a runtime has it open.
+/// Image layers of the containers in a state directory, whether or not a runtime has it open.
 ///
 /// # Errors
 /// A container's record cannot be read.

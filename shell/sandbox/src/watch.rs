@@ -1,4 +1,4 @@
-//! One thread that waits for what all shims have to tell.
+//! One thread that waits for events from all shims.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -92,7 +92,7 @@ impl Shared {
                 Ok((events, _)) => events.iter().map(|event| event.data.u64()).collect(),
                 Err(rustix::io::Errno::INTR) => continue,
                 Err(error) => {
-                    tracing::error!(%error, "cannot watch the pod shims any more");
+                    tracing::error!(%error, "failed to watch the pod shims");
                     return;
                 }
             };

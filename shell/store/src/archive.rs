@@ -1,11 +1,12 @@
-//! History that memory has let go: files of the past.
+//! The history archive: files with the history that has been evicted from memory.
 //!
-//! `hist-<first revision>` is a header and records as in the log; each payload is a run of items as
-//! in a checkpoint: the marks that date the changes, then the changes with what they replaced. A
-//! record says which revisions it covers: above its term, up to its index. All this is derived from
-//! the log, off the path of writes, so nothing here may stop a start: what is damaged is reported
-//! and costs history. The one rule: nothing is forgotten before it is durable here, so that the
-//! archive always reaches the history in memory (and that of every checkpoint).
+//! `hist-<first revision>` is a header and records as in the log. Each payload is a run of items as
+//! in a checkpoint: the marks that timestamp the changes, then the changes with their previous
+//! values. A record covers the revisions above its term, up to its index.
+//!
+//! The archive is derived from the log, off the write path, so nothing here may prevent startup:
+//! damage is reported and loses only history. Invariant: nothing is evicted before it is durable
+//! here, so the archive always reaches the history in memory (and that of every checkpoint).
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
@@ -111,7 +112,10 @@ impl Archive {
                     archive.lock().join(volume, end);
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "history up to here is lost");
+                    tracing::warn!(
+                        %error,
+                        "failed to read the history archive; older history is lost"
+                    );
                     archive.lock().volumes.clear();
                 }
             }
@@ -120,7 +124,11 @@ impl Archive {
         if shelf.volumes.is_empty() || shelf.end < floor {
             if let Some(last) = shelf.volumes.last() {
                 let error = PastError::Damaged { file: last.name(), offset: last.len };
-                tracing::warn!(%error, floor = floor.0, "history up to here is lost");
+                tracing::warn!(
+                    %error,
+                    floor = floor.0,
+                    "the history archive is damaged; older history is lost"
+                );
             }
             *shelf = Shelf { volumes: Vec::new(), end: floor };
         }
@@ -158,7 +166,7 @@ impl Archive {
     /// Zeroes a write that never ended, so that its remains never look valid behind later ones.
     fn cut(&self, volume: &Volume, torn: u64) -> io::Result<()> {
         let (file, offset) = (volume.name(), volume.len);
-        tracing::warn!(file, offset, "cutting off history, which is written again");
+        tracing::warn!(file, offset, "truncating the history archive; the rest will be rewritten");
         let mut file = self.disk.open(&file)?;
         let torn = usize::try_from(torn).map_err(io::Error::other)?;
         file.write_at(offset, &vec![0; torn])?;
@@ -395,7 +403,7 @@ impl Shelf {
         if !self.volumes.is_empty() && volume.after != self.end {
             if let Some(last) = self.volumes.last() {
                 let error = PastError::Damaged { file: last.name(), offset: last.len };
-                tracing::warn!(%error, "history up to here is lost");
+                tracing::warn!(%error, "the history archive is damaged; older history is lost");
             }
             self.volumes.clear();
         }
@@ -526,7 +534,7 @@ impl Reader {
             match item {
                 Item::Mark(mark) => chunk.marks.push(mark),
                 Item::Past(event) => chunk.events.push(event),
-                _ => return Err("a piece of something else".into()),
+                _ => return Err("unexpected item in a history chunk".into()),
             }
             Ok(())
         });
@@ -541,8 +549,8 @@ impl Reader {
     }
 }
 
-/// History to be written down. It reads the keyspace in short steps, so that any thread may
-/// [`ArchiveJob::run`] it while the store goes on.
+/// A job that archives history. It reads the keyspace in short steps, so any thread may
+/// [`ArchiveJob::run`] it while the store keeps serving.
 #[derive(Debug)]
 pub struct ArchiveJob {
     pub(crate) archive: Arc<Archive>,
@@ -553,10 +561,10 @@ pub struct ArchiveJob {
 }
 
 impl ArchiveJob {
-    /// Writes a part of what memory is to forget, and makes it durable.
+    /// Writes and syncs part of the history that is due for eviction.
     ///
     /// # Errors
-    /// The disk's; what was not written stays in memory.
+    /// A disk error; unwritten history stays in memory.
     pub fn run(self) -> io::Result<()> {
         let mut left = read_lock(&self.keyspace).history_bytes();
         let mut start = Instant::now();

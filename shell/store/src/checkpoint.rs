@@ -1,11 +1,11 @@
-//! Checkpoints: the full state in one file, so that the log before it can go.
+//! Checkpoints: the full state in one file, which allows the log before it to be deleted.
 //!
-//! Written under a temporary name, synced, renamed, and the directory synced; only then may the log
-//! shrink. The file is a header and records as in the log: each payload is a run of items, each
-//! with its length (4 bytes) before it; an empty payload ends the file.
+//! A checkpoint is written under a temporary name, synced and renamed, and the directory is synced;
+//! only then may the log be truncated. The file is a header and records as in the log: each payload
+//! is a run of items, each with a 4-byte length prefix; an empty payload ends the file.
 //!
-//! A checkpoint shows one moment, but is read from the state in short steps while writes go on, as
-//! [`Items`] does.
+//! A checkpoint is a point-in-time view, but is read in short steps while writes continue, as by
+//! [`Items`].
 
 use std::io;
 use std::sync::Arc;
@@ -39,8 +39,8 @@ pub(crate) fn parse_checkpoint(name: &str) -> Option<u64> {
     parse_indexed(name, CHECKPOINT)
 }
 
-/// A checkpoint to be written. It reads the keyspace in short steps, so that any thread may
-/// [`CheckpointJob::run`] it while the store goes on.
+/// A job that writes a checkpoint. It reads the keyspace in short steps, so any thread may
+/// [`CheckpointJob::run`] it while the store keeps serving.
 #[derive(Debug)]
 pub struct CheckpointJob {
     disk: Arc<dyn Disk>,
@@ -61,10 +61,10 @@ impl CheckpointJob {
         Self { disk, identity, term, items, pace }
     }
 
-    /// Writes the file and makes it durable; the index it stands for.
+    /// Writes and syncs the file, and returns its log index.
     ///
     /// # Errors
-    /// The disk's; the log is as it was, and a later checkpoint may succeed.
+    /// A disk error; the log is unchanged, and a later checkpoint may succeed.
     pub fn run(mut self) -> io::Result<u64> {
         let index = self.items.meta().index;
         let temporary = format!("{TEMPORARY}checkpoint");
@@ -168,7 +168,7 @@ pub(crate) fn load(disk: &dyn Disk, index: u64, config: &StoreConfig) -> Result<
     let header = FileHeader::decode(header, Magic::Checkpoint)
         .map_err(|error| OpenError::header(&name, error))?;
     if header.index != index {
-        return Err(damaged(32, "the index is not that of the name"));
+        return Err(damaged(32, "the index does not match the file name"));
     }
     let mut restore = Restore::new();
     for number in 1.. {
@@ -186,7 +186,7 @@ pub(crate) fn load(disk: &dyn Disk, index: u64, config: &StoreConfig) -> Result<
         let term = record.term;
         let keyspace = restore.finish().map_err(|error| damaged(offset, &error.to_string()))?;
         if keyspace.index() != index {
-            return Err(damaged(FILE_HEADER as u64, "the state is not that of the name"));
+            return Err(damaged(FILE_HEADER as u64, "the state does not match the file name"));
         }
         return Ok(Loaded { keyspace, identity: header.identity, term });
     }
@@ -249,9 +249,9 @@ pub(crate) fn read_items(
 ) -> Result<(), String> {
     while let Some((len, rest)) = payload.split_first_chunk::<4>() {
         let len = u32::from_le_bytes(*len) as usize;
-        let (item, rest) = rest.split_at_checked(len).ok_or("an item is cut")?;
+        let (item, rest) = rest.split_at_checked(len).ok_or("an item is truncated")?;
         take(Item::decode(item).map_err(|error| error.to_string())?)?;
         payload = rest;
     }
-    if payload.is_empty() { Ok(()) } else { Err("an item is cut".into()) }
+    if payload.is_empty() { Ok(()) } else { Err("an item is truncated".into()) }
 }

@@ -1,14 +1,14 @@
-//! The clock seam: one clock for deadlines, and the one on the wall, which may jump and only dates
-//! what happened.
+//! The clock abstraction: a monotonic clock for deadlines, and the wall clock, which may jump and
+//! is used only for timestamps.
 
 use std::fmt::Debug;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-/// A clock that only goes forward.
+/// A monotonic clock.
 pub trait Clock: Debug + Send + Sync + 'static {
     /// Milliseconds since some fixed moment of this process.
     fn now(&self) -> u64;
-    /// Milliseconds since 1970, as the machine believes.
+    /// The wall clock, in milliseconds since 1970.
     fn wall(&self) -> u64;
 }
 

@@ -1,8 +1,8 @@
-//! The segmented log: where the next record goes, and when it is durable.
+//! The segmented write-ahead log.
 //!
-//! Segments are files of one size, zeroed and synced before they get their name, so that an append
-//! needs no new space and its sync no metadata. A batch never spans two segments: room for all of
-//! it is made before any of it is written, so a full disk refuses a batch and leaves no trace.
+//! Segments are fixed-size files, zeroed and synced before they get their name, so that an append
+//! needs no new space and its sync no metadata. A batch never spans two segments: space for all of
+//! it is reserved before any of it is written, so a full disk rejects a batch and leaves no trace.
 
 use std::io;
 use std::sync::Arc;
@@ -65,7 +65,7 @@ pub(crate) enum Spare {
     Ready(Segment),
 }
 
-/// Makes a segment beside the writer.
+/// A job that preallocates a segment off the writer thread.
 #[derive(Debug)]
 pub struct SegmentJob {
     disk: Arc<dyn Disk>,
@@ -73,10 +73,10 @@ pub struct SegmentJob {
 }
 
 impl SegmentJob {
-    /// Makes it.
+    /// Creates the segment.
     ///
     /// # Errors
-    /// The disk's.
+    /// A disk error.
     pub fn run(self) -> io::Result<Segment> {
         Segment::make(&*self.disk, SPARE, self.bytes)
     }
@@ -220,7 +220,7 @@ impl Log {
         match result {
             Ok(segment) => self.spare = Spare::Ready(segment),
             Err(error) => {
-                tracing::warn!(%error, "the log's next segment is not made ahead");
+                tracing::warn!(%error, "failed to preallocate the next log segment");
                 self.spare = Spare::Refused;
             }
         }

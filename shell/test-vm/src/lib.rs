@@ -1,10 +1,9 @@
 //! An emulated machine for tests that need another kernel than the one they run on: Debian's cloud
 //! kernel with all its modules, pure cgroup v2, AppArmor, and whatever a test puts on its disk.
 //!
-//! Only tests depend on this crate, and `scripts/setup` fetches the kernel. Modules load by
-//! themselves, as on any machine (`ip link add type vrf`, `mount -t xfs`); [`Guest::module`] has
-//! one there from the start. It boots in seconds; programs run some ten times slower in it, and
-//! there is no network but its own.
+//! Only tests depend on this crate, and `scripts/setup` fetches the kernel. Modules load on demand,
+//! as on any machine (`ip link add type vrf`, `mount -t xfs`); [`Guest::module`] loads one at boot.
+//! The guest boots in seconds, runs programs about ten times slower, and has no external network.
 //!
 //! ```no_run
 //! let mut guest = knarr_test_vm::Guest::new();
@@ -56,7 +55,7 @@ sync
 poweroff -f
 ";
 
-/// A machine that is being furnished.
+/// A builder for an emulated machine.
 #[derive(Debug)]
 pub struct Guest {
     dir: tempfile::TempDir,
@@ -96,7 +95,7 @@ impl Guest {
         Self { dir, programs, modules, parameters, memory: 1024 }
     }
 
-    /// Sets how much memory it has, in MiB; 1024 if not said.
+    /// Sets its memory in MiB; the default is 1024.
     pub fn memory(&mut self, mebibytes: u32) {
         self.memory = mebibytes;
     }
@@ -106,8 +105,8 @@ impl Guest {
         write!(self.parameters, " {word}").unwrap();
     }
 
-    /// Loads a module of the kernel before anything runs. One that two programs need at the same
-    /// moment is not there for the second, as busybox loads them.
+    /// Loads a kernel module before anything runs. With busybox's on-demand loading, the second of
+    /// two programs that need a module at once does not get it.
     pub fn module(&mut self, name: &str) {
         writeln!(self.modules, "modprobe {name}").unwrap();
     }
@@ -117,7 +116,7 @@ impl Guest {
         self.programs.insert(path.into());
     }
 
-    /// Adds all programs or libraries of a folder.
+    /// Adds all programs or libraries of a directory.
     pub fn programs(&mut self, dir: impl AsRef<Path>) {
         let all = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
         self.programs.extend(all.filter(|path| path.is_file()));
@@ -134,7 +133,7 @@ impl Guest {
         self.dir.path().join("root").join(path.strip_prefix("/").unwrap())
     }
 
-    /// Boots it, runs a script, and hands back all that came to its console.
+    /// Boots it, runs a script, and returns the console output.
     pub fn run(mut self, script: &str) -> String {
         self.file("/script", self.modules.clone() + script);
         self.file("/init", PREPARE);

@@ -1,8 +1,8 @@
-//! Encryption at rest: what is written is encrypted on its way into the store, so that log,
-//! checkpoints, history and backups hold nothing else, and decrypted where the server reads it.
+//! Encryption at rest. Values are encrypted before they reach the store, so the log, checkpoints,
+//! history and backups hold only ciphertext, and are decrypted when the server reads them.
 //!
-//! A value that is not encrypted passes after a look at its first bytes. One that cannot be
-//! decrypted stays as it is, and the pipeline refuses to show it.
+//! An unencrypted value is recognised by its prefix and passed through. A value that cannot be
+//! decrypted is left unchanged, and the pipeline refuses to serve it.
 
 mod ciphers;
 mod kms;
@@ -27,12 +27,12 @@ use crate::server::StartError;
 /// How often the configuration is looked at, if it may change.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 
-/// Where a server is told what it encrypts.
+/// The configuration of encryption at rest.
 #[derive(Clone, Debug)]
 pub struct EncryptionConfig {
     /// An `EncryptionConfiguration`.
     pub file: PathBuf,
-    /// Whether changes of the file count while the server runs.
+    /// Whether the file is reloaded when it changes.
     pub reload: bool,
 }
 
@@ -156,7 +156,9 @@ impl Encryption {
         }
         match self.text(&kv.key, &kv.value) {
             Ok(text) => kv.value = text,
-            Err(why) => warn!(key = %kv.key.escape_ascii(), %why, "a value is not decrypted"),
+            Err(why) => {
+                warn!(key = %kv.key.escape_ascii(), %why, "failed to decrypt a stored value")
+            }
         }
     }
 
@@ -227,17 +229,21 @@ async fn follow(encryption: std::sync::Weak<Encryption>, file: PathBuf) {
         let usable = read.and_then(|providers| {
             let unwell = providers.services.iter().find(|(_, service)| !service.is_ready());
             match unwell {
-                Some((kms, _)) => Err(format!("{:?} does not encrypt yet", kms.name)),
+                Some((kms, _)) => Err(format!("KMS provider {:?} is not ready", kms.name)),
                 None => Ok(providers),
             }
         });
         match usable {
             Ok(providers) => {
                 encryption.current.store(Arc::new(providers));
-                info!(file = %file.display(), "another encryption configuration holds");
+                info!(file = %file.display(), "reloaded the encryption configuration");
             }
             Err(why) if text != refused => {
-                warn!(file = %file.display(), %why, "the encryption configuration stays as it was");
+                warn!(
+                    file = %file.display(),
+                    %why,
+                    "failed to reload the encryption configuration; keeping the previous one"
+                );
                 refused = text;
             }
             Err(_) => {}

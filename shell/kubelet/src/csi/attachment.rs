@@ -1,8 +1,8 @@
-//! Waits until volumes are attached to this node, and tells the cluster when they may be detached.
+//! Waits for volumes to be attached to this node, and reports when they may be detached.
 //!
-//! Upstream's protocol between a node and the attach/detach controller: first the Node's status
-//! says that a volume is in use here, and only what it says is attached after that is mounted. So
-//! nothing is detached that a Pod begins to use.
+//! This is upstream's protocol between the kubelet and the attach/detach controller: the kubelet
+//! first lists a volume in the Node's `volumesInUse`, and mounts it only if the status shows it as
+//! attached after that. A volume is therefore never detached while a Pod starts using it.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +33,7 @@ pub(crate) async fn adopt(node: &Node, live: &Value) -> Result<(), ClientError> 
             }
         }
         Err(why) => {
-            warn!(why, "volumes may be mounted that nobody knows of: they stay attached");
+            warn!(why, "failed to reconstruct mounted volumes; leaving them attached");
             // For no Pod that could let go of them.
             in_use.extend(told(live).map(|name| (name.to_owned(), [String::new()].into())));
         }
@@ -61,7 +61,7 @@ pub(crate) async fn correct(node: &Node, live: &Value) {
     if !told(live).eq(in_use.keys().map(String::as_str))
         && let Err(error) = tell(node, &in_use).await
     {
-        warn!(%error, "the Node's status does not say which volumes are in use");
+        warn!(%error, "failed to update the Node's volumesInUse");
     }
 }
 

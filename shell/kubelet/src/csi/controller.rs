@@ -1,5 +1,5 @@
-//! The Controller services of the node's drivers, for whoever may use the node's proxy: the control
-//! plane provisions, attaches and expands volumes by them.
+//! Exposes the Controller services of the node's CSI drivers to callers authorized for the node's
+//! proxy. The control plane provisions, attaches and expands volumes through them.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ pub(crate) async fn call(
     let message = match tokio::time::timeout(ARRIVES, message).await {
         Ok(Ok(message)) => message.to_bytes(),
         Ok(Err(error)) => return answer(400, error.to_string()),
-        Err(_) => return answer(408, "the message did not arrive in time"),
+        Err(_) => return answer(408, "timed out reading the request"),
     };
     match driver.call(method, &message).await {
         Ok(message) => typed(JSON, answer(200, message.to_string())),

@@ -1,4 +1,4 @@
-//! Tells the cluster which drivers serve here: CSINode, and labels and an annotation of the Node.
+//! Publishes the node's CSI drivers: the CSINode object, and the Node's labels and annotation.
 
 use std::sync::Arc;
 
@@ -61,7 +61,7 @@ pub(crate) async fn tell(node: Arc<Node>, mut announcements: mpsc::Receiver<Anno
             TellError::Collision(why) => format!("error updating Node object: {why}"),
         });
         if let Err(error) = &told {
-            warn!(driver, error, "the cluster has not heard of a CSI driver");
+            warn!(driver, error, "failed to publish a CSI driver's node information");
         }
         done.send(told).ok();
     }

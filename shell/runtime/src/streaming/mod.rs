@@ -1,5 +1,5 @@
-//! Serves what `exec`, `attach` and `port_forward` have prepared, each by a URL that is good once
-//! and not for long. It listens on the loopback address, as containerd's streaming server does.
+//! The streaming server: serves the sessions that `exec`, `attach` and `port_forward` have
+//! prepared, each at a short-lived, single-use URL. It listens on loopback, like containerd's.
 
 mod channels;
 mod port_forward;
@@ -95,7 +95,7 @@ pub(crate) async fn serve(inner: Arc<Inner>, listener: TcpListener) {
             Ok((stream, _)) => drop(connections.spawn(connection(inner.clone(), stream))),
             Err(error) => {
                 // Out of descriptors, most likely: connections have to end first.
-                warn!(%error, "accepting a connection failed");
+                warn!(%error, "failed to accept a connection");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }
         }

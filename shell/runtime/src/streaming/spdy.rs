@@ -1,8 +1,8 @@
-//! SPDY/3.1 as sessions with Pods need it: frames to and from bytes, without IO.
+//! A sans-IO SPDY/3.1 frame codec for Pod streaming sessions.
 //!
-//! Only what a server is sent and sends: streams are opened by the client, there is no flow
-//! control (Kubernetes' clients and servers have none either), header blocks are compressed with
-//! one dictionary per direction.
+//! It implements only the server side: the client opens streams, there is no flow control
+//! (Kubernetes clients and servers have none either), and header blocks are compressed with one
+//! dictionary per direction.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -159,9 +159,9 @@ impl std::error::Error for SpdyError {}
 impl fmt::Display for SpdyError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Version => "this is not SPDY/3",
+            Self::Version => "unsupported protocol: expected SPDY/3",
             Self::TooLong => "a SPDY frame is too long",
-            Self::Broken => "a SPDY frame is broken",
+            Self::Broken => "a SPDY frame is malformed",
         })
     }
 }

@@ -1,5 +1,6 @@
-//! Clients that speak SPDY/3.1 itself, as client-go's `NewSPDYExecutor` and its dialer for
-//! `port-forward` do. What they say is told to the server of WebSockets as messages, and back.
+//! Support for native SPDY/3.1 clients, such as client-go's `NewSPDYExecutor` and its
+//! `port-forward` dialer. Their streams are translated to and from messages of the WebSocket
+//! server.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -70,7 +71,7 @@ pub(super) fn upgrade<P: Copy + Send + 'static, F: Future<Output = ()> + Send>(
     tokio::spawn(async move {
         match upgrading.await {
             Ok(upgraded) => serve(version, Box::new(TokioIo::new(upgraded))).await,
-            Err(error) => debug!(%error, "a connection was not upgraded"),
+            Err(error) => debug!(%error, "failed to upgrade a connection"),
         }
     });
     answer

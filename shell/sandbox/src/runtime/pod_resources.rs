@@ -1,8 +1,8 @@
-//! The resources of a Pod as a whole: what the caller asks for, or else a bound of its memory.
+//! Pod-level cgroup resources: those that the caller requests, or else a derived memory limit.
 //!
-//! What a container leaves in a volume of memory outlives it, and counts against no container after
-//! it. So a Pod's group has what its containers may take together, if each of them has a limit, and
-//! never less than it had: which is what a kubelet makes of the Pod's definition.
+//! Data that a container leaves in a memory-backed volume outlives it and is charged to no later
+//! container. So if every container has a limit, the Pod's cgroup is limited to their sum, and
+//! never to less than its previous limit. A kubelet derives the same from the Pod's spec.
 
 use knarr_oci_core::cri::{ContainerState, LinuxContainerResources};
 use knarr_oci_core::generate::updated;
@@ -23,11 +23,11 @@ pub(super) fn with_shim(mut resources: LinuxContainerResources) -> LinuxContaine
 }
 
 impl Runtime {
-    /// Changes the limits of a Pod as a whole; unset ones stay. Its memory is not lowered below
-    /// what it uses: a kernel would end its containers for that.
+    /// Updates the Pod-level limits; unset limits are unchanged. The memory limit is never lowered
+    /// below current usage, which would make the kernel kill its containers.
     ///
     /// # Errors
-    /// It uses more, or the kernel refuses a limit.
+    /// The Pod uses more memory than the new limit, or the kernel rejects a limit.
     pub fn update_pod_sandbox_resources(
         &self,
         id: &str,
@@ -42,7 +42,8 @@ impl Runtime {
         if limit > 0
             && hierarchies.memory_limit(group).is_none_or(|now| limit.saturating_add(SHIM) < now)
         {
-            let usage = hierarchies.usage(group).map_err(io_error("read what the Pod uses"))?;
+            let usage =
+                hierarchies.usage(group).map_err(io_error("read the Pod's resource usage"))?;
             let usage = usage.1.usage_bytes;
             if usage >= limit.unsigned_abs() {
                 return Err(Error::Invalid(format!(
@@ -90,6 +91,6 @@ impl Inner {
             memory_swap_limit_in_bytes: limit,
             ..LinuxContainerResources::default()
         };
-        self.hierarchies.update(&group, &resources).map_err(io_error("bound the Pod's memory"))
+        self.hierarchies.update(&group, &resources).map_err(io_error("limit the Pod's memory"))
     }
 }

@@ -1,4 +1,4 @@
-//! What containers and Pods use.
+//! Resource usage of containers and Pods.
 
 use knarr_oci_core::cri;
 
@@ -6,19 +6,22 @@ use super::{Runtime, io_error, not_found};
 use crate::Error;
 
 impl Runtime {
-    /// What the processes of a container use.
+    /// A container's CPU and memory usage.
     ///
     /// # Errors
-    /// It does not run.
+    /// It is not running.
     pub fn container_usage(&self, id: &str) -> Result<(cri::CpuUsage, cri::MemoryUsage), Error> {
         let state = self.inner.lock();
         let container = state.containers.get(id).ok_or_else(|| not_found("container", id))?;
         let cgroup = container.record.spec.cgroup.clone();
         drop(state);
-        self.inner.hierarchies.usage(&cgroup).map_err(io_error("read what it uses"))
+        self.inner
+            .hierarchies
+            .usage(&cgroup)
+            .map_err(io_error("read the container's resource usage"))
     }
 
-    /// What the Pod of a sandbox uses: processors, memory, and how many processes.
+    /// The CPU usage, memory usage and process count of a sandbox's Pod.
     ///
     /// # Errors
     /// It is gone.
@@ -31,6 +34,6 @@ impl Runtime {
         let usage = hierarchies
             .usage(&group)
             .and_then(|(cpu, memory)| Ok((cpu, memory, hierarchies.process_count(&group)?)));
-        usage.map_err(io_error("read what the Pod uses"))
+        usage.map_err(io_error("read the Pod's resource usage"))
     }
 }

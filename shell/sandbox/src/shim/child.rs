@@ -1,12 +1,12 @@
-//! The way from a fresh fork to the user's program.
+//! Container process setup, from fork to exec.
 //!
-//! This runs in the child. It has a socket to the shim: it waits there for the word to go, sends
-//! one message when it fails (or a terminal's master when there is one), and execve closes it.
+//! This runs in the child. On its socket to the shim it waits for the signal to proceed, and sends
+//! one message on failure (or the terminal's master, if there is one); execve closes the socket.
 //!
-//! Where others live in the process namespace that the program goes into, this process does not go
-//! there: they could look at it (`/proc/PID/root`) or take it over while it has the shim's rights.
-//! It gives up all that the program must not have, then forks a sibling into that namespace, which
-//! has nothing left to lose.
+//! If the target PID namespace has other processes, this process does not enter it: they could
+//! inspect it (`/proc/PID/root`) or take it over while it has the shim's privileges. It first drops
+//! everything that the program must not have, then forks an unprivileged sibling into that
+//! namespace.
 
 use std::ffi::CString;
 use std::fs;
@@ -173,7 +173,7 @@ fn enter(task: &Task<'_>) -> Result<(), Failure> {
 fn join(task: &Task<'_>) -> Result<(), Failure> {
     if let Some(processes) = &task.processes {
         sys::setns(processes.member, libc::CLONE_NEWPID)
-            .doing(|| "join the process namespace".into())?;
+            .doing(|| "join the PID namespace".into())?;
     }
     let Some(users) = task.users else { return Ok(()) };
     sys::setns(users.namespace, libc::CLONE_NEWUSER).doing(|| "join the user namespace".into())?;
@@ -214,7 +214,7 @@ fn succeed(socket: &OwnedFd) -> Result<(), Failure> {
 fn die_with_the_shim(socket: &OwnedFd) -> Result<(), Failure> {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
     sys::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL as u64, 0)
-        .doing(|| "die with the shim".into())?;
+        .doing(|| "set the parent-death signal".into())?;
     let mut fds = [PollFd::new(socket, PollFlags::empty())];
     let _ = poll(&mut fds, Some(&Timespec { tv_sec: 0, tv_nsec: 0 }));
     if fds[0].revents().contains(PollFlags::HUP) {
@@ -272,7 +272,7 @@ fn open_terminal(socket: &OwnedFd) -> Result<[OwnedFd; 3], Failure> {
         let file = open_own("/dev/ptmx", flags)?;
         let found = rustix::fs::fstat(&file)?;
         if found.st_rdev != rustix::fs::makedev(5, 2) {
-            return Err(std::io::Error::other("/dev/ptmx is no multiplexer of terminals"));
+            return Err(std::io::Error::other("/dev/ptmx is not the pseudoterminal multiplexer"));
         }
         rustix::io::ioctl_fionbio(&file, false)?;
         grantpt(&file)?;
@@ -289,9 +289,8 @@ fn open_terminal(socket: &OwnedFd) -> Result<[OwnedFd; 3], Failure> {
 fn lead_session(stdio: Stdio) -> Result<(), Failure> {
     rustix::process::setsid().doing(|| "new session".into())?;
     match stdio {
-        Stdio::Terminal => {
-            sys::control_terminal(std::io::stdin().as_fd()).doing(|| "take the terminal".into())
-        }
+        Stdio::Terminal => sys::control_terminal(std::io::stdin().as_fd())
+            .doing(|| "set the controlling terminal".into()),
         Stdio::Pipes | Stdio::PipesWithInput => Ok(()),
     }
 }

@@ -1,14 +1,13 @@
 //! The root file system of a container, built inside its own mount namespace.
 //!
-//! What is mounted here ends with the container. In the node's mount namespace a Pod has at most
-//! two mounts, in its sandbox's folder: `shm` and, for a shared process namespace, `proc`. The
-//! agent unmounts both when it takes the sandbox down ([`knarr_mount::unmount_below`]).
+//! These mounts end with the container. In the node's mount namespace a Pod has at most two mounts,
+//! in its sandbox directory: `shm` and, for a shared PID namespace, `proc`. The runtime unmounts
+//! both when it tears down the sandbox ([`knarr_mount::unmount_below`]).
 //!
-//! Every place in the container is looked up with the container's root as the limit
-//! (`RESOLVE_IN_ROOT`): a symbolic link of an image leads to a place in the container, never on the
-//! node. /proc and the masked and read-only paths are put where no link led to, and made of the
-//! node's own things, opened and looked at before: a volume may hold anything, and change at any
-//! moment.
+//! Every container path is resolved within the container's root (`RESOLVE_IN_ROOT`), so a symbolic
+//! link in an image never leads to the node. /proc and the masked and read-only paths are mounted
+//! only on targets reached without symbolic links, from node sources that were opened and verified
+//! beforehand, because a volume may hold anything and change at any moment.
 
 mod devices;
 mod mount_points;
@@ -130,7 +129,7 @@ fn null_device() -> Result<OwnedFd, Failure> {
     let is_device = FileType::from_raw_mode(found.st_mode) == FileType::CharacterDevice;
     match is_device && found.st_rdev == rustix::fs::makedev(1, 3) {
         true => Ok(null),
-        false => Err("the node's /dev/null is none".into()),
+        false => Err("the node's /dev/null is not the null device".into()),
     }
 }
 
@@ -233,7 +232,7 @@ fn mount_overlay(
     let upper = dir.0.join("upper");
     if let Some(Users { range, .. }) = users {
         let root = Some(range.first);
-        std::os::unix::fs::chown(&upper, root, root).doing(|| "own the root".into())?;
+        std::os::unix::fs::chown(&upper, root, root).doing(|| "chown the root".into())?;
     }
     let layers = own_layers(&dir.0.join("layer"), rootfs, users)?;
     let overlay = Overlay { lower: &layers, writable: Some(&dir.0), label };
@@ -576,7 +575,7 @@ impl Root<'_> {
         rustix::process::fchdir(&self.dir).doing(|| "enter the root".into())?;
         rustix::process::pivot_root(".", ".").doing(|| "change the root".into())?;
         rustix::mount::unmount(".", rustix::mount::UnmountFlags::DETACH)
-            .doing(|| "let go of the old root".into())?;
+            .doing(|| "unmount the old root".into())?;
         rustix::process::chdir("/").doing(|| "enter the root".into())
     }
 }

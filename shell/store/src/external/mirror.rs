@@ -1,15 +1,16 @@
-//! The mirror: everything of ours in etcd, loaded once and then followed by one watch.
+//! The mirror: an in-memory copy of our keys in etcd, loaded once and then kept current by one
+//! watch.
 //!
-//! The watch is on *all* of etcd's keys, so that every revision arrives and the mirror's revision
-//! is always one that etcd has shown in full. (Refused: a watch on our keys alone, moved on by
-//! progress notifications when others write. Those sent on request overtook events in etcd before
-//! 3.4.25, Debian's among them, and would have made the mirror claim what it had not seen.) An
-//! etcd user that may read only our prefix gets a watch on that.
+//! The watch covers *all* of etcd's keys, so that every revision arrives and the mirror's revision
+//! is always one that it has received in full. (Rejected: watching only our keys and advancing by
+//! progress notifications. Before etcd 3.4.25, including Debian's, requested notifications could
+//! overtake events, and the mirror would have claimed revisions that it had not seen.) If the etcd
+//! user may read only our prefix, the watch covers that prefix.
 //!
 //! Each new watch first checks that etcd still has the history that was followed. After a restore
-//! it does not, and the mirror ends: every cache above it is wrong, too.
+//! it does not, and the mirror stops, because every cache built on it is also invalid.
 //!
-//! Invariants: a revision is applied whole or not at all; in order; once.
+//! Invariants: revisions are applied atomically, in order, and exactly once.
 
 use std::sync::{Arc, RwLock};
 
@@ -92,16 +93,16 @@ impl Mirror {
                 }
                 End::Broken(why) => why,
                 End::Foreign(theirs) if foreign < peers.count() => {
-                    format!("it is of cluster {theirs:x}, not {:x}", self.cluster)
+                    format!("the member belongs to cluster {theirs:x}, not {:x}", self.cluster)
                 }
                 End::Foreign(_) | End::RolledBack if self.has_state().await => return,
                 // Following an empty etcd would stop every Pod.
                 End::Foreign(_) | End::RolledBack => {
                     sleep(ANSWER).await;
-                    "it has lost the cluster's state: restore it from a snapshot".to_owned()
+                    "etcd has lost the cluster's state: restore it from a snapshot".to_owned()
                 }
             };
-            tracing::warn!(member = %name, %why, "etcd's watch ended; going on elsewhere");
+            tracing::warn!(member = %name, %why, "etcd watch ended; trying another member");
             peers.leave(turn);
             failed = if *self.announce.borrow() == before { failed + 1 } else { 1 };
             if failed >= peers.count() {
@@ -137,18 +138,18 @@ impl Mirror {
         };
         let opened = tokio::select! {
             opened = timeout(peers.answer_within() * 5, checked) => opened,
-            () = &mut left => return End::Broken("it did not answer somebody".to_owned()),
+            () = &mut left => return End::Broken("a request went unanswered".to_owned()),
         };
         let mut answers = match opened {
             Ok(Ok(answers)) => answers,
             Ok(Err(end)) => return end,
-            Err(_) => return End::Broken("no answer in time".to_owned()),
+            Err(_) => return End::Broken("request timed out".to_owned()),
         };
         let mut pieces = Vec::new();
         loop {
             let answer = tokio::select! {
                 answer = answers.message() => answer,
-                () = &mut left => return End::Broken("it did not answer somebody".to_owned()),
+                () = &mut left => return End::Broken("a request went unanswered".to_owned()),
             };
             let end = match answer {
                 Ok(Some(answer)) => self.take(answer, &mut pieces),
@@ -247,11 +248,11 @@ impl Mirror {
 
     /// Loads everything anew. Watchers that have not seen what was missed are told that it is gone.
     async fn reload(&mut self) {
-        tracing::warn!("etcd no longer has what the mirror lacks: loading everything anew");
+        tracing::warn!("etcd has compacted revisions that the mirror needs; reloading all keys");
         let fresh = loop {
             match load(&self.link).await {
                 Ok(loaded) => break loaded,
-                Err(error) => tracing::warn!(%error, "etcd cannot be loaded; trying again"),
+                Err(error) => tracing::warn!(%error, "failed to load keys from etcd; will retry"),
             }
             sleep(ANSWER / 10).await;
         };

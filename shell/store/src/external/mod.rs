@@ -1,14 +1,14 @@
-//! The store on an etcd of its own, which several servers may share (`--etcd-servers`).
+//! The store backend for an external etcd, which several servers may share (`--etcd-servers`).
 //!
-//! The keyspace is a mirror: reads and watches are served from it, writes are etcd's. A write is
-//! answered once the mirror has it, and [`External::fresh`] waits until the mirror has what anybody
-//! was answered before, so what is read here is what one store would show.
+//! Reads and watches are served from an in-memory mirror, and writes go to etcd. A write is
+//! acknowledged once the mirror has it, and [`External::fresh`] waits until the mirror has every
+//! write previously acknowledged to any client, so reads behave as on a single store.
 //!
-//! * `peers` – whom to ask; `wire` – in which words; `failure` – what a failed call left behind.
-//! * `mirror` – loading and following; `fresh` – how new is new enough, and how old.
-//! * `compact` – upstream's agreement on who compacts.
+//! * `peers` – endpoint selection; `wire` – message conversion; `failure` – error classification.
+//! * `mirror` – loading and watching; `fresh` – the read barrier and compaction detection.
+//! * `compact` – upstream's compaction protocol.
 //!
-//! Invariant: nothing that may have been written is sent twice.
+//! Invariant: a write that may have been applied is never resent.
 
 mod compact;
 mod failure;
@@ -43,16 +43,16 @@ pub use tls::Tls;
 /// How long a watch of our prefix gets to deliver a revision before a write moves it on.
 const DELIVERY: Duration = Duration::from_millis(10);
 
-/// Where etcd is, and what is ours in it.
+/// The connection to an external etcd, and the keys used in it.
 #[derive(Clone)]
 pub struct ExternalConfig {
     /// Its members' addresses, `https://HOST:PORT`.
     pub endpoints: Vec<String>,
-    /// How we know each other.
+    /// The TLS files.
     pub tls: Tls,
     /// Which keys are ours.
     pub scope: Scope,
-    /// How often etcd is compacted; zero: not by us.
+    /// The compaction interval; zero disables compaction by this server.
     pub compact_every: Duration,
 }
 
@@ -97,7 +97,7 @@ impl External {
         let mirror::Loaded { keyspace, header, anchor } = mirror::load(&link).await?;
         let is_limited = link.is_limited().await?;
         let (revision, keys) = (keyspace.revision(), keyspace.held_keys());
-        tracing::info!(revision = revision.0, keys, "etcd is loaded");
+        tracing::info!(revision = revision.0, keys, "loaded keys from etcd");
         let (announce, durable) = watch::channel(revision);
         let keyspace = Arc::new(RwLock::new(keyspace));
         let hub = Arc::<Hub>::default();
@@ -161,7 +161,7 @@ impl External {
                 Ok(Ok(_)) => return Ok(()),
                 Ok(Err(_)) => return Err(StoreError::Closed),
                 Err(_) if Instant::now() >= deadline => {
-                    let why = format!("etcd's watch has not brought revision {}", revision.0);
+                    let why = format!("the etcd watch has not reached revision {}", revision.0);
                     return Err(StoreError::Unreachable(why.into()));
                 }
                 Err(_) => self.link.peers.leave(turn),
@@ -216,7 +216,7 @@ impl External {
             | Command::Under { .. }
             | Command::Time { .. }
             | Command::Advance { .. } => {
-                let why = "etcd keeps its own users, settings and times";
+                let why = "this command is not supported with an external etcd";
                 return Err(StoreError::Etcd(why.into()));
             }
         };

@@ -1,4 +1,5 @@
-//! The writer of a member: what it does instead of committing by itself.
+//! The Raft loop: the writer of a replicated store, which proposes commands instead of committing
+//! them itself.
 
 use bytes::Bytes;
 use knarr_mvcc_core::{Command, Revision};
@@ -104,7 +105,7 @@ impl Writer {
             Input::Frame(from, bytes, room) => {
                 match Frame::decode(bytes) {
                     Some(frame) => member.hear(now, from, frame, &self.engine),
-                    None => tracing::warn!("member {from:x} says what has no meaning here"),
+                    None => tracing::warn!("failed to decode a message from member {from:x}"),
                 }
                 self.frames.add_permits(room as usize);
             }

@@ -1,5 +1,5 @@
-//! A member whose group went on elsewhere begins again with what both have: the newer group sends
-//! only the rest.
+//! Rejoining after another site's promotion: the member keeps the state that both histories share,
+//! so the new cluster sends only the rest.
 
 use std::sync::{Arc, RwLock};
 
@@ -31,10 +31,10 @@ pub struct Kept {
     pub revision: Revision,
 }
 
-/// Makes of a member's old directory, which stays as it is, the beginning of a new one: the state
-/// up to where its group and a newer one, which has these `epochs`, were the same. The new member
-/// has the identity in `config`, which nobody had before. The last entry that is kept; `None` if
-/// nothing can be, and everything has to be sent.
+/// Seeds a new directory from a member's old one, which is not modified, with the state that its
+/// group shares with the newer group that has these `epochs`. The new member gets the previously
+/// unused identity in `config`. Returns the last entry kept, or `None` if nothing can be kept and a
+/// full transfer is needed.
 ///
 /// # Errors
 /// [`OpenError`] of the new directory.
@@ -48,7 +48,7 @@ pub fn keep_shared(
     clear(&**new)?;
     let kept = copy_shared(old, new, config, epochs);
     kept.or_else(|error| {
-        tracing::warn!(%error, "nothing of the old state is kept");
+        tracing::warn!(%error, "failed to reuse the old state; starting empty");
         clear(&**new).map(|()| None)
     })
 }

@@ -1,4 +1,5 @@
-//! What a member starts with: the checkpoint that its log names last, and the entries after it.
+//! A member's recovery at startup: the last checkpoint that its log names, and the entries after
+//! it.
 
 use std::sync::Arc;
 
@@ -57,7 +58,7 @@ impl Journal {
             // An empty one is a mark.
             if !record.payload.is_empty() {
                 let record = Record::decode(Bytes::copy_from_slice(record.payload));
-                self.take(record.ok_or("the record has no meaning")?);
+                self.take(record.ok_or("the record is invalid")?);
             }
             Ok(())
         })?;
@@ -84,12 +85,12 @@ impl Journal {
     }
 }
 
-/// Whose data a directory has.
+/// The kind of store that owns a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Owner {
-    /// There is none.
+    /// The directory has no data.
     Nobody,
-    /// A store of its own.
+    /// A standalone store.
     Store,
     /// A member of a group.
     Member(Identity),
@@ -97,7 +98,7 @@ pub enum Owner {
     Witness(Identity),
 }
 
-/// Whose data a directory has.
+/// Determines which kind of store owns a directory.
 ///
 /// # Errors
 /// [`OpenError`].

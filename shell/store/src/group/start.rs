@@ -1,5 +1,5 @@
-//! What is done to a data directory before a member opens it: a store becomes the first member of a
-//! group, or a member is forced into a new epoch. The binary and the simulator both start this way.
+//! Prepares a data directory before a member opens it: makes a standalone store the first member of
+//! a group, or forces a member into a new epoch. The binary and the simulator both start this way.
 
 use std::sync::{Arc, RwLock};
 
@@ -31,7 +31,7 @@ pub struct ForcePreview {
     pub state: Keyspace,
     /// The last entry of the log. The member with the highest term, then index, loses least.
     pub last: knarr_raft_core::Position,
-    /// The members that it leaves behind, and that could go on beside it. They must be off.
+    /// The members left behind that could continue as a rival cluster. They must be stopped.
     pub rivals: Vec<MemberId>,
     /// Whether a majority has found its state corrupt.
     pub is_corrupt: bool,
@@ -66,7 +66,9 @@ pub fn preview_force(
     let membership = restored.membership();
     if membership.members.is_empty() {
         return Err(OpenError::Unusable(
-            "this member has never received the state of its group: force another one".to_owned(),
+            "this member has never received its cluster's state: force a new cluster from \
+             another member"
+                .to_owned(),
         ));
     }
     let mut state = restore::state(&**disk, &restored, &config.clone().fitted())?;

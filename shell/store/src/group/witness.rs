@@ -1,8 +1,8 @@
-//! A witness: the vote of a third room, with term, vote and the log's position on its disk, and no
-//! objects.
+//! A witness: a member at a third site that votes for quorum. It persists term, vote and log
+//! position, but no objects.
 //!
-//! Its log has a record for each change of these; the last one counts. It has the files, and with
-//! them the judgement of what was torn or damaged, of every other log.
+//! Its log has one record per change of these; the last one counts. It uses the same files as every
+//! other log, and the same detection of torn writes and damage.
 
 use std::fmt::Debug;
 use std::io;
@@ -43,15 +43,16 @@ pub struct WitnessStore {
     durable: WitnessState,
 }
 
-/// The way to a witness that runs.
+/// The frame queue of a running witness.
 #[derive(Clone, Debug)]
 pub struct WitnessInbox(SyncSender<(MemberId, Bytes)>);
 
 impl WitnessStore {
-    /// Reads a witness's directory back, or begins a new one; `identity` is only looked at then.
+    /// Loads a witness's directory, or initialises a new one; `identity` is used only for a new
+    /// one.
     ///
     /// # Errors
-    /// [`OpenError`]; what it has promised is not known then, and it must not vote.
+    /// [`OpenError`]; its earlier votes are then unknown, so it must not vote.
     pub fn open(
         disk: Arc<dyn Disk>,
         identity: Identity,
@@ -72,7 +73,7 @@ impl WitnessStore {
                 let mut records = Records { magic, identity: None, term: 1, last, log_bytes: 0 };
                 let end = records.read(&disk, &files.segments, |record| {
                     let state = decode(Bytes::copy_from_slice(record.payload));
-                    durable = state.ok_or("the record has no meaning")?;
+                    durable = state.ok_or("the record is invalid")?;
                     Ok(())
                 })?;
                 LogEnd { records, segments: files.segments, end }.open(disk, SEGMENT)?
@@ -84,21 +85,21 @@ impl WitnessStore {
         Ok(Self { witness, identity, log, durable })
     }
 
-    /// Which group it belongs to, and which member of it this is.
+    /// Its cluster and member IDs.
     pub fn identity(&self) -> Identity {
         self.identity
     }
 
-    /// What it keeps.
+    /// Its persistent state.
     pub fn state(&self) -> WitnessState {
         self.durable
     }
 
-    /// Takes what members have sent, and says what each is answered. All that the answers promise
-    /// is durable: while the disk is full there are none.
+    /// Handles frames from members and returns the replies. Everything that the replies promise is
+    /// durable; while the disk is full there are none.
     ///
     /// # Errors
-    /// The disk's. Nobody knows what it holds then: the witness has to start anew.
+    /// A disk error. The on-disk state is then unknown, and the witness must restart.
     pub fn hear(
         &mut self,
         now: u64,
@@ -115,7 +116,7 @@ impl WitnessStore {
         match self.save() {
             Ok(()) => Ok(answers),
             Err(error) if error.kind() == io::ErrorKind::StorageFull => {
-                tracing::warn!(%error, "this witness does not vote");
+                tracing::warn!(%error, "disk is full; this witness cannot vote");
                 Ok(Vec::new())
             }
             Err(error) => Err(error),
@@ -134,16 +135,16 @@ impl WitnessStore {
         if self.log.segments.len() > 1
             && let Err(error) = self.log.retire(self.log.next - 2)
         {
-            tracing::warn!(%error, "older records could not be removed");
+            tracing::warn!(%error, "failed to remove old records");
         }
         Ok(())
     }
 
-    /// Answers on a thread of its own for as long as there is an inbox. The receiver hears why it
-    /// has stopped otherwise.
+    /// Runs on its own thread until the inbox is dropped. If it stops for another reason, the
+    /// receiver gets the error.
     ///
     /// # Errors
-    /// There can be no thread.
+    /// The thread cannot be started.
     pub fn run(
         mut self,
         clock: Arc<dyn Clock>,
@@ -174,10 +175,10 @@ impl WitnessStore {
 }
 
 impl WitnessInbox {
-    /// Takes a frame that another member of the group has sent, unless too many wait.
+    /// Queues a frame from another member, or drops it if the queue is full.
     pub fn deliver(&self, from: MemberId, frame: Bytes) {
         if let Err(TrySendError::Full(_)) = self.0.try_send((from, frame)) {
-            tracing::debug!("a frame of member {from:x} is lost: too many wait");
+            tracing::debug!("queue is full; dropping a frame from member {from:x}");
         }
     }
 }

@@ -1,5 +1,5 @@
-//! A member's part in a new epoch: beginning it, skipping the lost revisions, and fencing the
-//! members that it has left behind.
+//! A member's part in a promotion: starting the new epoch, skipping the lost revisions, and fencing
+//! the members left behind.
 
 use knarr_mvcc_core::{Command, Revision};
 
@@ -33,7 +33,10 @@ impl Member {
         begun.map_err(|error| StoreError::Group(error.to_string().into()))?;
         // They were meant for the old group.
         self.questions.give_up(u64::MAX, &StoreError::NoLeader);
-        tracing::warn!(term = %self.raft.term(), "this member goes on without the others");
+        tracing::warn!(
+            term = %self.raft.term(),
+            "promoted this member; continuing without the other members"
+        );
         Ok(revision)
     }
 
