@@ -5,6 +5,9 @@
 //! and reports the result through [`availability`] and [`Views::discovered`]. A locally served
 //! group version is never proxied, except `metrics.k8s.io`: an installed metrics server takes
 //! precedence over [`crate::resource_metrics`].
+//!
+//! Invariant: redirects of an aggregated API server never reach the client, and only the API server
+//! sets the identity headers.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;

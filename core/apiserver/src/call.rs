@@ -1,4 +1,7 @@
 //! The request pipeline (handler chain), top to bottom, in upstream's order.
+//!
+//! Invariant: a request's body is read only after the request is authorized. Each read takes the
+//! keyspace lock by itself, so no request blocks the writes of others.
 
 use alloc::string::String;
 use core::ops::RangeInclusive;

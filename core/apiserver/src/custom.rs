@@ -4,6 +4,8 @@
 //! pruned and defaulted with the current schema, then converted by webhook or by rewriting its
 //! version. Objects written in the requested version since the last schema change are not parsed.
 //! The rest of the pipeline sees only the served form.
+//!
+//! Invariant: a write of a custom resource checks in its transaction that the CRD has not changed.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

@@ -1,4 +1,6 @@
 //! Routes streaming requests to a node or Pod: logs, exec, attach, port-forward and proxy.
+//!
+//! Invariant: a proxy request goes only to a node or to a Pod's address.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

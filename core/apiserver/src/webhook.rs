@@ -1,4 +1,6 @@
 //! Client configuration, requests and responses for admission and conversion webhooks.
+//!
+//! Invariant: no webhook is called while the keyspace is locked.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

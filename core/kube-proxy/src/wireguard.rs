@@ -1,4 +1,7 @@
 //! WireGuard peers: each node publishes its public key on its Node object.
+//!
+//! Invariant: a node with encryption neither sends nor accepts plaintext Pod traffic of other
+//! nodes, whether or not they have a key.
 
 use alloc::string::String;
 use alloc::vec;

@@ -1,6 +1,6 @@
 //! Heartbeats between the candidate nodes for an address, for fast failover.
 //!
-//! A node's lease takes 40 seconds to expire, which suits Pods but is too slow for an address. A
+//! A node becomes NotReady after 50 seconds, which suits Pods but is too slow for an address. A
 //! node therefore sends heartbeats several times a second, only to its standbys, so the cost does
 //! not grow with the cluster. A peer whose heartbeats stop is dead. A peer that was never heard is
 //! judged by the API alone, so that a firewall between two nodes cannot make both answer for one

@@ -1,4 +1,7 @@
 //! A witness: a voter at a third site that counts towards quorum but stores no data.
+//!
+//! Invariant: a message never claims more than its sender's disk holds, and a witness learns of an
+//! entry only after enough data members have it.
 
 use crate::ballot::Ballot;
 use crate::message::{Body, Message};

@@ -1,4 +1,7 @@
 //! The result of a reconcile: the reads and writes that a controller requests, as a value.
+//!
+//! Invariant: controllers keep fields that this build does not know: they write patches, or a whole
+//! object at the resourceVersion that it was read at.
 
 use alloc::borrow::{Cow, ToOwned};
 use alloc::string::String;

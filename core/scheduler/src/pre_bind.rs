@@ -1,4 +1,7 @@
 //! PreBind: keeps a Pod assumed on its node while its volumes and devices are prepared.
+//!
+//! Invariant: a Pod that waits for volumes or devices keeps its reservation, and a failed binding
+//! delays no other Pod.
 
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;

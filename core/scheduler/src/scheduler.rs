@@ -1,4 +1,7 @@
 //! The scheduling cycle: takes a Pod from the queue to its binding.
+//!
+//! Invariant: an assumed Pod counts on its node until a watch confirms the binding or the binding
+//! fails. A Pod whose binding has an unknown outcome is not sent to another node.
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};

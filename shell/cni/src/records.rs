@@ -1,4 +1,7 @@
 //! Attachment records, one file each. The files are the state, and survive a kubelet restart.
+//!
+//! Invariant: an attachment is recorded before its plugin runs, and is deleted with the
+//! configuration that added it.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -5,6 +5,8 @@
 //!
 //! [`RemoteRuntime`] is the client for any runtime that serves CRI on a socket, and [`serve`]
 //! serves the embedded runtime on one. Both convert through the table in `messages`.
+//!
+//! Invariant: a runtime that does not answer is never treated as one without containers.
 
 mod client;
 mod extensions;

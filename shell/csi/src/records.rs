@@ -1,4 +1,7 @@
 //! On-disk records, written before a driver is called so that the call can be undone after a crash.
+//!
+//! Invariant: a mount or a prepared device is recorded in the Pod's directory before the driver is
+//! called, and the record stays until it is undone.
 
 use std::io;
 use std::path::{Path, PathBuf};

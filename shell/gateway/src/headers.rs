@@ -1,4 +1,7 @@
 //! Header rewriting: hop-by-hop headers, forwarding headers and header filters.
+//!
+//! Invariant: the gateway sets the headers that identify the client, and upgrades connections only
+//! to WebSocket.
 
 use std::net::SocketAddr;
 

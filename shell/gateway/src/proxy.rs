@@ -1,5 +1,7 @@
 //! The HTTP reverse proxy: matches a request to a rule, forwards it to an endpoint, and returns the
 //! response.
+//!
+//! Invariant: a new client certificate requirement also applies to open and upgraded connections.
 
 use std::borrow::Cow;
 use std::net::IpAddr;

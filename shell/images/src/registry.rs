@@ -6,6 +6,9 @@
 //!
 //! Credentials are sent to the host itself and to the token service that it names. A redirect
 //! target gets an anonymous token at most.
+//!
+//! Invariant: a mirror gets the registry's credentials only with `forward_credentials` in its
+//! `hosts.toml`.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;

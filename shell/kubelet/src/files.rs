@@ -1,4 +1,6 @@
 //! A Pod's directories, volumes and the files shared by all its containers.
+//!
+//! Invariant: a Pod's directory is removed only after everything below it is unmounted.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,4 +1,6 @@
 //! Pod workers: one task per Pod, and the dispatch of events to the affected workers.
+//!
+//! Invariant: a Pod that was deleted while the watch was broken is stopped after the relist.
 
 use std::collections::{HashMap, HashSet};
 use std::path::Path;

@@ -1,4 +1,6 @@
 //! Resolves a Pod's RuntimeClass to a runtime handler.
+//!
+//! Invariant: a Pod runs only with the handler that its RuntimeClass names.
 
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_client::ClientError;

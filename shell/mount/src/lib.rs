@@ -1,5 +1,8 @@
 //! File and mount operations on trees that containers can modify: path resolution inside a volume,
 //! mounts below a directory, and disk usage.
+//!
+//! Invariant: trees that containers or images made are never walked recursively or modified by
+//! path.
 
 pub mod beneath;
 mod disk_usage;

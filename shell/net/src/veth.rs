@@ -1,4 +1,7 @@
 //! A routed veth pair per Pod.
+//!
+//! Invariant: a Pod cannot reach the node's loopback address, although connections from there reach
+//! Pods.
 
 use std::fmt;
 use std::fs::File;

@@ -1,4 +1,7 @@
 //! Incoming connections from other members.
+//!
+//! Invariant: a member without a leader admits callers that it does not know, so one that joined
+//! later is never locked out.
 
 use std::io;
 use std::sync::Arc;

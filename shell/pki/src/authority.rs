@@ -1,4 +1,7 @@
 //! The cluster's own certificate authority.
+//!
+//! Invariant: a node's serving certificate is trusted only by API servers and by nodes that fetch
+//! images, and only for that node's name.
 
 use std::fmt;
 use std::net::IpAddr;

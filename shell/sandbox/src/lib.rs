@@ -16,6 +16,9 @@
 //! alternative: one shim per container, which costs memory per container.
 //!
 //! [`NetworkNs::Path`]: knarr_oci_core::spec::NetworkNs::Path
+//!
+//! Invariant: the Pod's shim forks its containers and outlives the kubelet. No thread waits for a
+//! container or command to exit, and a sandbox that cannot be removed does not block a start.
 
 mod apparmor;
 mod cgroup;

@@ -2,6 +2,9 @@
 //!
 //! A session owns the local ends of its streams, and a shim connection for each thing that must end
 //! with it. Dropping it kills the command, ends the attachment and hangs up the terminal.
+//!
+//! Invariant: session data bypasses the shim, which only hands out pipes and terminals, and is
+//! never buffered without bound: a slow reader blocks the container.
 
 use std::fs;
 use std::io;

@@ -1,5 +1,8 @@
 //! Log and keyspace as one deterministic machine, without threads: the writer thread drives it,
 //! and so does the simulator.
+//!
+//! Invariant: checkpoints, backups, hashing, compaction and archiving take the state lock in
+//! bounded steps.
 
 mod hash;
 

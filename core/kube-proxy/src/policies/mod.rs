@@ -8,6 +8,9 @@
 //! does not count as the node.
 //!
 //! Remote Pod addresses arrive as EndpointSlices (see `knarr_api_core::network_policy`).
+//!
+//! Invariant: policies are never expanded into cross products, and their size is limited per
+//! namespace and per node.
 
 mod access;
 mod chains;

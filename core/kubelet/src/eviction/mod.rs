@@ -3,6 +3,9 @@
 //! The shell samples the node every ten seconds and calls [`Manager::synchronize`]. Under pressure
 //! it first reclaims unused resources, where that may help, and calls [`Manager::is_resolved`]. If
 //! the pressure remains, [`Shortage::evict`] picks one Pod to evict.
+//!
+//! Invariant: dead containers and unused images are removed before a Pod is evicted for disk
+//! pressure, and no Pod is evicted while the previous victim is still being cleaned up.
 
 mod condition;
 mod rank;

@@ -2,6 +2,8 @@
 //! inherit them. It stays in the node's mount namespace, so that containers started later see
 //! volumes mounted later. It also stays in the node's user namespace; only containers join the
 //! Pod's.
+//!
+//! Invariant: Pods with `hostUsers: false` share no user ID with each other or with the host.
 
 use std::fs;
 use std::os::fd::{AsFd, OwnedFd};

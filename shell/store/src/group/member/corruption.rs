@@ -4,6 +4,8 @@
 //! sends the result to the others, again and again because frames may be lost. The marker is a
 //! time stamp with a special ticket, so the log stays readable for earlier releases; the frame is
 //! new, so no check starts before the group has agreed on [`KNOWS_HASHES`].
+//!
+//! Invariant: a member does not serve a state whose hash a majority disagrees with.
 
 use std::collections::BTreeMap;
 

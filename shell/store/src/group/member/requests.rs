@@ -1,4 +1,7 @@
 //! Requests that only the leader can serve: how they are forwarded, and when they are answered.
+//!
+//! Invariant: a command is not sent to a leader while it may be in the log of another: a write
+//! survives a leader change and is applied once.
 
 use knarr_mvcc_core::LeaseId;
 use knarr_raft_core::ProposeError;
