@@ -1,6 +1,7 @@
-//! A machine of its own for each test: the test's executable runs itself again inside new
-//! namespaces. The first process of the new process namespace is a shell, which reaps orphans as
-//! any init does; when it ends, the kernel ends everything that the test left behind.
+//! Isolates each test: the test executable re-executes itself in new namespaces.
+//!
+//! PID 1 of the new PID namespace is a shell, which reaps orphans. When it exits, the kernel kills
+//! every process that the test left behind.
 
 use std::any::type_name;
 use std::fs;

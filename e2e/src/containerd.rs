@@ -1,4 +1,4 @@
-//! Debian's containerd, as other people's nodes have it.
+//! Runs Debian's containerd as an external container runtime.
 
 use std::fs;
 use std::path::{Path, PathBuf};

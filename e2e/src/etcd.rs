@@ -1,4 +1,4 @@
-//! An etcd of several members on a test's machine: Debian's, or knarr's own.
+//! Runs a multi-member etcd cluster on a test's machine: Debian's etcd, or `knarr etcd`.
 
 use std::process::Command;
 

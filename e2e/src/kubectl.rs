@@ -1,4 +1,4 @@
-//! Upstream's kubectl against a test's cluster.
+//! Runs upstream's kubectl against a test's cluster.
 
 use std::io::Write;
 use std::process::{Command, Stdio};

@@ -1,4 +1,4 @@
-//! Machines beside each other, as far as the network goes: namespaces on one link, 10.9.0.0/24.
+//! Simulates machines on a LAN: network namespaces on one link, 10.9.0.0/24.
 
 use std::process::Command;
 use std::time::Duration;

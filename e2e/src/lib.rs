@@ -1,8 +1,9 @@
-//! End-to-end tests: the real binary, real Linux, upstream's kubectl. The tests are in `tests/`.
+//! The harness of the end-to-end tests in `tests/`: the real binary, real Linux, upstream's
+//! kubectl.
 //!
-//! Each test has a [`Machine`] of its own: private mount, network and process namespaces and a
-//! private folder, all gone when the test ends, however it ends. So tests may use fixed ports, see
-//! exactly the processes, mounts, links and packet rules that they caused, and never meet.
+//! Each test has its own [`Machine`]: private mount, network and PID namespaces and a private
+//! directory, all removed however the test ends. Tests can therefore use fixed ports, see exactly
+//! the processes, mounts, interfaces and packet rules that they created, and never interfere.
 #![allow(clippy::unwrap_used)] // a test fails by panicking
 
 mod alone;

@@ -1,4 +1,4 @@
-//! A block device of a test's own.
+//! A loop device for one test.
 
 use std::fs;
 use std::io::Read;

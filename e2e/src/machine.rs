@@ -1,4 +1,4 @@
-//! A test's machine: where knarr keeps its things on it, and knarr's command line.
+//! A test's isolated machine: its directories, and helpers to run knarr on it.
 
 use std::collections::BTreeSet;
 use std::fs;

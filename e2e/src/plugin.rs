@@ -1,4 +1,4 @@
-//! What the drivers for tests have in common: they register, and misbehave on request.
+//! Registration and fault injection, shared by the test drivers.
 #![allow(clippy::print_stdout, reason = "the test reads it")]
 
 use std::fs;

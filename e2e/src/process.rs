@@ -1,4 +1,4 @@
-//! Processes of a test: one that ran to its end, and one that runs and tells lines.
+//! Child processes of a test: the outcome of a finished one, and the output lines of a running one.
 
 use std::fmt;
 use std::io::{BufRead, BufReader, Read};

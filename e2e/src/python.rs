@@ -1,4 +1,4 @@
-//! Servers as a cluster's users write them: in Python, with a certificate that OpenSSL made.
+//! Runs Python HTTPS servers with OpenSSL-generated certificates, as users would write them.
 
 use std::fs;
 use std::process::Command;

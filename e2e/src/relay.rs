@@ -1,4 +1,4 @@
-//! The way to a server far away: what is sent arrives a while later.
+//! A relay that adds latency, to simulate a distant server.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};

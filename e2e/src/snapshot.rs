@@ -1,4 +1,4 @@
-//! What is on a machine: everything that a cluster could leave behind.
+//! Records a machine's state, to detect anything that a cluster leaves behind.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -1,4 +1,4 @@
-//! Who may do what: RBAC is on, for people and for our own parts alike.
+//! RBAC applies to users and to knarr's own components.
 
 use std::fs;
 

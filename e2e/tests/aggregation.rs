@@ -1,5 +1,5 @@
-//! An aggregated API server as its author writes one: it believes the front-proxy certificate, and
-//! asks nobody else who a request is from.
+//! API aggregation, with an extension API server that authenticates only by the front-proxy
+//! certificate.
 
 use std::fs;
 use std::time::{Duration, Instant};

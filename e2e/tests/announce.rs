@@ -1,4 +1,4 @@
-//! Load balancer addresses of IPPools, as other machines on the link and routers see them.
+//! Announcement of IPPool load balancer addresses, as seen by neighbors on the link and by routers.
 
 use std::fs::File;
 use std::io::Write;

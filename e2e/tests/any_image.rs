@@ -1,5 +1,5 @@
-//! Images as strangers' tools make them run as they are: each is made here in the shape of one that
-//! many people use, and says by its output that it found what it counts on.
+//! Compatibility with images built by other tools. Each test image mimics a popular one, and prints
+//! whether it found what it relies on.
 
 use std::collections::BTreeSet;
 use std::fs;

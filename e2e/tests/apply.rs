@@ -1,5 +1,5 @@
-//! Server-side apply with upstream's kubectl: conflicts, the way from client-side apply and back,
-//! `diff`, and sets that are pruned.
+//! Server-side apply with upstream's kubectl: conflicts, migration from and to client-side apply,
+//! `diff`, and pruning.
 
 use std::fs;
 

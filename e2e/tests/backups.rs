@@ -57,7 +57,8 @@ fn an_encrypted_backup_brings_cluster_and_volumes_back_on_an_empty_machine() {
         let secret = "@all.knarr @data @root --passphrase-file @passphrase";
         let backup = machine.knarr(&format!("backup --volumes {secret}"));
         assert!(
-            backup.err.contains("not as a snapshot") && !backup.err.contains("LACKS"),
+            backup.err.contains("not as a snapshot")
+                && !backup.err.contains("missing from the backup"),
             "{backup}"
         );
         assert!(fs::read(machine.path("all.knarr")).unwrap().starts_with(b"age-encryption.org"));

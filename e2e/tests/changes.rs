@@ -1,5 +1,4 @@
-//! What people do to a Pod that runs: they look into it, and give it other resources; and what it
-//! sees of other images.
+//! Changes to running Pods: ephemeral containers and in-place resize. Also image volumes.
 
 use std::process::Command;
 

@@ -1,4 +1,4 @@
-//! `knarr check host`, and the same checks at a start.
+//! `knarr check host`, and the same preflight checks at startup.
 
 use std::net::TcpListener;
 use std::process::Command;
@@ -58,7 +58,7 @@ fn ports_routes_and_firewalls_in_the_way_are_named_with_their_remedy() {
         let _taken = TcpListener::bind("127.0.0.1:6443").unwrap();
         let (passes, findings) = check(machine);
         assert!(!passes);
-        assert_finds(&findings, "error ports cannot listen on port 6443", "--secure-port");
+        assert_finds(&findings, "error ports failed to listen on port 6443", "--secure-port");
     });
 }
 

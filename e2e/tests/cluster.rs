@@ -1,4 +1,4 @@
-//! Starting, dying, stopping and removing a cluster; and the situations in which it refuses.
+//! Starting, crashing, stopping and removing a cluster, and startup errors.
 
 use std::net::TcpListener;
 use std::process::Command;
@@ -175,7 +175,7 @@ fn a_taken_port_is_named() {
 fn a_taken_node_port_is_named() {
     alone(|machine| {
         let _holder = TcpListener::bind("0.0.0.0:10250").unwrap();
-        assert_one_sentence(machine.knarr(UP), &["10250", "--node-port"]);
+        assert_one_sentence(machine.knarr(UP), &["10250", "-port"]);
         assert_eq!(machine.running_containers(), 0);
     });
 }
@@ -184,8 +184,8 @@ fn a_taken_node_port_is_named() {
 fn a_second_copy_refuses_and_the_first_goes_on() {
     alone(|machine| {
         let _up = machine.up();
-        let second = machine.knarr(&format!("{UP} --secure-port 7443 --node-port 11250"));
-        assert_one_sentence(second, &["runs already", "--name"]);
+        let second = machine.knarr(&format!("{UP} --secure-port 7443 --kubelet-port 11250"));
+        assert_one_sentence(second, &["already running", "--name"]);
         machine.kubectl("create configmap still-there");
     });
 }

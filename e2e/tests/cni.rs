@@ -1,4 +1,4 @@
-//! Networks by CNI plugins: Debian's bridge, host-local and portmap, and plugins that fail.
+//! Pod networks from CNI plugins: Debian's bridge, host-local and portmap, and failing plugins.
 
 use std::fs;
 use std::io::{Read, Write};

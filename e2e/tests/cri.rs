@@ -1,5 +1,4 @@
-//! The container runtime interface from both sides: a node whose containers are containerd's, and a
-//! client that asks the embedded runtime.
+//! CRI in both directions: a node that uses containerd, and a client of the embedded runtime.
 
 use std::process::Command;
 

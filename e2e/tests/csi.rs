@@ -1,4 +1,4 @@
-//! Volumes of a third party's CSI driver: ours for tests, `e2e/src/bin/csi-driver.rs`.
+//! CSI volumes, with the test driver in `e2e/src/bin/csi-driver.rs`.
 
 use std::fs;
 use std::path::PathBuf;

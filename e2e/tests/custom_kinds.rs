@@ -1,5 +1,5 @@
-//! Kinds of one's own, as operators bring them: seen with upstream's kubectl as its conformance
-//! tests do (`crd_publish_openapi.go`, `crd_conversion_webhook.go`).
+//! CustomResourceDefinitions, checked with kubectl as upstream's conformance tests do
+//! (`crd_publish_openapi.go`, `crd_conversion_webhook.go`).
 
 use std::fs;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The main job: a Deployment of a real nginx, seen and changed with upstream's kubectl.
+//! The basic workflow: an nginx Deployment, inspected and changed with upstream's kubectl.
 
 use knarr_e2e::{Machine, alone};
 use rustix::process::Signal;

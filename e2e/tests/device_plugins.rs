@@ -1,4 +1,4 @@
-//! Devices of a plugin: ours for tests, `e2e/src/bin/device-plugin.rs`.
+//! Device plugins, with the test plugin in `e2e/src/bin/device-plugin.rs`.
 
 use std::fs;
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! The cluster's DNS beside the resolvers of a host: one at `*:53`, and systemd-resolved.
+//! Cluster DNS alongside a host's resolvers: one bound to `*:53`, and systemd-resolved.
 
 use std::fs;
 use std::io::{Read, Write};

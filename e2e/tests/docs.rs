@@ -1,6 +1,6 @@
-//! Every command in the documentation: blocks marked `sh` are run, in their order, on a machine
-//! where knarr is installed and runs; those marked `sh parsed` need another machine or more time,
-//! and only their command lines are checked.
+//! Tests every command in the documentation. Blocks marked `sh` are run in order on a machine with
+//! a running knarr. Blocks marked `sh parsed` need another machine or more time, so they are only
+//! parsed.
 
 use std::fs;
 use std::path::{Path, PathBuf};

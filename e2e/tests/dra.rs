@@ -1,4 +1,4 @@
-//! Devices of a third party's DRA driver: ours for tests, `e2e/src/bin/dra-driver.rs`.
+//! Dynamic resource allocation, with the test driver in `e2e/src/bin/dra-driver.rs`.
 
 use std::fs;
 use std::process::Command;

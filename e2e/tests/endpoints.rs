@@ -1,5 +1,5 @@
-//! How people find a control plane of several servers when some of them are gone: by an address
-//! that moves to whoever leads, and by a name with the addresses of all.
+//! API server failover: through a virtual IP that follows the leader, and through a DNS name with
+//! all servers' addresses.
 
 use std::fs;
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! One format of backup: what etcd saves is read here, and what is written here etcd goes on from.
+//! Snapshot compatibility: knarr reads etcd's snapshots, and etcd restores knarr's.
 
 use std::fs;
 use std::process::Command;
@@ -356,7 +356,7 @@ fn the_cluster_in_a_running_etcd_is_taken_over() {
         let refused = machine.knarr(&import);
         let hidden = "/registry/secrets/shop/hidden: encrypted (aescbc)";
         assert!(refused.out.contains(hidden), "{refused}");
-        assert!(refused.failure().contains("1 values cannot be read here"));
+        assert!(refused.failure().contains("1 values are unreadable"));
         etcdctl(&format!("--endpoints {url} {tls} del /registry/secrets/shop/hidden"));
         machine.knarr(&format!("{import} --dry-run")).success();
         assert!(!machine.path("data").exists(), "nothing was to be written");

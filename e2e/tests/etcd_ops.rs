@@ -1,4 +1,4 @@
-//! `knarr etcd` as those who run an etcd meet it: flags, manifests, logs, health, metrics.
+//! Operating `knarr etcd`: flags, manifests, logs, health checks and metrics.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -59,9 +59,12 @@ fn every_flag_of_etcd_is_taken() {
         running.line("that it serves", |line| line.starts_with("Ready"));
         let told = running.output();
         let told = |what: &str| told.lines().filter(|line| line.contains(what)).count();
-        assert_eq!(told("--max-snapshots=5 changes nothing: the store's files are not etcd's"), 1);
-        assert_eq!(told("changes nothing: \""), 0);
-        assert!(told("changes nothing") > 60);
+        assert_eq!(
+            told("ignoring --max-snapshots=5: the store does not use etcd's file format"),
+            1
+        );
+        assert_eq!(told("ignoring --max-snapshots=5: \""), 0);
+        assert!(told("ignoring --") > 60);
     });
 }
 
@@ -75,16 +78,16 @@ fn what_would_be_dangerous_to_ignore_is_refused() {
                 "but --initial-advertise-peer-urls",
             ),
             ("--initial-cluster default", "is not NAME=URL"),
-            ("--discovery http://h", "by --initial-cluster"),
-            ("--proxy on", "no proxy"),
+            ("--discovery http://h", "discovery is not supported"),
+            ("--proxy on", "v2 proxy"),
             ("--client-crl-file /x", "revoked"),
-            ("--client-cert-allowed-hostname h", "would be let in"),
+            ("--client-cert-allowed-hostname h", "would be accepted"),
             ("--peer-crl-file /x", "revoked"),
-            ("--host-whitelist h", "would be let in"),
-            ("--tls-min-version TLS1.3", "TLS 1.2 is spoken too"),
-            ("--snapshot-count many", "no whole number"),
-            ("--pre-vote=perhaps", "neither true nor false"),
-            ("--raft-read-timeout 5", "no duration"),
+            ("--host-whitelist h", "would be accepted"),
+            ("--tls-min-version TLS1.3", "TLS 1.2 cannot be disabled"),
+            ("--snapshot-count many", "invalid integer"),
+            ("--pre-vote=perhaps", "invalid boolean"),
+            ("--raft-read-timeout 5", "invalid duration"),
             ("--initial-cluster-state old", "new, existing"),
             ("--listen-metrics-urls https://127.0.0.1:2381", "needs a certificate"),
             ("--unknown", "unexpected argument"),
@@ -95,7 +98,7 @@ fn what_would_be_dangerous_to_ignore_is_refused() {
         fs::create_dir_all(machine.path("theirs/member/snap")).unwrap();
         fs::write(machine.path("theirs/member/snap/db"), "").unwrap();
         let refused = machine.knarr("etcd --data-dir @theirs").failure();
-        assert!(refused.contains("has the data of an etcd"), "{refused}");
+        assert!(refused.contains("contains etcd's data"), "{refused}");
         let version = machine.knarr("etcd --version").success();
         assert!(version.starts_with("etcd Version: 3."), "{version}");
     });
@@ -184,7 +187,7 @@ fn variables_a_file_and_logs_are_as_with_etcd() {
         running.line("that it serves", |line| line.starts_with("Ready"));
         assert!(etcdctl("member list").success().contains("by-variable"));
         let lines = fs::read_to_string(&log).unwrap();
-        assert!(lines.contains("ETCD_NONSENSE is no variable of etcd's"), "{lines}");
+        assert!(lines.contains("unknown environment variable ETCD_NONSENSE"), "{lines}");
         lines.lines().for_each(|line| drop(serde_json::from_str::<Value>(line).unwrap()));
         assert!(running.output().contains("ETCD_NONSENSE"));
         drop(running);

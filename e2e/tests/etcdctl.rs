@@ -1,5 +1,5 @@
-//! `knarr etcd` as etcd's own tools see it: everything that Debian's etcdctl and curl can ask is
-//! asked of Debian's etcd too, and the answers are compared.
+//! Differential tests of `knarr etcd`: sends the same etcdctl and curl requests to Debian's etcd,
+//! and compares the responses.
 
 use std::fs;
 use std::process::{Command, Stdio};

@@ -1,4 +1,4 @@
-//! A node that runs out of something: Pods go, and others are not let in until it is over.
+//! Node-pressure eviction: Pods are evicted, and new ones are rejected until the pressure ends.
 
 use std::fs;
 

@@ -1,5 +1,5 @@
-//! The control plane on an etcd of its own (`--etcd-servers`), Debian's or knarr's: two servers
-//! share three members, and members die under load.
+//! A control plane on an external etcd (`--etcd-servers`), Debian's or knarr's: two servers share
+//! three members, which are killed under load.
 #![allow(clippy::print_stdout)] // what it measured
 
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! The gateway from outside: Ingresses and the Gateway API with a real nginx behind them.
+//! Ingress and the Gateway API, from an external client to an nginx backend.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;

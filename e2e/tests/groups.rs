@@ -1,5 +1,4 @@
-//! Groups whose members are replaced, upgraded one by one, and taken back to an earlier state, and
-//! whose disks fill.
+//! Raft groups: member replacement, rolling upgrades, in-place restore and full disks.
 
 use std::fs;
 use std::io::Write as _;
@@ -150,11 +149,14 @@ fn members_are_upgraded_one_by_one() {
         says(machine, 0, "who knows what", |told| knows(told, [3, 3, 1]));
         assert_eq!(sites(machine, 0)["version"], 1);
         let told = machine.knarr("sites --data-dir @etcd-0").success();
-        assert!(told.ends_with("The group uses version 1: 3 waits for m2.\n"), "{told}");
+        assert!(
+            told.ends_with("The group uses version 1; version 3 requires upgrading m2.\n"),
+            "{told}"
+        );
         let newer = newer_state(machine);
         let restore = || machine.knarr(&format!("restore --in-place {newer} --data-dir @etcd-0"));
         let refused = restore().failure();
-        assert!(refused.contains("have to know version 2"), "{refused}");
+        assert!(refused.contains("requires group version 2"), "{refused}");
 
         // A downgrade job keeps the way back open when all are newer.
         downgrade("ENABLE", "1.0", r#""version":"1.0""#);
@@ -178,7 +180,7 @@ fn members_are_upgraded_one_by_one() {
         etcdctl(0, "member add m3 --peer-urls http://127.0.0.1:2410");
         let joins = "m3=http://127.0.0.1:2410 --initial-cluster-state existing";
         let mut stranger = member(machine, 3, &format!("{all},{joins} {old}"));
-        stranger.line("why", |line| line.contains("the group uses version 3"));
+        stranger.line("why", |line| line.contains("upgraded the group to version 3"));
         assert!(!stranger.wait().success());
     });
 }
@@ -420,7 +422,7 @@ fn control_planes_go_back_to_a_backup_while_they_run() {
         at(0, "delete clusterrole view").success();
         machine.knarr("backup --history @all.knarr --data-dir @s1").success();
         let whole = machine.knarr("restore --check @all.knarr").success();
-        assert!(whole.contains("is whole"), "{whole}");
+        assert!(whole.contains("is intact"), "{whole}");
 
         at(0, "delete configmap kept").success();
         let change = r#"patch configmap changed -p {"data":{"k":"two"}}"#;
@@ -443,7 +445,7 @@ fn control_planes_go_back_to_a_backup_while_they_run() {
         let went_back = |args: &str| {
             let told =
                 machine.knarr(&format!("restore --in-place {args} --data-dir @s0")).success();
-            assert!(told.starts_with("It is as it was"), "{told}");
+            assert!(told.starts_with("Rolled back"), "{told}");
             told
         };
         went_back("@all.knarr");

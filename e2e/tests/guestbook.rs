@@ -1,5 +1,5 @@
-//! Two tiers that talk over Services and DNS: the example `guestbook.yaml`, its images pulled from
-//! a registry, with upstream's kubectl, a real redis and a busybox web server.
+//! The two-tier example `guestbook.yaml`: images pulled from a registry, Services and DNS, with
+//! redis and a busybox web server.
 
 use std::fs;
 use std::io::{Read, Write};

@@ -1,5 +1,4 @@
-//! What people touch first: a cluster in the background, kubectl without root, several clusters,
-//! images from a pipe.
+//! First use: detached mode, kubectl without root, named clusters, and image import from a pipe.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
@@ -108,10 +107,10 @@ fn kubectl_works_without_root_after_sudo_knarr_up() {
         let unread = Outcome::of(machine.command("status @data @root").stdout(writer));
         assert_eq!((unread.status.code(), &*unread.err), (Some(141), ""), "as after SIGPIPE");
         let status = Outcome::of(&mut machine.command_as_nobody("status @data @root"));
-        assert!(status.out.contains("control plane: only root can tell"), "{status}");
+        assert!(status.out.contains("control plane: unknown (needs root)"), "{status}");
         assert!(status.failure().contains("run this with sudo"));
         let second = up_detached(machine, "@data @root").failure();
-        assert!(second.contains("runs already") && second.contains("--name"), "{second}");
+        assert!(second.contains("already running") && second.contains("--name"), "{second}");
         let log = machine.path("root/var/log/knarr.log");
         sh(&format!("head -c 11M /dev/zero >> {}", log.display()));
         let began = Instant::now();
@@ -348,8 +347,8 @@ fn certificates_near_their_end_are_renewed_while_everything_runs() {
         }
         let check = machine.knarr("certificate check @data @root");
         assert!(check.status.success() || check.err.contains("less than 30 days"), "{check}");
-        up.until_output("certificates were renewed", 1);
-        up.until_output("the node's certificates are renewed", 1);
+        up.until_output("renewed the control plane's certificates", 1);
+        up.until_output("renewed the node's certificates", 1);
         assert_ne!(serial(), before);
         machine.knarr("certificate check @data @root").success();
         assert_eq!(machine.kubectl("exec pod -- echo here"), "here\n");
@@ -376,9 +375,9 @@ fn a_node_waits_for_new_certificates_while_no_server_is_there() {
         node.line("the node's first", |line| line.contains("node registered"));
         server.end(Signal::KILL);
         age(&machine.path("root/var/lib/knarr/node/serving.crt"));
-        node.line("that it waits", |line| line.contains("certificates are not renewed yet"));
+        node.line("that it waits", |line| line.contains("failed to renew the node's certificates"));
         let _server = serve();
-        node.line("the node's next", |line| line.contains("certificates are renewed"));
+        node.line("the node's next", |line| line.contains("renewed the node's certificates"));
         machine.kubectl("get --raw /api/v1/nodes/n/proxy/healthz");
     });
 }

@@ -1,5 +1,4 @@
-//! Ports of the node that lead to Pods (`hostPort`) of the built-in network: as upstream's
-//! conformance test has them, and gone with their Pods.
+//! `hostPort` on the built-in network: the cases of upstream's conformance test, and cleanup.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream, UdpSocket};

@@ -1,4 +1,5 @@
-//! What strangers send to the API server and to a node: refused, and nobody else notices.
+//! Malformed and unauthenticated requests to the API server and the kubelet are rejected, without
+//! affecting other clients.
 
 use std::fs;
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! Whoever takes a node over has its credential, and must not take the cluster with it.
+//! A compromised node's credential must not give access to the rest of the cluster.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

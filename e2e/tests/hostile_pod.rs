@@ -1,4 +1,4 @@
-//! A Pod that tries to take its node, by whoever may create Pods. MARK is a file of the node.
+//! A user who may create Pods must not be able to escape to the node. MARK is a file on the node.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! Whoever may do a little must not get at the rest by it.
+//! A user with limited permissions must not be able to escalate them.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

@@ -1,4 +1,4 @@
-//! Images from registries: Debian's docker-registry on the loopback, filled by skopeo.
+//! Image pulls from Debian's docker-registry on loopback, populated by skopeo.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read, Write};

@@ -1,5 +1,5 @@
-//! Each example of isolation keeps apart what it says. Machines are objects only, but for one:
-//! where Pods go is decided all the same.
+//! Each example in `examples/isolation` isolates what it claims to. All nodes but one exist only as
+//! objects, which is enough to test scheduling.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -1,4 +1,4 @@
-//! A Pod's life on the node: probes, hooks, last words, its environment, what its containers share.
+//! Pod lifecycle on a node: probes, hooks, termination messages, environment and shared namespaces.
 
 use knarr_e2e::{Machine, Running, alone};
 

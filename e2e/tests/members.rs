@@ -1,5 +1,4 @@
-//! Several members that are one store: `knarr etcd` under etcdctl, and control planes that share
-//! their state.
+//! Multi-member Raft groups: `knarr etcd` with etcdctl, and highly available control planes.
 
 use std::fs;
 use std::process::Command;
@@ -213,7 +212,7 @@ fn control_plane(machine: &Machine, n: u16) -> Running {
 fn control_planes_share_their_state() {
     alone(|machine| {
         let first = control_plane(machine, 0);
-        first.line("what the others need", |line| line.contains("each needs a copy of"));
+        first.line("what the others need", |line| line.contains("each member needs a copy of"));
         // With certificates of its own nobody is let in.
         let stranger = control_plane(machine, 1);
         stranger.line("why", |line| line.contains("no connection") && line.contains("certificate"));
@@ -280,7 +279,7 @@ fn servers_join_by_a_token() {
         let nodes = fs::read_to_string(machine.path("s0/token")).unwrap();
         let join = |token: &str| format!("--join https://127.0.0.1:6443 --token {}", token.trim());
         let mut thief = start(1, &join(&nodes));
-        thief.line("why", |line| line.contains("this is no server token"));
+        thief.line("why", |line| line.contains("invalid server token"));
         thief.wait();
         let forged = format!("{}::{}", nodes.trim(), "0".repeat(64));
         let mut thief = start(1, &join(&forged));
@@ -303,7 +302,7 @@ fn servers_join_by_a_token() {
         // Who has lost its state does not begin anew as if nothing had been, and joins again.
         fs::remove_dir_all(machine.path("s0/store")).unwrap();
         let mut lost = start(0, "--site north");
-        lost.line("what is gone", |line| line.contains("its state is gone"));
+        lost.line("what is gone", |line| line.contains("its state is missing"));
         lost.wait();
         let again = format!("--join https://127.0.0.2:6443 --token {}", token.trim());
         let back = start(0, &format!("--site north {again}"));
@@ -334,7 +333,7 @@ fn at_a_site(machine: &Machine, n: u16, flags: &str) -> Running {
 fn two_control_planes_outlive_each_other_with_a_witness() {
     alone(|machine| {
         let first = at_a_site(machine, 0, "--site north");
-        first.line("what the others need", |line| line.contains("each needs a copy of"));
+        first.line("what the others need", |line| line.contains("each member needs a copy of"));
         let copy = |what: &str, n: u16| {
             let to = machine.path(&format!("s{n}/{what}"));
             fs::create_dir_all(to.parent().unwrap()).unwrap();

@@ -1,4 +1,4 @@
-//! `kubectl top` and autoscaling work with nothing installed.
+//! `kubectl top` and the HorizontalPodAutoscaler work without installing metrics-server.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! What of a machine is whose: it needs two CPUs.
+//! Node allocatable and the resource managers. Needs two CPUs.
 
 use std::collections::BTreeSet;
 use std::fs;

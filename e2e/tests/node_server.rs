@@ -1,4 +1,4 @@
-//! What monitoring reads of a node's own server: who may, and what Pods and volumes use.
+//! The kubelet's monitoring endpoints: authorization, and Pod and volume statistics.
 
 use std::process::Command;
 

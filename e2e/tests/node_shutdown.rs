@@ -1,4 +1,4 @@
-//! A machine that is shut down: it waits for its Pods, and these end in order.
+//! Graceful node shutdown: the host waits for its Pods, which stop in order.
 
 use std::process::Command;
 use std::thread::sleep;

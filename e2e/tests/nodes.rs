@@ -1,5 +1,4 @@
-//! Several nodes on one machine: Pods of all reach each other, nodes are lost and come back, and
-//! nothing stays behind.
+//! Several nodes on one machine: Pod connectivity, node failure and recovery, and cleanup.
 
 use std::process::Command;
 
@@ -104,7 +103,7 @@ fn two_nodes_come_up_and_go_without_a_trace() {
         assert_eq!(after, before, "containers were not taken over");
         machine.knarr("down @data @root").success();
         up.wait();
-        machine.knarr("down --drain @data @root").success();
+        machine.knarr("down --stop-containers @data @root").success();
         let up = two_nodes(machine, "");
         // Killed, the first takes the further nodes along: what they hold on to is gone.
         let lost = agent(machine);
@@ -126,7 +125,7 @@ fn a_cluster_restarts_without_a_further_node_that_fails() {
         let up = machine.start(&format!("{UP} --nodes 2"));
         let ready = up.line("Ready", |line| line.starts_with("Ready"));
         assert!(ready.starts_with("Ready: node node-1, https://"), "{ready}");
-        up.until_output("a further node has ended", 1);
+        up.until_output("a child node exited", 1);
     });
 }
 
@@ -148,11 +147,8 @@ fn the_network_keeps_its_nine_principles_and_a_lost_route_is_found() {
         let mut failing = machine.command(check);
         let outcome = knarr_e2e::Outcome::of(&mut failing);
         assert!(!outcome.status.success(), "{outcome}");
-        assert!(
-            outcome.out.contains("FAILED containers reach containers without NAT"),
-            "{outcome}"
-        );
-        assert!(outcome.out.contains("ok     every Pod has an IP of its own"), "{outcome}");
+        assert!(outcome.out.contains("FAILED Pods reach Pods without NAT"), "{outcome}");
+        assert!(outcome.out.contains("ok     every Pod has a unique IP"), "{outcome}");
         ip(&format!("route del {blackhole}"));
         assert_eq!(machine.kubectl("get namespaces -o name").matches("knarr-check").count(), 0);
         drop(up);

@@ -1,7 +1,6 @@
-//! Tests of Pods once more, on a node whose containers are containerd's: the machine of a test in
-//! this file has one, and its nodes use it.
+//! Runs the Pod tests again on nodes that use containerd.
 //!
-//! `.config/nextest.toml` leaves out what containerd does otherwise.
+//! `.config/nextest.toml` excludes those where containerd behaves differently.
 #![allow(clippy::duplicate_mod, reason = "the same tests, on another runtime")]
 
 #[path = "changes.rs"]

@@ -1,4 +1,4 @@
-//! What people install: the packages, on a root without a compiler or anything else but a shell.
+//! The packages install and run on a minimal root filesystem that has only a shell.
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -1,6 +1,5 @@
-//! Looking back: an object that was changed and deleted, read as it was, by kubectl and by knarr,
-//! beside the running server, after a restart, and without a server; and a whole control plane, of
-//! a backup that was made while it ran.
+//! History: reading changed and deleted objects with kubectl and knarr, while the server runs,
+//! after a restart and offline. Also restoring a backup taken from a running control plane.
 
 use std::fs;
 use std::process::Command;
@@ -161,7 +160,7 @@ fn a_control_plane_goes_on_from_its_backup() {
         let again = machine.knarr("backup @all.knarr @data").failure();
         assert!(again.contains("File exists"), "{again}");
         let taken = machine.knarr("restore @all.knarr @data").failure();
-        assert!(taken.contains("is there already"), "{taken}");
+        assert!(taken.contains("already exists"), "{taken}");
         up.end(Signal::KILL);
         fs::remove_dir_all(machine.path("data")).unwrap();
 

@@ -1,4 +1,4 @@
-//! Network policies on the node's own packet rules, with real connections.
+//! NetworkPolicy enforcement by the node's packet rules, with real connections.
 
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};

@@ -1,5 +1,4 @@
-//! What protects a cluster and records what is done to it: the audit log, encryption at rest, and
-//! who is let in by others' word.
+//! Audit logging, encryption at rest, and external authentication and authorization.
 
 use std::fs;
 use std::process::Command;
@@ -419,7 +418,7 @@ fn who_is_let_in_changes_with_the_file() {
         until("the new rules", || (answer() == "401").then_some(()));
         // What cannot be read changes nothing.
         write(machine, "access.yaml", "anonymous: [");
-        server.line("the refusal", |line| line.contains("stays as it was"));
+        server.line("the refusal", |line| line.contains("keeping the old one"));
         assert_eq!(answer(), "401");
     });
 }

@@ -64,7 +64,7 @@ fn servers_that_return_after_a_forced_start_join_the_new_epoch() {
         c.end(Signal::KILL);
         kubectl(machine, 0, "create configmap missed").success();
         sites_say(machine, 0, "UNREACHABLE");
-        says(&server(machine, 2, "--force-new-cluster"), "still takes connections");
+        says(&server(machine, 2, "--force-new-cluster"), "still accepts connections");
         [&mut a, &mut b].into_iter().for_each(|lost| _ = lost.end(Signal::KILL));
         let mut dry = server(machine, 2, "--force-new-cluster=dry-run");
         says(&dry, "Its log ends at term");
@@ -91,7 +91,7 @@ fn servers_that_return_after_a_forced_start_join_the_new_epoch() {
         c.end(Signal::TERM);
         let c = ready(server(machine, 2, "--force-new-cluster"));
         c.until_output("is ignored, as the previous start had it too", 1);
-        sites_say(machine, 2, "lies on 3 disks");
+        sites_say(machine, 2, "stored on 3 disks");
     });
 }
 
@@ -173,11 +173,15 @@ fn members_follow_new_addresses_and_never_merge_with_a_restored_store() {
         fs::remove_dir_all(machine.path("s0")).unwrap();
         machine.knarr(&format!("store restore {snapshot} --data-dir @s0")).success();
         says(&start(0, ports), "stop any old members");
-        says(&member(machine, 0, ports, "--force-new-cluster"), "still takes connections");
+        says(&member(machine, 0, ports, "--force-new-cluster"), "still accepts connections");
         drop(m1);
         let _m0 = ready(member(machine, 0, ports, "--force-new-cluster"));
         let m1 = start(1, ports);
-        sites_say(machine, 0, "http://127.0.0.1:2392 calls this member but belongs to ANOTHER");
+        sites_say(
+            machine,
+            0,
+            "http://127.0.0.1:2392 connects to this member but belongs to ANOTHER",
+        );
         says(&m1, "it belongs to another group");
     });
 }

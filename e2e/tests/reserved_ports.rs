@@ -1,4 +1,4 @@
-//! Ports that the cluster itself needs.
+//! Protection of the ports that the cluster itself needs.
 
 use std::net::{TcpListener, TcpStream};
 use std::time::Duration;

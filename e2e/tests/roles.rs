@@ -1,5 +1,5 @@
-//! The smoke test, twice: everything in one process, and a process for each role. It guards
-//! against shortcuts that exist only inside one process.
+//! Runs the smoke test with all components in one process, and with a process for each. This
+//! catches shortcuts that work only within one process.
 
 use std::fs;
 

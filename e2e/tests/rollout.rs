@@ -1,4 +1,4 @@
-//! A rolling update under load: a client that never retries loses nothing.
+//! A rolling update under load: a client that never retries sees no failed request.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;

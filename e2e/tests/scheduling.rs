@@ -1,4 +1,4 @@
-//! Who is more important gets the room: real Pods end for it.
+//! Priority and preemption with real Pods.
 
 use knarr_e2e::alone;
 

@@ -1,5 +1,5 @@
-//! The systemd unit, by a real systemd: the first process of process and control group namespaces
-//! of its own, with nothing to start but what a test asks for.
+//! The systemd unit under a real systemd, which runs as PID 1 of its own PID and cgroup namespaces
+//! and starts only what a test asks for.
 
 use std::fs;
 use std::os::unix::fs::symlink;

@@ -1,5 +1,5 @@
-//! Two near sites, a room with a witness and a site far away, each a network namespace of its own:
-//! what the loss of each costs, and what `knarr sites` says of it.
+//! Two nearby sites, a witness and a remote follower, each in its own network namespace: the impact
+//! of losing each, and what `knarr sites` reports.
 
 use std::fs;
 use std::process::Command;
@@ -322,7 +322,7 @@ fn the_far_site_goes_on_alone() {
         let before = north.says(&[("far", "None")], 3);
         let promote = || machine.knarr("sites promote far --data-dir @far --yes --others-are-off");
         let refused = promote().failure();
-        assert!(refused.contains("still takes connections"), "{refused}");
+        assert!(refused.contains("still accepts connections"), "{refused}");
 
         // What is written while the far site hears nothing is lost with the near ones.
         far.etcdctl("get received").success();
@@ -339,7 +339,7 @@ fn the_far_site_goes_on_alone() {
         let began = Instant::now();
         let told = promote().success();
         assert!(told.contains("The last revision received is 2;"), "{told}");
-        assert!(told.contains("The newest revision heard of is 2,"), "{told}");
+        assert!(told.contains("The newest known revision is 2,"), "{told}");
         far.put("after");
         assert!(began.elapsed() < BACK, "it took {:?}", began.elapsed());
         let get = |site: &Site<'_>, key: &str| {
@@ -431,7 +431,7 @@ fn without_a_witness_the_third_vote_is_the_far_sites() {
         assert!(south.put("third") >= 2 * FAR, "a write did not wait for the far site");
         south.says(&[("south", "Availability"), ("far", "Availability")], 2);
         let promote = || machine.knarr("sites promote far --data-dir @far --yes --others-are-off");
-        assert!(promote().failure().contains("south (https://10.9.0.2:2380) still takes"));
+        assert!(promote().failure().contains("south (https://10.9.0.2:2380) still accepts"));
 
         south.lose();
         let refused = far.etcdctl("--command-timeout 2s put alone x");

@@ -1,4 +1,4 @@
-//! Pods from files of the node, which the API shows and nobody there can end.
+//! Static Pods: their mirror Pods appear in the API, and deleting those does not stop them.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! The Debian package on a stock Debian machine, with Docker beside it.
+//! The Debian package on a stock Debian host that also runs Docker.
 
 mod long;
 

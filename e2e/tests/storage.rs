@@ -1,4 +1,4 @@
-//! Volumes that outlive their Pods, made of folders on the node.
+//! Local PersistentVolumes, backed by directories on the node.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

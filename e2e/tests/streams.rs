@@ -1,5 +1,5 @@
-//! Sessions with containers, as upstream's kubectl opens them: commands, attachments, copies,
-//! logs, forwarded ports. Whoever opens one and goes away leaves nothing behind.
+//! `kubectl exec`, `attach`, `cp`, `logs` and `port-forward`. A client that disconnects leaks
+//! nothing.
 
 use std::io::Write;
 use std::process::Stdio;

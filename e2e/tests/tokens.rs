@@ -45,7 +45,7 @@ fn a_node_renews_and_restarts_after_its_token_was_revoked_for_good() {
         let served = || Outcome::of(Command::new("sh").args(["-c", script])).success();
         let before = served();
         fs::remove_file(machine.path("root/var/lib/knarr/node/serving.crt")).unwrap();
-        node.until_output("certificates are renewed", 1);
+        node.until_output("renewed the node's certificates", 1);
         assert_ne!(served(), before);
         machine.kubectl("get --raw /api/v1/nodes/n/proxy/healthz");
         node.end(Signal::TERM);

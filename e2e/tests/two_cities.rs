@@ -1,5 +1,5 @@
-//! Whole control planes in sites, as `docs/high-availability.md` has people set them up: their
-//! nodes and components outlive a site, a city, and their own certificates.
+//! Multi-site control planes, set up as in `docs/high-availability.md`: nodes and components
+//! survive the loss of a site or a region, and the expiry of their certificates.
 
 use std::fs;
 use std::net::TcpListener;
@@ -139,7 +139,7 @@ fn a_cluster_outlives_a_site_and_then_its_city() {
 
         // An administrator can ask anywhere; a token of one server counts at another.
         let sites = machine.knarr("sites --kubeconfig @c.yaml").success();
-        assert!(sites.contains("witness") && sites.contains("leads"), "{sites}");
+        assert!(sites.contains("witness") && sites.contains("leader"), "{sites}");
         let token = a.kubectl("create token default");
         let other = "--kubeconfig /dev/null -s https://10.9.0.2:6443 --insecure-skip-tls-verify";
         let refused = b.try_kubectl(&format!("get --raw /sites {other} --token {token}")).failure();
@@ -241,7 +241,7 @@ fn credentials_are_renewed_while_more_than_a_year_goes_by() {
 
         set_clock(machine, -150);
         until("all are renewed", || ["a", "b", "w"].iter().all(|it| check(it).status.success()));
-        components.iter().for_each(|component| says(component, "new credentials are taken up"));
+        components.iter().for_each(|component| says(component, "reloaded credentials"));
 
         // What they began with has ended, and b connects anew with those that never stopped.
         set_clock(machine, 0);

@@ -1,5 +1,5 @@
-//! What a node looks after while Pods run: limits on its disk, logs, images that come from
-//! elsewhere; and fields of Pods that are easily accepted and forgotten.
+//! Node housekeeping: disk limits, log rotation and images added externally. Also Pod fields that
+//! are easy to accept and then ignore.
 
 use std::fs;
 use std::time::{Duration, Instant};

@@ -1,5 +1,5 @@
-//! What vendors' device plugins do: dial as grpc-go does, and name devices in annotations. Apart
-//! from `device_plugins`, whose tests run on containerd too.
+//! Behavior of vendors' device plugins: dialing as grpc-go does, and naming devices in annotations.
+//! Separate from `device_plugins`, whose tests also run on containerd.
 
 use std::fs;
 use std::io::{Read, Write};

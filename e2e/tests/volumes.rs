@@ -1,4 +1,4 @@
-//! Volumes: what containers find in them, and what becomes of it while they run.
+//! Volume contents as containers see them, and updates while they run.
 
 use std::fs;
 

@@ -1,5 +1,5 @@
-//! Admission webhooks as an operator's author writes them: a server in Python with a certificate
-//! that OpenSSL made, found by its URL and behind a Service.
+//! Admission webhooks: a Python server with an OpenSSL certificate, reached by URL and through a
+//! Service.
 
 use knarr_e2e::alone;
 

@@ -1,4 +1,4 @@
-//! Sessions over plain WebSockets, as upstream's conformance tests and older clients open them.
+//! Streaming over plain WebSockets, as upstream's conformance tests and older clients use them.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;

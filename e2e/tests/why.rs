@@ -1,4 +1,4 @@
-//! `knarr why` names what is in the way, and what it proposes helps.
+//! `knarr why` names the cause, and its suggested remedy works.
 
 use std::process::Command;
 

@@ -1,4 +1,5 @@
-//! StatefulSets, DaemonSets, Jobs and CronJobs run real Pods; budgets and quotas hold.
+//! StatefulSets, DaemonSets, Jobs and CronJobs run real Pods; disruption budgets and quotas are
+//! enforced.
 
 use std::time::{Duration, Instant};
 

@@ -1,7 +1,7 @@
-//! Measures the real binary against the project's targets; `docs/benchmarks.md` tells the story.
+//! Measures the real binary against the project's targets. `docs/benchmarks.md` has the results.
 //!
-//! All happens in namespaces of its own: fixed ports and addresses, the processes of the cluster
-//! are those of the namespace, and whatever is left when a benchmark fails ends with it.
+//! Benchmarks run in their own namespaces, so they can use fixed ports and addresses, every process
+//! there belongs to the cluster, and nothing survives a failure.
 
 mod api;
 mod cluster;

@@ -1,6 +1,7 @@
-//! Checks that the tests exist which `docs/traffic.md` names for its features.
+//! Checks that the tests which `docs/traffic.md` lists for each feature exist.
 //!
-//! The last cell of a row names files, and tests of the file that was last named in its table.
+//! The last cell of a row lists files and tests; a test belongs to the file last named in its
+//! table.
 
 use std::fs;
 use std::path::Path;

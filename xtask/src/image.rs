@@ -1,5 +1,5 @@
-//! Container images for tests and first steps, made of files that Debian's packages installed:
-//! nobody needs a registry. The same files give the same bytes.
+//! Builds container images for tests and tutorials from files of installed Debian packages, so that
+//! no registry is needed. The output is reproducible.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,7 +1,7 @@
-//! Writes the table of served kinds from upstream's discovery documents.
+//! Generates the table of served kinds from upstream's discovery documents.
 //!
-//! Only stable versions are taken: they are what a default server serves. Kinds whose objects are
-//! never stored (reviews, bindings) are told apart by their verbs.
+//! Only stable versions are included, as in a default server. Kinds that are never stored (reviews,
+//! bindings) are recognized by their verbs.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;

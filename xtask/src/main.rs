@@ -1,8 +1,9 @@
-//! Chores of this repository: `cargo xtask help`.
+//! Development tasks for this repository: `cargo xtask help`.
 #![allow(clippy::print_stdout, reason = "a chore talks to the person who runs it")]
 
 use std::process::ExitCode;
 
+mod app_layers;
 mod bench;
 mod feature_tests;
 mod image;

@@ -1,5 +1,5 @@
-//! Runs seeds of the simulator of consensus, or with `--stores` of that of whole stores: one with
-//! all that happens in it, or many.
+//! Runs the Raft simulator, or with `--stores` the store simulator: one seed with a full trace, or
+//! many seeds.
 
 use std::process::Command;
 

@@ -1,7 +1,7 @@
 //! Checks that every test is built, and that the tests share one build with the binary.
 //!
 //! A crate's integration tests are modules of one executable, and a crate without unit tests has no
-//! harness. Either would leave a new test out silently.
+//! test harness. Either could silently skip a new test.
 
 use std::collections::BTreeSet;
 use std::fs;

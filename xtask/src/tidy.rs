@@ -1,5 +1,5 @@
-//! Checks the rules of this repository that no compiler checks: where IO may live, which crate may
-//! know which, how long things may get. Run as a test, so a broken rule is a red build.
+//! Checks the repository rules that the compiler cannot: where I/O is allowed, crate dependencies
+//! and names, and size limits. Runs as a test, so a violation fails the build.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -46,6 +46,8 @@ const FORBIDDEN_EDGES: &[(&str, &str, &str)] = &[
     ("shell/kubelet", "knarr-images", "a node knows images by CRI"),
     ("shell/kubelet", "knarr-net", "a node knows the network of Pods by CRI"),
     ("shell/kubelet", "knarr-cni", "a node knows the network of Pods by CRI"),
+    ("shell/membership", "clap", "flags become typed configuration in app/src/config"),
+    ("shell/backup", "clap", "flags become typed configuration in app/src/config"),
     ("shell/client", "knarr-store", "only the API server touches the store"),
     ("shell/client", "knarr-apiserver", "every component would be rebuilt with the API server"),
     (
@@ -86,6 +88,7 @@ fn check(root: &Path) -> Vec<String> {
         let name = source.strip_prefix(root).unwrap_or(&source).display().to_string();
         check_source(&name, &text, &mut broken);
     }
+    broken.extend(crate::app_layers::check(root));
     broken.extend(crate::test_layout::check(root));
     broken.extend(crate::unimplemented_fields::check(root));
     broken.extend(crate::feature_tests::check(root));
@@ -97,6 +100,7 @@ fn check_crate(root: &Path, dir: &Path, broken: &mut Vec<String>) {
     let manifest = fs::read_to_string(dir.join("Cargo.toml")).unwrap_or_default();
     let lib = fs::read_to_string(dir.join("src/lib.rs")).unwrap_or_default();
     let dependencies = dependencies(&manifest);
+    broken.extend(check_package_name(&name, &manifest));
     if name.starts_with("core/") {
         if !lib.contains("#![no_std]") {
             broken.push(format!("{name}: a core crate is #![no_std], so that IO cannot compile"));
@@ -112,6 +116,16 @@ fn check_crate(root: &Path, dir: &Path, broken: &mut Vec<String>) {
             broken.push(format!("{name}: must not depend on {to}: {why}"));
         }
     }
+}
+
+/// A package is named `knarr-DIR`, with the suffix `-core` in `core/`.
+fn check_package_name(dir: &str, manifest: &str) -> Option<String> {
+    let (layer, name) = dir.split_once('/')?;
+    let suffix = if layer == "core" { "-core" } else { "" };
+    let expected = format!("name = \"knarr-{name}{suffix}\"");
+    let found = manifest.lines().find(|line| line.starts_with("name = "));
+    (found != Some(&expected))
+        .then(|| format!("{dir}: name the package after its directory: {expected}"))
 }
 
 /// Whether a crate lies in `core/`, whatever its folder is called.
@@ -221,6 +235,14 @@ mod tests {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("xtask lies in the root");
         let broken = check(root);
         assert!(broken.is_empty(), "{}", broken.join("\n"));
+    }
+
+    #[test]
+    fn a_package_is_named_after_its_directory() {
+        assert_eq!(check_package_name("core/raft", "name = \"knarr-raft-core\""), None);
+        assert_eq!(check_package_name("shell/store", "name = \"knarr-store\""), None);
+        assert!(check_package_name("core/raft", "name = \"knarr-raft\"").is_some());
+        assert!(check_package_name("shell/kubelet", "name = \"knarr-node\"").is_some());
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Checks that every hop of `docs/tour.md` still exists. Run as a test.
+//! Checks that every function named in `docs/tour.md` still exists. Runs as a test.
 
 use std::fs;
 use std::path::Path;

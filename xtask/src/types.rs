@@ -1,5 +1,6 @@
-//! `cargo xtask types`: writes `core/schema/data/types.txt` from Go's `types.go` files, which say
-//! what OpenAPI does not (protobuf numbers, pointers, omitempty), and prints where the two differ.
+//! `cargo xtask types`: generates `core/schema/data/types.txt` from upstream's `types.go` files,
+//! which have what OpenAPI lacks (protobuf field numbers, pointers, omitempty), and prints where
+//! the two disagree.
 mod check;
 mod go;
 mod resolve;

@@ -1,6 +1,5 @@
-//! Checks that nobody forgets what the API takes and nothing keeps: each field of a Pod is read
-//! somewhere or has a row in `unimplemented_fields.txt`, and the README's "Not yet" is made of
-//! those rows.
+//! Checks that no Pod field is silently ignored: each is either read somewhere or listed in
+//! `unimplemented_fields.txt`, and the README's "Not yet" matches that list.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -1,11 +1,10 @@
-//! A CSI driver for tests: its volumes are folders, and it misbehaves on request.
+//! A CSI driver for tests, with directory-backed volumes and fault injection.
 //!
 //! `csi-driver NAME DIR REGISTRY` serves volume `HANDLE` from `DIR/volumes/HANDLE`, and registers
-//! through a socket in REGISTRY. As a block device it is the one that `DIR/volumes/HANDLE/device`
-//! names. A volume that is written into a Pod is a folder in memory with
-//! what the driver was told: a file for each attribute and secret.
+//! through a socket in REGISTRY. A block volume is the device named in `DIR/volumes/HANDLE/device`.
+//! An inline ephemeral volume is a tmpfs with a file for each attribute and secret of the request.
 //!
-//! Its controller makes and removes such folders, and misbehaves when that is done.
+//! Its controller service creates and deletes the directories, and injects faults after doing so.
 #![allow(clippy::print_stdout, reason = "the test reads it")]
 #![allow(clippy::unwrap_used, reason = "a test may fail by panicking")]
 

@@ -1,8 +1,8 @@
-//! A device plugin for tests: `device-plugin FOLDER RESOURCE ID…` offers these devices as
-//! `test.io/RESOURCE`, and registers in FOLDER whenever a node begins there.
+//! A device plugin for tests. `device-plugin FOLDER RESOURCE ID…` advertises the devices as
+//! `test.io/RESOURCE`, and registers in FOLDER whenever a kubelet starts there.
 //!
-//! Those that are called `far…` are near a NUMA node that no machine has, and `refused…` are never
-//! made ready. Lines of the file `FOLDER/RESOURCE.broken` are the devices that do not work.
+//! Devices named `far…` are on a NUMA node that does not exist, and those named `refused…` always
+//! fail to be prepared. `FOLDER/RESOURCE.broken` lists the unhealthy devices, one per line.
 #![allow(clippy::print_stdout, reason = "the test reads it")]
 #![allow(clippy::unwrap_used, reason = "a test may fail by panicking")]
 

@@ -1,7 +1,7 @@
-//! A DRA driver for tests: a container that has one of its devices sees the device's name.
+//! A DRA driver for tests. A container that gets one of its devices sees the device's name.
 //!
-//! `dra-driver NAME DIR REGISTRY` registers through a socket in REGISTRY. It asks the cluster with
-//! `$KUBECTL` which devices a claim has been given, and describes them in files in `$CDI_DIR`.
+//! `dra-driver NAME DIR REGISTRY` registers through a socket in REGISTRY. It reads a claim's
+//! allocation with `$KUBECTL`, and writes CDI specs to `$CDI_DIR`.
 #![allow(clippy::unwrap_used, reason = "a test may fail by panicking")]
 
 use std::fs;

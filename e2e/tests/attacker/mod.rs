@@ -1,4 +1,4 @@
-//! Somebody with a credential of their own, who tries what it is not for.
+//! A client with a limited credential that attempts unauthorized requests.
 
 use std::io::Write;
 use std::path::PathBuf;

@@ -1,5 +1,5 @@
-//! Debian's udev, ufw, firewalld and network managers, run in a test's namespaces from the folders
-//! that `scripts/setup` unpacks them into.
+//! Runs Debian's udev, ufw, firewalld and network managers in a test's namespaces, from the
+//! directories that `scripts/setup` unpacks them into.
 
 use std::fs;
 use std::path::PathBuf;

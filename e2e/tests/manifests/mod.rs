@@ -1,4 +1,4 @@
-//! What the tests apply.
+//! Manifests that the tests apply.
 
 /// Three replicas are ready.
 pub const READY_3: &str = "jsonpath={.status.readyReplicas}=3";

@@ -1,4 +1,4 @@
-//! What administrators do to such a machine. `scripts/test --all` runs these.
+//! Administrative operations on a stock host. `scripts/test --all` runs these.
 
 use std::fs;
 

@@ -1,6 +1,6 @@
-//! A small client of the API: HTTP/1.1 with the administrator's certificate on one connection that
-//! stays open, so that a benchmark times the cluster and no process start. `openssl s_client` does
-//! the TLS: a library for it would be built before every first chore, of which most need none.
+//! A minimal API client: HTTP/1.1 with the admin certificate on one persistent connection, so that
+//! benchmarks do not measure process startup. `openssl s_client` provides TLS, because a TLS
+//! library would slow the first build of every xtask command.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::path::Path;

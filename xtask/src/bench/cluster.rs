@@ -1,4 +1,4 @@
-//! A cluster under measurement: the real binary in a folder of its own, its Pods, its memory.
+//! A cluster under measurement: the real binary in a temporary directory, its Pods and its memory.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};

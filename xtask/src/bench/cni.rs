@@ -1,4 +1,4 @@
-//! The built-in CNI plugins beside Debian's, each called as a program.
+//! Compares the built-in CNI plugins with Debian's, each invoked as a program.
 
 use std::fs::File;
 use std::io::Write;

@@ -1,8 +1,8 @@
-//! The store as etcd's clients see it, beside a real etcd on the same disk: the workloads of etcd's
-//! own `benchmark` tool, by a client that costs little itself.
+//! Compares the store with etcd on the same disk, using the workloads of etcd's `benchmark` tool
+//! and a low-overhead client.
 //!
-//! Both servers run all the time and take turns, so that what else the machine does meets both. A
-//! ratio is of the two figures of one turn. `KNARR_ETCD` names another etcd than that of the PATH.
+//! Both servers keep running and are measured in alternation, so that background load affects both.
+//! A ratio compares the two figures of one round. `KNARR_ETCD` overrides the etcd in `PATH`.
 
 use std::fs;
 use std::process::{Child, Command, Stdio};

@@ -1,4 +1,4 @@
-//! Writes of a group of three members, beside three of etcd's: on the same disk, and as far apart.
+//! Compares writes to a three-member group with etcd's, on the same disk and with the same latency.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};

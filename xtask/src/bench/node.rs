@@ -1,4 +1,5 @@
-//! What a node's Pods cost, beside Debian's containerd with crun behind the same agent.
+//! Compares the cost of Pods on the embedded runtime with Debian's containerd and crun, under the
+//! same kubelet.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! Processes of the control plane, each on its own.
+//! Runs control plane components as separate processes.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};

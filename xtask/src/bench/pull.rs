@@ -1,7 +1,7 @@
-//! Pulling a big image from a registry on the loopback, by knarr and by Debian's containerd.
+//! Compares pulls of a large image from a loopback registry by knarr and by Debian's containerd.
 //!
-//! Each pull begins with an empty store; both registry and daemon are processes of the benchmark's
-//! namespaces and end with them.
+//! Each pull starts with an empty store. The registry and the daemon run in the benchmark's
+//! namespaces, and end with them.
 
 use std::fs;
 use std::io::{BufRead, BufReader};

@@ -1,8 +1,8 @@
-//! What requests cost the API server: processor time for each, beside upstream's own server.
+//! Compares the API server's CPU time per request with upstream's kube-apiserver.
 //!
-//! knarr's has its store in the same process, which counts; upstream's has `knarr etcd`, which does
-//! not. They take turns. `KNARR_KUBE_APISERVER` names upstream's binary; without it there are only
-//! knarr's figures.
+//! knarr's figure includes its in-process store; upstream's excludes the `knarr etcd` behind it.
+//! They are measured in alternation. `KNARR_KUBE_APISERVER` names upstream's binary; without it
+//! only knarr is measured.
 
 use std::path::Path;
 use std::process::Command;

@@ -1,5 +1,5 @@
-//! The scheduler with nodes that exist only as objects: alone, where the API server only
-//! acknowledges, and as a process beside the real API server, which takes the bindings.
+//! Measures the scheduler with fake nodes: against an API server that only acknowledges, and as a
+//! separate process against the real API server.
 
 use std::fs;
 use std::io::{Read, Write};

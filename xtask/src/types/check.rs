@@ -1,4 +1,4 @@
-//! Compares the table with an OpenAPI v2 document: two sources of the same facts should agree.
+//! Cross-checks the type table against an OpenAPI v2 document.
 use super::resolve::{Expr, FieldRow, Row};
 use super::{array, openapi_package, text};
 use serde_json::Value;

@@ -1,4 +1,4 @@
-//! Reads the declarations of Go's `types.go` files: just enough of gofmt's layout, no more.
+//! A minimal parser for the declarations in gofmt-formatted `types.go` files.
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;

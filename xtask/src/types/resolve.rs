@@ -1,5 +1,5 @@
-//! From Go declarations to rows of the table: names resolved, aliases seen through, inlines
-//! flattened, presence read off pointers and tags.
+//! Converts Go declarations to table rows: resolves names and aliases, flattens inline structs, and
+//! derives field presence from pointers and tags.
 use super::go::{self, Body, Decl, Member, Package, marker};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

@@ -1,0 +1,428 @@
+//! Merges a cluster's admin credentials into users' kubeconfig files, as kind and kubectl do.
+//!
+//! Entries of other clusters are untouched, and files are replaced atomically. The data directory
+//! lists the files, so that certificate rotation and `knarr reset` find them again.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, fchown};
+use std::path::{Path, PathBuf};
+
+use nix::unistd::{Gid, Uid, setfsgid, setfsuid};
+use serde_json::{Value, json};
+
+use crate::base::fatal::Fatal;
+use crate::base::pid_file;
+
+/// The kubeconfig lists whose entries are keyed by name.
+const NAMED: [&str; 3] = ["clusters", "contexts", "users"];
+
+pub(crate) fn passwd() -> String {
+    fs::read_to_string("/etc/passwd").unwrap_or_default()
+}
+
+/// The lock file that kubectl also takes, removed on drop. Ours holds the pid, so that a stale lock
+/// of a killed process can be recognized.
+struct Lock(PathBuf);
+
+impl Lock {
+    fn take(file: &Path) -> io::Result<Self> {
+        let lock = with_suffix(file, ".lock");
+        let owner = fs::read_to_string(&lock).unwrap_or_default();
+        if owner.strip_prefix("knarr ").is_some_and(|pid| !pid_file::is_alive(pid.trim())) {
+            fs::remove_file(&lock)?;
+        }
+        writeln!(File::create_new(&lock)?, "knarr {}", std::process::id())?;
+        Ok(Self(lock))
+    }
+}
+
+impl Drop for Lock {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.0);
+    }
+}
+
+fn with_suffix(file: &Path, end: &str) -> PathBuf {
+    let mut name = file.as_os_str().to_owned();
+    name.push(end);
+    name.into()
+}
+
+/// A kubeconfig file that receives the admin credentials, and the user who owns it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct KubeconfigOwner {
+    file: PathBuf,
+    /// The uid and gid of the user who ran `sudo`; `None` for root.
+    user: Option<(u32, u32)>,
+}
+
+impl KubeconfigOwner {
+    /// The user who ran `sudo`, else root's own kubeconfig. `None` under a service manager.
+    pub(crate) fn of_this_process() -> Option<Self> {
+        let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
+        Self::of(variable, &passwd())
+    }
+
+    /// The user who has `value` in a column of passwd(5).
+    pub(crate) fn in_passwd(passwd: &str, column: usize, value: &str) -> Option<Self> {
+        let mut users = passwd.lines().map(|line| line.split(':').collect::<Vec<_>>());
+        let user = users.find(|user| user.get(column) == Some(&value))?;
+        let ids = (user.get(2)?.parse().ok()?, user.get(3)?.parse().ok()?);
+        let file = Path::new(user.get(5)?).join(".kube/config");
+        Some(Self { file, user: Some(ids).filter(|(uid, _)| *uid != 0) })
+    }
+
+    fn of(variable: impl Fn(&str) -> Option<String>, passwd: &str) -> Option<Self> {
+        let id = |name| variable(name).and_then(|id| id.parse().ok()).filter(|id: &u32| *id != 0);
+        if let Some(uid) = id("SUDO_UID") {
+            return Self::in_passwd(passwd, 2, &uid.to_string());
+        }
+        let first = variable("KUBECONFIG").and_then(|list| Some(list.split(':').next()?.into()));
+        let home = || Some(Path::new(&variable("HOME")?).join(".kube/config"));
+        Some(Self { file: first.or_else(home)?, user: None })
+    }
+
+    /// An explicitly named file, written with this process's permissions.
+    pub(crate) fn with(file: &Path) -> Self {
+        let file = std::path::absolute(file).unwrap_or_else(|_| file.to_owned());
+        Self { file, user: None }
+    }
+
+    /// Runs `act` with the owner's filesystem uid and gid, so that symlinks in their directories
+    /// cannot redirect root, and new files belong to them.
+    fn act<T: Send>(&self, act: impl FnOnce() -> T + Send) -> T {
+        let Some((uid, gid)) = self.user else { return act() };
+        // These rights are the thread's and end with it.
+        let as_user = move || {
+            setfsgid(Gid::from_raw(gid));
+            setfsuid(Uid::from_raw(uid));
+            act()
+        };
+        let ended = std::thread::scope(|scope| scope.spawn(as_user).join());
+        ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    }
+}
+
+/// The kubeconfig that kubectl would use if it exists, else the admin kubeconfig.
+pub(crate) fn in_use() -> PathBuf {
+    let own =
+        KubeconfigOwner::of_this_process().map(|owner| owner.file).filter(|file| file.exists());
+    own.unwrap_or_else(|| knarr_paths::kubeconfig(Path::new("/var/lib/knarr")))
+}
+
+/// Merges the admin entries into the owner's file, records that, and returns the file's path.
+pub(crate) fn install(owner: &KubeconfigOwner, data_dir: &Path) -> Result<PathBuf, Fatal> {
+    let own = knarr_paths::kubeconfig(data_dir);
+    if owner.file != own {
+        let text = fs::read_to_string(&own)?;
+        owner.act(|| merge(&owner.file, &text))?;
+        let mut owners = installed(data_dir);
+        owners.retain(|other| other != owner);
+        owners.push(owner.clone());
+        let line = |owner: &KubeconfigOwner| {
+            let (uid, gid) = owner.user.unwrap_or_default();
+            format!("{uid} {gid} {}\n", owner.file.display())
+        };
+        let text: String = owners.iter().map(line).collect();
+        knarr_pki::write_public(&list(data_dir), text.as_bytes())?;
+    }
+    Ok(owner.file.clone())
+}
+
+/// Updates the admin entries in all recorded files, as after certificate rotation.
+pub(crate) fn reinstall(data_dir: &Path) {
+    for owner in installed(data_dir) {
+        if let Err(why) = install(&owner, data_dir) {
+            tracing::warn!("{why}");
+        }
+    }
+}
+
+/// Runs `write`, and calls [`reinstall`] if it changed the admin kubeconfig.
+pub(crate) fn reinstall_if_changed(
+    data_dir: &Path,
+    write: impl FnOnce() -> Result<(), Fatal>,
+) -> Result<(), Fatal> {
+    let read = || fs::read(knarr_paths::kubeconfig(data_dir)).ok();
+    let before = read();
+    write()?;
+    if read() != before {
+        reinstall(data_dir);
+    }
+    Ok(())
+}
+
+/// The file that lists the kubeconfigs with this cluster's entries.
+fn list(data_dir: &Path) -> PathBuf {
+    data_dir.join("kubeconfigs")
+}
+
+fn installed(data_dir: &Path) -> Vec<KubeconfigOwner> {
+    let owner = |line: &str| {
+        let mut words = line.splitn(3, ' ');
+        let mut id = || words.next()?.parse().ok();
+        let user = id().zip(id()).filter(|(uid, _)| *uid != 0);
+        Some(KubeconfigOwner { user, file: words.next()?.into() })
+    };
+    fs::read_to_string(list(data_dir)).unwrap_or_default().lines().filter_map(owner).collect()
+}
+
+/// The most recently installed kubeconfig, else the admin kubeconfig.
+pub(crate) fn last_installed(data_dir: &Path) -> PathBuf {
+    let last = installed(data_dir).pop().map(|owner| owner.file);
+    last.unwrap_or_else(|| knarr_paths::kubeconfig(data_dir))
+}
+
+/// Removes the cluster's entries from all recorded files.
+pub(crate) fn uninstall(data_dir: &Path) {
+    let Ok(own) = fs::read_to_string(knarr_paths::kubeconfig(data_dir)) else { return };
+    for owner in installed(data_dir) {
+        if let Err(why) = owner.act(|| remove(&owner.file, &own)) {
+            tracing::warn!("{why}");
+        }
+    }
+}
+
+/// Merges `own`, a kubeconfig in JSON, into a file. Its context becomes current only if it is new
+/// or none is set: a restart must not override the user's choice.
+fn merge(file: &Path, own: &str) -> Result<(), Fatal> {
+    change(file, own, merged)
+}
+
+/// Removes the entries of `own` from a file, if they still belong to this cluster.
+fn remove(file: &Path, own: &str) -> Result<(), Fatal> {
+    if file.exists() { change(file, own, without) } else { Ok(()) }
+}
+
+fn change(
+    file: &Path,
+    own: &str,
+    change: impl FnOnce(Value, &Value) -> Option<Value>,
+) -> Result<(), Fatal> {
+    let own: Value = serde_json::from_str(own).map_err(|error| Fatal(error.to_string()))?;
+    // Where a link leads is written, not the link.
+    let file = fs::canonicalize(file).unwrap_or_else(|_| file.to_owned());
+    let failed = |error: io::Error| Fatal(format!("--kubeconfig {}: {error}", file.display()));
+    fs::create_dir_all(file.parent().unwrap_or(Path::new("/"))).map_err(failed)?;
+    let _lock = Lock::take(&file).map_err(|error| {
+        let lock = with_suffix(&file, ".lock");
+        let (file, lock) = (file.display(), lock.display());
+        Fatal(format!(
+            "kubeconfig {file} is locked by another program ({lock}: {error}); if none is \
+             running, remove the lock file"
+        ))
+    })?;
+    let text = match fs::read_to_string(&file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+        read => read.map_err(failed)?,
+    };
+    let bad = |why: &dyn std::fmt::Display| {
+        Fatal(format!("{} is not a valid kubeconfig and was left unchanged: {why}", file.display()))
+    };
+    let old = if text.trim().is_empty() { Ok(json!({})) } else { knarr_pki::yaml(&text) };
+    let merged = change(old.map_err(|error| bad(&error))?, &own)
+        .ok_or_else(|| bad(&"expected a mapping"))?;
+    let text = match is_json(&file, &text) {
+        true => format!("{merged:#}\n"),
+        false => serde_saphyr::to_string(&merged).map_err(|error| bad(&error))?,
+    };
+    replace(&file, text.as_bytes()).map_err(failed)
+}
+
+/// A kubeconfig keeps its format. A new one is JSON, which YAML parsers read too, unless its name
+/// suggests YAML: releases have written both, and scripts parse either.
+fn is_json(file: &Path, text: &str) -> bool {
+    let is_yaml = file.ends_with("config")
+        || file.extension().is_some_and(|extension| extension == "yaml" || extension == "yml");
+    text.trim_start().chars().next().map_or(!is_yaml, |first| first == '{')
+}
+
+/// Adds the entries of `own`, replacing those with the same names.
+fn merged(mut old: Value, own: &Value) -> Option<Value> {
+    let tree = old.as_object_mut()?;
+    let current = &own["current-context"];
+    let mut contexts = tree.get("contexts").and_then(Value::as_array).into_iter().flatten();
+    let is_known = contexts.any(|context| context["name"] == *current);
+    let chosen = tree.get("current-context").and_then(Value::as_str).unwrap_or_default();
+    let takes_over = !is_known || chosen.is_empty();
+    for list in NAMED {
+        let entries = tree.entry(list).or_insert_with(|| json!([]));
+        if entries.is_null() {
+            *entries = json!([]);
+        }
+        let entries = entries.as_array_mut()?;
+        for entry in own[list].as_array().into_iter().flatten() {
+            match entries.iter_mut().find(|old| old["name"] == entry["name"]) {
+                Some(old) => *old = entry.clone(),
+                None => entries.push(entry.clone()),
+            }
+        }
+    }
+    let words = ["apiVersion", "kind"].into_iter().chain(takes_over.then_some("current-context"));
+    for word in words {
+        tree.insert(word.to_owned(), own[word].clone());
+    }
+    Some(old)
+}
+
+/// Removes the entries of `own` only if the CA matches: a later cluster may have taken the name.
+fn without(mut old: Value, own: &Value) -> Option<Value> {
+    let authority = |tree: &Value| {
+        let mut clusters = tree["clusters"].as_array().into_iter().flatten();
+        let cluster = clusters.find(|cluster| cluster["name"] == own["clusters"][0]["name"]);
+        cluster.map(|cluster| cluster["cluster"]["certificate-authority-data"].clone())
+    };
+    if authority(&old) != authority(own) {
+        return Some(old);
+    }
+    for list in NAMED {
+        let Some(entries) = old[list].as_array_mut() else { continue };
+        entries.retain(|entry| entry["name"] != own[list][0]["name"]);
+    }
+    if old["current-context"] == own["current-context"] {
+        old["current-context"] = "".into();
+    }
+    Some(old)
+}
+
+/// Replaces a file atomically and keeps its owner. A new file gets the directory's owner.
+fn replace(file: &Path, bytes: &[u8]) -> io::Result<()> {
+    let next = with_suffix(file, ".new");
+    let _ = fs::remove_file(&next);
+    let mut written = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&next)?;
+    let owner = fs::metadata(file).or_else(|_| fs::metadata(file.parent().unwrap_or(file)))?;
+    let new = written.metadata()?;
+    if (new.uid(), new.gid()) != (owner.uid(), owner.gid()) {
+        fchown(&written, Some(owner.uid()), Some(owner.gid()))?;
+    }
+    written.write_all(bytes)?;
+    written.sync_all()?;
+    fs::rename(&next, file)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn own(server: &str) -> String {
+        let cluster = json!({"name": "knarr", "cluster": {"server": server}});
+        let tree = json!({"apiVersion": "v1", "kind": "Config", "current-context": "knarr",
+            "clusters": [cluster], "users": [{"name": "knarr"}], "contexts": [{"name": "knarr"}]});
+        tree.to_string()
+    }
+
+    #[test]
+    fn other_clusters_stay_in_a_kubeconfig() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let file = dir.path().join("kube/config");
+        merge(&file, &own("one")).expect("a new file");
+        let foreign = "apiVersion: v1\nkind: Config\ncurrent-context: prod\npreferences: {x: 1}\n\
+            clusters:\n- name: prod\n  cluster: {server: 'https://prod'}\ncontexts: null\n\
+            users:\n- name: prod\n  user: {token: '0123'}\n";
+        fs::write(&file, foreign).expect("written");
+        merge(&file, &own("one")).expect("merged");
+        let text = fs::read_to_string(&file).expect("read");
+        assert!(text.contains("current-context: knarr"), "{text}");
+        let chosen = text.replace("current-context: knarr", "current-context: prod");
+        fs::write(&file, chosen).expect("written");
+        merge(&file, &own("two")).expect("merged again");
+        let text = fs::read_to_string(&file).expect("read");
+        let tree: Value = serde_saphyr::from_str(&text).expect("YAML");
+        assert_eq!(tree["clusters"][0]["cluster"]["server"], "https://prod");
+        assert_eq!(tree["users"][0]["user"]["token"], "0123", "{text}");
+        assert_eq!(tree["preferences"]["x"], 1);
+        assert_eq!(tree["clusters"][1]["cluster"]["server"], "two");
+        assert_eq!(tree["clusters"].as_array().map(Vec::len), Some(2));
+        assert_eq!(tree["current-context"], "prod", "a start changes nothing that was chosen");
+    }
+
+    #[test]
+    fn the_entries_go_again_and_only_they() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let file = dir.path().join("config");
+        let foreign = "clusters:\n- name: prod\n  cluster: {server: 'https://prod'}\n";
+        fs::write(&file, foreign).expect("written");
+        merge(&file, &own("one")).expect("merged");
+        let later = own("one").replace("\"server\"", "\"certificate-authority-data\"");
+        remove(&file, &later).expect("nothing to do");
+        let read = || -> Value {
+            serde_saphyr::from_str(&fs::read_to_string(&file).expect("read")).expect("YAML")
+        };
+        assert_eq!(read()["clusters"].as_array().map(Vec::len), Some(2), "another's by this name");
+        remove(&file, &own("one")).expect("removed");
+        let tree = read();
+        assert_eq!(tree["clusters"].as_array().map(Vec::len), Some(1));
+        assert_eq!(tree["clusters"][0]["name"], "prod");
+        assert_eq!(tree["users"], json!([]));
+        assert_eq!(tree["current-context"], "");
+    }
+
+    #[test]
+    fn a_lock_of_a_dead_process_locks_nobody_out() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let file = dir.path().join("config");
+        // No process has this number.
+        fs::write(dir.path().join("config.lock"), "knarr 4194305\n").expect("written");
+        merge(&file, &own("one")).expect("merged");
+        fs::write(dir.path().join("config.lock"), format!("knarr {}\n", std::process::id()))
+            .expect("written");
+        assert!(merge(&file, &own("one")).is_err());
+    }
+
+    #[test]
+    fn a_cluster_is_for_whoever_typed_sudo() {
+        let passwd = "root:x:0:0:root:/root:/bin/sh\nada:x:1000:100::/home/ada:/bin/sh\n";
+        let owner = |variables: &[(&str, &str)]| {
+            let variable = |name: &str| {
+                let row = variables.iter().find(|(other, _)| *other == name);
+                row.map(|(_, value)| (*value).to_owned())
+            };
+            KubeconfigOwner::of(variable, passwd).map(|owner| (owner.file, owner.user))
+        };
+        let root = ("HOME", "/root");
+        let ada = Some(("/home/ada/.kube/config".into(), Some((1000, 100))));
+        assert_eq!(owner(&[root, ("SUDO_UID", "1000")]), ada);
+        assert_eq!(owner(&[root]), Some(("/root/.kube/config".into(), None)));
+        assert_eq!(owner(&[root, ("SUDO_UID", "0")]), owner(&[root]));
+        assert_eq!(owner(&[root, ("KUBECONFIG", "/a:/b")]), Some(("/a".into(), None)));
+        assert_eq!(owner(&[]), None, "a service");
+    }
+
+    #[test]
+    fn what_is_no_kubeconfig_or_locked_is_left_as_it_is() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let file = dir.path().join("config");
+        for text in ["just words", "clusters: 5\n", "a: [\n"] {
+            fs::write(&file, text).expect("written");
+            assert!(merge(&file, &own("one")).is_err(), "{text}");
+            assert_eq!(fs::read_to_string(&file).expect("read"), text);
+        }
+        fs::write(&file, "").expect("written");
+        fs::write(dir.path().join("config.lock"), "").expect("written");
+        assert!(merge(&file, &own("one")).is_err());
+        assert_eq!(fs::read_to_string(&file).expect("read"), "");
+    }
+
+    #[test]
+    fn a_kubeconfig_keeps_its_format_and_its_errors_quote_nothing() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let own = json!({"apiVersion": "v1", "kind": "Config", "current-context": "c"}).to_string();
+        for (name, before, is_json) in [
+            ("admin", "", true),
+            ("config", "", false),
+            ("a.yaml", r#"{"users": []}"#, true),
+            ("b", "users: []", false),
+        ] {
+            let file = dir.path().join(name);
+            fs::write(&file, before).expect("written");
+            merge(&file, &own).expect("merged");
+            let after = fs::read(&file).expect("read");
+            assert_eq!(serde_json::from_slice::<Value>(&after).is_ok(), is_json, "{name}");
+        }
+        let file = dir.path().join("broken");
+        fs::write(&file, "users:\n- user: {token: hunter2\n  x: [").expect("written");
+        let error = merge(&file, &own).expect_err("it does not parse").0;
+        assert!(!error.contains("hunter2"), "{error}");
+    }
+}

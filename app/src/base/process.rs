@@ -1,0 +1,133 @@
+//! The runtime around a command: allocator, signal handling, the shutdown signal and self-restart.
+
+use std::future::Future;
+use std::os::unix::process::CommandExt as _;
+use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use rustix::process::{Pid, Resource, Rlimit, WaitOptions, getrlimit, setrlimit, waitpid};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::{Notify, watch};
+
+use crate::base::fatal::Fatal;
+use crate::base::sd_notify;
+
+/// The subcommand under which the binary starts itself as the shim of a Pod.
+pub(crate) const POD_SHIM: &str = "pod-shim";
+/// The limit of open files that the systemd units set. Containers inherit it.
+const OPEN_FILES: u64 = 1 << 20;
+
+static RESTART: Notify = Notify::const_new();
+
+static IS_RESTARTING: AtomicBool = AtomicBool::new(false);
+
+/// How long a restart waits for the role to drain. Acknowledged writes are durable regardless.
+const RESTART_DRAIN: Duration = Duration::from_secs(10);
+/// How often free memory is returned to the kernel and inherited children are reaped.
+const TIDY_EVERY: Duration = Duration::from_secs(1);
+
+#[global_allocator]
+pub(crate) static ALLOCATOR: knarr_allocator::ByRole = knarr_allocator::ByRole(POD_SHIM);
+
+/// Becomes true once, when all components must shut down.
+pub(crate) type ShutdownSignal = watch::Receiver<bool>;
+
+/// Also signals shutdown at the end of standard input, that is, when the parent process is gone.
+pub(crate) fn or_end_of_stdin(mut shutdown: ShutdownSignal) -> ShutdownSignal {
+    let (send, both) = watch::channel(false);
+    let send = Arc::new(send);
+    let ended = send.clone();
+    std::thread::spawn(move || {
+        std::io::copy(&mut std::io::stdin(), &mut std::io::sink()).ok();
+        ended.send_replace(true);
+    });
+    tokio::spawn(async move {
+        shutdown.wait_for(|shutdown| *shutdown).await.ok();
+        send.send_replace(true);
+    });
+    both
+}
+
+/// Raises the limit of open files to [`OPEN_FILES`], or as far as the hard limit allows.
+fn raise_open_files_limit() {
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let hard = maximum.unwrap_or(u64::MAX);
+    let raise = |soft: u64| {
+        setrlimit(Resource::Nofile, Rlimit { current: Some(soft), maximum: Some(soft.max(hard)) })
+    };
+    if current.is_some_and(|soft| soft < OPEN_FILES)
+        && let Err(error) = raise(OPEN_FILES).or_else(|_| raise(hard))
+    {
+        tracing::warn!(%error, "failed to raise the limit of open files");
+    }
+}
+
+/// Drains the role and runs the same command line again, under the same PID.
+pub(crate) fn restart() {
+    RESTART.notify_one();
+}
+
+/// Whether the drain is for [`restart`].
+pub(crate) fn is_restarting() -> bool {
+    IS_RESTARTING.load(Ordering::Relaxed)
+}
+
+fn exec_again() -> Result<(), Fatal> {
+    let path = std::env::current_exe()?.to_string_lossy().into_owned();
+    // After an upgrade it is the new binary that has this path.
+    let path = path.trim_end_matches(" (deleted)");
+    let error = Command::new(path).args(std::env::args_os().skip(1)).exec();
+    Err(Fatal(format!("failed to restart {path}: {error}")))
+}
+
+/// The children from before a [`restart`], such as shims, which nothing else waits for.
+fn inherited_children() -> Vec<Pid> {
+    let list = std::fs::read_to_string("/proc/thread-self/children").unwrap_or_default();
+    list.split_whitespace().filter_map(|pid| Pid::from_raw(pid.parse().ok()?)).collect()
+}
+
+/// Runs `role` on a Tokio runtime until it returns. SIGINT and SIGTERM set its shutdown signal.
+pub(crate) fn run<F: Future<Output = Result<(), Fatal>>>(
+    role: impl FnOnce(ShutdownSignal) -> F,
+) -> Result<(), Fatal> {
+    raise_open_files_limit();
+    let mut children = inherited_children();
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+    let result = runtime.block_on(async {
+        let (send, shutdown) = watch::channel(false);
+        let mut interrupt = signal(SignalKind::interrupt())?;
+        let mut terminate = signal(SignalKind::terminate())?;
+        let restart = async {
+            RESTART.notified().await;
+            IS_RESTARTING.store(true, Ordering::Relaxed);
+            send.send_replace(true);
+            tokio::time::sleep(RESTART_DRAIN).await;
+        };
+        let signals = async {
+            tokio::select! {
+                _ = interrupt.recv() => {}
+                _ = terminate.recv() => {}
+                () = restart => return,
+            }
+            IS_RESTARTING.store(false, Ordering::Relaxed);
+            sd_notify::stopping();
+            send.send_replace(true);
+            std::future::pending::<()>().await;
+        };
+        let tidy = async {
+            loop {
+                tokio::time::sleep(TIDY_EVERY).await;
+                ALLOCATOR.give_back();
+                children.retain(|pid| matches!(waitpid(Some(*pid), WaitOptions::NOHANG), Ok(None)));
+            }
+        };
+        tokio::select! {
+            result = role(shutdown) => result,
+            () = signals => Ok(()),
+            () = tidy => Ok(()),
+        }
+    });
+    if is_restarting() { exec_again() } else { result }
+}

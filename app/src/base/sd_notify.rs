@@ -1,0 +1,67 @@
+//! Reports readiness, status and watchdog pings through `sd_notify`, to systemd or to a waiting
+//! `knarr up --detach`. Without `NOTIFY_SOCKET` it does nothing.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use knarr_api_core::{ObjectKey, Resource};
+use knarr_apiserver::Server;
+use knarr_apiserver_core::User;
+use sd_notify::NotifyState;
+use tracing::debug;
+
+const NAMESPACES: Resource = Resource::new("v1", "namespaces");
+/// The service manager's variables, which children must not inherit.
+pub(crate) const VARIABLES: [&str; 3] = ["NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"];
+
+fn notify(states: &[NotifyState<'_>]) {
+    if let Err(error) = sd_notify::notify(states) {
+        debug!(%error, "failed to notify the service manager of {states:?}");
+    }
+}
+
+/// Reports that startup is complete.
+pub(crate) fn ready(status: &str) {
+    notify(&[NotifyState::Ready, NotifyState::Status(status)]);
+}
+
+/// Reports a one-line status, such as what startup is waiting for.
+pub(crate) fn status(status: &str) {
+    notify(&[NotifyState::Status(&status.replace('\n', " "))]);
+}
+
+/// Reports the error that ends this process.
+pub(crate) fn failed(why: &str) {
+    notify(&[NotifyState::Errno(1), NotifyState::Status(&why.replace('\n', " "))]);
+}
+
+/// Reports that shutdown has begun.
+pub(crate) fn stopping() {
+    notify(&[NotifyState::Stopping]);
+}
+
+/// Half of the watchdog timeout; `None` without a watchdog.
+fn interval() -> Option<Duration> {
+    sd_notify::watchdog_enabled().map(|time| time / 2)
+}
+
+/// Pings the watchdog as long as the API server responds, even with errors: a restart does not cure
+/// an unreachable etcd.
+pub(crate) async fn watchdog(server: Arc<Server>) {
+    let Some(interval) = interval() else { return };
+    let client = server.client(User::new("system:apiserver", &["system:masters"]));
+    loop {
+        let _ = client.get(NAMESPACES, &ObjectKey::new("", "default")).await;
+        notify(&[NotifyState::Watchdog]);
+        tokio::time::sleep(interval).await;
+    }
+}
+
+/// Pings the watchdog as long as the runtime runs tasks. For processes without an API server.
+pub(crate) async fn watchdog_of_process() {
+    let Some(interval) = interval() else { return };
+    loop {
+        notify(&[NotifyState::Watchdog]);
+        tokio::time::sleep(interval).await;
+    }
+}

@@ -1,0 +1,223 @@
+//! The top-level command line: global flags, the list of subcommands, and dispatch.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::{CommandFactory as _, Parser, Subcommand};
+
+use crate::base::fatal::Fatal;
+use crate::base::logging::{self, LogFormat};
+use crate::base::{init, process};
+use crate::commands::agent::{self, AgentFlags};
+use crate::commands::backup::{self, BackupFlags};
+use crate::commands::certificate::{self, CertificateFlags};
+use crate::commands::check::{self, CheckFlags};
+use crate::commands::cni::{self, CniFlags};
+use crate::commands::completion::{self, CompletionFlags};
+use crate::commands::dns::{self, DnsRoleFlags};
+use crate::commands::down::{self, DownFlags};
+use crate::commands::gateway::{self, GatewayRoleFlags};
+use crate::commands::images::{self, ImagesFlags};
+use crate::commands::kube_controller_manager::{self, ControllerManagerFlags};
+use crate::commands::kube_proxy::{self, ProxyFlags};
+use crate::commands::kube_scheduler::{self, SchedulerRoleFlags};
+use crate::commands::kubeconfig::{self, KubeconfigFlags};
+use crate::commands::man::{self, ManFlags};
+use crate::commands::reset::{self, ResetFlags};
+use crate::commands::restore::{self, RestoreFlags};
+use crate::commands::sites::{self, SitesFlags};
+use crate::commands::status::{self, StatusFlags};
+use crate::commands::store::{self, StoreFlags};
+use crate::commands::support_bundle::{self, SupportFlags};
+use crate::commands::token::{self, TokenFlags};
+use crate::commands::trace::{self, TraceFlags};
+use crate::commands::version::{self, VersionFlags};
+use crate::commands::why::{self, WhyFlags};
+use crate::commands::{etcd, kube_apiserver, server, up};
+use crate::config::etcd::EtcdFlags;
+use crate::config::etcd::sources::CommandLine;
+use crate::config::local::UpFlags;
+use crate::config::server::ServerFlags;
+use crate::config::settings::{Completed, environment};
+use crate::local::detach;
+
+/// Kubernetes v1.36 in one binary.
+#[derive(Debug, Parser)]
+#[command(name = "knarr", version, about, max_term_width = 100)]
+pub(crate) struct Cli {
+    #[command(subcommand)]
+    pub(crate) command: Command,
+    /// Log verbosity: 0 warnings, 1 info, 2 every request, 4 trace.
+    #[arg(short = 'v', long = "v", global = true, default_value_t = 1)]
+    pub(crate) verbosity: u8,
+    /// Log format.
+    #[arg(long, global = true, value_enum, default_value_t = LogFormat::Text)]
+    pub(crate) log_format: LogFormat,
+    /// Path to the configuration file [default: /etc/knarr/config.yaml].
+    ///
+    /// Its keys are flag names (`secure-port: 7443`); a KubeletConfiguration is also accepted. It
+    /// is overridden by FILE.d/*.yaml, then by environment variables (KNARR_SECURE_PORT), then by
+    /// the command line.
+    #[arg(long, global = true, value_name = "FILE")]
+    pub(crate) config: Option<PathBuf>,
+}
+
+/// The subcommands.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Start a cluster on this machine.
+    ///
+    /// Runs the control plane and a node in one process. Needs root.
+    #[command(visible_aliases = ["start", "create"])]
+    Up(UpFlags),
+    /// Run a control plane without a node.
+    ///
+    /// Runs the store, API server, controller manager, scheduler and gateway. Does not need root.
+    Server(ServerFlags),
+    /// Join this machine to a cluster as a node.
+    ///
+    /// Runs the kubelet, container runtime, kube-proxy and DNS. Needs root.
+    #[command(alias = "kubelet")]
+    Agent(AgentFlags),
+    /// Run only the API server and its store.
+    KubeApiserver(ServerFlags),
+    /// Run only the controller manager.
+    KubeControllerManager(ControllerManagerFlags),
+    /// Run only the scheduler.
+    KubeScheduler(SchedulerRoleFlags),
+    /// Run only kube-proxy. Needs root.
+    KubeProxy(ProxyFlags),
+    /// Run only a node's DNS server. Needs root.
+    Dns(DnsRoleFlags),
+    /// Run only the Ingress and Gateway API controller and proxy.
+    Gateway(GatewayRoleFlags),
+    /// Run the store as an etcd v3 server.
+    ///
+    /// Serves gRPC, and JSON over HTTP. Accepts etcd's flags, ETCD_ variables and configuration
+    /// file.
+    Etcd(EtcdFlags),
+    /// Show the knarr processes and nodes on this machine.
+    Status(StatusFlags),
+    /// Install admin credentials in a user's kubeconfig. Needs root.
+    Kubeconfig(KubeconfigFlags),
+    /// Show and manage the members of a highly available cluster.
+    ///
+    /// Lists each Raft member's role and replication lag, and the impact of losing each site now.
+    Sites(SitesFlags),
+    /// Explain why an object is unhealthy or a request was denied.
+    Why(WhyFlags),
+    /// Trace a Pod's connection through DNS, Services, network policies and routes.
+    Trace(TraceFlags),
+    /// Stop knarr.
+    ///
+    /// Containers keep running, and the next start adopts them.
+    #[command(visible_alias = "stop")]
+    Down(DownFlags),
+    /// Stop knarr and delete the cluster's data on this machine.
+    #[command(visible_alias = "delete")]
+    Reset(ResetFlags),
+    /// Check a host, the Pod network or an upgrade.
+    Check(CheckFlags),
+    /// Inspect certificates.
+    ///
+    /// Running servers and nodes rotate their own certificates.
+    Certificate(CertificateFlags),
+    /// Manage the tokens with which nodes and servers join.
+    Token(TokenFlags),
+    /// Manage a node's container images.
+    Images(ImagesFlags),
+    /// Manage the built-in CNI plugins (bridge, host-local, portmap and others).
+    Cni(CniFlags),
+    /// Back up a control plane, running or stopped.
+    ///
+    /// The backup holds the state, keys, tokens and configuration, and optionally local volumes.
+    Backup(BackupFlags),
+    /// Restore a backup, or roll back a running cluster.
+    Restore(RestoreFlags),
+    /// Inspect the store's history, or create a store from an etcd snapshot.
+    Store(StoreFlags),
+    /// Collect logs and diagnostics in an archive, without Secrets.
+    SupportBundle(SupportFlags),
+    /// Print the Kubernetes version, the knarr version and the commit.
+    Version(VersionFlags),
+    /// Print a shell completion script.
+    Completion(CompletionFlags),
+    /// Write man pages.
+    Man(ManFlags),
+}
+
+/// Parses the command line, sets up logging and runs the subcommand.
+pub(crate) fn run(args: Vec<String>) -> Result<ExitCode, Fatal> {
+    let line = CommandLine::read(Cli::command, args, environment())?;
+    let completed = Completed::of(Cli::command(), line.args, environment())?;
+    let cli = Cli::try_parse_from(&completed.args).unwrap_or_else(|error| {
+        if let Some(origin) = completed.origin(&error) {
+            eprintln!("knarr: invalid setting in {origin}:");
+        }
+        error.exit()
+    });
+    if std::process::id() == 1 && matches!(cli.command, Command::Up(_) | Command::Agent(_)) {
+        return Ok(init::run()?);
+    }
+    if let Command::Up(flags) = &cli.command
+        && flags.server_number.is_none()
+    {
+        if flags.detach.detach && !flags.detach.background {
+            return detach::run(flags).map(|()| ExitCode::SUCCESS);
+        }
+        detach::begin(flags)?;
+    }
+    match &cli.command {
+        Command::Etcd(flags) => flags.log.start(cli.verbosity, cli.log_format)?,
+        _ => logging::log_to_stderr(cli.verbosity, cli.log_format),
+    }
+    line.notes.iter().chain(&completed.notes).for_each(|note| tracing::warn!("{note}"));
+    dispatch(cli.command).map(|()| ExitCode::SUCCESS)
+}
+
+fn dispatch(command: Command) -> Result<(), Fatal> {
+    match command {
+        Command::Up(flags) => process::run(|shutdown| up::run(flags, shutdown)),
+        Command::Server(flags) => process::run(|shutdown| server::run(flags, shutdown)),
+        Command::Agent(flags) => process::run(|shutdown| agent::run(flags, shutdown)),
+        Command::KubeApiserver(flags) => {
+            process::run(|shutdown| kube_apiserver::run(flags, shutdown))
+        }
+        Command::KubeControllerManager(flags) => {
+            process::run(|shutdown| kube_controller_manager::run(flags, shutdown))
+        }
+        Command::KubeScheduler(flags) => {
+            process::run(|shutdown| kube_scheduler::run(flags, shutdown))
+        }
+        Command::Dns(flags) => process::run(|shutdown| dns::run(flags, shutdown)),
+        Command::KubeProxy(flags) => process::run(|shutdown| kube_proxy::run(flags, shutdown)),
+        Command::Gateway(flags) => process::run(|shutdown| gateway::run(flags, shutdown)),
+        Command::Etcd(flags) => process::run(|shutdown| etcd::run(flags, shutdown)),
+        Command::Status(flags) => status::run(&flags),
+        Command::Kubeconfig(flags) => kubeconfig::run(&flags),
+        Command::Sites(flags) => process::run(|_| sites::run(flags)),
+        Command::Why(flags) => process::run(|_| why::run(flags)),
+        Command::Trace(flags) => process::run(|_| trace::run(flags)),
+        Command::Down(flags) => process::run(|_| down::run(flags)),
+        Command::Reset(flags) => process::run(|_| reset::run(flags)),
+        Command::Check(flags) => check::run(flags),
+        Command::Certificate(flags) => certificate::run(&flags),
+        Command::Token(flags) => process::run(|_| token::run(flags)),
+        Command::Images(flags) => images::run(flags),
+        Command::Cni(flags) => cni::run(&flags),
+        Command::Backup(flags) => backup::run(&flags),
+        Command::Restore(flags) => restore::run(&flags),
+        Command::Store(flags) => store::run(flags),
+        Command::SupportBundle(flags) => {
+            process::run(|_| support_bundle::run(flags, Cli::command()))
+        }
+        Command::Version(flags) => version::run(&flags),
+        Command::Completion(flags) => completion::run(&flags, Cli::command()),
+        Command::Man(flags) => man::run(&flags, Cli::command()),
+    }
+}
+
+#[cfg(test)]
+mod reference;
+#[cfg(test)]
+mod released_flags;

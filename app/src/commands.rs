@@ -1,0 +1,31 @@
+//! One module per subcommand, with its own flags and a `run` function.
+
+pub(crate) mod agent;
+pub(crate) mod backup;
+pub(crate) mod certificate;
+pub(crate) mod check;
+pub(crate) mod cni;
+pub(crate) mod completion;
+pub(crate) mod dns;
+pub(crate) mod down;
+pub(crate) mod etcd;
+pub(crate) mod gateway;
+pub(crate) mod images;
+pub(crate) mod kube_apiserver;
+pub(crate) mod kube_controller_manager;
+pub(crate) mod kube_proxy;
+pub(crate) mod kube_scheduler;
+pub(crate) mod kubeconfig;
+pub(crate) mod man;
+pub(crate) mod reset;
+pub(crate) mod restore;
+pub(crate) mod server;
+pub(crate) mod sites;
+pub(crate) mod status;
+pub(crate) mod store;
+pub(crate) mod support_bundle;
+pub(crate) mod token;
+pub(crate) mod trace;
+pub(crate) mod up;
+pub(crate) mod version;
+pub(crate) mod why;

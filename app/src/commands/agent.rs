@@ -1,0 +1,113 @@
+//! `knarr agent`: joins a cluster and runs a node.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Args;
+use knarr_api_core::ip::Cidr;
+use knarr_membership::token::{JoinToken, TokenSource};
+use knarr_paths::NodePaths;
+use tracing::warn;
+
+use crate::base::address::RestartWhen;
+use crate::base::fatal::Fatal;
+use crate::base::output::print_line;
+use crate::base::parse::duration;
+use crate::base::process::{ShutdownSignal, or_end_of_stdin};
+use crate::base::{sd_notify, version_skew};
+use crate::components::connection::KnownServers;
+use crate::components::kubelet::{NodeBootstrap, PreparedNode, node_name};
+use crate::components::node_identity::{self, Identity};
+use crate::components::node_shutdown::{self, StopPods};
+use crate::components::preflight;
+use crate::config::kubelet::NodeFlags;
+
+/// Flags of `knarr agent`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct AgentFlags {
+    /// URL of the API server, https://HOST:PORT.
+    ///
+    /// Separate several servers of one cluster with commas.
+    #[arg(long, value_name = "URL")]
+    pub(crate) server: String,
+    /// Join token.
+    ///
+    /// Other users can read command lines: prefer --token-file.
+    #[arg(long, value_name = "TOKEN")]
+    pub(crate) token: Option<String>,
+    /// Path to a file with the join token.
+    ///
+    /// Use DATA_DIR/token of a server, or the output of `knarr token create`. Needed only for the
+    /// first start, and after the node's certificate has expired.
+    #[arg(long, value_name = "FILE", conflicts_with = "token")]
+    pub(crate) token_file: Option<PathBuf>,
+    /// Pod CIDR ranges [default: read from the cluster].
+    #[arg(long, value_name = "CIDR", value_delimiter = ',')]
+    pub(crate) cluster_cidr: Vec<Cidr>,
+    /// Interval of certificate expiry checks.
+    #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "1h")]
+    #[arg(hide = true)]
+    pub(crate) certificate_check_interval: Duration,
+    /// Exit at the end of standard input.
+    #[arg(long, hide = true)]
+    pub(crate) end_with_stdin: bool,
+    #[command(flatten)]
+    pub(crate) node: NodeFlags,
+}
+
+/// Joins a cluster and runs the agent.
+pub(crate) async fn run(flags: AgentFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
+    preflight::require_root()?;
+    preflight::preflight(&flags.node, &flags.cluster_cidr).await?;
+    let shutdown = if flags.end_with_stdin { or_end_of_stdin(shutdown) } else { shutdown };
+    let (shutdown, stop_pods) = node_shutdown::after_pods(shutdown, &flags.node);
+    let (server, mut stopped) = (flags.server.clone(), shutdown.clone());
+    let (bootstrap, node) = tokio::select! {
+        joined = join(flags, stop_pods) => joined?,
+        _ = stopped.wait_for(|shutdown| *shutdown) => return Ok(()),
+    };
+    tokio::spawn(RestartWhen::Replaced(bootstrap.detected_addresses(&node)).run());
+    let joined = format!("Joined {server} as {}", node.config.name);
+    print_line(&joined);
+    sd_notify::ready(&joined);
+    tokio::spawn(sd_notify::watchdog_of_process());
+    bootstrap.run_with_cert_rotation(node, shutdown).await
+}
+
+async fn join(
+    flags: AgentFlags,
+    stop_pods: StopPods,
+) -> Result<(NodeBootstrap, PreparedNode), Fatal> {
+    let token = TokenSource { text: flags.token, file: flags.token_file };
+    let state = NodePaths::new(&flags.node.root_dir).state;
+    let servers =
+        KnownServers::new(&flags.server, Some(node_identity::file(&state, "servers"))).urls();
+    let ca = knarr_client::fetch_ca(&servers, &ca_hash(&token, &state)?).await?;
+    version_skew::check_node(&servers, &ca).await?;
+    let name = node_name(&flags.node, &state)?;
+    let bootstrap = NodeBootstrap {
+        credential_providers: flags.node.credential_providers.read()?,
+        flags: flags.node,
+        cluster_cidrs: flags.cluster_cidr,
+        identity: Identity { name, state, server: flags.server, ca, token },
+        check_interval: flags.certificate_check_interval,
+        stop_pods,
+    };
+    let node = bootstrap.prepare().await?;
+    Ok((bootstrap, node))
+}
+
+/// The CA hash of the cluster to join: the token's, or without a token that of the stored CA.
+fn ca_hash(token: &TokenSource, state: &Path) -> Result<String, Fatal> {
+    match (token.read(), node_identity::stored_ca(state)) {
+        (Ok(Some(token)), _) => Ok(JoinToken::parse(&token)?.ca_hash),
+        (Ok(None), None) => Err(Fatal(node_identity::NO_TOKEN.to_owned())),
+        (Err(error), None) => Err(error.into()),
+        (token, Some(ca)) => {
+            if let Err(error) = token {
+                warn!(%error, "continuing with the node's certificate");
+            }
+            Ok(knarr_pki::ca_hash(&ca)?)
+        }
+    }
+}

@@ -1,0 +1,249 @@
+//! `knarr backup`: saves a control plane's state, keys, tokens and configuration, and optionally
+//! local volumes, in one file. It reads only durable state, so the server may be running.
+
+use std::fs::{self, OpenOptions};
+use std::io::{self, BufWriter, Read, Write};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Component, Path, PathBuf};
+
+use bytes::Bytes;
+use clap::Args;
+use knarr_backup::encryption::encrypted;
+use knarr_backup::format::{CONFIGURATION, FILES, HISTORY, KEPT, Manifest, STATE, Volume, Writer};
+use knarr_backup::history;
+use knarr_backup::in_place::effect;
+use knarr_backup::s3::Object;
+use knarr_backup::volumes::{self, Warnings};
+use knarr_clock::now;
+use knarr_store::mvcc::KeyRange;
+use knarr_store::{EtcdSnapshot, Past};
+
+use crate::base::fatal::Fatal;
+use crate::base::version::KUBERNETES;
+use crate::base::version_skew;
+use crate::config::backup::{EncryptFlags, S3Flags};
+
+/// How many files are named in each warning.
+const MAX_NAMED: usize = 10;
+
+/// Flags of `knarr backup`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct BackupFlags {
+    /// Name of the cluster, if it was started with --name.
+    #[arg(long, value_name = "NAME")]
+    name: Option<String>,
+    /// Data directory of the control plane.
+    #[arg(long, default_value = "/var/lib/knarr", value_name = "DIR")]
+    data_dir: PathBuf,
+    /// Root directory of the node, for volumes.
+    #[arg(long, default_value = "/", value_name = "DIR")]
+    root_dir: PathBuf,
+    /// Include history, for point-in-time recovery with `knarr restore --at`.
+    #[arg(long)]
+    history: bool,
+    /// Include this machine's local volumes.
+    ///
+    /// This is a file-by-file copy, not a snapshot: it is consistent only if nothing writes to the
+    /// volumes meanwhile.
+    #[arg(long)]
+    volumes: bool,
+    /// Back up only the local volumes, as on a node without a control plane.
+    #[arg(long, conflicts_with = "history")]
+    volumes_only: bool,
+    #[command(flatten)]
+    encryption: EncryptFlags,
+    #[command(flatten)]
+    s3: S3Flags,
+    /// Destination: a path, s3://BUCKET/KEY, or `-` for standard output.
+    ///
+    /// It must not exist yet. An unencrypted backup gives full access to the cluster.
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+}
+
+/// Adapts a snapshot's chunks to [`Read`].
+struct Pieces(EtcdSnapshot, Bytes);
+
+impl Read for Pieces {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        if self.1.is_empty() {
+            self.1 = self.0.next().unwrap_or_default();
+        }
+        let count = buf.len().min(self.1.len());
+        buf[..count].copy_from_slice(&self.1.split_to(count));
+        Ok(count)
+    }
+}
+
+/// Writes a backup.
+pub(crate) fn run(flags: &BackupFlags) -> Result<(), Fatal> {
+    let name = flags.file.display();
+    let encryptor = flags.encryption.encryptor()?;
+    let is_encrypted = encryptor.is_some();
+    let past = (!flags.volumes_only).then(|| history::past(&flags.data_dir)).transpose()?;
+    let volumes = find_volumes(flags)?;
+    let write = |out: &mut dyn Write| {
+        encrypted(encryptor, out, |out| write(flags, past.as_ref(), &volumes, out))
+    };
+    let is_stdout = flags.file == Path::new("-");
+    let written = match flags.s3.object(&flags.file)? {
+        Some(object) => upload(object, write),
+        None if is_stdout => write(&mut BufWriter::new(io::stdout().lock())),
+        None => create(&flags.file, write),
+    };
+    let flaws = written.map_err(|error| Fatal(format!("failed to write {name}: {error}")))?;
+    if flags.volumes || flags.volumes_only {
+        warn_of_volumes(past.as_ref(), &volumes, &flaws)?;
+    }
+    let mut parts = Vec::new();
+    parts.extend(
+        past.map(|it| format!("revision {}, keys, token and configuration", it.newest().0)),
+    );
+    parts.push(match volumes.len() {
+        0 => "no volumes".to_owned(),
+        count => format!("local volumes: {count}"),
+    });
+    parts.push(match (is_encrypted, flags.volumes_only) {
+        (true, _) => "encrypted".to_owned(),
+        (false, true) => "not encrypted".to_owned(),
+        (false, false) => "not encrypted: it gives full access to the cluster".to_owned(),
+    });
+    if !is_stdout {
+        println!("{name}: {}", parts.join("; "));
+    }
+    Ok(())
+}
+
+fn find_volumes(flags: &BackupFlags) -> Result<Vec<Volume>, Fatal> {
+    if !flags.volumes && !flags.volumes_only {
+        return Ok(Vec::new());
+    }
+    let root = flags.root_dir.display();
+    let volumes = volumes::find(&flags.root_dir)
+        .map_err(|error| Fatal(format!("failed to list the volumes below {root}: {error}")))?;
+    let mut names = std::collections::BTreeSet::new();
+    match volumes.iter().find(|volume| !names.insert(&volume.name)) {
+        Some(twice) => {
+            Err(Fatal(format!("two nodes have a volume named {}; move one of them", twice.name)))
+        }
+        None => Ok(volumes),
+    }
+}
+
+/// Warns that volumes are no snapshot, and lists changed and missing data.
+fn warn_of_volumes(past: Option<&Past>, saved: &[Volume], flaws: &Warnings) -> Result<(), Fatal> {
+    if !saved.is_empty() {
+        eprintln!(
+            "Volumes were copied file by file, not as a snapshot: a volume is consistent only if \
+             nothing wrote to it meanwhile."
+        );
+    }
+    let warn = |what: &str, lines: Vec<String>| {
+        if !lines.is_empty() {
+            let named = lines[..lines.len().min(MAX_NAMED)].join("\n  ");
+            eprintln!("knarr: {what} ({}):\n  {named}", lines.len());
+        }
+    };
+    let changed = flaws.changed.iter().map(|path| format!("{path:?}"));
+    warn("files changed while they were read, and may be inconsistent", changed.collect());
+    let skipped = flaws.skipped.iter().map(|(path, why)| format!("{path:?}: {why}"));
+    warn("files are missing from the backup", skipped.collect());
+    let Some(past) = past else { return Ok(()) };
+    let objects = past.state(&KeyRange::prefix("/registry/persistentvolumes/"), past.newest())?;
+    let missing = objects.kvs.iter().filter_map(|kv| {
+        let name = String::from_utf8_lossy(kv.key.rsplit(|byte| *byte == b'/').next()?);
+        let place = effect::directory(&kv.value).map(|it| format!(" at {it}"));
+        let is_saved = saved.iter().any(|volume| volume.name == name);
+        (!is_saved).then(|| format!("{name}{}", place.unwrap_or_default()))
+    });
+    warn("the data of PersistentVolumes is missing from the backup", missing.collect());
+    Ok(())
+}
+
+/// Creates a new file, and removes it after an error.
+fn create<T>(path: &Path, write: impl FnOnce(&mut dyn Write) -> io::Result<T>) -> io::Result<T> {
+    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+    let written = write(&mut BufWriter::new(&file)).and_then(|it| file.sync_all().map(|()| it));
+    if written.is_err() {
+        fs::remove_file(path)?;
+    }
+    written
+}
+
+/// Creates a new S3 object, which appears only when complete.
+fn upload<T>(object: Object, write: impl FnOnce(&mut dyn Write) -> io::Result<T>) -> io::Result<T> {
+    if object.exists()? {
+        return Err(io::ErrorKind::AlreadyExists.into());
+    }
+    let mut upload = object.write()?;
+    let written = write(&mut upload).and_then(|it| upload.finish().map(|()| it));
+    if written.is_err() {
+        upload.abort();
+    }
+    written
+}
+
+fn write(
+    flags: &BackupFlags,
+    past: Option<&Past>,
+    volumes: &[Volume],
+    out: &mut dyn Write,
+) -> io::Result<Warnings> {
+    let mut writer = Writer::new(out, now().as_second().unsigned_abs());
+    let (mut manifest, mut flaws) = (Manifest::default(), Warnings::default());
+    if let Some(past) = past {
+        add_control_plane(&mut writer, flags, past)?;
+        manifest.revision = past.newest().0;
+        manifest.marks = past.marks().iter().map(|it| (it.revision.0, it.wall_ms)).collect();
+    }
+    volumes.iter().try_for_each(|volume| volumes::save(&mut writer, volume, &mut flaws))?;
+    (manifest.kubernetes, manifest.volumes) = (KUBERNETES.to_owned(), volumes.to_vec());
+    writer.finish(manifest)?;
+    Ok(flaws)
+}
+
+fn add_control_plane(writer: &mut Writer<'_>, flags: &BackupFlags, past: &Past) -> io::Result<()> {
+    let data = &flags.data_dir;
+    let snapshot = match flags.history {
+        true => past.etcd_snapshot_with_history(),
+        false => past.etcd_snapshot(),
+    };
+    writer.add(STATE, snapshot.size(), Pieces(snapshot, Bytes::new()))?;
+    KEPT.iter().try_for_each(|name| add_all(writer, &data.join(name), name))?;
+    for path in CONFIGURATION {
+        add_all(writer, Path::new(path), path.trim_start_matches('/'))?;
+    }
+    version_skew::files(data).iter().try_for_each(|file| add_named(writer, file))?;
+    for name in past.files().iter().filter(|_| flags.history) {
+        // One that goes meanwhile is too old to be kept.
+        if let Some(bytes) = past.file(name)? {
+            writer.add(&format!("{HISTORY}/{name}"), bytes.len() as u64, &bytes[..])?;
+        }
+    }
+    Ok(())
+}
+
+/// Adds a file that a flag names. If it is unreadable, warns and continues.
+fn add_named(writer: &mut Writer<'_>, file: &Path) -> io::Result<()> {
+    let lacks = |error| eprintln!("knarr: {} is missing from the backup: {error}", file.display());
+    let Ok(text) = fs::read(file).map_err(lacks) else { return Ok(()) };
+    let parts = file.components().filter(|part| matches!(part, Component::Normal(_)));
+    let name = Path::new(FILES).join(parts.collect::<PathBuf>());
+    writer.add(&name.to_string_lossy(), text.len() as u64, &text[..])
+}
+
+/// Adds a file or a directory tree; skips paths that do not exist.
+fn add_all(writer: &mut Writer<'_>, path: &Path, name: &str) -> io::Result<()> {
+    if path.is_dir() {
+        let mut entries: Vec<_> = fs::read_dir(path)?.collect::<io::Result<_>>()?;
+        entries.sort_by_key(fs::DirEntry::file_name);
+        return entries.iter().try_for_each(|entry| {
+            let below = format!("{name}/{}", entry.file_name().to_string_lossy());
+            add_all(writer, &entry.path(), &below)
+        });
+    }
+    match fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        text => text.and_then(|text| writer.add(name, text.len() as u64, &text[..])),
+    }
+}

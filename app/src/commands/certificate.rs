@@ -1,0 +1,111 @@
+//! `knarr certificate check`: reports certificate expiry.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use jiff::Timestamp;
+use knarr_paths::NodePaths;
+use knarr_pki::Validity;
+use serde_json::json;
+
+use crate::base::fatal::Fatal;
+use crate::base::output::Format;
+use crate::config::instance::InstanceFlags;
+
+const DAY: i64 = 24 * 3600;
+/// In days. A running server or node renews its certificates before this little is left.
+const SOON: i64 = 30;
+
+/// Flags of `knarr certificate`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct CertificateFlags {
+    #[command(subcommand)]
+    pub(crate) command: CertificateCommand,
+}
+
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum CertificateCommand {
+    /// Show certificate expiry dates.
+    ///
+    /// Fails if a certificate expires within 30 days, is not yet valid, or cannot be parsed.
+    Check(CertificateCheckFlags),
+}
+
+#[derive(Clone, Debug, Args)]
+pub(crate) struct CertificateCheckFlags {
+    #[command(flatten)]
+    pub(crate) place: InstanceFlags,
+    /// Output format.
+    #[arg(long, short, value_enum, default_value_t = Format::Text)]
+    pub(crate) output: Format,
+}
+
+pub(crate) fn run(flags: &CertificateFlags) -> Result<(), Fatal> {
+    let CertificateCommand::Check(flags) = &flags.command;
+    check(flags)
+}
+
+/// Prints when each certificate on this machine expires. Fails if one expires soon, is not yet
+/// valid, or is damaged.
+pub(crate) fn check(flags: &CertificateCheckFlags) -> Result<(), Fatal> {
+    let place = &flags.place;
+    let node = NodePaths::new(&place.root_dir);
+    let pki = knarr_paths::pki(&place.data_dir);
+    let mut dirs = vec![pki.join("peers"), pki, node.state.join("node")];
+    dirs.extend(node.child_nodes().into_values().map(|paths| paths.state.join("node")));
+    let entries = dirs.iter().flat_map(|dir| fs::read_dir(dir).into_iter().flatten().flatten());
+    let mut files: Vec<PathBuf> = entries
+        .map(|entry| entry.path())
+        .filter(|path| path.extension().is_some_and(|end| end == "crt"))
+        .collect();
+    files.sort();
+    if files.is_empty() {
+        let dir = place.data_dir.display();
+        return Err(Fatal(format!(
+            "no readable certificates in {dir}: check --data-dir, or run this with sudo"
+        )));
+    }
+    let now = knarr_clock::now().as_second();
+    let (mut rows, mut lines, mut problems) = (Vec::new(), Vec::new(), BTreeMap::new());
+    for file in files {
+        let name = file.display().to_string();
+        let bytes =
+            fs::read(&file).map_err(|error| Fatal(format!("failed to read {name}: {error}")))?;
+        let validity = Validity::of(&String::from_utf8_lossy(&bytes));
+        let (start, end) = validity.map_or((0, 0), |own| (own.not_before, own.not_after));
+        let date = |second| Timestamp::from_second(second).unwrap_or_default().to_string();
+        let (days, from, to) = ((end - now).div_euclid(DAY), date(start), date(end));
+        let note = if start > now { format!("  (not valid before {from})") } else { String::new() };
+        lines.push(format!("{to}  {days:>5} days  {name}{note}"));
+        rows.push(json!({"file": name, "notBefore": from, "notAfter": to, "daysLeft": days}));
+        if let Some(problem) = problem(&file, validity, now) {
+            problems.entry(problem).or_insert_with(Vec::new).push(name);
+        }
+    }
+    flags.output.print(&json!({"certificates": rows}), &lines.join("\n"))?;
+    let describe = |((what, remedy), names): ((String, &str), Vec<String>)| {
+        format!("{what} {}: {remedy}", names.join(", "))
+    };
+    match problems.is_empty() {
+        true => Ok(()),
+        false => Err(Fatal(problems.into_iter().map(describe).collect::<Vec<_>>().join("; "))),
+    }
+}
+
+/// The problem with a certificate, worded to precede its path, and the remedy.
+fn problem(file: &Path, validity: Option<Validity>, now: i64) -> Option<(String, &'static str)> {
+    let what = match validity {
+        None => "failed to parse".to_owned(),
+        Some(own) if own.not_before > now => "not yet valid:".to_owned(),
+        Some(own) if own.not_after - now < SOON * DAY => {
+            format!("expiring within {SOON} days:")
+        }
+        Some(_) => return None,
+    };
+    match file.ends_with("ca.crt") {
+        true => Some((what, "a CA is not renewed automatically; check the clock and the file")),
+        false => Some((what, "starting knarr renews them")),
+    }
+}

@@ -1,0 +1,47 @@
+//! `knarr check`: dispatches to the host, network and upgrade checks.
+
+mod host;
+mod network;
+mod upgrade;
+
+use clap::{Args, Subcommand};
+
+use crate::base::fatal::Fatal;
+use crate::base::process;
+use crate::commands::check::host::HostFlags;
+use crate::commands::check::network::NetworkFlags;
+use crate::commands::check::network::probe::{self, ProbeFlags};
+use crate::config::instance::InstanceFlags;
+
+/// Flags of `knarr check`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct CheckFlags {
+    #[command(subcommand)]
+    pub(crate) command: CheckCommand,
+}
+
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum CheckCommand {
+    /// Check that this machine can run a node. Needs root.
+    ///
+    /// Checks cgroups, overlayfs, kernel features, ports, firewall, clock and address ranges.
+    Host(HostFlags),
+    /// Check the Kubernetes network model with Pods on every node.
+    ///
+    /// Runs nine checks in a temporary namespace, which is deleted afterwards.
+    Network(NetworkFlags),
+    /// Run inside the Pods of `knarr check network`.
+    #[command(hide = true)]
+    Probe(ProbeFlags),
+    /// Check that this version can use the existing state.
+    Upgrade(InstanceFlags),
+}
+
+pub(crate) fn run(flags: CheckFlags) -> Result<(), Fatal> {
+    match flags.command {
+        CheckCommand::Host(flags) => process::run(|_| host::run(flags)),
+        CheckCommand::Network(flags) => process::run(|shutdown| network::run(flags, shutdown)),
+        CheckCommand::Probe(flags) => probe::run(&flags),
+        CheckCommand::Upgrade(flags) => upgrade::run(&flags),
+    }
+}

@@ -1,0 +1,104 @@
+//! Stored objects that this version treats differently from release 0.1.
+
+use std::path::Path;
+
+use knarr_api_core::ingress_annotations;
+use knarr_api_core::reserved_ports::ReservedPorts;
+use knarr_backup::history;
+use knarr_store::Past;
+use knarr_store::mvcc::KeyRange;
+use serde_json::Value;
+
+use crate::base::fatal::Fatal;
+
+/// Why an object needs attention before an upgrade.
+type Check = fn(&Value, &ReservedPorts) -> Option<String>;
+
+/// Key prefix, kind and check.
+const CHECKS: [(&str, &str, Check); 7] = [
+    ("/registry/ingress/", "ingress", |it, _| ingress_annotations::refusal(it)),
+    ("/registry/ingress/", "ingress", |it, _| source_list(it)),
+    ("/registry/services/specs/", "service", reserved_port),
+    ("/registry/services/specs/", "service", |it, _| knarr_api_core::source_ranges::problem(it)),
+    ("/registry/gateway.networking.k8s.io/gateways/", "gateway", reserved_listener),
+    ("/registry/pods/", "pod", |pod, ports| ports.host_port_problems(&pod["spec"]).next()),
+    ("/registry/namespaces/", "namespace", |it, _| lost_finalizer(it)),
+];
+
+/// The ports of the API servers and kubelets, which every release has stored, and those that
+/// servers have published.
+fn reserved_ports(past: &Past) -> Result<ReservedPorts, Fatal> {
+    let published = objects(past, "/registry/services/specs/kube-system/reserved-ports")?;
+    let mut ports = ReservedPorts::of_service(published.first().unwrap_or(&Value::Null));
+    let number = |port: &Value| port.as_u64()?.try_into().ok();
+    for service in objects(past, "/registry/services/specs/default/kubernetes")? {
+        let port = number(&service["spec"]["ports"][0]["targetPort"]);
+        let port = port.filter(|_| service["metadata"]["name"] == "kubernetes");
+        ports.add("TCP", port.unwrap_or(0), "api-server");
+    }
+    for node in objects(past, "/registry/minions/")? {
+        let port = number(&node["status"]["daemonEndpoints"]["kubeletEndpoint"]["Port"]);
+        ports.add_kubelet(port.unwrap_or(0));
+    }
+    Ok(ports)
+}
+
+/// The objects under a key prefix that are not encrypted.
+fn objects(past: &Past, prefix: &'static str) -> Result<Vec<Value>, Fatal> {
+    let stored = past.state(&KeyRange::prefix(prefix), past.newest())?.kvs;
+    Ok(stored.iter().filter_map(|kv| serde_json::from_slice(&kv.value).ok()).collect())
+}
+
+/// One warning for each affected object in the store of a data directory, which may be in use.
+pub(crate) fn warnings(data: &Path) -> Result<Vec<String>, Fatal> {
+    let (past, mut warnings) = (history::past(data)?, Vec::new());
+    let (classes, ports) = (objects(&past, "/registry/ingressclasses/")?, reserved_ports(&past)?);
+    let is_foreign = |ingress: &Value| {
+        classes.iter().any(|class| {
+            class["metadata"]["name"] == ingress_annotations::class(ingress)
+                && class["spec"]["controller"] != knarr_api_core::names::GATEWAY_CONTROLLER
+        })
+    };
+    for (prefix, kind, check) in CHECKS {
+        for stored in past.state(&KeyRange::prefix(prefix), past.newest())?.kvs {
+            let why = match serde_json::from_slice(&stored.value) {
+                Ok(ingress) if kind == "ingress" && is_foreign(&ingress) => None,
+                Ok(object) => check(&object, &ports),
+                Err(_) => Some("not checked: it is encrypted".to_owned()),
+            };
+            let name = String::from_utf8_lossy(&stored.key[prefix.len()..]);
+            warnings.extend(why.map(|why| format!("{kind} {name}: {why}")));
+        }
+    }
+    Ok(warnings)
+}
+
+/// A restarted member cannot reach its peers past the packet rules of a node that is not upgraded.
+fn reserved_port(service: &Value, reserved: &ReservedPorts) -> Option<String> {
+    let spec = &service["spec"];
+    let is_exposed = spec["type"] == "LoadBalancer" || spec["externalIPs"].is_array();
+    let refusal = spec["ports"].as_array().filter(|_| is_exposed)?.iter().find_map(|port| {
+        let number = port["port"].as_u64()?.try_into().ok()?;
+        reserved.refusal(port["protocol"].as_str()?, number)
+    })?;
+    Some(format!("{refusal}; if it has a node's address, change its port before the upgrade"))
+}
+
+fn reserved_listener(gateway: &Value, reserved: &ReservedPorts) -> Option<String> {
+    gateway["spec"]["listeners"].as_array()?.iter().find_map(|listener| {
+        let protocol = if listener["protocol"] == "UDP" { "UDP" } else { "TCP" };
+        reserved.refusal(protocol, listener["port"].as_u64()?.try_into().ok()?)
+    })
+}
+
+fn source_list(ingress: &Value) -> Option<String> {
+    let review = ingress_annotations::Review::of(ingress);
+    let is_filtered = !review.is_refused() && !review.sources.is_open();
+    is_filtered.then(|| "clients outside its source lists will get 403".to_owned())
+}
+
+fn lost_finalizer(namespace: &Value) -> Option<String> {
+    let is_lost = namespace["spec"]["finalizers"].is_null()
+        && namespace["metadata"]["deletionTimestamp"].is_null();
+    is_lost.then(|| "it has no finalizer: deleting it leaves its contents behind".to_owned())
+}

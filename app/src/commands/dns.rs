@@ -1,0 +1,51 @@
+//! `knarr dns`: runs a node's DNS server as a separate process.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use knarr_api_core::ip::Cidr;
+use knarr_paths::NodePaths;
+
+use crate::base::fatal::Fatal;
+use crate::base::process::ShutdownSignal;
+use crate::components::cluster_info::ClusterInfo;
+use crate::components::connection::connect;
+use crate::components::dns::{PORT, addresses, config};
+use crate::config::dns::DnsFlags;
+
+/// Flags of `knarr dns`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct DnsRoleFlags {
+    /// Path to the kubeconfig file.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) kubeconfig: PathBuf,
+    /// Enable autopath for the Pods of this node.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) node_name: Option<String>,
+    /// CIDR ranges whose reverse lookups are answered locally [default: read from the cluster].
+    #[arg(long, value_name = "CIDR", value_delimiter = ',')]
+    pub(crate) ranges: Vec<Cidr>,
+    /// Port to listen on.
+    #[arg(long, default_value_t = PORT, value_name = "PORT")]
+    pub(crate) port: u16,
+    /// Root directory of the node; determines the name of the DNS interface.
+    #[arg(long, default_value = "/", value_name = "DIR")]
+    pub(crate) root_dir: PathBuf,
+    #[command(flatten)]
+    pub(crate) dns: DnsFlags,
+}
+
+pub(crate) async fn run(flags: DnsRoleFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
+    let client = connect(&flags.kubeconfig)?;
+    let addresses = addresses(&flags.dns, &client).await?;
+    let instance = NodePaths::new(&flags.root_dir).instance;
+    let node = flags.node_name.unwrap_or_default();
+    let mut cluster = ClusterInfo::fetch(&client).await?;
+    cluster.domain = flags.dns.cluster_domain.clone().unwrap_or(cluster.domain);
+    if !flags.ranges.is_empty() {
+        cluster = ClusterInfo { cluster_cidrs: flags.ranges, service_cidrs: Vec::new(), ..cluster };
+    }
+    let mut config = config(&flags.dns, addresses, &cluster, (&instance, &node));
+    config.port = flags.port;
+    Ok(knarr_dns::run(config, client, shutdown).await?)
+}

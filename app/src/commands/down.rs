@@ -1,0 +1,33 @@
+//! `knarr down`: stops a cluster's processes, and optionally its containers.
+
+use crate::base::fatal::Fatal;
+use crate::config::instance::InstanceFlags;
+use crate::local::instance::{nodes, stop, stop_containers};
+
+/// Flags of `knarr down`.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct DownFlags {
+    #[command(flatten)]
+    pub(crate) place: InstanceFlags,
+    /// Also stop and remove all containers.
+    ///
+    /// Pods are not evicted; use `kubectl drain` for that.
+    #[arg(long, alias = "drain")]
+    pub(crate) stop_containers: bool,
+}
+
+/// Stops knarr; with `--stop-containers` its containers too.
+pub(crate) async fn run(flags: DownFlags) -> Result<(), Fatal> {
+    let stopped = stop(&flags.place)?;
+    if flags.stop_containers {
+        for (_, node) in nodes(&flags.place) {
+            stop_containers(&node).await?;
+        }
+        println!("Stopped knarr and all containers.");
+    } else if stopped {
+        println!("Stopped. Containers keep running; the next start adopts them.");
+    } else {
+        println!("Nothing was running.");
+    }
+    Ok(())
+}

@@ -1,0 +1,126 @@
+//! `knarr etcd`: runs the store as a standalone etcd v3 server or group member.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use knarr_etcd::{ETCD_VERSION, EtcdConfig, EtcdServer, serve_pages};
+use knarr_membership::group::{MemberConfig, OpenStore, Opened};
+use knarr_membership::url::ListenUrl;
+use knarr_store::{RealDisk, Store, StoreConfig, SystemClock};
+use tracing::info;
+
+use crate::base::fatal::Fatal;
+use crate::base::output::print_line;
+use crate::base::process::ShutdownSignal;
+use crate::base::{sd_notify, state_format};
+use crate::components::etcd::{list, listen, listen_and_serve};
+use crate::components::witness;
+use crate::config::etcd::{EtcdFlags, MetricsLevel};
+
+/// Runs the store and serves the etcd API until shutdown.
+pub(crate) async fn run(flags: EtcdFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
+    if flags.version {
+        println!("etcd Version: {ETCD_VERSION}\nknarr Version: {}", env!("CARGO_PKG_VERSION"));
+        return Ok(());
+    }
+    let member = flags.group.config()?;
+    member.check(&flags.name)?;
+    flags.ignored.log();
+    let data = flags.data()?;
+    state_format::check(&data)?;
+    if flags.group.witness {
+        state_format::write(&data)?;
+        let superseded = member.take_superseded(&data)?;
+        let ready = witness::report_ready;
+        return Ok(member
+            .run_witness(&flags.name, &data, None, superseded, ready, shutdown)
+            .await?);
+    }
+    let mut joined = open_store(&flags, &member, &data).await?;
+    state_format::write(&data)?;
+    let store = joined.store.clone();
+    let tls = flags.tls.keeper(&data)?;
+    let config = EtcdConfig {
+        name: flags.name.clone(),
+        site: joined.site.clone(),
+        peer_urls: flags.group.initial_advertise_peer_urls.clone(),
+        client_urls: urls(&flags),
+        members: joined.others.clone(),
+        max_txn_ops: flags.limits.max_txn_ops,
+        max_request_bytes: flags.limits.max_request_bytes,
+        protected: None,
+        tokens: flags.limits.tokens()?,
+        bcrypt_cost: flags.limits.bcrypt_cost,
+        progress_interval: flags.limits.watch_progress_notify_interval,
+        keepalive: flags.connections.keepalive(),
+        max_streams: flags.connections.max_streams(),
+        gateway: flags.connections.enable_grpc_gateway,
+        timed: flags.metrics == MetricsLevel::Extensive,
+    };
+    let server = EtcdServer::new(store.clone(), config)?;
+    let pages = listen(&flags.listen_metrics_urls, tls.as_ref()).await?;
+    let urls = [&flags.listen_client_urls[..], &flags.listen_client_http_urls].concat();
+    let mut clients = listen_and_serve(server.clone(), &urls, tls, shutdown.clone()).await?;
+    for listener in pages {
+        clients.spawn(serve_pages(server.clone(), listener, shutdown.clone()));
+    }
+    if let Some(peers) = joined.peers.clone() {
+        joined.spawn_tasks(&server, peers, &data, None);
+        info!("waiting for quorum");
+        tokio::select! {
+            () = server.join() => {}
+            _ = drained(shutdown.clone()) => {}
+        }
+    }
+    print_line(format_args!("Ready: {}", list(&flags.listen_client_urls)));
+    sd_notify::ready("serving");
+    tokio::spawn(sd_notify::watchdog_of_process());
+    clients.join_all().await;
+    // The others are needed until this one has handed over what it leads.
+    store.close().await;
+    joined.served.shutdown().await;
+    Ok(())
+}
+
+async fn drained(mut shutdown: ShutdownSignal) {
+    // Without a sender nobody says it any more.
+    let _ = shutdown.wait_for(|shutdown| *shutdown).await;
+}
+
+fn urls(flags: &EtcdFlags) -> Vec<String> {
+    let advertised = match flags.advertise_client_urls.is_empty() {
+        true => &flags.listen_client_urls,
+        false => &flags.advertise_client_urls,
+    };
+    advertised.iter().map(ListenUrl::to_string).collect()
+}
+
+async fn open_store(
+    flags: &EtcdFlags,
+    member: &MemberConfig,
+    data: &Path,
+) -> Result<OpenStore, Fatal> {
+    let mut random = [0; 16];
+    getrandom::fill(&mut random)
+        .map_err(|error| Fatal(format!("failed to get random bytes: {error}")))?;
+    let (cluster, own) = random.split_at(8);
+    let id = |half: &[u8]| u64::from_le_bytes(half.try_into().expect("eight bytes"));
+    let config = StoreConfig {
+        identity: knarr_store::Identity { cluster: id(cluster), member: id(own) },
+        command_bytes: flags.limits.max_request_bytes,
+        senders_commit: true,
+        ..StoreConfig::default()
+    };
+    let config = flags.retention.over(config).map_err(Fatal)?;
+    let unusable = |error| Fatal(format!("failed to open --data-dir {}: {error}", data.display()));
+    let superseded = member.take_superseded(data)?;
+    let disk = RealDisk::open(knarr_paths::store(data)).map_err(unusable)?;
+    match member.open(&flags.name, None, disk, config, superseded).await? {
+        Opened::Member(joined) => Ok(joined),
+        Opened::Alone(disk, config) => {
+            let clock = Arc::new(SystemClock::default());
+            let store = Store::open(disk, clock, config).map_err(unusable)?;
+            Ok(OpenStore::alone(store))
+        }
+    }
+}

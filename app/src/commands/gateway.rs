@@ -1,0 +1,27 @@
+//! `knarr gateway`: runs the Ingress and Gateway API controller and proxy as a separate process.
+
+use std::path::PathBuf;
+
+use clap::Args;
+
+use crate::base::fatal::Fatal;
+use crate::base::process::ShutdownSignal;
+use crate::components::connection::connect;
+use crate::config::gateway::GatewayFlags;
+
+/// Flags of `knarr gateway`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct GatewayRoleFlags {
+    /// Path to the kubeconfig file.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) kubeconfig: PathBuf,
+    #[command(flatten)]
+    pub(crate) gateway: GatewayFlags,
+}
+
+pub(crate) async fn run(flags: GatewayRoleFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
+    let client = connect(&flags.kubeconfig)?.named("knarr-gateway");
+    let balancers = flags.gateway.gateway_proxy_protocol.clone();
+    knarr_gateway::run(flags.gateway.config(&[]), balancers, client, shutdown).await;
+    Ok(())
+}

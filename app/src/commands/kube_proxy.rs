@@ -1,0 +1,69 @@
+//! `knarr kube-proxy`: runs the Service proxy as a separate process.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use clap::Args;
+use knarr_api_core::ip::Cidr;
+use knarr_kube_proxy::ProxyConfig;
+use knarr_paths::NodePaths;
+
+use crate::base::address::host_name;
+use crate::base::fatal::Fatal;
+use crate::base::process::ShutdownSignal;
+use crate::components::connection::connect;
+
+/// Flags of `knarr kube-proxy`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct ProxyFlags {
+    /// Path to the kubeconfig file.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) kubeconfig: PathBuf,
+    /// Name of the node [default: the host name].
+    #[arg(long, visible_alias = "node-name", value_name = "NAME")]
+    pub(crate) hostname_override: Option<String>,
+    /// Pod CIDR ranges, one per IP family.
+    #[arg(long, value_name = "CIDR", value_delimiter = ',')]
+    pub(crate) cluster_cidr: Vec<Cidr>,
+    /// CIDR ranges of the node addresses that serve node ports [default: all].
+    #[arg(long, value_name = "CIDR", value_delimiter = ',')]
+    pub(crate) nodeport_addresses: Vec<Cidr>,
+    /// Address of the HTTP health endpoint; empty disables it.
+    #[arg(long, default_value = "0.0.0.0:10256", value_name = "IP:PORT")]
+    pub(crate) healthz_bind_address: String,
+    /// Address of the HTTP metrics endpoint; empty disables it.
+    #[arg(long, default_value = "127.0.0.1:10249", value_name = "IP:PORT")]
+    pub(crate) metrics_bind_address: String,
+    /// Root directory of the node; determines the name of the nftables table.
+    #[arg(long, default_value = "/", value_name = "DIR")]
+    pub(crate) root_dir: PathBuf,
+}
+
+/// Parses a listen address. Empty means disabled, and a bare IP gets the default `port`.
+fn listen(flag: &str, text: &str, port: u16) -> Result<Option<SocketAddr>, Fatal> {
+    if text.is_empty() {
+        return Ok(None);
+    }
+    let bare = || text.parse().map(|ip| SocketAddr::new(ip, port));
+    let address = text.parse().or_else(|_| bare());
+    address
+        .map(Some)
+        .map_err(|_| Fatal(format!("--{flag}: invalid address {text:?}: expected IP or IP:PORT")))
+}
+
+pub(crate) async fn run(flags: ProxyFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
+    let client = connect(&flags.kubeconfig)?;
+    let config = ProxyConfig {
+        node_name: flags.hostname_override.unwrap_or_else(host_name),
+        instance: NodePaths::new(&flags.root_dir).instance,
+        cluster_cidrs: flags.cluster_cidr,
+        node_port_addresses: flags.nodeport_addresses,
+        healthz: listen("healthz-bind-address", &flags.healthz_bind_address, 10256)?,
+        metrics: listen("metrics-bind-address", &flags.metrics_bind_address, 10249)?,
+    };
+    let events = knarr_host_network::record_events(client.clone(), config.node_name.clone());
+    tokio::select! {
+        ended = knarr_kube_proxy::run(config, client, shutdown) => Ok(ended?),
+        never = events => match never {},
+    }
+}

@@ -1,0 +1,39 @@
+//! `knarr kube-scheduler`: runs the scheduler as a separate process.
+
+use std::sync::Arc;
+
+use clap::Args;
+use knarr_controller_manager::{Gauges, Lease};
+
+use crate::base::fatal::Fatal;
+use crate::base::process::ShutdownSignal;
+use crate::components::connection::{connect, lease_holder};
+use crate::components::health::{Health, Subject};
+use crate::components::scheduler::run_leading;
+use crate::config::component::ComponentFlags;
+use crate::config::scheduler::SchedulerFlags;
+
+const HEALTH_PORT: u16 = 10259;
+
+/// Flags of `knarr kube-scheduler`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct SchedulerRoleFlags {
+    #[command(flatten)]
+    pub(crate) component: ComponentFlags,
+    #[command(flatten)]
+    pub(crate) scheduler: SchedulerFlags,
+}
+
+/// Runs the scheduler against an API server.
+pub(crate) async fn run(flags: SchedulerRoleFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
+    let client = connect(&flags.component.kubeconfig)?.named("kube-scheduler");
+    let lease = Lease { name: "kube-scheduler", holder: lease_holder() };
+    let gauges = Arc::<Gauges>::default();
+    let subject = Subject { lease: lease.name, gauges: gauges.clone() };
+    let health = Health::bind(&flags.component.health, HEALTH_PORT, subject).await?;
+    tokio::select! {
+        () = run_leading(client, &flags.scheduler, lease, shutdown, gauges) => {}
+        () = health.serve() => {}
+    }
+    Ok(())
+}

@@ -1,0 +1,209 @@
+//! `knarr reset`: stops a cluster and removes everything that it created, and nothing else.
+
+use std::fs;
+use std::path::Path;
+
+use knarr_kube_proxy_core::RoutePlan;
+use knarr_kube_proxy_core::sets::TableKind;
+use knarr_net::Network;
+use knarr_paths::NodePaths;
+use knarr_store::{OpenError, RealDisk};
+use tracing::warn;
+
+use crate::base::confirm::{ConfirmFlags, Unattended};
+use crate::base::fatal::Fatal;
+use crate::base::pid_file::lock;
+use crate::base::{kubeconfig, log_file};
+use crate::config::instance::InstanceFlags;
+use crate::local::instance::{nodes, pid_dirs, stop, stop_containers};
+
+/// Flags of `knarr reset`.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct ResetFlags {
+    #[command(flatten)]
+    place: InstanceFlags,
+    #[command(flatten)]
+    confirm: ConfirmFlags,
+}
+
+/// Marks a directory whose removal has begun, so that an interrupted reset can be repeated.
+const TOMBSTONE: &str = ".knarr-reset";
+/// Files that only a data directory has.
+const SERVER_ENTRIES: [&str; 6] =
+    ["last-start.json", "store/LOCK", "admin.kubeconfig", "chosen.yaml", "member.sock", TOMBSTONE];
+/// All that a data directory can hold before it has one of those.
+const EARLY_ENTRIES: [&str; 4] = ["pid", "format", "pki", "lost+found"];
+/// A node has run below a root only if its state directory has one of these.
+const NODE_ENTRIES: [&str; 3] = ["image-archives", "runtime", "node"];
+
+fn has_any(dir: &Path, names: &[&str]) -> bool {
+    names.iter().any(|name| dir.join(name).exists())
+}
+
+/// Stops everything and removes all that this instance made.
+pub(crate) async fn run(flags: ResetFlags) -> Result<(), Fatal> {
+    let place = &flags.place;
+    let node = NodePaths::new(&place.root_dir);
+    check_data_dir(&place.data_dir, &node)?;
+    if !flags.confirm.confirm(&effect(place, &node), Unattended::Refuse)? {
+        return Ok(());
+    }
+    stop(place)?;
+    let _stores = lock_all(place)?;
+    kubeconfig::uninstall(&place.data_dir);
+    // Otherwise the kubelet's directories belong to another distribution.
+    let has_node = has_any(&node.state, &NODE_ENTRIES);
+    remove_kernel_state(place, &node).await?;
+    if has_node {
+        remove_pod_dirs(&node, &place.root_dir)?;
+    }
+    for file in log_file::files(&node.log).filter(|file| file.exists()) {
+        fs::remove_file(&file)?;
+    }
+    // Last, so that an interrupted reset finds them again.
+    [&node.state, &place.data_dir].into_iter().try_for_each(|dir| remove_state(dir))?;
+    for dir in [&node.state, &node.logs].into_iter().filter_map(|dir| dir.parent()) {
+        remove_empty_parents(dir, &place.root_dir);
+    }
+    println!("Removed.");
+    Ok(())
+}
+
+/// Refuses a `--data-dir` that knarr did not make, and a root that holds another cluster.
+fn check_data_dir(dir: &Path, node: &NodePaths) -> Result<(), Fatal> {
+    let resolved = |path: &Path| fs::canonicalize(path).or_else(|_| std::path::absolute(path)).ok();
+    if resolved(dir) == resolved(&node.state) {
+        return Ok(());
+    }
+    if has_any(&node.state, &["store", "pki"]) {
+        return Err(Fatal(format!(
+            "{} holds another cluster, so nothing was removed: name this cluster's --root-dir, or \
+             an empty directory if it has no node",
+            node.state.display()
+        )));
+    }
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let names: Vec<_> = entries.map(|it| it.file_name().to_string_lossy().into_owned()).collect();
+    let is_early = names.iter().all(|name| EARLY_ENTRIES.contains(&&**name))
+        && (dir.join("pid").exists() || !dir.join("pki").exists());
+    let is_store = dir.join("LOCK").exists() && names.iter().any(|name| name.starts_with("log-0"));
+    if is_early || is_store || has_any(dir, &SERVER_ENTRIES) {
+        return Ok(());
+    }
+    Err(Fatal(format!(
+        "{} is not a knarr data directory, so nothing was removed: check --data-dir",
+        dir.display()
+    )))
+}
+
+/// Removes a directory. One that is a mount point is emptied and stays mounted.
+fn remove_state(dir: &Path) -> Result<(), Fatal> {
+    let Ok(entries) = fs::read_dir(dir) else { return remove_dir(dir) };
+    // On a full disk it goes without.
+    let _ = fs::write(dir.join(TOMBSTONE), "");
+    for entry in entries.flatten().filter(|entry| entry.file_name() != TOMBSTONE) {
+        if entry.file_type()?.is_dir() {
+            knarr_mount::unmount_below(&entry.path())?;
+            remove_dir(&entry.path())?;
+        } else {
+            knarr_pki::remove_file(&entry.path())?;
+        }
+    }
+    knarr_pki::remove_file(&dir.join(TOMBSTONE))?;
+    match fs::remove_dir(dir) {
+        Err(error) if error.kind() == std::io::ErrorKind::ResourceBusy => Ok(()),
+        _ => remove_dir(dir),
+    }
+}
+
+fn effect(place: &InstanceFlags, node: &NodePaths) -> String {
+    let count = |dir: &str| -> usize {
+        let entries = |node: &NodePaths| fs::read_dir(node.state.join(dir)).map(Iterator::count);
+        nodes(place).iter().filter_map(|(_, node)| entries(node).ok()).sum()
+    };
+    format!(
+        "This removes the cluster in {}, and {} Pod sandboxes, {} local volumes and all images in \
+         {}.\nOnly a backup can undo it: `knarr backup --volumes` before, `knarr restore` after.",
+        place.data_dir.display(),
+        count("runtime/sandboxes"),
+        count("volumes"),
+        node.state.display()
+    )
+}
+
+/// Fails if a process still uses the instance, and keeps a service manager from starting one.
+/// Every release locks its store, whatever its binary is called.
+fn lock_all(place: &InstanceFlags) -> Result<Vec<RealDisk>, Fatal> {
+    for dir in pid_dirs(place).iter().filter(|dir| dir.join("pid").exists()) {
+        lock(dir)?;
+    }
+    let servers = knarr_paths::servers(&place.data_dir).into_iter().chain([place.data_dir.clone()]);
+    let stores = servers.flat_map(|data| [knarr_paths::store(&data), data]);
+    let locked = stores.filter(|dir| dir.join("LOCK").exists()).map(RealDisk::open);
+    // Any other failure, such as a full disk, comes from a store that nobody holds.
+    let locked = locked.filter(|disk| matches!(disk, Ok(_) | Err(OpenError::Locked { .. })));
+    let stores: Result<_, _> = locked.collect();
+    stores.map_err(|error| Fatal(format!("nothing was removed: {error}")))
+}
+
+async fn remove_kernel_state(place: &InstanceFlags, node: &NodePaths) -> Result<(), Fatal> {
+    let groups = knarr_sandbox::Hierarchies::detect()?;
+    // What further nodes have in the kernel besides lives in their namespaces and ends with them.
+    for (_, node) in nodes(place) {
+        stop_containers(&node).await?;
+        groups.remove(&format!("/knarr-{}", node.instance))?;
+        groups.remove(&format!("/knarr-{}-check", node.instance))?;
+    }
+    let network = Network::open()?;
+    network.set_pod_routes(&node.instance, &RoutePlan::default()).await?;
+    remove_links(node, &network).await?;
+    for kind in TableKind::ALL {
+        knarr_net::Table::open(&node.instance, kind)?.remove()?;
+    }
+    if let Err(error) = knarr_host_network::remove(&node.instance).await {
+        warn!(%error, "failed to undo all changes to the host's firewall and network manager");
+    }
+    Ok(())
+}
+
+fn remove_pod_dirs(node: &NodePaths, root: &Path) -> Result<(), Fatal> {
+    knarr_mount::unmount_below(&node.pods)?;
+    for dir in ["pods", "plugins/kubernetes.io/csi", "pod-resources"] {
+        remove_dir(&node.pods.join(dir))?;
+    }
+    remove_dir(&node.logs)?;
+    for file in ["device-plugins/kubelet.sock", "cpu_manager_state", "memory_manager_state"] {
+        knarr_pki::remove_file(&node.pods.join(file))?;
+    }
+    // Drivers that still run have sockets there.
+    for dir in ["plugins/kubernetes.io", "plugins_registry", "device-plugins", ""] {
+        remove_empty_parents(&node.pods.join(dir), root);
+    }
+    Ok(())
+}
+
+async fn remove_links(node: &NodePaths, network: &Network) -> Result<(), Fatal> {
+    for link in network.links(&format!("kn{}", node.instance)).await? {
+        network.detach(&link).await?;
+    }
+    Ok(())
+}
+
+fn remove_dir(dir: &Path) -> Result<(), Fatal> {
+    let failed = |error| Fatal(format!("failed to remove {}: {error}", dir.display()));
+    knarr_mount::remove_dir_all(dir).map_err(failed)
+}
+
+/// Removes empty directories from `dir` up to, but excluding, `root`. Does nothing if `root` is
+/// `/`.
+fn remove_empty_parents(dir: &Path, root: &Path) {
+    let Ok(root) = std::path::absolute(root) else { return };
+    if root == Path::new("/") {
+        return;
+    }
+    let mut dir = dir;
+    while dir != root && dir.starts_with(&root) && (fs::remove_dir(dir).is_ok() || !dir.exists()) {
+        let Some(parent) = dir.parent() else { return };
+        dir = parent;
+    }
+}

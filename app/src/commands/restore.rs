@@ -1,0 +1,322 @@
+//! `knarr restore`: restores a backup into a new data directory, or rolls back a running cluster in
+//! place. Both support point-in-time recovery.
+
+use std::fs::{self, File};
+use std::io::Read;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use knarr_backup::encryption::Keys;
+use knarr_backup::format::{self, Content, FILES, KEPT, STATE, Volume};
+use knarr_backup::in_place::effect::Effect;
+use knarr_backup::in_place::{self, PREVIEW};
+use knarr_backup::{history, volumes};
+use knarr_membership::socket::{Question, ask};
+use knarr_store::group::BUMP;
+use knarr_store::mvcc::{Item, Mark, Meta, Revision};
+use knarr_store::{HashCheck, Past, read_etcd_snapshot};
+
+use crate::base::confirm::{ConfirmFlags, Unattended};
+use crate::base::fatal::Fatal;
+use crate::commands::store::new_store::{self, NewStoreFlags};
+use crate::config::backup::{DecryptFlags, S3Flags};
+
+/// Flags of `knarr restore`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct RestoreFlags {
+    /// Name of the cluster to restore, if it is to have one.
+    #[arg(long, value_name = "NAME")]
+    name: Option<String>,
+    /// Data directory of the control plane.
+    ///
+    /// It must not hold a cluster yet, unless --in-place is given.
+    #[arg(long, default_value = "/var/lib/knarr", value_name = "DIR")]
+    data_dir: PathBuf,
+    /// Root directory of the node, for a backup with volumes.
+    #[arg(long, default_value = "/", value_name = "DIR")]
+    root_dir: PathBuf,
+    /// Only verify the backup and print the revisions that it covers.
+    #[arg(long, conflicts_with = "in_place")]
+    check: bool,
+    /// Roll back the control plane that is running on --data-dir.
+    ///
+    /// All members of its group are rolled back. Keys and configuration are unchanged.
+    #[arg(long)]
+    in_place: bool,
+    /// Point in time to restore [default: the time of the backup].
+    ///
+    /// A revision, a timestamp such as 2026-11-28T12:00:00Z, or a relative time such as -10m.
+    #[arg(long, value_name = "MOMENT", allow_hyphen_values = true)]
+    at: Option<String>,
+    #[command(flatten)]
+    confirm: ConfirmFlags,
+    #[command(flatten)]
+    decryption: DecryptFlags,
+    #[command(flatten)]
+    s3: S3Flags,
+    /// Backup to restore: a path or s3://BUCKET/KEY.
+    ///
+    /// Optional with --in-place and --at, which then use the control plane's own history.
+    #[arg(value_name = "FILE", required_unless_present_all = ["in_place", "at"])]
+    file: Option<PathBuf>,
+}
+
+/// A backup that was read and verified.
+struct Backup<'a> {
+    flags: &'a RestoreFlags,
+    file: &'a Path,
+    keys: Keys,
+    content: Content,
+    /// Its volumes that this machine does not have.
+    missing: Vec<Volume>,
+}
+
+/// Verifies the whole backup, then creates a data directory or rolls back the running cluster.
+pub(crate) fn run(flags: &RestoreFlags) -> Result<(), Fatal> {
+    let Some(file) = &flags.file else {
+        let at = flags.at.as_deref().unwrap_or_default();
+        return revert(flags, None, history::items(&flags.data_dir, at)?);
+    };
+    let mut backup = Backup::read(flags, file)?;
+    let Some(items) = backup.items()? else { return backup.restore_only_volumes() };
+    if !flags.check && flags.at.is_none() && !flags.in_place {
+        return backup.begin(items);
+    }
+    let files = backup.content.history.drain(..);
+    let past = Past::restored(items, files).map_err(|error| failed(file, error))?;
+    if flags.check {
+        println!(
+            "{} is intact: {} files, state at revision {}, history from revision {}; local \
+             volumes: {}",
+            file.display(),
+            backup.content.entries.len() + 1,
+            past.newest().0,
+            past.oldest().0,
+            backup.content.manifest.volumes.len()
+        );
+        return Ok(());
+    }
+    let then = match &flags.at {
+        Some(at) => history::items_of(&past, at)?,
+        None => past.items(past.newest())?,
+    };
+    if !flags.in_place {
+        return backup.begin(then);
+    }
+    refuse_another(&flags.data_dir, &backup.content)?;
+    revert(flags, Some(&backup), then)
+}
+
+fn failed(file: &Path, error: impl std::fmt::Display) -> Fatal {
+    Fatal(format!("{}: {error}", file.display()))
+}
+
+/// The decrypted bytes of a backup.
+fn open(file: &Path, s3: &S3Flags, keys: &Keys) -> Result<Box<dyn Read>, Fatal> {
+    let opened = match s3.object(file)? {
+        Some(object) => object.read().and_then(|download| keys.open(download)),
+        None => File::open(file).and_then(|file| keys.open(file)),
+    };
+    opened.map_err(|error| failed(file, error))
+}
+
+impl<'a> Backup<'a> {
+    fn read(flags: &'a RestoreFlags, file: &'a Path) -> Result<Self, Fatal> {
+        let keys = flags.decryption.keys()?;
+        let content = format::read(open(file, &flags.s3, &keys)?).map_err(|it| failed(file, it))?;
+        let is_missing = |it: &&Volume| !volumes::destination(it, &flags.root_dir).exists();
+        let missing = content.manifest.volumes.iter().filter(is_missing).cloned().collect();
+        Ok(Self { flags, file, keys, content, missing })
+    }
+
+    /// The items of its state, with their times; `None` if it holds only volumes.
+    fn items(&mut self) -> Result<Option<Vec<Item>>, Fatal> {
+        let Some(state) = self.content.entries.remove(STATE) else { return Ok(None) };
+        let items = read_etcd_snapshot(&state, HashCheck::Required);
+        let mut items = items.map_err(|error| failed(self.file, error))?;
+        let mark =
+            |&(revision, wall_ms)| Item::Mark(Mark { revision: Revision(revision), wall_ms });
+        // After the numbers, which come first.
+        items.splice(1..1, self.content.manifest.marks.iter().map(mark));
+        Ok(Some(items))
+    }
+
+    fn restore_only_volumes(&self) -> Result<(), Fatal> {
+        let (flags, name) = (self.flags, self.file.display());
+        let effect = format!("{name} holds no control plane.{}", self.volumes_effect());
+        if flags.check {
+            println!(
+                "{name} is intact: only local volumes: {}",
+                self.content.manifest.volumes.len()
+            );
+        } else if flags.at.is_some() || flags.in_place {
+            return Err(Fatal(format!("{name} holds only volumes: leave out --at and --in-place")));
+        } else if flags.confirm.confirm(&effect, Unattended::Proceed)? && !self.missing.is_empty() {
+            new_store::print_undo(&self.restore_volumes()?);
+        }
+        Ok(())
+    }
+
+    /// A line for each volume, each after a line break.
+    fn volumes_effect(&self) -> String {
+        let line = |volume: &Volume| {
+            let to = volumes::destination(volume, &self.flags.root_dir);
+            let (is_moved, was, to) = (to != volume.path, volume.path.display(), to.display());
+            match self.missing.contains(volume) {
+                false => format!("\nLeaves the volume {to} as it is; move it away to restore it."),
+                true if is_moved => format!(
+                    "\nRestores the volume {to}. WARNING: its PersistentVolume names {was}; check \
+                     --root-dir."
+                ),
+                true => format!("\nRestores the volume {to}."),
+            }
+        };
+        let mut lines: String = self.content.manifest.volumes.iter().map(line).collect();
+        if self.flags.at.is_some() && !self.missing.is_empty() {
+            lines += "\nVolumes have their contents from the time of the backup, not from --at.";
+        }
+        lines
+    }
+
+    /// Returns the directories that it made.
+    fn restore_volumes(&self) -> Result<Vec<PathBuf>, Fatal> {
+        let Self { flags, file, keys, content, missing } = self;
+        if missing.is_empty() {
+            return Ok(Vec::new());
+        }
+        if fs::metadata(file).is_ok_and(|found| !found.is_file()) {
+            return Err(failed(
+                file,
+                "a backup with volumes is read twice; save it to a file first",
+            ));
+        }
+        volumes::restore(open(file, &flags.s3, keys)?, content, missing, &flags.root_dir)
+            .map_err(|error| failed(file, format!("failed to restore volumes: {error}")))?;
+        let made: Vec<_> =
+            missing.iter().map(|it| volumes::destination(it, &flags.root_dir)).collect();
+        made.iter().for_each(|dir| println!("Restored the volume {}", dir.display()));
+        Ok(made)
+    }
+
+    /// Creates a data directory. The revision is bumped, because clients may have seen revisions
+    /// from after the backup.
+    fn begin(&self, mut items: Vec<Item>) -> Result<(), Fatal> {
+        let data = &self.flags.data_dir;
+        if let Some(there) = KEPT.iter().map(|kept| data.join(kept)).find(|path| path.exists()) {
+            return Err(Fatal(format!(
+                "{} already exists: choose another --data-dir, or use --in-place",
+                there.display()
+            )));
+        }
+        if let Some(Item::Meta(meta)) = items.first_mut() {
+            let revision = Revision(meta.revision.0 + BUMP);
+            *meta = Meta { revision, compacted: revision, ..*meta };
+        }
+        let mut files = self.new_files();
+        let names: Vec<_> = files.iter().map(|path| path.display().to_string()).collect();
+        let store = new_store::effect(&items, data)?;
+        let effect = format!("{store}\nCreates {}.{}", names.join(", "), self.volumes_effect());
+        if !self.flags.confirm.confirm(&effect, Unattended::Proceed)? {
+            return Ok(());
+        }
+        // First, because only this step can be repeated after it has failed.
+        files.extend(self.restore_volumes()?);
+        let target = NewStoreFlags { data_dir: data.to_owned(), skip_hash_check: false };
+        new_store::restore_items(items, &target)?;
+        for (entry, text) in &self.content.entries {
+            write_file(entry, &destination(data, entry), text)?;
+        }
+        files.insert(0, knarr_paths::store(data));
+        new_store::print_undo(&files);
+        Ok(())
+    }
+
+    /// The files that a restore creates; `pki` stands for all that is in it.
+    fn new_files(&self) -> Vec<PathBuf> {
+        let names = self.content.entries.keys();
+        let names = names.map(|name| if name.starts_with("pki/") { "pki" } else { name });
+        let mut paths: Vec<_> = names.map(|name| destination(&self.flags.data_dir, name)).collect();
+        paths.dedup();
+        paths.retain(|path| !path.exists());
+        paths
+    }
+}
+
+fn destination(data: &Path, entry: &str) -> PathBuf {
+    if entry.starts_with("etc/") { Path::new("/").join(entry) } else { data.join(entry) }
+}
+
+fn write_file(entry: &str, path: &Path, text: &[u8]) -> Result<(), Fatal> {
+    if path.exists() {
+        println!("Kept the existing file {}", path.display());
+        return Ok(());
+    }
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(path))?;
+    knarr_pki::write_private(path, text)?;
+    // Not written there: whoever made the backup would choose any file of this machine.
+    if let Some(was) = entry.strip_prefix(FILES) {
+        println!(
+            "{} was originally {was}: move it to the path that the server's flags name",
+            path.display()
+        );
+    }
+    Ok(())
+}
+
+/// The keys of another cluster would fit neither its Secrets nor its nodes.
+fn refuse_another(data: &Path, content: &Content) -> Result<(), Fatal> {
+    let own = fs::read(data.join("pki/ca.crt")).unwrap_or_default();
+    match content.entries.get("pki/ca.crt") {
+        Some(theirs) if *theirs != own => Err(Fatal(format!(
+            "the backup belongs to a different cluster than {}: the CA certificates differ",
+            data.display()
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// Previews the rollback of the running control plane, asks for confirmation, and applies it.
+fn revert(flags: &RestoreFlags, backup: Option<&Backup<'_>>, then: Vec<Item>) -> Result<(), Fatal> {
+    let (data, state) = (&flags.data_dir, in_place::encode(then));
+    let table = match request(data, &[PREVIEW, &state].concat())? {
+        Effect { version: 0, .. } => {
+            "The running server is an earlier release and cannot preview the changes.".to_owned()
+        }
+        Effect { refused: Some(why), .. } => return Err(Fatal(why)),
+        preview => preview.table(),
+    };
+    let volumes = backup.map(Backup::volumes_effect).unwrap_or_default();
+    let effect = format!("Rolls back the running cluster in {}.\n{table}{volumes}", data.display());
+    if !flags.confirm.confirm(&effect, Unattended::Proceed)? {
+        return Ok(());
+    }
+    // Before their Pods come back.
+    backup.map(Backup::restore_volumes).transpose()?;
+    let done = request(data, &state)?;
+    let undo = done.undo.map_or(String::new(), |revision| {
+        format!("\nTo undo: knarr restore --in-place --at {revision} --data-dir {}", data.display())
+    });
+    if let Some(why) = done.refused {
+        return Err(Fatal(why + &undo));
+    }
+    let Effect { revision, created, changed, deleted, .. } = done;
+    println!(
+        "Rolled back, now at revision {revision}: {created} keys recreated, {changed} changed, \
+         {deleted} deleted.{}{undo}",
+        done.orphans()
+    );
+    Ok(())
+}
+
+/// Asks the server without installing signal handlers, so that Ctrl-C still ends a prompt.
+fn request(data: &Path, body: &[u8]) -> Result<Effect, Fatal> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let answer = runtime.block_on(ask(data, Question::Revert, body)).map_err(|error| {
+        Fatal(format!(
+            "failed to connect to a control plane in {} ({error}): start it, or check --data-dir",
+            data.display()
+        ))
+    })?;
+    Ok(serde_json::from_value(answer)?)
+}

@@ -1,0 +1,83 @@
+//! `knarr sites`: shows the status of a Raft group, and the impact of losing each site.
+
+mod member;
+mod promote;
+mod remove;
+
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use clap::{Args, Subcommand};
+use knarr_client::{Client, Method};
+use knarr_membership::socket::Question;
+use knarr_membership::status::report;
+use knarr_pki::Kubeconfig;
+use serde_json::Value;
+
+use crate::base::fatal::Fatal;
+use crate::base::kubeconfig;
+use crate::base::output::Format;
+use crate::commands::sites::member::{ask, check_refusal};
+use crate::commands::sites::promote::PromoteFlags;
+use crate::commands::sites::remove::RemoveFlags;
+
+const DATA_DIR: &str = "/var/lib/knarr";
+
+/// Flags of `knarr sites`.
+#[derive(Clone, Debug, Args)]
+#[command(args_conflicts_with_subcommands = false)]
+pub(crate) struct SitesFlags {
+    #[command(subcommand)]
+    command: Option<SitesCommand>,
+    /// Name of the cluster, if it was started with --name.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) name: Option<String>,
+    /// Data directory of a member on this machine.
+    #[arg(long, default_value = DATA_DIR, value_name = "DIR", global = true)]
+    data_dir: PathBuf,
+    /// Query the API server of this kubeconfig.
+    ///
+    /// By default a member on this machine is queried or, if none is running, the server that
+    /// kubectl uses.
+    #[arg(long, value_name = "FILE")]
+    kubeconfig: Option<PathBuf>,
+    /// Output format.
+    #[arg(long, short, value_enum, default_value_t = Format::Text)]
+    output: Format,
+}
+
+#[derive(Clone, Debug, Subcommand)]
+enum SitesCommand {
+    /// Promote a follower for disaster recovery, after all voters are lost.
+    Promote(PromoteFlags),
+    /// Remove a member from the group.
+    Remove(RemoveFlags),
+}
+
+/// Runs a subcommand, or prints the status reported by the local member or an API server.
+pub(crate) async fn run(flags: SitesFlags) -> Result<(), Fatal> {
+    match &flags.command {
+        Some(SitesCommand::Promote(wanted)) => return promote::run(&flags.data_dir, wanted).await,
+        Some(SitesCommand::Remove(wanted)) => return remove::run(&flags.data_dir, wanted).await,
+        None => {}
+    }
+    let tree = match &flags.kubeconfig {
+        Some(file) => ask_api(file).await?,
+        None => match (ask(&flags.data_dir, Question::Sites, "").await, kubeconfig::in_use()) {
+            (Err(_), file) if flags.data_dir == Path::new(DATA_DIR) && file.exists() => {
+                let server = Kubeconfig::read(&file)?.server;
+                eprintln!("No member is running on this machine; querying {server}");
+                ask_api(&file).await?
+            }
+            (answer, _) => answer?,
+        },
+    };
+    check_refusal(&tree)?;
+    flags.output.print(&tree, &report::text(&tree))
+}
+
+async fn ask_api(kubeconfig: &Path) -> Result<Value, Fatal> {
+    let client = Client::connect(&Kubeconfig::read(kubeconfig)?)?;
+    let page = client.send(Method::Get, "/sites", "application/json", Bytes::new()).await?;
+    Ok(serde_json::from_slice(&page)?)
+}

@@ -1,0 +1,24 @@
+//! The client side of a member's admin socket, with errors worded for `knarr sites`.
+
+use std::path::Path;
+
+use knarr_membership::socket::{self, Question};
+use serde_json::Value;
+
+use crate::base::fatal::Fatal;
+
+/// Converts a response with a `refused` field to an error.
+pub(crate) fn check_refusal(answer: &Value) -> Result<(), Fatal> {
+    answer["refused"].as_str().map_or(Ok(()), |why| Err(Fatal(why.to_owned())))
+}
+
+/// Sends a request to the admin socket of a data directory.
+pub(crate) async fn ask(data: &Path, question: Question, rest: &str) -> Result<Value, Fatal> {
+    socket::ask(data, question, rest.as_bytes()).await.map_err(|error| {
+        let dir = data.display();
+        Fatal(format!(
+            "failed to connect to a member in {dir} ({error}): run this on a server that is not a \
+             witness, and check --data-dir"
+        ))
+    })
+}

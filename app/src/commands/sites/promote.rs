@@ -1,0 +1,117 @@
+//! `knarr sites promote`: disaster recovery by promoting a follower after all voters are lost.
+//!
+//! Only the operator can know whether the voters are down or merely partitioned, so the command
+//! asks. Before that it prints what would be lost, and refuses if any voter is reachable.
+
+use std::io::{self, IsTerminal as _, Write as _};
+use std::path::Path;
+
+use clap::Args;
+use knarr_membership::group::UNDO;
+use knarr_membership::socket::Question;
+use serde_json::Value;
+
+use crate::base::confirm::ConfirmFlags;
+use crate::base::fatal::Fatal;
+use crate::commands::sites::member::{ask, check_refusal};
+
+const EFFECT: &str = "This member becomes the only one of its group, in a new epoch. When other \
+    members return, they set their data aside and join it.";
+
+/// Flags of `knarr sites promote`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct PromoteFlags {
+    /// Site to promote; must be that of the local member.
+    #[arg(value_name = "SITE")]
+    site: String,
+    #[command(flatten)]
+    confirm: ConfirmFlags,
+    /// Confirm that all other voters are stopped. Required with --yes.
+    ///
+    /// They must stay stopped until they can reach this member.
+    #[arg(long, requires = "yes")]
+    others_are_off: bool,
+}
+
+/// Prints the data that would be lost, asks for confirmation, and promotes the local member.
+pub(crate) async fn run(data: &Path, flags: &PromoteFlags) -> Result<(), Fatal> {
+    if flags.confirm.yes && !flags.others_are_off {
+        return Err(Fatal("--yes needs --others-are-off".to_owned()));
+    }
+    let outlook = ask(data, Question::PreviewPromotion, "").await?;
+    if outlook["site"] != flags.site {
+        return Err(Fatal(format!(
+            "the local member is in site {}: run this on a member in site {}",
+            outlook["site"], flags.site
+        )));
+    }
+    println!("{}", text(&outlook));
+    check_refusal(&outlook)?;
+    println!("{EFFECT}");
+    if flags.confirm.dry_run {
+        println!("Dry run: nothing was changed.");
+        return Ok(());
+    }
+    if !flags.confirm.yes && !is_sure(&flags.site)? {
+        return Err(Fatal("cancelled: nothing was changed".to_owned()));
+    }
+    let done = ask(data, Question::Promote, "").await?;
+    check_refusal(&done)?;
+    println!(
+        "Promoted {} after revision {}; revisions continue from {}.\n{UNDO}",
+        flags.site, done["revision"], done["next"]
+    );
+    Ok(())
+}
+
+fn is_sure(site: &str) -> Result<bool, Fatal> {
+    if !io::stdin().is_terminal() {
+        return Err(Fatal(
+            "standard input is not a terminal: confirm with --yes and --others-are-off".to_owned(),
+        ));
+    }
+    print!(
+        "If any other voter is still running, there will be two clusters (split brain) until they \
+         reconnect.\n\
+         If all of them are stopped, type the name of the site to promote ({site}): "
+    );
+    io::stdout().flush()?;
+    let mut answer = String::new();
+    io::stdin().read_line(&mut answer)?;
+    Ok(answer.trim() == site)
+}
+
+fn text(outlook: &Value) -> String {
+    let last = format!("The last revision received is {}", outlook["revision"]);
+    let when = match outlook["at"].as_str() {
+        Some(at) => format!("{last}; this member was last in sync at {at}."),
+        None => format!("{last}; this member has not been in sync since it started."),
+    };
+    // Leaders say how many entries they have committed, and an entry makes one revision or none.
+    let number = |name: &str| outlook[name].as_u64().unwrap_or_default();
+    let newest = number("revision") + number("missing");
+    match number("missing") {
+        0 => format!("{when}\nThe newest known revision is {newest}, so no known write is lost."),
+        missing => format!(
+            "{when}\n\
+             The newest known revision is at most {newest}: {missing} newer log entries, of at \
+             most one revision each, will be lost."
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_newest_known_revision_is_printed() {
+        let told = |missing: u64| text(&json!({"revision": 40, "at": "noon", "missing": missing}));
+        assert!(
+            told(0).ends_with("noon.\nThe newest known revision is 40, so no known write is lost.")
+        );
+        assert!(told(3).contains("\nThe newest known revision is at most 43: 3 newer log entries"));
+    }
+}

@@ -1,0 +1,98 @@
+//! `knarr sites remove`: takes a member out of the group, after showing what that does to quorum.
+
+use std::path::Path;
+
+use clap::Args;
+use knarr_membership::socket::Question;
+use serde_json::Value;
+
+use crate::base::confirm::{ConfirmFlags, Unattended};
+use crate::base::fatal::Fatal;
+use crate::commands::sites::member::{ask, check_refusal};
+
+/// Flags of `knarr sites remove`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct RemoveFlags {
+    /// Name or ID of the member, as `knarr sites` lists it.
+    #[arg(value_name = "MEMBER")]
+    member: String,
+    #[command(flatten)]
+    confirm: ConfirmFlags,
+}
+
+/// Prints the effect on quorum, asks for confirmation, and removes the member.
+pub(crate) async fn run(data: &Path, flags: &RemoveFlags) -> Result<(), Fatal> {
+    let report = ask(data, Question::Sites, "").await?;
+    check_refusal(&report)?;
+    let (id, effect) = plan(&report, &flags.member).map_err(Fatal)?;
+    if !flags.confirm.confirm(&effect, Unattended::Refuse)? {
+        return Ok(());
+    }
+    check_refusal(&ask(data, Question::Remove, id).await?)?;
+    println!(
+        "Removed {}. Stop its process; its data directory is unchanged.\n\
+         To undo it, move its DATA_DIR/store away and start it with --join, or after `etcdctl \
+         member add` with --initial-cluster-state=existing.",
+        flags.member
+    );
+    Ok(())
+}
+
+/// The id of the member, and the effect of its removal.
+fn plan<'a>(report: &'a Value, wanted: &str) -> Result<(&'a str, String), String> {
+    let members = report["members"].as_array().into_iter().flatten();
+    let (found, others): (Vec<&Value>, Vec<&Value>) =
+        members.partition(|member| member["name"] == wanted || member["id"] == wanted);
+    let id = |member: &'a Value| member["id"].as_str().unwrap_or_default();
+    let member = match found[..] {
+        [member] => member,
+        [] => return Err(format!("the group has no member {wanted:?}: see `knarr sites`")),
+        _ => {
+            let ids: Vec<&str> = found.into_iter().map(id).collect();
+            return Err(format!("{wanted:?} names several members: use {}", ids.join(" or ")));
+        }
+    };
+    let count = |role: &str| others.iter().filter(|other| other["role"] == role).count();
+    if count("voter") == 0 {
+        return Err(format!("{wanted} is the last voter with data, and cannot be removed"));
+    }
+    if report["leader"].is_null() {
+        return Err(
+            "removing a member needs a quorum, and the group has no leader: if the others \
+                    are lost for good, use `knarr sites promote` or --force-new-cluster"
+                .to_owned(),
+        );
+    }
+    let votes = count("voter") + count("witness");
+    let quorum = votes / 2 + 1;
+    let effect = format!(
+        "This removes {wanted} ({}, id {}) from the group.\n\
+         Votes afterwards: {votes}. Quorum: {quorum}. Failures tolerated: {}.",
+        member["role"].as_str().unwrap_or_default(),
+        id(member),
+        votes - quorum
+    );
+    Ok((id(member), effect))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_effect_on_quorum_is_shown() {
+        let member = |name, id, role| json!({"name": name, "id": id, "role": role});
+        let members =
+            [member("a", "1", "voter"), member("b", "2", "witness"), member("b", "3", "witness")];
+        let report = json!({"leader": "a", "members": members});
+        let (id, effect) = plan(&report, "2").unwrap();
+        assert_eq!(id, "2");
+        assert!(effect.ends_with("afterwards: 2. Quorum: 2. Failures tolerated: 0."), "{effect}");
+        for (wanted, why) in [("a", "last voter"), ("b", "use 2 or 3"), ("c", "no member")] {
+            assert!(plan(&report, wanted).unwrap_err().contains(why), "{wanted}");
+        }
+        assert!(plan(&json!({"members": members}), "2").unwrap_err().contains("needs a quorum"));
+    }
+}

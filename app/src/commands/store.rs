@@ -1,0 +1,81 @@
+//! `knarr store`: dispatches the subcommands that read or create a store directly.
+
+mod history;
+mod import;
+pub(crate) mod new_store;
+mod purge;
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+
+use crate::base::confirm::{ConfirmFlags, Unattended};
+use crate::base::fatal::Fatal;
+use crate::commands::store::history::HistoryCommand;
+use crate::commands::store::import::ImportFlags;
+use crate::commands::store::new_store::{
+    NewStoreFlags, effect, print_undo, read, read_file, restore_items,
+};
+use crate::commands::store::purge::PurgeFlags;
+
+/// Flags of `knarr store`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct StoreFlags {
+    #[command(subcommand)]
+    pub(crate) command: StoreCommand,
+}
+
+#[derive(Clone, Debug, Subcommand)]
+pub(crate) enum StoreCommand {
+    /// Create a store from an etcd snapshot, or from another store's history.
+    ///
+    /// Keys and values are restored unchanged. The snapshot may be from `etcdctl snapshot save` or
+    /// from knarr.
+    Restore {
+        /// Snapshot file.
+        #[arg(required_unless_present = "from", conflicts_with = "from")]
+        snapshot: Option<PathBuf>,
+        /// Data directory to read the history from; it is not changed.
+        #[arg(long, value_name = "DIR", requires = "at")]
+        from: Option<PathBuf>,
+        /// Point in time to restore.
+        ///
+        /// A revision, a timestamp such as 2026-11-28T12:00:00Z, or a relative time such as -10m.
+        #[arg(long, value_name = "MOMENT", requires = "from", allow_hyphen_values = true)]
+        at: Option<String>,
+        #[command(flatten)]
+        target: NewStoreFlags,
+        #[command(flatten)]
+        confirm: ConfirmFlags,
+    },
+    /// Delete all old versions of objects from a stopped server.
+    ///
+    /// Rewrites the log, checkpoints and history.
+    PurgeHistory(PurgeFlags),
+    /// Import the current objects from the etcd of an upstream Kubernetes cluster.
+    Import(ImportFlags),
+    #[command(flatten)]
+    Past(HistoryCommand),
+}
+
+pub(crate) fn run(flags: StoreFlags) -> Result<(), Fatal> {
+    match flags.command {
+        StoreCommand::Restore { snapshot, from, at, target, confirm } => {
+            let items = match snapshot {
+                Some(file) => read(&read_file(&file)?, &target, &file.display())?,
+                None => knarr_backup::history::items(
+                    &from.unwrap_or_default(),
+                    &at.unwrap_or_default(),
+                )?,
+            };
+            if confirm.confirm(&effect(&items, &target.data_dir)?, Unattended::Proceed)? {
+                restore_items(items, &target)?;
+                print_undo(&[knarr_paths::store(&target.data_dir)]);
+            }
+            Ok(())
+        }
+        StoreCommand::PurgeHistory(flags) => purge::run(&flags),
+        StoreCommand::Past(command) => history::run(command),
+        StoreCommand::Import(flags) => import::run(&flags),
+    }
+}

@@ -1,0 +1,113 @@
+//! Creates a store from snapshot items, for `knarr restore`, `store restore` and `store import`.
+
+use std::fmt::Display;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use clap::Args;
+use knarr_apiserver_core::everything;
+use knarr_store::group::{Owner, owner};
+use knarr_store::mvcc::{Item, Keyspace, Restore};
+use knarr_store::{HashCheck, ReadDisk, RealDisk, RestoreError, read_etcd_snapshot, restore};
+
+use crate::base::fatal::Fatal;
+use crate::components::storage;
+
+/// The destination of a new store.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct NewStoreFlags {
+    /// Data directory to create the store in; it must not hold one yet.
+    #[arg(long, default_value = "/var/lib/knarr", value_name = "DIR")]
+    pub(crate) data_dir: PathBuf,
+    /// Accept a snapshot without a checksum, such as a stopped member's `member/snap/db`.
+    #[arg(long)]
+    pub(crate) skip_hash_check: bool,
+}
+
+/// Describes the store that [`restore_items`] would make; fails if there is one already.
+pub(crate) fn effect(items: &[Item], data: &Path) -> Result<String, Fatal> {
+    let dir = knarr_paths::store(data);
+    if dir.exists() && owner(&ReadDisk::open(&dir)?)? != Owner::Nobody {
+        return Err(Fatal(format!(
+            "failed to create a store in {}: {}: choose another --data-dir",
+            dir.display(),
+            RestoreError::NotEmpty
+        )));
+    }
+    let state = state(items.to_vec())?;
+    let (keys, revision) = (everything(&state).count(), state.revision().0);
+    Ok(format!("Creates the store {} with {keys} keys at revision {revision}.", dir.display()))
+}
+
+/// Prints how to undo a restore that only created files.
+pub(crate) fn print_undo(created: &[PathBuf]) {
+    let paths: Vec<_> = created.iter().map(|path| path.display().to_string()).collect();
+    println!("Nothing was replaced. To undo, remove before the first start: {}", paths.join(" "));
+}
+
+/// Creates a store from the items of a snapshot, and prints a summary.
+pub(crate) fn restore_items(items: Vec<Item>, target: &NewStoreFlags) -> Result<(), Fatal> {
+    let foreign = items.iter().filter(|item| is_protobuf(item)).count();
+    let state = write(items, target)?;
+    println!("{}", summary(&state, target));
+    if foreign > 0 {
+        println!(
+            "{foreign} values are in kube-apiserver's protobuf encoding. Upstream's \
+             kube-apiserver can use this store; for knarr's, run `knarr store import --snapshot` \
+             instead."
+        );
+    }
+    Ok(())
+}
+
+fn is_protobuf(item: &Item) -> bool {
+    let value = match item {
+        Item::Base(version) => version.value(),
+        Item::Change { new: Some(kv), .. } => &kv.value,
+        _ => return false,
+    };
+    value.starts_with(b"k8s\0")
+}
+
+pub(crate) fn read_file(path: &Path) -> Result<Vec<u8>, Fatal> {
+    std::fs::read(path)
+        .map_err(|error| Fatal(format!("failed to read {}: {error}", path.display())))
+}
+
+pub(crate) fn read(
+    file: &[u8],
+    flags: &NewStoreFlags,
+    name: &dyn Display,
+) -> Result<Vec<Item>, Fatal> {
+    let check = if flags.skip_hash_check { HashCheck::Skipped } else { HashCheck::Required };
+    read_etcd_snapshot(file, check).map_err(|error| Fatal(format!("{name}: {error}")))
+}
+
+pub(crate) fn state(items: Vec<Item>) -> Result<Keyspace, Fatal> {
+    let mut restore = Restore::new();
+    items.into_iter().try_for_each(|item| restore.push(item))?;
+    Ok(restore.finish()?)
+}
+
+/// Creates the store and returns its state.
+pub(crate) fn write(items: Vec<Item>, target: &NewStoreFlags) -> Result<Keyspace, Fatal> {
+    let dir = knarr_paths::store(&target.data_dir);
+    let cannot = |error: &dyn Display| {
+        Fatal(format!("failed to create a store in {}: {error}", dir.display()))
+    };
+    let disk = RealDisk::open(&dir).map_err(|error| cannot(&error))?;
+    restore(Arc::new(disk), &storage::new_store()?, items).map_err(|error| match error {
+        RestoreError::NotEmpty => cannot(&format!("{error}: choose another --data-dir")),
+        error => cannot(&format!("{error}. The directory is incomplete: remove it")),
+    })
+}
+
+pub(crate) fn summary(state: &Keyspace, target: &NewStoreFlags) -> String {
+    format!(
+        "{} keys at revision {} in {}: start it with `knarr server --data-dir {}`",
+        everything(state).count(),
+        state.revision().0,
+        knarr_paths::store(&target.data_dir).display(),
+        target.data_dir.display()
+    )
+}

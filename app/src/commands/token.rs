@@ -1,0 +1,262 @@
+//! `knarr token`: lists, creates, revokes and rotates join tokens through a local server's API.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::{Args, Subcommand, ValueEnum};
+use jiff::Timestamp;
+use knarr_client::Client;
+use knarr_clock::now;
+use knarr_membership::server_token::{ServerToken, revoke};
+use knarr_membership::token::{
+    self, JoinToken, NAMESPACE, Role, SECRET_TYPE, SECRETS, TokenDetails, field, load,
+};
+use knarr_pki::Kubeconfig;
+use serde_json::{Value, json};
+
+use crate::base::address;
+use crate::base::fatal::Fatal;
+use crate::base::output::Format;
+use crate::base::parse::duration_or_zero;
+
+/// Flags of `knarr token`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct TokenFlags {
+    #[command(subcommand)]
+    command: TokenCommand,
+}
+
+#[derive(Clone, Debug, Subcommand)]
+enum TokenCommand {
+    /// List the tokens of all servers, without their secret parts.
+    List {
+        /// Output format.
+        #[arg(long, short, value_enum, default_value_t = Format::Text)]
+        output: Format,
+        #[command(flatten)]
+        cluster: ClusterFlags,
+    },
+    /// Create a token and print it.
+    Create {
+        /// Role that the token lets a machine join as.
+        #[arg(long, value_enum, default_value_t = RoleArg::Node)]
+        role: RoleArg,
+        /// Time until the token expires; 0 means never.
+        #[arg(long, default_value = "24h", value_name = "DURATION")]
+        #[arg(value_parser = duration_or_zero)]
+        ttl: Duration,
+        /// Description, shown by `knarr token list`.
+        #[arg(long, default_value = "", value_name = "TEXT")]
+        description: String,
+        #[command(flatten)]
+        cluster: ClusterFlags,
+    },
+    /// Revoke tokens on all servers. Machines that have joined are not affected.
+    #[command(visible_alias = "delete")]
+    Revoke {
+        /// Token IDs, as `knarr token list` shows them.
+        #[arg(required = true, value_name = "ID")]
+        ids: Vec<String>,
+        #[command(flatten)]
+        cluster: ClusterFlags,
+    },
+    /// Replace this server's default token, and revoke the old one.
+    ///
+    /// The token is in DATA_DIR/token, or DATA_DIR/server-token for servers.
+    Rotate {
+        /// Token to rotate.
+        #[arg(long, value_enum, default_value_t = RoleArg::Node)]
+        role: RoleArg,
+        #[command(flatten)]
+        cluster: ClusterFlags,
+    },
+}
+
+#[derive(Clone, Debug, Args)]
+struct ClusterFlags {
+    /// Name of the cluster, if it was started with --name.
+    #[arg(long, value_name = "NAME")]
+    name: Option<String>,
+    /// Data directory of a running server.
+    #[arg(long, default_value = "/var/lib/knarr", value_name = "DIR")]
+    data_dir: PathBuf,
+}
+
+/// A server on this machine.
+struct Cluster {
+    client: Client,
+    data: PathBuf,
+    ca: String,
+}
+
+/// Runs a token command.
+pub(crate) async fn run(flags: TokenFlags) -> Result<(), Fatal> {
+    match flags.command {
+        TokenCommand::List { output, cluster } => cluster.connect()?.list(output).await,
+        TokenCommand::Create { role, ttl, description, cluster } => {
+            let expiration = (!ttl.is_zero()).then(|| now().checked_add(ttl)).transpose()?;
+            let details = TokenDetails { description, expiration };
+            println!("{}", cluster.connect()?.create(role.into(), &details).await?);
+            Ok(())
+        }
+        TokenCommand::Revoke { ids, cluster } => cluster.connect()?.revoke(&ids).await,
+        TokenCommand::Rotate { role, cluster } => cluster.connect()?.rotate(role.into()).await,
+    }
+}
+
+impl ClusterFlags {
+    fn connect(self) -> Result<Cluster, Fatal> {
+        let config =
+            Kubeconfig::read(&knarr_paths::kubeconfig(&self.data_dir)).map_err(|error| {
+                Fatal(format!("{error}; run this as root on a server, or set --data-dir"))
+            })?;
+        Ok(Cluster { client: Client::connect(&config)?, data: self.data_dir, ca: config.ca })
+    }
+}
+
+impl Cluster {
+    async fn list(&self, output: Format) -> Result<(), Fatal> {
+        let secrets = self.client.list(SECRETS, NAMESPACE, "").await?;
+        let secrets = secrets["items"].as_array().into_iter().flatten();
+        let rows: Vec<Value> =
+            secrets.filter(|it| it["type"] == SECRET_TYPE).map(|it| row(it, now())).collect();
+        let line = |[id, role, expires, description]: [&str; 4]| {
+            format!("{id:<8}{role:<8}{expires:<22}{description}").trim_end().to_owned()
+        };
+        let mut lines = vec![line(["ID", "ROLE", "EXPIRES", "DESCRIPTION"])];
+        for row in &rows {
+            let text = |key: &str| row[key].as_str().unwrap_or_default();
+            let end = row["expiration"].as_str().unwrap_or("never");
+            let end = if row["expired"] == true { "expired" } else { end };
+            lines.push(line([text("id"), text("role"), end, text("description")]));
+        }
+        output.print(&json!({"tokens": rows}), &lines.join("\n"))
+    }
+
+    async fn create(&self, role: Role, details: &TokenDetails) -> Result<String, Fatal> {
+        let Self { client, data, ca } = self;
+        match role {
+            Role::Node => Ok(JoinToken::create(client, ca, role, details).await?.to_string()),
+            Role::Server if knarr_paths::server_token(data).exists() => {
+                Ok(ServerToken::create(client, data, ca, details).await?.to_string())
+            }
+            Role::Server => Err(Fatal(
+                "servers can only join a group: restart this server with --site first".to_owned(),
+            )),
+        }
+    }
+
+    async fn revoke(&self, ids: &[String]) -> Result<(), Fatal> {
+        // Not echoed: it may be a whole token.
+        if !ids.iter().all(|id| id.len() == 6 && id.bytes().all(|c| c.is_ascii_alphanumeric())) {
+            return Err(Fatal("a token ID has six characters; see `knarr token list`".to_owned()));
+        }
+        let mut unknown = Vec::new();
+        for id in ids {
+            match revoke(&self.client, id).await? {
+                true => println!("Revoked token {id}."),
+                false => unknown.push(id.as_str()),
+            }
+        }
+        for role in [Role::Node, Role::Server] {
+            let file = self.file(role);
+            if own_id(&file, role).is_ok_and(|own| own.is_some_and(|own| ids.contains(&own))) {
+                let (file, role) = (file.display(), role.name());
+                println!(
+                    "{file} gets a new token at the next start, or with `knarr token rotate --role \
+                     {role}`."
+                );
+            }
+        }
+        match unknown.is_empty() {
+            true => Ok(()),
+            false => Err(Fatal(format!("no such token: {}", unknown.join(", ")))),
+        }
+    }
+
+    async fn rotate(&self, role: Role) -> Result<(), Fatal> {
+        let file = self.file(role);
+        let old = own_id(&file, role)?;
+        let new = self.create(role, &TokenDetails::of_default_token(&address::host_name())).await?;
+        // Revoked first: after an interruption the file still names the token to revoke.
+        if let Some(old) = old
+            && revoke(&self.client, &old).await?
+        {
+            println!("Revoked token {old}.");
+        }
+        knarr_pki::write_private(&file, format!("{new}\n").as_bytes())?;
+        println!("The new token is in {}.", file.display());
+        Ok(())
+    }
+
+    fn file(&self, role: Role) -> PathBuf {
+        match role {
+            Role::Node => knarr_paths::token(&self.data),
+            Role::Server => knarr_paths::server_token(&self.data),
+        }
+    }
+}
+
+/// The ID of the token in one of a server's two files.
+fn own_id(file: &Path, role: Role) -> Result<Option<String>, Fatal> {
+    let token = match role {
+        Role::Node => load(file, JoinToken::parse)?,
+        Role::Server => load(file, ServerToken::parse)?.map(|token| token.join),
+    };
+    Ok(token.map(|token| token.id().to_owned()))
+}
+
+/// The non-secret fields of a bootstrap token Secret.
+fn row(secret: &Value, now: Timestamp) -> Value {
+    let name = secret["metadata"]["name"].as_str().unwrap_or_default();
+    let groups = field(secret, "auth-extra-groups").unwrap_or_default();
+    let is_server = groups.split(',').any(|group| group == token::SERVER_GROUP);
+    let role = if is_server { Role::Server } else { Role::Node };
+    let expiration = field(secret, "expiration").filter(|text| !text.is_empty());
+    let is_past = |text: &String| !text.parse::<Timestamp>().is_ok_and(|at| at > now);
+    json!({
+        "id": name.strip_prefix("bootstrap-token-").unwrap_or(name),
+        "role": role.name(),
+        "expired": expiration.as_ref().is_some_and(is_past),
+        "expiration": expiration,
+        "description": field(secret, "description").unwrap_or_default(),
+    })
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum RoleArg {
+    /// Join as a node.
+    Node,
+    /// Join as a server, which receives the cluster's private keys.
+    Server,
+}
+
+impl From<RoleArg> for Role {
+    fn from(role: RoleArg) -> Self {
+        match role {
+            RoleArg::Node => Self::Node,
+            RoleArg::Server => Self::Server,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_row_shows_role_and_expiry_but_not_the_secret() {
+        let token = JoinToken::parse("K10abc::abcdef.0123456789abcdef").unwrap();
+        let end: Timestamp = "2026-01-02T00:00:00Z".parse().unwrap();
+        let details = TokenDetails { description: "rack 2".to_owned(), expiration: Some(end) };
+        let secret = token.secret(Role::Server, &details);
+        let expected = json!({"id": "abcdef", "role": "server", "expired": false,
+            "expiration": "2026-01-02T00:00:00Z", "description": "rack 2"});
+        assert_eq!(row(&secret, Timestamp::UNIX_EPOCH), expected);
+        assert_eq!(row(&secret, end)["expired"], true);
+        let secret =
+            token.secret(Role::Node, &TokenDetails::of_default_token(&address::host_name()));
+        assert_eq!(row(&secret, Timestamp::MAX)["expired"], false);
+        assert_eq!(row(&secret, end)["role"], "node");
+    }
+}

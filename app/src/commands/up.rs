@@ -1,0 +1,254 @@
+//! `knarr up`: runs a cluster on one machine, with the control plane and the first node in one
+//! process. Every node joins over TLS, as a remote one would.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use knarr_api_core::{ObjectKey, node_key};
+use knarr_apiserver::Server;
+use knarr_apiserver_core::User;
+use knarr_client::PatchType;
+use knarr_paths::NodePaths;
+use serde_json::json;
+use tracing::warn;
+
+use crate::base::address::{RestartWhen, default_source};
+use crate::base::fatal::Fatal;
+use crate::base::output::print_line;
+use crate::base::process::ShutdownSignal;
+use crate::base::{journal, log_file, pid_file, sd_notify, state_format};
+use crate::components::certificates::LocalNodes;
+use crate::components::control_plane::{ControlPlane, client_of};
+use crate::components::kubelet::{self, NodeBootstrap};
+use crate::components::node_identity::Identity;
+use crate::components::node_shutdown::{self, StopPods};
+use crate::components::preflight;
+use crate::config::local::UpFlags;
+use crate::local::detach;
+use crate::local::nodes::{self, NodeNetwork, local_identity};
+use crate::local::readiness::{NODES, Readiness};
+use crate::local::servers::{self, Servers};
+
+/// Adds the control-plane role label, as kubeadm does. A node may not set it itself.
+pub(crate) async fn mark_control_plane(server: &Arc<Server>, name: &str) -> Result<(), Fatal> {
+    let user = User::new("system:apiserver", &["system:masters"]);
+    let client = server.clone().client(user);
+    let patch = json!({"metadata": {"labels": {"node-role.kubernetes.io/control-plane": ""}}});
+    let key = ObjectKey::new("", name);
+    client.patch(NODES, &key, "", PatchType::Merge, &patch).await?;
+    Ok(())
+}
+
+/// Runs the control plane and the nodes until shutdown.
+pub(crate) async fn run(mut flags: UpFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
+    if let Some(number) = flags.server_number {
+        return servers::run(flags, number, shutdown).await;
+    }
+    check(&flags).await?;
+    let (shutdown, stop_pods) = node_shutdown::after_pods(shutdown, &flags.node);
+    let credential_providers = flags.node.credential_providers.read()?;
+    detach::logs_to(&flags).map(|path| tokio::spawn(log_file::run_rotation(path)));
+    let began = Instant::now();
+    print_line(format_args!("Starting the control plane in {} …", flags.server.data_dir.display()));
+    let (network, local_nodes, offline) = choose_addresses(&mut flags).await?;
+    let mut servers = match &network {
+        Some(network) => Servers::open(&mut flags, network).await?,
+        None => Servers::default(),
+    };
+    let mut plane = ControlPlane::start(&flags.server, &local_nodes, shutdown.clone()).await?;
+    plane.install_kubeconfig(flags.server.kubeconfig.as_deref());
+    plane.start_controllers(&flags.server, &shutdown);
+    plane.start_gateway(&flags.server.gateway, &flags.node.node_ip, &shutdown);
+    print_line(if flags.nodes == 1 { "Starting the node …" } else { "Starting the nodes …" });
+    let bootstrap = first_node(&flags, &plane, credential_providers, stop_pods.clone())?;
+    wait_for_name(&flags, &plane, &bootstrap.identity, shutdown.clone()).await?;
+    let mut stopped = shutdown.clone();
+    let node = tokio::select! {
+        node = bootstrap.prepare() => node?,
+        _ = stopped.wait_for(|shutdown| *shutdown) => return Ok(()),
+    };
+    if plane.server.store().group().is_none() {
+        let detected =
+            plane.detected_address.into_iter().chain(bootstrap.detected_addresses(&node));
+        tokio::spawn(offline.unwrap_or_else(|| RestartWhen::Gone(detected.collect())).run());
+    }
+    let mut names = vec![node.config.name.clone()];
+    let readiness = Readiness::new(&plane.server).await?;
+    let mut running = tokio::spawn(bootstrap.run_with_cert_rotation(node, shutdown.clone()));
+    let mut further = Vec::new();
+    if let Some(network) = &network {
+        servers.start_new(&flags, network).await?;
+        further = nodes::start_children(&flags, network, &plane, &mut names).await?;
+    }
+    let (fail, failed) = tokio::sync::watch::channel(Vec::new());
+    let further =
+        tokio::spawn(nodes::supervise(further, fail, shutdown.clone(), stop_pods.subscribe()));
+    let ready = async {
+        Ok::<_, Fatal>((readiness.wait(&names, failed).await?, servers.all_ready().await?))
+    };
+    let early = tokio::select! {
+        result = ready => {
+            let (ready, servers) = result?;
+            mark_control_plane(&plane.server, &names[0]).await?;
+            print_ready(&flags, &plane, &[("node", &ready), ("server", &servers)], began);
+            tokio::spawn(sd_notify::watchdog(plane.server.clone()));
+            None
+        }
+        result = &mut running => Some(result),
+    };
+    let result = match early {
+        Some(result) => result,
+        None => running.await,
+    };
+    // A control plane is of no use here without its node; what it acknowledged is durable.
+    result.map_err(|error| Fatal(error.to_string()))??;
+    further.await.map_err(|error| Fatal(error.to_string()))?;
+    plane.finish().await;
+    servers.end()?;
+    print_line("Stopped. Containers keep running; the next `knarr up` adopts them.");
+    Ok(())
+}
+
+/// The node that runs in the control plane's process.
+fn first_node(
+    flags: &UpFlags,
+    plane: &ControlPlane,
+    credential_providers: knarr_kubelet::CredentialProviderConfig,
+    stop_pods: StopPods,
+) -> Result<NodeBootstrap, Fatal> {
+    let state = NodePaths::new(&flags.node.root_dir).state;
+    Ok(NodeBootstrap {
+        flags: flags.node.clone(),
+        credential_providers,
+        cluster_cidrs: Vec::new(),
+        identity: local_identity(flags, plane, kubelet::node_name(&flags.node, &state)?, state),
+        check_interval: flags.server.certificate_check_interval,
+        stop_pods,
+    })
+}
+
+/// Waits while the node's name belongs to another machine. Exiting instead would take away the API
+/// that is needed to delete the Node. The only server takes its own Node back, as after a restore.
+async fn wait_for_name(
+    flags: &UpFlags,
+    plane: &ControlPlane,
+    identity: &Identity,
+    mut shutdown: ShutdownSignal,
+) -> Result<(), Fatal> {
+    let (admin, store) = (client_of(plane.server.clone()), plane.server.store());
+    let is_only = match store.group() {
+        Some(group) => flags.servers > 1 || group.borrow().members.len() == 1,
+        None => !store.is_shared(),
+    };
+    while let Some(node) = identity.foreign_node(&admin).await? {
+        // Format 1 set neither the label nor a key.
+        let label = node["metadata"]["labels"].get("node-role.kubernetes.io/control-plane");
+        if is_only && (label.is_some() || node_key::recorded(&node).is_none()) {
+            return identity.release_name(&admin).await;
+        }
+        let taken = node_key::name_taken(&identity.name);
+        warn!("the API is served, but the node is waiting: {taken}");
+        tokio::select! {
+            () = tokio::time::sleep(Duration::from_secs(5)) => {}
+            _ = shutdown.wait_for(|shutdown| *shutdown) => return Err(Fatal(taken)),
+        }
+    }
+    Ok(())
+}
+
+/// Runs the preflight checks, before anything is created.
+async fn check(flags: &UpFlags) -> Result<(), Fatal> {
+    preflight::require_root()?;
+    pid_file::refuse_second(&flags.server.data_dir)?;
+    state_format::check(&NodePaths::new(&flags.node.root_dir).state)?;
+    servers::check(flags)?;
+    preflight::preflight(&flags.node, &flags.server.cluster_cidr).await
+}
+
+/// Chooses addresses for server and node where the default route does not provide them. Returns the
+/// network of child nodes and servers and, while the machine is offline, the restart condition.
+async fn choose_addresses(
+    flags: &mut UpFlags,
+) -> Result<(Option<NodeNetwork>, LocalNodes, Option<RestartWhen>), Fatal> {
+    let mut local_nodes =
+        LocalNodes { domain: flags.node.dns.cluster_domain.clone(), ..LocalNodes::default() };
+    if flags.nodes.max(flags.servers) > 1 {
+        return Ok((Some(join_network(flags, &mut local_nodes).await?), local_nodes, None));
+    }
+    let families: Vec<_> = flags.server.cluster_cidr.iter().map(|range| range.family()).collect();
+    let has_route = families.iter().any(|family| default_source(*family).is_some());
+    let online = RestartWhen::Online(families, flags.server.ranges());
+    // A new cluster is refused if its ranges contain the machine's address. One that has moved into
+    // such a network goes on as if offline.
+    let is_new = !knarr_paths::store(&flags.server.data_dir).exists();
+    if online.reason().is_some() || is_new && has_route {
+        return Ok((None, local_nodes, None));
+    }
+    let (server, node_ip) = (&mut flags.server, &mut flags.node.node_ip);
+    let given =
+        node_ip.iter().copied().chain(server.advertise_address).chain([server.bind_address]);
+    if let Some(given) = { given }.find(|ip| !ip.is_unspecified() && !ip.is_loopback()) {
+        if server.bind_address.is_unspecified() {
+            server.advertise_address.get_or_insert(given);
+        }
+        if node_ip.is_empty() {
+            node_ip.push(given);
+        }
+        return Ok((None, local_nodes, None));
+    }
+    join_network(flags, &mut local_nodes).await?;
+    warn!(
+        address = %local_nodes.addresses[0],
+        "no usable default route; using an address that only this machine reaches. To serve a \
+         local network, set --node-ip"
+    );
+    Ok((None, local_nodes, Some(online)))
+}
+
+/// Creates the local bridge network, and gives the first server and node their addresses in it.
+async fn join_network(
+    flags: &mut UpFlags,
+    local_nodes: &mut LocalNodes,
+) -> Result<NodeNetwork, Fatal> {
+    let network = NodeNetwork::open(flags).await?;
+    local_nodes.addresses = network.addresses(1);
+    flags.server.advertise_address.get_or_insert(local_nodes.addresses[0]);
+    if flags.node.node_ip.is_empty() {
+        flags.node.node_ip.clone_from(&local_nodes.addresses);
+    }
+    Ok(network)
+}
+
+/// Such as "node a, servers b, c, "; empty lists are left out.
+fn list(all: &[(&str, &[String])]) -> String {
+    let all = all.iter().filter(|(_, names)| !names.is_empty());
+    let words = all.map(|(what, names)| {
+        let plural = if names.len() == 1 { "" } else { "s" };
+        format!("{what}{plural} {}, ", names.join(", "))
+    });
+    words.collect()
+}
+
+fn print_ready(flags: &UpFlags, plane: &ControlPlane, all: &[(&str, &[String])], began: Instant) {
+    let seconds = began.elapsed().as_secs_f64();
+    let kubeconfig = plane.kubeconfig.display();
+    let root = flags.node.root_dir.display();
+    let paths = NodePaths::new(&flags.node.root_dir);
+    let ready = format!("Ready: {}{} ({seconds:.2} s)", list(all), plane.endpoint);
+    print_line(&ready);
+    sd_notify::ready(&ready);
+    if journal::is_stderr() {
+        return print_line("To use kubectl, run: sudo knarr kubeconfig");
+    }
+    print_line(format_args!(
+        "kubeconfig: {kubeconfig}
+images and Pods: {}
+
+Next, in another terminal:
+  export KUBECONFIG={kubeconfig}
+  knarr images import --root-dir {root} ARCHIVE.tar
+  kubectl create deployment web --image nginx
+  kubectl get pods -w",
+        paths.state.display()
+    ));
+}

@@ -1,0 +1,37 @@
+//! `knarr version`: prints the versions and the commit.
+
+use clap::Args;
+use serde_json::json;
+
+use crate::base::fatal::Fatal;
+use crate::base::output::Format;
+use crate::base::state_format;
+use crate::base::version::{COMMIT, KUBERNETES, VERSION};
+
+/// Flags of `knarr version`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct VersionFlags {
+    /// Output format.
+    #[arg(long, short, value_enum, default_value_t = Format::Text)]
+    pub(crate) output: Format,
+}
+
+/// Prints the versions. JSON and YAML use the field names of upstream's `/version`.
+pub(crate) fn run(flags: &VersionFlags) -> Result<(), Fatal> {
+    let (own, commit) = (env!("CARGO_PKG_VERSION"), COMMIT.unwrap_or("unknown"));
+    let platform = format!("{}/{}", std::env::consts::OS, architecture());
+    let tree = json!({"gitVersion": VERSION, "gitCommit": commit, "platform": platform,
+        "kubernetesVersion": KUBERNETES, "knarrVersion": own,
+        "stateFormat": state_format::FORMAT.to_string()});
+    let text = format!("Kubernetes {KUBERNETES}\nknarr {own}\ncommit {commit}\n{platform}");
+    flags.output.print(&tree, &text)
+}
+
+/// The architecture's `GOARCH` name, as images and Nodes use it.
+fn architecture() -> &'static str {
+    match std::env::consts::ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        other => other,
+    }
+}

@@ -1,0 +1,178 @@
+//! Issues the control plane's certificates and kubeconfigs at startup, and rotates them after two
+//! thirds of their lifetime.
+
+use std::fs;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use knarr_apiserver::Server;
+use knarr_clock::until_next_check;
+use knarr_pki::{Authority, Clients, Identity, Kubeconfig, Signed, Usage};
+use rustls::ServerConfig;
+use tokio::sync::watch;
+use tracing::{info, warn};
+
+use crate::base::fatal::Fatal;
+use crate::base::kubeconfig;
+use crate::components::{controller_manager, scheduler};
+use crate::config::ranges::Ranges;
+use crate::config::server::ServerFlags;
+
+/// The inputs from which the control plane's certificates are issued.
+pub(crate) struct Certificates {
+    authority: Arc<Authority>,
+    data_dir: PathBuf,
+    /// The cluster's name in kubeconfigs.
+    name: String,
+    urls: Urls,
+    serving: Identity,
+}
+
+/// The API server's URLs.
+pub(crate) struct Urls {
+    /// For the controller manager and the scheduler.
+    pub(crate) own: String,
+    /// For users; the virtual IP if there is one.
+    pub(crate) endpoint: String,
+}
+
+impl Certificates {
+    /// Issues nothing yet.
+    pub(crate) fn new(
+        authority: Arc<Authority>,
+        flags: &ServerFlags,
+        urls: Urls,
+        (advertise, local_nodes): (IpAddr, &LocalNodes),
+        ranges: &Ranges,
+    ) -> Self {
+        Self {
+            authority,
+            data_dir: flags.data_dir.clone(),
+            name: flags.name.as_ref().map_or("knarr".to_owned(), |name| format!("knarr-{name}")),
+            urls,
+            serving: serving_identity(flags, (advertise, local_nodes), ranges),
+        }
+    }
+
+    /// The API server's client certificate for kubelets.
+    pub(crate) fn node_client(&self) -> Result<Signed, Fatal> {
+        self.client("kube-apiserver-kubelet-client")
+    }
+
+    fn client(&self, user: &str) -> Result<Signed, Fatal> {
+        let identity = Identity { name: user.to_owned(), ..Identity::default() };
+        let file = user.rsplit(':').next().unwrap_or(user);
+        let dir = knarr_paths::pki(&self.data_dir);
+        Ok(self.authority.issue_to(&dir, file, &identity, Usage::Client)?)
+    }
+
+    fn serving(&self) -> Result<Signed, Fatal> {
+        let dir = knarr_paths::pki(&self.data_dir);
+        Ok(self.authority.issue_to(&dir, "apiserver", &self.serving, Usage::Server)?)
+    }
+
+    /// The API server's TLS configuration.
+    pub(crate) fn tls(&self) -> Result<Arc<ServerConfig>, Fatal> {
+        let mut signed = self.serving()?;
+        // The CA goes along, so that a node which joins can recognise it by its hash.
+        signed.certificate.push_str(self.authority.certificate());
+        let clients = Clients::MayShow(self.authority.certificate());
+        Ok(knarr_pki::server_config(&signed, clients)?)
+    }
+
+    /// Writes the kubeconfigs of the admin, the controller manager and the scheduler.
+    pub(crate) fn write_kubeconfigs(&self) -> Result<(), Fatal> {
+        let write = |path: &Path, url: &str, name: &str, client: Signed| {
+            let config = Kubeconfig {
+                server: url.to_owned(),
+                ca: self.authority.certificate().to_owned(),
+                client: Some(client),
+                token: None,
+                namespace: String::new(),
+            };
+            knarr_pki::write_private(path, config.render(name).as_bytes())
+        };
+        let parts =
+            [("controller-manager", controller_manager::USER), ("scheduler", scheduler::USER)];
+        for (file, user) in parts {
+            let path = self.data_dir.join(format!("{file}.kubeconfig"));
+            write(&path, &self.urls.own, user, self.client(user)?)?;
+        }
+        // As kubeadm calls it.
+        let identity = Identity {
+            name: "kubernetes-admin".to_owned(),
+            groups: vec!["system:masters".to_owned()],
+            ..Identity::default()
+        };
+        let dir = knarr_paths::pki(&self.data_dir);
+        let client = self.authority.issue_to(&dir, "admin", &identity, Usage::Client)?;
+        let path = knarr_paths::kubeconfig(&self.data_dir);
+        Ok(write(&path, &self.urls.endpoint, &self.name, client)?)
+    }
+
+    /// Checks for expiring certificates at an interval, renews them, and reloads them. Never
+    /// returns.
+    pub(crate) async fn run_rotation(
+        self,
+        server: Arc<Server>,
+        tls: watch::Sender<Arc<ServerConfig>>,
+        every: Duration,
+    ) {
+        loop {
+            until_next_check(every).await;
+            if let Err(why) = self.renew(&server, &tls) {
+                warn!("failed to renew the control plane's certificates; will retry: {why}");
+            }
+        }
+    }
+
+    fn renew(&self, server: &Server, tls: &watch::Sender<Arc<ServerConfig>>) -> Result<(), Fatal> {
+        let files = fs::read_dir(knarr_paths::pki(&self.data_dir))?;
+        let files = files.flatten().map(|entry| entry.path());
+        let mut old = files.filter(|path| path.extension().is_some_and(|end| end == "crt"));
+        let is_fresh = |path: &PathBuf| {
+            fs::read_to_string(path).is_ok_and(|certificate| knarr_pki::is_fresh(&certificate))
+        };
+        if old.all(|path| path.ends_with("ca.crt") || is_fresh(&path)) {
+            return Ok(());
+        }
+        tls.send_replace(self.tls()?);
+        server.renew_node_client(&self.authority, &self.node_client()?)?;
+        self.write_kubeconfigs()?;
+        kubeconfig::reinstall(&self.data_dir);
+        info!("renewed the control plane's certificates");
+        Ok(())
+    }
+}
+
+fn serving_identity(
+    flags: &ServerFlags,
+    (advertise, local_nodes): (IpAddr, &LocalNodes),
+    ranges: &Ranges,
+) -> Identity {
+    let mut dns: Vec<String> =
+        ["kubernetes", "kubernetes.default", "kubernetes.default.svc"].map(str::to_owned).to_vec();
+    dns.push("kubernetes.default.svc.cluster.local".to_owned());
+    dns.push("localhost".to_owned());
+    let mut addresses = vec![IpAddr::from([127, 0, 0, 1]), advertise];
+    addresses.extend(local_nodes.addresses.iter().chain(&flags.virtual_ip));
+    addresses.extend(ranges.services.iter().filter_map(|range| range.nth(1)));
+    for san in &flags.tls_san {
+        match san.parse() {
+            Ok(address) => addresses.push(address),
+            Err(_) => dns.push(san.clone()),
+        }
+    }
+    Identity { name: "kube-apiserver".to_owned(), dns, addresses, ..Identity::default() }
+}
+
+/// What a control plane needs to know of the nodes on its machine.
+#[derive(Debug, Default)]
+pub(crate) struct LocalNodes {
+    /// Additional addresses to listen on.
+    pub(crate) addresses: Vec<IpAddr>,
+    /// The cluster domain, if it is not the default.
+    pub(crate) domain: Option<String>,
+}

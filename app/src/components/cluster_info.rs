@@ -1,0 +1,171 @@
+//! The settings that servers publish for nodes: address ranges, cluster domain and reserved ports.
+//! A joining node therefore needs no flags for them.
+
+use knarr_api_core::ip::Cidr;
+use knarr_api_core::reserved_ports::{self, ReservedPorts};
+use knarr_api_core::{Method, ObjectKey, Reason, Resource};
+use knarr_client::{Client, ClientError};
+use knarr_membership::url::ListenUrl;
+use serde_json::{Value, json};
+use tracing::warn;
+
+use crate::base::address;
+use crate::base::fatal::Fatal;
+use crate::components::connection;
+use crate::config::server::ServerFlags;
+
+const CONFIG_MAPS: Resource = Resource::new("v1", "configmaps");
+const SERVICES: Resource = Resource::new("v1", "services");
+const ROLES: Resource = Resource::new("rbac.authorization.k8s.io/v1", "roles");
+const BINDINGS: Resource = Resource::new("rbac.authorization.k8s.io/v1", "rolebindings");
+const NAMESPACE: &str = "kube-system";
+const NAME: &str = "knarr-node-config";
+/// Nodes report the port that they have; this one is reserved for those that have yet to join.
+const DEFAULT_KUBELET_PORT: u16 = 10_250;
+/// The default cluster domain.
+pub(crate) const DOMAIN: &str = "cluster.local";
+
+/// The cluster's address ranges and DNS domain.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ClusterInfo {
+    /// Pod ranges, one per IP family.
+    pub(crate) cluster_cidrs: Vec<Cidr>,
+    /// Service ranges, one per IP family.
+    pub(crate) service_cidrs: Vec<Cidr>,
+    /// The cluster domain.
+    pub(crate) domain: String,
+}
+
+impl ClusterInfo {
+    fn data(&self) -> Value {
+        let words =
+            |ranges: &[Cidr]| ranges.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
+        json!({"clusterCIDRs": words(&self.cluster_cidrs),
+            "serviceCIDRs": words(&self.service_cidrs), "clusterDomain": self.domain})
+    }
+
+    fn read(map: &Value) -> Self {
+        let text = |key: &str| map["data"][key].as_str().unwrap_or_default();
+        let ranges = |key: &str| -> Vec<Cidr> {
+            text(key).split(',').filter_map(|word| word.trim().parse().ok()).collect()
+        };
+        let domain = Some(text("clusterDomain")).filter(|domain| !domain.is_empty());
+        Self {
+            cluster_cidrs: ranges("clusterCIDRs"),
+            service_cidrs: ranges("serviceCIDRs"),
+            domain: domain.unwrap_or(DOMAIN).to_owned(),
+        }
+    }
+
+    /// Creates or replaces the ConfigMap, and the RBAC objects that let nodes read it.
+    pub(crate) async fn publish(&self, client: &Client) -> Result<(), ClientError> {
+        let metadata = json!({"name": NAME, "namespace": NAMESPACE});
+        let rule = json!({"apiGroups": [""], "resources": ["configmaps"],
+            "resourceNames": [NAME], "verbs": ["get"]});
+        let group = "rbac.authorization.k8s.io";
+        for (resource, object) in [
+            (
+                CONFIG_MAPS,
+                json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata,
+                "data": self.data()}),
+            ),
+            (
+                ROLES,
+                json!({"apiVersion": ROLES.api_version, "kind": "Role",
+                "metadata": metadata, "rules": [rule]}),
+            ),
+            (
+                BINDINGS,
+                json!({"apiVersion": BINDINGS.api_version, "kind": "RoleBinding",
+                "metadata": metadata,
+                "roleRef": {"apiGroup": group, "kind": "Role", "name": NAME},
+                "subjects": [{"apiGroup": group, "kind": "Group", "name": "system:nodes"}]}),
+            ),
+        ] {
+            put(client, resource, &object).await?;
+        }
+        Ok(())
+    }
+
+    /// Reads the ConfigMap. Without one, as in an upstream cluster, the ranges are empty.
+    pub(crate) async fn fetch(client: &Client) -> Result<Self, Fatal> {
+        match connection::get(client, CONFIG_MAPS, &ObjectKey::new(NAMESPACE, NAME)).await {
+            Ok(map) => Ok(Self::read(&map)),
+            Err(error) if error.is(Reason::NotFound) || error.is(Reason::Forbidden) => {
+                warn!("the cluster has no ConfigMap {NAMESPACE}/{NAME}: use --cluster-cidr");
+                Ok(Self::read(&Value::Null))
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+/// The ports that a server's configuration needs. `peer_urls` are those of its group's members.
+pub(crate) fn server_ports(flags: &ServerFlags, api: u16, peer_urls: &[String]) -> ReservedPorts {
+    let mut ports = ReservedPorts::default();
+    ports.add("TCP", api, "api-server");
+    ports.add_kubelet(DEFAULT_KUBELET_PORT);
+    let clients = flags.etcd.etcd_listen_client_urls.iter().map(ToString::to_string);
+    // An etcd behind a web port is on another machine, and the gateway needs that port.
+    let is_web =
+        |url: &&String| [":80", ":443"].iter().any(|p| url.trim_end_matches('/').ends_with(p));
+    let clients =
+        clients.chain(flags.backend.etcd_servers().iter().filter(|url| !is_web(url)).cloned());
+    let clients = clients.map(|url| (url, "etcd-clients"));
+    let peers = flags.backend.peer_urls().chain(peer_urls.to_vec()).map(|url| (url, "store-peers"));
+    for (url, purpose) in peers.chain(clients) {
+        if let Ok(ListenUrl::Tcp { port, .. }) = url.parse() {
+            ports.add("TCP", port, purpose);
+        }
+    }
+    ports
+}
+
+/// Replaces this machine's part of the list of reserved ports. Other servers' ports stay, and so do
+/// those that an administrator added.
+pub(crate) async fn reserve(client: &Client, ports: &ReservedPorts) -> Result<(), ClientError> {
+    let path = SERVICES.object_path(&reserved_ports::key(), "");
+    let manager = knarr_api_core::encoded(&format!("knarr-{}", address::host_name()));
+    let target = format!("{path}?fieldManager={manager}&force=true");
+    let body = ports.to_service().to_string().into();
+    client.send(Method::Patch, &target, "application/apply-patch+yaml", body).await.map(drop)
+}
+
+/// The reserved ports for a node whose kubelet listens on `kubelet`.
+pub(crate) async fn node_ports(client: &Client, kubelet: u16) -> Result<ReservedPorts, Fatal> {
+    let service = match connection::get(client, SERVICES, &reserved_ports::key()).await {
+        // Upstream's server has no such Service.
+        Err(error) if error.is(Reason::NotFound) => Value::Null,
+        result => result?,
+    };
+    let mut ports = ReservedPorts::of_service(&service);
+    ports.add_kubelet(kubelet);
+    Ok(ports)
+}
+
+async fn put(client: &Client, resource: Resource, object: &Value) -> Result<(), ClientError> {
+    match client.create(resource, NAMESPACE, object).await {
+        Err(error) if error.is(Reason::AlreadyExists) => {
+            client.update(resource, &ObjectKey::new(NAMESPACE, NAME), "", object).await.map(drop)
+        }
+        other => other.map(drop),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nodes_read_what_the_control_plane_wrote() {
+        let ranges =
+            |texts: &[&str]| texts.iter().map(|text| text.parse().expect("a range")).collect();
+        let facts = ClusterInfo {
+            cluster_cidrs: ranges(&["10.42.0.0/16", "fd42::/48"]),
+            service_cidrs: ranges(&["10.43.0.0/16"]),
+            domain: "example.org".to_owned(),
+        };
+        assert_eq!(ClusterInfo::read(&json!({"data": facts.data()})), facts);
+        assert_eq!(ClusterInfo::read(&Value::Null).domain, DOMAIN);
+    }
+}

@@ -1,0 +1,442 @@
+//! Starts a control plane: store, API server, controller manager, scheduler and gateway.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+
+use knarr_api_core::ip::Cidr;
+use knarr_api_core::reserved_ports::ReservedPorts;
+use knarr_apiserver::{Server, ServerConfig};
+use knarr_apiserver_core::{Config, ExternalIps, User};
+use knarr_backup::in_place::RestoreTarget;
+use knarr_client::Client;
+use knarr_controller_manager::Lease;
+use knarr_membership::token::{self, TokenDetails};
+use knarr_membership::{server_token, socket};
+use knarr_pki::{Authority, Signed};
+use nix::sys::socket::setsockopt;
+use nix::sys::socket::sockopt::IpFreebind;
+use tokio::net::{TcpListener, TcpSocket};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tracing::{info, warn};
+
+use crate::base::address::{self, own_address};
+use crate::base::fatal::Fatal;
+use crate::base::kubeconfig::{self, KubeconfigOwner};
+use crate::base::output::print_line;
+use crate::base::process::{self, ShutdownSignal};
+use crate::base::version::VERSION;
+use crate::base::{pid_file, sd_notify, state_format, version_skew};
+use crate::components::certificates::{Certificates, LocalNodes, Urls};
+use crate::components::cluster_info::ClusterInfo;
+use crate::components::virtual_ip::VirtualIpHolder;
+use crate::components::{connection, controller_manager, etcd, gateway, scheduler, storage};
+use crate::config::admission;
+use crate::config::gateway::GatewayFlags;
+use crate::config::ranges::Ranges;
+use crate::config::server::ServerFlags;
+
+/// The issuer of ServiceAccount tokens.
+const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
+/// The prefix of the line that a server prints once it serves. Scripts wait for it.
+pub(crate) const READY: &str = "Ready";
+/// The listen backlog, the same as Tokio's default.
+const BACKLOG: u32 = 1024;
+
+/// A running control plane.
+pub(crate) struct ControlPlane {
+    pub(crate) server: Arc<Server>,
+    pub(crate) authority: Arc<Authority>,
+    pub(crate) kubeconfig: PathBuf,
+    /// This server's own address.
+    pub(crate) url: String,
+    /// The URL for clients on this machine: loopback where possible, which never changes.
+    pub(crate) local_url: String,
+    /// The advertised address, if it was detected and may change. A group member's never does.
+    pub(crate) detected_address: Option<IpAddr>,
+    /// The URL in the admin kubeconfig: the virtual IP if there is one.
+    pub(crate) endpoint: String,
+    pub(crate) cluster_cidrs: Vec<Cidr>,
+    tasks: JoinSet<()>,
+    /// Notified after an in-place restore.
+    restored: watch::Receiver<()>,
+    /// The tasks that serve the store's Raft peers.
+    others: JoinSet<()>,
+}
+
+impl ControlPlane {
+    /// Opens the store and starts the API server.
+    pub(crate) async fn start(
+        flags: &ServerFlags,
+        local_nodes: &LocalNodes,
+        mut shutdown: ShutdownSignal,
+    ) -> Result<Self, Fatal> {
+        let mut store = None;
+        let started = Self::start_with(flags, local_nodes, shutdown.clone(), &mut store).await;
+        // A corrupt member still votes and reports its hash. The next start waits for the alarm's
+        // end before it writes anything.
+        if started.is_err() && store.is_some_and(|store| store.is_corrupt()) {
+            process::restart();
+            shutdown.wait_for(|shutdown| *shutdown).await.ok();
+        }
+        started
+    }
+
+    /// Puts the store into `opened` as soon as there is one.
+    async fn start_with(
+        flags: &ServerFlags,
+        local_nodes: &LocalNodes,
+        shutdown: ShutdownSignal,
+        opened: &mut Option<knarr_store::Store>,
+    ) -> Result<Self, Fatal> {
+        if flags.backend.is_witness() {
+            return Err(Fatal("--witness is only supported by `knarr server`".into()));
+        }
+        let (listeners, port) = listen(flags, local_nodes).await?;
+        let advertise = flags.advertise_address.unwrap_or_else(|| own_address(flags.bind_address));
+        let url = format!("https://{}", SocketAddr::new(advertise, port));
+        let ranges = Ranges::check(flags, advertise)?;
+        version_skew::check(&flags.data_dir, &ranges.services)?;
+        let (restored_sender, restored) = watch::channel(());
+        let plane = RestoreTarget::new(flags.backend.encryption().is_some(), restored_sender);
+        let joined = storage::open(flags, advertise, plane.clone()).await?;
+        let store = opened.insert(joined.store.clone()).clone();
+        pid_file::write_pid(&flags.data_dir)?;
+        state_format::write(&flags.data_dir)?;
+        let dir = knarr_paths::pki(&flags.data_dir);
+        let authority = Arc::new(Authority::load_or_create(&dir)?);
+        storage::wait_for_group(&store, &flags.data_dir, shutdown.clone()).await;
+        let shared = flags.virtual_ip.map(|ip| format!("https://{}", SocketAddr::new(ip, port)));
+        let endpoint = shared.unwrap_or_else(|| url.clone());
+        let near = (advertise, local_nodes);
+        let urls = Urls { own: url.clone(), endpoint: endpoint.clone() };
+        let certificates = Certificates::new(authority.clone(), flags, urls, near, &ranges);
+        let node_client = certificates.node_client()?;
+        let config = config(flags, SocketAddr::new(advertise, port), &ranges, node_client)?;
+        let sites = joined.local_store.clone().map(socket::page);
+        let server = Server::new(store, &authority, ServerConfig { sites, ..config }).await?;
+        plane.attach(&server);
+        let (renewed, tls) = watch::channel(certificates.tls()?);
+        let mut tasks = serve(&server, flags, listeners, &tls, &shutdown).await?;
+        let reserved = crate::components::cluster_info::server_ports(
+            flags,
+            port,
+            &joined.known_urls().concat(),
+        );
+        let info = (cluster_info(&ranges, local_nodes), reserved);
+        ensure_bootstrap_objects(&server, &info).await?;
+        tokio::spawn(bootstrap_after_restores(Arc::downgrade(&server), info, restored.clone()));
+        flags.service_addresses.write_pool(&client_of(server.clone())).await?;
+        if server.store().is_shared() {
+            tasks.spawn(server.clone().stay_announced(shutdown.clone()));
+        }
+        tasks.spawn(server.clone().check_api_services(shutdown.clone()));
+        tasks.spawn(server.clone().keep_flow_control(shutdown.clone()));
+        let (client, ca) = (client_of(server.clone()), authority.certificate());
+        let details = TokenDetails::of_default_token(&address::host_name());
+        token::ensure_default(&client, &knarr_paths::token(&flags.data_dir), ca, &details).await?;
+        if server.store().group().is_some() {
+            server_token::offer(&client, &flags.data_dir, ca, &details, joined.known_urls())
+                .await?;
+        }
+        let kubeconfig = knarr_paths::kubeconfig(&flags.data_dir);
+        kubeconfig::reinstall_if_changed(&flags.data_dir, || certificates.write_kubeconfigs())?;
+        tokio::spawn(certificates.run_rotation(
+            server.clone(),
+            renewed,
+            flags.certificate_check_interval,
+        ));
+        tokio::spawn(flags.access.clone().follow(ISSUER, Arc::downgrade(&server)));
+        version_skew::record_start(&flags.data_dir, &ranges.services, &configuration_files(flags))?;
+        info!(url, "API server ready");
+        Ok(Self {
+            local_url: local_url(flags, port).unwrap_or_else(|| url.clone()),
+            detected_address: detects_address(flags, &server).then_some(advertise),
+            server,
+            authority,
+            kubeconfig,
+            url,
+            endpoint,
+            cluster_cidrs: ranges.pods,
+            tasks,
+            restored,
+            others: joined.served,
+        })
+    }
+
+    /// Merges the admin credentials into `wanted`, or into the invoking user's kubeconfig. A
+    /// failure is only logged.
+    pub(crate) fn install_kubeconfig(&mut self, wanted: Option<&Path>) {
+        let owner = wanted.map(KubeconfigOwner::with).or_else(KubeconfigOwner::of_this_process);
+        let dir = self.kubeconfig.parent().expect("it lies in the data directory");
+        match owner.map(|owner| kubeconfig::install(&owner, dir)) {
+            Some(Ok(file)) => self.kubeconfig = file,
+            Some(Err(why)) => warn!("{why}"),
+            None => {}
+        }
+    }
+
+    /// Starts the controller manager and the scheduler in this process. The lease holder is the
+    /// data directory, so that a restart need not wait for the old lease to expire; with a shared
+    /// etcd it is this process.
+    pub(crate) fn start_controllers(&mut self, flags: &ServerFlags, shutdown: &ShutdownSignal) {
+        let identity = self.server.store().identity();
+        let holder = format!("knarr_{:016x}_{:x}", identity.cluster, identity.member);
+        let config =
+            controller_manager::config(&self.authority, &self.cluster_cidrs, &flags.controllers);
+        let (server, authority) = (self.server.clone(), self.authority.clone());
+        let lease = Lease { name: "kube-controller-manager", holder: holder.clone() };
+        let client = server.clone().client(connection::user(controller_manager::USER));
+        let client = client.named(lease.name);
+        let manager =
+            move || controller_manager::in_process(&server, authority.clone(), config.clone());
+        let (store, end) = (self.server.store().clone(), shutdown.clone());
+        self.tasks.spawn(async move {
+            storage::until_voter(&store, end.clone()).await;
+            controller_manager::run_leading(client, lease, end, manager).await;
+        });
+        let lease = Lease { name: "kube-scheduler", holder };
+        let client = self.server.clone().client(connection::user(scheduler::USER));
+        let client = client.named(lease.name);
+        let (flags, shutdown) = (flags.scheduler.clone(), shutdown.clone());
+        let store = self.server.store().clone();
+        self.tasks.spawn(async move {
+            storage::until_voter(&store, shutdown.clone()).await;
+            scheduler::run_leading(client, &flags, lease, shutdown, Arc::default()).await;
+        });
+    }
+
+    /// Starts the gateway in this process; `own` are addresses of this machine.
+    pub(crate) fn start_gateway(
+        &mut self,
+        flags: &GatewayFlags,
+        own: &[IpAddr],
+        shutdown: &ShutdownSignal,
+    ) {
+        let client = self.server.clone().client(connection::user(gateway::USER));
+        let client = client.named("knarr-gateway");
+        let balancers = flags.gateway_proxy_protocol.clone();
+        let advertised =
+            self.url.trim_start_matches("https://").parse().map(|at: SocketAddr| at.ip());
+        let candidates: Vec<IpAddr> = own.iter().copied().chain(advertised).collect();
+        let sources = gateway::sources(&self.cluster_cidrs, &candidates);
+        let config = knarr_gateway::Config { sources, ..flags.config(own) };
+        let run = knarr_gateway::run(config, balancers, client, shutdown.clone());
+        self.tasks.spawn(run);
+        let (server, mut restored) = (Arc::downgrade(&self.server), self.restored.clone());
+        tokio::spawn(async move {
+            while let Some(server) = server.upgrade() {
+                knarr_gateway::install(client_of(server)).await;
+                if restored.changed().await.is_err() {
+                    return;
+                }
+            }
+        });
+    }
+
+    /// Waits until serving has ended, then closes the store.
+    pub(crate) async fn finish(mut self) {
+        while self.tasks.join_next().await.is_some() {}
+        self.server.finish_audit().await;
+        self.server.store().close().await;
+        self.others.shutdown().await;
+    }
+}
+
+fn local_url(flags: &ServerFlags, port: u16) -> Option<String> {
+    (flags.bind_address == Ipv4Addr::UNSPECIFIED).then(|| format!("https://127.0.0.1:{port}"))
+}
+
+fn detects_address(flags: &ServerFlags, server: &Server) -> bool {
+    flags.advertise_address.is_none()
+        && flags.bind_address.is_unspecified()
+        && server.store().group().is_none()
+}
+
+fn cluster_info(ranges: &Ranges, local_nodes: &LocalNodes) -> ClusterInfo {
+    ClusterInfo {
+        cluster_cidrs: ranges.pods.clone(),
+        service_cidrs: ranges.services.clone(),
+        domain: local_nodes
+            .domain
+            .clone()
+            .unwrap_or(crate::components::cluster_info::DOMAIN.to_owned()),
+    }
+}
+
+/// The pause before settings that admission has refused are written again.
+const PUBLISH_RETRY: std::time::Duration = std::time::Duration::from_secs(10);
+
+/// An in-process client with full privileges.
+pub(crate) fn client_of(server: Arc<Server>) -> Client {
+    let user = User::new("system:apiserver", &["system:masters"]);
+    server.client(user).named("kube-apiserver")
+}
+
+/// Creates the bootstrap objects that are missing, and retries in the background if needed.
+async fn ensure_bootstrap_objects(
+    server: &Arc<Server>,
+    info: &(ClusterInfo, ReservedPorts),
+) -> Result<(), Fatal> {
+    let mut is_complete = server.bootstrap().await?;
+    // These pass admission. A webhook may need a Pod that starts only after this server has.
+    if !publish(server, info).await || !is_complete {
+        let (server, info) = (Arc::downgrade(server), info.clone());
+        tokio::spawn(async move {
+            loop {
+                tokio::time::sleep(PUBLISH_RETRY).await;
+                let Some(server) = server.upgrade() else { return };
+                is_complete = is_complete || server.bootstrap().await.unwrap_or(false);
+                if publish(&server, &info).await && is_complete {
+                    return;
+                }
+            }
+        });
+    }
+    Ok(())
+}
+
+/// Writes the cluster's ranges and reserved ports for nodes; whether both were accepted.
+async fn publish(server: &Arc<Server>, (info, reserved): &(ClusterInfo, ReservedPorts)) -> bool {
+    let client = client_of(server.clone());
+    let (info, reserved) = (
+        info.publish(&client).await,
+        crate::components::cluster_info::reserve(&client, reserved).await,
+    );
+    let failed = |error: &_| warn!(%error, "failed to publish settings in kube-system; will retry");
+    info.and(reserved).inspect_err(failed).is_ok()
+}
+
+/// Recreates the bootstrap objects after each in-place restore, which may have removed them.
+async fn bootstrap_after_restores(
+    server: Weak<Server>,
+    info: (ClusterInfo, ReservedPorts),
+    mut restored: watch::Receiver<()>,
+) {
+    while restored.changed().await.is_ok()
+        && let Some(server) = server.upgrade()
+    {
+        if let Err(Fatal(why)) = ensure_bootstrap_objects(&server, &info).await {
+            warn!("failed to recreate bootstrap objects; restart a server: {why}");
+        }
+    }
+}
+
+/// The files that the API server's flags name, which backups include.
+fn configuration_files(flags: &ServerFlags) -> Vec<PathBuf> {
+    let encryption = flags.backend.encryption().map(|config| config.file);
+    let files = [&encryption, &flags.admission_control_config_file].into_iter();
+    let files = files.chain(flags.access.files()).chain(flags.audit.files()).flatten();
+    files.flat_map(std::path::absolute).collect()
+}
+
+/// Converts the flags to the API server's configuration.
+fn config(
+    flags: &ServerFlags,
+    advertise: SocketAddr,
+    ranges: &Ranges,
+    node_client: Signed,
+) -> Result<ServerConfig, Fatal> {
+    let (access, authentication) = flags.access.read(ISSUER)?;
+    let pipeline = Config {
+        version: VERSION.to_owned(),
+        issuer: ISSUER.to_owned(),
+        advertise: advertise.to_string(),
+        service_cidrs: ranges.services.clone(),
+        node_ports: flags.service_node_port_range.clone(),
+        external_ips: ExternalIps {
+            allowed: flags.service_addresses.service_external_ip_range.clone(),
+            cluster_cidrs: ranges.pods.clone(),
+            virtual_ip: flags.virtual_ip,
+        },
+        plugins: admission::plugins(flags)?,
+        pod_security: admission::pod_security(flags.admission_control_config_file.as_deref())?,
+        access,
+    };
+    Ok(ServerConfig {
+        pipeline,
+        node_client,
+        audit: flags.audit.read()?,
+        encryption: flags.backend.encryption(),
+        authentication,
+        max_requests_inflight: flags.max_requests_inflight + flags.max_mutating_requests_inflight,
+        cbor: flags.feature_gates.last().is_some_and(|gate| gate.enabled),
+        sites: None,
+    })
+}
+
+/// Serves the API on all listeners, manages the virtual IP, and serves the optional etcd API.
+async fn serve(
+    server: &Arc<Server>,
+    flags: &ServerFlags,
+    listeners: Vec<TcpListener>,
+    tls: &watch::Receiver<Arc<rustls::ServerConfig>>,
+    shutdown: &ShutdownSignal,
+) -> Result<JoinSet<()>, Fatal> {
+    let mut tasks = JoinSet::new();
+    for listener in listeners {
+        let serve = knarr_apiserver::serve(server.clone(), listener, tls.clone(), shutdown.clone());
+        tasks.spawn(serve);
+    }
+    if let Some(holder) = VirtualIpHolder::open(flags, server.store()).await? {
+        tasks.spawn(holder.run(shutdown.clone()));
+    }
+    let etcd_api =
+        etcd::serve_endpoint(&flags.etcd, &flags.data_dir, server.store(), shutdown.clone());
+    let mut etcd_tasks = etcd_api.await?;
+    tasks.spawn(async move { while etcd_tasks.join_next().await.is_some() {} });
+    Ok(tasks)
+}
+
+pub(crate) fn report_ready(plane: &ControlPlane) {
+    print_line(format_args!("{READY}: {}\nkubeconfig: {}", plane.url, plane.kubeconfig.display()));
+    sd_notify::ready(&plane.url);
+    tokio::spawn(sd_notify::watchdog(plane.server.clone()));
+}
+
+/// Binds the bind address, plus the local nodes' addresses and the virtual IP unless it covers
+/// them.
+async fn listen(
+    flags: &ServerFlags,
+    local_nodes: &LocalNodes,
+) -> Result<(Vec<TcpListener>, u16), Fatal> {
+    let bind = async |ip: IpAddr, port: u16| {
+        let address = SocketAddr::new(ip, port);
+        TcpListener::bind(address).await.map_err(|error| port_taken(address, &error))
+    };
+    let first = bind(flags.bind_address, flags.secure_port).await?;
+    let port = first.local_addr()?.port();
+    let mut listeners = vec![first];
+    if !flags.bind_address.is_unspecified() {
+        for address in local_nodes.addresses.iter().filter(|ip| **ip != flags.bind_address) {
+            listeners.push(bind(*address, port).await?);
+        }
+    }
+    let is_heard = |ip: &IpAddr| {
+        flags.bind_address.is_unspecified() && (flags.bind_address.is_ipv6() || ip.is_ipv4())
+    };
+    if let Some(ip) = flags.virtual_ip.filter(|ip| !is_heard(ip)) {
+        let address = SocketAddr::new(ip, port);
+        listeners.push(listen_ahead(address).map_err(|error| port_taken(address, &error))?);
+    }
+    Ok((listeners, port))
+}
+
+/// Binds an address that this machine may not have yet (`IP_FREEBIND`).
+fn listen_ahead(address: SocketAddr) -> std::io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.set_reuseaddr(true)?;
+    setsockopt(&socket, IpFreebind, &true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
+}
+
+fn port_taken(address: SocketAddr, error: &std::io::Error) -> Fatal {
+    Fatal(match error.kind() {
+        std::io::ErrorKind::AddrInUse => format!(
+            "{address} is in use by another process: stop it, or choose another --secure-port"
+        ),
+        _ => format!("failed to listen on {address}: {error}"),
+    })
+}

@@ -1,0 +1,84 @@
+//! Configures the controller manager, and runs it under leader election.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use knarr_api_core::ip::Cidr;
+use knarr_api_core::{Catalog, Resource};
+use knarr_apiserver::Server;
+use knarr_client::Client;
+use knarr_controller_manager::{ControllerManager, Lease, lead};
+use knarr_pki::Authority;
+use knarr_reconcile_core::{Config, KindRow};
+
+use crate::base::process::ShutdownSignal;
+use crate::components::connection::user;
+use crate::config::controller_manager::ControllerFlags;
+
+pub(crate) const USER: &str = "system:kube-controller-manager";
+pub(crate) const LEASE: &str = "kube-controller-manager";
+
+/// Converts the flags to the controllers' configuration.
+pub(crate) fn config(
+    authority: &Authority,
+    cluster_cidrs: &[Cidr],
+    flags: &ControllerFlags,
+) -> Config {
+    Config {
+        root_ca: authority.certificate().to_owned(),
+        cluster_cidrs: cluster_cidrs.iter().map(ToString::to_string).collect(),
+        kinds: kinds(),
+        controllers: flags.controllers.clone(),
+        node_monitor_grace_period: Some(flags.node_monitor_grace_period),
+    }
+}
+
+/// Every built-in kind that can be watched and deleted, each at one version.
+fn kinds() -> Vec<KindRow> {
+    let catalog = Catalog::builtin();
+    let mut seen = BTreeSet::new();
+    let mut rows = Vec::new();
+    for kind in catalog.kinds() {
+        let usable = ["list", "watch", "delete"].iter().all(|verb| kind.serves(verb));
+        // Events are stored once and served under two groups.
+        let twin = kind.group == "events.k8s.io";
+        if usable && !twin && seen.insert(kind.group_resource().to_string()) {
+            rows.push(KindRow {
+                kind: kind.kind.clone(),
+                resource: Resource {
+                    api_version: kind.api_version().leak(),
+                    plural: kind.plural.clone().leak(),
+                },
+                namespaced: kind.namespaced(),
+            });
+        }
+    }
+    rows
+}
+
+/// A controller manager that calls the API server in-process.
+pub(crate) fn in_process(
+    server: &Arc<Server>,
+    authority: Arc<Authority>,
+    config: Config,
+) -> ControllerManager {
+    let of = server.clone();
+    ControllerManager {
+        controllers: knarr_controllers_core::all(&config),
+        watcher: server.clone().client(user(USER)).named(LEASE),
+        config,
+        authority: Some(authority),
+        client_of: Box::new(move |name| of.clone().client(user(name)).named(LEASE)),
+        gauges: Arc::default(),
+    }
+}
+
+/// Runs the controller manager while its lease is held.
+pub(crate) async fn run_leading(
+    client: Client,
+    lease: Lease,
+    shutdown: ShutdownSignal,
+    manager: impl Fn() -> ControllerManager,
+) {
+    lead(client, lease, shutdown, |stop| knarr_controller_manager::run(manager(), stop)).await;
+}

@@ -1,0 +1,54 @@
+//! Configures a node's DNS server.
+
+use std::net::IpAddr;
+
+use knarr_api_core::{ObjectKey, Reason, Resource};
+use knarr_client::Client;
+use knarr_dns::DnsConfig;
+use tracing::warn;
+
+use crate::base::fatal::Fatal;
+use crate::components::cluster_info::ClusterInfo;
+use crate::components::connection;
+use crate::config::dns::DnsFlags;
+
+const SERVICES: Resource = Resource::new("v1", "services");
+pub(crate) const PORT: u16 = 53;
+
+/// The `--cluster-dns` addresses, else the cluster IPs of `kube-dns`; empty without that Service.
+pub(crate) async fn addresses(flags: &DnsFlags, client: &Client) -> Result<Vec<IpAddr>, Fatal> {
+    if !flags.cluster_dns.is_empty() {
+        return Ok(flags.cluster_dns.clone());
+    }
+    match connection::get(client, SERVICES, &ObjectKey::new("kube-system", "kube-dns")).await {
+        Ok(service) => {
+            let list = service.pointer("/spec/clusterIPs").and_then(|list| list.as_array());
+            let texts = list.into_iter().flatten().filter_map(|text| text.as_str());
+            Ok(texts.filter_map(|text| text.parse().ok()).collect())
+        }
+        Err(error) if error.is(Reason::NotFound) => {
+            warn!("the cluster has no Service kube-system/kube-dns: Pods get no cluster DNS");
+            Ok(Vec::new())
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// The configuration of a node's DNS server.
+pub(crate) fn config(
+    flags: &DnsFlags,
+    addresses: Vec<IpAddr>,
+    cluster: &ClusterInfo,
+    (instance, node): (&str, &str),
+) -> DnsConfig {
+    DnsConfig {
+        addresses,
+        port: PORT,
+        link: Some(format!("kn{instance}dns")),
+        domain: cluster.domain.clone(),
+        ranges: cluster.cluster_cidrs.iter().chain(&cluster.service_cidrs).copied().collect(),
+        resolv_conf: knarr_dns::reachable_resolv_conf(&flags.resolv_conf),
+        stub_domains: flags.stub_domains.clone(),
+        node: node.to_owned(),
+    }
+}

@@ -1,0 +1,60 @@
+//! Stops Pods before the process ends, if it ends because the machine shuts down.
+//!
+//! Containers outlive a stop or restart of knarr. At a shutdown nothing else would stop them before
+//! the network is gone, and systemd would wait 90 seconds for those that ignore SIGTERM.
+
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tracing::warn;
+
+use crate::base::init;
+use crate::base::process::{self, ShutdownSignal};
+use crate::config::kubelet::NodeFlags;
+
+/// Becomes true when Pods are to stop. Each node subscribes, and drops its receiver when done.
+pub(crate) type StopPods = watch::Sender<bool>;
+
+/// Returns a signal that follows `shutdown`: at once, or, if the machine is shutting down, after
+/// all Pods have stopped.
+pub(crate) fn after_pods(
+    mut shutdown: ShutdownSignal,
+    node: &NodeFlags,
+) -> (ShutdownSignal, StopPods) {
+    let ((send, delayed), stop_pods) = (watch::channel(false), StopPods::new(false));
+    let stop = stop_pods.clone();
+    // The containers of an external runtime outlive knarr's own.
+    let ends_with_init = init::is_child() && node.container_runtime_endpoint.is_none();
+    tokio::spawn(async move {
+        shutdown.wait_for(|shutdown| *shutdown).await.ok();
+        let is_shutdown = async { tokio::task::spawn_blocking(is_shutdown).await.unwrap_or(false) };
+        if !process::is_restarting() && (ends_with_init || is_shutdown.await) {
+            stop.send_replace(true);
+            if tokio::time::timeout(LIMIT, stop.closed()).await.is_err() {
+                warn!("timed out waiting for Pods to stop");
+            }
+        }
+        send.send_replace(true);
+    });
+    (delayed, stop_pods)
+}
+
+/// Longer than a node takes to stop its Pods, and shorter than systemd's `TimeoutStopSec`.
+const LIMIT: Duration = Duration::from_secs(70);
+
+/// Whether systemd is shutting the machine down.
+fn is_shutdown() -> bool {
+    if !Path::new("/run/systemd/system").exists() {
+        return false;
+    }
+    // systemctl does not need D-Bus, which may have stopped already.
+    match Command::new("systemctl").arg("is-system-running").output() {
+        Ok(output) => output.stdout.trim_ascii() == b"stopping",
+        Err(error) => {
+            warn!(%error, "failed to run systemctl; Pods keep running");
+            false
+        }
+    }
+}

@@ -1,0 +1,223 @@
+//! Opens a control plane's storage backend: the embedded store, standalone or in a Raft group, or
+//! an external etcd.
+
+use std::net::IpAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use knarr_api_core::Catalog;
+use knarr_backup::in_place::RestoreTarget;
+use knarr_membership::group::{OpenStore, Opened};
+use knarr_membership::server_token::KeyScope;
+use knarr_schema_core::Schema;
+use knarr_store::external::wire::{Canonical, Scope};
+use knarr_store::external::{ExternalConfig, Tls};
+use knarr_store::group::consensus::Role;
+use knarr_store::group::{GroupStatus, Owner, owner};
+use knarr_store::{Identity, OpenError, RealDisk, Store, StoreConfig, StoreError, SystemClock};
+use tracing::warn;
+
+use crate::base::fatal::Fatal;
+use crate::base::process::{self, ShutdownSignal};
+use crate::config::retention::RetentionFlags;
+use crate::config::server::ServerFlags;
+use crate::config::storage::StorageFlags;
+
+/// How long startup waits for etcd, as upstream.
+const ETCD_CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The key prefix used in-process; `--etcd-prefix` maps it to another in etcd.
+const KEYS: &str = "/registry/";
+
+/// Opens the store in the data directory, or connects to etcd.
+pub(crate) async fn open(
+    ServerFlags { data_dir, backend: flags, retention, .. }: &ServerFlags,
+    address: IpAddr,
+    plane: RestoreTarget,
+) -> Result<OpenStore, Fatal> {
+    match flags.etcd_servers.is_empty() {
+        true => open_log(data_dir, flags, retention, address, plane).await,
+        false => Ok(OpenStore::alone(connect(flags).await?)),
+    }
+}
+
+/// Waits until the group has quorum. Without it nothing can be read.
+pub(crate) async fn wait_for_group(store: &Store, data: &Path, mut shutdown: ShutdownSignal) {
+    let majority = async {
+        while store.group().is_some() && store.fresh().await.is_err() {
+            if store.is_corrupt() {
+                // The store has logged why. Meanwhile this member votes.
+                store.until_not_corrupt().await;
+                continue;
+            }
+            let pki = knarr_paths::pki(data).display().to_string();
+            match knarr_paths::server_token(data).exists() {
+                true => warn!("waiting for quorum: see `knarr sites`"),
+                false => warn!("waiting for quorum; each member needs a copy of {pki}"),
+            }
+        }
+    };
+    tokio::select! {
+        () = majority => {}
+        _ = shutdown.wait_for(|shutdown| *shutdown) => {}
+    }
+}
+
+/// Waits until this member is a voter. Controllers on a follower would wait for a remote leader
+/// with each write, while holding the lease that those near the leader need.
+pub(crate) async fn until_voter(store: &Store, mut shutdown: ShutdownSignal) {
+    let Some(mut group) = store.group() else { return };
+    let own = store.identity().member;
+    let is_voter = |group: &GroupStatus| {
+        group.members.get(&own).is_some_and(|member| member.role == Role::Voter)
+    };
+    tokio::select! {
+        _ = group.wait_for(is_voter) => {}
+        _ = shutdown.wait_for(|shutdown| *shutdown) => {}
+    }
+}
+
+/// A configuration with a random identity, which an existing store ignores.
+pub(crate) fn new_store() -> Result<StoreConfig, Fatal> {
+    let identity = Identity { cluster: random()?, member: 1 };
+    Ok(StoreConfig { identity, ..StoreConfig::default() })
+}
+
+fn random() -> Result<u64, Fatal> {
+    let mut bytes = [0; 8];
+    getrandom::fill(&mut bytes)
+        .map_err(|error| Fatal(format!("failed to get random bytes: {error}")))?;
+    Ok(u64::from_le_bytes(bytes))
+}
+
+async fn open_log(
+    data: &Path,
+    flags: &StorageFlags,
+    retention: &RetentionFlags,
+    address: IpAddr,
+    plane: RestoreTarget,
+) -> Result<OpenStore, Fatal> {
+    let refused = |error: OpenError| match error {
+        OpenError::Locked { pid, .. } => Fatal(format!(
+            "another knarr{} is running on {}: stop it, or use another --data-dir",
+            pid.map_or(String::new(), |pid| format!(" (process {pid})")),
+            data.display()
+        )),
+        error @ OpenError::TooLarge { .. } => Fatal(format!(
+            "failed to open the store in {}: {error} (--store-memory)",
+            data.display()
+        )),
+        error => Fatal(format!("failed to open --data-dir {}: {error}", data.display())),
+    };
+    let config = retention.over(new_store()?);
+    let member = flags.group.config()?;
+    let superseded = member.take_superseded(data)?;
+    let disk = RealDisk::open(knarr_paths::store(data)).map_err(refused)?;
+    let missing = match owner(&disk).map_err(refused)? {
+        Owner::Nobody if superseded.is_none() => {
+            let has_members = !flags.join.is_empty() || member.names_members();
+            if !has_members && knarr_paths::server_token(data).exists() {
+                return Err(Fatal(format!(
+                    "this server was a member of a group, but its state is missing from {}: \
+                     rejoin with --join, or create a new cluster in another --data-dir",
+                    knarr_paths::store(data).display()
+                )));
+            }
+            Some(KeyScope::All)
+        }
+        Owner::Store if !flags.join.is_empty() => {
+            return Err(Fatal(
+                "--join: --data-dir already holds a cluster; start without --join, and join the \
+                 other servers to this one"
+                    .to_owned(),
+            ));
+        }
+        _ => None,
+    };
+    let group = flags.member_config(data, address, missing).await?;
+    let name = group.own_name()?;
+    group.check(&name)?;
+    let made = knarr_paths::pki(data).join("peers");
+    match group.open(&name, Some(&made), disk, config, superseded).await? {
+        Opened::Member(joined) => Ok(joined.start_member(name, data, plane)?),
+        Opened::Alone(disk, config) => {
+            let clock = Arc::new(SystemClock::default());
+            Ok(OpenStore::alone_on(
+                Store::open(disk, clock, config).map_err(refused)?,
+                data,
+                plane,
+            )?)
+        }
+    }
+}
+
+/// Connects to etcd, which may be starting at the same time.
+async fn connect(flags: &StorageFlags) -> Result<Store, Fatal> {
+    let external = config(flags);
+    // The cluster is etcd's; this process is a member of its own, whatever directory it shares.
+    let identity = Identity { cluster: 0, member: random()? };
+    let config = StoreConfig { identity, ..StoreConfig::default() };
+    let start = Instant::now();
+    loop {
+        match Store::connect(external.clone(), config.clone()).await {
+            Ok(store) => {
+                tokio::spawn(restart_after_restore(store.rolled_back()));
+                return Ok(store);
+            }
+            Err(error @ StoreError::Unreachable(_)) if start.elapsed() < ETCD_CONNECT_TIMEOUT => {
+                warn!(%error, "failed to connect to etcd; will retry");
+            }
+            Err(error) => {
+                return Err(Fatal(format!("failed to connect to --etcd-servers: {error}")));
+            }
+        }
+    }
+}
+
+/// Every cache in the process has revisions of the lost history.
+async fn restart_after_restore(rolled_back: impl Future<Output = bool>) {
+    if rolled_back.await {
+        warn!("etcd was restored from a snapshot; restarting to load it");
+        process::restart();
+    }
+}
+
+fn config(flags: &StorageFlags) -> ExternalConfig {
+    let client = flags.etcd_certfile.clone().zip(flags.etcd_keyfile.clone());
+    let theirs = format!("/{}/", flags.etcd_prefix.trim_matches('/'));
+    let schema = Arc::new(Schema::builtin());
+    let (canonical, outgoing) = (canonical(schema.clone()), outgoing(schema));
+    ExternalConfig {
+        endpoints: flags.etcd_servers.clone(),
+        tls: Tls { authority: flags.etcd_cafile.clone(), client },
+        scope: Scope { ours: KEYS.into(), theirs: theirs.into(), canonical, outgoing },
+        compact_every: flags.etcd_compaction_interval,
+    }
+}
+
+/// Writes large objects as protobuf, as upstream does: escaped as JSON, a ConfigMap that the API
+/// accepts may exceed etcd's request limit of 1.5 MiB.
+fn outgoing(schema: Arc<Schema>) -> Canonical {
+    Arc::new(move |_, value| {
+        let protobuf = (value.len() > 1 << 20).then(|| schema.json_to_protobuf(&value).ok());
+        protobuf.flatten().map_or(value, Into::into)
+    })
+}
+
+/// Reads what upstream's API server writes, which is protobuf.
+fn canonical(schema: Arc<Schema>) -> Canonical {
+    let catalog = Catalog::builtin();
+    Arc::new(move |key, value| {
+        if !value.starts_with(b"k8s\0") {
+            return value;
+        }
+        let key = String::from_utf8_lossy(key);
+        match knarr_apiserver_core::canonical(&catalog, &schema, &key, &value) {
+            Ok(stored) => stored.value,
+            Err(why) => {
+                warn!(%key, %why, "failed to read an object that another API server wrote");
+                value
+            }
+        }
+    })
+}

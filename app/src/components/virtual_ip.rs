@@ -1,0 +1,73 @@
+//! The virtual IP for API server failover, held by the Raft leader.
+//!
+//! A group has one leader at a time, and a leader that loses contact with the majority steps down.
+
+use std::time::Duration;
+
+use knarr_lb_speaker::VirtualIp;
+use knarr_store::Store;
+use knarr_store::group::GroupStatus;
+use tokio::sync::watch;
+
+use crate::base::fatal::Fatal;
+use crate::base::process::ShutdownSignal;
+use crate::config::server::ServerFlags;
+
+/// Interval at which the address is refreshed.
+const RENEW: Duration = Duration::from_millis(500);
+
+/// Holds the virtual IP while this server is the Raft leader.
+pub(crate) struct VirtualIpHolder {
+    address: VirtualIp,
+    own: u64,
+    /// `None` for a standalone store, which always holds the address.
+    group: Option<watch::Receiver<GroupStatus>>,
+}
+
+impl VirtualIpHolder {
+    /// Returns `None` without `--virtual-ip`. If this server leads, the address is assigned on
+    /// return.
+    pub(crate) async fn open(flags: &ServerFlags, store: &Store) -> Result<Option<Self>, Fatal> {
+        let Some(address) = flags.virtual_ip else { return Ok(None) };
+        let refused = |error| Fatal(format!("--virtual-ip: {error}"));
+        let address = VirtualIp::open(address).await.map_err(refused)?;
+        let mut this = Self { address, own: store.identity().member, group: store.group() };
+        this.look().await;
+        Ok(Some(this))
+    }
+
+    async fn look(&mut self) {
+        let leads = |group: &mut watch::Receiver<GroupStatus>| {
+            group.borrow_and_update().leader == Some(self.own)
+        };
+        match self.group.as_mut().is_none_or(leads) {
+            true => self.address.hold().await,
+            false => self.address.release().await,
+        }
+    }
+
+    /// Follows leadership changes until shutdown, then releases the address.
+    pub(crate) async fn run(mut self, mut shutdown: ShutdownSignal) {
+        while !*shutdown.borrow() {
+            self.look().await;
+            tokio::select! {
+                () = self.address.defend() => {}
+                () = changed(&mut self.group) => {}
+                () = tokio::time::sleep(RENEW) => {}
+                _ = shutdown.wait_for(|shutdown| *shutdown) => {}
+            }
+        }
+        self.address.release().await;
+    }
+}
+
+/// Waits for a change of the group's status; forever without a group.
+async fn changed(group: &mut Option<watch::Receiver<GroupStatus>>) {
+    let is_news = match group {
+        Some(group) => group.changed().await.is_ok(),
+        None => false,
+    };
+    if !is_news {
+        std::future::pending().await
+    }
+}

@@ -1,0 +1,28 @@
+//! Flags shared by the standalone controller manager and scheduler.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use clap::Args;
+
+/// Flags shared by the standalone controller manager and scheduler.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct ComponentFlags {
+    /// Path to the kubeconfig file.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) kubeconfig: PathBuf,
+    #[command(flatten)]
+    pub(crate) health: HealthFlags,
+}
+
+/// The address of a component's health and metrics endpoints.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct HealthFlags {
+    /// Address to serve health checks and metrics on, over HTTP.
+    #[arg(long, default_value = "127.0.0.1", value_name = "IP")]
+    pub(crate) bind_address: IpAddr,
+    /// Port for health checks and metrics; 0 disables them [default: 10257 for the controller
+    /// manager, 10259 for the scheduler].
+    #[arg(long, value_name = "PORT")]
+    pub(crate) health_port: Option<u16>,
+}

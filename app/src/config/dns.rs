@@ -1,0 +1,28 @@
+//! A node's DNS flags.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use clap::Args;
+use knarr_dns::StubDomain;
+
+/// A node's DNS flags.
+#[derive(Clone, Debug, Args)]
+#[command(next_help_heading = "DNS")]
+pub(crate) struct DnsFlags {
+    /// IP addresses of the cluster DNS [default: the cluster IPs of kube-system/kube-dns].
+    #[arg(long, value_name = "IP", value_delimiter = ',')]
+    pub(crate) cluster_dns: Vec<IpAddr>,
+    /// Cluster domain [default: read from the cluster, or cluster.local].
+    #[arg(long, value_name = "DOMAIN")]
+    pub(crate) cluster_domain: Option<String>,
+    /// Resolver configuration that lists the upstream DNS servers.
+    #[arg(long, default_value = "/etc/resolv.conf", value_name = "FILE")]
+    pub(crate) resolv_conf: PathBuf,
+    /// Forward a domain to specific DNS servers. May be repeated.
+    ///
+    /// The domain `.` matches all others. A server is an address, or tls://ADDRESS#NAME for DNS
+    /// over TLS.
+    #[arg(long = "stub-domain", value_name = "DOMAIN=SERVER[,SERVER]")]
+    pub(crate) stub_domains: Vec<StubDomain>,
+}

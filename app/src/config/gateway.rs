@@ -1,0 +1,55 @@
+//! Ingress and Gateway API flags.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use clap::Args;
+use knarr_api_core::ip::Cidr;
+use knarr_gateway::Config;
+
+use crate::base::address::own_address;
+
+/// Ingress and Gateway API flags.
+#[derive(Clone, Debug, Args)]
+#[command(next_help_heading = "Ingress and Gateway API")]
+pub(crate) struct GatewayFlags {
+    /// HTTP port for Ingresses and Gateways; 0 disables it.
+    ///
+    /// It is bound only once an Ingress or Gateway exists.
+    #[arg(long, default_value_t = 80, value_name = "PORT")]
+    pub(crate) gateway_http_port: u16,
+    /// HTTPS port for Ingresses and Gateways; 0 disables it.
+    ///
+    /// It is bound only once an Ingress or Gateway uses TLS.
+    #[arg(long, default_value_t = 443, value_name = "PORT")]
+    pub(crate) gateway_https_port: u16,
+    /// Addresses to publish in Ingress and Gateway status [default: that of the default route].
+    ///
+    /// The first of each IP family is shared; the others are for Gateways that get a dedicated
+    /// address.
+    #[arg(long, value_name = "IP", value_delimiter = ',')]
+    pub(crate) gateway_address: Vec<IpAddr>,
+    /// CIDR ranges of load balancers that are trusted to send the PROXY protocol.
+    #[arg(long, value_name = "CIDR", value_delimiter = ',')]
+    pub(crate) gateway_proxy_protocol: Vec<Cidr>,
+}
+
+impl GatewayFlags {
+    /// Converts the flags to the gateway's configuration. `own` are known addresses of this
+    /// machine.
+    pub(crate) fn config(&self, own: &[IpAddr]) -> Config {
+        let addresses = match (&self.gateway_address[..], own) {
+            ([], []) => vec![own_address(Ipv4Addr::UNSPECIFIED.into())],
+            ([], own) => own.to_vec(),
+            (given, _) => given.to_vec(),
+        };
+        let first = |ip: &IpAddr| addresses.iter().find(|one| one.is_ipv4() == ip.is_ipv4());
+        let (shared, own) = addresses.iter().partition(|ip| first(ip) == Some(ip));
+        Config {
+            http_port: self.gateway_http_port,
+            https_port: self.gateway_https_port,
+            addresses: shared,
+            own_addresses: own,
+            ..Config::default()
+        }
+    }
+}

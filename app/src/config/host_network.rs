@@ -1,0 +1,48 @@
+//! Flags for sharing the host's network with other software.
+
+use std::process::Command;
+use std::time::Duration;
+
+use clap::{ArgAction, Args};
+use knarr_host_network::{FirewallMode, HostNetworkConfig};
+use knarr_net::HostNetwork;
+
+use crate::base::parse::duration;
+
+/// Host network flags.
+#[derive(Clone, Debug, Args)]
+#[command(next_help_heading = "Pod network")]
+pub(crate) struct HostNetworkFlags {
+    /// MTU of new Pods' interfaces [default: that of the uplink].
+    #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u32).range(576..=65535))]
+    pub(crate) pod_mtu: Option<u32>,
+    /// Allow Pod traffic in the host's firewall.
+    ///
+    /// Adds rules for Pod interfaces to iptables (Docker, ufw) and firewalld where they would block
+    /// Pods.
+    #[arg(long, value_name = "BOOL", default_value_t = true, action = ArgAction::Set)]
+    manage_host_firewall: bool,
+    /// Interval of full resyncs with the kernel's network state.
+    #[arg(long, hide = true, value_name = "DURATION", value_parser = duration)]
+    #[arg(default_value = "30s")]
+    network_resync_period: Duration,
+}
+
+impl HostNetworkFlags {
+    /// Applies the settings that all of a node's network components share. Call it before they
+    /// start.
+    pub(crate) fn apply(&self, node_name: &str, instance: &str) -> HostNetworkConfig {
+        HostNetwork::current().set_resync_period(self.network_resync_period);
+        let firewall =
+            if self.manage_host_firewall { FirewallMode::Manage } else { FirewallMode::Ignore };
+        HostNetworkConfig { node_name: node_name.into(), instance: instance.into(), firewall }
+    }
+
+    /// Passes the flags on to a child node.
+    pub(crate) fn add_to(&self, command: &mut Command) {
+        command.args(self.pod_mtu.map(|mtu| format!("--pod-mtu={mtu}")));
+        command.arg(format!("--manage-host-firewall={}", self.manage_host_firewall));
+        let period = self.network_resync_period.as_millis();
+        command.arg(format!("--network-resync-period={period}ms"));
+    }
+}

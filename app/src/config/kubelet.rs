@@ -1,0 +1,152 @@
+//! A node's flags.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use clap::Args;
+use knarr_api_core::quantity::Quantity;
+
+use crate::config::credential_providers::CredentialProviderFlags;
+use crate::config::dns::DnsFlags;
+use crate::config::host_network::HostNetworkFlags;
+use crate::config::kubelet_config::KubeletConfiguration;
+use crate::config::node_resources::NodeResourceFlags;
+use crate::config::publish::Published;
+use crate::config::registration::{Label, Taint};
+
+/// Parses a quantity such as `10Mi` to bytes.
+fn bytes(text: &str) -> Result<i64, String> {
+    let size: Result<Quantity, _> = text.parse();
+    size.map(|size| size.value()).map_err(|error| error.to_string())
+}
+
+/// Flags of a node, shared by `knarr up` and `knarr agent`.
+#[derive(Clone, Debug, Args)]
+#[command(next_help_heading = "Node")]
+pub(crate) struct NodeFlags {
+    /// The effective values of these flags, for `/configz`.
+    #[command(flatten)]
+    pub(crate) configuration: KubeletConfiguration,
+    /// Prefix for all of the node's paths (images, Pods, logs).
+    ///
+    /// Allows several nodes on one machine.
+    #[arg(long, default_value = "/", value_name = "DIR")]
+    pub(crate) root_dir: PathBuf,
+    /// Index of a child node of `up --nodes`.
+    #[arg(long, hide = true, default_value_t = 0)]
+    #[arg(value_parser = clap::value_parser!(u16).range(..100))]
+    pub(crate) node_index: u16,
+    /// Directory of image archives shared by all nodes on this machine.
+    #[arg(long, hide = true)]
+    pub(crate) image_archives: Option<PathBuf>,
+    /// Name of the node [default: that of the last start, or the host name].
+    #[arg(long, value_name = "NAME")]
+    pub(crate) node_name: Option<String>,
+    /// Labels to register the node with, as KEY=VALUE.
+    #[arg(long, value_name = "LABEL", value_delimiter = ',', value_parser = Label::parse)]
+    pub(crate) node_labels: Vec<Label>,
+    /// Taints to register the node with, as KEY=VALUE:EFFECT.
+    #[arg(long, value_name = "TAINT", value_delimiter = ',', value_parser = Taint::parse)]
+    pub(crate) register_with_taints: Vec<Taint>,
+    /// Forward a host port to a LoadBalancer Service, as [IP:]PORT:SERVICE-PORT.
+    ///
+    /// The IP defaults to 127.0.0.1. May be repeated.
+    #[arg(long, short, value_name = "PORTS", value_parser = Published::parse)]
+    pub(crate) publish: Vec<Published>,
+    /// IP addresses of the node [default: those of the default routes].
+    ///
+    /// One per IP family; for dual-stack, list the primary address first.
+    #[arg(long, value_name = "IP", value_delimiter = ',')]
+    pub(crate) node_ip: Vec<IpAddr>,
+    /// Port of the kubelet's HTTPS server.
+    #[arg(long, alias = "node-port", default_value_t = 10250, value_name = "PORT")]
+    pub(crate) kubelet_port: u16,
+    #[command(flatten)]
+    pub(crate) dns: DnsFlags,
+    /// Socket of an external CRI v1 runtime [default: use the embedded runtime].
+    ///
+    /// Example: unix:///run/containerd/containerd.sock.
+    #[arg(long, value_name = "ENDPOINT")]
+    #[arg(help_heading = "Containers")]
+    pub(crate) container_runtime_endpoint: Option<String>,
+    /// Socket of the CRI image service [default: --container-runtime-endpoint].
+    #[arg(long, value_name = "ENDPOINT", requires = "container_runtime_endpoint")]
+    #[arg(help_heading = "Containers")]
+    pub(crate) image_service_endpoint: Option<String>,
+    /// CNI configuration directory [default: ROOT/etc/cni/net.d].
+    ///
+    /// The first file by name replaces the built-in Pod network.
+    #[arg(long, value_name = "DIR")]
+    #[arg(help_heading = "Pod network")]
+    pub(crate) cni_conf_dir: Option<PathBuf>,
+    /// Disable the built-in Pod network.
+    ///
+    /// The node is NotReady until a CNI provider has written its configuration.
+    #[arg(long, conflicts_with = "container_runtime_endpoint")]
+    #[arg(help_heading = "Pod network")]
+    pub(crate) wait_for_cni: bool,
+    /// Directories to search for CNI plugins, in order.
+    #[arg(long, default_value = "/opt/cni/bin,/usr/lib/cni", value_name = "DIR")]
+    #[arg(value_delimiter = ',')]
+    #[arg(help_heading = "Pod network")]
+    pub(crate) cni_bin_dir: Vec<PathBuf>,
+    /// Encrypt Pod traffic between nodes with WireGuard.
+    ///
+    /// Set it on all nodes: Pods on nodes with and without it cannot reach each other.
+    #[arg(long)]
+    #[arg(help_heading = "Pod network")]
+    pub(crate) wireguard: bool,
+    #[command(flatten)]
+    pub(crate) host_network: HostNetworkFlags,
+    /// Label containers for SELinux, using the container-selinux policy.
+    #[arg(long)]
+    #[arg(help_heading = "Containers")]
+    pub(crate) selinux: bool,
+    /// Maximum number of concurrent image pulls.
+    #[arg(long, default_value_t = 5, value_name = "COUNT")]
+    #[arg(help_heading = "Images")]
+    pub(crate) max_parallel_image_pulls: usize,
+    #[command(flatten)]
+    pub(crate) credential_providers: CredentialProviderFlags,
+    /// Share image layers between nodes.
+    ///
+    /// Fetches layers from other nodes with this flag before trying the registry, and keeps the
+    /// compressed layers to serve them.
+    #[arg(long, conflicts_with = "container_runtime_endpoint")]
+    #[arg(help_heading = "Images")]
+    pub(crate) share_images: bool,
+    /// Disk usage above which unused images are garbage-collected.
+    #[arg(long, default_value_t = 85, value_parser = clap::value_parser!(u64).range(..=100))]
+    #[arg(value_name = "PERCENT")]
+    #[arg(help_heading = "Images")]
+    pub(crate) image_gc_high_threshold: u64,
+    /// Disk usage that image garbage collection aims for.
+    #[arg(long, default_value_t = 80, value_parser = clap::value_parser!(u64).range(..=100))]
+    #[arg(value_name = "PERCENT")]
+    #[arg(help_heading = "Images")]
+    pub(crate) image_gc_low_threshold: u64,
+    /// Minimum age of an image before it is garbage-collected.
+    #[arg(long, default_value_t = 120, value_name = "SECONDS")]
+    #[arg(help_heading = "Images")]
+    pub(crate) minimum_image_ttl_seconds: i64,
+    #[command(flatten)]
+    pub(crate) resources: NodeResourceFlags,
+    /// Size at which a container's log is rotated; negative disables rotation.
+    #[arg(long, default_value = "10Mi", value_parser = bytes, value_name = "SIZE")]
+    #[arg(allow_hyphen_values = true)]
+    #[arg(help_heading = "Containers")]
+    pub(crate) container_log_max_size: i64,
+    /// Maximum number of log files per container, including the current one.
+    #[arg(long, default_value_t = 5, value_name = "COUNT")]
+    #[arg(value_parser = clap::value_parser!(u16).range(2..))]
+    #[arg(help_heading = "Containers")]
+    pub(crate) container_log_max_files: u16,
+    /// Unsafe sysctls that Pods may set: names, or prefixes ending in `*`.
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    #[arg(help_heading = "Containers")]
+    pub(crate) allowed_unsafe_sysctls: Vec<String>,
+    /// Use the `RuntimeDefault` seccomp profile for containers that specify none.
+    #[arg(long)]
+    #[arg(help_heading = "Containers")]
+    pub(crate) seccomp_default: bool,
+}

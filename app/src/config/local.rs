@@ -1,0 +1,73 @@
+//! Flags of `knarr up`, which the `local` layer also reads.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use knarr_api_core::ip::Cidr;
+
+use crate::base::parse::duration;
+use crate::config::kubelet::NodeFlags;
+use crate::config::server::ServerFlags;
+
+/// Flags for running in the background.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct DetachFlags {
+    /// Run in the background, and return when the nodes are Ready.
+    #[arg(long, short)]
+    pub(crate) detach: bool,
+    /// Timeout for --detach.
+    ///
+    /// After it, the command reports what is not ready and fails.
+    #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "2m")]
+    pub(crate) wait: Duration,
+    /// Log to this file [default with --detach: ROOT/var/log/knarr.log].
+    ///
+    /// It is rotated at 10 MiB, and three old files are kept.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) log_file: Option<PathBuf>,
+    /// Marks the detached process.
+    #[arg(long, hide = true)]
+    pub(crate) background: bool,
+}
+
+/// Flags of `knarr up`.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct UpFlags {
+    #[command(flatten)]
+    pub(crate) detach: DetachFlags,
+    /// Number of nodes to run on this machine.
+    ///
+    /// Each additional node is a process in its own network namespace, with its state in
+    /// ROOT/var/lib/knarr/nodes/NAME.
+    #[arg(long, default_value_t = 1, value_name = "COUNT")]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=100))]
+    pub(crate) nodes: u16,
+    /// Number of servers to run on this machine.
+    ///
+    /// Each additional server is a process in its own network namespace, with its data in
+    /// DATA_DIR/servers. Three servers tolerate one failure, and five tolerate two.
+    #[arg(long, default_value_t = 1, value_name = "1|3|5", value_parser = server_count)]
+    #[arg(conflicts_with_all = ["virtual_ip", "etcd_servers", "join", "site", "initial_cluster"])]
+    #[arg(conflicts_with_all = ["listen_peer_urls", "initial_advertise_peer_urls", "witness"])]
+    #[arg(conflicts_with_all = ["follower", "force_new_cluster", "audit_log_path"])]
+    pub(crate) servers: u16,
+    /// Number of a child server of `--servers`.
+    #[arg(long, hide = true)]
+    pub(crate) server_number: Option<u16>,
+    /// CIDR ranges of the network between local nodes, one per IP family.
+    ///
+    /// With several nodes or servers, the default is the first free range of the form 10.44.X.0/24
+    /// and fd44:0:0:X::/64.
+    #[arg(long, value_name = "CIDR", value_delimiter = ',')]
+    pub(crate) node_cidr: Vec<Cidr>,
+    #[command(flatten)]
+    pub(crate) server: ServerFlags,
+    #[command(flatten)]
+    pub(crate) node: NodeFlags,
+}
+
+fn server_count(text: &str) -> Result<u16, String> {
+    let number = text.parse().ok().filter(|number| [1, 3, 5].contains(number));
+    number.ok_or_else(|| "must be 1, 3 or 5: an even count adds no fault tolerance".to_owned())
+}

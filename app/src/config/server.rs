@@ -1,0 +1,162 @@
+//! A control plane's flags.
+
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use knarr_api_core::ip::Cidr;
+
+use crate::base::parse::duration;
+use crate::config::audit::AuditFlags;
+use crate::config::auth::AuthFlags;
+use crate::config::controller_manager::ControllerFlags;
+use crate::config::etcd::EtcdEndpointFlags;
+use crate::config::gateway::GatewayFlags;
+use crate::config::retention::RetentionFlags;
+use crate::config::scheduler::SchedulerFlags;
+use crate::config::service_addresses::ServiceAddressFlags;
+use crate::config::storage::StorageFlags;
+
+/// Flags of a control plane, shared by `knarr up`, `server` and `kube-apiserver`.
+#[derive(Clone, Debug, Args)]
+#[command(next_help_heading = "Control plane")]
+pub(crate) struct ServerFlags {
+    /// Name of the cluster, to run several on one machine.
+    ///
+    /// Its state is in /var/lib/knarr-NAME, its kubeconfig context is knarr-NAME, and it gets
+    /// unused ports and CIDR ranges.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) name: Option<String>,
+    /// Data directory for the store, keys and certificates.
+    #[arg(long, default_value = "/var/lib/knarr", value_name = "DIR")]
+    pub(crate) data_dir: PathBuf,
+    /// Kubeconfig file to merge the admin credentials into.
+    ///
+    /// Entries of other clusters are kept. DATA_DIR/admin.kubeconfig is always written.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) kubeconfig: Option<PathBuf>,
+    /// Address that the API server listens on.
+    #[arg(long, default_value = "0.0.0.0", value_name = "IP")]
+    pub(crate) bind_address: IpAddr,
+    /// HTTPS port of the API server.
+    #[arg(long, default_value_t = 6443, value_name = "PORT")]
+    pub(crate) secure_port: u16,
+    /// Address to advertise to clients [default: --bind-address, or that of the default route].
+    #[arg(long, value_name = "IP")]
+    pub(crate) advertise_address: Option<IpAddr>,
+    /// Virtual IP for API server failover.
+    ///
+    /// An unused address on the servers' network, the same on all servers. The Raft leader holds
+    /// it, and kubeconfigs point to it.
+    #[arg(long, value_name = "IP", conflicts_with = "etcd_servers")]
+    #[arg(help_heading = "High availability")]
+    pub(crate) virtual_ip: Option<IpAddr>,
+    /// Additional DNS names and IP addresses for the API server's certificate.
+    #[arg(long, value_delimiter = ',', value_name = "NAME")]
+    pub(crate) tls_san: Vec<String>,
+    /// Pod CIDR ranges; one per IP family for dual-stack.
+    ///
+    /// Each node gets a /24, or a /64 for IPv6.
+    #[arg(long, default_value = "10.42.0.0/16", value_name = "CIDR", value_delimiter = ',')]
+    #[arg(help_heading = "Cluster network")]
+    pub(crate) cluster_cidr: Vec<Cidr>,
+    /// Service CIDR ranges; one per IP family for dual-stack.
+    ///
+    /// The first address is the API server's, and the tenth that of the cluster DNS.
+    #[arg(
+        long,
+        default_value = "10.43.0.0/16",
+        value_name = "CIDR",
+        value_delimiter = ',',
+        alias = "service-cidr"
+    )]
+    #[arg(help_heading = "Cluster network")]
+    pub(crate) service_cluster_ip_range: Vec<Cidr>,
+    /// Port range for NodePort Services.
+    #[arg(
+        long, default_value = "30000-32767", value_name = "FIRST-LAST", value_parser = port_range
+    )]
+    #[arg(help_heading = "Cluster network")]
+    pub(crate) service_node_port_range: RangeInclusive<u16>,
+    #[command(flatten)]
+    pub(crate) service_addresses: ServiceAddressFlags,
+    /// Admission plugins to enable in addition to the defaults.
+    ///
+    /// Available: AlwaysPullImages, DenyServiceExternalIPs, ExtendedResourceToleration,
+    /// LimitPodHardAntiAffinityTopology.
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
+    #[arg(help_heading = "Admission")]
+    pub(crate) enable_admission_plugins: Vec<String>,
+    /// Default admission plugins to disable.
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
+    #[arg(help_heading = "Admission")]
+    pub(crate) disable_admission_plugins: Vec<String>,
+    /// Path to an `AdmissionConfiguration`.
+    ///
+    /// Sets PodSecurity's defaults for unlabeled namespaces, and its exemptions.
+    #[arg(long, value_name = "FILE")]
+    #[arg(help_heading = "Admission")]
+    pub(crate) admission_control_config_file: Option<PathBuf>,
+    /// Concurrency limit of the API server.
+    ///
+    /// API Priority and Fairness divides the sum of this and --max-mutating-requests-inflight among
+    /// the priority levels.
+    #[arg(long, default_value_t = 400, value_name = "COUNT")]
+    #[arg(help_heading = "Control plane")]
+    pub(crate) max_requests_inflight: u32,
+    /// Added to --max-requests-inflight, as upstream does.
+    #[arg(long, default_value_t = 200, value_name = "COUNT")]
+    #[arg(help_heading = "Control plane")]
+    pub(crate) max_mutating_requests_inflight: u32,
+    /// Feature gates; only CBORServingAndStorage can be set.
+    #[arg(long, value_name = "NAME=BOOL", value_delimiter = ',', value_parser = feature_gate)]
+    #[arg(help_heading = "Control plane")]
+    pub(crate) feature_gates: Vec<FeatureGate>,
+    /// Interval of certificate expiry checks.
+    #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "1h")]
+    #[arg(hide = true)]
+    pub(crate) certificate_check_interval: Duration,
+    #[command(flatten)]
+    pub(crate) access: AuthFlags,
+    #[command(flatten)]
+    pub(crate) audit: AuditFlags,
+    #[command(flatten)]
+    pub(crate) backend: StorageFlags,
+    #[command(flatten)]
+    pub(crate) etcd: EtcdEndpointFlags,
+    #[command(flatten)]
+    pub(crate) retention: RetentionFlags,
+    #[command(flatten)]
+    pub(crate) controllers: ControllerFlags,
+    #[command(flatten)]
+    pub(crate) scheduler: SchedulerFlags,
+    #[command(flatten)]
+    pub(crate) gateway: GatewayFlags,
+}
+
+/// An entry of `--feature-gates`. `CBORServingAndStorage` is the only gate.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FeatureGate {
+    pub(crate) enabled: bool,
+}
+
+fn feature_gate(text: &str) -> Result<FeatureGate, String> {
+    let (name, value) = text.split_once('=').ok_or(format!("missing bool value for {text}"))?;
+    if name != "CBORServingAndStorage" {
+        return Err(format!("unrecognized feature gate: {name}"));
+    }
+    let enabled = value.parse().map_err(|_| format!("invalid value of {name}={value}"))?;
+    Ok(FeatureGate { enabled })
+}
+
+fn port_range(text: &str) -> Result<RangeInclusive<u16>, String> {
+    let (first, last) = text.split_once('-').ok_or("must be FIRST-LAST, such as 30000-32767")?;
+    let port = |text: &str| text.parse().map_err(|_| format!("invalid port {text:?}"));
+    let (first, last): (u16, u16) = (port(first)?, port(last)?);
+    match 0 < first && first <= last {
+        true => Ok(first..=last),
+        false => Err("the first port must be above 0 and not above the last".to_owned()),
+    }
+}

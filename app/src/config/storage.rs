@@ -1,0 +1,125 @@
+//! Flags for the storage backend, encryption at rest and joining a control plane.
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Args;
+use knarr_apiserver::EncryptionConfig;
+use knarr_membership::group::MemberConfig;
+use knarr_membership::server_token::{self, KeyScope};
+use knarr_membership::token::TokenSource;
+
+use crate::base::fatal::Fatal;
+use crate::base::parse::duration;
+use crate::config::membership::MemberFlags;
+
+/// Flags for the storage backend, encryption at rest and joining a control plane.
+#[derive(Clone, Debug, Args)]
+#[command(next_help_heading = "Storage")]
+pub(crate) struct StorageFlags {
+    /// Client URLs of an external etcd, instead of the embedded store.
+    ///
+    /// Several servers may share it; they need the same DATA_DIR/pki.
+    #[arg(long, value_name = "URL", value_delimiter = ',')]
+    #[arg(conflicts_with = "etcd_listen_client_urls")]
+    pub(crate) etcd_servers: Vec<String>,
+    /// CA certificate to verify etcd with [default: the system's CAs].
+    #[arg(long, value_name = "FILE", requires = "etcd_servers")]
+    pub(crate) etcd_cafile: Option<PathBuf>,
+    /// Client certificate for etcd.
+    #[arg(long, value_name = "FILE", requires = "etcd_keyfile", requires = "etcd_servers")]
+    pub(crate) etcd_certfile: Option<PathBuf>,
+    /// Private key of --etcd-certfile.
+    #[arg(long, value_name = "FILE", requires = "etcd_certfile")]
+    pub(crate) etcd_keyfile: Option<PathBuf>,
+    /// Prefix of all keys in etcd.
+    #[arg(long, default_value = "/registry", value_name = "PREFIX")]
+    pub(crate) etcd_prefix: String,
+    /// Interval of etcd compaction; 0 disables it.
+    #[arg(long, default_value = "5m", value_name = "DURATION", value_parser = duration_or_never)]
+    pub(crate) etcd_compaction_interval: Duration,
+    /// Path to an `EncryptionConfiguration` for encryption at rest.
+    #[arg(long, value_name = "FILE")]
+    encryption_provider_config: Option<PathBuf>,
+    /// Reload --encryption-provider-config when it changes.
+    #[arg(long, requires = "encryption_provider_config")]
+    encryption_provider_config_automatic_reload: bool,
+    /// URLs of servers whose control plane to join, for high availability.
+    ///
+    /// This server receives the cluster's keys and becomes a member of the Raft group.
+    #[arg(long, value_name = "URL", value_delimiter = ',')]
+    #[arg(conflicts_with_all = ["etcd_servers", "initial_cluster"])]
+    #[arg(help_heading = "High availability")]
+    pub(crate) join: Vec<String>,
+    /// Server token for --join.
+    ///
+    /// Other users can read command lines: prefer --token-file.
+    #[arg(long, value_name = "TOKEN", requires = "join")]
+    #[arg(help_heading = "High availability")]
+    token: Option<String>,
+    /// Path to a file with the server token for --join.
+    ///
+    /// Use DATA_DIR/server-token of a server in the group, or the output of `knarr token create
+    /// --role server`. Needed only for the first start.
+    #[arg(long, value_name = "FILE", requires = "join", conflicts_with = "token")]
+    #[arg(help_heading = "High availability")]
+    token_file: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) group: MemberFlags,
+}
+
+impl StorageFlags {
+    pub(crate) fn is_witness(&self) -> bool {
+        self.group.witness
+    }
+
+    /// The URLs of an external etcd.
+    pub(crate) fn etcd_servers(&self) -> &[String] {
+        &self.etcd_servers
+    }
+
+    /// The listen and advertise peer URLs.
+    pub(crate) fn peer_urls(&self) -> impl Iterator<Item = String> {
+        let listened = self.group.listen_peer_urls.iter().map(ToString::to_string);
+        listened.chain(self.group.initial_advertise_peer_urls.clone())
+    }
+
+    /// The member's configuration. With `--join`, first fetches the `missing` keys and the member
+    /// list.
+    pub(crate) async fn member_config(
+        &self,
+        data: &Path,
+        address: IpAddr,
+        missing: Option<KeyScope>,
+    ) -> Result<MemberConfig, Fatal> {
+        let mut group = self.group.config()?;
+        group.default_peer_urls(address);
+        if let Some(wanted) = missing.filter(|_| !self.join.is_empty()) {
+            let token = TokenSource { text: self.token.clone(), file: self.token_file.clone() };
+            group.join_members(&server_token::join(&self.join, &token, data, wanted).await?);
+        }
+        Ok(group)
+    }
+
+    /// Sets the site, so that the store starts a group or resumes its own.
+    pub(crate) fn begin_group(&mut self, site: &str) {
+        site.clone_into(&mut self.group.site);
+    }
+
+    /// Sets the site, and the server and token to join with.
+    pub(crate) fn join_group(&mut self, site: &str, server: String, token: String) {
+        site.clone_into(&mut self.group.site);
+        (self.join, self.token, self.token_file) = (vec![server], Some(token), None);
+    }
+
+    /// `None` without encryption at rest.
+    pub(crate) fn encryption(&self) -> Option<EncryptionConfig> {
+        let reload = self.encryption_provider_config_automatic_reload;
+        self.encryption_provider_config.clone().map(|file| EncryptionConfig { file, reload })
+    }
+}
+
+fn duration_or_never(text: &str) -> Result<Duration, String> {
+    if ["0", "0s"].contains(&text) { Ok(Duration::ZERO) } else { duration(text) }
+}

@@ -1,0 +1,7 @@
+//! Runs a whole cluster on one machine, as kind does: child nodes and servers, and detached mode.
+
+pub(crate) mod detach;
+pub(crate) mod instance;
+pub(crate) mod nodes;
+pub(crate) mod readiness;
+pub(crate) mod servers;

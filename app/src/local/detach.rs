@@ -1,0 +1,157 @@
+//! `knarr up --detach`: runs the same command line as a background process that logs to a file. The
+//! parent waits until the nodes are Ready, and reports why if they are not.
+
+use std::fs::{self, OpenOptions};
+use std::io;
+use std::os::unix::net::UnixDatagram;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::Instant;
+
+use knarr_paths::NodePaths;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
+
+use crate::base::fatal::Fatal;
+use crate::base::{kubeconfig, log_file, pid_file};
+use crate::components::preflight;
+use crate::config::local::UpFlags;
+
+/// The flag that marks the detached process.
+pub(crate) const BACKGROUND: &str = "--background";
+/// The socket's directory; socket paths are limited to 108 bytes.
+const RUN: &str = "/run";
+/// Longer than any line that is sent.
+const LARGEST_MESSAGE: usize = 4096;
+
+/// The `NOTIFY_SOCKET` of the detached process, removed on drop.
+struct Socket {
+    inner: UnixDatagram,
+    path: PathBuf,
+}
+
+impl Socket {
+    fn open() -> io::Result<Self> {
+        fs::create_dir_all(RUN)?;
+        let path = Path::new(RUN).join(format!("knarr-up-{}.sock", std::process::id()));
+        // One of a process that was killed and had this number.
+        let _ = fs::remove_file(&path);
+        Ok(Self { inner: UnixDatagram::bind(&path)?, path })
+    }
+}
+
+impl Drop for Socket {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.path);
+    }
+}
+
+/// The outcome of one wait.
+enum Event {
+    Ready(String),
+    Status(String),
+    Failed(String),
+    Ended,
+    TooLate,
+}
+
+/// Starts the detached process and waits until it is ready.
+pub(crate) fn run(flags: &UpFlags) -> Result<(), Fatal> {
+    preflight::require_root()?;
+    pid_file::refuse_second(&flags.server.data_dir)?;
+    let log = log_path(flags);
+    let cannot = |error: io::Error| Fatal(format!("failed to write {}: {error}", log.display()));
+    fs::create_dir_all(log.parent().unwrap_or(Path::new("/"))).map_err(cannot)?;
+    let file = OpenOptions::new().create(true).append(true).open(&log).map_err(cannot)?;
+    let socket = Socket::open()?;
+    let mut child = Command::new(std::env::current_exe()?)
+        .args(std::env::args_os().skip(1))
+        .arg(BACKGROUND)
+        .env("NOTIFY_SOCKET", &socket.path)
+        .stdin(Stdio::null())
+        .stdout(file.try_clone()?)
+        .stderr(file)
+        .spawn()?;
+    // From now on `knarr down` finds it, however early.
+    pid_file::write_pid_of(&flags.server.data_dir, child.id())?;
+    let deadline = Instant::now() + flags.detach.wait;
+    let mut status = "no status reported yet".to_owned();
+    loop {
+        match next(&socket.inner, &child, deadline)? {
+            Event::Ready(text) => {
+                println!("{text}");
+                println!(
+                    "kubeconfig: {}",
+                    kubeconfig::last_installed(&flags.server.data_dir).display()
+                );
+                println!("log: {}", log.display());
+                return Ok(());
+            }
+            Event::Status(text) => status = text,
+            Event::Failed(why) => {
+                child.wait()?;
+                return Err(Fatal(why));
+            }
+            Event::Ended => {
+                let (status, log) = (child.wait()?, log.display());
+                return Err(Fatal(format!("knarr exited ({status}): see {log}")));
+            }
+            Event::TooLate => {
+                let wait = flags.detach.wait.as_secs();
+                let log = log.display();
+                return Err(Fatal(format!(
+                    "not ready after {wait}s: {status}. It keeps trying in the background: see \
+                     `knarr status` and {log}, or stop it with `knarr down`"
+                )));
+            }
+        }
+    }
+}
+
+/// The log file of the detached process.
+fn log_path(flags: &UpFlags) -> PathBuf {
+    let log = &flags.detach.log_file;
+    log.clone().unwrap_or_else(|| NodePaths::new(&flags.node.root_dir).log)
+}
+
+/// Waits for a message, the process's end, or the deadline.
+fn next(socket: &UnixDatagram, child: &Child, deadline: Instant) -> io::Result<Event> {
+    let process = pidfd_open(Pid::from_child(child), PidfdFlags::empty())?;
+    let left = deadline.saturating_duration_since(Instant::now());
+    let left =
+        Timespec { tv_sec: left.as_secs().cast_signed(), tv_nsec: i64::from(left.subsec_nanos()) };
+    let mut fds = [PollFd::new(socket, PollFlags::IN), PollFd::new(&process, PollFlags::IN)];
+    if poll(&mut fds, Some(&left))? == 0 {
+        return Ok(Event::TooLate);
+    }
+    if !fds[0].revents().contains(PollFlags::IN) {
+        return Ok(Event::Ended);
+    }
+    let mut message = [0; LARGEST_MESSAGE];
+    let length = socket.recv(&mut message)?;
+    let text = String::from_utf8_lossy(&message[..length]);
+    let status = text.lines().find_map(|line| line.strip_prefix("STATUS=")).unwrap_or_default();
+    let event = match text.lines().find(|line| !line.starts_with("STATUS=")) {
+        Some("READY=1") => Event::Ready,
+        Some("ERRNO=1") => Event::Failed,
+        _ => Event::Status,
+    };
+    Ok(event(status.to_owned()))
+}
+
+/// Detaches from the terminal if this is the background process, and redirects output to the log.
+pub(crate) fn begin(flags: &UpFlags) -> Result<(), Fatal> {
+    if flags.detach.background {
+        // Fails for a process that leads a session already.
+        let _ = rustix::process::setsid();
+    }
+    match logs_to(flags) {
+        Some(path) => log_file::begin(&path),
+        None => Ok(()),
+    }
+}
+
+/// The log file; `None` if logs go to the terminal.
+pub(crate) fn logs_to(flags: &UpFlags) -> Option<PathBuf> {
+    (flags.detach.background || flags.detach.log_file.is_some()).then(|| log_path(flags))
+}

@@ -1,0 +1,67 @@
+//! Finds and stops the processes and containers of a cluster on this machine.
+
+use std::path::PathBuf;
+
+use knarr_paths::NodePaths;
+use rustix::process::Pid;
+use tracing::warn;
+
+use crate::base::fatal::Fatal;
+use crate::base::pid_file::{running, terminate};
+use crate::components::container_runtime::{self, cni_config};
+use crate::config::instance::InstanceFlags;
+
+/// The nodes on this machine, starting with the one in the control plane's process.
+pub(crate) fn nodes(flags: &InstanceFlags) -> Vec<(String, NodePaths)> {
+    let first = NodePaths::new(&flags.root_dir);
+    let further =
+        first.child_nodes().into_iter().map(|(name, paths)| (format!("node {name}"), paths));
+    let further: Vec<_> = further.collect();
+    [("node".to_owned(), first)].into_iter().chain(further).collect()
+}
+
+/// The directories of an instance that have a pid file.
+pub(crate) fn pid_dirs(flags: &InstanceFlags) -> Vec<PathBuf> {
+    let states = nodes(flags).into_iter().map(|(_, paths)| paths.pid_dir());
+    let servers = knarr_paths::servers(&flags.data_dir);
+    [flags.data_dir.clone()].into_iter().chain(states).chain(servers).collect()
+}
+
+/// Stops the processes of an instance, and returns whether any were running.
+pub(crate) fn stop(flags: &InstanceFlags) -> Result<bool, Fatal> {
+    // Further nodes and servers end with the first.
+    let mut pids: Vec<Pid> = pid_dirs(flags).iter().filter_map(|dir| running(dir)).collect();
+    pids.dedup();
+    for pid in &pids {
+        terminate(*pid).map_err(|error| {
+            Fatal(format!("failed to stop process {}: {error}", pid.as_raw_nonzero()))
+        })?;
+    }
+    Ok(!pids.is_empty())
+}
+
+/// Runs CNI DEL for each sandbox, while its network namespace still exists.
+async fn disconnect(node: &NodePaths) -> Result<(), Fatal> {
+    let config = cni_config(node);
+    if !config.state_dir.exists() {
+        return Ok(());
+    }
+    let cni = knarr_cni::Cni::open(config)?;
+    for sandbox in cni.sandboxes() {
+        if let Err(error) = cni.disconnect(&sandbox).await {
+            warn!(sandbox, %error, "failed to tear down a Pod's network");
+        }
+    }
+    Ok(())
+}
+
+pub(crate) async fn stop_containers(node: &NodePaths) -> Result<(), Fatal> {
+    container_runtime::remove_pods(node).await?;
+    disconnect(node).await?;
+    let runtime = node.state.join("runtime");
+    if runtime.exists() {
+        knarr_sandbox::cleanup(&runtime)
+            .map_err(|error| Fatal(format!("failed to remove containers: {error}")))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,201 @@
+//! The child servers of `knarr up --servers`.
+//!
+//! Each is a process with its own data directory and network namespace, and joins the first server
+//! with a token as a remote server would. They survive a crash of the first server, and are stopped
+//! when it shuts down.
+
+use std::fs;
+use std::io::{BufRead as _, BufReader};
+use std::net::SocketAddr;
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+
+use knarr_store::RealDisk;
+use knarr_store::group::{Owner, owner};
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::sync::oneshot;
+
+use crate::base::fatal::Fatal;
+use crate::base::process::ShutdownSignal;
+use crate::base::{pid_file, sd_notify};
+use crate::components::certificates::LocalNodes;
+use crate::components::control_plane::{self, ControlPlane, report_ready};
+use crate::config::local::UpFlags;
+use crate::config::server::ServerFlags;
+use crate::local::nodes::{NodeNetwork, SERVER_OFFSET};
+
+/// Runs a child server's control plane. The gateway runs only in the first server.
+pub(crate) async fn run_control_plane(
+    flags: &ServerFlags,
+    local_nodes: &LocalNodes,
+    shutdown: ShutdownSignal,
+) -> Result<(), Fatal> {
+    let mut plane = ControlPlane::start(flags, local_nodes, shutdown.clone()).await?;
+    plane.start_controllers(flags, &shutdown);
+    report_ready(&plane);
+    plane.finish().await;
+    Ok(())
+}
+
+/// A server's site and member name.
+fn name(number: u16) -> String {
+    format!("server-{number}")
+}
+
+/// Refuses to start fewer servers than the cluster has: they would wait for quorum.
+pub(crate) fn check(flags: &UpFlags) -> Result<(), Fatal> {
+    let known = 1 + knarr_paths::servers(&flags.server.data_dir).len();
+    match known > usize::from(flags.servers) {
+        true if known > 1 => Err(Fatal(format!(
+            "this cluster has {known} servers and needs them for quorum: start it with --servers \
+             {known}, or remove it with `knarr reset`"
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// The child servers. Dropping this stops them.
+#[derive(Default)]
+pub(crate) struct Servers(Vec<ChildServer>);
+
+struct ChildServer {
+    number: u16,
+    child: Child,
+    ready: Option<oneshot::Receiver<()>>,
+}
+
+impl Servers {
+    /// Configures the first server as a group member, and starts the existing members for quorum.
+    pub(crate) async fn open(flags: &mut UpFlags, network: &NodeNetwork) -> Result<Self, Fatal> {
+        let mut this = Self::default();
+        if flags.servers == 1 {
+            return Ok(this);
+        }
+        let (data, backend) = (&flags.server.data_dir, &mut flags.server.backend);
+        flags.server.virtual_ip = network.addresses(SERVER_OFFSET + 1).first().copied();
+        backend.begin_group(&name(1));
+        for number in 2..=flags.servers {
+            let data = knarr_paths::server(data, &name(number));
+            // Of a start whose first process was killed.
+            pid_file::terminate_running(&data)?;
+            if data.exists() && matches!(owner_of(&data)?, Owner::Member(_)) {
+                this.start(number, &data, network).await?;
+            }
+        }
+        Ok(this)
+    }
+
+    /// Starts the servers that have yet to join.
+    pub(crate) async fn start_new(
+        &mut self,
+        flags: &UpFlags,
+        network: &NodeNetwork,
+    ) -> Result<(), Fatal> {
+        for number in 2..=flags.servers {
+            if !self.0.iter().any(|server| server.number == number) {
+                let data = knarr_paths::server(&flags.server.data_dir, &name(number));
+                self.start(number, &data, network).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn start(
+        &mut self,
+        number: u16,
+        data: &Path,
+        network: &NodeNetwork,
+    ) -> Result<(), Fatal> {
+        fs::create_dir_all(data)?;
+        let space = network.space(SERVER_OFFSET + number, data).await?;
+        let mut child = space.spawn(command(number)?)?;
+        let (send, ready) = oneshot::channel();
+        let output = child.stdout.take().map(BufReader::new);
+        std::thread::spawn(move || {
+            let mut lines =
+                output.into_iter().flat_map(|output| output.lines().map_while(Result::ok));
+            if lines.any(|line| line.starts_with(control_plane::READY)) {
+                // Nobody waits any more when the start has failed.
+                let _ = send.send(());
+            }
+            // A server that has more to say is not to find that nobody listens.
+            lines.for_each(drop);
+        });
+        self.0.push(ChildServer { number, child, ready: Some(ready) });
+        Ok(())
+    }
+
+    /// Waits until all servers are ready. Returns their names, including the first; none for a
+    /// single server.
+    pub(crate) async fn all_ready(&mut self) -> Result<Vec<String>, Fatal> {
+        for server in &mut self.0 {
+            if let Some(ready) = server.ready.take() {
+                let ended =
+                    |_| Fatal(format!("{} exited before it was ready", name(server.number)));
+                ready.await.map_err(ended)?;
+            }
+        }
+        Ok((1..=self.0.len() + 1).filter(|_| !self.0.is_empty()).map(|n| name(n as u16)).collect())
+    }
+
+    /// Stops the servers and waits for them to exit.
+    pub(crate) fn end(mut self) -> Result<(), Fatal> {
+        self.stop();
+        for server in &mut self.0 {
+            pid_file::terminate(Pid::from_child(&server.child))?;
+            server.child.wait()?;
+        }
+        Ok(())
+    }
+
+    fn stop(&self) {
+        for ChildServer { child, .. } in &self.0 {
+            // One that is gone already is gone.
+            let _ = kill_process(Pid::from_child(child), Signal::TERM);
+        }
+    }
+}
+
+impl Drop for Servers {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+fn owner_of(data: &Path) -> Result<Owner, Fatal> {
+    Ok(owner(&RealDisk::open(knarr_paths::store(data))?)?)
+}
+
+/// This process's command line again, so that a child server has the same flags.
+fn command(number: u16) -> Result<Command, Fatal> {
+    let mut command = Command::new(std::env::current_exe()?);
+    command.args(std::env::args_os().skip(1)).arg(format!("--server-number={number}"));
+    // An interrupt at the terminal is for the first process, which stops the others.
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).process_group(0);
+    for name in sd_notify::VARIABLES {
+        command.env_remove(name);
+    }
+    Ok(command)
+}
+
+/// Runs a child server.
+pub(crate) async fn run(
+    flags: UpFlags,
+    number: u16,
+    shutdown: ShutdownSignal,
+) -> Result<(), Fatal> {
+    let (network, mut server) = (NodeNetwork::known(&flags)?, flags.server);
+    let (first, own) = (network.addresses(1)[0], network.addresses(SERVER_OFFSET + number)[0]);
+    let first = SocketAddr::new(server.advertise_address.unwrap_or(first), server.secure_port);
+    let token = fs::read_to_string(knarr_paths::server_token(&server.data_dir)).unwrap_or_default();
+    server.backend.join_group(&name(number), format!("https://{first}"), token);
+    server.data_dir = knarr_paths::server(&server.data_dir, &name(number));
+    server.bind_address = own;
+    server.advertise_address = None;
+    server.virtual_ip = network.addresses(SERVER_OFFSET + 1).first().copied();
+    server.kubeconfig = None;
+    server.etcd.etcd_listen_client_urls.clear();
+    let local_nodes = LocalNodes { domain: flags.node.dns.cluster_domain, ..LocalNodes::default() };
+    run_control_plane(&server, &local_nodes, shutdown).await
+}

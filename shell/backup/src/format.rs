@@ -1,0 +1,315 @@
+//! The backup file: a gzipped tar whose last entry, `sums.json`, is the manifest. A file that is
+//! cut or damaged is refused before anything is restored.
+//!
+//! | version | entries |
+//! | --- | --- |
+//! | 1 | `state.db` (etcd's snapshot format), `history/`, `files/`, `etc/knarr/`, [`KEPT`] |
+//! | 2 | also `volumes/NAME/…`; the control plane's entries may be missing |
+//!
+//! A backup gets the lowest version that can hold it, so that older releases restore it. Later
+//! versions must keep the container and the manifest's `version`, by which this one refuses them.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read, Write};
+use std::path::{Component, Path, PathBuf};
+
+use flate2::Compression;
+use flate2::read::GzDecoder;
+use flate2::write::GzEncoder;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+use tar::{Archive, Builder, Entry, EntryType, Header};
+
+/// The newest version that this release reads.
+const VERSION: u32 = 2;
+/// The state, in the format of `etcdctl snapshot save`.
+pub const STATE: &str = "state.db";
+const MANIFEST: &str = "sums.json";
+/// The directory of history files, in the store's format.
+pub const HISTORY: &str = "history";
+/// The directory of files that the server's flags name, such as encryption keys, by original path.
+pub const FILES: &str = "files";
+/// The directory of local volumes, by name.
+pub(crate) const VOLUMES: &str = "volumes";
+/// The entries of a data directory that are backed up in addition to the state.
+pub const KEPT: [&str; 4] = ["pki", "token", "server-token", "last-start.json"];
+/// The configuration file and its drop-in directory.
+pub const CONFIGURATION: [&str; 2] = ["/etc/knarr/config.yaml", "/etc/knarr/config.yaml.d"];
+
+/// The one field that every version has. Release 59c5c15 did not write it.
+#[derive(Deserialize)]
+struct Versioned {
+    version: Option<u32>,
+}
+
+/// The last entry of a backup: its version, contents and checksums.
+#[derive(Debug, Default, Deserialize, Serialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Manifest {
+    version: u32,
+    /// The revision of the state.
+    pub revision: u64,
+    /// The Kubernetes version of the release that wrote the backup.
+    pub kubernetes: String,
+    /// Revisions and their times in milliseconds since 1970, which etcd's format has no place for.
+    pub marks: Vec<(u64, u64)>,
+    /// SHA-256 of each entry outside `volumes/`.
+    sums: BTreeMap<String, String>,
+    /// The local volumes in the backup.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<Volume>,
+    /// One SHA-256 over the paths and contents of all entries in `volumes/`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    volumes_sum: Option<String>,
+}
+
+/// A local volume in a backup.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Volume {
+    /// The name of its directory, and of its PersistentVolume.
+    pub name: String,
+    /// The child node of `up --nodes` that had it; `None` for the machine's own node.
+    pub further_node: Option<String>,
+    /// Its original path, as in its PersistentVolume.
+    pub path: PathBuf,
+}
+
+/// A reader that hashes what passes through it.
+struct Summed<'a, R>(R, &'a mut Sha256);
+
+impl<R: Read> Read for Summed<'_, R> {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        let count = self.0.read(buf)?;
+        self.1.update(&buf[..count]);
+        Ok(count)
+    }
+}
+
+fn hex(sum: Sha256) -> String {
+    sum.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// A backup that is being written.
+pub struct Writer<'a> {
+    tar: Builder<GzEncoder<&'a mut dyn Write>>,
+    sums: BTreeMap<String, String>,
+    volumes_sum: Sha256,
+    /// Seconds since 1970.
+    at: u64,
+}
+
+impl<'a> Writer<'a> {
+    /// `at` is the modification time of the entries, in seconds since 1970.
+    pub fn new(out: &'a mut dyn Write, at: u64) -> Self {
+        let tar = Builder::new(GzEncoder::new(out, Compression::fast()));
+        Self { tar, sums: BTreeMap::new(), volumes_sum: Sha256::new(), at }
+    }
+
+    /// Adds a file of the control plane.
+    pub fn add(&mut self, name: &str, size: u64, from: impl Read) -> io::Result<()> {
+        let (mut header, mut sum) = (Header::new_gnu(), Sha256::new());
+        header.set_size(size);
+        header.set_mode(0o600);
+        header.set_mtime(self.at);
+        self.tar.append_data(&mut header, name, Summed(from, &mut sum))?;
+        self.sums.insert(name.to_owned(), hex(sum));
+        Ok(())
+    }
+
+    /// Adds a file or directory below `volumes/`.
+    pub(super) fn add_to_volume(
+        &mut self,
+        mut header: Header,
+        path: &Path,
+        from: impl Read,
+    ) -> io::Result<()> {
+        self.volumes_sum.update(path.as_os_str().as_encoded_bytes());
+        self.tar.append_data(&mut header, path, Summed(from, &mut self.volumes_sum))
+    }
+
+    /// Adds a symbolic or hard link below `volumes/`.
+    pub(super) fn add_link(
+        &mut self,
+        mut header: Header,
+        path: &Path,
+        target: &Path,
+    ) -> io::Result<()> {
+        let target = target.as_os_str().as_encoded_bytes();
+        // `append_link` would normalise a short target, and turn `a//b/.` into `a/b`.
+        if header.set_link_name_literal(target).is_err() {
+            let mut long = Header::new_gnu();
+            long.set_entry_type(EntryType::GNULongLink);
+            long.set_size(target.len() as u64 + 1);
+            self.tar.append_data(&mut long, "@LongLink", target.chain(&[0][..]))?;
+        }
+        self.add_to_volume(header, path, io::empty())
+    }
+
+    /// Ends the file with a manifest, whose version and sums are filled in here.
+    pub fn finish(mut self, mut manifest: Manifest) -> io::Result<()> {
+        let has_volumes = !manifest.volumes.is_empty();
+        manifest.version = if has_volumes || !self.sums.contains_key(STATE) { 2 } else { 1 };
+        manifest.sums = std::mem::take(&mut self.sums);
+        manifest.volumes_sum = has_volumes.then(|| hex(std::mem::take(&mut self.volumes_sum)));
+        let text = serde_json::to_vec(&manifest)?;
+        self.add(MANIFEST, text.len() as u64, &text[..])?;
+        self.tar.into_inner()?.finish()?.flush()
+    }
+}
+
+/// A verified backup, without the contents of its volumes.
+#[derive(Debug)]
+pub struct Content {
+    /// The verified manifest.
+    pub manifest: Manifest,
+    /// Files by name.
+    pub entries: BTreeMap<String, Vec<u8>>,
+    /// History files by name.
+    pub history: Vec<(String, Vec<u8>)>,
+    /// SHA-256 of the whole file, to recognise it when it is read again.
+    pub(super) sum: String,
+}
+
+/// An entry of a backup that is being read.
+pub(super) type ReadEntry<'a, 'b> = Entry<'a, &'b mut dyn Read>;
+
+/// Passes each entry to `visit`, and reads the file to its end. Returns its SHA-256.
+pub(crate) fn visit(
+    file: impl Read,
+    mut visit: impl FnMut(&mut ReadEntry<'_, '_>) -> io::Result<()>,
+) -> io::Result<String> {
+    let mut sum = Sha256::new();
+    let mut unzipped = GzDecoder::new(Summed(file, &mut sum));
+    let mut tar: Archive<&mut dyn Read> = Archive::new(&mut unzipped);
+    tar.set_preserve_permissions(true);
+    tar.set_preserve_ownerships(true);
+    tar.set_overwrite(false);
+    tar.entries()?.try_for_each(|entry| visit(&mut entry?))?;
+    // Gzip's checksum and age's last chunk are verified only at the end.
+    io::copy(&mut unzipped, &mut io::sink())?;
+    io::copy(&mut unzipped.into_inner(), &mut io::sink())?;
+    Ok(hex(sum))
+}
+
+/// Reads and verifies a backup.
+pub fn read(file: impl Read) -> io::Result<Content> {
+    let (mut entries, mut volumes_sum, mut foreign) = (BTreeMap::new(), None, None);
+    let sum = visit(file, |entry| {
+        let path = entry.path()?.into_owned();
+        if !belongs(&path) {
+            // Reported after the version, which explains it better.
+            foreign.get_or_insert(path);
+        } else if path.starts_with(VOLUMES) {
+            let sum = volumes_sum.get_or_insert_with(Sha256::new);
+            sum.update(path.as_os_str().as_encoded_bytes());
+            io::copy(&mut Summed(entry, sum), &mut io::sink())?;
+        } else {
+            let mut bytes = Vec::new();
+            entry.read_to_end(&mut bytes)?;
+            entries.insert(path.to_string_lossy().into_owned(), bytes);
+        }
+        Ok(())
+    })?;
+    let manifest = entries.remove(MANIFEST);
+    let manifest = parse(
+        &manifest.ok_or_else(|| io::Error::other("the file is truncated or is not a backup"))?,
+    )?;
+    if let Some(path) = foreign {
+        return Err(io::Error::other(format!("unexpected entry {} in the backup", path.display())));
+    }
+    let sum_of = |(name, bytes): (&String, _)| (name.clone(), hex(Sha256::new_with_prefix(bytes)));
+    let sums: BTreeMap<_, _> = entries.iter().map(sum_of).collect();
+    if manifest.sums != sums || manifest.volumes_sum != volumes_sum.map(hex) {
+        return Err(io::Error::other("checksum mismatch: the backup is damaged"));
+    }
+    let prefix = format!("{HISTORY}/");
+    let history = entries.extract_if(.., |name, _| name.starts_with(&prefix));
+    let history = history.map(|(name, bytes)| (name[prefix.len()..].to_owned(), bytes)).collect();
+    Ok(Content { manifest, entries, history, sum })
+}
+
+fn parse(manifest: &[u8]) -> io::Result<Manifest> {
+    let version = serde_json::from_slice::<Versioned>(manifest)?.version.unwrap_or(1);
+    if version > VERSION {
+        return Err(io::Error::other(format!(
+            "its format is version {version}, and this knarr reads up to {VERSION}: restore it \
+             with the release that made it, or a later one"
+        )));
+    }
+    let manifest: Manifest = serde_json::from_slice(manifest)?;
+    for name in manifest.volumes.iter().flat_map(|it| it.further_node.iter().chain([&it.name])) {
+        if name.contains('/') || ["", ".", ".."].contains(&name.as_str()) {
+            return Err(io::Error::other(format!("invalid volume or node name {name:?}")));
+        }
+    }
+    Ok(manifest)
+}
+
+/// Whether a path is allowed in a backup. The file's author must not be able to write elsewhere.
+fn belongs(name: &Path) -> bool {
+    let configuration = CONFIGURATION.map(|path| path.trim_start_matches('/'));
+    let others = [STATE, HISTORY, FILES, VOLUMES, MANIFEST];
+    name.components().all(|part| matches!(part, Component::Normal(_)))
+        && KEPT.iter().chain(&configuration).chain(&others).any(|kept| name.starts_with(kept))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    /// A backup with these entries and this manifest.
+    fn by_hand(entries: &[(&str, &str)], manifest: &Value) -> Vec<u8> {
+        let (mut file, manifest) = (Vec::new(), manifest.to_string());
+        let mut writer = Writer::new(&mut file, 0);
+        for (name, text) in entries.iter().chain(&[(MANIFEST, &*manifest)]) {
+            writer.add(name, text.len() as u64, text.as_bytes()).unwrap();
+        }
+        drop(writer);
+        file
+    }
+
+    #[test]
+    fn a_manifest_without_a_version_is_read() {
+        let sum = hex(Sha256::new_with_prefix("x"));
+        let manifest = json!({"revision": 7, "kubernetes": "v1.36.2", "marks": [[1, 2]],
+            "sums": {"state.db": sum, "history/hist-1": sum}});
+        let file = by_hand(&[("state.db", "x"), ("history/hist-1", "x")], &manifest);
+        let content = read(&file[..]).unwrap();
+        assert_eq!((content.manifest.revision, content.manifest.marks), (7, vec![(1, 2)]));
+        assert_eq!(content.history, [("hist-1".to_owned(), b"x".to_vec())]);
+        assert_eq!(content.entries.len(), 1);
+    }
+
+    #[test]
+    fn newer_damaged_and_escaping_backups_are_refused() {
+        let escape = json!({"volumes": [{"name": "..", "path": "/"}]});
+        for (entry, manifest, expected) in [
+            ("future", json!({"version": 3, "sums": "changed"}), "its format is version 3"),
+            ("future", json!({"version": 2}), "unexpected entry future"),
+            ("volumes/a/b", json!({"version": 2}), "checksum mismatch"),
+            ("token", escape, "invalid volume or node name"),
+        ] {
+            let error = read(&by_hand(&[(entry, "x")], &manifest)[..]).unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_backup_writes_what_it_was_made_of_and_nothing_else() {
+        for name in [
+            "state.db",
+            "history/hist-0000000000000002",
+            "pki/ca.key",
+            "token",
+            "etc/knarr/config.yaml.d/a.yaml",
+        ] {
+            assert!(belongs(Path::new(name)), "{name}");
+        }
+        for name in ["etc/cron.d/a", "pki/../../a", "/etc/knarr/config.yaml", "store/1", "tokens"] {
+            assert!(!belongs(Path::new(name)), "{name}");
+        }
+    }
+}

@@ -1,0 +1,231 @@
+//! Reads a store's history from its data directory, without changing it. A server may be running;
+//! every acknowledged write is visible.
+
+mod diff;
+
+use std::collections::BTreeMap;
+use std::io::{self, Write};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use bytes::Bytes;
+use jiff::Timestamp;
+use knarr_apiserver_core::{Moment, pieces};
+use knarr_store::mvcc::{Event, Item, KeyRange, KeyValue, Revision};
+use knarr_store::{Past, PastError, ReadDisk};
+use serde_json::Value;
+
+use crate::Error;
+
+/// Keys of objects begin with this; a key that does not begin with `/` is below it.
+const REGISTRY: &str = "/registry/";
+/// How many bytes of changes are read at a time.
+const BATCH: usize = 1 << 20;
+
+/// Opens the store of a data directory read-only, with its history. A server may be running.
+pub fn past(data: &Path) -> Result<Past, Error> {
+    let dir = knarr_paths::store(data);
+    let unreadable = |why: &dyn std::fmt::Display| {
+        Error::History(format!("failed to read the store in {}: {why}", dir.display()))
+    };
+    let disk = ReadDisk::open(&dir).map_err(|error| unreadable(&error))?;
+    Past::open(Arc::new(disk)).map_err(|error| unreadable(&error))
+}
+
+/// The complete state of a data directory at a point in time, as items for a new store.
+pub fn items(data: &Path, at: &str) -> Result<Vec<Item>, Error> {
+    items_of(&past(data)?, at)
+}
+
+/// Like [`items`], for history that is already open.
+pub fn items_of(past: &Past, at: &str) -> Result<Vec<Item>, Error> {
+    match resolve(past, at)? {
+        // The revision of a store before its first write.
+        Revision(0 | 1) => {
+            let start = past.time_of(Revision(2)).ok().flatten();
+            let start = start.map_or(String::new(), |ms| format!(", {}", wall(Some(ms))));
+            let why = format!("--at {at} is before the first start{start}: nothing existed then");
+            Err(Error::History(why))
+        }
+        revision => Ok(past.items(revision)?),
+    }
+}
+
+/// Resolves a revision, timestamp or relative time to a revision.
+fn resolve(past: &Past, text: &str) -> Result<Revision, Error> {
+    let ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+    let now = i64::try_from(ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
+    match Moment::parse(text, now.unwrap_or(Timestamp::MAX)).map_err(Error::History)? {
+        Moment::Revision(at) if at > past.newest() => Err(PastError::Future(past.newest()).into()),
+        Moment::Revision(at) => Ok(at),
+        Moment::Time(time) => Ok(past.before(u64::try_from(time.as_millisecond()).unwrap_or(0))?),
+    }
+}
+
+/// `FROM..TO`, `FROM` (until now), or nothing (all there is).
+fn resolve_range(past: &Past, text: &str) -> Result<(Revision, Revision), Error> {
+    let (from, to) = text.split_once("..").unwrap_or((text, ""));
+    let from = if from.is_empty() { past.oldest() } else { resolve(past, from)? };
+    let to = if to.is_empty() { past.newest() } else { resolve(past, to)? };
+    if from > to {
+        return Err(Error::History(format!(
+            "invalid range: revision {} is after {}",
+            from.0, to.0
+        )));
+    }
+    Ok((from, to))
+}
+
+/// The key ranges for the arguments; a trailing `/` makes a prefix.
+fn ranges(keys: &[String]) -> Vec<KeyRange> {
+    if keys.is_empty() {
+        return vec![KeyRange::prefix("")];
+    }
+    let whole = |key: &str| match key.starts_with('/') {
+        true => key.to_owned(),
+        false => format!("{REGISTRY}{key}"),
+    };
+    let ranges = keys.iter().map(|key| match key.ends_with('/') {
+        true => KeyRange::prefix(whole(key)),
+        false => KeyRange::single(whole(key)),
+    });
+    ranges.collect()
+}
+
+/// Writes one line per change in the range `at`: revision, time, verb and key.
+pub fn log(data: &Path, keys: &[String], at: &str, out: &mut impl Write) -> Result<(), Error> {
+    let past = past(data)?;
+    let (from, to) = resolve_range(&past, at)?;
+    let ranges = ranges(keys);
+    let all = KeyRange::prefix("");
+    let mut cursor = from;
+    while cursor < to {
+        let batch = past.events(&all, cursor, to, BATCH)?;
+        let wanted = |event: &&Event| ranges.iter().any(|range| range.contains(&event.key));
+        for event in batch.events.iter().filter(wanted) {
+            let time = past.time_of(event.revision)?;
+            let key = String::from_utf8_lossy(&event.key);
+            writeln!(out, "{:<10} {:<20} {:<6} {key}", event.revision.0, wall(time), verb(event))?;
+        }
+        cursor = batch.next;
+    }
+    Ok(())
+}
+
+/// Writes the [`log`] of all changes after a revision, and returns their number.
+pub fn changes_after(data: &Path, since: u64, out: &mut impl Write) -> Result<usize, Error> {
+    let mut lines = Vec::new();
+    if past(data)?.newest().0 > since {
+        log(data, &[], &since.to_string(), &mut lines)?;
+    }
+    out.write_all(&lines)?;
+    Ok(lines.iter().filter(|byte| **byte == b'\n').count())
+}
+
+fn verb(event: &Event) -> &'static str {
+    match &event.new {
+        None => "delete",
+        Some(kv) if kv.version == 1 => "create",
+        Some(_) => "update",
+    }
+}
+
+/// Formats a time with a resolution of seconds.
+fn wall(ms: Option<u64>) -> String {
+    let seconds = ms.and_then(|ms| i64::try_from(ms / 1000).ok());
+    let time = seconds.and_then(|seconds| Timestamp::from_second(seconds).ok());
+    time.map_or("-".to_owned(), |time| time.to_string())
+}
+
+fn state(
+    past: &Past,
+    ranges: &[KeyRange],
+    at: Revision,
+) -> Result<BTreeMap<Bytes, KeyValue>, Error> {
+    let mut state = BTreeMap::new();
+    for range in ranges {
+        state.extend(past.state(range, at)?.kvs.into_iter().map(|kv| (kv.key.clone(), kv)));
+    }
+    Ok(state)
+}
+
+/// Writes the objects under `keys` as of `at`, or as of the newest revision.
+pub fn show(
+    data: &Path,
+    keys: &[String],
+    at: Option<&str>,
+    form: Encoding,
+    out: &mut impl Write,
+) -> Result<(), Error> {
+    let past = past(data)?;
+    let at = at.map_or(Ok(past.newest()), |at| resolve(&past, at))?;
+    let found = state(&past, &ranges(keys), at)?;
+    if found.is_empty() {
+        return Err(Error::History(format!("no matching objects at revision {}", at.0)));
+    }
+    for kv in found.values() {
+        let text = match (object(kv), form) {
+            (Some(tree), Encoding::Json) => tree.to_string() + "\n",
+            (Some(tree), Encoding::Yaml) => format!("---\n{}", yaml(&tree)),
+            (None, _) => format!("# {}\n{}\n", lossy(&kv.key), lossy(&kv.value)),
+        };
+        out.write_all(text.as_bytes())?;
+    }
+    Ok(())
+}
+
+fn yaml(tree: &Value) -> String {
+    serde_saphyr::to_string(tree).unwrap_or_else(|_| format!("{tree:#}\n"))
+}
+
+fn lossy(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}
+
+/// The object as the API served it, with its resourceVersion.
+fn object(kv: &KeyValue) -> Option<Value> {
+    let mut chunks = Vec::new();
+    pieces(&kv.value, kv.mod_revision, &mut chunks);
+    serde_json::from_slice(&chunks.concat()).ok()
+}
+
+/// Writes the field-level differences between the two ends of the range `at`.
+pub fn diff(data: &Path, keys: &[String], at: &str, out: &mut impl Write) -> Result<(), Error> {
+    let past = past(data)?;
+    let (from, to) = resolve_range(&past, at)?;
+    let ranges = ranges(keys);
+    let (mut before, after) = (state(&past, &ranges, from)?, state(&past, &ranges, to)?);
+    for (key, new) in &after {
+        match before.remove(key) {
+            None => writeln!(out, "+ {}", lossy(key))?,
+            Some(old) if old.mod_revision == new.mod_revision => {}
+            Some(old) => {
+                writeln!(out, "~ {}", lossy(key))?;
+                changes(&old, new, out)?;
+            }
+        }
+    }
+    for key in before.keys() {
+        writeln!(out, "- {}", lossy(key))?;
+    }
+    Ok(())
+}
+
+fn changes(old: &KeyValue, new: &KeyValue, out: &mut impl Write) -> io::Result<()> {
+    match (object(old), object(new)) {
+        (Some(old), Some(new)) => {
+            diff::fields(&old, &new).iter().try_for_each(|line| writeln!(out, "    {line}"))
+        }
+        _ => writeln!(out, "    {} bytes -> {} bytes", old.value.len(), new.value.len()),
+    }
+}
+
+/// The output format of [`show`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Encoding {
+    /// One YAML document per object.
+    Yaml,
+    /// One JSON object per line.
+    Json,
+}

@@ -1,0 +1,141 @@
+//! What an in-place restore changes. This is the server's answer to `knarr restore --in-place`,
+//! which may be of another release: fields are only added, and each has a default.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+
+use knarr_store::mvcc::{Keyspace, Op, Revert, Revision};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// The outcome of a restore or of its preview.
+#[derive(Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Effect {
+    /// 1; releases without previews send none.
+    pub version: u32,
+    /// Why it failed, wholly or in part.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub refused: Option<String>,
+    /// Number of keys recreated.
+    pub created: usize,
+    /// Number of keys overwritten.
+    pub changed: usize,
+    /// Number of keys deleted.
+    pub deleted: usize,
+    /// The store's revision afterwards.
+    pub revision: u64,
+    /// The last revision before the restore, if anything was written.
+    pub undo: Option<u64>,
+    /// Objects recreated, changed and deleted, by resource.
+    resources: BTreeMap<String, [usize; 3]>,
+    /// Directories of local volumes whose PersistentVolumes are deleted, as `NODE:PATH`.
+    orphans: Vec<String>,
+}
+
+impl Effect {
+    /// Describes a plan that takes `now` to `then`.
+    pub(super) fn of(revert: &Revert, now: &Keyspace, then: &Keyspace) -> Self {
+        let Revert { created, changed, deleted, .. } = *revert;
+        let mut effect = Self { created, changed, deleted, ..Self::default() };
+        let get = |state: &Keyspace, key: &[u8]| state.get(key, Revision(0)).ok().flatten();
+        for op in revert.txns.iter().flat_map(|txn| &txn.success) {
+            let (key, column) = match op {
+                Op::Put { key, .. } => (key, usize::from(get(now, key).is_some())),
+                Op::Delete { range } if get(then, &range.start).is_none() => (&range.start, 2),
+                _ => continue,
+            };
+            effect.resources.entry(resource(key)).or_default()[column] += 1;
+            if key.starts_with(b"/registry/persistentvolumes/") {
+                let [old, new] = [now, then].map(|it| directory(&get(it, key)?.value));
+                effect.orphans.extend(old.filter(|old| Some(old) != new.as_ref()));
+            }
+        }
+        effect
+    }
+
+    /// A table of the changes, and the directories that lose their objects.
+    pub fn table(&self) -> String {
+        if self.resources.is_empty() {
+            return "No changes.".to_owned();
+        }
+        let mut text = format!("{:<50} RECREATED   CHANGED   DELETED", "RESOURCE");
+        for (resource, [created, changed, deleted]) in &self.resources {
+            write!(text, "\n{resource:<50} {created:>9} {changed:>9} {deleted:>9}").ok();
+        }
+        text + &self.orphans()
+    }
+
+    /// Lines, each after a line break, that name orphaned directories; empty if there are none.
+    pub fn orphans(&self) -> String {
+        if self.orphans.is_empty() {
+            return String::new();
+        }
+        let list = self.orphans.join("\n  ");
+        format!(
+            "\nThese volume directories keep their data but lose their PersistentVolume:\n  {list}"
+        )
+    }
+}
+
+/// `pods` of `/registry/pods/default/a`; custom resources have their group in the key.
+pub fn resource(key: &[u8]) -> String {
+    let key = String::from_utf8_lossy(key);
+    let Some(rest) = key.strip_prefix("/registry/") else { return "other keys".to_owned() };
+    match rest.split('/').collect::<Vec<_>>()[..] {
+        [group, plural, ..] if group.contains('.') => format!("{plural}.{group}"),
+        ["services", "endpoints", ..] => "endpoints".to_owned(),
+        ref parts => parts[0].to_owned(),
+    }
+}
+
+/// `NODE:PATH` of a local PersistentVolume.
+pub fn directory(volume: &[u8]) -> Option<String> {
+    let volume: Value = serde_json::from_slice(volume).ok()?;
+    let path = volume["spec"]["local"]["path"].as_str()?;
+    let node = "/spec/nodeAffinity/required/nodeSelectorTerms/0/matchExpressions/0/values/0";
+    Some(format!("{}:{path}", volume.pointer(node).and_then(Value::as_str).unwrap_or("?")))
+}
+
+#[cfg(test)]
+mod tests {
+    use knarr_store::mvcc::{Command, LeaseId, Txn};
+    use serde_json::json;
+
+    use super::*;
+    use crate::in_place::Objects;
+
+    fn state(objects: &[(&str, Value)]) -> Keyspace {
+        let put = |(key, value): &(&str, Value)| Op::Put {
+            key: format!("/registry/{key}").into(),
+            value: value.to_string().into(),
+            lease: LeaseId(0),
+        };
+        let txn = Txn { success: objects.iter().map(put).collect(), ..Txn::default() };
+        let mut state = Keyspace::new();
+        state.apply(1, &Command::Txn(txn)).unwrap();
+        state
+    }
+
+    #[test]
+    fn changes_are_counted_by_resource_and_orphaned_directories_are_named() {
+        let object = |uid: &str| json!({"metadata": {"uid": uid}});
+        let volume = |path: &str| json!({"spec": {"local": {"path": path}}});
+        let then = state(&[
+            ("pods/a/replaced", object("1")),
+            ("example.com/widgets/a/back", object("2")),
+            ("persistentvolumes/kept", volume("/kept")),
+        ]);
+        let now = state(&[
+            ("pods/a/replaced", object("3")),
+            ("minions/stays", object("4")),
+            ("persistentvolumes/kept", volume("/kept")),
+            ("persistentvolumes/new", volume("/new")),
+        ]);
+        let effect = Effect::of(&now.revert(&then, &Objects, 1 << 20), &now, &then);
+        let expected = json!({"pods": [0, 1, 0], "widgets.example.com": [1, 0, 0],
+            "persistentvolumes": [0, 0, 1]});
+        assert_eq!(json!(effect.resources), expected);
+        assert_eq!(effect.orphans, ["?:/new"]);
+    }
+}

@@ -1,0 +1,506 @@
+//! A blocking S3 client for backups: multipart upload and streaming download. Requests are signed
+//! with AWS Signature Version 4, using the standard AWS environment variables.
+
+use std::env;
+use std::fmt::Write as _;
+use std::io::{self, Read, Write};
+use std::time::Duration;
+
+use aws_lc_rs::hmac;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Full};
+use hyper::body::Incoming;
+use hyper::{Method, Request, Response, StatusCode, Uri};
+use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
+use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::TokioExecutor;
+use knarr_clock::now;
+use knarr_images::Connector;
+use knarr_pki::Trust;
+use sha2::{Digest as _, Sha256};
+use tokio::runtime::{Builder, Runtime};
+use tokio::time::{sleep, timeout};
+
+use crate::Error;
+
+/// Bytes of a part. There may be 10,000 of them, and all but the last need 5 MiB; Cloudflare R2
+/// needs them to be equal.
+const PART: usize = 16 << 20;
+/// Timeout for the response headers, and for each chunk of the body.
+const TIMEOUT: Duration = Duration::from_secs(300);
+/// Maximum number of attempts after connection errors, 5xx and 429.
+const ATTEMPTS: u32 = 5;
+/// Maximum size of a response that is buffered.
+const MAX_RESPONSE: usize = 1 << 20;
+
+/// AWS credentials and region.
+struct Credentials {
+    id: String,
+    secret: String,
+    token: Option<String>,
+    region: String,
+}
+
+/// The location of an S3 object, with a client for it.
+pub struct Object {
+    /// Scheme and authority.
+    server: Uri,
+    path: String,
+    credentials: Credentials,
+    client: Client<HttpsConnector<Connector>, Full<Bytes>>,
+    runtime: Runtime,
+}
+
+type Query<'a> = &'a [(&'a str, &'a str)];
+
+impl Object {
+    /// Parses `s3://BUCKET/KEY`; `None` for any other scheme. `endpoint` overrides AWS's.
+    ///
+    /// Fails if the URL is invalid or the environment has no credentials.
+    pub fn named(url: &str, endpoint: Option<&str>) -> Result<Option<Self>, Error> {
+        let Some(place) = url.strip_prefix("s3://") else { return Ok(None) };
+        let named =
+            place.split_once('/').filter(|(bucket, key)| !bucket.is_empty() && !key.is_empty());
+        let (bucket, key) =
+            named.ok_or_else(|| Error::S3(format!("{url} is not s3://BUCKET/KEY")))?;
+        let credentials = Credentials::of_environment()?;
+        let (server, path) = locate(endpoint, &credentials.region, bucket);
+        let path = format!("{path}/{key}");
+        let server: Uri =
+            server.parse().map_err(|error| Error::S3(format!("{server}: {error}")))?;
+        if server.scheme().is_none() || server.authority().is_none() || server.path() != "/" {
+            return Err(Error::S3(format!(
+                "invalid --endpoint-url {server}: expected https://HOST:PORT"
+            )));
+        }
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        Ok(Some(Self {
+            server,
+            path: encoded(&path, "/"),
+            credentials,
+            client: client()?,
+            runtime,
+        }))
+    }
+
+    /// Sends a HEAD request.
+    pub fn exists(&self) -> io::Result<bool> {
+        let asked = self.runtime.block_on(self.ask(Method::HEAD, &[], Bytes::new()));
+        match asked {
+            Ok(_) => Ok(true),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Starts a multipart upload. The object appears only after [`Upload::finish`].
+    pub fn write(self) -> io::Result<Upload> {
+        let begun = self.fetch_text(Method::POST, &[("uploads", "")], Bytes::new())?;
+        let id = element(&begun, "UploadId").ok_or_else(|| io::Error::other("no UploadId"))?;
+        Ok(Upload { id: id.to_owned(), object: self, part: Vec::new(), tags: Vec::new() })
+    }
+
+    /// Starts a download.
+    pub fn read(self) -> io::Result<Download> {
+        let answer = self.runtime.block_on(self.ask(Method::GET, &[], Bytes::new()))?;
+        Ok(Download { body: answer.into_body(), piece: Bytes::new(), object: self })
+    }
+
+    /// Sends a request and buffers the response body.
+    fn fetch_text(&self, method: Method, query: Query<'_>, body: Bytes) -> io::Result<String> {
+        self.runtime.block_on(async { text(self.ask(method, query, body).await?).await })
+    }
+
+    /// Sends a request, with retries and exponential backoff.
+    async fn ask(
+        &self,
+        method: Method,
+        query: Query<'_>,
+        body: Bytes,
+    ) -> io::Result<Response<Incoming>> {
+        let mut pause = Duration::from_millis(250);
+        for attempt in 1.. {
+            let request = self.request(&method, query, body.clone())?;
+            let answer = timeout(TIMEOUT, self.client.request(request)).await;
+            let error = match answer.map_err(io::Error::from)?.map_err(io::Error::other) {
+                Ok(answer) if answer.status().is_success() => return Ok(answer),
+                Ok(answer) => {
+                    let status = answer.status();
+                    let region = answer.headers().get("x-amz-bucket-region");
+                    if let Some(region) = region.and_then(|region| region.to_str().ok())
+                        && status.is_redirection()
+                    {
+                        let why =
+                            format!("the bucket is in another region: set AWS_REGION={region}");
+                        return Err(io::Error::other(why));
+                    }
+                    let error = refused(status, &text(answer).await.unwrap_or_default());
+                    let is_busy =
+                        status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS;
+                    if !is_busy {
+                        return Err(error);
+                    }
+                    error
+                }
+                Err(error) => error,
+            };
+            if attempt == ATTEMPTS {
+                return Err(error);
+            }
+            sleep(pause).await;
+            pause *= 2;
+        }
+        unreachable!("the last attempt returns")
+    }
+
+    fn request(
+        &self,
+        method: &Method,
+        query: Query<'_>,
+        body: Bytes,
+    ) -> io::Result<Request<Full<Bytes>>> {
+        let authority = self.server.authority().map(|authority| authority.as_str());
+        let asked = CanonicalRequest {
+            method: method.as_str(),
+            host: authority.unwrap_or_default(),
+            path: &self.path,
+            query: &query_text(query),
+            body: &hex(&Sha256::digest(&body)),
+            time: &now().strftime("%Y%m%dT%H%M%SZ").to_string(),
+        };
+        let scheme = self.server.scheme_str().unwrap_or("https");
+        let sign = if asked.query.is_empty() { "" } else { "?" };
+        let mut request = Request::builder()
+            .method(method)
+            .uri(format!("{scheme}://{}{}{sign}{}", asked.host, asked.path, asked.query))
+            .header("authorization", self.credentials.sign(&asked));
+        for (name, value) in self.credentials.headers(&asked) {
+            request = request.header(name, value);
+        }
+        if method == Method::PUT {
+            // Buckets with Object Lock refuse a part without a checksum.
+            request = request.header("content-md5", STANDARD.encode(md5::Md5::digest(&body)));
+        }
+        request.body(Full::new(body)).map_err(io::Error::other)
+    }
+}
+
+/// The server and the path of a bucket. AWS's certificate does not cover a bucket name with dots,
+/// so that goes into the path.
+fn locate(endpoint: Option<&str>, region: &str, bucket: &str) -> (String, String) {
+    let in_path = format!("/{bucket}");
+    match endpoint {
+        Some(server) => (server.trim_end_matches('/').to_owned(), in_path),
+        None if bucket.contains('.') => (format!("https://s3.{region}.amazonaws.com"), in_path),
+        None => (format!("https://{bucket}.s3.{region}.amazonaws.com"), String::new()),
+    }
+}
+
+fn client() -> Result<Client<HttpsConnector<Connector>, Full<Bytes>>, Error> {
+    let tls = knarr_pki::client_config(Trust::System, None);
+    let tls = tls.map_err(|error| Error::S3(format!("failed to configure TLS: {error}")))?;
+    let mut tcp = HttpConnector::new();
+    tcp.enforce_http(false);
+    let tls = HttpsConnectorBuilder::new().with_tls_config((*tls).clone()).https_or_http();
+    let connector = tls.enable_http1().wrap_connector(Connector::new(tcp));
+    Ok(Client::builder(TokioExecutor::new()).build(connector))
+}
+
+/// The signed parts of a request.
+struct CanonicalRequest<'a> {
+    method: &'a str,
+    host: &'a str,
+    path: &'a str,
+    query: &'a str,
+    /// The body's sha256.
+    body: &'a str,
+    /// Such as 20130524T000000Z.
+    time: &'a str,
+}
+
+impl Credentials {
+    fn of_environment() -> Result<Self, Error> {
+        let variable = |name| env::var(name).ok().filter(|value| !value.is_empty());
+        let needed =
+            |name| variable(name).ok_or_else(|| Error::S3(format!("s3: {name} is not set")));
+        let region = variable("AWS_REGION").or_else(|| variable("AWS_DEFAULT_REGION"));
+        Ok(Self {
+            id: needed("AWS_ACCESS_KEY_ID")?,
+            secret: needed("AWS_SECRET_ACCESS_KEY")?,
+            token: variable("AWS_SESSION_TOKEN"),
+            region: region.unwrap_or_else(|| "us-east-1".to_owned()),
+        })
+    }
+
+    /// The signed headers, in canonical order.
+    fn headers<'a>(&'a self, asked: &CanonicalRequest<'a>) -> Vec<(&'static str, &'a str)> {
+        let token = self.token.as_deref().map(|token| ("x-amz-security-token", token));
+        let headers = [
+            ("host", asked.host),
+            ("x-amz-content-sha256", asked.body),
+            ("x-amz-date", asked.time),
+        ];
+        headers.into_iter().chain(token).collect()
+    }
+
+    /// The value of `Authorization`.
+    fn sign(&self, asked: &CanonicalRequest<'_>) -> String {
+        let headers = self.headers(asked);
+        let names: Vec<&str> = headers.iter().map(|(name, _)| *name).collect();
+        let names = names.join(";");
+        let lines: String =
+            headers.iter().map(|(name, value)| format!("{name}:{value}\n")).collect();
+        let CanonicalRequest { method, path, query, body, time, .. } = asked;
+        let canonical = format!("{method}\n{path}\n{query}\n{lines}\n{names}\n{body}");
+        let day = &time[..8];
+        let scope = format!("{day}/{}/s3/aws4_request", self.region);
+        let sum = hex(&Sha256::digest(canonical));
+        let text = format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{sum}");
+        let key = format!("AWS4{}", self.secret).into_bytes();
+        let key = [day, &self.region, "s3", "aws4_request"]
+            .iter()
+            .fold(key, |key, part| mac(&key, part).as_ref().to_vec());
+        let signature = hex(mac(&key, &text).as_ref());
+        let id = &self.id;
+        format!(
+            "AWS4-HMAC-SHA256 Credential={id}/{scope},SignedHeaders={names},Signature={signature}"
+        )
+    }
+}
+
+fn mac(key: &[u8], text: &str) -> hmac::Tag {
+    hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text.as_bytes())
+}
+
+/// A multipart upload in progress.
+pub struct Upload {
+    object: Object,
+    id: String,
+    part: Vec<u8>,
+    /// The ETag of each uploaded part.
+    tags: Vec<String>,
+}
+
+impl Upload {
+    fn send(&mut self) -> io::Result<()> {
+        let number = (self.tags.len() + 1).to_string();
+        let query = [("partNumber", &*number), ("uploadId", &self.id)];
+        let part = Bytes::from(std::mem::take(&mut self.part));
+        let object = &self.object;
+        let answer = object.runtime.block_on(object.ask(Method::PUT, &query, part))?;
+        let tag = answer.headers().get("etag").and_then(|tag| tag.to_str().ok());
+        self.tags.push(tag.ok_or_else(|| io::Error::other("a part has no ETag"))?.to_owned());
+        Ok(())
+    }
+
+    /// Uploads the last part and completes the object.
+    pub fn finish(&mut self) -> io::Result<()> {
+        self.send()?;
+        let part = |(at, tag): (usize, &String)| {
+            let tag = tag.replace('&', "&amp;").replace('<', "&lt;");
+            format!("<Part><PartNumber>{}</PartNumber><ETag>{tag}</ETag></Part>", at + 1)
+        };
+        let parts: String = self.tags.iter().enumerate().map(part).collect();
+        let body = format!(
+            "<CompleteMultipartUpload xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">{parts}\
+             </CompleteMultipartUpload>"
+        );
+        let response =
+            self.object.fetch_text(Method::POST, &[("uploadId", &self.id)], body.into())?;
+        // It may begin to answer before it knows how that ends.
+        match element(&response, "Code") {
+            Some(_) => Err(refused(StatusCode::OK, &response)),
+            None => Ok(()),
+        }
+    }
+
+    /// Aborts the upload, so that the server deletes its parts.
+    pub fn abort(self) {
+        let response =
+            self.object.fetch_text(Method::DELETE, &[("uploadId", &self.id)], Bytes::new());
+        if let Err(error) = response {
+            tracing::warn!(%error, "failed to abort the multipart upload {}; its parts remain in the bucket", self.id);
+        }
+    }
+}
+
+impl Write for Upload {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.part.len() >= PART {
+            self.send()?;
+        }
+        let taken = bytes.len().min(PART - self.part.len());
+        self.part.extend_from_slice(&bytes[..taken]);
+        Ok(taken)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// A download in progress.
+pub struct Download {
+    object: Object,
+    body: Incoming,
+    piece: Bytes,
+}
+
+impl Read for Download {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        while self.piece.is_empty() {
+            let next = async { timeout(TIMEOUT, self.body.frame()).await };
+            match self.object.runtime.block_on(next)? {
+                Some(frame) => {
+                    let frame = frame.map_err(io::Error::other)?;
+                    self.piece = frame.into_data().unwrap_or_default();
+                }
+                None => return Ok(0),
+            }
+        }
+        let count = buf.len().min(self.piece.len());
+        buf[..count].copy_from_slice(&self.piece.split_to(count));
+        Ok(count)
+    }
+}
+
+async fn text(answer: Response<Incoming>) -> io::Result<String> {
+    let body = http_body_util::Limited::new(answer.into_body(), MAX_RESPONSE);
+    let read = timeout(TIMEOUT, body.collect()).await?;
+    Ok(String::from_utf8_lossy(&read.map_err(io::Error::other)?.to_bytes()).into_owned())
+}
+
+/// Converts an error response.
+fn refused(status: StatusCode, response: &str) -> io::Error {
+    let code = element(response, "Code").unwrap_or(status.as_str());
+    let message = element(response, "Message").or(status.canonical_reason()).unwrap_or_default();
+    let kind = match status {
+        StatusCode::NOT_FOUND => io::ErrorKind::NotFound,
+        _ => io::ErrorKind::Other,
+    };
+    io::Error::new(kind, format!("S3 error {code}: {message}"))
+}
+
+/// The text of the first element of this name.
+fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
+    let (_, rest) = xml.split_once(&format!("<{name}>"))?;
+    rest.split_once("</").map(|(text, _)| text)
+}
+
+/// The canonical query string: sorted, with a value for each parameter.
+fn query_text(query: Query<'_>) -> String {
+    let mut query: Vec<String> = query
+        .iter()
+        .map(|(name, value)| format!("{}={}", encoded(name, ""), encoded(value, "")))
+        .collect();
+    query.sort_unstable();
+    query.join("&")
+}
+
+/// Percent-encodes all but unreserved characters and those in `plain`.
+fn encoded(text: &str, plain: &str) -> String {
+    let mut out = String::with_capacity(text.len());
+    for byte in text.bytes() {
+        let is_plain = byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
+        match is_plain || plain.as_bytes().contains(&byte) {
+            true => out.push(char::from(byte)),
+            false => _ = write!(out, "%{byte:02X}"),
+        }
+    }
+    out
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// "Signature Calculations for the Authorization Header", Amazon S3 API Reference.
+    #[test]
+    fn signatures_are_those_that_aws_has_published() {
+        let credentials = Credentials {
+            id: "AKIAIOSFODNN7EXAMPLE".to_owned(),
+            secret: "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY".to_owned(),
+            token: None,
+            region: "us-east-1".to_owned(),
+        };
+        for (query, signature) in [
+            (
+                &[("lifecycle", "")][..],
+                "fea454ca298b7da1c68078a5d1bdbfbbe0d65c699e0f91ac7a200a0136783543",
+            ),
+            (
+                &[("prefix", "J"), ("max-keys", "2")],
+                "34b48302e7b5fa45bde8084f4b7868a86f0a534bc59db6670ed5711ef69dc6f7",
+            ),
+        ] {
+            let signed = credentials.sign(&CanonicalRequest {
+                method: "GET",
+                host: "examplebucket.s3.amazonaws.com",
+                path: "/",
+                query: &query_text(query),
+                body: &hex(&Sha256::digest("")),
+                time: "20130524T000000Z",
+            });
+            let expected = format!(
+                "AWS4-HMAC-SHA256 \
+                 Credential=AKIAIOSFODNN7EXAMPLE/20130524/us-east-1/s3/aws4_request,\
+                 SignedHeaders=host;x-amz-content-sha256;x-amz-date,Signature={signature}"
+            );
+            assert_eq!(signed, expected);
+        }
+    }
+
+    #[test]
+    fn a_bucket_with_dots_is_not_in_the_host_name() {
+        let place = |bucket| <[String; 2]>::from(locate(None, "eu-west-1", bucket)).concat();
+        assert_eq!(place("a.b"), "https://s3.eu-west-1.amazonaws.com/a.b");
+        assert_eq!(place("ab"), "https://ab.s3.eu-west-1.amazonaws.com");
+    }
+
+    #[test]
+    fn parts_are_equal_and_have_a_checksum() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+        let server = format!("http://{}", listener.local_addr().expect("an address"));
+        let parts = std::thread::spawn(move || {
+            let mut stream = io::BufReader::new(listener.accept().expect("a client").0);
+            let part = |_| {
+                let lines = io::BufRead::lines(&mut stream).map(|line| line.expect("a header"));
+                let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+                let header = |name| head.iter().find_map(|line| line.strip_prefix(name));
+                let length = header("content-length: ").expect("a length").parse().expect("digits");
+                io::copy(&mut (&mut stream).take(length), &mut io::sink()).expect("the body");
+                let answer = b"HTTP/1.1 200 OK\r\netag: e\r\ncontent-length: 0\r\n\r\n";
+                stream.get_mut().write_all(answer).expect("the answer");
+                (length, header("content-md5: ").map(str::to_owned))
+            };
+            [0, 1].map(part)
+        });
+        let word = || "x".to_owned();
+        let object = Object {
+            server: server.parse().expect("a URL"),
+            path: "/b/k".to_owned(),
+            credentials: Credentials { id: word(), secret: word(), token: None, region: word() },
+            client: client().expect("a client"),
+            runtime: Builder::new_current_thread().enable_all().build().expect("a runtime"),
+        };
+        let mut upload = Upload { object, id: word(), part: Vec::new(), tags: Vec::new() };
+        upload.write_all(&[vec![0; PART], b"abc".to_vec()].concat()).expect("written");
+        upload.send().expect("the last part");
+        let [first, last] = parts.join().expect("the server");
+        assert_eq!(first.0, PART as u64);
+        // The digest of "abc" in RFC 1321.
+        assert_eq!(last, (3, Some("kAFQmDzST7DWlj99KOF/cg==".to_owned())));
+    }
+
+    #[test]
+    fn keys_are_encoded_as_they_are_signed() {
+        assert_eq!(encoded("/a b/ü+$.knarr", "/"), "/a%20b/%C3%BC%2B%24.knarr");
+    }
+}

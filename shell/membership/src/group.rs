@@ -1,0 +1,664 @@
+//! Opens a store as a member of a Raft group: determines its identity and peers, connects to them,
+//! and runs the membership tasks. Used by both `knarr etcd` and the control plane.
+
+mod exit;
+mod force;
+mod joining;
+mod priority;
+mod quota_alarm;
+mod superseded;
+mod tls;
+mod version;
+mod witness;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use knarr_backup::in_place::RestoreTarget;
+use knarr_etcd::{EtcdConfig, EtcdServer, Named};
+use knarr_peers::{
+    Address, Admitted, Caller, Introduction, LocalMember, MemberId, Peers, Versions,
+};
+use knarr_store::group::consensus::{Member, Members, ReadMode, Role, Start, StartOptions};
+use knarr_store::group::{GroupConfig, Owner, owner, plan_start, prepare_start};
+use knarr_store::{Identity, OpenError, RealDisk, Store, StoreConfig, SystemClock};
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tracing::{info, warn};
+
+use crate::group::tls::PeerTls;
+use crate::status::LocalStore;
+use crate::url::ListenUrl;
+use crate::{Error, socket};
+
+pub use force::{Force, UNDO};
+pub use superseded::Superseded;
+
+/// A member's identity and peers at startup.
+struct Known {
+    identity: Identity,
+    /// The known members.
+    others: BTreeMap<MemberId, Named>,
+    /// The founding members of a new group; empty for an existing one.
+    first: Members,
+    /// The epochs of the group that admitted this member, if it joined one.
+    admitted: Admitted,
+}
+
+impl Known {
+    fn new(identity: Identity, others: BTreeMap<MemberId, Named>) -> Self {
+        Self { identity, others, first: Members::new(), admitted: Admitted::default() }
+    }
+}
+
+/// The result of [`MemberConfig::open`].
+pub enum Opened {
+    /// A running member.
+    Member(OpenStore),
+    /// No group is configured: the caller opens a standalone store on this disk.
+    Alone(Arc<RealDisk>, StoreConfig),
+}
+
+/// An open store, with its membership tasks if it belongs to a group.
+pub struct OpenStore {
+    /// The opened store.
+    pub store: Store,
+    /// The other members known at startup.
+    pub others: BTreeMap<MemberId, Named>,
+    /// The URLs that --initial-cluster has for each name.
+    configured: BTreeMap<String, Vec<String>>,
+    /// This member's advertised peer URLs.
+    urls: Vec<String>,
+    /// This member's site.
+    pub site: String,
+    /// This member's leader priority.
+    priority: u8,
+    /// The group versions that this member supports.
+    versions: Versions,
+    /// The peer transport; `None` without a group.
+    pub peers: Option<Arc<Peers>>,
+    /// The handles for admin requests; `None` for an external etcd.
+    pub local_store: Option<LocalStore>,
+    /// The background tasks. Shut them down after closing the store, which needs its peers to hand
+    /// over leadership.
+    pub served: JoinSet<()>,
+}
+
+impl OpenStore {
+    /// Starts a control plane's membership tasks, and publishes the member's name and URLs.
+    pub fn start_member(
+        mut self,
+        name: String,
+        data: &Path,
+        plane: RestoreTarget,
+    ) -> Result<Self, Error> {
+        let (members, site) = (self.others.clone(), self.site.clone());
+        let peer_urls = self.urls.clone();
+        let config = EtcdConfig { name, site, peer_urls, members, ..EtcdConfig::default() };
+        let server = EtcdServer::new(self.store.clone(), config)?;
+        if let Some(peers) = self.peers.clone() {
+            self.spawn_tasks(&server, peers, data, Some(plane));
+        }
+        self.served.spawn(async move { server.join().await });
+        Ok(self)
+    }
+
+    /// Spawns the tasks that admit joiners, track peers, apply priority, quota and version, detect
+    /// a newer epoch, and serve the admin socket.
+    pub fn spawn_tasks(
+        &mut self,
+        server: &Arc<EtcdServer>,
+        peers: Arc<Peers>,
+        data: &Path,
+        plane: Option<RestoreTarget>,
+    ) {
+        self.served.spawn(joining::admit(server.clone(), peers.joining()));
+        let versions = peers.versions();
+        self.served.spawn(follow(
+            server.clone(),
+            self.store.clone(),
+            peers.clone(),
+            self.configured.clone(),
+        ));
+        self.warn_if_moved();
+        self.served.spawn(priority::run(self.store.clone(), self.priority));
+        self.served.spawn(quota_alarm::run(server.clone()));
+        let (store, known) = (self.store.clone(), self.versions);
+        self.served.spawn(version::run(server.clone(), store, peers.clone(), known));
+        let watched =
+            superseded::watch(server.clone(), self.store.clone(), peers.clone(), data.to_owned());
+        self.served.spawn(watched);
+        let (server, store) = (server.clone(), self.store.clone());
+        self.answer(LocalStore { server, store, versions, peers: Some(peers), plane }, data);
+    }
+
+    fn warn_if_moved(&self) {
+        let own = self.store.identity().member;
+        let recorded = self.store.read(|state, _| Named::recorded(state, own));
+        if let Some(Named { peer_urls, .. }) = recorded.filter(|it| it.peer_urls != self.urls) {
+            let (old, new) = (peer_urls.join(","), self.urls.join(","));
+            warn!(
+                "the peer address of this member has changed from {old} to {new}. The others \
+                 follow once it reaches them; if they run an older knarr, use `etcdctl member \
+                 update {own:x} --peer-urls={new}`"
+            );
+        }
+    }
+
+    fn answer(&mut self, local_store: LocalStore, data: &Path) {
+        self.served.spawn(socket::serve(local_store.clone(), data.to_owned()));
+        self.local_store = Some(local_store);
+    }
+
+    /// The peer URLs of each known member, this one first.
+    pub fn known_urls(&self) -> Vec<Vec<String>> {
+        let members = self.local_store.iter().flat_map(|local_store| local_store.server.members());
+        let others = members.map(|member| member.peer_ur_ls).filter(|urls| *urls != self.urls);
+        [self.urls.clone()].into_iter().chain(others).filter(|urls| !urls.is_empty()).collect()
+    }
+
+    /// Wraps a control plane's standalone store, and serves its admin socket.
+    pub fn alone_on(store: Store, data: &Path, plane: RestoreTarget) -> Result<Self, Error> {
+        let server = EtcdServer::new(store.clone(), EtcdConfig::default())?;
+        let (versions, plane) = (watch::channel(BTreeMap::new()).1, Some(plane));
+        let local_store = LocalStore { server, store: store.clone(), versions, peers: None, plane };
+        let mut joined = Self::alone(store);
+        joined.answer(local_store, data);
+        Ok(joined)
+    }
+
+    /// Wraps a store without starting any task, such as one in an external etcd.
+    pub fn alone(store: Store) -> Self {
+        let (others, served) = (BTreeMap::new(), JoinSet::new());
+        let (urls, site) = (Vec::new(), String::new());
+        Self {
+            store,
+            others,
+            configured: BTreeMap::new(),
+            urls,
+            site,
+            priority: 0,
+            versions: Versions::OWN,
+            peers: None,
+            local_store: None,
+            served,
+        }
+    }
+}
+
+impl MemberConfig {
+    fn start_options(&self, superseded: Option<&Superseded>) -> StartOptions {
+        StartOptions {
+            force: self.force_new_cluster != Force::No,
+            is_superseded: superseded.is_some(),
+            joins: self.joins_by_itself(),
+            was_added: self.was_added,
+            has_site: !self.site.is_empty(),
+            named: self.initial_cluster.len(),
+        }
+    }
+
+    /// Rejects a contradictory configuration for the member `name`.
+    pub fn check(&self, name: &str) -> Result<(), Error> {
+        let members = &self.initial_cluster;
+        if self.joins_by_itself() {
+            return self.check_joiner();
+        }
+        if !members.is_empty() && !members.contains_key(name) {
+            return Err(Error::Config(format!("--initial-cluster does not name {name:?}")));
+        }
+        if members.len() < 2 {
+            return Ok(());
+        }
+        let (own, advertised) = (&members[name], &self.initial_advertise_peer_urls);
+        if own.iter().any(|url| !advertised.contains(url)) || own.len() != advertised.len() {
+            return Err(Error::Config(format!(
+                "--initial-cluster has {name}={}, but --initial-advertise-peer-urls is {}",
+                own.join(","),
+                advertised.join(",")
+            )));
+        }
+        if self.peer_auto_tls {
+            return Err(Error::Config(
+                "--peer-auto-tls is not supported in a group, because self-signed certificates do \
+                 not authenticate peers; set --peer-cert-file, --peer-key-file and \
+                 --peer-trusted-ca-file"
+                    .to_owned(),
+            ));
+        }
+        self.check_times()
+    }
+
+    fn check_times(&self) -> Result<(), Error> {
+        if self.heartbeat_interval == 0 || self.election_timeout < 5 * self.heartbeat_interval {
+            return Err(Error::Config(format!(
+                "--election-timeout={} must be at least five times --heartbeat-interval={}",
+                self.election_timeout, self.heartbeat_interval
+            )));
+        }
+        Ok(())
+    }
+
+    /// The name that --initial-cluster has for this member's URLs.
+    pub fn own_name(&self) -> Result<String, Error> {
+        let names = &self.initial_cluster;
+        let is_own = |(_, urls): &(&String, &Vec<String>)| {
+            urls.iter().all(|url| self.initial_advertise_peer_urls.contains(url))
+        };
+        match names.iter().find(is_own) {
+            Some((name, _)) => Ok(name.clone()),
+            None if names.is_empty() || self.joins_by_itself() => Ok(match &*self.site {
+                "" => "default".to_owned(),
+                site => site.to_owned(),
+            }),
+            None => Err(Error::Config(format!(
+                "--initial-cluster has no member with --initial-advertise-peer-urls {}",
+                self.initial_advertise_peer_urls.join(",")
+            ))),
+        }
+    }
+
+    /// Whether `initial_cluster` lists any member.
+    pub fn names_members(&self) -> bool {
+        !self.initial_cluster.is_empty()
+    }
+
+    /// The members in `initial_cluster`, by the IDs that they have as founding members.
+    fn named(&self) -> BTreeMap<MemberId, Named> {
+        let named = |(name, peer_urls): (String, Vec<String>)| {
+            let id = knarr_peers::member_id(&self.initial_cluster_token, &peer_urls);
+            (id, Named { name, peer_urls })
+        };
+        self.initial_cluster.clone().into_iter().map(named).collect()
+    }
+
+    /// Opens the store as a member if the configuration or the data directory calls for a group.
+    /// With `made`, peer certificates are issued from the shared CA in that directory. A
+    /// `superseded` member joins the newer epoch.
+    pub async fn open(
+        &self,
+        name: &str,
+        made: Option<&Path>,
+        disk: RealDisk,
+        config: StoreConfig,
+        superseded: Option<Superseded>,
+    ) -> Result<Opened, Error> {
+        let disk = Arc::new(disk);
+        let (dir, options) = (disk.clone() as _, self.start_options(superseded.as_ref()));
+        refuse_witness(&disk)?;
+        let start = match plan_start(&*disk, options).map_err(unusable)? {
+            Start::Standalone => return self.alone(disk, config),
+            Start::Refuse => return Err(has_no_group()),
+            start => start,
+        };
+        self.confirm_force(start, &dir, &config).await?;
+        let tls = Arc::new(self.tls(made)?);
+        prepare_start(&dir, &config, options).map_err(unusable)?;
+        let known = match (owner(&*disk).map_err(unusable)?, &superseded) {
+            (Owner::Member(identity), _) => Known::new(identity, self.named()),
+            (_, Some(superseded)) => self.rejoined(name, superseded, &tls).await?,
+            _ => self.identify(name, start, &tls).await?,
+        };
+        let Known { identity, mut others, first, admitted } = known;
+        others.retain(|id, member| *id != identity.member && member.name != name);
+        let own = LocalMember { cluster: identity.cluster, member: identity.member };
+        let peers = Peers::new(own, self.caller(), tls.clone());
+        let listeners = self.listen(&tls).await?;
+        let group = self.group_config(first, peers.clone())?;
+        let corrupt_check_interval = self.corrupt_check_interval();
+        let config = StoreConfig { identity, corrupt_check_interval, ..config };
+        if let Some(superseded) = superseded.as_ref().filter(|_| start == Start::Rejoin) {
+            // Before there is a new member: another start would not know since when.
+            superseded.salvage(&dir, &config, &admitted)?;
+        }
+        let store =
+            Store::join(disk, Arc::new(SystemClock::default()), config, group).map_err(unusable)?;
+        superseded.map_or(Ok(()), |superseded| superseded.finish())?;
+        let known = others.iter().map(|(id, member)| Ok((*id, addresses(&member.peer_urls)?)));
+        peers.set(known.collect::<Result<_, Error>>()?, []);
+        let mut served = JoinSet::new();
+        for (listener, is_secure) in listeners {
+            let (peers, store) = (peers.clone(), store.clone());
+            served.spawn(knarr_peers::serve(peers, store, listener, is_secure));
+        }
+        let (urls, site) = (self.initial_advertise_peer_urls.clone(), self.site.clone());
+        let (priority, versions, peers) = (self.leader_priority, self.versions(), Some(peers));
+        let (configured, alone) = (self.initial_cluster.clone(), OpenStore::alone(store));
+        let joined = OpenStore {
+            others,
+            configured,
+            urls,
+            site,
+            priority,
+            versions,
+            peers,
+            served,
+            ..alone
+        };
+        Ok(Opened::Member(joined))
+    }
+
+    fn group_config(&self, members: Members, network: Arc<Peers>) -> Result<GroupConfig, Error> {
+        Ok(GroupConfig {
+            members,
+            election_timeout: self.election_timeout,
+            heartbeat_interval: self.heartbeat_interval,
+            reads: self.linearizable_reads,
+            versions: self.versions(),
+            seed: seed()?,
+            network,
+        })
+    }
+
+    /// In milliseconds. Only 0 turns the check off.
+    fn corrupt_check_interval(&self) -> u64 {
+        u64::try_from(self.corrupt_check_time.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
+    }
+
+    fn alone(&self, disk: Arc<RealDisk>, config: StoreConfig) -> Result<Opened, Error> {
+        match self.leader_priority {
+            0 => Ok(Opened::Alone(disk, config)),
+            _ => Err(Error::Config(
+                "--leader-priority requires a group; start one with --site".to_owned(),
+            )),
+        }
+    }
+
+    /// The group versions that this member supports, capped by `group_version`.
+    fn versions(&self) -> Versions {
+        let newest = self.group_version.unwrap_or(Versions::OWN.newest);
+        Versions { newest, ..Versions::OWN }
+    }
+
+    /// The identification that this member sends on each peer connection.
+    fn caller(&self) -> Caller {
+        Caller { versions: self.versions(), urls: self.initial_advertise_peer_urls.clone() }
+    }
+
+    /// Peer TLS from the configured files, or else issued from the CA in `made`.
+    fn tls(&self, made: Option<&Path>) -> Result<PeerTls, Error> {
+        let Some(dir) = made else { return PeerTls::of(self) };
+        let is_open = |url: &&ListenUrl| match url {
+            ListenUrl::Tcp { secure, .. } => !secure,
+            ListenUrl::Unix(_) => false,
+        };
+        if let Some(url) = self.listen_peer_urls.iter().find(is_open) {
+            return Err(Error::Config(format!(
+                "--listen-peer-urls {url} would give unauthenticated clients full access to the \
+                 cluster; use https://"
+            )));
+        }
+        match self.peer_cert_file {
+            Some(_) => PeerTls::of(self),
+            None => {
+                let advertised =
+                    self.initial_advertise_peer_urls.iter().flat_map(|url| url.parse());
+                PeerTls::made(
+                    dir,
+                    &advertised.chain(self.listen_peer_urls.clone()).collect::<Vec<_>>(),
+                )
+            }
+        }
+    }
+
+    /// Determines the identity and peers of a member with an empty data directory.
+    async fn identify(&self, name: &str, start: Start, tls: &PeerTls) -> Result<Known, Error> {
+        let members = self.named();
+        let voter = Member { role: Role::Voter, priority: 0 };
+        match start {
+            Start::Join => {
+                let urls: Vec<_> = members.into_values().map(|member| member.peer_urls).collect();
+                self.joined(self.newcomer(name, self.member()), &urls, tls).await
+            }
+            Start::Introduce => self.introduced(name, &members, tls).await,
+            // Nobody else has to know who it is. Had it been the first of a group once, and lost
+            // its disk, the others must not take it for what it was.
+            _ if members.len() < 2 => {
+                let identity = Identity { cluster: seed()?, member: seed()?.max(1) };
+                let first = Members::from([(identity.member, voter)]);
+                Ok(Known { first, ..Known::new(identity, members) })
+            }
+            _ => {
+                let own = members.iter().find(|(_, member)| member.name == name);
+                let member = *own.expect("it was checked").0;
+                // Without its votes and entries it would agree to what it had ruled out.
+                if self.ask(name, &members, tls).await.is_ok_and(|reply| reply.has_begun) {
+                    return Err(has_lost_its_data(member));
+                }
+                let cluster = knarr_peers::cluster_id(members.keys());
+                let first = members.keys().map(|id| (*id, voter)).collect();
+                Ok(Known { first, ..Known::new(Identity { cluster, member }, members) })
+            }
+        }
+    }
+
+    /// Joins the epoch that has superseded this member, under a new id.
+    async fn rejoined(&self, name: &str, old: &Superseded, tls: &PeerTls) -> Result<Known, Error> {
+        let members = old.members.iter().cloned().chain(self.initial_cluster.values().cloned());
+        let (members, newcomer): (Vec<_>, _) =
+            (members.collect(), self.newcomer(name, self.member()));
+        let joined = self.joined(newcomer, &members, tls).await;
+        joined.map_err(|why| Error::Join(format!("{why}. {}", old.recovery_hint())))
+    }
+
+    /// Asks the other members for this member's ID.
+    async fn ask(
+        &self,
+        name: &str,
+        members: &BTreeMap<MemberId, Named>,
+        tls: &PeerTls,
+    ) -> Result<Introduction, String> {
+        let own = self.caller();
+        let mut reply = "--initial-cluster names no other member".to_owned();
+        for other in members.values().filter(|member| member.name != name) {
+            for address in addresses(&other.peer_urls).map_err(|error| error.to_string())? {
+                match knarr_peers::introduce(&address, &own, tls).await {
+                    Ok(introduction) => return Ok(introduction),
+                    Err(error) => reply = format!("{address}: {error}"),
+                }
+            }
+        }
+        Err(reply)
+    }
+
+    /// Fetches the identity and peers of a member that was added with `etcdctl member add`.
+    async fn introduced(
+        &self,
+        name: &str,
+        members: &BTreeMap<MemberId, Named>,
+        tls: &PeerTls,
+    ) -> Result<Known, Error> {
+        let Introduction { own, has_begun, others, .. } =
+            self.ask(name, members, tls).await.map_err(|reply| {
+                Error::Join(format!(
+                    "--initial-cluster-state=existing: no member recognizes this one ({reply}); \
+                     add it first: etcdctl member add {name} --peer-urls={}",
+                    self.initial_advertise_peer_urls.join(",")
+                ))
+            })?;
+        if has_begun {
+            return Err(has_lost_its_data(own.member));
+        }
+        let named = |peer_urls| Named { name: String::new(), peer_urls };
+        let others = others.into_iter().map(|(id, urls)| (id, named(urls))).collect();
+        Ok(Known::new(Identity { cluster: own.cluster, member: own.member }, others))
+    }
+
+    async fn listen(&self, tls: &PeerTls) -> Result<Vec<(TcpListener, bool)>, Error> {
+        let mut listeners = Vec::new();
+        for url in &self.listen_peer_urls {
+            let failed = |error| Error::System(format!("failed to listen on {url}: {error}"));
+            let ListenUrl::Tcp { secure, host, port } = url else {
+                return Err(Error::Config(format!(
+                    "--listen-peer-urls {url}: peer URLs must be http:// or https://"
+                )));
+            };
+            if *secure && !tls.authenticates() {
+                return Err(Error::Config(format!(
+                    "{url} needs --peer-cert-file, --peer-key-file and --peer-trusted-ca-file to \
+                     authenticate peers"
+                )));
+            }
+            if !*secure && !is_loopback(host) {
+                warn!(
+                    "peers on {url} are not authenticated, so any client can join the group: use \
+                     https://"
+                );
+            }
+            let listener = TcpListener::bind((&host[..], *port)).await.map_err(failed)?;
+            info!(%url, "listening for peers");
+            listeners.push((listener, *secure));
+        }
+        Ok(listeners)
+    }
+}
+
+fn unusable(error: OpenError) -> Error {
+    Error::DataDir(format!("failed to open --data-dir: {error}"))
+}
+
+fn refuse_witness(disk: &RealDisk) -> Result<(), Error> {
+    match owner(disk).map_err(unusable)? {
+        Owner::Witness(_) => Err(Error::DataDir(
+            "--data-dir belongs to a witness: start with --witness, or use another directory"
+                .to_owned(),
+        )),
+        _ => Ok(()),
+    }
+}
+
+fn has_no_group() -> Error {
+    Error::DataDir(
+        "--data-dir holds a standalone store, such as a restored backup, but the flags describe a \
+         group: stop any old members, start this one alone with --force-new-cluster, and add the \
+         others with empty data directories"
+            .to_owned(),
+    )
+}
+
+/// The members that accept connections, each as `NAME (URL)`.
+pub async fn reachable(members: impl Iterator<Item = Named>) -> Vec<String> {
+    let mut asked = JoinSet::new();
+    for Named { name, peer_urls } in members {
+        for address in addresses(&peer_urls).into_iter().flatten() {
+            let text = format!("{name} ({address})");
+            asked.spawn(async move { knarr_peers::is_there(&address).await.then_some(text) });
+        }
+    }
+    asked.join_all().await.into_iter().flatten().collect()
+}
+
+fn has_lost_its_data(member: MemberId) -> Error {
+    Error::DataDir(format!(
+        "member {member:x} has already been bootstrapped, but --data-dir is empty: remove it \
+         (etcdctl member remove {member:x}), add it again, and start it with \
+         --initial-cluster-state=existing"
+    ))
+}
+
+fn is_loopback(host: &str) -> bool {
+    host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+}
+
+/// Keeps the peer addresses in sync with the replicated member list, and uses the configured ones
+/// until that has them. A leader that is not in the list connects by itself.
+async fn follow(
+    server: Arc<EtcdServer>,
+    store: Store,
+    peers: Arc<Peers>,
+    configured: BTreeMap<String, Vec<String>>,
+) {
+    let Some(mut group) = server.group() else { return };
+    loop {
+        peers.follow(group.borrow_and_update().leader);
+        peers.admit_strangers(store.began_epoch());
+        // Those of before a promotion have to hear of it when they come back.
+        let members = server.members_and_former();
+        let named = members
+            .iter()
+            .filter_map(|member| Some((member.id, addresses(configured.get(&member.name)?).ok()?)));
+        peers.configure(named.collect());
+        let known = members.iter().filter_map(|member| match addresses(&member.peer_ur_ls) {
+            Ok(addresses) => Some((member.id, addresses)).filter(|(_, known)| !known.is_empty()),
+            Err(error) => {
+                warn!(%error, "member {:x} has an invalid peer URL", member.id);
+                None
+            }
+        });
+        peers.set(known.collect(), server.begun());
+        if group.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+fn seed() -> Result<u64, Error> {
+    let mut random = [0; 8];
+    getrandom::fill(&mut random)
+        .map_err(|error| Error::System(format!("failed to get random bytes: {error}")))?;
+    Ok(u64::from_le_bytes(random))
+}
+
+pub(crate) fn addresses(urls: &[String]) -> Result<Vec<Address>, Error> {
+    let address = |url: &String| {
+        let invalid = |_| {
+            Error::Config(format!(
+                "--initial-cluster: invalid URL {url:?}: expected one such as http://HOST:2380"
+            ))
+        };
+        url.parse::<Address>().map_err(invalid)
+    };
+    urls.iter().map(address).collect()
+}
+
+/// Configuration of one Raft member. Fields are named after etcd's flags, as errors quote those.
+#[derive(Clone, Debug)]
+pub struct MemberConfig {
+    /// URLs to listen on for peer traffic.
+    pub listen_peer_urls: Vec<ListenUrl>,
+    /// Peer URLs advertised to the other members.
+    pub initial_advertise_peer_urls: Vec<String>,
+    /// Peer URLs by member name.
+    pub initial_cluster: BTreeMap<String, Vec<String>>,
+    /// Hashed into the IDs of founding members, to distinguish groups with the same URLs.
+    pub initial_cluster_token: String,
+    /// The group exists and has added this member (`--initial-cluster-state=existing`).
+    pub was_added: bool,
+    /// Whether to start a new epoch with this member alone.
+    pub force_new_cluster: Force,
+    /// Shows the effect of a forced start to the operator; an error cancels the start. Must not
+    /// return after a dry run.
+    pub confirm: fn(Force, &str) -> Result<(), String>,
+    /// Interval of corruption checks; zero disables them.
+    pub corrupt_check_time: Duration,
+    /// The member's failure domain; empty if unset.
+    pub site: String,
+    /// Leadership moves to the caught-up voter with the highest priority.
+    pub leader_priority: u8,
+    /// The highest group protocol version to use; `None` for the newest of this build.
+    pub group_version: Option<u32>,
+    /// Votes but stores no data.
+    pub witness: bool,
+    /// Stores data but never votes.
+    pub follower: bool,
+    /// Joins `initial_cluster` as a learner, and becomes a voter once it has caught up.
+    pub joins: bool,
+    /// In milliseconds.
+    pub heartbeat_interval: u64,
+    /// In milliseconds.
+    pub election_timeout: u64,
+    /// How the leader confirms its leadership before a read.
+    pub linearizable_reads: ReadMode,
+    /// Used both as server and as client certificate.
+    pub peer_cert_file: Option<PathBuf>,
+    /// The key of `peer_cert_file`.
+    pub peer_key_file: Option<PathBuf>,
+    /// If set, every peer must present a certificate signed by this CA.
+    pub peer_trusted_ca_file: Option<PathBuf>,
+    /// Rejected for groups of several members: self-signed certificates authenticate no one.
+    pub peer_auto_tls: bool,
+}

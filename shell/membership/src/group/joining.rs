@@ -1,0 +1,196 @@
+//! Automatic joining of witnesses, followers and `--join` servers, and their admission by the
+//! group.
+//!
+//! A joiner always uses a new random ID, so that it is never held to the votes of a lost disk.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use knarr_etcd::{EtcdServer, Joiner, Named};
+use knarr_peers::{
+    Address, Admitted, Introduction, Joining, LocalMember, Member, Newcomer, Refusal, Role,
+};
+use knarr_store::Identity;
+use tokio::sync::mpsc;
+use tokio::time::sleep;
+use tracing::warn;
+
+use super::{Known, MemberConfig, addresses, seed};
+use crate::Error;
+use crate::group::force::Force;
+use crate::group::tls::PeerTls;
+use crate::url::ListenUrl;
+
+/// How long startup waits to be admitted.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
+const PAUSE: Duration = Duration::from_millis(500);
+/// etcd's default peer URL.
+const DEFAULT_PEER_URL: &str = "http://localhost:2380";
+
+/// No member admitted the caller.
+#[derive(Debug)]
+pub(crate) struct NotAdmitted {
+    /// Each member's error.
+    pub(super) why: String,
+    /// A member of a newer epoch that excludes the caller.
+    pub(super) superseded_by: Option<Address>,
+}
+
+/// Handles join requests, one at a time.
+pub(crate) async fn admit(server: Arc<EtcdServer>, mut joining: mpsc::Receiver<Joining>) {
+    while let Some((newcomer, answer)) = joining.recv().await {
+        let Newcomer { own, caller, member, name, site } = newcomer;
+        let (id, has_joined) = (own.member, own.cluster != 0);
+        let named = Named { name, peer_urls: caller.urls };
+        let result = match own.cluster == 0 || own.cluster == server.cluster() {
+            true => {
+                let joiner = Joiner { id, has_joined, member, named, site };
+                let admitted = server.admit(joiner).await.map(|()| {
+                    let group = server.group().map(|group| group.borrow().clone());
+                    let promoted_after = server.promoted_after();
+                    group.map_or_else(Admitted::default, |group| Admitted {
+                        promoted_after,
+                        epochs: group.epochs,
+                        is_led: group.leader.is_some(),
+                    })
+                });
+                admitted.map_err(|why| match has_joined && server.went_on_without(id) {
+                    true => Refusal::Superseded,
+                    false => Refusal::Because(why),
+                })
+            }
+            false => Err(Refusal::Because("it belongs to another group".to_owned())),
+        };
+        // Who has lost patience asks again.
+        let _ = answer.send(result);
+    }
+}
+
+impl MemberConfig {
+    pub(super) fn joins_by_itself(&self) -> bool {
+        self.witness || self.follower || self.joins
+    }
+
+    /// Configures this member to join the members with these peer URLs.
+    pub fn join_members(&mut self, members: &[Vec<String>]) {
+        let named = members.iter().enumerate().filter(|(_, urls)| !urls.is_empty());
+        self.initial_cluster =
+            named.map(|(at, urls)| (format!("member-{at}"), urls.clone())).collect();
+        self.joins = true;
+    }
+
+    /// Uses `https://ADDRESS:2380` as the peer URL, unless one was configured.
+    pub fn default_peer_urls(&mut self, address: IpAddr) {
+        let listened = self.listen_peer_urls.iter().map(ListenUrl::to_string);
+        if listened
+            .chain(self.initial_advertise_peer_urls.clone())
+            .all(|url| url == DEFAULT_PEER_URL)
+        {
+            let url = ListenUrl::Tcp { secure: true, host: address.to_string(), port: 2380 };
+            self.initial_advertise_peer_urls = vec![url.to_string()];
+            self.listen_peer_urls = vec![url];
+        }
+    }
+
+    /// Rejects a contradictory configuration of a member that joins by itself.
+    pub(super) fn check_joiner(&self) -> Result<(), Error> {
+        if self.witness && self.follower {
+            return Err(Error::Config("--witness and --follower are mutually exclusive".into()));
+        }
+        if self.leader_priority > 0 && !self.joins {
+            return Err(Error::Config(
+                "--leader-priority cannot be combined with --witness or --follower".into(),
+            ));
+        }
+        if self.force_new_cluster != Force::No {
+            return Err(Error::Config(
+                "--force-new-cluster cannot be used on a witness, a follower or a joining member"
+                    .into(),
+            ));
+        }
+        self.check_times()
+    }
+
+    pub(super) fn are_own(&self, urls: &[String]) -> bool {
+        urls.iter().any(|url| self.initial_advertise_peer_urls.contains(url))
+    }
+
+    /// The role to join in. A future voter joins as a learner, as it needs the data first.
+    pub(super) fn member(&self) -> Member {
+        match (self.witness, self.follower) {
+            (true, _) => Member { role: Role::Witness, priority: 0 },
+            (false, true) => Member { role: Role::Learner, priority: 0 },
+            (false, false) => Member { role: Role::Learner, priority: 1 },
+        }
+    }
+
+    /// The join request of a member that has no cluster ID yet.
+    pub(super) fn newcomer(&self, name: &str, member: Member) -> Newcomer {
+        let (own, name, site) =
+            (LocalMember { cluster: 0, member: 0 }, name.to_owned(), self.site.clone());
+        Newcomer { own, caller: self.caller(), member, name, site }
+    }
+
+    /// Joins under a new random ID, retrying for up to [`JOIN_TIMEOUT`].
+    pub(super) async fn joined(
+        &self,
+        newcomer: Newcomer,
+        members: &[Vec<String>],
+        tls: &PeerTls,
+    ) -> Result<Known, Error> {
+        if members.iter().all(|urls| self.are_own(urls)) {
+            return Err(Error::Config(
+                "--initial-cluster must name at least one existing member to join".into(),
+            ));
+        }
+        let newcomer =
+            Newcomer { own: LocalMember { cluster: 0, member: seed()?.max(1) }, ..newcomer };
+        let (start, mut last_error) = (Instant::now(), String::new());
+        loop {
+            match self.join(&newcomer, members, tls).await {
+                Ok(Introduction { own, others, admitted, .. }) => {
+                    let named = |peer_urls| Named { name: String::new(), peer_urls };
+                    let others = others.into_iter().map(|(id, urls)| (id, named(urls)));
+                    let identity = Identity { cluster: own.cluster, member: own.member };
+                    return Ok(Known { admitted, ..Known::new(identity, others.collect()) });
+                }
+                Err(NotAdmitted { why, .. }) if start.elapsed() > JOIN_TIMEOUT => {
+                    return Err(Error::Join(format!("timed out joining the group: {why}")));
+                }
+                Err(NotAdmitted { why, .. }) if why != last_error => {
+                    warn!("failed to join the group; will retry: {why}");
+                    last_error = why;
+                }
+                Err(_) => {}
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// Sends the join request to each member until one admits it.
+    pub(super) async fn join(
+        &self,
+        newcomer: &Newcomer,
+        members: &[Vec<String>],
+        tls: &PeerTls,
+    ) -> Result<Introduction, NotAdmitted> {
+        let (mut errors, mut superseded_by) = (Vec::new(), None);
+        for urls in members.iter().filter(|urls| !self.are_own(urls)) {
+            let unusable =
+                |error: Error| NotAdmitted { why: error.to_string(), superseded_by: None };
+            for address in addresses(urls).map_err(unusable)? {
+                match knarr_peers::join(&address, newcomer, tls).await {
+                    Ok(introduction) => return Ok(introduction),
+                    Err(error) => {
+                        errors.push(format!("{address}: {error}"));
+                        if knarr_peers::is_superseded(&error) {
+                            superseded_by = Some(address);
+                        }
+                    }
+                }
+            }
+        }
+        Err(NotAdmitted { why: errors.join("; "), superseded_by })
+    }
+}

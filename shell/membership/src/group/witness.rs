@@ -1,0 +1,202 @@
+//! A witness: a member that votes for quorum and stores no data.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use knarr_peers::{Address, LocalMember, MemberId, Newcomer, Peers};
+use knarr_store::group::{Owner, WitnessStore, owner};
+use knarr_store::{Clock as _, OpenError, RealDisk, SystemClock};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+use tracing::warn;
+
+use super::{Known, MemberConfig, addresses};
+use crate::Error;
+use crate::group::joining::NotAdmitted;
+use crate::group::superseded::{self, Superseded};
+use crate::group::tls::PeerTls;
+
+/// How often the member list is refreshed, unless an unknown member connects.
+const REFRESH: Duration = Duration::from_secs(60);
+const PAUSE: Duration = Duration::from_secs(1);
+
+impl MemberConfig {
+    /// Runs a witness until shutdown, and calls `on_ready` once it votes. With `made`, peer
+    /// certificates are issued from the shared CA in that directory. A `superseded` witness joins
+    /// the newer epoch as a new member, without its old votes.
+    pub async fn run_witness(
+        &self,
+        name: &str,
+        data: &Path,
+        made: Option<&Path>,
+        superseded: Option<Superseded>,
+        on_ready: impl FnOnce(MemberId),
+        mut shutdown: watch::Receiver<bool>,
+    ) -> Result<(), Error> {
+        self.check(name)?;
+        let unusable = |error: OpenError| {
+            Error::DataDir(format!("failed to open --data-dir {}: {error}", data.display()))
+        };
+        let disk = Arc::new(RealDisk::open(knarr_paths::store(data)).map_err(unusable)?);
+        let tls = Arc::new(self.tls(made)?);
+
+        // What the group begins to say once it has taken this member in waits here.
+        let listeners = self.listen(&tls).await?;
+        let named: Vec<Vec<String>> = self.initial_cluster.values().cloned().collect();
+        let (identity, others) = match owner(&*disk).map_err(unusable)? {
+            Owner::Witness(identity) => (identity, load(data)),
+            Owner::Nobody => {
+                let newcomer = self.newcomer(name, self.member());
+                let members = superseded.as_ref().map_or(&named, |newer| &newer.members);
+                let Known { identity, others, .. } = self.joined(newcomer, members, &tls).await?;
+                let others = others.into_iter().map(|(id, member)| (id, member.peer_urls));
+                let others: Others = others.collect();
+                save(data, &others)?;
+                (identity, others)
+            }
+            Owner::Store | Owner::Member(_) => {
+                return Err(Error::DataDir(format!(
+                    "--witness: {} contains data; a witness needs an empty --data-dir",
+                    data.display()
+                )));
+            }
+        };
+        let clock = Arc::new(SystemClock::default());
+        let store = WitnessStore::open(disk, identity, self.election_timeout, clock.now());
+        let own = LocalMember { cluster: identity.cluster, member: identity.member };
+        let peers = Peers::new(own, self.caller(), tls.clone());
+        peers.set(reachable(&others), []);
+        let (inbox, failed) = store.map_err(unusable)?.run(clock, peers.clone())?;
+        superseded.map_or(Ok(()), |superseded| superseded.forget())?;
+        let mut served = JoinSet::new();
+        for (listener, is_secure) in listeners {
+            served.spawn(knarr_peers::serve(peers.clone(), inbox.clone(), listener, is_secure));
+        }
+        let newcomer = Newcomer { own, ..self.newcomer(name, self.member()) };
+        let (config, data) = (self.clone(), data.to_owned());
+        served.spawn(async move {
+            config.track_members(&newcomer, &named, others, &peers, &tls, &data).await;
+        });
+        on_ready(own.member);
+        tokio::select! {
+            _ = shutdown.wait_for(|shutdown| *shutdown) => Ok(()),
+            error = failed => Err(Error::System(match error {
+                Ok(error) => format!("failed to persist the witness's vote: {error}"),
+                Err(_) => "the witness has stopped".to_owned(),
+            })),
+        }
+    }
+
+    /// Keeps the member list current, until a newer epoch supersedes this witness.
+    async fn track_members(
+        &self,
+        newcomer: &Newcomer,
+        named: &[Vec<String>],
+        mut known: Others,
+        peers: &Arc<Peers>,
+        tls: &PeerTls,
+        data: &Path,
+    ) {
+        loop {
+            if let Err(newer) = self.refresh_members(newcomer, named, &mut known, peers, tls).await
+            {
+                let newer = [vec![newer.to_string()]].into_iter();
+                return superseded::end(data, newer.chain(known.into_values()).collect());
+            }
+            peers.set(reachable(&known), []);
+            if let Err(error) = save(data, &known) {
+                warn!(%error, "failed to save the member list");
+            }
+            tokio::select! {
+                () = sleep(REFRESH) => {}
+                () = peers.stranger() => sleep(PAUSE).await,
+            }
+        }
+    }
+
+    /// Fetches the member list, retrying until a member responds.
+    ///
+    /// Fails with the address of a member of a newer epoch, if no member of this one responds.
+    async fn refresh_members(
+        &self,
+        newcomer: &Newcomer,
+        named: &[Vec<String>],
+        known: &mut Others,
+        peers: &Peers,
+        tls: &PeerTls,
+    ) -> Result<(), Address> {
+        let mut last_error = String::new();
+        loop {
+            // All that it knew may have been replaced while it was away: by who calls it now.
+            let asked = known.values().chain(named).cloned().chain([peers.last_stranger()]);
+            let asked: Vec<_> = asked.collect();
+            match self.ask_all(newcomer, &asked, tls).await {
+                Ok(others) => {
+                    *known = others;
+                    return Ok(());
+                }
+                Err(NotAdmitted { superseded_by: Some(newer), .. }) => return Err(newer),
+                Err(NotAdmitted { why, .. }) if why != last_error => {
+                    warn!("failed to fetch the member list; will retry: {why}");
+                    last_error = why;
+                }
+                Err(_) => {}
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// Asks each member until one that has a leader responds. Members without a leader may have
+    /// been removed, or may be waiting for this very vote, so their lists are merged.
+    async fn ask_all(
+        &self,
+        newcomer: &Newcomer,
+        asked: &[Vec<String>],
+        tls: &PeerTls,
+    ) -> Result<Others, NotAdmitted> {
+        let (mut all, mut why, mut newer) = (Others::new(), Vec::new(), None);
+        for urls in asked {
+            match self.join(newcomer, std::slice::from_ref(urls), tls).await {
+                Ok(reply) if reply.admitted.is_led => return Ok(reply.others),
+                Ok(reply) => reply.others.into_iter().for_each(|(id, urls)| {
+                    all.entry(id).or_insert(urls);
+                }),
+                Err(refused) => {
+                    why.extend(Some(refused.why).filter(|why| !why.is_empty()));
+                    newer = refused.superseded_by.or(newer);
+                }
+            }
+        }
+        match all.is_empty() {
+            true => Err(NotAdmitted { why: why.join("; "), superseded_by: newer }),
+            false => Ok(all),
+        }
+    }
+}
+
+/// The other members' peer URLs. A witness keeps them in a file, as it has no replicated state.
+type Others = BTreeMap<MemberId, Vec<String>>;
+
+/// Reads the saved list; empty if it is unreadable, as the members are asked too.
+fn load(data: &Path) -> Others {
+    let text = fs::read(knarr_paths::members(data)).unwrap_or_default();
+    serde_json::from_slice(&text).unwrap_or_default()
+}
+
+fn save(data: &Path, others: &Others) -> Result<(), Error> {
+    match load(data) == *others {
+        true => Ok(()),
+        false => {
+            let text = serde_json::to_vec(others)?;
+            Ok(knarr_pki::write_private(&knarr_paths::members(data), &text)?)
+        }
+    }
+}
+
+fn reachable(others: &Others) -> BTreeMap<MemberId, Vec<Address>> {
+    others.iter().filter_map(|(id, urls)| Some((*id, addresses(urls).ok()?))).collect()
+}

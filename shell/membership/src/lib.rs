@@ -1,0 +1,17 @@
+//! Cluster membership: how servers form and join a Raft group, and how machines authenticate to
+//! join a cluster.
+//!
+//! [`group`] bootstraps or joins a group, runs witnesses, forces a new epoch, and fences a member
+//! that a newer epoch has superseded. [`token`] and [`server_token`] are the join tokens.
+//! [`socket`] serves admin requests, which [`status`] answers.
+
+pub mod certificates;
+mod error;
+pub mod group;
+pub mod server_token;
+pub mod socket;
+pub mod status;
+pub mod token;
+pub mod url;
+
+pub use error::Error;

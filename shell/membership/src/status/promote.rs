@@ -1,0 +1,59 @@
+//! The server side of `knarr sites promote`.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use knarr_clock::now;
+use knarr_etcd::{EtcdServer, Named, Placed};
+use knarr_store::Store;
+use knarr_store::group::consensus::Membership;
+use serde_json::{Value, json};
+
+use super::site;
+use crate::group::reachable;
+
+/// What a promotion of this member would lose, and the reason if it would be refused.
+pub(crate) async fn outlook(server: &EtcdServer, store: &Store) -> Value {
+    let (placed, own) = (server.placed(), store.identity().member);
+    let status = store.group().map(|group| group.borrow().clone()).unwrap_or_default();
+    let is_own = |member: &&Placed| member.id == own;
+    let at = status.behind_since(store.now()).and_then(|behind| {
+        let behind = Duration::from_millis(behind);
+        now().checked_sub(behind).ok()
+    });
+    json!({
+        "site": placed.iter().find(is_own).map(site),
+        "revision": store.durable().0,
+        "at": at.map(|at: Timestamp| at.to_string()),
+        "missing": status.entries_behind(),
+        "refused": refusal(server, store, &placed).await,
+    })
+}
+
+/// Promotes this member, unless it is corrupt or another voter is reachable.
+pub(crate) async fn promote(server: &EtcdServer, store: &Store) -> Value {
+    if let Some(why) = refusal(server, store, &server.placed()).await {
+        return json!({"refused": why});
+    }
+    match store.promote().await {
+        Ok(last) => json!({"revision": last.0, "next": store.durable().0}),
+        Err(error) => json!({"refused": error.to_string()}),
+    }
+}
+
+async fn refusal(server: &EtcdServer, store: &Store, placed: &[Placed]) -> Option<String> {
+    if store.is_corrupt() {
+        return Some("a majority has found this member's state corrupt: promote another".into());
+    }
+    let own = store.identity().member;
+    let members = placed.iter().map(|placed| (placed.id, placed.member)).collect();
+    let rivals = Membership::new(members).other_voters(own);
+    let rivals = server.members().into_iter().filter(|member| rivals.contains(&member.id));
+    let there = reachable(rivals.map(|it| Named { name: it.name, peer_urls: it.peer_ur_ls })).await;
+    (!there.is_empty()).then(|| {
+        format!(
+            "{} still accepts connections: stop all other voters before promoting",
+            there.join(", ")
+        )
+    })
+}

@@ -1,0 +1,384 @@
+//! Renders a group's status as JSON and as tables.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use knarr_etcd::Placed;
+use knarr_peers::Outsider;
+use knarr_store::group::ClusterStatus;
+use knarr_store::group::consensus::{Alarm, Loss, MemberStatus, Role};
+use serde_json::{Value, json};
+
+use super::{members_by_site, site};
+
+/// A group's status as seen by one member.
+#[derive(Debug, Default)]
+pub(crate) struct Report {
+    pub(super) placed: Vec<Placed>,
+    /// The reporting member.
+    pub(super) own: u64,
+    /// The leader's status; its losses are in the order of the sites' names.
+    pub(super) standing: Option<ClusterStatus>,
+    /// Milliseconds since this member was last in sync.
+    pub(super) behind: Option<u64>,
+    pub(super) entries_behind: u64,
+    /// The version that the group has agreed on.
+    pub(super) version: Option<u32>,
+    /// The newest group version that each connected member supports.
+    pub(super) versions: BTreeMap<u64, u32>,
+    /// The members that refuse connections from here.
+    pub(super) unreachable: BTreeSet<u64>,
+    /// Callers that are not members.
+    pub(super) outsiders: Vec<Outsider>,
+    /// The members whose state differs from others'.
+    pub(super) alarms: BTreeMap<u64, Alarm>,
+    /// The revision of the last corruption check, and how many members had this one's state.
+    pub(super) last_check: Option<(u64, usize)>,
+}
+
+impl Report {
+    /// The JSON form, as served at `/sites`.
+    pub(crate) fn tree(&self) -> Value {
+        let members: Vec<Value> = self.placed.iter().map(|member| self.member(member)).collect();
+        let sites = members_by_site(&self.placed);
+        let losses = self.standing.iter().flat_map(|standing| &standing.losses);
+        let losses = sites.keys().zip(losses).map(|(site, loss)| {
+            let (kind, after) = match loss {
+                Loss::None => ("None", None),
+                Loss::Availability => ("Availability", None),
+                Loss::Entries { after } => ("Entries", Some(after)),
+            };
+            json!({"site": site, "loss": kind, "after": after})
+        });
+        let outsiders = self.outsiders.iter();
+        let outsiders = outsiders.map(|it| json!({"urls": it.urls, "otherCluster": it.is_foreign}));
+        let last_check = self
+            .last_check
+            .map(|(revision, agreeing)| json!({"revision": revision, "agreeing": agreeing}));
+        json!({
+            "outsiders": outsiders.collect::<Vec<_>>(),
+            "lastCheck": last_check,
+            "preferred": self.preferred(),
+            "leader": self.standing.as_ref().map(|standing| self.name(standing.leader)),
+            "committed": self.standing.as_ref().map(|standing| standing.commit),
+            "copies": self.copies(),
+            "version": self.version,
+            "members": members,
+            "sites": losses.collect::<Vec<_>>(),
+            "here": {
+                "member": self.name(self.own),
+                "lagMilliseconds": self.behind,
+                "entriesBehind": self.entries_behind,
+            },
+        })
+    }
+
+    fn name(&self, id: u64) -> String {
+        let placed = self.placed.iter().find(|member| member.id == id);
+        let name = placed.map(|member| member.name.clone()).filter(|name| !name.is_empty());
+        name.unwrap_or_else(|| format!("{id:x}"))
+    }
+
+    /// The voters with the highest priority, if any has one.
+    fn preferred(&self) -> Vec<String> {
+        let voters = self.placed.iter().filter(|placed| placed.member.role == Role::Voter);
+        let highest = voters.clone().map(|voter| voter.member.priority).max().unwrap_or(0);
+        let preferred = voters.filter(|voter| highest > 0 && voter.member.priority == highest);
+        preferred.map(|voter| self.name(voter.id)).collect()
+    }
+
+    /// The number of disks that hold all acknowledged writes.
+    fn copies(&self) -> Option<usize> {
+        let standing = self.standing.as_ref()?;
+        let has_all = |member: &&MemberStatus| {
+            let is_sound = self.alarms.get(&member.id) != Some(&Alarm::Corrupt);
+            member.role != Role::Witness && member.match_index >= standing.commit && is_sound
+        };
+        Some(standing.members.iter().filter(has_all).count())
+    }
+
+    fn member(&self, placed: &Placed) -> Value {
+        let standing = self.standing.as_ref();
+        let status = standing
+            .and_then(|standing| standing.members.iter().find(|status| status.id == placed.id));
+        json!({
+            "site": site(placed),
+            "name": self.name(placed.id),
+            "id": format!("{:x}", placed.id),
+            "role": match placed.member.role {
+                Role::Voter => "voter",
+                Role::Witness => "witness",
+                // It votes once it has caught up.
+                Role::Learner if placed.member.priority > 0 => "joining",
+                Role::Learner => "follower",
+            },
+            "leaderPriority": match placed.member.role {
+                Role::Voter => Some(placed.member.priority),
+                Role::Witness | Role::Learner => None,
+            },
+            "leads": standing.map(|standing| standing.leader == placed.id),
+            "lagMilliseconds": status.and_then(|status| status.lag),
+            "late": status.map(|status| status.is_late),
+            "unreachable": self.unreachable.contains(&placed.id),
+            "alarm": self.alarms.get(&placed.id).map(|alarm| match alarm {
+                Alarm::Mismatch => "mismatch",
+                Alarm::Corrupt => "corrupt",
+            }),
+            "newestVersion": self.versions.get(&placed.id),
+        })
+    }
+}
+
+/// Renders the JSON report as the tables of `knarr sites`.
+pub fn text(tree: &Value) -> String {
+    let word = |tree: &Value, name: &str| tree[name].as_str().unwrap_or_default().to_owned();
+    let list = |name: &str| tree[name].as_array().cloned().unwrap_or_default();
+    let members = list("members").into_iter().map(|member| {
+        [word(&member, "site"), word(&member, "name"), word(&member, "role"), state(&member)]
+    });
+    let members = table(["SITE", "MEMBER", "ROLE", "STATE"], members);
+    if tree["leader"].is_null() {
+        return format!("{members}\n{}{}", without_leader(&tree["here"]), warnings(tree));
+    }
+    let sites = list("sites").into_iter().map(|site| [word(&site, "site"), cost(&site)]);
+    let sites = table(["SITE", "IMPACT IF LOST NOW"], sites);
+    let copies = match tree["copies"].as_u64().unwrap_or_default() {
+        1 => "WARNING: the latest acknowledged writes are on ONE disk only.".to_owned(),
+        copies => format!("Acknowledged writes are stored on {copies} disks."),
+    };
+    let notes = [last_check(tree), should_lead(tree), waits_with_version(tree), warnings(tree)];
+    format!("{members}\n{sites}\n{copies}{}", notes.concat())
+}
+
+fn last_check(tree: &Value) -> String {
+    let check = &tree["lastCheck"];
+    match check["agreeing"].as_u64() {
+        Some(agreeing @ 2..) => {
+            format!("\nAt revision {}, {agreeing} members had the same state.", check["revision"])
+        }
+        _ => String::new(),
+    }
+}
+
+/// What needs an operator: corruption alarms, and callers that may be a second cluster.
+fn warnings(tree: &Value) -> String {
+    let list = |name: &str| tree[name].as_array().into_iter().flatten();
+    let alarms = list("members").filter_map(|member| {
+        let name = member["name"].as_str()?;
+        Some(match member["alarm"].as_str()? {
+            "corrupt" => format!(
+                "\nALARM: the state of {name} differs from the majority's, so it does not count \
+                 as a copy and serves no clients. Stop it, run `knarr sites remove {name}` on \
+                 another member, move its DATA_DIR/store away, and add it again."
+            ),
+            _ => format!(
+                "\nALARM: the state of {name} differs from another member's, and no majority says \
+                 which is right. Compare backups of both, and replace the wrong one."
+            ),
+        })
+    });
+    let outsiders = list("outsiders").map(|outsider| {
+        let urls = outsider["urls"].as_array().into_iter().flatten().filter_map(Value::as_str);
+        let what = match outsider["otherCluster"].as_bool() {
+            Some(true) => "belongs to ANOTHER CLUSTER, such as the one from before a restore",
+            _ => "is not in this group, and may serve old data",
+        };
+        format!(
+            "\nWARNING: {} connects to this member but {what}. Stop it; to use it here, move its \
+             DATA_DIR/store away and add it.",
+            urls.collect::<Vec<_>>().join(",")
+        )
+    });
+    alarms.chain(outsiders).collect()
+}
+
+/// Names the members that hold back a newer group version.
+fn waits_with_version(tree: &Value) -> String {
+    let members: Vec<&Value> = tree["members"].as_array().into_iter().flatten().collect();
+    let known = |member: &Value| member["newestVersion"].as_u64();
+    let newest = members.iter().filter_map(|member| known(member)).max().unwrap_or(0);
+    let late = members.iter().filter(|member| known(member) != Some(newest));
+    let late: Vec<&str> = late.filter_map(|member| member["name"].as_str()).collect();
+    match tree["version"].as_u64() {
+        Some(version) if version < newest && !late.is_empty() => {
+            format!(
+                "\nThe group uses version {version}; version {newest} requires upgrading {}.",
+                late.join(", ")
+            )
+        }
+        _ => String::new(),
+    }
+}
+
+/// Names the preferred leaders, if any member has a priority.
+fn should_lead(tree: &Value) -> String {
+    let preferred = tree["preferred"].as_array().into_iter().flatten();
+    let preferred: Vec<&str> = preferred.filter_map(Value::as_str).collect();
+    let names = preferred.join(" or ");
+    match tree["leader"].as_str() {
+        _ if preferred.is_empty() => String::new(),
+        Some(leader) if preferred.contains(&leader) => format!("\nPreferred leader: {names}."),
+        _ => {
+            format!("\nPreferred leader: {names}; it takes over once it is reachable and in sync.")
+        }
+    }
+}
+
+fn without_leader(here: &Value) -> String {
+    let behind = match here["lagMilliseconds"].as_u64() {
+        Some(lag) => format!("last in sync {} ago", duration(lag)),
+        None => "never in sync since it started".to_owned(),
+    };
+    format!(
+        "NO LEADER (seen from {}, {behind}): writes are blocked.",
+        here["member"].as_str().unwrap_or_default()
+    )
+}
+
+fn state(member: &Value) -> String {
+    let lag = member["lagMilliseconds"].as_u64();
+    let is_late = member["late"].as_bool();
+    match (member["leads"].as_bool(), member["role"].as_str()) {
+        _ if member["alarm"] == "corrupt" => "CORRUPT".to_owned(),
+        _ if member["unreachable"] == true => match lag.filter(|_| member["role"] != "witness") {
+            Some(lag) => format!("UNREACHABLE, last in sync {} ago", duration(lag)),
+            None => "UNREACHABLE".to_owned(),
+        },
+        (None, _) => "unknown".to_owned(),
+        (Some(true), _) => "leader".to_owned(),
+        (_, Some("witness")) if is_late == Some(false) => "voting".to_owned(),
+        (_, Some("witness")) => "not responding".to_owned(),
+        _ => match (lag, is_late) {
+            (Some(0), _) => "in sync".to_owned(),
+            (Some(lag), Some(false)) => format!("{} behind", duration(lag)),
+            (Some(lag), _) => format!("LAGGING, {} behind", duration(lag)),
+            (None, _) => "catching up".to_owned(),
+        },
+    }
+}
+
+fn cost(site: &Value) -> String {
+    match site["loss"].as_str() {
+        Some("None") => "no data loss; writes continue".to_owned(),
+        Some("Availability") => "no data loss; writes stop until it returns".into(),
+        _ if site["after"] == 0 => {
+            "writes stop; its disk has the only copy, so keep backups".to_owned()
+        }
+        _ => format!("DATA LOSS: all writes after log entry {}", site["after"]),
+    }
+}
+
+fn duration(millis: u64) -> String {
+    let span = Duration::from_millis(millis);
+    match span.as_secs() {
+        0 => format!("{millis} ms"),
+        1..120 => format!("{} s", span.as_secs()),
+        secs => format!("{} min", secs / 60),
+    }
+}
+
+/// Renders rows as aligned columns.
+fn table<const N: usize>(head: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
+    let rows: Vec<[String; N]> = [head.map(str::to_owned)].into_iter().chain(rows).collect();
+    let width = |at: usize| rows.iter().map(|row| row[at].chars().count()).max().unwrap_or(0);
+    let line = |row: &[String; N]| {
+        let cells = row.iter().enumerate().map(|(at, cell)| format!("{cell:<0$}", width(at)));
+        cells.collect::<Vec<_>>().join("   ").trim_end().to_owned() + "\n"
+    };
+    rows.iter().map(line).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use knarr_store::group::consensus::Member;
+
+    use super::*;
+
+    fn placed(id: u64, name: &str, site: &str, role: Role) -> Placed {
+        let (name, site) = (name.to_owned(), site.to_owned());
+        Placed { id, name, site, member: Member { role, priority: 0 } }
+    }
+
+    fn status(id: u64, role: Role, match_index: u64, lag: u64, is_late: bool) -> MemberStatus {
+        MemberStatus { id, role, match_index, lag: Some(lag), is_late }
+    }
+
+    #[test]
+    fn a_single_member_has_lost_nothing() {
+        let (members, losses) =
+            (vec![status(1, Role::Voter, 9, 0, false)], vec![Loss::Entries { after: 0 }]);
+        let standing = Some(ClusterStatus { leader: 1, commit: 9, members, losses });
+        let placed = vec![placed(1, "a", "a", Role::Voter)];
+        let told = text(&Report { placed, own: 1, standing, ..Report::default() }.tree());
+        assert!(told.contains("only copy") && !told.contains("DATA LOSS"), "{told}");
+    }
+
+    #[test]
+    fn dead_and_corrupt_members_and_other_clusters_are_named() {
+        let members = [(1, 9, 0), (2, 5, 90_000), (3, 9, 0)];
+        let members = members.map(|(id, at, lag)| status(id, Role::Voter, at, lag, lag > 0)).into();
+        let report = Report {
+            placed: (1..)
+                .zip(["a", "b", "c"])
+                .map(|(id, it)| placed(id, it, it, Role::Voter))
+                .collect(),
+            standing: Some(ClusterStatus { leader: 1, commit: 9, members, losses: Vec::new() }),
+            unreachable: BTreeSet::from([2]),
+            alarms: BTreeMap::from([(3, Alarm::Corrupt)]),
+            outsiders: vec![Outsider { urls: vec!["https://x:1".into()], is_foreign: true }],
+            ..Report::default()
+        };
+        let told = text(&report.tree());
+        for expected in [
+            "voter   UNREACHABLE, last in sync 90 s ago\n",
+            "voter   CORRUPT\n",
+            "ONE disk only",
+            "`knarr sites remove c`",
+            "https://x:1 connects to this member but belongs to ANOTHER CLUSTER",
+        ] {
+            assert!(told.contains(expected), "{expected}: {told}");
+        }
+    }
+
+    #[test]
+    fn a_group_is_told_to_people() {
+        let placed = vec![
+            placed(1, "a", "north", Role::Voter),
+            placed(2, "b", "south", Role::Voter),
+            placed(3, "w", "", Role::Witness),
+            placed(4, "c", "far", Role::Learner),
+        ];
+        let members = vec![
+            status(1, Role::Voter, 9, 0, false),
+            status(2, Role::Voter, 5, 90_000, true),
+            status(3, Role::Witness, 9, 0, false),
+            status(4, Role::Learner, 7, 200, false),
+        ];
+        // In the order of the sites' names.
+        let losses = vec![Loss::None, Loss::Entries { after: 7 }, Loss::None, Loss::Availability];
+        let standing = Some(ClusterStatus { leader: 1, commit: 9, members, losses });
+        let versions = BTreeMap::from([(1, 3), (2, 2), (3, 3)]);
+        let (behind, version) = (Some(0), Some(2));
+        let report =
+            Report { placed, own: 1, standing, behind, version, versions, ..Report::default() };
+        let expected = "\
+SITE    MEMBER   ROLE       STATE
+north   a        voter      leader
+south   b        voter      LAGGING, 90 s behind
+w       w        witness    voting
+far     c        follower   200 ms behind
+
+SITE    IMPACT IF LOST NOW
+far     no data loss; writes continue
+north   DATA LOSS: all writes after log entry 7
+south   no data loss; writes continue
+w       no data loss; writes stop until it returns
+
+WARNING: the latest acknowledged writes are on ONE disk only.
+The group uses version 2; version 3 requires upgrading b, c.";
+        assert_eq!(text(&report.tree()), expected);
+        let alone = Report { standing: None, behind: Some(3000), ..report };
+        let told = text(&alone.tree());
+        assert!(told.ends_with("(seen from a, last in sync 3 s ago): writes are blocked."));
+    }
+}
