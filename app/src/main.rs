@@ -28,14 +28,14 @@ fn main() -> ExitCode {
     }
     init::unblock_signals();
     let args = cni::as_daemon(&args).unwrap_or(args);
-    // Nor does a plugin need any.
+    // A CNI plugin needs no threads either.
     if let Some(plugin) = args.first().and_then(|name| knarr_cni_plugins::find(name.as_ref())) {
         return plugin.main();
     }
     end_with_the_reader();
     ALLOCATOR.give_back_soon();
-    // Small memory comes in small pages, here and in the shims, which inherit it; containers do
-    // not. A kernel without this has no huge pages either.
+    // Disable transparent huge pages to save memory, here and in the shims, which inherit it;
+    // containers do not. A kernel without this call has no huge pages either.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
     match cli::run(args) {
         Ok(code) => code,

@@ -93,7 +93,7 @@ impl KubeconfigOwner {
     /// cannot redirect root, and new files belong to them.
     fn act<T: Send>(&self, act: impl FnOnce() -> T + Send) -> T {
         let Some((uid, gid)) = self.user else { return act() };
-        // These rights are the thread's and end with it.
+        // The filesystem uid and gid are per thread, so they end with it.
         let as_user = move || {
             setfsgid(Gid::from_raw(gid));
             setfsuid(Uid::from_raw(uid));
@@ -201,7 +201,7 @@ fn change(
     change: impl FnOnce(Value, &Value) -> Option<Value>,
 ) -> Result<(), Fatal> {
     let own: Value = serde_json::from_str(own).map_err(|error| Fatal(error.to_string()))?;
-    // Where a link leads is written, not the link.
+    // Write the target of a symlink instead of replacing the link.
     let file = fs::canonicalize(file).unwrap_or_else(|_| file.to_owned());
     let failed = |error: io::Error| Fatal(format!("--kubeconfig {}: {error}", file.display()));
     fs::create_dir_all(file.parent().unwrap_or(Path::new("/"))).map_err(failed)?;

@@ -87,7 +87,7 @@ fn follows(before: &str, now: &str) -> Result<(), String> {
 pub(crate) async fn check_node(server: &str, ca: &str) -> Result<(), Fatal> {
     let (server, ca) = (server.to_owned(), ca.to_owned());
     let config = Kubeconfig { server, ca, client: None, token: None, namespace: String::new() };
-    // Everybody may ask for it. Where nobody may, the cluster will say what it thinks of us.
+    // `/version` is public by default. If it is denied, the check is skipped.
     let asked = Client::connect(&config)?;
     let answer = asked.send(Method::Get, "/version", "application/json", Bytes::new()).await;
     let version: Value = serde_json::from_slice(&answer.unwrap_or_default()).unwrap_or_default();

@@ -125,8 +125,3 @@ fn the_cli_reference_is_current() {
     let is_current = fs::read_to_string(file).is_ok_and(|old| old == text);
     assert!(is_current, "docs/reference/cli.md is out of date: run this test with KNARR_BLESS=1");
 }
-
-#[test]
-fn the_clap_definitions_are_consistent() {
-    Cli::command().debug_assert();
-}

@@ -215,7 +215,7 @@ fn add_control_plane(writer: &mut Writer<'_>, flags: &BackupFlags, past: &Past) 
     }
     version_skew::files(data).iter().try_for_each(|file| add_named(writer, file))?;
     for name in past.files().iter().filter(|_| flags.history) {
-        // One that goes meanwhile is too old to be kept.
+        // A file that disappears meanwhile has passed its retention.
         if let Some(bytes) = past.file(name)? {
             writer.add(&format!("{HISTORY}/{name}"), bytes.len() as u64, &bytes[..])?;
         }

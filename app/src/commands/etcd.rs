@@ -76,14 +76,14 @@ pub(crate) async fn run(flags: EtcdFlags, shutdown: ShutdownSignal) -> Result<()
     sd_notify::ready("serving");
     tokio::spawn(sd_notify::watchdog_of_process());
     clients.join_all().await;
-    // The others are needed until this one has handed over what it leads.
+    // The peers are needed until this member has handed over leadership.
     store.close().await;
     joined.served.shutdown().await;
     Ok(())
 }
 
 async fn drained(mut shutdown: ShutdownSignal) {
-    // Without a sender nobody says it any more.
+    // A dropped sender counts as shutdown.
     let _ = shutdown.wait_for(|shutdown| *shutdown).await;
 }
 

@@ -103,7 +103,7 @@ fn import(store: Store, paths: &NodePaths, file: &Path, name: Option<&str>) -> R
     let cannot = |error: io::Error| Fatal(format!("failed to read {}: {error}", file.display()));
     let further = paths.child_nodes();
     let mut archive = match file == Path::new("-") {
-        // Read once for each node, so it must have a beginning to go back to.
+        // It is read once per node, so it must be seekable.
         true => spool(&paths.state)?,
         false => File::open(file).map_err(cannot)?,
     };
@@ -170,7 +170,7 @@ fn pull(store: Store, paths: &NodePaths, flags: &PullFlags) -> Result<(), Fatal>
     process::run(|mut shutdown| async move {
         let image = tokio::select! {
             image = puller.pull(&flags.image, &options) => image,
-            _ = shutdown.changed() => return Err(Fatal("interrupted; the next pull resumes the download".to_owned())),
+            _ = shutdown.changed() => return Err(Fatal("pull interrupted".to_owned())),
             never = display.draw() => match never {},
         };
         display.last();
@@ -193,7 +193,7 @@ fn export(store: &Store, image: &str, file: &Path) -> Result<(), Fatal> {
     }
     let cannot =
         |error: std::io::Error| Fatal(format!("failed to write {}: {error}", file.display()));
-    // Beside its place first: a broken export never looks like a good one.
+    // Write a temporary file and rename it, so that a failed export leaves no partial archive.
     let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let part = dir.join(format!(".{}.{}", std::process::id(), "part"));
     let mut out = std::io::BufWriter::new(File::create(&part).map_err(cannot)?);
@@ -201,7 +201,7 @@ fn export(store: &Store, image: &str, file: &Path) -> Result<(), Fatal> {
     let placed = written
         .and_then(|()| out.flush().and_then(|()| std::fs::rename(&part, file)).map_err(cannot));
     if placed.is_err() {
-        // The first error is the one to tell.
+        // Report the original error, not this one.
         let _ = std::fs::remove_file(&part);
     }
     placed

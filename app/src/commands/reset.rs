@@ -99,7 +99,7 @@ fn check_data_dir(dir: &Path, node: &NodePaths) -> Result<(), Fatal> {
 /// Removes a directory. One that is a mount point is emptied and stays mounted.
 fn remove_state(dir: &Path) -> Result<(), Fatal> {
     let Ok(entries) = fs::read_dir(dir) else { return remove_dir(dir) };
-    // On a full disk it goes without.
+    // Best effort: the disk may be full.
     let _ = fs::write(dir.join(TOMBSTONE), "");
     for entry in entries.flatten().filter(|entry| entry.file_name() != TOMBSTONE) {
         if entry.file_type()?.is_dir() {
@@ -148,7 +148,7 @@ fn lock_all(place: &InstanceFlags) -> Result<Vec<RealDisk>, Fatal> {
 
 async fn remove_kernel_state(place: &InstanceFlags, node: &NodePaths) -> Result<(), Fatal> {
     let groups = knarr_sandbox::Hierarchies::detect()?;
-    // What further nodes have in the kernel besides lives in their namespaces and ends with them.
+    // The other kernel state of child nodes is in their namespaces, and ends with them.
     for (_, node) in nodes(place) {
         stop_containers(&node).await?;
         groups.remove(&format!("/knarr-{}", node.instance))?;

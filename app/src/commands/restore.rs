@@ -12,7 +12,7 @@ use knarr_backup::format::{self, Content, FILES, KEPT, STATE, Volume};
 use knarr_backup::in_place::effect::Effect;
 use knarr_backup::in_place::{self, PREVIEW};
 use knarr_backup::{history, volumes};
-use knarr_membership::socket::{Question, ask};
+use knarr_membership::socket::{Request, ask};
 use knarr_store::group::BUMP;
 use knarr_store::mvcc::{Item, Mark, Meta, Revision};
 use knarr_store::{HashCheck, Past, read_etcd_snapshot};
@@ -137,7 +137,7 @@ impl<'a> Backup<'a> {
         let mut items = items.map_err(|error| failed(self.file, error))?;
         let mark =
             |&(revision, wall_ms)| Item::Mark(Mark { revision: Revision(revision), wall_ms });
-        // After the numbers, which come first.
+        // After the metadata item, which comes first.
         items.splice(1..1, self.content.manifest.marks.iter().map(mark));
         Ok(Some(items))
     }
@@ -254,7 +254,7 @@ fn write_file(entry: &str, path: &Path, text: &[u8]) -> Result<(), Fatal> {
     }
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(path))?;
     knarr_pki::write_private(path, text)?;
-    // Not written there: whoever made the backup would choose any file of this machine.
+    // Not written to that path: the backup's author could overwrite any file on this machine.
     if let Some(was) = entry.strip_prefix(FILES) {
         println!(
             "{} was originally {was}: move it to the path that the server's flags name",
@@ -312,7 +312,7 @@ fn revert(flags: &RestoreFlags, backup: Option<&Backup<'_>>, then: Vec<Item>) ->
 /// Asks the server without installing signal handlers, so that Ctrl-C still ends a prompt.
 fn request(data: &Path, body: &[u8]) -> Result<Effect, Fatal> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let answer = runtime.block_on(ask(data, Question::Revert, body)).map_err(|error| {
+    let answer = runtime.block_on(ask(data, Request::Revert, body)).map_err(|error| {
         Fatal(format!(
             "failed to connect to a control plane in {} ({error}): start it, or check --data-dir",
             data.display()

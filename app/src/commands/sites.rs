@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use knarr_client::{Client, Method};
-use knarr_membership::socket::Question;
+use knarr_membership::socket::Request;
 use knarr_membership::status::report;
 use knarr_pki::Kubeconfig;
 use serde_json::Value;
@@ -63,7 +63,7 @@ pub(crate) async fn run(flags: SitesFlags) -> Result<(), Fatal> {
     }
     let tree = match &flags.kubeconfig {
         Some(file) => ask_api(file).await?,
-        None => match (ask(&flags.data_dir, Question::Sites, "").await, kubeconfig::in_use()) {
+        None => match (ask(&flags.data_dir, Request::Sites, "").await, kubeconfig::in_use()) {
             (Err(_), file) if flags.data_dir == Path::new(DATA_DIR) && file.exists() => {
                 let server = Kubeconfig::read(&file)?.server;
                 eprintln!("No member is running on this machine; querying {server}");

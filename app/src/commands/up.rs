@@ -100,7 +100,7 @@ pub(crate) async fn run(mut flags: UpFlags, shutdown: ShutdownSignal) -> Result<
         Some(result) => result,
         None => running.await,
     };
-    // A control plane is of no use here without its node; what it acknowledged is durable.
+    // If the node fails, so does the process. Acknowledged writes are durable.
     result.map_err(|error| Fatal(error.to_string()))??;
     further.await.map_err(|error| Fatal(error.to_string()))?;
     plane.finish().await;

@@ -76,7 +76,7 @@ impl Certificates {
     /// The API server's TLS configuration.
     pub(crate) fn tls(&self) -> Result<Arc<ServerConfig>, Fatal> {
         let mut signed = self.serving()?;
-        // The CA goes along, so that a node which joins can recognise it by its hash.
+        // Send the CA too, so that a joining node can verify it against its token's hash.
         signed.certificate.push_str(self.authority.certificate());
         let clients = Clients::MayShow(self.authority.certificate());
         Ok(knarr_pki::server_config(&signed, clients)?)
@@ -100,7 +100,7 @@ impl Certificates {
             let path = self.data_dir.join(format!("{file}.kubeconfig"));
             write(&path, &self.urls.own, user, self.client(user)?)?;
         }
-        // As kubeadm calls it.
+        // The same name as kubeadm's.
         let identity = Identity {
             name: "kubernetes-admin".to_owned(),
             groups: vec!["system:masters".to_owned()],

@@ -50,7 +50,7 @@ pub(crate) async fn get(
 async fn reload(client: Client, file: PathBuf, mut known: Kubeconfig) {
     loop {
         tokio::time::sleep(POLL).await;
-        // One that is half written is read again next time.
+        // A partly written file is read again at the next poll.
         let Ok(config) = Kubeconfig::read(&file) else { continue };
         if config != known {
             match client.set_credentials(&config) {

@@ -40,7 +40,7 @@ fn runtime_config(flags: &NodeFlags, paths: &NodePaths) -> knarr_runtime::Config
     knarr_runtime::Config {
         state_dir: paths.state.clone(),
         instance: paths.instance.clone(),
-        // Not by name: another may have taken its place there.
+        // Not by path: an upgrade may have replaced the binary there.
         shim: vec!["/proc/self/exe".to_owned(), POD_SHIM.to_owned()],
         index: flags.node_index,
         selinux: flags.selinux,
@@ -86,7 +86,7 @@ impl ContainerRuntime {
     ) -> Result<Cri, Fatal> {
         match self {
             Self::Embedded(config, paths, peers) => {
-                // What another had before is not this node's any more.
+                // Forget any external runtime that this node used before.
                 fs::remove_file(noted(&paths)).ok();
                 let runtime =
                     Arc::new(knarr_runtime::Runtime::open(config, peers, reserved).await?);

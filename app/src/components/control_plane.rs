@@ -29,7 +29,7 @@ use crate::base::process::{self, ShutdownSignal};
 use crate::base::version::VERSION;
 use crate::base::{pid_file, sd_notify, state_format, version_skew};
 use crate::components::certificates::{Certificates, LocalNodes, Urls};
-use crate::components::cluster_info::ClusterInfo;
+use crate::components::cluster_info::{ClusterInfo, server_ports};
 use crate::components::virtual_ip::VirtualIpHolder;
 use crate::components::{connection, controller_manager, etcd, gateway, scheduler, storage};
 use crate::config::admission;
@@ -41,7 +41,7 @@ use crate::config::server::ServerFlags;
 const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 /// The prefix of the line that a server prints once it serves. Scripts wait for it.
 pub(crate) const READY: &str = "Ready";
-/// The listen backlog, the same as Tokio's default.
+/// The listen backlog of the virtual IP's socket.
 const BACKLOG: u32 = 1024;
 
 /// A running control plane.
@@ -99,8 +99,8 @@ impl ControlPlane {
         let ranges = Ranges::check(flags, advertise)?;
         version_skew::check(&flags.data_dir, &ranges.services)?;
         let (restored_sender, restored) = watch::channel(());
-        let plane = RestoreTarget::new(flags.backend.encryption().is_some(), restored_sender);
-        let joined = storage::open(flags, advertise, plane.clone()).await?;
+        let target = RestoreTarget::new(flags.backend.encryption().is_some(), restored_sender);
+        let joined = storage::open(flags, advertise, target.clone()).await?;
         let store = opened.insert(joined.store.clone()).clone();
         pid_file::write_pid(&flags.data_dir)?;
         state_format::write(&flags.data_dir)?;
@@ -116,14 +116,10 @@ impl ControlPlane {
         let config = config(flags, SocketAddr::new(advertise, port), &ranges, node_client)?;
         let sites = joined.local_store.clone().map(socket::page);
         let server = Server::new(store, &authority, ServerConfig { sites, ..config }).await?;
-        plane.attach(&server);
+        target.attach(&server);
         let (renewed, tls) = watch::channel(certificates.tls()?);
         let mut tasks = serve(&server, flags, listeners, &tls, &shutdown).await?;
-        let reserved = crate::components::cluster_info::server_ports(
-            flags,
-            port,
-            &joined.known_urls().concat(),
-        );
+        let reserved = server_ports(flags, port, &joined.known_urls().concat());
         let info = (cluster_info(&ranges, local_nodes), reserved);
         ensure_bootstrap_objects(&server, &info).await?;
         tokio::spawn(bootstrap_after_restores(Arc::downgrade(&server), info, restored.clone()));
@@ -133,20 +129,12 @@ impl ControlPlane {
         }
         tasks.spawn(server.clone().check_api_services(shutdown.clone()));
         tasks.spawn(server.clone().keep_flow_control(shutdown.clone()));
-        let (client, ca) = (client_of(server.clone()), authority.certificate());
-        let details = TokenDetails::of_default_token(&address::host_name());
-        token::ensure_default(&client, &knarr_paths::token(&flags.data_dir), ca, &details).await?;
-        if server.store().group().is_some() {
-            server_token::offer(&client, &flags.data_dir, ca, &details, joined.known_urls())
-                .await?;
-        }
+        ensure_tokens(&server, &flags.data_dir, authority.certificate(), joined.known_urls())
+            .await?;
         let kubeconfig = knarr_paths::kubeconfig(&flags.data_dir);
         kubeconfig::reinstall_if_changed(&flags.data_dir, || certificates.write_kubeconfigs())?;
-        tokio::spawn(certificates.run_rotation(
-            server.clone(),
-            renewed,
-            flags.certificate_check_interval,
-        ));
+        let interval = flags.certificate_check_interval;
+        tokio::spawn(certificates.run_rotation(server.clone(), renewed, interval));
         tokio::spawn(flags.access.clone().follow(ISSUER, Arc::downgrade(&server)));
         version_skew::record_start(&flags.data_dir, &ranges.services, &configuration_files(flags))?;
         info!(url, "API server ready");
@@ -242,6 +230,22 @@ impl ControlPlane {
         self.server.store().close().await;
         self.others.shutdown().await;
     }
+}
+
+/// Creates the default join tokens where they are missing; the server token only in a group.
+async fn ensure_tokens(
+    server: &Arc<Server>,
+    data: &Path,
+    ca: &str,
+    members: Vec<Vec<String>>,
+) -> Result<(), Fatal> {
+    let client = client_of(server.clone());
+    let details = TokenDetails::of_default_token(&address::host_name());
+    token::ensure_default(&client, &knarr_paths::token(data), ca, &details).await?;
+    if server.store().group().is_some() {
+        server_token::offer(&client, data, ca, &details, members).await?;
+    }
+    Ok(())
 }
 
 fn local_url(flags: &ServerFlags, port: u16) -> Option<String> {

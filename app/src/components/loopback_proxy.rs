@@ -112,7 +112,7 @@ async fn accept(listener: TcpListener, port: u16, targets: Known) {
             Ok((stream, _)) => {
                 let mut targets = targets.clone();
                 tokio::spawn(async move {
-                    // Just after a start nobody knows the Services yet.
+                    // Just after startup, the Services have not been listed yet.
                     let known = targets.wait_for(Option::is_some).await.ok();
                     let target = known.and_then(|known| known.as_ref()?.get(&port).copied());
                     if let Err(error) = pass_on(stream, target).await {

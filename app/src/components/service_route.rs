@@ -13,7 +13,7 @@ pub(crate) async fn route_services(instance: String, ranges: Vec<Cidr>, node: Ve
     let link = format!("kn{instance}svc");
     let mut has_warned = false;
     loop {
-        // The last address: that of DNS is the node's own.
+        // Probe the last address, as the DNS address is local to the node.
         for range in ranges.iter().filter(|range| source_for(range.last()).is_none()) {
             let source = node.iter().copied().find(|ip| Family::of(*ip) == range.family());
             let add = async { Network::open()?.route_services(&link, *range, source).await };

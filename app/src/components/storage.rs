@@ -33,10 +33,10 @@ const KEYS: &str = "/registry/";
 pub(crate) async fn open(
     ServerFlags { data_dir, backend: flags, retention, .. }: &ServerFlags,
     address: IpAddr,
-    plane: RestoreTarget,
+    target: RestoreTarget,
 ) -> Result<OpenStore, Fatal> {
     match flags.etcd_servers.is_empty() {
-        true => open_log(data_dir, flags, retention, address, plane).await,
+        true => open_log(data_dir, flags, retention, address, target).await,
         false => Ok(OpenStore::alone(connect(flags).await?)),
     }
 }
@@ -95,7 +95,7 @@ async fn open_log(
     flags: &StorageFlags,
     retention: &RetentionFlags,
     address: IpAddr,
-    plane: RestoreTarget,
+    target: RestoreTarget,
 ) -> Result<OpenStore, Fatal> {
     let refused = |error: OpenError| match error {
         OpenError::Locked { pid, .. } => Fatal(format!(
@@ -139,13 +139,13 @@ async fn open_log(
     group.check(&name)?;
     let made = knarr_paths::pki(data).join("peers");
     match group.open(&name, Some(&made), disk, config, superseded).await? {
-        Opened::Member(joined) => Ok(joined.start_member(name, data, plane)?),
+        Opened::Member(joined) => Ok(joined.start_member(name, data, target)?),
         Opened::Alone(disk, config) => {
             let clock = Arc::new(SystemClock::default());
             Ok(OpenStore::alone_on(
                 Store::open(disk, clock, config).map_err(refused)?,
                 data,
-                plane,
+                target,
             )?)
         }
     }

@@ -166,7 +166,7 @@ impl AuthFlags {
         let webhook =
             file.map(|file| Ok::<_, Fatal>((Kubeconfig::read(file)?, ttl))).transpose()?;
         let authorizers = self.authorizers()?;
-        // Whoever has no credentials would be allowed everything, too.
+        // With AlwaysAllow, anonymous requests would be allowed everything.
         let allows_all = authorizers.iter().any(|one| matches!(one, Authorizer::AlwaysAllow));
         let anonymous = if allows_all { None } else { parsed.anonymous };
         let is_anonymous = self.anonymous_auth && !allows_all;
@@ -204,7 +204,7 @@ impl AuthFlags {
                     info!("reloaded authentication and authorization configuration");
                     known = found;
                 }
-                // It is tried again: an issuer may only be late.
+                // Retried at the next poll: the issuer may be temporarily unreachable.
                 Err(why) if why != refused => {
                     warn!(%why, "failed to reload authentication and authorization configuration; \
                                  keeping the old one");

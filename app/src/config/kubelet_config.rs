@@ -253,8 +253,8 @@ mod tests {
             reservedMemory: [{numaNode: 1, limits: {hugepages-2Mi: 2Mi, memory: 1Gi}}]\n\
             registerWithTaints: [{key: a, value: b, effect: NoSchedule}, \
             {key: c, effect: NoExecute}]";
-        let expected = json!({"max-pods": 50, "kubelet-port": null, "minimum-image-ttl-seconds": 180,
-            "cluster-dns": ["10.0.0.10"],
+        let expected = json!({"max-pods": 50, "kubelet-port": null,
+            "minimum-image-ttl-seconds": 180, "cluster-dns": ["10.0.0.10"],
             "eviction-hard": "memory.available<200Mi,nodefs.available<5%",
             "eviction-pressure-transition-period": null, "system-reserved": "cpu=500m",
             "topology-manager-policy-options": "max-allowable-numa-nodes=9",

@@ -175,7 +175,7 @@ fn word(flag: &Arg, name: &str, value: &str) -> Option<String> {
     match (flag.get_action(), value) {
         (ArgAction::SetTrue, "true" | "1") => Some(format!("--{name}")),
         (ArgAction::SetTrue, "false" | "0" | "") => None,
-        // For the parser to complain of.
+        // clap reports an invalid value.
         _ => Some(format!("--{name}={value}")),
     }
 }
@@ -191,7 +191,7 @@ fn variables(env: impl Iterator<Item = (String, String)>) -> Settings {
 
 /// Reads the configuration file, then its drop-ins. Only a file named by `--config` must exist.
 fn files(root: &Command, wanted: Option<PathBuf>, serves: bool) -> Result<Settings, Fatal> {
-    // Whoever may not read the machine's file does without, as `knarr status` without root.
+    // A user who may not read the file runs without it, as in `knarr status` without root.
     let is_away = |error: &io::Error| {
         error.kind() == io::ErrorKind::NotFound
             || error.kind() == io::ErrorKind::PermissionDenied && !serves

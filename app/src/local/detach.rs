@@ -34,7 +34,7 @@ impl Socket {
     fn open() -> io::Result<Self> {
         fs::create_dir_all(RUN)?;
         let path = Path::new(RUN).join(format!("knarr-up-{}.sock", std::process::id()));
-        // One of a process that was killed and had this number.
+        // A killed process with the same pid may have left one.
         let _ = fs::remove_file(&path);
         Ok(Self { inner: UnixDatagram::bind(&path)?, path })
     }

@@ -29,7 +29,7 @@ pub(crate) fn pid_dirs(flags: &InstanceFlags) -> Vec<PathBuf> {
 
 /// Stops the processes of an instance, and returns whether any were running.
 pub(crate) fn stop(flags: &InstanceFlags) -> Result<bool, Fatal> {
-    // Further nodes and servers end with the first.
+    // Child nodes and servers exit with the first process.
     let mut pids: Vec<Pid> = pid_dirs(flags).iter().filter_map(|dir| running(dir)).collect();
     pids.dedup();
     for pid in &pids {

@@ -135,12 +135,12 @@ impl ChildConfig<'_> {
     ) -> Result<Command, Fatal> {
         let node = &self.flags.node;
         let mut command = Command::new(std::env::current_exe()?);
-        // Its standard input is the rope: it ends when this process does, however that ends.
+        // The child exits when its standard input closes, that is, whenever this process ends.
         command.stdin(Stdio::piped()).stdout(Stdio::null());
         for name in sd_notify::VARIABLES {
             command.env_remove(name);
         }
-        // It is told everything here; what was set for the cluster is not for it.
+        // All its flags are passed here; the cluster's variables must not apply to it.
         for (name, _) in std::env::vars_os() {
             if name.as_encoded_bytes().starts_with(b"KNARR_") {
                 command.env_remove(name);
@@ -209,7 +209,7 @@ pub(crate) async fn start_children(
     for number in 2..=flags.nodes {
         let name = format!("{}-{number}", names[0]);
         names.push(name.clone());
-        // After a restore the Node is there, at this seat's address, and its key is not.
+        // After a restore, the Node exists with this address, but its key is gone.
         let state = NodePaths::new(&network.paths.nodes.join(&name)).state;
         let identity = local_identity(flags, plane, name.clone(), state);
         if let Some(node) = identity.foreign_node(&admin).await?

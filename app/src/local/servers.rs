@@ -77,7 +77,7 @@ impl Servers {
         backend.begin_group(&name(1));
         for number in 2..=flags.servers {
             let data = knarr_paths::server(data, &name(number));
-            // Of a start whose first process was killed.
+            // Left over from a start whose first process was killed.
             pid_file::terminate_running(&data)?;
             if data.exists() && matches!(owner_of(&data)?, Owner::Member(_)) {
                 this.start(number, &data, network).await?;
@@ -116,10 +116,10 @@ impl Servers {
             let mut lines =
                 output.into_iter().flat_map(|output| output.lines().map_while(Result::ok));
             if lines.any(|line| line.starts_with(control_plane::READY)) {
-                // Nobody waits any more when the start has failed.
+                // The receiver is gone if startup has failed.
                 let _ = send.send(());
             }
-            // A server that has more to say is not to find that nobody listens.
+            // Keep reading, so that the child never writes to a closed pipe.
             lines.for_each(drop);
         });
         self.0.push(ChildServer { number, child, ready: Some(ready) });
@@ -151,7 +151,7 @@ impl Servers {
 
     fn stop(&self) {
         for ChildServer { child, .. } in &self.0 {
-            // One that is gone already is gone.
+            // It may have exited already.
             let _ = kill_process(Pid::from_child(child), Signal::TERM);
         }
     }

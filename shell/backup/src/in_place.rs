@@ -38,7 +38,7 @@ const LIVE_PREFIXES: [&[u8]; 8] = [
     b"/registry/minions/",
     b"/registry/csinodes/",
     b"/registry/secrets/kube-system/bootstrap-token-",
-    // Those of servers, and who may read them: see `server_token`.
+    // The keys of server tokens, and their RBAC objects: see `knarr_membership::server_token`.
     b"/registry/secrets/kube-system/knarr-server",
     b"/registry/roles/kube-system/knarr-server",
     b"/registry/rolebindings/kube-system/knarr-server",
@@ -107,11 +107,11 @@ pub fn encode(items: Vec<Item>) -> Vec<u8> {
 pub async fn answer(
     server: &EtcdServer,
     store: &Store,
-    plane: Option<&RestoreTarget>,
+    target: Option<&RestoreTarget>,
     request: Vec<u8>,
 ) -> Value {
     let mut effect = Effect::default();
-    let result = revert(server, store, plane, request, &mut effect).await;
+    let result = revert(server, store, target, request, &mut effect).await;
     effect.refused = result.err().map(|error| error.to_string());
     (effect.version, effect.revision) = (1, store.durable().0);
     json!(effect)
@@ -120,11 +120,11 @@ pub async fn answer(
 async fn revert(
     server: &EtcdServer,
     store: &Store,
-    plane: Option<&RestoreTarget>,
+    target: Option<&RestoreTarget>,
     request: Vec<u8>,
     effect: &mut Effect,
 ) -> Result<(), Error> {
-    let encryption = plane.map(RestoreTarget::encryption).transpose()?.flatten();
+    let encryption = target.map(RestoreTarget::encryption).transpose()?.flatten();
     let (is_preview, keys) = (request.starts_with(PREVIEW), encryption.clone());
     let read = move || {
         let state = request.strip_prefix(PREVIEW).unwrap_or(&request);
@@ -136,7 +136,7 @@ async fn revert(
     let mut rollback = Rollback { store, then, encryption, has_written: false };
     let (before, txns);
     (before, txns, *effect) = rollback.plan().await?;
-    if plane.is_some() {
+    if target.is_some() {
         refuse_undecrypted(&txns)?;
     }
     if is_preview {
@@ -145,8 +145,8 @@ async fn revert(
     let gone = rollback.go(txns).await;
     if rollback.has_written {
         effect.undo = Some(before.0);
-        if let Some(plane) = plane {
-            plane.restored.send_replace(());
+        if let Some(target) = target {
+            target.restored.send_replace(());
         }
         let Effect { created, changed, deleted, .. } = *effect;
         tracing::warn!(

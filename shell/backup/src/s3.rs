@@ -310,7 +310,7 @@ impl Upload {
         );
         let response =
             self.object.fetch_text(Method::POST, &[("uploadId", &self.id)], body.into())?;
-        // It may begin to answer before it knows how that ends.
+        // S3 may send status 200 before it knows the outcome, and report an error in the body.
         match element(&response, "Code") {
             Some(_) => Err(refused(StatusCode::OK, &response)),
             None => Ok(()),
@@ -322,7 +322,7 @@ impl Upload {
         let response =
             self.object.fetch_text(Method::DELETE, &[("uploadId", &self.id)], Bytes::new());
         if let Err(error) = response {
-            tracing::warn!(%error, "failed to abort the multipart upload {}; its parts remain in the bucket", self.id);
+            tracing::warn!(%error, upload = self.id, "failed to abort the multipart upload");
         }
     }
 }

@@ -94,14 +94,14 @@ impl OpenStore {
         mut self,
         name: String,
         data: &Path,
-        plane: RestoreTarget,
+        target: RestoreTarget,
     ) -> Result<Self, Error> {
         let (members, site) = (self.others.clone(), self.site.clone());
         let peer_urls = self.urls.clone();
         let config = EtcdConfig { name, site, peer_urls, members, ..EtcdConfig::default() };
         let server = EtcdServer::new(self.store.clone(), config)?;
         if let Some(peers) = self.peers.clone() {
-            self.spawn_tasks(&server, peers, data, Some(plane));
+            self.spawn_tasks(&server, peers, data, Some(target));
         }
         self.served.spawn(async move { server.join().await });
         Ok(self)
@@ -114,7 +114,7 @@ impl OpenStore {
         server: &Arc<EtcdServer>,
         peers: Arc<Peers>,
         data: &Path,
-        plane: Option<RestoreTarget>,
+        target: Option<RestoreTarget>,
     ) {
         self.served.spawn(joining::admit(server.clone(), peers.joining()));
         let versions = peers.versions();
@@ -133,7 +133,7 @@ impl OpenStore {
             superseded::watch(server.clone(), self.store.clone(), peers.clone(), data.to_owned());
         self.served.spawn(watched);
         let (server, store) = (server.clone(), self.store.clone());
-        self.answer(LocalStore { server, store, versions, peers: Some(peers), plane }, data);
+        self.answer(LocalStore { server, store, versions, peers: Some(peers), target }, data);
     }
 
     fn warn_if_moved(&self) {
@@ -162,10 +162,11 @@ impl OpenStore {
     }
 
     /// Wraps a control plane's standalone store, and serves its admin socket.
-    pub fn alone_on(store: Store, data: &Path, plane: RestoreTarget) -> Result<Self, Error> {
+    pub fn alone_on(store: Store, data: &Path, target: RestoreTarget) -> Result<Self, Error> {
         let server = EtcdServer::new(store.clone(), EtcdConfig::default())?;
-        let (versions, plane) = (watch::channel(BTreeMap::new()).1, Some(plane));
-        let local_store = LocalStore { server, store: store.clone(), versions, peers: None, plane };
+        let (versions, target) = (watch::channel(BTreeMap::new()).1, Some(target));
+        let local_store =
+            LocalStore { server, store: store.clone(), versions, peers: None, target };
         let mut joined = Self::alone(store);
         joined.answer(local_store, data);
         Ok(joined)
@@ -312,7 +313,7 @@ impl MemberConfig {
         let corrupt_check_interval = self.corrupt_check_interval();
         let config = StoreConfig { identity, corrupt_check_interval, ..config };
         if let Some(superseded) = superseded.as_ref().filter(|_| start == Start::Rejoin) {
-            // Before there is a new member: another start would not know since when.
+            // Before the new member exists: a later start would not know where the epochs diverged.
             superseded.salvage(&dir, &config, &admitted)?;
         }
         let store =
@@ -415,8 +416,8 @@ impl MemberConfig {
                 self.joined(self.newcomer(name, self.member()), &urls, tls).await
             }
             Start::Introduce => self.introduced(name, &members, tls).await,
-            // Nobody else has to know who it is. Had it been the first of a group once, and lost
-            // its disk, the others must not take it for what it was.
+            // A sole founder takes a random ID. If it once founded a group and lost its disk, the
+            // others must not mistake it for its former self.
             _ if members.len() < 2 => {
                 let identity = Identity { cluster: seed()?, member: seed()?.max(1) };
                 let first = Members::from([(identity.member, voter)]);
@@ -425,7 +426,7 @@ impl MemberConfig {
             _ => {
                 let own = members.iter().find(|(_, member)| member.name == name);
                 let member = *own.expect("it was checked").0;
-                // Without its votes and entries it would agree to what it had ruled out.
+                // Without its votes and log, it could contradict what it has promised.
                 if self.ask(name, &members, tls).await.is_ok_and(|reply| reply.has_begun) {
                     return Err(has_lost_its_data(member));
                 }
@@ -576,7 +577,7 @@ async fn follow(
     loop {
         peers.follow(group.borrow_and_update().leader);
         peers.admit_strangers(store.began_epoch());
-        // Those of before a promotion have to hear of it when they come back.
+        // Members from before a promotion must learn of it when they return.
         let members = server.members_and_former();
         let named = members
             .iter()

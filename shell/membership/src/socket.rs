@@ -23,26 +23,26 @@ const LONGEST: u64 = 64;
 pub fn page(local_store: LocalStore) -> Page {
     Box::new(move || {
         let local_store = local_store.clone();
-        Box::pin(async move { answer_status(Question::Sites, &local_store).await })
+        Box::pin(async move { answer_status(Request::Sites, &local_store).await })
     })
 }
 
 /// Answers the status and promotion requests.
-pub async fn answer_status(question: Question, local_store: &LocalStore) -> Value {
+pub async fn answer_status(request: Request, local_store: &LocalStore) -> Value {
     let LocalStore { server, store, .. } = local_store;
-    match question {
+    match request {
         _ if store.group().is_none() => json!({
             "refused": "this store is not in a group: restart it with --site to create one",
         }),
-        Question::PreviewPromotion => promote::outlook(server, store).await,
-        Question::Promote => promote::promote(server, store).await,
+        Request::PreviewPromotion => promote::outlook(server, store).await,
+        Request::Promote => promote::promote(server, store).await,
         _ => collect(local_store).await.tree(),
     }
 }
 
 /// A request on the admin socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Question {
+pub enum Request {
     /// Report the group's status.
     Sites,
     /// Report what a promotion of this member would lose.
@@ -55,7 +55,7 @@ pub enum Question {
     Revert,
 }
 
-impl Question {
+impl Request {
     const ALL: [(&str, Self); 5] = [
         ("sites", Self::Sites),
         ("outlook", Self::PreviewPromotion),
@@ -65,16 +65,16 @@ impl Question {
     ];
 
     fn word(self) -> &'static str {
-        Self::ALL.iter().find(|(_, question)| *question == self).expect("all are there").0
+        Self::ALL.iter().find(|(_, request)| *request == self).expect("all are there").0
     }
 }
 
 /// Sends a request to the process that runs on a data directory.
 ///
 /// Fails if there is none, or it exits before it responds.
-pub async fn ask(data: &Path, question: Question, rest: &[u8]) -> io::Result<Value> {
+pub async fn ask(data: &Path, request: Request, rest: &[u8]) -> io::Result<Value> {
     let mut stream = connect(data).await?;
-    stream.write_all(format!("{}\n", question.word()).as_bytes()).await?;
+    stream.write_all(format!("{}\n", request.word()).as_bytes()).await?;
     stream.write_all(rest).await?;
     stream.shutdown().await?;
     let mut answer = Vec::new();
@@ -100,14 +100,14 @@ pub async fn serve(local_store: LocalStore, data: PathBuf) {
     let listener = match listen(&path) {
         Ok(listener) => listener,
         Err(error) => {
-            return warn!(%error, path = %path.display(), "failed to listen on the admin socket; `knarr sites` and `knarr restore \
-                 --in-place` will not work");
+            let path = path.display();
+            return warn!(%error, %path, "failed to listen on the admin socket of `knarr sites`");
         }
     };
     while let Ok((stream, _)) = listener.accept().await {
         let local_store = local_store.clone();
         tokio::spawn(async move {
-            // Who asked may have gone.
+            // The client may have disconnected.
             let _ = answer(&local_store, stream).await;
         });
     }
@@ -116,26 +116,26 @@ pub async fn serve(local_store: LocalStore, data: PathBuf) {
 async fn answer(local_store: &LocalStore, stream: UnixStream) -> io::Result<()> {
     let (mut stream, mut word) = (BufReader::new(stream), String::new());
     (&mut stream).take(LONGEST).read_line(&mut word).await?;
-    let known = Question::ALL.iter().find(|(known, _)| *known == word.trim_end());
+    let known = Request::ALL.iter().find(|(known, _)| *known == word.trim_end());
     let tree = match known {
         None => json!({"refused": "the running server does not support this request"}),
-        Some((_, Question::Revert)) => {
+        Some((_, Request::Revert)) => {
             let mut state = Vec::new();
             stream.read_to_end(&mut state).await?;
             in_place::answer(
                 &local_store.server,
                 &local_store.store,
-                local_store.plane.as_ref(),
+                local_store.target.as_ref(),
                 state,
             )
             .await
         }
-        Some((_, Question::Remove)) => {
+        Some((_, Request::Remove)) => {
             let mut id = String::new();
             (&mut stream).take(LONGEST).read_to_string(&mut id).await?;
             remove::remove(&local_store.server, &id).await
         }
-        Some((_, question)) => answer_status(*question, local_store).await,
+        Some((_, request)) => answer_status(*request, local_store).await,
     };
     stream.write_all(tree.to_string().as_bytes()).await
 }

@@ -109,5 +109,5 @@ pub struct LocalStore {
     /// The connections to the other members, if there is a group.
     pub peers: Option<Arc<Peers>>,
     /// The control plane on top of the store; `None` for `knarr etcd`.
-    pub plane: Option<RestoreTarget>,
+    pub target: Option<RestoreTarget>,
 }

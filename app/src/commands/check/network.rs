@@ -24,7 +24,7 @@ use serde_json::{Value, json};
 use crate::base::fatal::Fatal;
 use crate::base::process::ShutdownSignal;
 use crate::commands::check::network::objects::Place;
-use crate::commands::check::network::verdict::{Findings, NodeInfo, Probe, Seen};
+use crate::commands::check::network::verdict::{Findings, NodeInfo, Probe, Seen, ready, text};
 
 const NAMESPACES: Resource = Resource::new("v1", "namespaces");
 const NODES: Resource = Resource::new("v1", "nodes");
@@ -267,11 +267,6 @@ fn all_in(
     Ok(pods.len() == wanted && pods.values().all(so))
 }
 
-fn ready(pod: &Value) -> bool {
-    let conditions = pod.pointer("/status/conditions").and_then(Value::as_array);
-    conditions.into_iter().flatten().any(|c| c["type"] == "Ready" && c["status"] == "True")
-}
-
 /// A one-line summary of the Pods' states.
 fn states(all: &BTreeMap<String, Value>) -> String {
     let state = |(name, pod): (&String, &Value)| {
@@ -301,8 +296,4 @@ fn own_image(nodes: &Value) -> String {
 
 fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list["items"].as_array().into_iter().flatten()
-}
-
-fn text<'a>(object: &'a Value, pointer: &str) -> &'a str {
-    object.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use knarr_membership::socket::{self, Question};
+use knarr_membership::socket::{self, Request};
 use serde_json::Value;
 
 use crate::base::fatal::Fatal;
@@ -13,8 +13,8 @@ pub(crate) fn check_refusal(answer: &Value) -> Result<(), Fatal> {
 }
 
 /// Sends a request to the admin socket of a data directory.
-pub(crate) async fn ask(data: &Path, question: Question, rest: &str) -> Result<Value, Fatal> {
-    socket::ask(data, question, rest.as_bytes()).await.map_err(|error| {
+pub(crate) async fn ask(data: &Path, request: Request, rest: &str) -> Result<Value, Fatal> {
+    socket::ask(data, request, rest.as_bytes()).await.map_err(|error| {
         let dir = data.display();
         Fatal(format!(
             "failed to connect to a member in {dir} ({error}): run this on a server that is not a \

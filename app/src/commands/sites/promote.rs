@@ -8,7 +8,7 @@ use std::path::Path;
 
 use clap::Args;
 use knarr_membership::group::UNDO;
-use knarr_membership::socket::Question;
+use knarr_membership::socket::Request;
 use serde_json::Value;
 
 use crate::base::confirm::ConfirmFlags;
@@ -38,7 +38,7 @@ pub(crate) async fn run(data: &Path, flags: &PromoteFlags) -> Result<(), Fatal> 
     if flags.confirm.yes && !flags.others_are_off {
         return Err(Fatal("--yes needs --others-are-off".to_owned()));
     }
-    let outlook = ask(data, Question::PreviewPromotion, "").await?;
+    let outlook = ask(data, Request::PreviewPromotion, "").await?;
     if outlook["site"] != flags.site {
         return Err(Fatal(format!(
             "the local member is in site {}: run this on a member in site {}",
@@ -55,7 +55,7 @@ pub(crate) async fn run(data: &Path, flags: &PromoteFlags) -> Result<(), Fatal> 
     if !flags.confirm.yes && !is_sure(&flags.site)? {
         return Err(Fatal("cancelled: nothing was changed".to_owned()));
     }
-    let done = ask(data, Question::Promote, "").await?;
+    let done = ask(data, Request::Promote, "").await?;
     check_refusal(&done)?;
     println!(
         "Promoted {} after revision {}; revisions continue from {}.\n{UNDO}",
@@ -87,7 +87,7 @@ fn text(outlook: &Value) -> String {
         Some(at) => format!("{last}; this member was last in sync at {at}."),
         None => format!("{last}; this member has not been in sync since it started."),
     };
-    // Leaders say how many entries they have committed, and an entry makes one revision or none.
+    // The leader reports its commit index, and an entry makes at most one revision.
     let number = |name: &str| outlook[name].as_u64().unwrap_or_default();
     let newest = number("revision") + number("missing");
     match number("missing") {
@@ -108,10 +108,14 @@ mod tests {
 
     #[test]
     fn the_newest_known_revision_is_printed() {
-        let told = |missing: u64| text(&json!({"revision": 40, "at": "noon", "missing": missing}));
+        let printed =
+            |missing: u64| text(&json!({"revision": 40, "at": "noon", "missing": missing}));
         assert!(
-            told(0).ends_with("noon.\nThe newest known revision is 40, so no known write is lost.")
+            printed(0)
+                .ends_with("noon.\nThe newest known revision is 40, so no known write is lost.")
         );
-        assert!(told(3).contains("\nThe newest known revision is at most 43: 3 newer log entries"));
+        assert!(
+            printed(3).contains("\nThe newest known revision is at most 43: 3 newer log entries")
+        );
     }
 }

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use clap::Args;
-use knarr_membership::socket::Question;
+use knarr_membership::socket::Request;
 use serde_json::Value;
 
 use crate::base::confirm::{ConfirmFlags, Unattended};
@@ -22,13 +22,13 @@ pub(crate) struct RemoveFlags {
 
 /// Prints the effect on quorum, asks for confirmation, and removes the member.
 pub(crate) async fn run(data: &Path, flags: &RemoveFlags) -> Result<(), Fatal> {
-    let report = ask(data, Question::Sites, "").await?;
+    let report = ask(data, Request::Sites, "").await?;
     check_refusal(&report)?;
     let (id, effect) = plan(&report, &flags.member).map_err(Fatal)?;
     if !flags.confirm.confirm(&effect, Unattended::Refuse)? {
         return Ok(());
     }
-    check_refusal(&ask(data, Question::Remove, id).await?)?;
+    check_refusal(&ask(data, Request::Remove, id).await?)?;
     println!(
         "Removed {}. Stop its process; its data directory is unchanged.\n\
          To undo it, move its DATA_DIR/store away and start it with --join, or after `etcdctl \

@@ -77,7 +77,7 @@ pub(crate) fn run(command: HistoryCommand) -> Result<(), Fatal> {
         HistoryCommand::Diff { at, place } => diff(&place.data_dir, &place.keys, &at, out),
     };
     match done.and_then(|()| out.flush().map_err(knarr_backup::Error::Io)) {
-        // Whoever reads has seen enough.
+        // The reader has closed the pipe, as `head` does.
         Err(knarr_backup::Error::Io(error)) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
         Err(knarr_backup::Error::Io(error)) => {
             Err(Fatal(format!("failed to write the output: {error}")))

@@ -62,7 +62,7 @@ pub(crate) async fn admit(server: Arc<EtcdServer>, mut joining: mpsc::Receiver<J
             }
             false => Err(Refusal::Because("it belongs to another group".to_owned())),
         };
-        // Who has lost patience asks again.
+        // A joiner that has timed out asks again.
         let _ = answer.send(result);
     }
 }

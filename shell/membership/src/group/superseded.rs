@@ -50,7 +50,7 @@ pub(crate) async fn watch(server: Arc<EtcdServer>, store: Store, peers: Arc<Peer
         () = until_superseded_by_caller(&server, &store, &peers) => {}
     }
     let members = server.members_and_former().into_iter().filter(|member| member.id != own);
-    // Whom it heard that from may have joined the newer group later than all that this one knows.
+    // The caller that reported it may have joined later than any member known here.
     let newer = strangers(&peers).into_iter();
     end(&data, newer.chain(members.map(|member| member.peer_ur_ls)).collect());
 }
@@ -97,7 +97,7 @@ pub(crate) fn end(data: &Path, members: Vec<Vec<String>>) {
     let dir = data.join(now().strftime("superseded-%Y%m%dT%H%M%SZ").to_string());
     let text = json!({"members": members, "dir": dir}).to_string();
     if let Err(error) = knarr_pki::write_private(&knarr_paths::superseded(data), text.as_bytes()) {
-        return error!(%error, "{WHY}; this member has stopped, and failed to record that it must rejoin");
+        return error!(%error, "{WHY}; failed to record that, and this member has stopped");
     }
     error!("{WHY}: this member is shutting down, and joins that group at its next start");
     terminate_self();
@@ -181,7 +181,8 @@ impl Superseded {
 
     /// Removes the record and the old vote of a witness that the new epoch has admitted.
     pub(super) fn forget(&self) -> Result<(), Error> {
-        // The note first: with it alone the next start would set the new vote aside.
+        // Remove the record first: with only that left, the next start would move the new vote
+        // aside.
         fs::remove_file(&self.note)?;
         if self.dir.exists() {
             fs::remove_dir_all(&self.dir)?;

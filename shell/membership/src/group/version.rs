@@ -22,7 +22,7 @@ pub(crate) async fn run(server: Arc<EtcdServer>, store: Store, peers: Arc<Peers>
     let Some(mut group) = store.group() else { return };
     let (own, mut connected) = (store.identity().member, peers.versions());
     loop {
-        // First of all: what changes after this is seen by the next round.
+        // Read this first, so that any later change triggers the next round.
         let now = group.borrow_and_update().clone();
         let agreed = server.agreed();
         peers.agree(agreed);

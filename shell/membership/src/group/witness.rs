@@ -44,7 +44,7 @@ impl MemberConfig {
         let disk = Arc::new(RealDisk::open(knarr_paths::store(data)).map_err(unusable)?);
         let tls = Arc::new(self.tls(made)?);
 
-        // What the group begins to say once it has taken this member in waits here.
+        // Listen first, so that messages sent right after admission wait in the backlog.
         let listeners = self.listen(&tls).await?;
         let named: Vec<Vec<String>> = self.initial_cluster.values().cloned().collect();
         let (identity, others) = match owner(&*disk).map_err(unusable)? {
@@ -131,7 +131,8 @@ impl MemberConfig {
     ) -> Result<(), Address> {
         let mut last_error = String::new();
         loop {
-            // All that it knew may have been replaced while it was away: by who calls it now.
+            // All known members may have been replaced meanwhile, so also ask the last unknown
+            // caller.
             let asked = known.values().chain(named).cloned().chain([peers.last_stranger()]);
             let asked: Vec<_> = asked.collect();
             match self.ask_all(newcomer, &asked, tls).await {

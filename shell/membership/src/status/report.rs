@@ -309,8 +309,8 @@ mod tests {
             (vec![status(1, Role::Voter, 9, 0, false)], vec![Loss::Entries { after: 0 }]);
         let standing = Some(ClusterStatus { leader: 1, commit: 9, members, losses });
         let placed = vec![placed(1, "a", "a", Role::Voter)];
-        let told = text(&Report { placed, own: 1, standing, ..Report::default() }.tree());
-        assert!(told.contains("only copy") && !told.contains("DATA LOSS"), "{told}");
+        let printed = text(&Report { placed, own: 1, standing, ..Report::default() }.tree());
+        assert!(printed.contains("only copy") && !printed.contains("DATA LOSS"), "{printed}");
     }
 
     #[test]
@@ -328,7 +328,7 @@ mod tests {
             outsiders: vec![Outsider { urls: vec!["https://x:1".into()], is_foreign: true }],
             ..Report::default()
         };
-        let told = text(&report.tree());
+        let printed = text(&report.tree());
         for expected in [
             "voter   UNREACHABLE, last in sync 90 s ago\n",
             "voter   CORRUPT\n",
@@ -336,7 +336,7 @@ mod tests {
             "`knarr sites remove c`",
             "https://x:1 connects to this member but belongs to ANOTHER CLUSTER",
         ] {
-            assert!(told.contains(expected), "{expected}: {told}");
+            assert!(printed.contains(expected), "{expected}: {printed}");
         }
     }
 
@@ -378,7 +378,7 @@ WARNING: the latest acknowledged writes are on ONE disk only.
 The group uses version 2; version 3 requires upgrading b, c.";
         assert_eq!(text(&report.tree()), expected);
         let alone = Report { standing: None, behind: Some(3000), ..report };
-        let told = text(&alone.tree());
-        assert!(told.ends_with("(seen from a, last in sync 3 s ago): writes are blocked."));
+        let printed = text(&alone.tree());
+        assert!(printed.ends_with("(seen from a, last in sync 3 s ago): writes are blocked."));
     }
 }

@@ -6,7 +6,6 @@ use std::net::IpAddr;
 use knarr_api_core::ip::Cidr;
 use serde_json::Value;
 
-use super::{ready, text};
 use crate::commands::check::network::objects::{HOST, PEER, Page, Target, WEB};
 
 /// The fields of a Node that the checks use.
@@ -369,6 +368,17 @@ fn unchanged(
             None => Some(format!("{way}: unexpected response {text:?}")),
         },
     }
+}
+
+/// Whether a Pod or Node has the condition `Ready`.
+pub(super) fn ready(pod: &Value) -> bool {
+    let conditions = pod.pointer("/status/conditions").and_then(Value::as_array);
+    conditions.into_iter().flatten().any(|c| c["type"] == "Ready" && c["status"] == "True")
+}
+
+/// The string at a JSON pointer; empty if there is none.
+pub(super) fn text<'a>(object: &'a Value, pointer: &str) -> &'a str {
+    object.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
 #[cfg(test)]
