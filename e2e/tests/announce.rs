@@ -1,4 +1,4 @@
-//! Load balancer addresses of IPPools, as other machines on the link and routers see them.
+//! Announcement of IPPool load balancer addresses, as seen by neighbors on the link and by routers.
 
 use std::fs::File;
 use std::io::Write;
@@ -363,7 +363,7 @@ fn pods_need_no_tunnel_while_a_router_knows_them() {
         assert_eq!(run("ip link show type vxlan") + &far.run("ip link show type vxlan"), "");
         assert_eq!(machine.kubectl(&get).trim(), "far");
         let trace = machine.knarr("trace pod/near pod/far:80 @kubeconfig").success();
-        assert!(trace.contains("by the router 198.51.100.1"), "{trace}");
+        assert!(trace.contains("via the BGP router 198.51.100.1"), "{trace}");
 
         bird.end(Signal::TERM);
         until("both go by the tunnel", || routes().matches("encap").count() == 2);

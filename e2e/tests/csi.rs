@@ -1,4 +1,4 @@
-//! Volumes of a third party's CSI driver: ours for tests, `e2e/src/bin/csi-driver.rs`.
+//! CSI volumes, with the test driver in `e2e/src/bin/csi-driver.rs`.
 
 use std::fs;
 use std::path::PathBuf;
@@ -255,7 +255,7 @@ fn an_agent_killed_between_staging_and_publishing_does_no_harm() {
         up.end(Signal::KILL);
         fs::remove_file(late).unwrap();
         let up = machine.up();
-        up.until_output("gone are removed", 1);
+        up.until_output("removed the directories of an orphaned Pod", 1);
         assert_gone(machine);
     });
 }

@@ -1,4 +1,4 @@
-//! The cluster's DNS beside the resolvers of a host: one at `*:53`, and systemd-resolved.
+//! Cluster DNS alongside a host's resolvers: one bound to `*:53`, and systemd-resolved.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -16,7 +16,7 @@ const API: &str = "kubernetes.default.svc.cluster.local";
 fn up(machine: &Machine, flags: &str) -> Running {
     let up = machine.start(&format!("{UP} {flags}"));
     for _ in 0..2 {
-        up.line("Ready and DNS", |line| line.starts_with("Ready") || line.contains("DNS answers"));
+        up.line("Ready and DNS", |line| line.starts_with("Ready") || line.contains("serving DNS"));
     }
     up
 }

@@ -1,4 +1,4 @@
-//! Devices of a third party's DRA driver: ours for tests, `e2e/src/bin/dra-driver.rs`.
+//! Dynamic resource allocation, with the test driver in `e2e/src/bin/dra-driver.rs`.
 
 use std::fs;
 use std::process::Command;
@@ -198,7 +198,7 @@ fn an_agent_killed_while_a_device_is_prepared_lets_go_of_it() {
         fs::remove_file(late).unwrap();
         let up = machine.up();
         driver.line("that it is let go", |line| line.starts_with("NodeUnprepareResources a-gpu-"));
-        up.until_output("gone are removed", 1);
+        up.until_output("removed the directories of an orphaned Pod", 1);
         assert_let_go(machine);
     });
 }

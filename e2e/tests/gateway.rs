@@ -1,4 +1,4 @@
-//! The gateway from outside: Ingresses and the Gateway API with a real nginx behind them.
+//! Ingress and the Gateway API, from an external client to an nginx backend.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -121,7 +121,7 @@ fn an_ingress_leads_to_pods() {
         machine.kubectl("create namespace tenant");
         machine.kubectl("create service loadbalancer thief --tcp 80 -n tenant");
         let events = "get events -n tenant -o jsonpath={.items[*].message}";
-        let refusal = "port TCP/80 of the nodes is another Service's";
+        let refusal = "port TCP/80 on the nodes is used by another Service";
         until("the refusal", || machine.kubectl(events).contains(refusal));
         assert!(curl(page).status.success());
         machine.kubectl("delete ingress web");

@@ -1,4 +1,4 @@
-//! Images from registries: Debian's docker-registry on the loopback, filled by skopeo.
+//! Image pulls from Debian's docker-registry on loopback, populated by skopeo.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -488,8 +488,8 @@ fn archives_in_a_folder_are_imported_before_pods_need_them_and_later() {
         up.end(Signal::TERM);
         let up = machine.start(UP);
         up.line("Ready", |line| line.starts_with("Ready"));
-        up.until_output("of no use", 1);
-        let read = up.output().matches("an image archive is read").count();
+        up.until_output("failed to import an image archive", 1);
+        let read = up.output().matches("importing an image archive").count();
         assert_eq!(read, 1, "{}", up.output());
     });
 }

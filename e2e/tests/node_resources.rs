@@ -1,4 +1,4 @@
-//! What of a machine is whose: it needs two CPUs.
+//! Node allocatable and the resource managers. Needs two CPUs.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -154,7 +154,7 @@ fn the_system_is_held_to_what_is_reserved_for_it() {
         let flags = "--enforce-node-allocatable pods,system-reserved --system-reserved \
                      cpu=500m,memory=64Mi --system-reserved-cgroup /knarr-e2e-system";
         let refused = machine.knarr(&format!("{UP} {flags}")).failure();
-        assert!(refused.contains("the control group /knarr-e2e-system"), "{refused}");
+        assert!(refused.contains("limits of cgroup /knarr-e2e-system"), "{refused}");
         let group = Group::make("knarr-e2e-system");
         let up = machine.start(&format!("{UP} {flags}"));
         up.line("Ready", |line| line.starts_with("Ready"));

@@ -1,5 +1,4 @@
-//! Several nodes on one machine: Pods of all reach each other, nodes are lost and come back, and
-//! nothing stays behind.
+//! Several nodes on one machine: Pod connectivity, node failure and recovery, and cleanup.
 
 use std::process::Command;
 
@@ -104,7 +103,7 @@ fn two_nodes_come_up_and_go_without_a_trace() {
         assert_eq!(after, before, "containers were not taken over");
         machine.knarr("down @data @root").success();
         up.wait();
-        machine.knarr("down --drain @data @root").success();
+        machine.knarr("down --stop-containers @data @root").success();
         let up = two_nodes(machine, "");
         // Killed, the first takes the further nodes along: what they hold on to is gone.
         let lost = agent(machine);
@@ -126,7 +125,7 @@ fn a_cluster_restarts_without_a_further_node_that_fails() {
         let up = machine.start(&format!("{UP} --nodes 2"));
         let ready = up.line("Ready", |line| line.starts_with("Ready"));
         assert!(ready.starts_with("Ready: node node-1, https://"), "{ready}");
-        up.until_output("a further node has ended", 1);
+        up.until_output("a child node exited", 1);
     });
 }
 
@@ -148,11 +147,8 @@ fn the_network_keeps_its_nine_principles_and_a_lost_route_is_found() {
         let mut failing = machine.command(check);
         let outcome = knarr_e2e::Outcome::of(&mut failing);
         assert!(!outcome.status.success(), "{outcome}");
-        assert!(
-            outcome.out.contains("FAILED containers reach containers without NAT"),
-            "{outcome}"
-        );
-        assert!(outcome.out.contains("ok     every Pod has an IP of its own"), "{outcome}");
+        assert!(outcome.out.contains("FAILED Pods reach Pods without NAT"), "{outcome}");
+        assert!(outcome.out.contains("ok     every Pod has a unique IP"), "{outcome}");
         ip(&format!("route del {blackhole}"));
         assert_eq!(machine.kubectl("get namespaces -o name").matches("knarr-check").count(), 0);
         drop(up);
@@ -315,14 +311,14 @@ fn pods_of_nodes_that_are_no_neighbours_reach_each_other_by_a_tunnel() {
         let node =
             |name: &str| machine.value(&format!("node/{name}"), ".status.addresses[0].address");
         let (first, second) = (node("node-1"), node(SECOND));
-        until_traced(machine, &format!("a neighbour at {second}"));
+        until_traced(machine, &format!("directly via {second}"));
         part(machine, [&first, &second]);
         let end = std::time::Instant::now() + knarr_e2e::PATIENCE;
         while !ip("route show proto 107").contains(&format!("dst {second}")) {
             assert!(std::time::Instant::now() < end, "{}{}", ip("route"), up.output());
             std::thread::sleep(std::time::Duration::from_millis(50));
         }
-        until_traced(machine, &format!("no neighbour: in packets to UDP port 4790 of {second}"));
+        until_traced(machine, &format!("another subnet: tunnelled to UDP port 4790 of {second}"));
         let address = machine.value("pod/two", ".status.podIP");
         shell(machine, "two", "head -c 3000000 /dev/zero >/tmp/big; httpd -p 80 -h /tmp");
         // Full packets, which do not fit into the tunnel as they are: their sender is told.

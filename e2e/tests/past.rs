@@ -1,6 +1,5 @@
-//! Looking back: an object that was changed and deleted, read as it was, by kubectl and by knarr,
-//! beside the running server, after a restart, and without a server; and a whole control plane, of
-//! a backup that was made while it ran.
+//! History: reading changed and deleted objects with kubectl and knarr, while the server runs,
+//! after a restart and offline. Also restoring a backup taken from a running control plane.
 
 use std::fs;
 use std::process::Command;
@@ -75,13 +74,13 @@ fn a_deleted_object_is_read_as_it_was() {
         let (code, why) = asked_at(machine, "some day", path, &[]);
         assert_eq!(code, "400", "{why}");
         let (code, why) = asked_at(machine, &first, path, &["-X", "DELETE"]);
-        assert_eq!((&code[..], why.contains("the past cannot be changed")), ("405", true), "{why}");
+        assert_eq!((&code[..], why.contains("a past state is read-only")), ("405", true), "{why}");
         // No time ago everything is as it is, and nothing can be changed there.
         let now = "--server https://127.0.0.1:6443/at/-0s get configmap m";
         assert!(machine.try_kubectl(now).failure().contains("NotFound"));
         let past = format!("--server https://127.0.0.1:6443/at/{first} delete configmap m");
         let refused = machine.try_kubectl(&past).failure();
-        assert!(refused.contains("the past cannot be changed"), "{refused}");
+        assert!(refused.contains("a past state is read-only"), "{refused}");
 
         let log = machine.knarr("store log configmaps/default/m @data").success();
         let verbs: Vec<&str> =
@@ -161,7 +160,7 @@ fn a_control_plane_goes_on_from_its_backup() {
         let again = machine.knarr("backup @all.knarr @data").failure();
         assert!(again.contains("File exists"), "{again}");
         let taken = machine.knarr("restore @all.knarr @data").failure();
-        assert!(taken.contains("is there already"), "{taken}");
+        assert!(taken.contains("already exists"), "{taken}");
         up.end(Signal::KILL);
         fs::remove_dir_all(machine.path("data")).unwrap();
 

@@ -1,4 +1,4 @@
-//! Network policies on the node's own packet rules, with real connections.
+//! NetworkPolicy enforcement by the node's packet rules, with real connections.
 
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
@@ -142,7 +142,7 @@ fn a_trace_says_where_a_connection_ends() {
             "ingress   ends here: pod/web has its ingress restricted by networkpolicy/friends";
         assert!(refused.out.contains(end), "{}", refused.out);
         for (from, verdict) in
-            [("friend", "is free to connect"), ("stranger", "restricted by networkpolicy/friends")]
+            [("friend", "can connect to"), ("stranger", "restricted by networkpolicy/friends")]
         {
             let told =
                 machine.knarr(&format!("why connection {from} web:80 @kubeconfig")).success();

@@ -1,4 +1,4 @@
-//! `knarr why` names what is in the way, and what it proposes helps.
+//! `knarr why` names the cause, and its suggested remedy works.
 
 use std::process::Command;
 
@@ -27,16 +27,16 @@ fn what_is_in_the_way_is_named_and_the_advice_helps() {
         let spec = "spec:\n  nodeSelector: {disk: nvme}";
         machine.apply(&busybox("app", "sleep 1000").replace("spec:", spec));
         let answer = why("pod/app");
-        let wanted = "pod/app has no node yet\n  node/node-1: labels are not disk=nvme\n";
+        let wanted = "pod/app is not scheduled\n  node/node-1: labels do not match disk=nvme\n";
         assert!(answer.starts_with(wanted), "{answer}");
         take_the_advice(machine, &answer);
         machine.wait("pod/app", "condition=Ready");
-        assert_eq!(why("pod app"), "pod/app is as it should be, as far as can be seen\n");
+        assert_eq!(why("pod app"), "pod/app has no known problems\n");
 
         let refusal = machine.try_kubectl("get pods --as=jane").failure();
         let mut line = machine.command("why denied --kubeconfig @admin.kubeconfig");
         let answer = Outcome::of(line.arg(refusal)).success();
-        assert!(answer.starts_with("nothing allows jane to list pods in namespace default\n"));
+        assert!(answer.starts_with("no RBAC rule allows jane to list pods in namespace default\n"));
         take_the_advice(machine, &answer);
         machine.kubectl("get pods --as=jane");
 
