@@ -80,10 +80,11 @@ fn a_node_with_its_state_on_overlayfs_does_not_start() {
 #[test]
 fn a_first_start_leaves_the_pods_of_another_kubelet_alone() {
     alone(|machine| {
-        sh(machine, "mkdir -p root/var/lib/kubelet/pods/of-k3s");
+        sh(machine, "mkdir -p root/var/lib/kubelet/pods/of-k3s root/var/lib/knarr/image-archives");
         assert_finds(&check(machine).1, "error kubelet", "--root-dir");
         let refusal = machine.knarr(UP).failure();
         assert!(refusal.contains("Pods of another kubelet"), "{refusal}");
+        machine.knarr("reset @data @root --yes").success();
         assert!(machine.path("root/var/lib/kubelet/pods/of-k3s").exists());
     });
 }

@@ -329,6 +329,10 @@ fn a_server_follows_a_restore_of_its_etcd() {
         let refusals = server.output().matches("lost the cluster's state").count();
         server.until_output("lost the cluster's state", refusals + 2);
         assert!(!server.output().contains("restarting"));
+        let second =
+            format!("server @data @kubeconfig --etcd-servers {servers} --secure-port 6444");
+        let refused = machine.knarr(&second).failure();
+        assert!(refused.contains("restore it from a snapshot"), "{refused}");
 
         etcd.kill(0);
         fs::remove_dir_all(machine.path("etcd-0")).unwrap();

@@ -215,7 +215,9 @@ fn control_planes_share_their_state() {
         first.line("what the others need", |line| line.contains("each member needs a copy of"));
         // With certificates of its own nobody is let in.
         let stranger = control_plane(machine, 1);
-        stranger.line("why", |line| line.contains("failed to connect to a member") && line.contains("certificate"));
+        stranger.line("why", |line| {
+            line.contains("failed to connect to a member") && line.contains("certificate")
+        });
         drop(stranger);
         fs::remove_dir_all(machine.path("s1")).unwrap();
         for n in [1, 2] {

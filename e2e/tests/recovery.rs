@@ -185,3 +185,20 @@ fn members_follow_new_addresses_and_never_merge_with_a_restored_store() {
         says(&m1, "the peer belongs to another cluster");
     });
 }
+
+#[test]
+fn a_webhook_on_everything_that_is_down_does_not_keep_a_member_from_starting() {
+    alone(|machine| {
+        let flags = "--load-balancer-ip-range 198.51.100.0/28";
+        let mut first = ready(server(machine, 0, flags));
+        let webhook = crate::reserved_ports::NO_SERVICES.replace("services, configmaps", "'*'");
+        fs::write(machine.path("webhook.yaml"), webhook.replace(r#"[""]"#, "['*']")).unwrap();
+        kubectl(machine, 0, &format!("apply -f {}", machine.path("webhook.yaml").display()))
+            .success();
+        first.end(Signal::TERM);
+        let _second = ready(server(machine, 0, &flags.replace(".0/", ".16/")));
+        kubectl(machine, 0, "delete validatingwebhookconfiguration down").success();
+        let changed = "--for=jsonpath={.spec.addresses[0]}=198.51.100.16/28 --timeout=60s";
+        kubectl(machine, 0, &format!("wait ippools --all {changed}")).success();
+    });
+}

@@ -71,7 +71,7 @@ fn nothing_takes_a_port_of_the_cluster() {
     });
 }
 
-const NO_SERVICES: &str = r#"
+pub const NO_SERVICES: &str = r#"
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingWebhookConfiguration
 metadata: {name: down}

@@ -43,7 +43,7 @@ fn a_pod_of_a_file_outlives_its_mirror_and_the_agent() {
         assert_eq!(id(), first);
 
         // A typo in the manifest does not stop its Pod, nor does a restart after it.
-        fs::write(folder.join("web.yaml"), format!("{POD}  - [")).unwrap();
+        fs::write(folder.join("web.yaml"), POD.replace("containers", "contianers")).unwrap();
         up.until_output("invalid static Pod manifest", 1);
         up.end(Signal::TERM);
         let up = machine.start(&flags);

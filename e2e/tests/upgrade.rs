@@ -60,7 +60,12 @@ fn opens_the_state_of(machine: &Machine, release: &str) {
     machine.wait("pod/batch", "jsonpath={.status.phase}=Failed");
     assert_objects_work(machine);
     let log = up.output();
-    assert!(!log.contains("cannot be read") && !log.contains("failed to decode") && !log.contains("failed to read"), "{log}");
+    assert!(
+        !log.contains("cannot be read")
+            && !log.contains("failed to decode")
+            && !log.contains("failed to read"),
+        "{log}"
+    );
     assert!(!machine.path("root/var/lib/knarr/runtime/damaged").exists(), "{log}");
     machine.knarr("reset @data @root --yes").success();
 }

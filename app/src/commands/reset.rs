@@ -33,8 +33,6 @@ const SERVER_ENTRIES: [&str; 6] =
     ["last-start.json", "store/LOCK", "admin.kubeconfig", "chosen.yaml", "member.sock", TOMBSTONE];
 /// All that a data directory can hold before it has one of those.
 const EARLY_ENTRIES: [&str; 4] = ["pid", "format", "pki", "lost+found"];
-/// A node has run below a root only if its state directory has one of these.
-const NODE_ENTRIES: [&str; 3] = ["image-archives", "runtime", "node"];
 
 fn has_any(dir: &Path, names: &[&str]) -> bool {
     names.iter().any(|name| dir.join(name).exists())
@@ -52,7 +50,7 @@ pub(crate) async fn run(flags: ResetFlags) -> Result<(), Fatal> {
     let _stores = lock_all(place)?;
     kubeconfig::uninstall(&place.data_dir);
     // Otherwise the kubelet's directories belong to another distribution.
-    let has_node = has_any(&node.state, &NODE_ENTRIES);
+    let has_node = crate::components::preflight::has_run(&node);
     remove_kernel_state(place, &node).await?;
     if has_node {
         remove_pod_dirs(&node, &place.root_dir)?;

@@ -30,13 +30,14 @@ use crate::local::readiness::{NODES, Readiness};
 use crate::local::servers::{self, Servers};
 
 /// Adds the control-plane role label, as kubeadm does. A node may not set it itself.
-pub(crate) async fn mark_control_plane(server: &Arc<Server>, name: &str) -> Result<(), Fatal> {
+pub(crate) async fn mark_control_plane(server: &Arc<Server>, name: &str) {
     let user = User::new("system:apiserver", &["system:masters"]);
     let client = server.clone().client(user);
     let patch = json!({"metadata": {"labels": {"node-role.kubernetes.io/control-plane": ""}}});
     let key = ObjectKey::new("", name);
-    client.patch(NODES, &key, "", PatchType::Merge, &patch).await?;
-    Ok(())
+    if let Err(error) = client.patch(NODES, &key, "", PatchType::Merge, &patch).await {
+        tracing::warn!(%error, "failed to label the node as a control plane");
+    }
 }
 
 /// Runs the control plane and the nodes until shutdown.
@@ -89,7 +90,7 @@ pub(crate) async fn run(mut flags: UpFlags, shutdown: ShutdownSignal) -> Result<
     let early = tokio::select! {
         result = ready => {
             let (ready, servers) = result?;
-            mark_control_plane(&plane.server, &names[0]).await?;
+            mark_control_plane(&plane.server, &names[0]).await;
             print_ready(&flags, &plane, &[("node", &ready), ("server", &servers)], began);
             tokio::spawn(sd_notify::watchdog(plane.server.clone()));
             None

@@ -36,6 +36,8 @@ use crate::config::admission;
 use crate::config::gateway::GatewayFlags;
 use crate::config::ranges::Ranges;
 use crate::config::server::ServerFlags;
+use crate::config::service_addresses::ServiceAddressFlags;
+use knarr_api_core::Reason;
 
 /// The issuer of ServiceAccount tokens.
 const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
@@ -76,14 +78,17 @@ impl ControlPlane {
         let started = Self::start_with(flags, local_nodes, shutdown.clone(), &mut store).await;
         // A corrupt member still votes and reports its hash. The next start waits for the alarm's
         // end before it writes anything.
-        if started.is_err() && store.is_some_and(|store| store.is_corrupt()) {
+        if let Err(error) = &started
+            && store.is_some_and(|store| store.is_corrupt())
+        {
+            warn!(%error, "failed to start on a corrupt store; restarting");
             process::restart();
             shutdown.wait_for(|shutdown| *shutdown).await.ok();
         }
         started
     }
 
-    /// Puts the store into `opened` as soon as there is one.
+    /// Puts the store into `opened` once it has quorum.
     async fn start_with(
         flags: &ServerFlags,
         local_nodes: &LocalNodes,
@@ -101,12 +106,13 @@ impl ControlPlane {
         let (restored_sender, restored) = watch::channel(());
         let target = RestoreTarget::new(flags.backend.encryption().is_some(), restored_sender);
         let joined = storage::open(flags, advertise, target.clone()).await?;
-        let store = opened.insert(joined.store.clone()).clone();
+        let store = joined.store.clone();
         pid_file::write_pid(&flags.data_dir)?;
         state_format::write(&flags.data_dir)?;
         let dir = knarr_paths::pki(&flags.data_dir);
         let authority = Arc::new(Authority::load_or_create(&dir)?);
         storage::wait_for_group(&store, &flags.data_dir, shutdown.clone()).await;
+        *opened = Some(store.clone());
         let shared = flags.virtual_ip.map(|ip| format!("https://{}", SocketAddr::new(ip, port)));
         let endpoint = shared.unwrap_or_else(|| url.clone());
         let near = (advertise, local_nodes);
@@ -123,7 +129,8 @@ impl ControlPlane {
         let info = (cluster_info(&ranges, local_nodes), reserved);
         ensure_bootstrap_objects(&server, &info).await?;
         tokio::spawn(bootstrap_after_restores(Arc::downgrade(&server), info, restored.clone()));
-        flags.service_addresses.write_pool(&client_of(server.clone())).await?;
+        storage::record_etcd(flags)?;
+        tokio::spawn(ensure_pool(Arc::downgrade(&server), flags.service_addresses.clone()).await?);
         if server.store().is_shared() {
             tasks.spawn(server.clone().stay_announced(shutdown.clone()));
         }
@@ -243,7 +250,13 @@ async fn ensure_tokens(
     let details = TokenDetails::of_default_token(&address::host_name());
     token::ensure_default(&client, &knarr_paths::token(data), ca, &details).await?;
     if server.store().group().is_some() {
-        server_token::offer(&client, data, ca, &details, members).await?;
+        match server_token::offer(&client, data, ca, &details, members).await {
+            // A webhook on Secrets may need a Pod that starts only after this server has.
+            Err(error) if knarr_paths::server_token(data).exists() => {
+                warn!(%error, "failed to update the server token; new servers may fail to join");
+            }
+            result => result?,
+        }
     }
     Ok(())
 }
@@ -299,6 +312,28 @@ async fn ensure_bootstrap_objects(
         });
     }
     Ok(())
+}
+
+/// Writes the default IPPool. Returns the retries, which a webhook that is down makes necessary.
+async fn ensure_pool(
+    server: Weak<Server>,
+    flags: ServiceAddressFlags,
+) -> Result<impl Future<Output = ()>, Fatal> {
+    let write = async move || match server.upgrade() {
+        Some(server) => flags.write_pool(&client_of(server)).await,
+        None => Ok(()),
+    };
+    let mut result = match write().await {
+        Err(error) if error.is(Reason::Invalid) => return Err(error.into()),
+        result => result,
+    };
+    Ok(async move {
+        while let Err(error) = result {
+            warn!(%error, "failed to write the default IPPool; will retry");
+            tokio::time::sleep(PUBLISH_RETRY).await;
+            result = write().await;
+        }
+    })
 }
 
 /// Writes the cluster's ranges and reserved ports for nodes; whether both were accepted.

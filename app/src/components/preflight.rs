@@ -99,13 +99,17 @@ fn log(finding: &Finding) {
     }
 }
 
+/// Whether a knarr node has run below a root. Image archives may be put there before.
+pub(crate) fn has_run(paths: &NodePaths) -> bool {
+    ["runtime", "node"].iter().any(|dir| paths.state.join(dir).exists())
+}
+
 /// A kubelet removes the directories of Pods that it does not know, with their `emptyDir` volumes.
 /// On an external runtime knarr replaces the kubelet that made them, and does the same.
 fn other_kubelet(paths: &NodePaths) -> Finding {
     let pods = paths.pods.join("pods");
-    let is_first_start = ["runtime", "node"].iter().all(|dir| !paths.state.join(dir).exists());
     let result = match pods.read_dir().map_or(0, Iterator::count) {
-        1.. if is_first_start => Err(format!("{} has Pods of another kubelet", pods.display())),
+        1.. if !has_run(paths) => Err(format!("{} has Pods of another kubelet", pods.display())),
         _ => Ok(()),
     };
     Finding::of(

@@ -37,8 +37,43 @@ pub(crate) async fn open(
 ) -> Result<OpenStore, Fatal> {
     match flags.etcd_servers.is_empty() {
         true => open_log(data_dir, flags, retention, address, target).await,
-        false => Ok(OpenStore::alone(connect(flags).await?)),
+        false => {
+            let store = connect(flags).await?;
+            refuse_emptied_etcd(&store, data_dir, &flags.etcd_prefix)?;
+            Ok(OpenStore::alone(store))
+        }
     }
+}
+
+/// The file that records under which prefix an external etcd has held this server's cluster.
+fn etcd_marker(data: &Path) -> std::path::PathBuf {
+    data.join("etcd-prefix")
+}
+
+/// Records that the external etcd, if there is one, has been bootstrapped.
+pub(crate) fn record_etcd(
+    ServerFlags { data_dir, backend, .. }: &ServerFlags,
+) -> Result<(), Fatal> {
+    if !backend.etcd_servers.is_empty() {
+        knarr_pki::write_public(&etcd_marker(data_dir), backend.etcd_prefix.as_bytes())?;
+    }
+    Ok(())
+}
+
+/// Bootstrapping an etcd that has lost the cluster would make every node stop its Pods.
+fn refuse_emptied_etcd(store: &Store, data: &Path, prefix: &str) -> Result<(), Fatal> {
+    let marker = etcd_marker(data);
+    let namespace = format!("{KEYS}namespaces/default");
+    let has_state =
+        store.read(|keys, now| matches!(keys.get(namespace.as_bytes(), now), Ok(Some(_))));
+    if has_state || !std::fs::read_to_string(&marker).is_ok_and(|used| used == prefix) {
+        return Ok(());
+    }
+    Err(Fatal(format!(
+        "etcd has lost the cluster's state: restore it from a snapshot, or delete {} to start an \
+         empty cluster, which stops all Pods",
+        marker.display()
+    )))
 }
 
 /// Waits until the group has quorum. Without it nothing can be read.

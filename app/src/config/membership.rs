@@ -52,6 +52,7 @@ pub(crate) struct MemberFlags {
     ///
     /// Also turns a standalone store into the first member of a group. It applies to one start, and
     /// prompts on a terminal: `=yes` skips the prompt, and `=dry-run` only prints the effect.
+    /// `=even-if-corrupt` accepts a state that failed the corruption check.
     #[arg(long, value_parser = parse_force, action = ArgAction::Set, num_args = SWITCH)]
     #[arg(require_equals = true, default_value = "false", default_missing_value = "true")]
     force_new_cluster: Force,
@@ -169,10 +170,11 @@ impl From<Reads> for ReadMode {
 fn parse_force(text: &str) -> Result<Force, String> {
     match (text, parse_bool(text)) {
         ("yes", _) => Ok(Force::Yes),
+        ("even-if-corrupt", _) => Ok(Force::EvenIfCorrupt),
         ("dry-run", _) => Ok(Force::DryRun),
         (_, Ok(true)) => Ok(Force::Ask),
         (_, Ok(false)) => Ok(Force::No),
-        (_, Err(_)) => Err("must be true, false, yes or dry-run".to_owned()),
+        (_, Err(_)) => Err("must be true, false, yes, dry-run or even-if-corrupt".to_owned()),
     }
 }
 

@@ -3,9 +3,13 @@
 //! Admission adds created objects to `status.used`; this controller subtracts deleted ones and
 //! initializes new quotas. Its update is conditional on the quota's version, which any concurrent
 //! creation changes.
+//!
+//! The cache may show a charge before the object that it is for. A recount that a charge or a
+//! creation triggers therefore never lowers the usage, which would let the quota be exceeded.
 
 use alloc::vec::Vec;
 
+use knarr_api_core::resources::resource_list;
 use knarr_api_core::{GroupResource, Resource};
 use knarr_quota_core::{Evaluator, recount};
 use knarr_reconcile_core::{
@@ -16,11 +20,14 @@ use knarr_reconcile_core::{
 use crate::facts::{Phase, Pod};
 use crate::fields::{PODS, RESOURCE_QUOTAS, drop_missing};
 
+/// The resource of the keys whose recount may only raise the usage.
+const RAISE_ONLY: Resource = Resource::new("v1", "resourcequotas/status");
+
 /// The controller's definition. `resources` are the namespaced ones.
 pub fn controller(resources: &[Resource]) -> Controller {
     let counted = resources.iter().chain([&CUSTOM_KINDS]).filter(|one| **one != RESOURCE_QUOTAS);
     let counted = counted.map(|resource| Watch::new(*resource, Wake::With(quotas_of)));
-    let mut watches = Vec::from([Watch::new(RESOURCE_QUOTAS, Wake::Itself)]);
+    let mut watches = Vec::from([Watch::new(RESOURCE_QUOTAS, Wake::With(own_key))]);
     watches.extend(counted);
     Controller {
         name: "resourcequota-controller",
@@ -34,6 +41,14 @@ fn group_resource(resource: Resource) -> GroupResource<'static> {
     GroupResource { group: resource.group(), resource: resource.plural }
 }
 
+/// With several quotas a charge precedes its object's write, which may fail: it has to be undone.
+fn own_key(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let key = &delta.latest().key;
+    let is_charge = !delta.differs(|quota| quota.tree()["spec"].take())
+        && view.in_namespace(RESOURCE_QUOTAS, &key.namespace).count() == 1;
+    [Key::new(if is_charge { RAISE_ONLY } else { RESOURCE_QUOTAS }, key.clone())].into()
+}
+
 /// The quotas of a namespace, when something in it may use less than before.
 fn quotas_of(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let uses_less = match delta.resource {
@@ -42,9 +57,8 @@ fn quotas_of(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
             matches!(Pod::of(pod).phase, Phase::Succeeded | Phase::Failed) || pod.meta.deleting()
         }),
         resource => {
-            delta.old.is_some()
-                && Evaluator::of(group_resource(resource)).counts("requests.storage")
-                || resource.plural == "services"
+            let is_storage = Evaluator::of(group_resource(resource)).counts("requests.storage");
+            delta.old.is_some() && (is_storage || resource.plural == "services")
         }
     };
     let quotas: Vec<&CachedObject> =
@@ -56,7 +70,8 @@ fn quotas_of(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
         created.is_some_and(|new| quotas.len() > 1 || quota.revision > new.revision)
     };
     let stale = quotas.iter().filter(|quota| uses_less || is_missed(quota));
-    stale.map(|quota| Key::new(RESOURCE_QUOTAS, quota.key.clone())).collect()
+    let resource = if uses_less { RESOURCE_QUOTAS } else { RAISE_ONLY };
+    stale.map(|quota| Key::new(resource, quota.key.clone())).collect()
 }
 
 fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
@@ -64,7 +79,6 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     if row.meta.deleting() {
         return Plan::none();
     }
-    // A view of something that is older than the quota may miss what the quota was charged for.
     let resources: Vec<Resource> = view.resources().collect();
     let groups: Vec<GroupResource<'_>> = resources.iter().copied().map(group_resource).collect();
     let objects = |wanted: GroupResource<'_>| {
@@ -74,6 +88,14 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     };
     let tree = row.tree();
     let mut status = recount(&tree, &groups, objects, ctx.now);
+    if key.resource == RAISE_ONLY {
+        let charged = resource_list(&tree["status"]["used"]);
+        for (name, counted) in resource_list(&status["used"]) {
+            if charged.get(&name).is_some_and(|charged| *charged > counted) {
+                status["used"][&name] = tree["status"]["used"][&name].clone();
+            }
+        }
+    }
     for part in ["hard", "used"] {
         drop_missing(&mut status[part], &tree["status"][part]);
     }

@@ -45,17 +45,31 @@ fn remove_dot_segments(path: &str) -> Option<String> {
     Some(format!("/{}", kept.join("/")))
 }
 
-/// A normalised path as lenient servers read it, if that differs: slashes decoded and merged, and
-/// segments cut at `;`. A restriction has to hold for this path too.
-pub(crate) fn as_backends_read_it(path: &str) -> Option<String> {
+/// The other ways in which lenient servers read a normalised path: with slashes or all escapes
+/// decoded, slashes merged, and segments cut at `;`. A restriction has to hold for these too.
+pub(crate) fn backend_readings(path: &str) -> Vec<String> {
     if !path.contains(['%', '\\', ';']) && !path.contains("//") {
-        return None;
+        return Vec::new();
     }
-    let decoded = path.replace("%2F", "/").replace("%5C", "/");
+    let readings = [path.replace("%2F", "/").replace("%5C", "/"), decode_all(path)];
+    readings.iter().map(|decoded| merge_segments(decoded)).collect()
+}
+
+fn decode_all(path: &str) -> String {
+    let mut parts = path.split('%');
+    let mut bytes = Vec::from(parts.next().unwrap_or_default());
+    for (digits, rest) in parts.filter_map(|part| part.split_at_checked(2)) {
+        bytes.extend(u8::from_str_radix(digits, 16));
+        bytes.extend(rest.bytes());
+    }
+    String::from_utf8_lossy(&bytes).into()
+}
+
+fn merge_segments(decoded: &str) -> String {
     let segments = decoded.split(['/', '\\']).filter_map(|segment| segment.split(';').next());
     let segments: Vec<&str> = segments.filter(|segment| !["", "."].contains(segment)).collect();
     let end = if decoded.ends_with('/') && !segments.is_empty() { "/" } else { "" };
-    Some(format!("/{}{end}", segments.join("/")))
+    format!("/{}{end}", segments.join("/"))
 }
 
 /// Some servers take an encoded slash or a backslash for a slash, or cut a segment at `;`.

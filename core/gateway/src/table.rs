@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 use crate::access::{Access, Denial, Guard};
 use crate::clients::ClientTls;
 use crate::owners::Claimant;
-use crate::path::as_backends_read_it;
+use crate::path::backend_readings;
 use crate::rule::{Entry, PathMatch, RequestHead, Rule};
 use crate::steps::Steps;
 
@@ -92,9 +92,7 @@ impl<C> HostTable<C> {
         head: &RequestHead<'_>,
         steps: &Steps,
     ) -> Result<Option<(&Arc<Rule>, usize)>, Denial> {
-        if self.is_restricted
-            && let Some(path) = &as_backends_read_it(head.path)
-        {
+        for path in self.is_restricted.then(|| backend_readings(head.path)).iter().flatten() {
             let header = &|name: &str| (head.header)(name);
             let RequestHead { client, host, query, method, .. } = *head;
             self.allowed_match(&RequestHead { client, host, path, query, method, header }, steps)?;

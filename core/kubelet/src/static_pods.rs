@@ -45,6 +45,11 @@ pub fn mirror_pod(
     if !is_pod || name.is_empty() {
         return Err("not a v1 Pod with a name and a spec".to_owned());
     }
+    let is_container = |it: &Value| it["name"].is_string() && it["image"].is_string();
+    let containers = pod["spec"]["containers"].as_array();
+    if !containers.is_some_and(|all| !all.is_empty() && all.iter().all(is_container)) {
+        return Err("spec.containers must list containers with a name and an image".to_owned());
+    }
     let name = format!("{name}-{}", owner.name.to_ascii_lowercase());
     let given = pod["metadata"]["uid"].as_str().map(str::to_owned);
     let uid = given.filter(|uid| !uid.is_empty()).unwrap_or_else(|| uid(&pod, path, owner.name));

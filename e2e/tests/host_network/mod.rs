@@ -202,7 +202,8 @@ fn a_node_reports_while_it_cannot_enforce_policies() {
         let up = start(machine, "", None);
         until("the node has registered and tried again", || {
             let output = up.output();
-            output.contains("node registered") && output.contains("failed to update network policy rules")
+            output.contains("node registered")
+                && output.contains("failed to update network policy rules")
         });
         machine.wait("node/node-1", "condition=NetworkPolicyUnavailable");
         assert_eq!(machine.value("node/node-1", since), before);

@@ -290,28 +290,31 @@ impl Server {
             Some(refusal) => warn!(refusal, "failed to create a bootstrap object; will retry"),
             None => {}
         }
-        self.put(&self.authentication).await;
+        let mut is_complete = self.put(&self.authentication).await.code < 300;
         let own = self.config.advertise.parse::<SocketAddr>().map(|at| at.ip());
         if !self.store.is_shared() {
-            self.lead_to(&own.into_iter().collect()).await;
+            is_complete &= self.lead_to(&own.into_iter().collect()).await;
         }
         if made > 0 {
             info!(objects = made, "bootstrap objects created");
         }
         self.ready.store(true, Ordering::Release);
-        Ok(refusals.is_empty())
+        Ok(is_complete && refusals.is_empty())
     }
 
-    /// Makes the Service `kubernetes` lead to these servers.
-    pub(crate) async fn lead_to(self: &Arc<Self>, servers: &BTreeSet<IpAddr>) {
+    /// Makes the Service `kubernetes` lead to these servers; whether that succeeded.
+    pub(crate) async fn lead_to(self: &Arc<Self>, servers: &BTreeSet<IpAddr>) -> bool {
+        let mut is_written = true;
         for object in bootstrap::api_server_endpoints(&self.config, servers) {
             let response = self.put(&object).await;
             if response.code >= 300 {
                 let why = response.bytes().unwrap_or_default();
                 let why = String::from_utf8_lossy(&why);
                 warn!(%why, "failed to reconcile the endpoints of the `kubernetes` Service");
+                is_written = false;
             }
         }
+        is_written
     }
 
     /// What the pipeline has to know.
@@ -330,9 +333,9 @@ impl Server {
         for (object, response) in objects.iter().zip(responses) {
             match response.code {
                 201 => made += 1,
-                409 => self.update(object).await,
+                409 => refusals.extend(self.update(object).await),
                 // Admission comes before the conflict, and a webhook may be down until Pods run.
-                _ if self.exists(object).await => self.update(object).await,
+                _ if self.exists(object).await => refusals.extend(self.update(object).await),
                 _ => {
                     let text = response.bytes().unwrap_or_default();
                     refusals.push(String::from_utf8_lossy(&text).into_owned());
@@ -346,17 +349,18 @@ impl Server {
         self.send(Method::Get, self.object_path(object), &serde_json::Value::Null).await.code == 200
     }
 
-    /// Adds to a bootstrap object what this build has more of it.
-    async fn update(self: &Arc<Self>, wanted: &serde_json::Value) {
+    /// Adds what this build has newly to a bootstrap object. Returns the refusal, if any.
+    async fn update(self: &Arc<Self>, wanted: &serde_json::Value) -> Option<String> {
         let path = self.object_path(wanted);
         let live = self.send(Method::Get, path.clone(), &serde_json::Value::Null).await;
-        let live = live.bytes().filter(|_| live.code == 200);
-        let live = live.and_then(|live| serde_json::from_slice(&live).ok());
-        let Some(new) = live.and_then(|live| bootstrap::updated(&live, wanted)) else { return };
-        match self.send(Method::Put, path.clone(), &new).await.code {
-            200 => info!(path, "bootstrap object updated"),
-            code => warn!(path, code, "failed to update a bootstrap object"),
+        let live = serde_json::from_slice(&live.bytes().filter(|_| live.code == 200)?).ok()?;
+        let new = bootstrap::updated(&live, wanted)?;
+        let code = self.send(Method::Put, path.clone(), &new).await.code;
+        if code == 200 {
+            info!(path, "bootstrap object updated");
         }
+        // A conflict means that another server is doing the same.
+        (![200, 409].contains(&code)).then(|| format!("failed to update {path}: status {code}"))
     }
 
     /// Creates an object as the server itself.

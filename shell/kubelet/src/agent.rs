@@ -190,7 +190,7 @@ impl fmt::Display for AgentError {
             Self::Listen(port, error) if error.kind() == std::io::ErrorKind::AddrInUse => write!(
                 f,
                 "the node's port {port} is taken by another process: stop it, or choose another \
-                 --node-port"
+                 --kubelet-port"
             ),
             Self::Listen(port, error) => write!(f, "the node's port {port}: {error}"),
         }

@@ -134,7 +134,7 @@ fn manifest_paths(folder: &Path) -> io::Result<Vec<String>> {
         entries => entries?.collect::<io::Result<Vec<_>>>()?,
     };
     let visible = entries.iter().filter(|it| !it.file_name().to_string_lossy().starts_with('.'));
-    let files = visible.map(fs::DirEntry::path).filter(|path| path.is_file());
+    let files = visible.map(fs::DirEntry::path).filter(|path| path.is_file() || !path.exists());
     Ok(files.map(|path| path.display().to_string()).collect())
 }
 

@@ -351,8 +351,10 @@ impl Runtime {
     /// The ID is unknown.
     pub fn pod_sandbox_status(&self, id: &str) -> Result<cri::PodSandboxStatus, Error> {
         let state = self.inner.lock();
-        let missing = || state.unreadable.get(id).map_or(not_found("sandbox", id), |s| s.error(id));
-        Ok(state.sandboxes.get(id).ok_or_else(missing)?.status(id))
+        if let Some(unreadable) = state.unreadable.get(id) {
+            return Err(unreadable.error(id));
+        }
+        Ok(state.sandboxes.get(id).ok_or_else(|| not_found("sandbox", id))?.status(id))
     }
 
     /// All sandboxes, by id.

@@ -13,6 +13,8 @@ use crate::runtime::Inner;
 
 /// The event of the descriptor that ends the thread.
 const STOP: u64 = 0;
+/// How long a start waits for a shim's first message.
+const HELLO_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
 /// The thread; it ends with this value.
 pub(crate) struct Watcher {
@@ -65,8 +67,7 @@ impl Shared {
         match self.subscribe(sandbox) {
             Ok(()) => {}
             Err(error) if protocol::is_gone(&error) => self.inner.shim_died(sandbox),
-            // The reply of a newer shim, a timeout on a machine that is swapping, or no file
-            // descriptors left: the containers may be healthy.
+            // The reply of a newer shim, or no file descriptors left: the shim is not at fault.
             Err(error) => self.inner.keep_unreadable(sandbox, &error),
         }
     }
@@ -74,8 +75,14 @@ impl Shared {
     fn subscribe(&self, sandbox: &str) -> io::Result<()> {
         let socket = protocol::connect(&self.inner.sandbox_dir(sandbox).0)?;
         protocol::send_request(&socket, &Request::Subscribe, &[])?;
-        let hello = protocol::receive::<Reply>(&socket)?.ok_or(io::ErrorKind::UnexpectedEof)?;
-        self.inner.heard(sandbox, &hello.0);
+        protocol::answer_within(&socket, HELLO_TIMEOUT)?;
+        match protocol::receive::<Reply>(&socket) {
+            // The shim is frozen or the machine is swapping. Its hello still counts when it comes.
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                self.inner.keep_unreadable(sandbox, &io::Error::other("its shim has not answered"));
+            }
+            hello => self.inner.heard(sandbox, &hello?.ok_or(io::ErrorKind::UnexpectedEof)?.0),
+        }
         let mut links = self.links.lock().expect("nothing panics while it holds the links");
         links.next += 1;
         let (number, socket) = (links.next, Arc::new(socket));

@@ -117,6 +117,28 @@ fn a_shim_that_does_not_answer_is_killed() {
     world.finish();
 }
 
+#[test]
+fn a_shim_that_answers_late_is_adopted_then() {
+    let mut world = World::new();
+    let sandbox = world.sandbox();
+    let id = world.start(&sandbox, &probe(&["deaf", "pause"]));
+    let (shim, pid) = (pidfd(world.shim_of(&sandbox)), world.runtime().pid(&id).unwrap());
+    world.close();
+    rustix::process::pidfd_send_signal(&shim, rustix::process::Signal::STOP).unwrap();
+    world.open();
+    let error = world.runtime().pod_sandbox_status(&sandbox).unwrap_err().to_string();
+    assert!(error.contains("has not answered"), "{error}");
+    rustix::process::pidfd_send_signal(&shim, rustix::process::Signal::CONT).unwrap();
+    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
+    while world.runtime().pod_sandbox_status(&sandbox).is_err() {
+        assert!(std::time::Instant::now() < deadline, "it was not adopted");
+        std::thread::yield_now();
+    }
+    assert_eq!(world.runtime().pid(&id).unwrap(), pid);
+    world.runtime().remove_pod_sandbox(&sandbox).unwrap();
+    world.finish();
+}
+
 /// An older agent may come back after a newer one.
 #[test]
 fn a_sandbox_with_an_unreadable_record_is_kept_and_reported() {

@@ -53,10 +53,19 @@ fn ingress(world: &World, ingress: &Value) -> Vec<String> {
 }
 
 fn service(world: &World, service: &Value) -> Vec<String> {
-    if service["spec"]["externalIPs"][0].is_null() {
-        return Vec::new();
+    // Some controllers read their annotations from the backend Service too.
+    let annotations = service["metadata"]["annotations"].as_object().into_iter().flatten();
+    let annotations = annotations.map(|(key, value)| (&**key, value.as_str().unwrap_or_default()));
+    let restricts = |(key, value): &(&str, &str)| {
+        let review = Review::new([(*key, *value)]);
+        review.is_refused() || !review.sources.is_open()
+    };
+    let ignored = |(key, _)| format!("knarr's gateway does not enforce {key} on a Service");
+    let mut warnings: Vec<String> = annotations.filter(restricts).map(ignored).collect();
+    if !service["spec"]["externalIPs"][0].is_null() {
+        warnings.extend(reserved_ports(world).service_problems(service, |_| false));
     }
-    reserved_ports(world).service_problems(service, |_| false).collect()
+    warnings
 }
 
 fn host_ports(world: &World, spec: &Value) -> Vec<String> {

@@ -21,8 +21,10 @@ pub enum Force {
     No,
     /// Prompts on a terminal.
     Ask,
-    /// Does not prompt, and accepts a state that was found corrupt.
+    /// Does not prompt.
     Yes,
+    /// As `Ask`, and accepts a state that a majority has found corrupt.
+    EvenIfCorrupt,
     /// Only prints the effect.
     DryRun,
 }
@@ -79,10 +81,10 @@ impl MemberConfig {
                  revisions: start without --group-version"
             )));
         }
-        if preview.is_corrupt && self.force_new_cluster != Force::Yes {
+        if preview.is_corrupt && self.force_new_cluster != Force::EvenIfCorrupt {
             return Err(Error::Cancelled(
                 "--force-new-cluster: a majority has found this member's state corrupt: force \
-                 another member or restore a backup; --force-new-cluster=yes keeps this state"
+                 another member or restore a backup; =even-if-corrupt keeps this state"
                     .to_owned(),
             ));
         }

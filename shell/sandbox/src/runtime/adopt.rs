@@ -49,6 +49,12 @@ impl Inner {
 
     /// Compares what runs with what was known: what ended meanwhile has left its `exit.json`.
     pub(super) fn reconcile(&self, sandbox: &str, version: u32, running: &[Running]) {
+        // A shim that answers late. Its records were read before it was subscribed to.
+        let is_late = self.lock().unreadable.contains_key(sandbox);
+        if is_late {
+            let Ok(Some(records)) = read(&self.sandbox_dir(sandbox)) else { return };
+            self.adopt(sandbox, records);
+        }
         if let Some(sandbox) = self.lock().sandboxes.get_mut(sandbox) {
             sandbox.version = version;
         }
@@ -63,6 +69,7 @@ impl Inner {
                 self.note_recorded_exit(&id, &folder);
             }
         }
+        self.lock().unreadable.remove(sandbox);
     }
 
     /// Notes the end of a container that does not run. One that was ever started never counts as

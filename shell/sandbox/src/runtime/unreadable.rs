@@ -2,8 +2,8 @@
 //!
 //! While its shim runs, such a sandbox stays listed, so that its Pod keeps its address and is not
 //! started a second time. Its status is an error, which the kubelet reports as an Event. Only an
-//! explicit `RemovePodSandbox`, `down --drain` or `reset` ends it. Once its shim is gone, as after
-//! a power cut, its directory moves to `damaged/`.
+//! explicit `RemovePodSandbox`, `down --stop-containers` or `reset` ends it. Once its shim is gone,
+//! as after a power cut, its directory moves to `damaged/`.
 
 use std::{fs, io};
 
@@ -35,7 +35,8 @@ impl Unreadable {
     pub(super) fn error(&self, id: &str) -> Error {
         Error::Invalid(format!(
             "sandbox {id} is left running because its state cannot be read: {}. Run the knarr \
-             version that wrote it, or end it with `crictl rmp -f {id}` or `knarr down --drain`",
+             version that wrote it, or end it with `crictl rmp -f {id}` or `knarr down \
+             --stop-containers`",
             self.cause
         ))
     }
