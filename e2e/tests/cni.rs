@@ -273,7 +273,7 @@ fn installed_plugins_collect_garbage_and_say_their_status() {
     alone(|machine| {
         plugin(machine, "ptp", "exit 1");
         let told = machine.knarr("cni install @bin").success();
-        assert!(told.contains(": ptp (--replace)"), "{told}");
+        assert!(told.contains(": ptp (use --replace"), "{told}");
         assert!(machine.path("bin/bridge").is_symlink() && !machine.path("bin/ptp").is_symlink());
         machine.knarr("cni install @bin --replace").success();
 

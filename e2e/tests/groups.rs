@@ -180,7 +180,7 @@ fn members_are_upgraded_one_by_one() {
         etcdctl(0, "member add m3 --peer-urls http://127.0.0.1:2410");
         let joins = "m3=http://127.0.0.1:2410 --initial-cluster-state existing";
         let mut stranger = member(machine, 3, &format!("{all},{joins} {old}"));
-        stranger.line("why", |line| line.contains("upgraded the group to version 3"));
+        stranger.line("why", |line| line.contains("the group uses version 3"));
         assert!(!stranger.wait().success());
     });
 }

@@ -144,7 +144,7 @@ fn a_start_that_fails_or_takes_too_long_says_why() {
         fs::create_dir(machine.path("data")).unwrap();
         fs::write(&last, json!({"version": "v1.34.1"}).to_string()).unwrap();
         let old = up_detached(machine, "@data @root").failure();
-        assert!(old.contains("is of v1.34.1") && old.contains("start v1.35 first"), "{old}");
+        assert!(old.contains("Kubernetes v1.34.1") && old.contains("to v1.35 first"), "{old}");
         fs::remove_file(last).unwrap();
         let refused = up_detached(machine, "@data @root --service-cidr 127.0.0.0/16").failure();
         assert!(refused.contains("--service-cluster-ip-range"), "{refused}");
@@ -346,7 +346,7 @@ fn certificates_near_their_end_are_renewed_while_everything_runs() {
             age(old);
         }
         let check = machine.knarr("certificate check @data @root");
-        assert!(check.status.success() || check.err.contains("less than 30 days"), "{check}");
+        assert!(check.status.success() || check.err.contains("within 30 days"), "{check}");
         up.until_output("renewed the control plane's certificates", 1);
         up.until_output("renewed the node's certificates", 1);
         assert_ne!(serial(), before);
@@ -375,7 +375,7 @@ fn a_node_waits_for_new_certificates_while_no_server_is_there() {
         node.line("the node's first", |line| line.contains("node registered"));
         server.end(Signal::KILL);
         age(&machine.path("root/var/lib/knarr/node/serving.crt"));
-        node.line("that it waits", |line| line.contains("failed to renew the node's certificates"));
+        node.line("that it waits", |line| line.contains("failed to reach the API server"));
         let _server = serve();
         node.line("the node's next", |line| line.contains("renewed the node's certificates"));
         machine.kubectl("get --raw /api/v1/nodes/n/proxy/healthz");

@@ -278,7 +278,7 @@ fn the_command_line_pulls_over_tls_with_a_password_and_writes_what_skopeo_reads(
         machine.knarr(&format!("images import {} @root", archive.display())).success();
         assert!(machine.knarr("images ls @root").success().contains(image));
         let error = machine.knarr("images export absent @absent.tar @root").failure();
-        assert!(error.contains("there is no image absent"), "{error}");
+        assert!(error.contains("image absent not found"), "{error}");
     });
 }
 

@@ -198,7 +198,8 @@ fn a_webhook_on_everything_that_is_down_does_not_keep_a_member_from_starting() {
         first.end(Signal::TERM);
         let _second = ready(server(machine, 0, &flags.replace(".0/", ".16/")));
         kubectl(machine, 0, "delete validatingwebhookconfiguration down").success();
-        let changed = "--for=jsonpath={.spec.addresses[0]}=198.51.100.16/28 --timeout=60s";
+        let changed =
+            "--for=jsonpath={.spec.addresses[0]}=198.51.100.16-198.51.100.31 --timeout=60s";
         kubectl(machine, 0, &format!("wait ippools --all {changed}")).success();
     });
 }

@@ -256,10 +256,7 @@ fn write_file(entry: &str, path: &Path, text: &[u8]) -> Result<(), Fatal> {
     knarr_pki::write_private(path, text)?;
     // Not written to that path: the backup's author could overwrite any file on this machine.
     if let Some(was) = entry.strip_prefix(FILES) {
-        println!(
-            "{} was originally {was}: move it to the path that the server's flags name",
-            path.display()
-        );
+        println!("{} was {was}: move it to the path that the server's flags name", path.display());
     }
     Ok(())
 }

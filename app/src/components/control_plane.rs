@@ -111,7 +111,7 @@ impl ControlPlane {
         state_format::write(&flags.data_dir)?;
         let dir = knarr_paths::pki(&flags.data_dir);
         let authority = Arc::new(Authority::load_or_create(&dir)?);
-        storage::wait_for_group(&store, &flags.data_dir, shutdown.clone()).await;
+        storage::wait_for_group(&store, &flags.data_dir, shutdown.clone()).await?;
         *opened = Some(store.clone());
         let shared = flags.virtual_ip.map(|ip| format!("https://{}", SocketAddr::new(ip, port)));
         let endpoint = shared.unwrap_or_else(|| url.clone());

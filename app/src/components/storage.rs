@@ -77,7 +77,11 @@ fn refuse_emptied_etcd(store: &Store, data: &Path, prefix: &str) -> Result<(), F
 }
 
 /// Waits until the group has quorum. Without it nothing can be read.
-pub(crate) async fn wait_for_group(store: &Store, data: &Path, mut shutdown: ShutdownSignal) {
+pub(crate) async fn wait_for_group(
+    store: &Store,
+    data: &Path,
+    mut shutdown: ShutdownSignal,
+) -> Result<(), Fatal> {
     let majority = async {
         while store.group().is_some() && store.fresh().await.is_err() {
             if store.is_corrupt() {
@@ -93,8 +97,9 @@ pub(crate) async fn wait_for_group(store: &Store, data: &Path, mut shutdown: Shu
         }
     };
     tokio::select! {
-        () = majority => {}
-        _ = shutdown.wait_for(|shutdown| *shutdown) => {}
+        biased;
+        () = majority => Ok(()),
+        _ = shutdown.wait_for(|shutdown| *shutdown) => Err(Fatal("stopped while waiting for quorum".into())),
     }
 }
 

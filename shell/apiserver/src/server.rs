@@ -273,7 +273,7 @@ impl Server {
     /// webhook may reject one until its Pod runs.
     ///
     /// # Errors
-    /// When one of them is refused in a new cluster.
+    /// When one of them is refused in a new cluster, or the store cannot be read.
     pub async fn bootstrap(self: &Arc<Self>) -> Result<bool, StartError> {
         let objects = bootstrap::objects(&self.config);
         let (grounds, others): (Vec<_>, Vec<_>) = objects.iter().partition(|object| {
@@ -282,9 +282,9 @@ impl Server {
         // Namespaces and address ranges come before what is in them; the rest shares its trips to
         // the disk.
         let mut refusals = Vec::new();
-        let mut made = self.create_all(&grounds, &mut refusals).await;
+        let mut made = self.create_all(&grounds, &mut refusals).await?;
         let is_new = made + refusals.len() == grounds.len();
-        made += self.create_all(&others, &mut refusals).await;
+        made += self.create_all(&others, &mut refusals).await?;
         match refusals.first() {
             Some(refusal) if is_new => return Err(StartError::Bootstrap(refusal.clone())),
             Some(refusal) => warn!(refusal, "failed to create a bootstrap object; will retry"),
@@ -327,26 +327,27 @@ impl Server {
         self: &Arc<Self>,
         objects: &[&serde_json::Value],
         refusals: &mut Vec<String>,
-    ) -> usize {
+    ) -> Result<usize, StartError> {
         let mut made = 0;
         let responses = join_all(objects.iter().map(|object| self.create(object))).await;
         for (object, response) in objects.iter().zip(responses) {
             match response.code {
                 201 => made += 1,
                 409 => refusals.extend(self.update(object).await),
-                // Admission comes before the conflict, and a webhook may be down until Pods run.
-                _ if self.exists(object).await => refusals.extend(self.update(object).await),
                 _ => {
-                    let text = response.bytes().unwrap_or_default();
-                    refusals.push(String::from_utf8_lossy(&text).into_owned());
+                    let text =
+                        String::from_utf8_lossy(&response.bytes().unwrap_or_default()).into();
+                    // Admission precedes the conflict, and a webhook may be down until Pods run.
+                    let path = self.object_path(object);
+                    match self.send(Method::Get, path, &serde_json::Value::Null).await.code {
+                        200 => refusals.extend(self.update(object).await),
+                        404 => refusals.push(text),
+                        _ => return Err(StartError::Bootstrap(text)),
+                    }
                 }
             }
         }
-        made
-    }
-
-    async fn exists(self: &Arc<Self>, object: &serde_json::Value) -> bool {
-        self.send(Method::Get, self.object_path(object), &serde_json::Value::Null).await.code == 200
+        Ok(made)
     }
 
     /// Adds what this build has newly to a bootstrap object. Returns the refusal, if any.
