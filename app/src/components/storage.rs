@@ -99,7 +99,7 @@ pub(crate) async fn wait_for_group(
     tokio::select! {
         biased;
         () = majority => Ok(()),
-        _ = shutdown.wait_for(|shutdown| *shutdown) => Err(Fatal("stopped while waiting for quorum".into())),
+        _ = shutdown.wait_for(|shutdown| *shutdown) => Err(Fatal("stopped without quorum".into())),
     }
 }
 
