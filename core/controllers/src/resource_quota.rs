@@ -4,8 +4,9 @@
 //! initializes new quotas. Its update is conditional on the quota's version, which any concurrent
 //! creation changes.
 //!
-//! The cache may show a charge before the object that it is for. A recount that a charge or a
-//! creation triggers therefore never lowers the usage, which would let the quota be exceeded.
+//! The cache may show a charge before the object that it is for. With one quota in a namespace,
+//! a recount that a charge or a creation triggers therefore never lowers the usage. One that a
+//! deletion triggers can undo a concurrent charge until the object is cached, as upstream's can.
 
 use alloc::vec::Vec;
 
@@ -51,18 +52,17 @@ fn own_key(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
 
 /// The quotas of a namespace, when something in it may use less than before.
 fn quotas_of(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let quotas: Vec<&CachedObject> =
+        view.in_namespace(RESOURCE_QUOTAS, &delta.latest().key.namespace).collect();
     let uses_less = match delta.resource {
+        _ if quotas.is_empty() => false,
         _ if delta.new.is_none() => true,
-        PODS => delta.differs(|pod| {
-            matches!(Pod::of(pod).phase, Phase::Succeeded | Phase::Failed) || pod.meta.deleting()
-        }),
+        PODS => delta.old.is_some() && delta.differs(pod_usage),
         resource => {
             let is_storage = Evaluator::of(group_resource(resource)).counts("requests.storage");
             delta.old.is_some() && (is_storage || resource.plural == "services")
         }
     };
-    let quotas: Vec<&CachedObject> =
-        view.in_namespace(RESOURCE_QUOTAS, &delta.latest().key.namespace).collect();
     // A count may have missed what is created, though it was charged: when the quota was written
     // after that, or was not charged in the same transaction, as with several quotas.
     let is_missed = |quota: &CachedObject| {
@@ -72,6 +72,14 @@ fn quotas_of(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let stale = quotas.iter().filter(|quota| uses_less || is_missed(quota));
     let resource = if uses_less { RESOURCE_QUOTAS } else { RAISE_ONLY };
     stale.map(|quota| Key::new(resource, quota.key.clone())).collect()
+}
+
+/// Everything of a Pod that decides what quotas count: a resize or a deadline changes it too.
+fn pod_usage(pod: &CachedObject) -> impl PartialEq + use<> {
+    let has_ended = matches!(Pod::of(pod).phase, Phase::Succeeded | Phase::Failed);
+    let mut tree = pod.tree();
+    let usage = Evaluator::of(group_resource(PODS)).usage(&tree, jiff::Timestamp::UNIX_EPOCH);
+    (has_ended, pod.meta.deleting(), usage, tree["spec"]["activeDeadlineSeconds"].take())
 }
 
 fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {

@@ -74,6 +74,7 @@ fn merge_segments(decoded: &str) -> String {
 
 /// Some servers take an encoded slash or a backslash for a slash, or cut a segment at `;`.
 fn hides_dot_segment(path: &str) -> bool {
-    let path = path.to_ascii_lowercase().replace("%2f", "/").replace("%5c", "/");
+    let path =
+        path.to_ascii_lowercase().replace("%2f", "/").replace("%5c", "/").replace("%3b", ";");
     path.split(['/', '\\']).any(|segment| segment.split(';').next() == Some(".."))
 }

@@ -66,7 +66,7 @@ impl Shared {
     fn adopt(&self, sandbox: &str) {
         match self.subscribe(sandbox) {
             Ok(()) => {}
-            Err(error) if protocol::is_gone(&error) => self.inner.shim_died(sandbox),
+            Err(error) if protocol::is_gone(&error) => self.inner.shim_gone(sandbox),
             // The reply of a newer shim, or no file descriptors left: the shim is not at fault.
             Err(error) => self.inner.keep_unreadable(sandbox, &error),
         }

@@ -119,6 +119,15 @@ fn a_shim_that_does_not_answer_is_killed() {
 
 #[test]
 fn a_shim_that_answers_late_is_adopted_then() {
+    adopted_late(rustix::process::Signal::CONT);
+}
+
+#[test]
+fn a_shim_that_dies_without_an_answer_ends_its_sandbox() {
+    adopted_late(rustix::process::Signal::KILL);
+}
+
+fn adopted_late(signal: rustix::process::Signal) {
     let mut world = World::new();
     let sandbox = world.sandbox();
     let id = world.start(&sandbox, &probe(&["deaf", "pause"]));
@@ -128,13 +137,14 @@ fn a_shim_that_answers_late_is_adopted_then() {
     world.open();
     let error = world.runtime().pod_sandbox_status(&sandbox).unwrap_err().to_string();
     assert!(error.contains("has not answered"), "{error}");
-    rustix::process::pidfd_send_signal(&shim, rustix::process::Signal::CONT).unwrap();
+    rustix::process::pidfd_send_signal(&shim, signal).unwrap();
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
     while world.runtime().pod_sandbox_status(&sandbox).is_err() {
         assert!(std::time::Instant::now() < deadline, "it was not adopted");
         std::thread::yield_now();
     }
-    assert_eq!(world.runtime().pid(&id).unwrap(), pid);
+    let expected = if signal == rustix::process::Signal::CONT { pid } else { 0 };
+    assert_eq!(world.runtime().pid(&id).unwrap(), expected);
     world.runtime().remove_pod_sandbox(&sandbox).unwrap();
     world.finish();
 }

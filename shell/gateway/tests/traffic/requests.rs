@@ -35,6 +35,7 @@ fn rules_and_endpoints_see_the_same_normalised_path() {
         ("/a/../admin", "HTTP/1.1 404"),
         ("/a/%2e%2E/admin", "HTTP/1.1 404"),
         ("/a/..%2Fadmin", "HTTP/1.1 400"),
+        ("/a/..%3B/admin", "HTTP/1.1 400"),
         ("/a/..%5cadmin", "HTTP/1.1 400"),
         ("/a/b\\..\\..\\admin", "HTTP/1.1 400"),
         ("/a/..;x/admin", "HTTP/1.1 400"),

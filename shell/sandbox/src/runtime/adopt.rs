@@ -26,6 +26,24 @@ impl Inner {
         Ok(())
     }
 
+    /// Loads a sandbox again whose shim has answered or died late. Returns whether it is loaded.
+    fn adopt_late(&self, id: &str) -> bool {
+        let is_late = self.lock().unreadable.contains_key(id);
+        if is_late {
+            let Ok(Some(records)) = read(&self.sandbox_dir(id)) else { return false };
+            self.adopt(id, records);
+        }
+        true
+    }
+
+    /// Handles the end of a shim, whether or not it has ever answered.
+    pub(crate) fn shim_gone(&self, id: &str) {
+        if self.adopt_late(id) {
+            self.shim_died(id);
+            self.lock().unreadable.remove(id);
+        }
+    }
+
     fn adopt(&self, id: &str, (record, containers): Records) {
         let netns = match &record.spec.network {
             NetworkNs::Node => None,
@@ -49,11 +67,8 @@ impl Inner {
 
     /// Compares what runs with what was known: what ended meanwhile has left its `exit.json`.
     pub(super) fn reconcile(&self, sandbox: &str, version: u32, running: &[Running]) {
-        // A shim that answers late. Its records were read before it was subscribed to.
-        let is_late = self.lock().unreadable.contains_key(sandbox);
-        if is_late {
-            let Ok(Some(records)) = read(&self.sandbox_dir(sandbox)) else { return };
-            self.adopt(sandbox, records);
+        if !self.adopt_late(sandbox) {
+            return;
         }
         if let Some(sandbox) = self.lock().sandboxes.get_mut(sandbox) {
             sandbox.version = version;
