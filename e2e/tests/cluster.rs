@@ -175,7 +175,7 @@ fn a_taken_port_is_named() {
 fn a_taken_node_port_is_named() {
     alone(|machine| {
         let _holder = TcpListener::bind("0.0.0.0:10250").unwrap();
-        assert_one_sentence(machine.knarr(UP), &["10250", "-port"]);
+        assert_one_sentence(machine.knarr(UP), &["10250", "--kubelet-port"]);
         assert_eq!(machine.running_containers(), 0);
     });
 }

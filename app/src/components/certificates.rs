@@ -168,7 +168,7 @@ fn serving_identity(
     Identity { name: "kube-apiserver".to_owned(), dns, addresses, ..Identity::default() }
 }
 
-/// What a control plane needs to know of the nodes on its machine.
+/// Settings of the nodes that share the control plane's machine.
 #[derive(Debug, Default)]
 pub(crate) struct LocalNodes {
     /// Additional addresses to listen on.

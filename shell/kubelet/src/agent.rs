@@ -189,7 +189,7 @@ impl fmt::Display for AgentError {
             Self::Api(error) => write!(f, "failed to register the node: {error}"),
             Self::Listen(port, error) if error.kind() == std::io::ErrorKind::AddrInUse => write!(
                 f,
-                "the node's port {port} is taken by another process: stop it, or choose another \
+                "kubelet port {port} is in use by another process: stop it, or set another \
                  --kubelet-port"
             ),
             Self::Listen(port, error) => write!(f, "the node's port {port}: {error}"),
