@@ -228,14 +228,14 @@ impl Catalog {
 
     /// Adds entries, replacing those with the same group, version and resource.
     #[must_use]
-    pub fn with(mut self, rows: impl IntoIterator<Item = Kind>) -> Self {
-        for row in rows {
+    pub fn with(mut self, rows: impl IntoIterator<Item = impl Into<Arc<Kind>>>) -> Self {
+        for row in rows.into_iter().map(Into::into) {
             let key = (row.group.clone(), row.version.clone(), row.plural.clone());
             match self.by_resource.get(&key) {
-                Some(&at) => self.kinds[at] = Arc::new(row),
+                Some(&at) => self.kinds[at] = row,
                 None => {
                     self.by_resource.insert(key, self.kinds.len());
-                    self.kinds.push(Arc::new(row));
+                    self.kinds.push(row);
                 }
             }
         }

@@ -306,17 +306,10 @@ impl FieldSelector {
         self.0.iter().map(|term| term.path.as_str())
     }
 
-    /// The field paths that matching reads: those in the selector, and their fallback locations.
-    pub fn places(&self) -> impl Iterator<Item = &str> {
-        self.paths().flat_map(|path| {
-            match path {
-                SOURCE => &SOURCE_PLACES[..],
-                _ => &[],
-            }
-            .iter()
-            .copied()
-            .chain((path != SOURCE).then_some(path))
-        })
+    /// The fields that matching reads for a selector path.
+    pub fn places(path: &str) -> impl Iterator<Item = &str> {
+        let places: &[&str] = if path == SOURCE { &SOURCE_PLACES } else { &[] };
+        places.iter().copied().chain((path != SOURCE).then_some(path))
     }
 
     /// The value that `path` must have, when there is exactly one.

@@ -65,6 +65,9 @@ pub enum Ask {
     Pause,
     /// Yield to other requests during a long computation.
     Yield,
+    /// Wait in line for the quotas of a namespace. The turn lasts while the call asks only for
+    /// commits that succeed.
+    QuotaTurn(String),
     /// Read a key range at a past revision or time.
     Past {
         /// The key range.
@@ -110,7 +113,7 @@ pub enum Answer {
     ResourceMetrics(Arc<ResourceMetrics>),
     /// Each webhook's response or error.
     Webhooks(Vec<Result<WebhookResponse, String>>),
-    /// The pause or yield is over.
+    /// The pause, yield or wait is over.
     Paused,
     /// The past state, or why it is unavailable.
     Past(Result<PastRange, PastRefusal>),
@@ -232,6 +235,11 @@ impl Exchange {
 
     pub(crate) async fn yield_now(&self) {
         let Answer::Paused = self.ask(Ask::Yield).await else { misanswered() };
+    }
+
+    pub(crate) async fn quota_turn(&self, namespace: &str) {
+        let ask = Ask::QuotaTurn(namespace.into());
+        let Answer::Paused = self.ask(ask).await else { misanswered() };
     }
 
     pub(crate) async fn past(

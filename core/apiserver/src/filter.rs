@@ -1,7 +1,6 @@
 //! Filters the objects of a list or watch.
 //!
-//! Only the fields that selectors name are decoded: objects are usually far larger, and a watcher
-//! checks both the old and the new version on every change.
+//! Only the fields that selectors name are decoded: objects are usually far larger.
 
 use alloc::borrow::{Cow, ToOwned};
 use alloc::format;
@@ -9,13 +8,17 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
 
+use bytes::Bytes;
 use knarr_api_core::{FieldSelector, Kind, LabelSelector, ObjectKey, Status};
-use knarr_mvcc_core::KeyRange;
+use knarr_mvcc_core::{KeyRange, Revision};
 use serde::de::{DeserializeSeed, Deserializer as _, IgnoredAny, MapAccess, Visitor};
 use serde_json::{Map, Value};
 
 use crate::object::tree;
 use crate::request::RequestInfo;
+use crate::views::Views;
+
+const NODE_NAME: &str = "spec.nodeName";
 
 /// Which objects of a kind are wanted.
 #[derive(Clone, Debug, Default)]
@@ -47,9 +50,7 @@ impl Filter {
             )));
         }
         let name = (!info.object.name.is_empty()).then(|| info.object.name.clone());
-        let mut read = Fields::default();
-        ["metadata.name", "metadata.labels"].iter().for_each(|path| read.add(path));
-        fields.places().for_each(|path| read.add(path));
+        let read = Fields::for_selectors(fields.paths());
         Ok(Self { labels, fields, name, read })
     }
 
@@ -60,6 +61,24 @@ impl Filter {
     /// What a field has to be.
     pub(crate) fn exact(&self, path: &str) -> Option<&str> {
         self.fields.exact(path).filter(|value| !value.is_empty())
+    }
+
+    /// The node that all matching objects of a built-in kind are assigned to.
+    pub(crate) fn node(&self, kind: &Kind) -> Option<&str> {
+        self.exact(NODE_NAME).filter(|_| !kind.custom)
+    }
+
+    /// The sorted keys of all objects that can match at a revision, if an index has them.
+    pub(crate) fn indexed_keys(
+        &self,
+        views: &Views,
+        kind: &Kind,
+        at: Revision,
+    ) -> Option<Vec<Bytes>> {
+        let pods = views.pods_of(self.node(kind).filter(|_| kind.plural == "pods")?, at)?;
+        let mut keys: Vec<Bytes> = pods.map(|pod| kind.key(pod).into()).collect();
+        keys.sort_unstable();
+        Some(keys)
     }
 
     /// The name of the only object that fits; empty for any.
@@ -77,13 +96,28 @@ impl Filter {
     }
 
     pub(crate) fn matches(&self, value: &[u8]) -> bool {
-        if self.is_empty() {
-            return true;
-        }
-        let Some(object) = self.read.of(value).or_else(|| tree(value).ok()) else { return false };
-        let named = self.name.as_ref().is_none_or(|name| object["metadata"]["name"] == **name);
-        named && self.labels.matches(&object["metadata"]["labels"]) && self.fields.matches(&object)
+        self.is_empty() || self.read.or_all(value).is_some_and(|object| self.selects(&object))
     }
+
+    /// Whether an object matches, given at least its [`selectable_fields`].
+    pub(crate) fn selects(&self, object: &Value) -> bool {
+        let named = self.name.as_ref().is_none_or(|name| object["metadata"]["name"] == **name);
+        named && self.labels.matches(&object["metadata"]["labels"]) && self.fields.matches(object)
+    }
+}
+
+/// The fields of an object that any selector can name.
+pub(crate) fn selectable_fields(kind: &Kind, object: &[u8]) -> Option<Value> {
+    let paths = kind.selectable.iter().map(String::as_str).chain(["metadata.namespace"]);
+    Fields::for_selectors(paths).or_all(object)
+}
+
+/// The `spec.nodeName` of a stored object.
+pub fn node_name(object: &[u8]) -> Option<String> {
+    let mut fields = Fields::default();
+    fields.add(NODE_NAME);
+    let object = fields.or_all(object)?;
+    object["spec"]["nodeName"].as_str().filter(|node| !node.is_empty()).map(str::to_owned)
 }
 
 /// Fields of an object, each with those of its own that are meant; none are all.
@@ -91,6 +125,22 @@ impl Filter {
 struct Fields(Vec<(String, Fields)>);
 
 impl Fields {
+    /// Name, labels, and the places of these field selector paths.
+    fn for_selectors<'a>(paths: impl Iterator<Item = &'a str>) -> Self {
+        let mut fields = Self::default();
+        let places = paths.flat_map(FieldSelector::places);
+        ["metadata.name", "metadata.labels"]
+            .into_iter()
+            .chain(places)
+            .for_each(|path| fields.add(path));
+        fields
+    }
+
+    /// These fields, or the whole object if it has another shape.
+    fn or_all(&self, object: &[u8]) -> Option<Value> {
+        self.of(object).or_else(|| tree(object).ok())
+    }
+
     /// Adds one by its dotted path.
     fn add(&mut self, path: &str) {
         let (first, rest) = path.split_once('.').unwrap_or((path, ""));

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use crate::call::World;
 use crate::exchange::Exchange;
+use crate::filter::Filter;
 use crate::meta::seconds;
 use crate::object::text;
 use crate::request::RequestInfo;
@@ -88,11 +89,17 @@ fn cost(world: &World, info: &RequestInfo) -> Cost {
 fn list_seats(world: &World, info: &RequestInfo) -> u32 {
     let is_named = !info.attributes(&User::default()).name.is_empty();
     let Some(kind) = info.kind.as_ref().filter(|_| !is_named) else { return 1 };
+    let filter = Filter::parse(info, kind).unwrap_or_default();
+    let (snapshot, at) = (&world.snapshot, world.snapshot.revision());
     let range = KeyRange::prefix(kind.namespace_prefix(&info.object.namespace).into_bytes());
-    let count = world.snapshot.count(&range, world.snapshot.revision()).unwrap_or_default();
+    let size = snapshot.first(&range).map_or(1, |kv| kv.value.len().max(1));
     let limit = info.query.get("limit").parse().ok().filter(|limit| *limit > 0);
-    let size = world.snapshot.first(&range).map_or(0, |kv| kv.value.len());
-    let loaded = count.min(limit.unwrap_or(count)).saturating_mul(size).min(MAX_LOADED);
+    let limit = MAX_LOADED.div_ceil(size).min(limit.unwrap_or(usize::MAX));
+    let count = match filter.indexed_keys(&world.views, kind, at) {
+        Some(keys) => keys.len().min(limit),
+        None => snapshot.count(&range, at, limit).unwrap_or_default(),
+    };
+    let loaded = (count * size).min(MAX_LOADED);
     loaded.div_ceil(BYTES_PER_SEAT).max(1) as u32
 }
 

@@ -38,9 +38,18 @@ enum Target {
 /// What a Pod refers to, in its namespace.
 type References = Vec<(Target, String)>;
 
-/// The Pods of each node.
+/// The Pods of one node.
+type Pods = BTreeMap<ObjectKey, Arc<References>>;
+type Shard = BTreeMap<Arc<str>, Arc<Pods>>;
+
+/// The Pods of each node. Sharded by node name, so that copy-on-write copies few nodes.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Placement(BTreeMap<Arc<str>, Arc<BTreeMap<ObjectKey, References>>>);
+pub(crate) struct Placement(BTreeMap<u8, Arc<Shard>>);
+
+fn shard_of(node: &str) -> u8 {
+    const SHARDS: u32 = 61;
+    node.bytes().fold(0, |hash, byte| (hash * 31 + u32::from(byte)) % SHARDS) as u8
+}
 
 fn references(pod: &Value) -> References {
     // A node makes these itself: they must not open anything to it.
@@ -76,38 +85,52 @@ impl Placement {
         pod: Option<&Value>,
     ) {
         let Some(pod) = pod else {
-            // Unless the old version says where it was, it may have been anywhere.
-            let was = old.map(|old| text(old, "/spec/nodeName"));
-            let nodes = this.0.iter().filter(|(node, _)| was.is_none_or(|was| was == &***node));
-            let held: Vec<_> = nodes.filter(|(_, pods)| pods.contains_key(&key)).collect();
-            for node in held.into_iter().map(|(node, _)| node.clone()).collect::<Vec<_>>() {
-                Arc::make_mut(this).remove(&node, &key);
-            }
-            return;
+            // Without the old version, the Pod may have been on any node.
+            let nodes: Vec<Arc<str>> = match old {
+                Some(old) => [text(old, "/spec/nodeName").into()].into(),
+                None => this.0.values().flat_map(|shard| shard.keys().cloned()).collect(),
+            };
+            return nodes.iter().for_each(|node| Self::remove(this, node, &key));
         };
         let (node, references) = (text(pod, "/spec/nodeName"), references(pod));
-        let known = this.0.get(node).and_then(|pods| pods.get(&key));
-        if !node.is_empty() && known != Some(&references) {
-            let pods = Arc::make_mut(this).0.entry(node.into()).or_default();
-            Arc::make_mut(pods).insert(key, references);
+        let known = this.node(node).and_then(|pods| pods.get(&key));
+        if !node.is_empty() && known.is_none_or(|known| **known != references) {
+            let pods = Self::shard_mut(this, node).entry(node.into()).or_default();
+            Arc::make_mut(pods).insert(key, references.into());
         }
     }
 
-    fn remove(&mut self, node: &str, key: &ObjectKey) {
-        let Some(pods) = self.0.get_mut(node) else { return };
-        Arc::make_mut(pods).remove(key);
-        if pods.is_empty() {
-            self.0.remove(node);
+    fn remove(this: &mut Arc<Self>, node: &str, key: &ObjectKey) {
+        if !this.runs(node, key) {
+            return;
         }
+        let shard = Self::shard_mut(this, node);
+        let pods = Arc::make_mut(shard.get_mut(node).expect("it runs the Pod"));
+        pods.remove(key);
+        if pods.is_empty() {
+            shard.remove(node);
+        }
+    }
+
+    fn shard_mut<'a>(this: &'a mut Arc<Self>, node: &str) -> &'a mut Shard {
+        Arc::make_mut(Arc::make_mut(this).0.entry(shard_of(node)).or_default())
+    }
+
+    fn node(&self, node: &str) -> Option<&Pods> {
+        self.0.get(&shard_of(node))?.get(node).map(|pods| &**pods)
     }
 
     fn runs(&self, node: &str, pod: &ObjectKey) -> bool {
-        self.0.get(node).is_some_and(|pods| pods.contains_key(pod))
+        self.node(node).is_some_and(|pods| pods.contains_key(pod))
+    }
+
+    pub(crate) fn pods_of(&self, node: &str) -> impl Iterator<Item = &ObjectKey> + use<'_> {
+        self.node(node).into_iter().flat_map(Pods::keys)
     }
 
     /// What the Pods of a node refer to: namespace, kind, name.
     fn of(&self, node: &str) -> impl Iterator<Item = (&str, Target, &str)> {
-        let pods = self.0.get(node).into_iter().flat_map(|pods| pods.iter());
+        let pods = self.node(node).into_iter().flatten();
         pods.flat_map(|(pod, references)| {
             references.iter().map(|(target, name)| (&*pod.namespace, *target, name.as_str()))
         })

@@ -30,11 +30,11 @@ pub trait Storage: Send + Sync {
         limit: usize,
     ) -> Result<Vec<KeyValue>, ReadError>;
 
-    /// How many keys a range has at revision `at`.
+    /// How many keys a range has at revision `at`, counting to at most `limit` (0: all).
     ///
     /// # Errors
     /// [`ReadError`] when `at` is not held.
-    fn count(&self, range: &KeyRange, at: Revision) -> Result<usize, ReadError>;
+    fn count(&self, range: &KeyRange, at: Revision, limit: usize) -> Result<usize, ReadError>;
 
     /// The changes in a range with `after < revision <= upto`.
     ///
@@ -67,8 +67,11 @@ impl Storage for Keyspace {
         Ok(self.iter(range, at)?.take(limit).collect())
     }
 
-    fn count(&self, range: &KeyRange, at: Revision) -> Result<usize, ReadError> {
-        self.count(range, at)
+    fn count(&self, range: &KeyRange, at: Revision, limit: usize) -> Result<usize, ReadError> {
+        match limit {
+            0 => self.count(range, at),
+            limit => Ok(self.iter(range, at)?.take(limit).count()),
+        }
     }
 
     fn events(
@@ -168,15 +171,17 @@ impl Snapshot {
 
     /// The key-values of a range at revision `at`, in key order, some at a time.
     pub(crate) fn pieces(&self, range: &KeyRange, at: Revision) -> Pieces<'_> {
-        Pieces { snapshot: self, rest: Some(range.clone()), at }
+        Pieces { snapshot: self, rest: Some(range.clone()), only: None, at }
     }
 
-    /// How many keys a range has at revision `at`.
-    ///
-    /// # Errors
-    /// [`ReadError`] when `at` is not held.
-    pub(crate) fn count(&self, range: &KeyRange, at: Revision) -> Result<usize, ReadError> {
-        self.storage.count(range, at)
+    /// See [`Storage::count`].
+    pub(crate) fn count(
+        &self,
+        range: &KeyRange,
+        at: Revision,
+        limit: usize,
+    ) -> Result<usize, ReadError> {
+        self.storage.count(range, at, limit)
     }
 
     /// What changed in a range since a revision; `None` when that is no longer known.
@@ -194,10 +199,16 @@ impl Snapshot {
 pub(crate) struct Pieces<'a> {
     snapshot: &'a Snapshot,
     rest: Option<KeyRange>,
+    only: Option<Vec<Bytes>>,
     at: Revision,
 }
 
 impl Pieces<'_> {
+    /// Reads only these sorted keys of the range, if there is such a list.
+    pub(crate) fn only(self, keys: Option<Vec<Bytes>>) -> Self {
+        Self { only: keys, ..self }
+    }
+
     /// Whether there may be another one.
     pub(crate) fn has_more(&self) -> bool {
         self.rest.is_some()
@@ -210,6 +221,11 @@ impl Iterator for Pieces<'_> {
 
     fn next(&mut self) -> Option<Self::Item> {
         let range = self.rest.take()?;
+        if let Some(keys) = self.only.take() {
+            let keys = keys.into_iter().filter(|key| range.contains(key));
+            let read = |key| self.snapshot.storage.range(&KeyRange::single(key), self.at, 1);
+            return Some(keys.map(read).collect::<Result<Vec<_>, _>>().map(|all| all.concat()));
+        }
         let piece = self.snapshot.storage.range(&range, self.at, PIECE);
         if let Ok(found) = &piece
             && found.len() == PIECE

@@ -367,10 +367,13 @@ impl Rbac {
         user: &'a User,
         namespace: &'a str,
     ) -> impl Iterator<Item = (&'a (String, String), &'a Binding)> {
-        let applies = move |scope: &str| scope.is_empty() || scope == namespace;
-        self.bindings
-            .iter()
-            .filter(move |((scope, _), _)| applies(scope))
+        let in_scope = |scope: &'a str| {
+            let from = self.bindings.range((scope.to_owned(), String::new())..);
+            from.take_while(move |((own, _), _)| own == scope)
+        };
+        let scopes = [""].into_iter().chain((!namespace.is_empty()).then_some(namespace));
+        scopes
+            .flat_map(in_scope)
             .filter(move |(_, binding)| binding.subjects.iter().any(|subject| subject.is(user)))
     }
 }

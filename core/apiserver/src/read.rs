@@ -342,7 +342,8 @@ async fn list(
     let page = page(world, info, filter.range(kind, &info.object.namespace))?;
     let limit = if page.limit == 0 { usize::MAX } else { page.limit };
     let (mut objects, mut has_more) = (Vec::<KeyValue>::new(), false);
-    let mut pieces = world.snapshot.pieces(&page.range, page.at);
+    let indexed = filter.indexed_keys(&world.views, kind, page.at);
+    let mut pieces = world.snapshot.pieces(&page.range, page.at).only(indexed);
     while !has_more && let Some(piece) = pieces.next() {
         for kv in piece.map_err(|error| gone(&error, info))? {
             readable(&kv)?;
@@ -366,8 +367,8 @@ async fn list(
         let token = ContinueToken { at: Some(page.at), after, since: page.since };
         metadata["continue"] = token.encode().into();
         if filter.is_empty() {
-            let all =
-                world.snapshot.count(&page.range, page.at).map_err(|error| gone(&error, info))?;
+            let all = world.snapshot.count(&page.range, page.at, 0);
+            let all = all.map_err(|error| gone(&error, info))?;
             metadata["remainingItemCount"] = (all - objects.len()).into();
         }
     }

@@ -121,7 +121,7 @@ impl Change {
 }
 
 /// A CustomResourceDefinition.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(crate) struct Definition {
     /// All but its versions, whose schemas are most of it.
     pub(crate) tree: Value,
@@ -130,12 +130,7 @@ pub(crate) struct Definition {
     pub(crate) revision: Revision,
     /// Since when its versions are as they are.
     since: Revision,
-}
-
-impl Definition {
-    fn whole(&self) -> Value {
-        tree(&self.stored).expect("it was read before")
-    }
+    declared: Vec<Declared>,
 }
 
 /// Derived state at one revision.
@@ -146,11 +141,13 @@ pub struct Views {
     builtin: Arc<Catalog>,
     builtin_schema: Arc<Schema>,
     /// By their names.
-    pub(crate) definitions: Arc<BTreeMap<String, Definition>>,
+    pub(crate) definitions: Arc<BTreeMap<String, Arc<Definition>>>,
     /// Whether there are others than those in the Catalog.
     undeclared: bool,
     /// Whether a webhook or policy could not be decrypted.
     lacks_policies: bool,
+    /// Whether a Pod could not be decrypted, so that its node is unknown.
+    lacks_pods: bool,
     /// Built-in and custom kinds.
     pub catalog: Arc<Catalog>,
     /// The types behind them.
@@ -186,6 +183,7 @@ impl Views {
             definitions: Arc::default(),
             undeclared: false,
             lacks_policies: false,
+            lacks_pods: false,
             catalog,
             schema,
             rbac: Arc::default(),
@@ -251,6 +249,7 @@ impl Views {
     pub fn begin_anew(&mut self, snapshot: &Snapshot) {
         self.revision = Revision(0);
         self.lacks_policies = false;
+        self.lacks_pods = false;
         self.rbac = Arc::default();
         self.placement = Arc::default();
         self.definitions = Arc::default();
@@ -271,37 +270,46 @@ impl Views {
 
     fn put_definition(&mut self, _: &Kind, object: ObjectKey, change: &Change) {
         let definitions = Arc::make_mut(&mut self.definitions);
-        let Some((mut tree, stored)) = change.new_tree().zip(change.new.clone()) else {
+        let Some((mut object_tree, stored)) = change.new_tree().zip(change.new.clone()) else {
             self.undeclared |= definitions.remove(&object.name).is_some();
             return;
         };
         let (revision, old) = (change.revision, definitions.get(&object.name));
-        let versions = tree["spec"]["versions"].take();
-        let same = old.filter(|old| old.whole()["spec"]["versions"] == versions);
-        let since = same.map_or(revision, |old| old.since);
+        let versions = &object_tree["spec"]["versions"];
+        let is_same = |old: &&Arc<Definition>| {
+            tree(&old.stored).is_ok_and(|old| old["spec"]["versions"] == *versions)
+        };
+        let since = old.filter(is_same).map_or(revision, |old| old.since);
+        let declared = declared_by(&object_tree, since.0, old.map_or(&[], |old| &old.declared));
+        object_tree["spec"]["versions"].take();
         self.undeclared = true;
-        definitions.insert(object.name, Definition { tree, stored, revision, since });
+        let definition = Definition { tree: object_tree, stored, revision, since, declared };
+        definitions.insert(object.name, Arc::new(definition));
     }
 
     fn put_pod(&mut self, _: &Kind, object: ObjectKey, change: &Change) {
         let new = change.new_tree();
+        self.lacks_pods |= new.is_none() && change.new.is_some();
         let old = if new.is_none() { change.old_tree() } else { None };
         Placement::put(&mut self.placement, object, old.as_ref(), new.as_ref());
     }
 
-    /// Makes the Catalog anew from the built-in kinds and the definitions there are.
+    /// The Pods of a node at `revision`; `None` if the views cannot tell.
+    pub(crate) fn pods_of(
+        &self,
+        node: &str,
+        revision: Revision,
+    ) -> Option<impl Iterator<Item = &ObjectKey> + use<'_>> {
+        (self.revision == revision && !self.lacks_pods).then(|| self.placement.pods_of(node))
+    }
+
+    /// Rebuilds the catalog and the schema from shared parts; nothing is parsed.
     fn declare(&mut self) {
-        let definitions = self.definitions.values();
-        let declared =
-            definitions.flat_map(|definition| declared_by(&definition.whole(), definition.since.0));
-        let declared: Vec<Declared> = declared.collect();
-        let schema = (*self.builtin_schema).clone();
-        let schema = declared.iter().fold(schema, |schema, Declared { kind, schema: own, .. }| {
-            schema.with_custom(&kind.group, &kind.version, &kind.kind, own)
-        });
-        self.schema = Arc::new(schema.with_compiled(&self.schema));
-        let served = declared.into_iter().filter(|declared| declared.is_served);
-        let kinds = served.map(|declared| declared.kind);
-        self.catalog = Arc::new((*self.builtin).clone().with(kinds));
+        let declared = || self.definitions.values().flat_map(|definition| &definition.declared);
+        let types = declared().map(|declared| declared.schema.clone());
+        let schema = types.fold((*self.builtin_schema).clone(), Schema::with_type);
+        let served = declared().filter(|declared| declared.is_served);
+        let catalog = (*self.builtin).clone().with(served.map(|declared| declared.kind.clone()));
+        (self.schema, self.catalog) = (Arc::new(schema), Arc::new(catalog));
     }
 }

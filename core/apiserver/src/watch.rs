@@ -16,9 +16,10 @@ use knarr_audit_core::Trail;
 use knarr_mvcc_core::{Event, KeyRange, KeyValue, RangeEnd, Revision};
 use serde_json::{Value, json};
 
+use crate::call::World;
 use crate::convert::served_builtin;
-use crate::filter::Filter;
-use crate::object::{Snapshot, pieces};
+use crate::filter::{Filter, selectable_fields};
+use crate::object::pieces;
 use crate::read::{Rendering, render};
 
 /// The starting point of a watch.
@@ -47,6 +48,14 @@ impl Seen {
     }
 }
 
+/// One version of an object, decoded for all watches of its kind that have selectors.
+#[derive(Debug)]
+pub struct Selectable {
+    served: Bytes,
+    /// `None` if the object is unreadable.
+    fields: Option<Value>,
+}
+
 /// A watch, as decided by the pipeline.
 #[derive(Clone, Debug)]
 pub struct WatchSpec {
@@ -73,23 +82,25 @@ impl WatchSpec {
         &self.kind
     }
 
-    /// The key prefix under which this watch is counted. `None` for a watch of one node's Pods: as
-    /// upstream, those are indexed and not scanned.
+    /// The node, if this watch of several keys selects by `spec.nodeName`.
+    pub fn node(&self) -> Option<&str> {
+        self.filter.node(&self.kind).filter(|_| self.range.end != RangeEnd::Single)
+    }
+
+    /// The key prefix under which this watch is counted. `None` for a watch of one node's objects:
+    /// those are found by an index.
     pub fn place(&self) -> Option<String> {
-        let by_node = self.kind.plural == "pods" && self.filter.exact("spec.nodeName").is_some();
         let place = String::from_utf8_lossy(&self.range.start);
         let name = if self.range.end == RangeEnd::Single { "" } else { self.filter.name() };
-        (!by_node).then(|| [&*place, name].concat())
+        self.node().is_none().then(|| [&*place, name].concat())
     }
 
-    /// The initial ADDED events for the current state.
-    pub fn initial(&self, snapshot: &Snapshot) -> Vec<Seen> {
-        self.select(self.stored(snapshot))
-    }
-
-    /// The objects of its range as they are stored.
-    pub fn stored(&self, snapshot: &Snapshot) -> Vec<KeyValue> {
-        snapshot.all(&self.range)
+    /// The stored objects that may match.
+    pub fn stored(&self, world: &World) -> Vec<KeyValue> {
+        let (snapshot, at) = (&world.snapshot, world.snapshot.revision());
+        let keys = self.filter.indexed_keys(&world.views, &self.kind, at);
+        let found = keys.and_then(|keys| snapshot.pieces(&self.range, at).only(Some(keys)).next());
+        found.and_then(Result::ok).unwrap_or_else(|| snapshot.all(&self.range))
     }
 
     /// The initial ADDED events, filtered by the selectors. Custom resources must be in served form
@@ -127,10 +138,27 @@ impl WatchSpec {
         old.as_mut().filter(|_| is_old_seen).into_iter().chain(new.as_mut())
     }
 
+    /// Decodes an object for [`WatchSpec::see`]. The result depends only on the kind and the value.
+    pub fn decode(&self, stored: &Bytes) -> Selectable {
+        let served = served_builtin(&self.kind, stored);
+        Selectable { fields: selectable_fields(&self.kind, &served), served }
+    }
+
     /// Maps a change to a watch event; `None` if the selector excludes it. An object that stops
-    /// matching is reported as deleted.
-    pub fn see(&self, event: &Event) -> Option<Seen> {
-        let selected = |kv: &Option<KeyValue>| self.selected(kv.as_ref()?);
+    /// matching is reported as deleted. `decode` is [`WatchSpec::decode`], or a cache of it.
+    pub fn see(&self, event: &Event, decode: impl Fn(&Bytes) -> Arc<Selectable>) -> Option<Seen> {
+        if self.filter.is_empty() {
+            let (kind, kv) = match (&event.old, &event.new) {
+                (Some(_), Some(new)) => (EventType::Modified, new),
+                (None, Some(new)) => (EventType::Added, new),
+                (old, None) => (EventType::Deleted, old.as_ref()?),
+            };
+            return Some(Seen::new(kind, served_builtin(&self.kind, &kv.value), event.revision));
+        }
+        let selected = |kv: &Option<KeyValue>| {
+            let object = decode(&kv.as_ref()?.value);
+            self.filter.selects(object.fields.as_ref()?).then(|| object.served.clone())
+        };
         let (kind, value) = match (selected(&event.old), selected(&event.new)) {
             (Some(_), Some(new)) => (EventType::Modified, new),
             (None, Some(new)) => (EventType::Added, new),
@@ -138,6 +166,11 @@ impl WatchSpec {
             (None, None) => return None,
         };
         Some(Seen::new(kind, value, event.revision))
+    }
+
+    /// Whether events hold the whole object, and not a table or its metadata.
+    pub fn sends_objects(&self) -> bool {
+        self.rendering == Rendering::Object
     }
 
     /// Encodes an event for the wire.

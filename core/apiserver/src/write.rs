@@ -497,8 +497,8 @@ impl Write {
         }
         self.authorize_create(world)?;
         admission::validate(exchange, &mut attributes, &tree).await?;
+        claims.charges = resource_quota::charges(exchange, &attributes, &tree).await?;
         let world = &exchange.world();
-        claims.charges = resource_quota::charges(world, &attributes, &tree)?;
         self.admission_warnings = attributes.into_warnings();
         let stored = self.encode(world, None, &mut tree)?;
         let key = self.kind.key(&ObjectKey::new(&*self.target.namespace, name));
@@ -595,7 +595,7 @@ impl Write {
         }
         if admitted {
             admission::validate(exchange, &mut attributes, &tree).await?;
-            claims.charges = resource_quota::charges(&exchange.world(), &attributes, &tree)?;
+            claims.charges = resource_quota::charges(exchange, &attributes, &tree).await?;
         }
         self.admission_warnings = attributes.into_warnings();
         let key = self.kind.key(&self.target);

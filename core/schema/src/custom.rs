@@ -10,12 +10,15 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
+use core::sync::atomic::{AtomicU32, Ordering};
 
 use knarr_api_core::Cause;
 use serde_json::Value;
+use spin::Once;
 
 use crate::table::{
-    Extra, Field, JsonKind, ListKind, Presence, Schema, Shape, Text, TypeDef, TypeId,
+    BUILTIN, Extra, Field, JsonKind, ListKind, Presence, Schema, Shape, Table, Text, TypeDef,
+    TypeId,
 };
 use crate::validation::Validator;
 
@@ -24,43 +27,64 @@ const MAX_DEPTH: usize = 50;
 const PRESERVE: &str = "x-kubernetes-preserve-unknown-fields";
 const METADATA: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
 
+/// One version of a custom kind. Its types are built on first use: many kinds have no objects.
+#[derive(Debug)]
+pub struct CustomType {
+    /// Unique in the process, so that schemas can share the table with the ids in it.
+    root: TypeId,
+    name: Arc<str>,
+    gvk: (Text, Text),
+    validator: Arc<Validator>,
+    table: Once<Table>,
+}
+
+impl CustomType {
+    /// A kind described by `schema`, an openAPIV3Schema. An empty schema prunes nothing.
+    pub fn new(group: &str, version: &str, kind: &str, schema: &Value) -> Self {
+        static NEXT: AtomicU32 = AtomicU32::new(BUILTIN + 1);
+        Self {
+            root: TypeId { table: NEXT.fetch_add(1, Ordering::Relaxed), index: 0 },
+            name: custom_type_name(group, version, kind).into(),
+            gvk: (group.to_owned().into(), version.to_owned().into()),
+            validator: Arc::new(Validator::new(schema)),
+            table: Once::new(),
+        }
+    }
+
+    pub(crate) fn table(&self, builtin: &Schema) -> &Table {
+        self.table.call_once(|| {
+            let metadata = builtin.type_id(METADATA).expect("the table has ObjectMeta");
+            let mut builder =
+                Builder { number: self.root.table, metadata, table: Table::default() };
+            let schema = self.validator.read_schema();
+            builder.declare(&self.name, &schema, 0);
+            builder.make_resource(self.root, Presence::OmitEmpty);
+            let root = &mut builder.table.types[0];
+            root.open |= schema.get("properties").is_none();
+            (root.validator, root.gvk) = (Some(self.validator.clone()), Some(self.gvk.clone()));
+            builder.table
+        })
+    }
+}
+
+/// Equal if name and schema are.
+impl PartialEq for CustomType {
+    fn eq(&self, other: &Self) -> bool {
+        self.name == other.name && self.validator == other.validator
+    }
+}
+
 impl Schema {
-    /// Adds a kind described by `schema` (an openAPIV3Schema). Existing declarations are kept, so a
-    /// CRD cannot change a built-in kind. An empty schema prunes nothing.
-    pub fn with_custom(mut self, group: &str, version: &str, kind: &str, schema: &Value) -> Schema {
-        let id = self.declare(&custom_type_name(group, version, kind), schema, 0);
-        self.make_resource(id, Presence::OmitEmpty);
-        let def = &mut self.types[id.0 as usize];
-        def.open |= schema.get("properties").is_none();
-        def.validator = Some(Arc::new(Validator::new(schema)));
-        def.gvk = Some((group.to_owned().into(), version.to_owned().into()));
-        let key = [group, version, kind].map(|word| Text::from(word.to_owned()));
-        self.kinds.entry(key.into()).or_insert(id);
+    /// Adds a custom kind. Existing kinds are kept, so a CRD cannot change a built-in one.
+    pub fn with_type(mut self, custom: Arc<CustomType>) -> Schema {
+        self.custom_by_name.entry(custom.name.clone()).or_insert(custom.root);
+        self.custom.insert(custom.root.table, custom);
         self
     }
 
-    /// Gives a type what all objects have.
-    fn make_resource(&mut self, id: TypeId, presence: Presence) {
-        let metadata = self.type_id(METADATA).expect("the table has the metadata of objects");
-        let def = &mut self.types[id.0 as usize];
-        let own = ["apiVersion", "kind", "metadata"];
-        def.fields.retain(|field| !own.contains(&&*field.name));
-        for name in own {
-            let shape = if name == "metadata" { Shape::Ref(metadata) } else { Shape::String };
-            def.fields.push(Field { presence, ..field(name.into(), shape) });
-        }
-        def.index();
-    }
-
-    /// Reuses an older table's compiled forms of identical schemas.
-    pub fn with_compiled(mut self, older: &Schema) -> Schema {
-        for def in self.types.iter_mut().filter(|def| def.validator.is_some()) {
-            let known = older.type_id(&def.name).and_then(|id| older.get(id).validator.as_ref());
-            if def.validator.as_ref() == known {
-                def.validator = known.cloned();
-            }
-        }
-        self
+    /// [`Schema::with_type`] with a new [`CustomType`].
+    pub fn with_custom(self, group: &str, version: &str, kind: &str, schema: &Value) -> Schema {
+        self.with_type(Arc::new(CustomType::new(group, version, kind, schema)))
     }
 
     /// Validates a custom resource, or only its status, ignoring errors that `old` already had. CEL
@@ -80,9 +104,32 @@ impl Schema {
         });
         validator.apply_rules(tree, old, causes)
     }
+}
 
-    /// Declares an object type.
+/// Builds the table of a custom kind.
+struct Builder {
+    number: u32,
+    metadata: TypeId,
+    table: Table,
+}
+
+impl Builder {
+    /// Adds `apiVersion`, `kind` and `metadata` to a type.
+    fn make_resource(&mut self, id: TypeId, presence: Presence) {
+        let def = &mut self.table.types[id.index as usize];
+        let own = ["apiVersion", "kind", "metadata"];
+        def.fields.retain(|field| !own.contains(&&*field.name));
+        for name in own {
+            let shape = if name == "metadata" { Shape::Ref(self.metadata) } else { Shape::String };
+            def.fields.push(Field { presence, ..field(name.into(), shape) });
+        }
+        def.index();
+    }
+
+    /// Declares an object type, ahead of the types of its fields.
     fn declare(&mut self, name: &str, schema: &Value, depth: usize) -> TypeId {
+        let id = TypeId { table: self.number, index: self.table.types.len() as u32 };
+        self.table.types.push(TypeDef::default());
         let mut def = TypeDef {
             name: name.to_owned(),
             custom: true,
@@ -102,10 +149,8 @@ impl Schema {
             def.fields.push(Field { presence, extra, ..field(property.clone(), shape) });
         }
         def.index();
-        let id = TypeId(self.types.len() as u32);
-        self.types.push(def);
-        self.by_name.entry(name.to_owned()).or_insert(id);
-        self.rules.declare(id, defaults);
+        self.table.types[id.index as usize] = def;
+        self.table.rules.declare(id, defaults);
         if schema["x-kubernetes-embedded-resource"] == true {
             self.make_resource(id, Presence::Pointer);
         }

@@ -17,7 +17,7 @@ impl Schema {
     }
 
     fn default_object(&self, id: TypeId, object: &mut Map<String, Value>) {
-        self.rules.apply(id, object);
+        self.table(id).rules.apply(id, object);
         for field in &self.get(id).fields {
             self.default_field(field, object);
         }
@@ -27,7 +27,7 @@ impl Schema {
         if field.go() == Some(RESOURCE_LIST) {
             round_to_milli(object.get_mut(&*field.name));
         }
-        if !inner_type(&field.shape).is_some_and(|id| self.rules.reaches(id)) {
+        if !inner_type(&field.shape).is_some_and(|id| self.table(id).rules.reaches(id)) {
             return;
         }
         if let Some(value) = object.get_mut(&*field.name) {

@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 use serde_json::{Map, Value};
 
-use crate::table::{Presence, Schema, Shape, Text, TypeId};
+use crate::table::{BUILTIN, Presence, Schema, Shape, Text, TypeId};
 
 mod computed;
 
@@ -92,7 +92,7 @@ impl Rules {
     pub(crate) fn builtin(schema: &Schema) -> Rules {
         let mut by_type: BTreeMap<TypeId, Vec<Rule>> = BTreeMap::new();
         let mut package = "";
-        let mut id = TypeId(0);
+        let mut id = TypeId::builtin(0);
         for line in DEFAULTS.lines() {
             if let Some(name) = line.strip_prefix("package ") {
                 package = name;
@@ -113,16 +113,15 @@ impl Rules {
         Rules { by_type, reach }
     }
 
-    /// The defaults of a type declared at run time, the newest one.
+    /// The defaults of a custom type.
     pub(crate) fn declare(&mut self, id: TypeId, defaults: Vec<(Text, Value)>) {
         let rule = |(name, value)| Rule::Field(name, value, Zero::NullToo);
         self.by_type.insert(id, defaults.into_iter().map(rule).collect());
-        self.reach.resize(id.0 as usize + 1, true);
     }
 
     /// Whether defaulting this type can change anything.
     pub(crate) fn reaches(&self, id: TypeId) -> bool {
-        self.reach.get(id.0 as usize).copied().unwrap_or(false)
+        id.table != BUILTIN || self.reach.get(id.index as usize).is_some_and(|reaches| *reaches)
     }
 
     /// Applies the rules of one type, not those of nested ones.
@@ -148,9 +147,9 @@ fn reach(schema: &Schema, by_type: &BTreeMap<TypeId, Vec<Rule>>) -> Vec<bool> {
             let def = schema.get(id);
             let hit = def.fields.iter().any(|field| {
                 field.go() == Some(RESOURCE_LIST)
-                    || inner_type(&field.shape).is_some_and(|inner| reach[inner.0 as usize])
+                    || inner_type(&field.shape).is_some_and(|inner| reach[inner.index as usize])
             });
-            changed |= hit && !core::mem::replace(&mut reach[id.0 as usize], hit);
+            changed |= hit && !core::mem::replace(&mut reach[id.index as usize], hit);
         }
         if !changed {
             return reach;

@@ -10,6 +10,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use alloc::{format, vec};
 
+use crate::custom::{CustomType, custom_type_name};
 use crate::rules::Rules;
 use crate::validation::Validator;
 
@@ -18,16 +19,42 @@ const TYPES: &str = include_str!("../data/types.txt");
 /// Text that is part of the program, or was read at run time.
 pub(crate) type Text = Cow<'static, str>;
 
-/// Index of a type in its [`Schema`].
+/// Identifies a type in a [`Schema`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct TypeId(pub(crate) u32);
+pub struct TypeId {
+    /// [`BUILTIN`], or the number of a [`CustomType`].
+    pub(crate) table: u32,
+    pub(crate) index: u32,
+}
 
-/// Everything known about the shape of API objects; built once, shared by reference.
+/// The number of the built-in table.
+pub(crate) const BUILTIN: u32 = 0;
+
+impl TypeId {
+    pub(crate) const fn builtin(index: u32) -> Self {
+        Self { table: BUILTIN, index }
+    }
+}
+
+/// The types of all API objects. Clones share the built-in table and each custom type.
 #[derive(Clone, Debug)]
 pub struct Schema {
+    builtin: Arc<Builtin>,
+    pub(crate) custom: BTreeMap<u32, Arc<CustomType>>,
+    pub(crate) custom_by_name: BTreeMap<Arc<str>, TypeId>,
+}
+
+#[derive(Debug)]
+struct Builtin {
+    table: Table,
+    by_name: BTreeMap<String, TypeId>,
+    kinds: BTreeMap<(Text, Text, Text), TypeId>,
+}
+
+/// Types with their defaults: the built-in ones, or those of one custom kind.
+#[derive(Debug, Default)]
+pub(crate) struct Table {
     pub(crate) types: Vec<TypeDef>,
-    pub(crate) by_name: BTreeMap<String, TypeId>,
-    pub(crate) kinds: BTreeMap<(Text, Text, Text), TypeId>,
     pub(crate) rules: Rules,
 }
 
@@ -178,7 +205,8 @@ impl Schema {
     /// The table of every built-in type; parses the text, a few milliseconds, once per process.
     pub fn builtin() -> Schema {
         let mut schema = Schema::parse(TYPES);
-        schema.rules = Rules::builtin(&schema);
+        let rules = Rules::builtin(&schema);
+        Arc::get_mut(&mut schema.builtin).expect("it has no clone yet").table.rules = rules;
         schema
     }
 
@@ -190,23 +218,32 @@ impl Schema {
 
     /// The type with this OpenAPI name.
     pub fn type_id(&self, name: &str) -> Option<TypeId> {
-        self.by_name.get(name).copied()
+        self.builtin.by_name.get(name).or_else(|| self.custom_by_name.get(name)).copied()
     }
 
     /// The type of a served kind; `group` is empty for the core group.
     pub fn kind_type(&self, group: &str, version: &str, kind: &str) -> Option<TypeId> {
         let key = (group.to_string().into(), version.to_string().into(), kind.to_string().into());
-        self.kinds.get(&key).copied()
+        let custom = || self.custom_by_name.get(&*custom_type_name(group, version, kind));
+        self.builtin.kinds.get(&key).or_else(custom).copied()
     }
 
     /// The definition behind an id.
     pub fn get(&self, id: TypeId) -> &TypeDef {
-        &self.types[id.0 as usize]
+        &self.table(id).types[id.index as usize]
     }
 
-    /// Every type, in the order of names within their package.
+    /// The table that holds a type.
+    pub(crate) fn table(&self, id: TypeId) -> &Table {
+        match id.table {
+            BUILTIN => &self.builtin.table,
+            number => self.custom[&number].table(self),
+        }
+    }
+
+    /// Every built-in type, in the order of names within their package.
     pub fn type_ids(&self) -> impl Iterator<Item = TypeId> {
-        (0..self.types.len() as u32).map(TypeId)
+        (0..self.builtin.table.types.len() as u32).map(TypeId::builtin)
     }
 }
 
@@ -292,9 +329,11 @@ fn parse(text: &'static str) -> Schema {
     types.iter_mut().for_each(TypeDef::index);
     let kinds = types.iter().zip(0..).filter_map(|(def, id)| {
         let (group, version) = def.gvk.clone()?;
-        Some(((group, version, def.short_name().to_string().into()), TypeId(id)))
+        Some(((group, version, def.short_name().to_string().into()), TypeId::builtin(id)))
     });
-    Schema { kinds: kinds.collect(), types, by_name, rules: Rules::default() }
+    let (kinds, table) = (kinds.collect(), Table { types, rules: Rules::default() });
+    let builtin = Arc::new(Builtin { table, by_name, kinds });
+    Schema { builtin, custom: BTreeMap::new(), custom_by_name: BTreeMap::new() }
 }
 
 /// Ids in the order of the text, so that fields may refer to later types.
@@ -304,7 +343,7 @@ fn declare(text: &str) -> BTreeMap<String, TypeId> {
     for line in text.lines() {
         if let Some(rest) = line.strip_prefix("type ") {
             let name = rest.split(' ').next().unwrap_or_default();
-            names.insert(format!("{package}.{name}"), TypeId(names.len() as u32));
+            names.insert(format!("{package}.{name}"), TypeId::builtin(names.len() as u32));
         } else if let Some(rest) = line.strip_prefix("package ") {
             package = rest;
         }

@@ -375,11 +375,7 @@ impl Events {
     /// Returns how many bytes it is.
     fn encode(&self, next: &Next, out: &mut Vec<Bytes>) -> usize {
         let before = out.len();
-        self.watcher.encode(next, out);
-        if self.encoding != Encoding::Json {
-            let event = self.encoding.event(&self.schema, &out.split_off(before));
-            out.push(event);
-        }
+        self.watcher.encode(next, (self.encoding, &self.schema), out);
         out[before..].iter().map(Bytes::len).sum()
     }
 }

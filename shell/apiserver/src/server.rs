@@ -1,8 +1,7 @@
 //! The API server: drives the request pipeline and performs its I/O.
 
-use std::collections::BTreeSet;
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, Weak};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -15,7 +14,7 @@ use jiff::Timestamp;
 use knarr_api_core::{Kind, Reason, Status};
 use knarr_apiserver_core::{
     Access, Answer, Ask, Body, Call, Config, Content, Credential, Method, OPENAPI_V2_PROTOBUF,
-    Request, Response, Snapshot, Step, User, Verdicts, Views, WatchSpec, World, bootstrap,
+    Request, Response, Snapshot, Step, User, Verdicts, Views, WatchSpec, World,
 };
 use knarr_audit_core::Trail;
 use knarr_mvcc_core::{Event, KeyValue, Txn, TxnResponse};
@@ -24,17 +23,20 @@ use knarr_schema_core::Schema;
 use knarr_store::{Store, StoreError};
 use rustls::ClientConfig;
 use tokio::sync::watch;
-use tracing::{info, warn};
+use tracing::warn;
 
 use crate::aggregation::authentication;
 use crate::audit::{Audit, AuditConfig};
 use crate::authentication::{Authentication, AuthenticationConfig};
 use crate::authorization::Authorization;
 use crate::encryption::{Encryption, EncryptionConfig};
+use crate::event_cache::EventCache;
 use crate::flow_control::FlowControl;
 use crate::metrics::Metrics;
+use crate::node_watch::Dispatchers;
 use crate::openapi::Documents;
 use crate::past;
+use crate::quota_queues::QuotaQueues;
 use crate::resource_metrics::Meter;
 use crate::snapshot::snapshot;
 use crate::tokens::Tokens;
@@ -119,7 +121,7 @@ pub struct Server {
     views: RwLock<Arc<Views>>,
     config: Arc<Config>,
     tokens: Tokens,
-    ready: AtomicBool,
+    pub(crate) ready: AtomicBool,
     /// Whether the store has not reached a majority of its group for a while.
     pub(crate) is_cut_off: watch::Sender<bool>,
     sites: Option<Page>,
@@ -137,7 +139,10 @@ pub struct Server {
     /// The certificate by which aggregated API servers believe who asks.
     pub(crate) front_proxy: ArcSwap<Signed>,
     /// What such servers have to know.
-    authentication: serde_json::Value,
+    pub(crate) authentication: serde_json::Value,
+    pub(crate) dispatchers: Dispatchers,
+    pub(crate) event_cache: EventCache,
+    quota_queues: QuotaQueues,
 }
 
 /// Who is let in, and who decides what they may do; it may change while the server runs.
@@ -215,6 +220,9 @@ impl Server {
             pod_tls,
             front_proxy: front_proxy(authority)?,
             authentication: authentication(authority),
+            dispatchers: Dispatchers::default(),
+            event_cache: EventCache::default(),
+            quota_queues: QuotaQueues::default(),
         });
         if server.store.group().is_some() {
             tokio::spawn(crate::quorum::probe(Arc::downgrade(&server)));
@@ -269,99 +277,9 @@ impl Server {
         Ok(())
     }
 
-    /// Creates the missing bootstrap objects. Returns whether all exist: in an existing cluster a
-    /// webhook may reject one until its Pod runs.
-    ///
-    /// # Errors
-    /// When one of them is refused in a new cluster, or the store cannot be read.
-    pub async fn bootstrap(self: &Arc<Self>) -> Result<bool, StartError> {
-        let objects = bootstrap::objects(&self.config);
-        let (grounds, others): (Vec<_>, Vec<_>) = objects.iter().partition(|object| {
-            ["Namespace", "ServiceCIDR"].iter().any(|kind| object["kind"] == *kind)
-        });
-        // Namespaces and address ranges come before what is in them; the rest shares its trips to
-        // the disk.
-        let mut refusals = Vec::new();
-        let mut made = self.create_all(&grounds, &mut refusals).await?;
-        let is_new = made + refusals.len() == grounds.len();
-        made += self.create_all(&others, &mut refusals).await?;
-        match refusals.first() {
-            Some(refusal) if is_new => return Err(StartError::Bootstrap(refusal.clone())),
-            Some(refusal) => warn!(refusal, "failed to create a bootstrap object; will retry"),
-            None => {}
-        }
-        let mut is_complete = self.put(&self.authentication).await.code < 300;
-        let own = self.config.advertise.parse::<SocketAddr>().map(|at| at.ip());
-        if !self.store.is_shared() {
-            is_complete &= self.lead_to(&own.into_iter().collect()).await;
-        }
-        if made > 0 {
-            info!(objects = made, "bootstrap objects created");
-        }
-        self.ready.store(true, Ordering::Release);
-        Ok(is_complete && refusals.is_empty())
-    }
-
-    /// Makes the Service `kubernetes` lead to these servers; whether that succeeded.
-    pub(crate) async fn lead_to(self: &Arc<Self>, servers: &BTreeSet<IpAddr>) -> bool {
-        let mut is_written = true;
-        for object in bootstrap::api_server_endpoints(&self.config, servers) {
-            let response = self.put(&object).await;
-            if response.code >= 300 {
-                let why = response.bytes().unwrap_or_default();
-                let why = String::from_utf8_lossy(&why);
-                warn!(%why, "failed to reconcile the endpoints of the `kubernetes` Service");
-                is_written = false;
-            }
-        }
-        is_written
-    }
-
     /// What the pipeline has to know.
     pub(crate) fn pipeline(&self) -> &Config {
         &self.config
-    }
-
-    /// Creates objects that may be there already; how many were not.
-    async fn create_all(
-        self: &Arc<Self>,
-        objects: &[&serde_json::Value],
-        refusals: &mut Vec<String>,
-    ) -> Result<usize, StartError> {
-        let mut made = 0;
-        let responses = join_all(objects.iter().map(|object| self.create(object))).await;
-        for (object, response) in objects.iter().zip(responses) {
-            match response.code {
-                201 => made += 1,
-                409 => refusals.extend(self.update(object).await),
-                _ => {
-                    let text =
-                        String::from_utf8_lossy(&response.bytes().unwrap_or_default()).into();
-                    // Admission precedes the conflict, and a webhook may be down until Pods run.
-                    let path = self.object_path(object);
-                    match self.send(Method::Get, path, &serde_json::Value::Null).await.code {
-                        200 => refusals.extend(self.update(object).await),
-                        404 => refusals.push(text),
-                        _ => return Err(StartError::Bootstrap(text)),
-                    }
-                }
-            }
-        }
-        Ok(made)
-    }
-
-    /// Adds what this build has newly to a bootstrap object. Returns the refusal, if any.
-    async fn update(self: &Arc<Self>, wanted: &serde_json::Value) -> Option<String> {
-        let path = self.object_path(wanted);
-        let live = self.send(Method::Get, path.clone(), &serde_json::Value::Null).await;
-        let live = serde_json::from_slice(&live.bytes().filter(|_| live.code == 200)?).ok()?;
-        let new = bootstrap::updated(&live, wanted)?;
-        let code = self.send(Method::Put, path.clone(), &new).await.code;
-        if code == 200 {
-            info!(path, "bootstrap object updated");
-        }
-        // A conflict means that another server is doing the same.
-        (![200, 409].contains(&code)).then(|| format!("failed to update {path}: status {code}"))
     }
 
     /// Creates an object as the server itself.
@@ -378,7 +296,7 @@ impl Server {
         self.send(Method::Put, self.object_path(object), object).await
     }
 
-    fn object_path(&self, object: &serde_json::Value) -> String {
+    pub(crate) fn object_path(&self, object: &serde_json::Value) -> String {
         let name = object.pointer("/metadata/name").and_then(|name| name.as_str());
         format!("{}/{}", self.collection_path(object), name.unwrap_or_default())
     }
@@ -523,8 +441,10 @@ impl Server {
         body: impl Future<Output = Result<Content, Status>>,
     ) -> Result<T, StoreError> {
         let (mut body, mut answer, mut _seat) = (Some(body), None, None);
+        let mut turn = None;
         loop {
             let step = call.step(self.world(), answer);
+            turn.take_if(|_| !matches!(step, Step::Ask(Ask::Commit(_))));
             self.write_audit(call.audit());
             answer = Some(match step {
                 Step::Reply(reply) => return Ok(reply),
@@ -536,7 +456,15 @@ impl Server {
                     _seat = self.flow_control.seat(&classes, &flow, &cost).await.ok();
                     Answer::Seat(_seat.as_ref().map(|_| ()).ok_or(()))
                 }
-                Step::Ask(Ask::Commit(txn)) => Answer::Committed(self.commit(txn).await?),
+                Step::Ask(Ask::Commit(txn)) => {
+                    let response = self.commit(txn).await?;
+                    turn.take_if(|_| !response.succeeded);
+                    Answer::Committed(response)
+                }
+                Step::Ask(Ask::QuotaTurn(namespace)) => {
+                    turn = Some(self.quota_queues.turn(namespace).await);
+                    Answer::Paused
+                }
                 Step::Ask(Ask::SignToken { claims, audiences, seconds }) => {
                     Answer::Signed(self.tokens.sign(&claims, &audiences, seconds))
                 }
@@ -592,7 +520,7 @@ impl Server {
 
     /// The objects as of the newest durable revision.
     pub(crate) fn snapshot(&self) -> Snapshot {
-        snapshot(&self.store, self.encryption.as_ref())
+        snapshot(&self.store, self.encryption.as_ref(), self.store.durable())
     }
 
     /// Encrypts the values of a transaction that bypasses the pipeline.
@@ -620,9 +548,15 @@ impl Server {
 
     /// The world as it is now.
     pub(crate) fn world(&self) -> World {
-        let snapshot = self.snapshot();
+        let mut snapshot = self.snapshot();
+        let views = self.views_at(&snapshot);
+        // Another request advanced the views further. Their index is valid only at their revision.
+        let at = views.revision();
+        if at > snapshot.revision() && at <= self.store.durable() {
+            snapshot = self::snapshot(&self.store, self.encryption.as_ref(), at);
+        }
         World {
-            views: self.views_at(&snapshot),
+            views,
             snapshot,
             config: self.access.load().config.clone(),
             now: now(),

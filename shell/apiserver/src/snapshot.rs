@@ -10,10 +10,14 @@ use knarr_store::Store;
 
 use crate::encryption::Encryption;
 
-/// The objects as of the newest durable revision.
-pub(crate) fn snapshot(store: &Store, encryption: Option<&Arc<Encryption>>) -> Snapshot {
+/// The objects as of a durable revision.
+pub(crate) fn snapshot(
+    store: &Store,
+    encryption: Option<&Arc<Encryption>>,
+    at: Revision,
+) -> Snapshot {
     let keys = Keys { store: store.clone(), encryption: encryption.cloned() };
-    Snapshot::new(Arc::new(keys), store.durable())
+    Snapshot::new(Arc::new(keys), at)
 }
 
 struct Keys {
@@ -36,8 +40,8 @@ impl Storage for Keys {
         Ok(found)
     }
 
-    fn count(&self, range: &KeyRange, at: Revision) -> Result<usize, ReadError> {
-        self.store.read(|keyspace, _| keyspace.count(range, at))
+    fn count(&self, range: &KeyRange, at: Revision, limit: usize) -> Result<usize, ReadError> {
+        self.store.read(|keyspace, _| Storage::count(keyspace, range, at, limit))
     }
 
     fn events(

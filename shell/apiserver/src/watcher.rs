@@ -8,12 +8,15 @@ use bytes::Bytes;
 use knarr_api_core::Status;
 use knarr_apiserver_core::{Seen, WatchSpec, WatchStart};
 use knarr_mvcc_core::{Event, KeyValue, Revision};
+use knarr_schema_core::Schema;
 use knarr_store::{Watch, WatchError};
 use tokio::time::{Instant, sleep_until};
 use tracing::warn;
 
 use crate::audit::Open;
+use crate::encoding::Encoding;
 use crate::flow_control::CountedWatch;
+use crate::node_watch::NodeWatch;
 use crate::server::{Server, now};
 
 /// How often a quiet watcher hears how far it has come.
@@ -48,11 +51,38 @@ pub enum Next {
     Bookmark(Revision, bool),
 }
 
+/// Where a watcher's changes come from.
+enum Source {
+    Store(Watch),
+    Node(NodeWatch),
+}
+
+impl Source {
+    /// The next changes, decrypted. Cancel safe.
+    async fn next(&mut self, server: &Server) -> Result<Vec<Event>, WatchError> {
+        match self {
+            Self::Store(watch) => {
+                let mut events = watch.next().await?.events;
+                server.decrypt(&mut events);
+                Ok(events)
+            }
+            Self::Node(watch) => watch.next(server).await,
+        }
+    }
+
+    fn progress(&self) -> Revision {
+        match self {
+            Self::Store(watch) => watch.progress(),
+            Self::Node(watch) => watch.progress(),
+        }
+    }
+}
+
 /// A watch in progress.
 pub struct Watcher {
     spec: WatchSpec,
     server: Arc<Server>,
-    watch: Option<Watch>,
+    watch: Option<Source>,
     /// Taken from the store and not yet looked at.
     events: Vec<Event>,
     queue: VecDeque<Next>,
@@ -102,7 +132,7 @@ impl Watcher {
         self.queue.pop_front()
     }
 
-    async fn begin(&mut self) -> Result<(), WatcherEnd> {
+    pub(crate) async fn begin(&mut self) -> Result<(), WatcherEnd> {
         let after = match self.spec.start {
             WatchStart::After(after) => {
                 // The request waited for etcd's revision, so this one is from before a restore.
@@ -113,9 +143,10 @@ impl Watcher {
                 after
             }
             WatchStart::Initial => {
-                let snapshot = self.server.snapshot();
-                let revision = snapshot.revision();
-                let mut found = self.served(self.spec.stored(&snapshot)).await?.into_iter();
+                let world = self.server.world();
+                let (revision, stored) = (world.snapshot.revision(), self.spec.stored(&world));
+                drop(world);
+                let mut found = self.served(stored).await?.into_iter();
                 while found.len() > 0 {
                     let piece = found.by_ref().take(PIECE).collect();
                     self.queue.extend(self.spec.select(piece).into_iter().map(Next::Seen));
@@ -129,7 +160,10 @@ impl Watcher {
                 revision
             }
         };
-        self.watch = Some(self.server.store().watch(self.spec.range.clone(), after));
+        self.watch = Some(match NodeWatch::start(&self.server, &self.spec, after) {
+            Some(watch) => Source::Node(watch),
+            None => Source::Store(self.server.store().watch(self.spec.range.clone(), after)),
+        });
         Ok(())
     }
 
@@ -157,19 +191,23 @@ impl Watcher {
         let objects = self.spec.take_out(&mut self.events);
         let objects = self.served(objects).await?;
         self.spec.put_back(&mut self.events, objects);
-        let seen = self.events.drain(..).filter_map(|event| self.spec.see(&event));
+        let (spec, cache) = (&self.spec, &self.server.event_cache);
+        let seen = std::mem::take(&mut self.events).into_iter().filter_map(|event| {
+            spec.see(&event, |stored| cache.selectable(spec, event.revision, stored))
+        });
         self.queue.extend(seen.map(Next::Seen));
         Ok(())
     }
 
     async fn fill(&mut self) -> Result<(), WatcherEnd> {
+        // Reading a backlog from memory never waits.
+        tokio::task::coop::consume_budget().await;
         let watch = self.watch.as_mut().expect("the watch has begun");
         let wake = if self.spec.bookmarks { self.bookmark.min(self.end) } else { self.end };
         tokio::select! {
-            batch = watch.next() => {
+            batch = watch.next(&self.server) => {
                 let after = watch.progress();
-                self.events = batch.map_err(|error| over(error, after))?.events;
-                self.server.decrypt(&mut self.events);
+                self.events = batch.map_err(|error| over(error, after))?;
                 Ok(())
             }
             () = sleep_until(wake) => {
@@ -183,11 +221,28 @@ impl Watcher {
         }
     }
 
-    /// What comes next, as it goes over the wire.
-    pub(crate) fn encode(&self, next: &Next, out: &mut Vec<Bytes>) {
-        match next {
+    /// Encodes an item for the wire.
+    pub(crate) fn encode(
+        &self,
+        next: &Next,
+        (encoding, schema): (Encoding, &Schema),
+        out: &mut Vec<Bytes>,
+    ) {
+        let json = |out: &mut Vec<Bytes>| match next {
             Next::Seen(seen) => self.spec.encode(seen, now(), out),
             Next::Bookmark(at, initial) => self.spec.bookmark(*at, *initial, out),
+        };
+        let transcode = || {
+            let mut chunks = Vec::new();
+            json(&mut chunks);
+            encoding.event(schema, &chunks)
+        };
+        match next {
+            _ if encoding == Encoding::Json => json(out),
+            Next::Seen(seen) if self.spec.sends_objects() => {
+                out.push(self.server.event_cache.frame(seen, encoding, transcode));
+            }
+            _ => out.push(transcode()),
         }
     }
 }

@@ -16,6 +16,9 @@ use tokio::sync::{Notify, watch};
 use crate::error::WatchError;
 use crate::store::Store;
 
+/// The most slashes in an indexed prefix. It bounds the lookups for a key.
+const MAX_DEPTH: usize = 6;
+
 /// Reports which watches have pending changes. Many watches may share one notifier.
 #[derive(Debug, Default)]
 pub struct WatchNotifier {
@@ -73,12 +76,17 @@ pub(crate) struct Hub {
 #[derive(Debug, Default)]
 struct Watched {
     /// Watches of one key.
-    keys: HashMap<Bytes, Vec<Listener>>,
-    /// Watches of more: equal ranges once, by their start.
-    ranges: BTreeMap<(Bytes, Option<Bytes>), Vec<Listener>>,
+    keys: HashMap<Bytes, Listeners>,
+    /// Watches of a prefix that ends with `/`, as all of the API server's do.
+    directories: HashMap<Bytes, Listeners>,
+    /// Watches of other ranges, by start and end. Each change scans these.
+    ranges: BTreeMap<(Bytes, Option<Bytes>), Listeners>,
     /// The watches are over.
     closed: bool,
 }
+
+/// By the notifier's address and the token.
+type Listeners = BTreeMap<(usize, u64), Listener>;
 
 #[derive(Debug)]
 struct Listener {
@@ -90,10 +98,6 @@ impl Listener {
     fn ring(&self, revision: Revision) {
         self.bell.ring(self.token, revision);
     }
-
-    fn is(&self, bell: &Arc<WatchNotifier>, token: u64) -> bool {
-        self.token == token && Arc::ptr_eq(&self.bell, bell)
-    }
 }
 
 impl Hub {
@@ -102,34 +106,14 @@ impl Hub {
         if watched.closed {
             bell.close();
         }
-        let listener = Listener { bell: bell.clone(), token };
-        match ends(range) {
-            None => watched.keys.entry(range.start.clone()).or_default().push(listener),
-            Some(end) => {
-                watched.ranges.entry((range.start.clone(), end)).or_default().push(listener);
-            }
-        }
+        let (id, listener) =
+            ((Arc::as_ptr(bell).addr(), token), Listener { bell: bell.clone(), token });
+        watched.change(range, |listeners| listeners.insert(id, listener));
     }
 
     fn leave(&self, range: &KeyRange, bell: &Arc<WatchNotifier>, token: u64) {
-        let watched = &mut *lock(&self.watched);
-        let without = |listeners: &mut Vec<Listener>| {
-            listeners.retain(|listener| !listener.is(bell, token));
-            listeners.is_empty()
-        };
-        match ends(range) {
-            None => {
-                if watched.keys.get_mut(&range.start).is_some_and(without) {
-                    watched.keys.remove(&range.start);
-                }
-            }
-            Some(end) => {
-                let range = (range.start.clone(), end);
-                if watched.ranges.get_mut(&range).is_some_and(without) {
-                    watched.ranges.remove(&range);
-                }
-            }
-        }
+        let id = (Arc::as_ptr(bell).addr(), token);
+        lock(&self.watched).change(range, |listeners| listeners.remove(&id));
     }
 
     /// Says which revision is the newest, and then rings for every change that has not rung yet:
@@ -184,26 +168,54 @@ impl Hub {
 }
 
 impl Watched {
+    /// Changes the listeners of a range, and forgets a range without any.
+    fn change(
+        &mut self,
+        range: &KeyRange,
+        change: impl FnOnce(&mut Listeners) -> Option<Listener>,
+    ) {
+        let start = range.start.clone();
+        let is_emptied = |listeners: &mut Listeners| {
+            change(listeners);
+            listeners.is_empty()
+        };
+        let by_start = match &range.end {
+            RangeEnd::Single => &mut self.keys,
+            _ if is_directory(range) => &mut self.directories,
+            end => {
+                let end = if let RangeEnd::Before(end) = end { Some(end.clone()) } else { None };
+                let range = (start, end);
+                if is_emptied(self.ranges.entry(range.clone()).or_default()) {
+                    self.ranges.remove(&range);
+                }
+                return;
+            }
+        };
+        if is_emptied(by_start.entry(start.clone()).or_default()) {
+            by_start.remove(&start);
+        }
+    }
+
     fn all(&self) -> impl Iterator<Item = &Listener> {
-        self.keys.values().chain(self.ranges.values()).flatten()
+        let all = self.keys.values().chain(self.directories.values()).chain(self.ranges.values());
+        all.flat_map(Listeners::values)
     }
 
     fn ring(&self, revision: Revision, key: &[u8]) {
-        let alone = self.keys.get(key).into_iter().flatten();
-        let among = self.ranges.iter().take_while(|((start, _), _)| &start[..] <= key);
-        let among = among.filter(|((_, end), _)| end.as_ref().is_none_or(|end| key < end));
-        let among = among.flat_map(|(_, listeners)| listeners);
-        alone.chain(among).for_each(|listener| listener.ring(revision));
+        let slashes = (0..key.len()).filter(|at| key[*at] == b'/').take(MAX_DEPTH);
+        let directories = slashes.filter_map(|at| self.directories.get(&key[..=at]));
+        let ranges = self.ranges.iter().take_while(|((start, _), _)| &start[..] <= key);
+        let ranges = ranges.filter(|((_, end), _)| end.as_ref().is_none_or(|end| key < end));
+        let ranges = ranges.map(|(_, listeners)| listeners);
+        let all = self.keys.get(key).into_iter().chain(directories).chain(ranges);
+        all.flat_map(Listeners::values).for_each(|listener| listener.ring(revision));
     }
 }
 
-/// Where a range of more than one key ends; `Some(None)` is "never".
-fn ends(range: &KeyRange) -> Option<Option<Bytes>> {
-    match &range.end {
-        RangeEnd::Single => None,
-        RangeEnd::Before(end) => Some(Some(end.clone())),
-        RangeEnd::Unbounded => Some(None),
-    }
+fn is_directory(range: &KeyRange) -> bool {
+    let depth = range.start.iter().filter(|byte| **byte == b'/').count();
+    let is_prefix = *range == KeyRange::prefix(range.start.clone());
+    is_prefix && range.start.ends_with(b"/") && depth <= MAX_DEPTH
 }
 
 /// The changes of a range, in order, without gaps.

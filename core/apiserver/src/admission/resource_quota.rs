@@ -1,7 +1,8 @@
 //! The ResourceQuota admission plugin: rejects writes that would exceed a namespace's quotas.
 //!
 //! Usage is added to `status.used` in the object's own transaction, which commits only if the quota
-//! is unchanged since the check. Two writers therefore cannot both take the remainder.
+//! is unchanged since the check. Two writers therefore cannot both take the remainder. The
+//! writers of a namespace wait in line, so that they do not invalidate each other's checks.
 
 use alloc::vec::Vec;
 
@@ -11,6 +12,7 @@ use serde_json::Value;
 
 use super::{Attributes, core};
 use crate::call::World;
+use crate::exchange::Exchange;
 use crate::ip_port_allocation::Charge;
 use crate::object::{key_of, tree};
 use crate::stored;
@@ -19,7 +21,27 @@ use crate::stored;
 ///
 /// # Errors
 /// One of them does not leave enough.
-pub(crate) fn charges(
+pub(crate) async fn charges(
+    exchange: &Exchange,
+    attributes: &Attributes<'_>,
+    object: &Value,
+) -> Result<Vec<Charge>, Status> {
+    let world = exchange.world();
+    let charges = charges_in(&world, attributes, object)?;
+    if charges.is_empty() {
+        return Ok(charges);
+    }
+    let before = world.snapshot.revision();
+    drop(world);
+    exchange.quota_turn(attributes.namespace).await;
+    let world = exchange.world();
+    if world.snapshot.revision() == before {
+        return Ok(charges);
+    }
+    charges_in(&world, attributes, object)
+}
+
+fn charges_in(
     world: &World,
     attributes: &Attributes<'_>,
     object: &Value,

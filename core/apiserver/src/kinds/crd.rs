@@ -10,6 +10,7 @@ use jiff::Timestamp;
 use knarr_api_core::{
     DefinitionVersion, Kind, PrinterColumn, ScalePaths, Scope, Subresource, compare_versions,
 };
+use knarr_schema_core::CustomType;
 use serde_json::{Value, json};
 
 use super::definition_status;
@@ -52,25 +53,29 @@ fn versions(crd: &Value) -> impl Iterator<Item = &Value> {
 }
 
 /// A version of a custom kind with its schema.
+#[derive(Clone, Debug)]
 pub(crate) struct Declared {
-    pub(crate) kind: Kind,
-    pub(crate) schema: Value,
+    pub(crate) kind: Arc<Kind>,
+    pub(crate) schema: Arc<CustomType>,
     /// Others may still be stored.
     pub(crate) is_served: bool,
 }
 
 /// What a definition declares, the preferred version first; its schemas are as they are `since` a
-/// revision.
-pub(crate) fn declared_by(crd: &Value, since: u64) -> Vec<Declared> {
+/// revision. Unchanged schemas are shared with `old`, which may have compiled them.
+pub(crate) fn declared_by(crd: &Value, since: u64, old: &[Declared]) -> Vec<Declared> {
     if !definition_status::is_true(crd, "Established") {
         return Vec::new();
     }
     let mut versions: Vec<&Value> = versions(crd).collect();
     versions.sort_by(|one, other| compare_versions(text(one, "/name"), text(other, "/name")));
-    let declared = versions.into_iter().map(|version| Declared {
-        kind: kind_of(crd, version, since),
-        schema: version.pointer("/schema/openAPIV3Schema").cloned().unwrap_or_default(),
-        is_served: version["served"] == true,
+    let declared = versions.into_iter().map(|version| {
+        let kind = Arc::new(kind_of(crd, version, since));
+        let schema = &version["schema"]["openAPIV3Schema"];
+        let schema = CustomType::new(&kind.group, &kind.version, &kind.kind, schema);
+        let same = old.iter().find(|old| *old.schema == schema);
+        let schema = same.map_or_else(|| Arc::new(schema), |old| old.schema.clone());
+        Declared { kind, schema, is_served: version["served"] == true }
     });
     declared.collect()
 }

@@ -5,6 +5,7 @@ use alloc::borrow::ToOwned;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
 use alloc::string::{String, ToString};
+use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use jiff::Timestamp;
@@ -49,7 +50,7 @@ pub(super) fn set_condition(crd: &mut Value, mut new: Value, now: Timestamp) {
 }
 
 /// Accepts the names that are free, and says what that means for the kind.
-pub(super) fn update(crd: &mut Value, others: &BTreeMap<String, Definition>, now: Timestamp) {
+pub(super) fn update(crd: &mut Value, others: &BTreeMap<String, Arc<Definition>>, now: Timestamp) {
     if crd["spec"]["names"] != crd["status"]["acceptedNames"] || !is_true(crd, "NamesAccepted") {
         let taken = Taken::in_group(text(crd, "/spec/group"), others);
         let accepted = crd["status"]["acceptedNames"].clone();
@@ -120,7 +121,7 @@ struct Taken {
 }
 
 impl Taken {
-    fn in_group(group: &str, definitions: &BTreeMap<String, Definition>) -> Self {
+    fn in_group(group: &str, definitions: &BTreeMap<String, Arc<Definition>>) -> Self {
         let mut taken = Self::default();
         let trees = definitions.values().map(|definition| &definition.tree);
         for crd in trees.filter(|crd| text(crd, "/spec/group") == group) {

@@ -107,8 +107,8 @@ impl Storage for Shared {
         Storage::range(&*self.get(), range, at, limit)
     }
 
-    fn count(&self, range: &KeyRange, at: Revision) -> Result<usize, ReadError> {
-        Storage::count(&*self.get(), range, at)
+    fn count(&self, range: &KeyRange, at: Revision, limit: usize) -> Result<usize, ReadError> {
+        Storage::count(&*self.get(), range, at, limit)
     }
 
     fn events(
@@ -311,7 +311,7 @@ impl Cluster {
                 Step::Ask(ask) => {
                     self.seed += u64::from(!matches!(
                         ask,
-                        Ask::Body | Ask::Seat(..) | Ask::Pause | Ask::Yield
+                        Ask::Body | Ask::Seat(..) | Ask::Pause | Ask::Yield | Ask::QuotaTurn(_)
                     ));
                     answer = Some(self.answer(ask, body));
                 }
@@ -395,7 +395,13 @@ impl Cluster {
     fn answer(&mut self, ask: Ask, body: &str) -> Answer {
         if !matches!(
             ask,
-            Ask::Body | Ask::Commit(_) | Ask::Seat(..) | Ask::Pause | Ask::Yield | Ask::Webhooks(_)
+            Ask::Body
+                | Ask::Commit(_)
+                | Ask::Seat(..)
+                | Ask::Pause
+                | Ask::Yield
+                | Ask::QuotaTurn(_)
+                | Ask::Webhooks(_)
         ) {
             self.asked.push(format!("ask: {ask:?}"));
         }
@@ -406,7 +412,7 @@ impl Cluster {
             }
             Ask::Commit(txn) => self.commit(txn),
             Ask::Seat(..) => Answer::Seat(Ok(())),
-            Ask::Pause | Ask::Yield => Answer::Paused,
+            Ask::Pause | Ask::Yield | Ask::QuotaTurn(_) => Answer::Paused,
             Ask::Authorize(asked) => Answer::Authorized(asked.iter().map(judged).collect()),
             Ask::Past { range, at, .. } => Answer::Past(self.look_back(&range, at)),
             Ask::ResourceMetrics(_) => Answer::ResourceMetrics(self.metrics().into()),
@@ -518,7 +524,8 @@ impl Cluster {
                 let objects = spec.take_out(&mut batch.events);
                 let objects = self.served(&spec, objects);
                 spec.put_back(&mut batch.events, objects);
-                for seen in batch.events.iter().filter_map(|event| spec.see(event)) {
+                let see = |event| spec.see(event, |stored| spec.decode(stored).into());
+                for seen in batch.events.iter().filter_map(see) {
                     spec.encode(&seen, self.now, &mut out);
                 }
             }

@@ -107,7 +107,9 @@ impl Reflector {
             WatchStart::After(after) => after,
             WatchStart::Initial => {
                 let snapshot = cluster.snapshot();
-                items.extend(spec.initial(&snapshot).into_iter().map(item));
+                items.extend(
+                    spec.select(snapshot.prefix(&spec.kind().prefix())).into_iter().map(item),
+                );
                 let revision = snapshot.revision().0;
                 items.push_back(WatchItem::Bookmark { revision, initial_end: true });
                 snapshot.revision()
@@ -123,7 +125,8 @@ impl Stream {
         let upto = keyspace.revision();
         let events = keyspace.events(&self.spec.range, self.after, upto, usize::MAX);
         let events = events.expect("nothing is compacted").events;
-        self.items.extend(events.iter().filter_map(|event| self.spec.see(event)).map(item));
+        let see = |event| self.spec.see(event, |stored| self.spec.decode(stored).into());
+        self.items.extend(events.iter().filter_map(see).map(item));
         self.after = upto;
     }
 }

@@ -159,17 +159,15 @@ fn rules_have_a_budget() {
 }
 
 #[test]
-fn a_table_keeps_what_it_has_compiled() {
+fn schemas_share_the_compiled_form_of_a_custom_type() {
     let schema = with_rule(json!({"type": "integer"}), json!({"rule": "self > 5"}));
-    let builtin = crate::Schema::builtin();
-    let table = |schema| builtin.clone().with_custom("example.com", "v1", "Widget", schema);
-    let first = table(&schema);
+    let widget = crate::CustomType::new("example.com", "v1", "Widget", &schema);
+    let (builtin, widget) = (crate::Schema::builtin(), alloc::sync::Arc::new(widget));
+    let first = builtin.clone().with_type(widget.clone());
+    let second = builtin.with_custom("example.com", "v1", "Gadget", &schema).with_type(widget);
     let id = first.type_id("com.example.v1.Widget").expect("it was declared");
-    let same = table(&schema).with_compiled(&first);
-    let other = table(&json!({"type": "object"})).with_compiled(&first);
-    let validator = |table: &crate::Schema| table.get(id).validator.clone().expect("it has one");
-    assert!(alloc::sync::Arc::ptr_eq(&validator(&first), &validator(&same)));
-    assert!(!alloc::sync::Arc::ptr_eq(&validator(&first), &validator(&other)));
+    assert_eq!(second.kind_type("example.com", "v1", "Widget"), Some(id));
+    assert!(core::ptr::eq(first.get(id), second.get(id)));
 }
 
 /// Expressions and what is wrong with them, from upstream's `typeresolution_test.go`; the last one

@@ -1,0 +1,105 @@
+//! Creates and updates the objects that every cluster has: namespaces, RBAC, the `kubernetes`
+//! Service.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use futures_util::future::join_all;
+use knarr_apiserver_core::{Method, bootstrap};
+use tracing::{info, warn};
+
+use crate::server::{Server, StartError};
+
+impl Server {
+    /// Creates the missing bootstrap objects. Returns whether all exist: in an existing cluster a
+    /// webhook may reject one until its Pod runs.
+    ///
+    /// # Errors
+    /// When one of them is refused in a new cluster, or the store cannot be read.
+    pub async fn bootstrap(self: &Arc<Self>) -> Result<bool, StartError> {
+        let objects = bootstrap::objects(self.pipeline());
+        let (grounds, others): (Vec<_>, Vec<_>) = objects.iter().partition(|object| {
+            ["Namespace", "ServiceCIDR"].iter().any(|kind| object["kind"] == *kind)
+        });
+        // Namespaces and address ranges come before what is in them; the rest shares its trips to
+        // the disk.
+        let mut refusals = Vec::new();
+        let mut made = self.create_all(&grounds, &mut refusals).await?;
+        let is_new = made + refusals.len() == grounds.len();
+        made += self.create_all(&others, &mut refusals).await?;
+        match refusals.first() {
+            Some(refusal) if is_new => return Err(StartError::Bootstrap(refusal.clone())),
+            Some(refusal) => warn!(refusal, "failed to create a bootstrap object; will retry"),
+            None => {}
+        }
+        let mut is_complete = self.put(&self.authentication).await.code < 300;
+        let own = self.pipeline().advertise.parse::<SocketAddr>().map(|at| at.ip());
+        if !self.store().is_shared() {
+            is_complete &= self.lead_to(&own.into_iter().collect()).await;
+        }
+        if made > 0 {
+            info!(objects = made, "bootstrap objects created");
+        }
+        self.ready.store(true, Ordering::Release);
+        Ok(is_complete && refusals.is_empty())
+    }
+
+    /// Makes the Service `kubernetes` lead to these servers; whether that succeeded.
+    pub(crate) async fn lead_to(self: &Arc<Self>, servers: &BTreeSet<IpAddr>) -> bool {
+        let mut is_written = true;
+        for object in bootstrap::api_server_endpoints(self.pipeline(), servers) {
+            let response = self.put(&object).await;
+            if response.code >= 300 {
+                let why = response.bytes().unwrap_or_default();
+                let why = String::from_utf8_lossy(&why);
+                warn!(%why, "failed to reconcile the endpoints of the `kubernetes` Service");
+                is_written = false;
+            }
+        }
+        is_written
+    }
+
+    /// Creates objects that may be there already; how many were not.
+    async fn create_all(
+        self: &Arc<Self>,
+        objects: &[&serde_json::Value],
+        refusals: &mut Vec<String>,
+    ) -> Result<usize, StartError> {
+        let mut made = 0;
+        let responses = join_all(objects.iter().map(|object| self.create(object))).await;
+        for (object, response) in objects.iter().zip(responses) {
+            match response.code {
+                201 => made += 1,
+                409 => refusals.extend(self.update(object).await),
+                _ => {
+                    let text =
+                        String::from_utf8_lossy(&response.bytes().unwrap_or_default()).into();
+                    // Admission precedes the conflict, and a webhook may be down until Pods run.
+                    let path = self.object_path(object);
+                    match self.send(Method::Get, path, &serde_json::Value::Null).await.code {
+                        200 => refusals.extend(self.update(object).await),
+                        404 => refusals.push(text),
+                        _ => return Err(StartError::Bootstrap(text)),
+                    }
+                }
+            }
+        }
+        Ok(made)
+    }
+
+    /// Adds what this build has newly to a bootstrap object. Returns the refusal, if any.
+    async fn update(self: &Arc<Self>, wanted: &serde_json::Value) -> Option<String> {
+        let path = self.object_path(wanted);
+        let live = self.send(Method::Get, path.clone(), &serde_json::Value::Null).await;
+        let live = serde_json::from_slice(&live.bytes().filter(|_| live.code == 200)?).ok()?;
+        let new = bootstrap::updated(&live, wanted)?;
+        let code = self.send(Method::Put, path.clone(), &new).await.code;
+        if code == 200 {
+            info!(path, "bootstrap object updated");
+        }
+        // A conflict means that another server is doing the same.
+        (![200, 409].contains(&code)).then(|| format!("failed to update {path}: status {code}"))
+    }
+}

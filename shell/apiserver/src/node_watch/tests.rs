@@ -1,0 +1,180 @@
+//! Watches and lists by node: they equal unindexed ones, and cost only what they deliver.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Wake, Waker};
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use knarr_api_core::EventType;
+use knarr_apiserver_core::{Body, Credential, Method, Request, Response, User};
+use serde_json::{Value, json};
+
+use super::*;
+use crate::test_server::{self, NAMESPACES, pod};
+use crate::{Next, Watcher, WatcherEnd};
+
+const NODES: [&str; 3] = ["a", "b", "c"];
+/// `x-y/` sorts before `x/` as a key, and after it as a name.
+const SPACES: [&str; 2] = ["x", "x-y"];
+
+async fn get(server: &Arc<Server>, path: &str, query: String) -> Response {
+    let user = Credential::Component(User::new("admin", &["system:masters"]));
+    server.call(Request { query, ..Request::new(Method::Get, path, user) }).await
+}
+
+async fn watch(server: &Arc<Server>, path: &str, query: &str) -> Watcher {
+    let Body::Watch(spec) = get(server, path, format!("watch=true&{query}")).await.body else {
+        panic!("the watch was refused")
+    };
+    server.watch(spec)
+}
+
+fn on(node: &str) -> String {
+    format!("fieldSelector=spec.nodeName%3D{node}")
+}
+
+/// Selects the same Pods as [`on`], without the index.
+fn on_no_other(node: &str) -> String {
+    let others = NODES.into_iter().chain([""]).filter(|other| *other != node);
+    let terms: Vec<String> = others.map(|other| format!("spec.nodeName!%3D{other}")).collect();
+    format!("fieldSelector={}", terms.join(","))
+}
+
+/// The events before that of the Pod `last`.
+async fn until_last(watcher: &mut Watcher) -> Vec<(EventType, Revision, Bytes)> {
+    let mut events = Vec::new();
+    loop {
+        let Ok(Next::Seen(seen)) = watcher.next().await else { panic!("the watch ended") };
+        let object: Value = serde_json::from_slice(&seen.value).unwrap();
+        if object["metadata"]["name"].as_str().unwrap().starts_with("zz-last") {
+            return events;
+        }
+        events.push((seen.event, seen.revision, seen.value));
+    }
+}
+
+/// Creates, binds, labels or deletes a random Pod. Many of these requests fail, which is harmless.
+async fn mutate(server: &Arc<Server>, random: &mut impl FnMut(usize) -> usize) {
+    let (space, name, node) = (SPACES[random(2)], format!("p{}", random(4)), NODES[random(3)]);
+    let path = format!("{NAMESPACES}/{space}/pods/{name}");
+    let binding = json!({"metadata": {"name": name}, "target": {"kind": "Node", "name": node}});
+    let labels = json!({"metadata": {"labels": {"l": random(2).to_string()}}});
+    match random(5) {
+        0 => server.create(&pod(space, &name, "")).await,
+        1 => server.create(&pod(space, &name, node)).await,
+        2 => server.send(Method::Post, path + "/binding", &binding).await,
+        3 => server.send(Method::Patch, path, &labels).await,
+        _ => server.send(Method::Delete, path, &json!({"gracePeriodSeconds": 0})).await,
+    };
+}
+
+#[tokio::test]
+async fn indexed_and_unindexed_watches_and_lists_agree() {
+    let mut compared = 0;
+    for seed in 0..12_u64 {
+        let mut state = seed;
+        let mut random = |below: usize| {
+            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            (state >> 33) as usize % below
+        };
+        let server = test_server::start(&SPACES).await;
+        let (mut pairs, mut revisions) = (Vec::new(), vec![server.store().durable()]);
+        for _ in 0..80 {
+            mutate(&server, &mut random).await;
+            revisions.push(server.store().durable());
+            let (node, path) =
+                (NODES[random(3)], ["/api/v1/pods", "/api/v1/namespaces/x/pods"][random(2)]);
+            let labels = ["", "&labelSelector=l!%3D0"][random(2)];
+            let [indexed, scanned] = [on(node), on_no_other(node)].map(|fields| fields + labels);
+            let list = async |query: &String| get(&server, path, query.clone()).await.bytes();
+            assert_eq!(list(&indexed).await, list(&scanned).await, "seed {seed}");
+            let from = [0, revisions[random(revisions.len())].0][random(2)];
+            let open = async |query| {
+                let mut watcher =
+                    watch(&server, path, &format!("{query}&resourceVersion={from}")).await;
+                watcher.begin().await.unwrap();
+                watcher
+            };
+            pairs.push([open(indexed).await, open(scanned).await]);
+        }
+        for node in NODES {
+            server.create(&pod("x", &format!("zz-last-{node}"), node)).await;
+        }
+        for [indexed, scanned] in &mut pairs {
+            let expected = until_last(scanned).await;
+            assert_eq!(until_last(indexed).await, expected, "seed {seed}");
+            compared += expected.len();
+        }
+    }
+    assert!(compared > 1000, "only {compared} events were compared");
+}
+
+#[derive(Default)]
+struct CountedWakes(AtomicUsize);
+
+impl Wake for CountedWakes {
+    fn wake(self: Arc<Self>) {
+        self.0.fetch_add(1, Ordering::SeqCst);
+    }
+}
+
+#[tokio::test]
+async fn a_pod_event_wakes_only_the_watchers_of_its_node() {
+    let server = test_server::start(&["x"]).await;
+    let mut own = watch(&server, "/api/v1/pods", &on("a")).await;
+    let mut other = watch(&server, "/api/v1/pods", &on("b")).await;
+    let wakes = Arc::new(CountedWakes::default());
+    let mut waiting = Box::pin(tokio::task::unconstrained(other.next()));
+    let waker = Waker::from(wakes.clone());
+    assert!(waiting.poll_unpin(&mut Context::from_waker(&waker)).is_pending());
+    server.create(&pod("x", "zz-last-a", "a")).await;
+    until_last(&mut own).await;
+    assert_eq!(wakes.0.load(Ordering::SeqCst), 0);
+    server.create(&pod("x", "zz-last-b", "b")).await;
+    until_last(&mut watch(&server, "/api/v1/pods", &on("b")).await).await;
+    assert!(matches!(waiting.await, Ok(Next::Seen(_))));
+}
+
+#[tokio::test]
+async fn a_watch_that_falls_behind_ends_and_resumes_without_a_gap() {
+    let server = test_server::start(&["x"]).await;
+    let mut slow = watch(&server, "/api/v1/pods", &on("a")).await;
+    let mut fast = watch(&server, "/api/v1/pods", &on("a")).await;
+    slow.begin().await.unwrap();
+    fast.begin().await.unwrap();
+    const PODS: usize = QUEUE_BYTES / 200_000 + 3;
+    for at in 0..PODS {
+        let mut pod = pod("x", &format!("p{at}"), "a");
+        pod["metadata"]["annotations"] = json!({"padding": "x".repeat(200_000)});
+        assert_eq!(server.create(&pod).await.code, 201);
+        fast.next().await.unwrap();
+    }
+    let (mut seen, mut last) = (0, Revision(0));
+    let end = loop {
+        match slow.next().await {
+            Ok(Next::Seen(event)) => (seen, last) = (seen + 1, event.revision),
+            other => break other.err(),
+        }
+    };
+    assert_eq!(end, Some(WatcherEnd::Done));
+    assert!(seen < PODS);
+    server.create(&pod("x", "zz-last", "a")).await;
+    let query = format!("{}&resourceVersion={}", on("a"), last.0);
+    let rest = until_last(&mut watch(&server, "/api/v1/pods", &query).await).await;
+    assert_eq!(seen + rest.len(), PODS);
+}
+
+#[tokio::test]
+async fn a_watch_from_a_compacted_revision_expires() {
+    let server = test_server::start(&["x"]).await;
+    let mut running = watch(&server, "/api/v1/pods", &on("b")).await;
+    running.begin().await.unwrap();
+    let old = server.store().durable();
+    for name in ["p", "q", "r"] {
+        server.create(&pod("x", name, "b")).await;
+    }
+    server.store().compact(server.store().durable()).await.unwrap();
+    let query = format!("{}&resourceVersion={}", on("a"), old.0);
+    let end = watch(&server, "/api/v1/pods", &query).await.next().await;
+    assert!(matches!(end, Err(WatcherEnd::Expired { .. })), "{end:?}");
+}
