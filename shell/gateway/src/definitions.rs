@@ -1,7 +1,4 @@
-//! The definitions of the Gateway API: its standard channel, v1.6.1.
-//!
-//! `gateway-api.json.zst` is a JSON array of the release's CustomResourceDefinitions, as they are
-//! (Apache-2.0, The Kubernetes Authors).
+//! Installs the Gateway API CRDs and the default GatewayClass. Existing CRDs are never updated.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,7 +10,6 @@ use knarr_gateway_core::Kind;
 use serde_json::{Value, json};
 use tracing::warn;
 
-const PACKED: &[u8] = include_bytes!("gateway-api.json.zst");
 const DEFINITIONS: Resource = Resource::new("apiextensions.k8s.io/v1", "customresourcedefinitions");
 const GROUP: &str = "gateway.networking.k8s.io";
 /// Which release a definition is of.
@@ -47,8 +43,7 @@ async fn try_install(client: &Client) -> Result<(), ClientError> {
 
 /// Creates the definitions that are missing, unless there are some of another release.
 async fn define(client: &Client) -> Result<(), ClientError> {
-    let json = zstd::decode_all(PACKED).expect("it was packed by zstd");
-    let own: Vec<Value> = serde_json::from_slice(&json).expect("it is an array of objects");
+    let own = crate::crds::unpack();
     let there = client.list(DEFINITIONS, "", "").await?;
     let there = there["items"].as_array().into_iter().flatten();
     let there: Vec<&Value> = there.filter(|one| one["spec"]["group"] == GROUP).collect();

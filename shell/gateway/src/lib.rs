@@ -7,6 +7,7 @@
 mod backend_tls;
 mod body;
 mod connection;
+mod crds;
 mod datagrams;
 mod definitions;
 mod dial;
