@@ -4,7 +4,6 @@
 //! secrets. The API server has its own endpoints.
 
 use std::convert::Infallible;
-use std::fmt::Write as _;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +15,7 @@ use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use knarr_controller_manager::{Figures, Gauges};
+use knarr_metrics_core::{Page, controllers};
 use knarr_scheduler_core::{Attempts, PendingPods};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -114,31 +114,25 @@ fn page(subject: &Subject, path: &str) -> (u16, String) {
 /// Renders metrics under upstream's names in the Prometheus text format.
 fn metrics(subject: &Subject) -> String {
     let figures = subject.gauges.get();
-    let mut text = String::new();
-    let leads = [(named(subject.lease), u64::from(figures.is_some()))];
-    let help = "Whether this process holds the lease.";
-    family(&mut text, "leader_election_master_status", "gauge", help, &leads);
+    let mut page = Page::default();
+    let is_leader = u8::from(figures.is_some());
+    page.sample(controllers::leader_election_master_status, &[subject.lease], is_leader);
     match figures {
         Some(Figures::Controllers(depths)) => {
-            let depths = depths.into_iter().map(|(name, depth)| (named(name), depth as u64));
-            let depths: Vec<_> = depths.collect();
-            let help = "Current depth of the work queue, by controller.";
-            family(&mut text, "workqueue_depth", "gauge", help, &depths);
+            for (name, depth) in depths {
+                page.sample(controllers::workqueue_depth, &[name], depth);
+            }
         }
-        Some(Figures::Scheduler(pending, attempts)) => scheduler(&mut text, pending, attempts),
+        Some(Figures::Scheduler(pending, attempts)) => scheduler(&mut page, pending, attempts),
         None => {}
     }
-    let memory: Vec<_> = resident_bytes().map(|bytes| (String::new(), bytes)).into_iter().collect();
-    let help = "Resident memory size in bytes.";
-    family(&mut text, "process_resident_memory_bytes", "gauge", help, &memory);
-    text
+    if let Some(bytes) = resident_bytes() {
+        page.sample(controllers::process_resident_memory_bytes, &[], bytes);
+    }
+    page.into_text()
 }
 
-fn named(name: &str) -> String {
-    format!("name={name:?}")
-}
-
-fn scheduler(text: &mut String, pending: PendingPods, attempts: Attempts) {
+fn scheduler(page: &mut Page, pending: PendingPods, attempts: Attempts) {
     let PendingPods { active, backoff, unschedulable, gated } = pending;
     let queues = [
         ("active", active),
@@ -146,22 +140,14 @@ fn scheduler(text: &mut String, pending: PendingPods, attempts: Attempts) {
         ("unschedulable", unschedulable),
         ("gated", gated),
     ];
-    let queues = queues.map(|(queue, pods)| (format!("queue={queue:?}"), pods as u64));
-    family(text, "scheduler_pending_pods", "gauge", "Number of pending Pods, by queue.", &queues);
+    for (queue, pods) in queues {
+        page.sample(controllers::scheduler_pending_pods, &[queue], pods);
+    }
     let Attempts { scheduled, unschedulable, error } = attempts;
     let results = [("scheduled", scheduled), ("unschedulable", unschedulable), ("error", error)];
-    let results = results
-        .map(|(result, count)| (format!("profile=\"default-scheduler\",result={result:?}"), count));
-    let help = "Attempts to schedule Pods, by result.";
-    family(text, "scheduler_schedule_attempts_total", "counter", help, &results);
-}
-
-/// Writes a metric family, one line per sample.
-fn family(text: &mut String, name: &str, kind: &str, help: &str, samples: &[(String, u64)]) {
-    let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}");
-    for (labels, value) in samples {
-        let labels = if labels.is_empty() { String::new() } else { format!("{{{labels}}}") };
-        let _ = writeln!(text, "{name}{labels} {value}");
+    for (result, count) in results {
+        let labels = ["default-scheduler", result];
+        page.sample(controllers::scheduler_schedule_attempts_total, &labels, count);
     }
 }
 

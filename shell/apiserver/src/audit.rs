@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use knarr_audit_core::{Event, Origin, Policy, Trail};
+use knarr_metrics_core::apiserver;
 use knarr_pki::{Kubeconfig, PkiError};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -55,6 +56,13 @@ pub(crate) struct AuditCounts {
     pub(crate) events: Counter,
     /// Events that were lost, by the way out.
     pub(crate) errors: Family<[(&'static str, &'static str); 1], Counter>,
+}
+
+impl AuditCounts {
+    fn count_lost(&self, plugin: &'static str, events: u64) {
+        let labels = apiserver::apiserver_audit_error_total.label_set([plugin]);
+        self.errors.get_or_create(&labels).inc_by(events);
+    }
 }
 
 /// The audit log of one server.
@@ -121,7 +129,7 @@ impl Audit {
             self.counts.events.inc();
             for outlet in &self.outlets {
                 if !outlet.send(&event) {
-                    self.counts.errors.get_or_create(&[("plugin", outlet.plugin)]).inc();
+                    self.counts.count_lost(outlet.plugin, 1);
                 }
             }
         }
@@ -172,7 +180,7 @@ fn write_down(mut file: AuditFile, mut queue: UnboundedReceiver<Item>, counts: &
         batch.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(BATCH));
         if let Err(error) = batch.iter().try_for_each(|(line, _)| file.write(line)) {
             warn!(%error, "failed to write audit events; dropping them");
-            counts.errors.get_or_create(&[("plugin", "log")]).inc_by(batch.len() as u64);
+            counts.count_lost("log", batch.len() as u64);
         }
     }
 }
@@ -198,7 +206,7 @@ async fn call_webhook(
         }
         if let Err(error) = post(&client, &webhook, &batch).await {
             warn!(%error, events = batch.len(), "failed to send audit events; dropping them");
-            counts.errors.get_or_create(&[("plugin", "webhook")]).inc_by(batch.len() as u64);
+            counts.count_lost("webhook", batch.len() as u64);
         }
     }
 }

@@ -7,14 +7,15 @@ use std::time::{Duration, Instant};
 use knarr_api_core::GroupResource;
 use knarr_apiserver_core::{Cost, FlowUpkeep, Method, flow_upkeep};
 use knarr_flowcontrol_core::{Classes, Flow, Refusal, Seats, Ticket, Work};
+use knarr_metrics_core::apiserver;
 use knarr_mvcc_core::KeyRange;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::registry::Registry;
 use tokio::sync::{oneshot, watch};
 use tracing::warn;
 
+use crate::metrics::Registry;
 use crate::server::Server;
 
 /// A quarter of what a request may take, as upstream has it.
@@ -157,13 +158,18 @@ impl FlowControl {
         flow: &Flow,
         cost: &Cost,
     ) -> Result<Seat, Refusal> {
-        let labels = [("priority_level", flow.level.clone()), ("flow_schema", flow.schema.clone())];
+        let labels = apiserver::apiserver_flowcontrol_dispatched_requests_total
+            .label_set([flow.level.clone(), flow.schema.clone()]);
         let seated = self.wait(classes, flow, cost).await;
         match &seated {
             Ok(_) => drop(self.counts.dispatched.get_or_create(&labels).inc()),
             Err(refusal) => {
-                let [level, schema] = labels;
-                let labels = [level, schema, ("reason", refusal.word().to_owned())];
+                let [(_, level), (_, schema)] = labels;
+                let labels = apiserver::apiserver_flowcontrol_rejected_requests_total.label_set([
+                    level,
+                    schema,
+                    refusal.word().to_owned(),
+                ]);
                 self.counts.rejected.get_or_create(&labels).inc();
             }
         }
@@ -193,22 +199,21 @@ impl FlowControl {
         }
     }
 
-    /// Tells what is counted to whoever asks.
+    /// Registers the flow control metrics.
     pub(crate) fn register(&self, registry: &mut Registry) {
         let Counts { dispatched, rejected, executing, waiting, nominal } = &self.counts;
-        let name = |what: &str| format!("apiserver_flowcontrol_{what}");
-        let rows = [
-            ("current_executing_requests", "Requests currently executing.", &executing[0]),
-            ("current_executing_seats", "Seats occupied by executing requests.", &executing[1]),
-            ("current_inqueue_requests", "Requests waiting in a queue.", &waiting[0]),
-            ("current_inqueue_seats", "Seats requested by queued requests.", &waiting[1]),
-        ];
-        for (what, help, family) in rows {
-            registry.register(name(what), help, family.clone());
+        for (metric, family) in [
+            (apiserver::apiserver_flowcontrol_current_executing_requests, &executing[0]),
+            (apiserver::apiserver_flowcontrol_current_executing_seats, &executing[1]),
+            (apiserver::apiserver_flowcontrol_current_inqueue_requests, &waiting[0]),
+            (apiserver::apiserver_flowcontrol_current_inqueue_seats, &waiting[1]),
+        ] {
+            registry.add(metric, family.clone());
         }
-        registry.register(name("nominal_limit_seats"), "A level's own seats.", nominal.clone());
-        registry.register(name("dispatched_requests"), "Requests dispatched.", dispatched.clone());
-        registry.register(name("rejected_requests"), "Requests refused.", rejected.clone());
+        registry.add(apiserver::apiserver_flowcontrol_nominal_limit_seats, nominal.clone());
+        let metric = apiserver::apiserver_flowcontrol_dispatched_requests_total;
+        registry.add(metric, dispatched.clone());
+        registry.add(apiserver::apiserver_flowcontrol_rejected_requests_total, rejected.clone());
     }
 
     /// Brings the figures up to date.
@@ -218,7 +223,8 @@ impl FlowControl {
         let mut state = self.state();
         state.share(classes);
         for ((level, schema), figures) in state.seats.figures() {
-            let labels = [("priority_level", level), ("flow_schema", schema)];
+            let labels =
+                apiserver::apiserver_flowcontrol_current_inqueue_seats.label_set([level, schema]);
             for (family, figure) in [
                 (&executing[0], figures.executing_requests),
                 (&executing[1], figures.executing_seats),
@@ -229,7 +235,8 @@ impl FlowControl {
             }
         }
         for (level, seats) in state.seats.nominal() {
-            let labels = [("priority_level", level.to_owned())];
+            let labels =
+                apiserver::apiserver_flowcontrol_nominal_limit_seats.label_set([level.to_owned()]);
             nominal.get_or_create(&labels).set(i64::from(seats));
         }
     }

@@ -1,55 +1,48 @@
 //! Metrics of the API server, under upstream's names.
 
-use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use knarr_metrics_core::{Kind, Metric, apiserver, replication};
 use knarr_store::Store;
-use prometheus_client::encoding::EncodeLabelSet;
-use prometheus_client::encoding::text::encode;
+use prometheus_client::encoding::text::{encode, encode_registry};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::histogram::Histogram;
-use prometheus_client::registry::Registry;
+use prometheus_client::registry;
 
 use crate::audit::AuditCounts;
 use crate::flow_control::FlowControl;
 
-#[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct RequestLabels {
-    verb: String,
-    code: u16,
-}
+type Labels<const N: usize> = [(&'static str, String); N];
 
-#[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct VerbLabel {
-    verb: String,
+/// A registry that accepts only metrics from the catalog.
+#[derive(Default)]
+pub(crate) struct Registry(registry::Registry);
+
+impl Registry {
+    pub(crate) fn add(&mut self, metric: &Metric, value: impl registry::Metric) {
+        debug_assert_eq!(value.metric_type().as_str(), metric.kind.as_str(), "{}", metric.name);
+        // The library appends `_total` to the name of a counter, and a period to the help.
+        let name = match metric.kind {
+            Kind::Counter => metric.name.trim_end_matches("_total"),
+            Kind::Gauge | Kind::Histogram => metric.name,
+        };
+        self.0.register(name, metric.help.trim_end_matches('.'), value);
+    }
 }
 
 /// Counters and histograms of one server.
 pub struct Metrics {
     registry: Registry,
-    requests: Family<RequestLabels, Counter>,
-    seconds: Family<VerbLabel, Histogram>,
-    revision: Gauge<f64, AtomicU64>,
-    /// What the store weighs, by part, and what it refused.
-    weights: [Gauge<f64, AtomicU64>; 5],
-    memory: Gauge<f64, AtomicU64>,
+    requests: Family<Labels<2>, Counter>,
+    seconds: Family<Labels<1>, Histogram>,
     pub(crate) audit: AuditCounts,
 }
 
 /// Upstream's buckets of apiserver_request_duration_seconds, in seconds.
 const BUCKETS: [f64; 14] =
     [0.005, 0.025, 0.05, 0.1, 0.2, 0.4, 0.6, 0.8, 1.0, 2.0, 5.0, 10.0, 30.0, 60.0];
-
-/// Names and meanings of what the store weighs.
-const WEIGHTS: [(&str, &str); 5] = [
-    ("knarr_store_live_bytes", "Memory used by the current version of all keys."),
-    ("knarr_store_history_bytes", "Memory used by recent history."),
-    ("knarr_store_budget_bytes", "Memory budget for current versions and recent history."),
-    ("knarr_store_archive_bytes", "Disk space used by archived history."),
-    ("knarr_store_refused_writes", "Writes refused because they would go over the budget."),
-];
 
 impl Metrics {
     pub(crate) fn new(flow_control: &FlowControl) -> Self {
@@ -58,29 +51,12 @@ impl Metrics {
         let requests = Family::default();
         let seconds =
             Family::new_with_constructor((|| Histogram::new(BUCKETS)) as fn() -> Histogram);
-        let (revision, memory) = (Gauge::default(), Gauge::default());
-        registry.register("apiserver_request", "Requests by verb and code.", requests.clone());
-        registry.register(
-            "apiserver_request_duration_seconds",
-            "Seconds until the response headers, excluding watches.",
-            seconds.clone(),
-        );
-        registry.register("knarr_store_revision", "The newest durable revision.", revision.clone());
-        let weights = WEIGHTS.map(|(name, help)| {
-            let gauge = Gauge::default();
-            registry.register(name, help, gauge.clone());
-            gauge
-        });
-        registry.register(
-            "process_resident_memory_bytes",
-            "Resident memory size in bytes.",
-            memory.clone(),
-        );
+        registry.add(apiserver::apiserver_request_total, requests.clone());
+        registry.add(apiserver::apiserver_request_duration_seconds, seconds.clone());
         let audit = AuditCounts::default();
-        let AuditCounts { events, errors } = audit.clone();
-        registry.register("apiserver_audit_event", "Audit events generated.", events);
-        registry.register("apiserver_audit_error", "Audit events lost, by plugin.", errors);
-        Self { registry, requests, seconds, revision, weights, memory, audit }
+        registry.add(apiserver::apiserver_audit_event_total, audit.events.clone());
+        registry.add(apiserver::apiserver_audit_error_total, audit.errors.clone());
+        Self { registry, requests, seconds, audit }
     }
 
     pub(crate) fn observe(
@@ -92,39 +68,44 @@ impl Metrics {
         streaming: bool,
     ) {
         let verb = if streaming { "WATCH".to_owned() } else { method.to_string() };
-        self.requests.get_or_create(&RequestLabels { verb: verb.clone(), code }).inc();
+        let labels = apiserver::apiserver_request_total.label_set([verb.clone(), code.to_string()]);
+        self.requests.get_or_create(&labels).inc();
         if !streaming {
-            self.seconds.get_or_create(&VerbLabel { verb }).observe(took.as_secs_f64());
+            let labels = apiserver::apiserver_request_duration_seconds.label_set([verb]);
+            self.seconds.get_or_create(&labels).observe(took.as_secs_f64());
         }
     }
 
     /// The text that Prometheus reads.
     pub(crate) fn render(&self, store: &Store) -> String {
-        self.revision.set(store.durable().0 as f64);
-        let weights = store.weights();
-        let figures = [weights.live, weights.history, weights.budget].map(|bytes| bytes as f64);
-        let figures = figures.into_iter().chain([weights.archive as f64, weights.refused as f64]);
-        for (gauge, figure) in self.weights.iter().zip(figures) {
-            gauge.set(figure);
-        }
-        self.memory.set(resident_bytes().unwrap_or(0.0));
-        let mut text = group_lag(store);
-        for (name, help, value) in store.corruption_gauges() {
-            text += &format!("# HELP {name} {help}\n# TYPE {name} gauge\n{name} {value}\n");
-        }
-        encode(&mut text, &self.registry).expect("writing to a string");
+        let mut text = String::new();
+        encode_registry(&mut text, &gauges(store).0).expect("writing to a string");
+        encode(&mut text, &self.registry.0).expect("writing to a string");
         text
     }
 }
 
-/// How far a member of a group is behind its leader, as far as it knows.
-fn group_lag(store: &Store) -> String {
-    let group = store.group().and_then(|group| group.borrow().behind_since(store.now()));
-    let (name, help) =
-        ("knarr_group_lag_seconds", "Seconds since this member was last in sync with the leader.");
-    group.map_or_else(String::new, |millis| {
-        format!("# HELP {name} {help}\n# TYPE {name} gauge\n{name} {}\n", millis as f64 / 1000.0)
-    })
+/// The gauges that are read from the store and the kernel at each scrape.
+fn gauges(store: &Store) -> Registry {
+    let (mut registry, weights) = (Registry::default(), store.weights());
+    for (metric, value) in [
+        (apiserver::knarr_store_revision, store.durable().0 as f64),
+        (apiserver::knarr_store_live_bytes, weights.live as f64),
+        (apiserver::knarr_store_history_bytes, weights.history as f64),
+        (apiserver::knarr_store_budget_bytes, weights.budget as f64),
+        (apiserver::knarr_store_archive_bytes, weights.archive as f64),
+        (apiserver::knarr_store_refused_writes, weights.refused as f64),
+        (apiserver::process_resident_memory_bytes, resident_bytes().unwrap_or(0.0)),
+    ] {
+        registry.add(metric, ConstGauge::new(value));
+    }
+    if let Some(millis) = store.group().and_then(|group| group.borrow().behind_since(store.now())) {
+        registry.add(replication::knarr_group_lag_seconds, ConstGauge::new(millis as f64 / 1000.0));
+    }
+    for (metric, value) in store.corruption_gauges() {
+        registry.add(metric, ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX)));
+    }
+    registry
 }
 
 fn resident_bytes() -> Option<f64> {

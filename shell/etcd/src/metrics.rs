@@ -2,11 +2,11 @@
 //! member.
 
 use std::collections::BTreeMap;
-use std::fmt::{Display, Write as _};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use knarr_metrics_core::{Metric, Page, etcd, replication};
 use knarr_store::Histogram;
 use tonic::Code;
 
@@ -27,19 +27,14 @@ const STREAMS: &[(&str, &str)] = &[
     ("Observe", "server_stream"),
 ];
 
-/// What is so for ever where nobody else is in the group. In a group it is not measured.
-const ALONE: &[(&str, &str, &str, u64)] = &[
-    ("etcd_server_heartbeat_send_failures_total", "counter", "Heartbeats that failed to send.", 0),
-    ("etcd_server_leader_changes_seen_total", "counter", "Leader changes seen.", 1),
-    ("etcd_server_learner_promote_successes", "counter", "Learners promoted.", 0),
-    ("etcd_server_read_indexes_failed_total", "counter", "Reads that found no leader.", 0),
-    ("etcd_server_slow_read_indexes_total", "counter", "Reads that waited for a leader.", 0),
-    (
-        "etcd_server_snapshot_apply_in_progress_total",
-        "gauge",
-        "Snapshots received from a leader.",
-        0,
-    ),
+/// Metrics that are constant for a standalone server, and not measured in a group.
+const ALONE: &[(&Metric, u64)] = &[
+    (etcd::etcd_server_heartbeat_send_failures_total, 0),
+    (etcd::etcd_server_leader_changes_seen_total, 1),
+    (etcd::etcd_server_learner_promote_successes, 0),
+    (etcd::etcd_server_read_indexes_failed_total, 0),
+    (etcd::etcd_server_slow_read_indexes_total, 0),
+    (etcd::etcd_server_snapshot_apply_in_progress_total, 0),
 ];
 
 /// Counters of one server.
@@ -112,37 +107,27 @@ impl Metrics {
         self.calls.get(path)
     }
 
-    fn write(&self, text: &mut Text) {
-        text.family("grpc_server_started_total", "counter", "RPCs started.");
+    fn write(&self, page: &mut Page) {
         for (path, calls) in &self.calls {
-            text.row("grpc_server_started_total", &labels(path), read(&calls.started));
+            page.sample(etcd::grpc_server_started_total, &labels(path), read(&calls.started));
         }
-        for (name, help, of) in [
-            (
-                "grpc_server_msg_received_total",
-                "gRPC stream messages received.",
-                Calls::came as Way,
-            ),
-            ("grpc_server_msg_sent_total", "gRPC stream messages sent.", Calls::went as Way),
+        for (metric, of) in [
+            (etcd::grpc_server_msg_received_total, Calls::came as Way),
+            (etcd::grpc_server_msg_sent_total, Calls::went as Way),
         ] {
-            text.family(name, "counter", help);
             for (path, calls) in &self.calls {
-                text.row(name, &labels(path), read(&of(calls)[0]));
+                page.sample(metric, &labels(path), read(&of(calls)[0]));
             }
         }
-        for (name, help, of) in [
-            (
-                "etcd_network_client_grpc_received_bytes_total",
-                "Bytes received.",
-                Calls::came as Way,
-            ),
-            ("etcd_network_client_grpc_sent_bytes_total", "Bytes sent.", Calls::went as Way),
+        for (metric, of) in [
+            (etcd::etcd_network_client_grpc_received_bytes_total, Calls::came as Way),
+            (etcd::etcd_network_client_grpc_sent_bytes_total, Calls::went as Way),
         ] {
             let sum: u64 = self.calls.values().map(|calls| read(&of(calls)[1])).sum();
-            text.one(name, "counter", help, sum);
+            page.sample(metric, &[], sum);
         }
-        text.family("grpc_server_handled_total", "counter", "RPCs completed, by code.");
         for (path, calls) in &self.calls {
+            let [service, method, kind] = labels(path);
             for (code, count) in (0..CODES).zip(&calls.handled) {
                 let (code, count) = (Code::from_i32(code), read(count));
                 if code == Code::Ok || count > 0 {
@@ -151,27 +136,28 @@ impl Metrics {
                         Code::Cancelled => "Canceled".to_owned(),
                         other => format!("{other:?}"),
                     };
-                    let labels = format!("{},grpc_code=\"{code}\"", labels(path));
-                    text.row("grpc_server_handled_total", &labels, count);
+                    let labels = [service, method, kind, &code];
+                    page.sample(etcd::grpc_server_handled_total, &labels, count);
                 }
             }
         }
-        let timed =
-            self.calls.iter().filter_map(|(path, calls)| Some((path, calls.took.as_ref()?)));
-        let mut timed = timed.peekable();
-        if timed.peek().is_some() {
-            text.family("grpc_server_handling_seconds", "histogram", "RPC latency in seconds.");
-        }
-        for (path, took) in timed {
-            text.histogram("grpc_server_handling_seconds", &labels(path), took);
+        for (path, calls) in &self.calls {
+            if let Some(took) = &calls.took {
+                histogram(page, etcd::grpc_server_handling_seconds, &labels(path), took);
+            }
         }
     }
 }
 
-fn labels(path: &str) -> String {
+/// The service, method and type of an RPC.
+fn labels(path: &str) -> [&str; 3] {
     let (service, method) = path.trim_matches('/').split_once('/').unwrap_or_default();
     let kind = STREAMS.iter().find(|(name, _)| *name == method).map_or("unary", |(_, kind)| kind);
-    format!("grpc_service=\"{service}\",grpc_method=\"{method}\",grpc_type=\"{kind}\"")
+    [service, method, kind]
+}
+
+fn histogram(page: &mut Page, metric: &Metric, labels: &[&str], values: &Histogram) {
+    page.histogram(metric, labels, values.buckets(), || (values.sum(), values.count()));
 }
 
 fn read(counter: &AtomicU64) -> u64 {
@@ -220,103 +206,46 @@ impl Calls {
     }
 }
 
-/// Text as Prometheus reads it.
-#[derive(Default)]
-struct Text(String);
-
-impl Text {
-    fn family(&mut self, name: &str, kind: &str, help: &str) {
-        self.line(format_args!("# HELP {name} {help}\n# TYPE {name} {kind}"));
-    }
-
-    fn row(&mut self, name: &str, labels: &str, value: impl Display) {
-        match labels {
-            "" => self.line(format_args!("{name} {value}")),
-            labels => self.line(format_args!("{name}{{{labels}}} {value}")),
-        }
-    }
-
-    fn one(&mut self, name: &str, kind: &str, help: &str, value: impl Display) {
-        self.family(name, kind, help);
-        self.row(name, "", value);
-    }
-
-    fn histogram(&mut self, name: &str, labels: &str, values: &Histogram) {
-        let (bucket, comma) = (format!("{name}_bucket"), if labels.is_empty() { "" } else { "," });
-        for (end, count) in values.buckets() {
-            self.row(&bucket, &format!("{labels}{comma}le=\"{}\"", end.as_secs_f64()), count);
-        }
-        let count = values.count();
-        self.row(&bucket, &format!("{labels}{comma}le=\"+Inf\""), count);
-        self.row(&format!("{name}_sum"), labels, values.sum().as_secs_f64());
-        self.row(&format!("{name}_count"), labels, count);
-    }
-
-    fn line(&mut self, line: std::fmt::Arguments<'_>) {
-        writeln!(self.0, "{line}").expect("writing to a string");
-    }
-}
-
 impl EtcdServer {
-    /// All metrics. What the store knows is read when asked, and has no second place.
+    /// All metrics. Those of the store are read from it at each scrape.
     pub(crate) fn metrics_text(&self) -> String {
-        let mut text = Text::default();
+        let mut page = Page::default();
         let alone = if self.store.group().is_none() { ALONE } else { &[] };
-        for (name, kind, help, value) in alone.iter().copied().chain(self.counted()) {
-            text.one(name, kind, help, value);
+        for (metric, value) in alone.iter().copied().chain(self.counted()) {
+            page.sample(metric, &[], value);
         }
-        let facts = [
-            ("etcd_cluster_version", "cluster_version", ETCD_CLUSTER_VERSION.to_owned()),
-            ("etcd_server_version", "server_version", ETCD_VERSION.to_owned()),
-            ("etcd_server_id", "server_id", format!("{:x}", self.store.identity().member)),
-        ];
-        for (name, label, value) in facts {
-            text.family(name, "gauge", "Always 1; the value is in the label.");
-            text.row(name, &format!("{label}=\"{value}\""), 1);
-        }
+        page.sample(etcd::etcd_cluster_version, &[ETCD_CLUSTER_VERSION], 1);
+        page.sample(etcd::etcd_server_version, &[ETCD_VERSION], 1);
+        page.sample(etcd::etcd_server_id, &[&format!("{:x}", self.store.identity().member)], 1);
         if let Some(group) = self.store.group() {
             let group = group.borrow();
-            let (entries, millis) = (group.entries_behind(), group.behind_since(self.store.now()));
-            let help = "Entries that the leader has committed and this member has not applied.";
-            text.one("knarr_group_entries_behind", "gauge", help, entries);
-            let help = "Lag above which a follower is reported as late. Writes do not wait for it.";
-            let limit = knarr_store::group::consensus::Config::LEARNER_LAG;
-            let limit = Duration::from_millis(limit).as_secs_f64();
-            text.one("knarr_group_follower_lag_limit_seconds", "gauge", help, limit);
-            // Who has not caught up since its start does not know.
-            if let Some(millis) = millis {
-                let help = "Seconds since this member was last in sync with the leader.";
-                let seconds = Duration::from_millis(millis).as_secs_f64();
-                text.one("knarr_group_lag_seconds", "gauge", help, seconds);
+            let seconds = |millis| Duration::from_millis(millis).as_secs_f64();
+            page.sample(etcd::knarr_group_entries_behind, &[], group.entries_behind());
+            let limit = seconds(knarr_store::group::consensus::Config::LEARNER_LAG);
+            page.sample(etcd::knarr_group_follower_lag_limit_seconds, &[], limit);
+            // Unknown until the member has caught up once since it started.
+            if let Some(millis) = group.behind_since(self.store.now()) {
+                page.sample(replication::knarr_group_lag_seconds, &[], seconds(millis));
             }
         }
-        for (name, help, value) in self.store.corruption_gauges() {
-            text.one(name, "gauge", help, value);
+        for (metric, value) in self.store.corruption_gauges() {
+            page.sample(metric, &[], value);
         }
         let measures = self.store.measures();
-        for (name, help, syncs) in [
-            (
-                "etcd_disk_wal_fsync_duration_seconds",
-                "Latency of log fsyncs, which writes wait for.",
-                &measures.log_syncs,
-            ),
-            (
-                "etcd_disk_backend_commit_duration_seconds",
-                "Latency of checkpoint and history fsyncs, which writes do not wait for.",
-                &measures.state_syncs,
-            ),
+        for (metric, syncs) in [
+            (etcd::etcd_disk_wal_fsync_duration_seconds, &measures.log_syncs),
+            (etcd::etcd_disk_backend_commit_duration_seconds, &measures.state_syncs),
         ] {
-            text.family(name, "histogram", help);
-            text.histogram(name, "", syncs);
+            histogram(&mut page, metric, &[], syncs);
         }
-        self.metrics.write(&mut text);
-        for (name, kind, help, value) in process::rows() {
-            text.one(name, kind, help, value);
+        self.metrics.write(&mut page);
+        for (metric, value) in process::rows() {
+            page.sample(metric, &[], value);
         }
-        text.0
+        page.into_text()
     }
 
-    fn counted(&self) -> Vec<(&'static str, &'static str, &'static str, u64)> {
+    fn counted(&self) -> Vec<(&'static Metric, u64)> {
         let count = |n: usize| u64::try_from(n).unwrap_or(u64::MAX);
         let (live, history, keys, revision, compacted, leases) =
             self.store.read(|keyspace, revision| {
@@ -338,47 +267,37 @@ impl EtcdServer {
         let leads = group.leader == Some(self.store.identity().member);
         let has_leader = group.leader.is_some().into();
         vec![
-            (
-                "etcd_disk_defrag_inflight",
-                "gauge",
-                "Whether defragmentation is active: always 0.",
-                0,
-            ),
-            ("etcd_server_has_leader", "gauge", "Whether there is a leader.", has_leader),
-            ("etcd_server_is_leader", "gauge", "Whether this member is the leader.", leads.into()),
-            (
-                "etcd_server_is_learner",
-                "gauge",
-                "Whether it is a learner.",
-                group.is_learner.into(),
-            ),
-            ("etcd_debugging_auth_revision", "gauge", "Auth revision.", self.auth().revision()),
-            ("etcd_debugging_lease_granted_total", "counter", "Leases granted.", did.granted.get()),
-            ("etcd_debugging_lease_held", "gauge", "Active leases.", leases),
-            ("etcd_debugging_lease_renewed_total", "counter", "Leases renewed.", did.renewed.get()),
-            ("etcd_debugging_mvcc_compact_revision", "gauge", "Compacted revision.", compacted),
-            ("etcd_debugging_mvcc_current_revision", "gauge", "The current revision.", revision),
-            ("etcd_debugging_mvcc_db_total_size_in_bytes", "gauge", "Bytes held.", held),
-            ("etcd_debugging_mvcc_delete_total", "counter", "Ranges deleted.", deletes),
-            ("etcd_debugging_mvcc_keys_total", "gauge", "Keys, including history.", keys),
-            ("etcd_debugging_mvcc_put_total", "counter", "Keys put.", puts),
-            ("etcd_debugging_mvcc_range_total", "counter", "Ranges read.", ranges),
-            ("etcd_debugging_mvcc_txn_total", "counter", "Multi-step txns.", did.txns.get()),
-            ("etcd_debugging_mvcc_watcher_total", "gauge", "Watches.", watchers),
-            ("etcd_disk_wal_write_bytes_total", "gauge", "Bytes logged.", did.log_bytes.get()),
-            ("etcd_mvcc_db_total_size_in_bytes", "gauge", "Bytes held.", held),
-            ("etcd_mvcc_db_total_size_in_use_in_bytes", "gauge", "Live data in bytes.", live),
-            ("etcd_mvcc_delete_total", "counter", "Ranges deleted.", deletes),
-            ("etcd_mvcc_put_total", "counter", "Keys put.", puts),
-            ("etcd_mvcc_range_total", "counter", "Ranges read.", ranges),
-            ("etcd_mvcc_txn_total", "counter", "Multi-step txns.", did.txns.get()),
-            ("etcd_server_health_failures", "counter", "Failed health checks.", ill),
-            ("etcd_server_health_success", "counter", "Successful health checks.", healthy),
-            ("etcd_server_proposals_applied_total", "gauge", "Entries applied.", group.applied),
-            ("etcd_server_proposals_committed_total", "gauge", "Commit index.", group.commit),
-            ("etcd_server_proposals_failed_total", "counter", "Failed writes.", did.failed.get()),
-            ("etcd_server_proposals_pending", "gauge", "Unanswered writes.", did.pending()),
-            ("etcd_server_quota_backend_bytes", "gauge", "Storage quota in bytes.", quota),
+            (etcd::etcd_disk_defrag_inflight, 0),
+            (etcd::etcd_server_has_leader, has_leader),
+            (etcd::etcd_server_is_leader, leads.into()),
+            (etcd::etcd_server_is_learner, group.is_learner.into()),
+            (etcd::etcd_debugging_auth_revision, self.auth().revision()),
+            (etcd::etcd_debugging_lease_granted_total, did.granted.get()),
+            (etcd::etcd_debugging_lease_held, leases),
+            (etcd::etcd_debugging_lease_renewed_total, did.renewed.get()),
+            (etcd::etcd_debugging_mvcc_compact_revision, compacted),
+            (etcd::etcd_debugging_mvcc_current_revision, revision),
+            (etcd::etcd_debugging_mvcc_db_total_size_in_bytes, held),
+            (etcd::etcd_debugging_mvcc_delete_total, deletes),
+            (etcd::etcd_debugging_mvcc_keys_total, keys),
+            (etcd::etcd_debugging_mvcc_put_total, puts),
+            (etcd::etcd_debugging_mvcc_range_total, ranges),
+            (etcd::etcd_debugging_mvcc_txn_total, did.txns.get()),
+            (etcd::etcd_debugging_mvcc_watcher_total, watchers),
+            (etcd::etcd_disk_wal_write_bytes_total, did.log_bytes.get()),
+            (etcd::etcd_mvcc_db_total_size_in_bytes, held),
+            (etcd::etcd_mvcc_db_total_size_in_use_in_bytes, live),
+            (etcd::etcd_mvcc_delete_total, deletes),
+            (etcd::etcd_mvcc_put_total, puts),
+            (etcd::etcd_mvcc_range_total, ranges),
+            (etcd::etcd_mvcc_txn_total, did.txns.get()),
+            (etcd::etcd_server_health_failures, ill),
+            (etcd::etcd_server_health_success, healthy),
+            (etcd::etcd_server_proposals_applied_total, group.applied),
+            (etcd::etcd_server_proposals_committed_total, group.commit),
+            (etcd::etcd_server_proposals_failed_total, did.failed.get()),
+            (etcd::etcd_server_proposals_pending, did.pending()),
+            (etcd::etcd_server_quota_backend_bytes, quota),
         ]
     }
 }

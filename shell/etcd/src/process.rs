@@ -2,15 +2,14 @@
 
 use std::fs;
 
+use knarr_metrics_core::{Metric, etcd};
+
 /// Jiffies of a second and bytes of a page, as Linux tells them to processes.
 const TICKS: f64 = 100.0;
 const PAGE: u64 = 4096;
 
-/// What a metric is called, its kind, what it means, its value.
-pub(crate) type Row = (&'static str, &'static str, &'static str, f64);
-
-/// What can be found out.
-pub(crate) fn rows() -> Vec<Row> {
+/// The metrics that could be read, with their values.
+pub(crate) fn rows() -> Vec<(&'static Metric, f64)> {
     let open = fs::read_dir("/proc/self/fd").map(Iterator::count).ok().map(number);
     let limits = fs::read_to_string("/proc/self/limits").unwrap_or_default();
     let [most, space] = ["Max open files", "Max address space"].map(|name| limit(&limits, name));
@@ -23,23 +22,17 @@ pub(crate) fn rows() -> Vec<Row> {
     let started = booted().zip(field(22)).map(|(boot, ticks)| boot + ticks / TICKS);
     let resident = field(24).map(|pages| pages * PAGE as f64);
     let known = [
-        ("os_fd_limit", "gauge", "Limit on open file descriptors.", most),
-        ("os_fd_used", "gauge", "Open file descriptors.", open),
-        ("process_cpu_seconds_total", "counter", "CPU time in seconds.", cpu),
-        ("process_max_fds", "gauge", "Limit on open file descriptors.", most),
-        ("process_open_fds", "gauge", "Open file descriptors.", open),
-        ("process_resident_memory_bytes", "gauge", "Resident memory in bytes.", resident),
-        (
-            "process_start_time_seconds",
-            "gauge",
-            "Process start time, in seconds since the Unix epoch.",
-            started,
-        ),
-        ("process_virtual_memory_bytes", "gauge", "Virtual memory in bytes.", field(23)),
-        ("process_virtual_memory_max_bytes", "gauge", "Limit on virtual memory in bytes.", space),
+        (etcd::os_fd_limit, most),
+        (etcd::os_fd_used, open),
+        (etcd::process_cpu_seconds_total, cpu),
+        (etcd::process_max_fds, most),
+        (etcd::process_open_fds, open),
+        (etcd::process_resident_memory_bytes, resident),
+        (etcd::process_start_time_seconds, started),
+        (etcd::process_virtual_memory_bytes, field(23)),
+        (etcd::process_virtual_memory_max_bytes, space),
     ];
-    let row = |(name, kind, help, value): (_, _, _, Option<f64>)| Some((name, kind, help, value?));
-    known.into_iter().filter_map(row).collect()
+    known.into_iter().filter_map(|(metric, value)| Some((metric, value?))).collect()
 }
 
 fn number(count: usize) -> f64 {

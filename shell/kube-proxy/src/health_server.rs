@@ -1,12 +1,12 @@
 //! kube-proxy's plain HTTP endpoints: health, metrics, and each Service's `healthCheckNodePort`,
 //! which reports whether this node has endpoints.
 
-use std::fmt::Write;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use knarr_kube_proxy_core::{Family, LocalEndpoints, ProxyHealth};
+use knarr_metrics_core::{Page, kube_proxy};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -70,31 +70,23 @@ impl Told {
     }
 
     fn metrics(&self) -> String {
-        let mut text = String::new();
-        let durations = *self.durations.lock().unwrap_or_else(PoisonError::into_inner);
-        let name = "kubeproxy_sync_proxy_rules_duration_seconds";
-        let _ = writeln!(text, "# TYPE {name} histogram");
-        let mut sum = 0;
-        for (bound, count) in BUCKETS.iter().zip(durations.0) {
-            sum += count;
-            let bound = Duration::from_millis(*bound).as_secs_f64();
-            let _ = writeln!(text, "{name}_bucket{{le=\"{bound}\"}} {sum}");
+        let mut page = Page::default();
+        let (counts, count, sum) = *self.durations.lock().unwrap_or_else(PoisonError::into_inner);
+        let buckets = BUCKETS.into_iter().zip(counts).scan(0, |total, (bound, count)| {
+            *total += count;
+            Some((Duration::from_millis(bound), *total))
+        });
+        let latency = kube_proxy::kubeproxy_sync_proxy_rules_duration_seconds;
+        page.histogram(latency, &[], buckets, || (sum, count));
+        for (metric, value) in [
+            (kube_proxy::kubeproxy_sync_proxy_rules_last_timestamp_seconds, &self.last),
+            (kube_proxy::kubeproxy_sync_proxy_rules_nftables_sync_failures_total, &self.failures),
+            (kube_proxy::kubeproxy_sync_proxy_rules_service_changes_total, &self.service_changes),
+            (kube_proxy::kubeproxy_sync_proxy_rules_endpoint_changes_total, &self.endpoint_changes),
+        ] {
+            page.sample(metric, &[], value.load(Ordering::Relaxed));
         }
-        let (_, count, total) = durations;
-        let _ = writeln!(text, "{name}_bucket{{le=\"+Inf\"}} {count}");
-        let _ = writeln!(text, "{name}_sum {}\n{name}_count {count}", total.as_secs_f64());
-        let rows = [
-            ("last_timestamp_seconds", "gauge", &self.last),
-            ("nftables_sync_failures_total", "counter", &self.failures),
-            ("service_changes_total", "counter", &self.service_changes),
-            ("endpoint_changes_total", "counter", &self.endpoint_changes),
-        ];
-        for (name, kind, value) in rows {
-            let name = format!("kubeproxy_sync_proxy_rules_{name}");
-            let value = value.load(Ordering::Relaxed);
-            let _ = writeln!(text, "# TYPE {name} {kind}\n{name} {value}");
-        }
-        text
+        page.into_text()
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGua
 use std::thread;
 
 use bytes::Bytes;
+use knarr_metrics_core::{Metric, replication};
 use knarr_mvcc_core::{
     Answer, Command, Compacted, Compactor, EventBatch, KeyRange, Keyspace, Lease, LeaseId, Query,
     RangeResult, ReadError, Revision, Txn, TxnResponse,
@@ -265,8 +266,8 @@ impl Store {
         status.alarms.get(&self.shared.identity.member) == Some(&Alarm::Corrupt)
     }
 
-    /// The metrics of the corruption check: name, help and value. None without a group.
-    pub fn corruption_gauges(&self) -> Vec<(&'static str, &'static str, u64)> {
+    /// The gauges of the corruption check, with their values; empty without a group.
+    pub fn corruption_gauges(&self) -> Vec<(&'static Metric, u64)> {
         if self.checks().is_none() {
             return Vec::new();
         }
@@ -274,9 +275,9 @@ impl Store {
         let (alarms, checked) = (alarms.len() as u64, last_check.map_or(0, |last| last.0));
         let is_corrupt = self.is_corrupt().into();
         vec![
-            ("knarr_group_corrupt_alarms", "Members whose state differs from others'.", alarms),
-            ("knarr_group_corrupt", "Whether a majority disagrees with this member.", is_corrupt),
-            ("knarr_group_checked_revision", "The revision of the last state hash.", checked),
+            (replication::knarr_group_corrupt_alarms, alarms),
+            (replication::knarr_group_corrupt, is_corrupt),
+            (replication::knarr_group_checked_revision, checked),
         ]
     }
 

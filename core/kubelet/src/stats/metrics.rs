@@ -3,13 +3,12 @@
 //! Names and labels match upstream's. Each metric is a table entry that defines its value.
 
 use alloc::collections::BTreeMap;
-use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
-use core::fmt::Write;
 
 use jiff::Timestamp;
-use knarr_oci_core::cgroup_stats::{CgroupStats, InterfaceStats, Io, Pressure, Stall};
+use knarr_metrics_core::{Metric, Page, cadvisor, kubelet, probes, resource};
+use knarr_oci_core::cgroup_stats::{CgroupStats, InterfaceStats, Io, Pressure};
 use knarr_typed_core::Pod;
 
 use super::{ContainerStats, GroupStats, NodeStats, PodStats, VolumeStats};
@@ -18,44 +17,8 @@ use crate::probes::{Outcome, ProbeKind};
 const NANOS: f64 = 1e9;
 const MICROS: f64 = 1e6;
 
-/// A page under construction.
-#[derive(Default)]
-struct Page(String);
-
-/// What a metric is, in Prometheus' words.
-#[derive(Clone, Copy)]
-enum Kind {
-    Counter,
-    Gauge,
-}
-
-impl Page {
-    /// Adds a metric with all its values, each with its labels; one without values is left out.
-    fn family(&mut self, name: &str, kind: Kind, samples: impl IntoIterator<Item = (String, f64)>) {
-        let mut samples = samples.into_iter().peekable();
-        if samples.peek().is_none() {
-            return;
-        }
-        let kind = match kind {
-            Kind::Counter => "counter",
-            Kind::Gauge => "gauge",
-        };
-        // Writing to a text does not fail.
-        let _ = writeln!(self.0, "# TYPE {name} {kind}");
-        for (labels, value) in samples {
-            let _ = writeln!(self.0, "{name}{labels} {value}");
-        }
-    }
-}
-
-/// `{a="1",b="2"}`
-fn labels(pairs: &[(&str, &str)]) -> String {
-    let pair = |(name, value): &(&str, &str)| {
-        let value = value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-        format!("{name}=\"{value}\"")
-    };
-    format!("{{{}}}", pairs.iter().map(pair).collect::<Vec<_>>().join(","))
-}
+/// A metric, and how its value is read from a `T`.
+type Row<T, V = f64> = (&'static Metric, fn(&T) -> V);
 
 fn seconds(at: Timestamp) -> f64 {
     at.as_millisecond() as f64 / 1000.0
@@ -67,7 +30,7 @@ fn containers(node: &NodeStats) -> impl Iterator<Item = (&PodStats, &ContainerSt
 
 /// Probe result counters by Pod uid, for `/metrics/probes`.
 #[derive(Clone, Debug, Default)]
-pub struct ProbeCounts(BTreeMap<String, BTreeMap<String, u64>>);
+pub struct ProbeCounts(BTreeMap<String, BTreeMap<[String; 6], u64>>);
 
 impl ProbeCounts {
     /// Counts one.
@@ -79,14 +42,9 @@ impl ProbeCounts {
             Outcome::Error(_) => "unknown",
         };
         let uid = word(&pod.metadata.uid);
-        let labels = labels(&[
-            ("container", container),
-            ("namespace", &word(&pod.metadata.namespace)),
-            ("pod", &word(&pod.metadata.name)),
-            ("pod_uid", &uid),
-            ("probe_type", &kind.to_string()),
-            ("result", result),
-        ]);
+        let (namespace, name) = (word(&pod.metadata.namespace), word(&pod.metadata.name));
+        let labels =
+            [container.into(), namespace, name, uid.clone(), kind.to_string(), result.into()];
         *self.0.entry(uid).or_default().entry(labels).or_default() += 1;
     }
 
@@ -99,239 +57,206 @@ impl ProbeCounts {
     #[must_use]
     pub fn page(&self) -> String {
         let mut page = Page::default();
-        let all = self.0.values().flatten().map(|(labels, count)| (labels.clone(), *count as f64));
-        page.family("prober_probe_total", Kind::Counter, all);
-        page.0
+        for (labels, count) in self.0.values().flatten() {
+            page.sample(probes::prober_probe_total, &labels.each_ref().map(String::as_str), count);
+        }
+        page.into_text()
     }
 }
+
+const CONTAINER_RESOURCES: [Row<ContainerStats>; 4] = [
+    (resource::container_cpu_usage_seconds_total, |own| own.group.usage.cpu as f64 / NANOS),
+    (resource::container_memory_working_set_bytes, |own| own.group.usage.memory_working_set as f64),
+    (resource::container_start_time_seconds, |own| seconds(own.started_at)),
+    (resource::container_swap_usage_bytes, |own| own.group.usage.swap as f64),
+];
+
+const POD_RESOURCES: [Row<CgroupStats>; 2] = [
+    (resource::pod_cpu_usage_seconds_total, |own| own.cpu as f64 / NANOS),
+    (resource::pod_memory_working_set_bytes, |own| own.memory_working_set as f64),
+];
 
 /// `/metrics/resource`, which metrics-server and autoscalers read.
 #[must_use]
 pub fn resource(node: &NodeStats) -> String {
     let mut page = Page::default();
-    let of_container = |(pod, own): (&PodStats, &ContainerStats)| {
-        labels(&[("container", &own.name), ("namespace", &pod.namespace), ("pod", &pod.name)])
-    };
-    let of_pod = |pod: &PodStats| labels(&[("namespace", &pod.namespace), ("pod", &pod.name)]);
-    let each = |value: fn(&ContainerStats) -> f64| {
-        containers(node).map(move |own| (of_container(own), value(own.1)))
-    };
-    let pods = |value: fn(&CgroupStats) -> f64| {
-        node.pods.iter().map(move |pod| (of_pod(pod), value(&pod.group.usage)))
-    };
-    let cpu = |usage: &CgroupStats| usage.cpu as f64 / NANOS;
-    let memory = |usage: &CgroupStats| usage.memory_working_set as f64;
-    let own = |value: f64| [(String::new(), value)];
-    let used = node.memory.saturating_sub(node.memory_available) as f64;
-    let (counter, gauge) = (Kind::Counter, Kind::Gauge);
-    let of = |own: &ContainerStats| own.group.usage.cpu as f64 / NANOS;
-    page.family("container_cpu_usage_seconds_total", counter, each(of));
-    let of = |own: &ContainerStats| own.group.usage.memory_working_set as f64;
-    page.family("container_memory_working_set_bytes", gauge, each(of));
-    page.family("container_start_time_seconds", gauge, each(|own| seconds(own.started_at)));
-    page.family("container_swap_usage_bytes", gauge, each(|own| own.group.usage.swap as f64));
-    page.family("node_cpu_usage_seconds_total", counter, own(node.cpu as f64 / NANOS));
-    page.family("node_memory_working_set_bytes", gauge, own(used));
-    page.family("pod_cpu_usage_seconds_total", counter, pods(cpu));
-    page.family("pod_memory_working_set_bytes", gauge, pods(memory));
-    page.family("resource_scrape_error", gauge, own(0.0));
-    page.0
+    for (metric, value) in CONTAINER_RESOURCES {
+        for (pod, own) in containers(node) {
+            page.sample(metric, &[&own.name, &pod.namespace, &pod.name], value(own));
+        }
+    }
+    let used = node.memory.saturating_sub(node.memory_available);
+    page.sample(resource::node_cpu_usage_seconds_total, &[], node.cpu as f64 / NANOS);
+    page.sample(resource::node_memory_working_set_bytes, &[], used);
+    for (metric, value) in POD_RESOURCES {
+        for pod in &node.pods {
+            page.sample(metric, &[&pod.namespace, &pod.name], value(&pod.group.usage));
+        }
+    }
+    page.sample(resource::resource_scrape_error, &[], 0);
+    page.into_text()
 }
+
+const VOLUMES: [Row<VolumeStats, u64>; 6] = [
+    (kubelet::kubelet_volume_stats_available_bytes, |own| own.fs.available),
+    (kubelet::kubelet_volume_stats_capacity_bytes, |own| own.fs.capacity),
+    (kubelet::kubelet_volume_stats_inodes, |own| own.fs.inodes.0),
+    (kubelet::kubelet_volume_stats_inodes_free, |own| own.fs.inodes.1),
+    (kubelet::kubelet_volume_stats_inodes_used, |own| own.usage.inodes),
+    (kubelet::kubelet_volume_stats_used_bytes, |own| own.usage.bytes),
+];
 
 /// `/metrics`: the kubelet's own metrics and volume statistics.
 #[must_use]
 pub fn kubelet(node: &NodeStats, version: &str) -> String {
     let mut page = Page::default();
-    let own = |value: usize| [(String::new(), value as f64)];
-    let running = labels(&[("container_state", "running")]);
-    let gauge = Kind::Gauge;
-    page.family("kubelet_node_name", gauge, [(labels(&[("node", &node.name)]), 1.0)]);
-    page.family("kubelet_running_containers", gauge, [(running, containers(node).count() as f64)]);
-    page.family("kubelet_running_pods", gauge, own(node.pods.len()));
-    let build = labels(&[("git_version", version), ("major", "1"), ("minor", "36")]);
-    page.family("kubernetes_build_info", gauge, [(build, 1.0)]);
-    let claims = |value: fn(&VolumeStats) -> u64| {
-        let volumes =
-            node.pods.iter().flat_map(|pod| pod.volumes.iter().map(move |own| (pod, own)));
-        let sample = |(pod, own): (&PodStats, &VolumeStats)| {
-            let claim = own.claim.as_deref()?;
-            let whose = [("namespace", &*pod.namespace), ("persistentvolumeclaim", claim)];
-            Some((labels(&whose), value(own) as f64))
-        };
-        // Several Pods may use one.
-        volumes.filter_map(sample).collect::<BTreeMap<_, _>>()
-    };
-    page.family("kubelet_volume_stats_available_bytes", gauge, claims(|own| own.fs.available));
-    page.family("kubelet_volume_stats_capacity_bytes", gauge, claims(|own| own.fs.capacity));
-    page.family("kubelet_volume_stats_inodes", gauge, claims(|own| own.fs.inodes.0));
-    page.family("kubelet_volume_stats_inodes_free", gauge, claims(|own| own.fs.inodes.1));
-    page.family("kubelet_volume_stats_inodes_used", gauge, claims(|own| own.usage.inodes));
-    page.family("kubelet_volume_stats_used_bytes", gauge, claims(|own| own.usage.bytes));
-    page.0
-}
-
-/// A control group with the labels that cAdvisor gives it.
-struct Labelled<'a> {
-    group: &'a GroupStats,
-    labels: Vec<(&'a str, &'a str)>,
-}
-
-impl Labelled<'_> {
-    fn with(&self, more: &[(&str, &str)]) -> String {
-        labels(&[&*self.labels, more].concat())
+    page.sample(kubelet::kubelet_node_name, &[&node.name], 1);
+    page.sample(kubelet::kubelet_running_containers, &["running"], containers(node).count());
+    page.sample(kubelet::kubelet_running_pods, &[], node.pods.len());
+    page.sample(kubelet::kubernetes_build_info, &[version, "1", "36"], 1);
+    let volumes = node.pods.iter().flat_map(|pod| pod.volumes.iter().map(move |own| (pod, own)));
+    // Several Pods may use the same claim.
+    let claims: BTreeMap<[&str; 2], &VolumeStats> = volumes
+        .filter_map(|(pod, own)| Some(([&*pod.namespace, own.claim.as_deref()?], own)))
+        .collect();
+    for (metric, value) in VOLUMES {
+        for (labels, volume) in &claims {
+            page.sample(metric, labels, value(volume));
+        }
     }
+    page.into_text()
+}
+
+/// A cgroup's counters, with cAdvisor's labels: container, id, image, name, namespace and pod.
+type Labelled<'a> = ([&'a str; 6], &'a CgroupStats);
+
+fn container_labels<'a>(pod: &'a PodStats, own: &'a ContainerStats) -> [&'a str; 6] {
+    [&own.name, &own.group.path, &own.image, &own.id, &pod.namespace, &pod.name]
 }
 
 fn groups(node: &NodeStats) -> Vec<Labelled<'_>> {
-    fn of<'a>(pod: &'a PodStats, group: &'a GroupStats, own: [&'a str; 3]) -> Labelled<'a> {
-        let [container, image, name] = own;
-        let (namespace, pod) = (&*pod.namespace, &*pod.name);
-        let labels = [("container", container), ("id", &*group.path), ("image", image)];
-        let more = [("name", name), ("namespace", namespace), ("pod", pod)];
-        Labelled { group, labels: [labels, more].concat() }
-    }
-    let pods = node.pods.iter().map(|pod| of(pod, &pod.group, ["", "", ""]));
-    let each =
-        containers(node).map(|(pod, own)| of(pod, &own.group, [&own.name, &own.image, &own.id]));
+    let pods = node.pods.iter().map(|pod| {
+        let GroupStats { path, usage, .. } = &pod.group;
+        (["", path, "", "", &pod.namespace, &pod.name], usage)
+    });
+    let each = containers(node).map(|(pod, own)| (container_labels(pod, own), &own.group.usage));
     pods.chain(each).collect()
 }
+
+const CGROUPS: [Row<CgroupStats>; 14] = [
+    (cadvisor::container_cpu_cfs_periods_total, |own| own.throttling.periods as f64),
+    (cadvisor::container_cpu_cfs_throttled_periods_total, |own| own.throttling.throttled as f64),
+    (cadvisor::container_cpu_cfs_throttled_seconds_total, |own| own.throttling.time as f64 / NANOS),
+    (cadvisor::container_cpu_system_seconds_total, |own| own.cpu_system as f64 / NANOS),
+    (cadvisor::container_cpu_user_seconds_total, |own| own.cpu_user as f64 / NANOS),
+    (cadvisor::container_memory_cache, |own| own.memory_cache as f64),
+    (cadvisor::container_memory_mapped_file, |own| own.memory_mapped_file as f64),
+    (cadvisor::container_memory_rss, |own| own.memory_rss as f64),
+    (cadvisor::container_memory_swap, |own| own.swap as f64),
+    (cadvisor::container_memory_usage_bytes, |own| own.memory_usage as f64),
+    (cadvisor::container_memory_working_set_bytes, |own| own.memory_working_set as f64),
+    (cadvisor::container_oom_events_total, |own| own.oom_kills as f64),
+    (cadvisor::container_spec_memory_limit_bytes, |own| own.memory_limit.unwrap_or(0) as f64),
+    (cadvisor::container_threads, |own| own.tasks as f64),
+];
 
 /// `/metrics/cadvisor`: container metrics with cAdvisor's names.
 #[must_use]
 pub fn cadvisor(node: &NodeStats) -> String {
     let (mut page, groups) = (Page::default(), groups(node));
-    let (counter, gauge) = (Kind::Counter, Kind::Gauge);
-    let each = |more: &'static [(&str, &str)], value: fn(&CgroupStats) -> f64| {
-        groups.iter().map(move |own| (own.with(more), value(&own.group.usage)))
-    };
-    let mut row = |name: &str, kind: Kind, value: fn(&CgroupStats) -> f64| {
-        page.family(name, kind, each(&[], value));
-    };
-    row("container_cpu_cfs_periods_total", counter, |own| own.throttling.periods as f64);
-    row("container_cpu_cfs_throttled_periods_total", counter, |own| {
-        own.throttling.throttled as f64
-    });
-    row("container_cpu_cfs_throttled_seconds_total", counter, |own| {
-        own.throttling.time as f64 / NANOS
-    });
-    row("container_cpu_system_seconds_total", counter, |own| own.cpu_system as f64 / NANOS);
-    row("container_cpu_user_seconds_total", counter, |own| own.cpu_user as f64 / NANOS);
-    row("container_memory_cache", gauge, |own| own.memory_cache as f64);
-    row("container_memory_mapped_file", gauge, |own| own.memory_mapped_file as f64);
-    row("container_memory_rss", gauge, |own| own.memory_rss as f64);
-    row("container_memory_swap", gauge, |own| own.swap as f64);
-    row("container_memory_usage_bytes", gauge, |own| own.memory_usage as f64);
-    row("container_memory_working_set_bytes", gauge, |own| own.memory_working_set as f64);
-    row("container_oom_events_total", counter, |own| own.oom_kills as f64);
-    row("container_spec_memory_limit_bytes", gauge, |own| own.memory_limit.unwrap_or(0) as f64);
-    row("container_threads", gauge, |own| own.tasks as f64);
-    let total = each(&[("cpu", "total")], |own| own.cpu as f64 / NANOS);
-    page.family("container_cpu_usage_seconds_total", counter, total);
-    let minor = [("failure_type", "pgfault"), ("scope", "container")];
-    let major = [("failure_type", "pgmajfault"), ("scope", "container")];
-    let faults = groups.iter().flat_map(|own| {
-        let usage = &own.group.usage;
-        [(own.with(&minor), usage.page_faults), (own.with(&major), usage.major_page_faults)]
-    });
-    let faults = faults.map(|(labels, count)| (labels, count as f64));
-    page.family("container_memory_failures_total", counter, faults);
+    for (metric, value) in CGROUPS {
+        for (labels, usage) in &groups {
+            page.sample(metric, labels, value(usage));
+        }
+    }
+    for (labels, usage) in &groups {
+        let labels = [&labels[..], &["total"]].concat();
+        page.sample(cadvisor::container_cpu_usage_seconds_total, &labels, usage.cpu as f64 / NANOS);
+    }
+    for (labels, usage) in &groups {
+        let faults = [("pgfault", usage.page_faults), ("pgmajfault", usage.major_page_faults)];
+        for (kind, count) in faults {
+            let labels = [&labels[..], &[kind, "container"]].concat();
+            page.sample(cadvisor::container_memory_failures_total, &labels, count);
+        }
+    }
     disks(&mut page, &groups);
     pressure(&mut page, &groups);
     network(&mut page, node);
-    of_containers(&mut page, node);
-    machine(&mut page, node);
-    page.0
+    container_times(&mut page, node);
+    page.sample(cadvisor::machine_cpu_cores, &[], node.cpus);
+    page.sample(cadvisor::machine_memory_bytes, &[], node.memory);
+    page.into_text()
 }
-
-/// What is read of each control group or link for a metric.
-type Row<T, V> = (&'static str, fn(&T) -> V);
 
 const DISKS: [Row<Io, u64>; 4] = [
-    ("reads_bytes", |own| own.read_bytes),
-    ("reads", |own| own.reads),
-    ("writes_bytes", |own| own.written_bytes),
-    ("writes", |own| own.writes),
+    (cadvisor::container_fs_reads_bytes_total, |own| own.read_bytes),
+    (cadvisor::container_fs_reads_total, |own| own.reads),
+    (cadvisor::container_fs_writes_bytes_total, |own| own.written_bytes),
+    (cadvisor::container_fs_writes_total, |own| own.writes),
 ];
 
-const STALLS: [Row<Pressure, Stall>; 3] =
-    [("cpu", |own| own.cpu), ("memory", |own| own.memory), ("io", |own| own.io)];
-
 fn disks(page: &mut Page, groups: &[Labelled<'_>]) {
-    for (name, value) in DISKS {
-        let known = groups.iter().filter_map(|own| Some((own.with(&[]), own.group.usage.io?)));
-        let samples = known.map(|(labels, io)| (labels, value(&io) as f64));
-        page.family(&format!("container_fs_{name}_total"), Kind::Counter, samples);
+    for (metric, value) in DISKS {
+        for (labels, usage) in groups {
+            if let Some(io) = &usage.io {
+                page.sample(metric, labels, value(io));
+            }
+        }
     }
 }
+
+/// Stall times in microseconds.
+const STALLS: [Row<Pressure, u64>; 6] = [
+    (cadvisor::container_pressure_cpu_stalled_seconds_total, |own| own.cpu.full.total),
+    (cadvisor::container_pressure_cpu_waiting_seconds_total, |own| own.cpu.some.total),
+    (cadvisor::container_pressure_memory_stalled_seconds_total, |own| own.memory.full.total),
+    (cadvisor::container_pressure_memory_waiting_seconds_total, |own| own.memory.some.total),
+    (cadvisor::container_pressure_io_stalled_seconds_total, |own| own.io.full.total),
+    (cadvisor::container_pressure_io_waiting_seconds_total, |own| own.io.some.total),
+];
 
 fn pressure(page: &mut Page, groups: &[Labelled<'_>]) {
-    for (name, stall) in STALLS {
-        let times = |total: fn(Stall) -> u64| {
-            let known = groups.iter().filter_map(|own| Some((own, own.group.usage.pressure?)));
-            known.map(move |(own, pressure)| {
-                (own.with(&[]), total(stall(&pressure)) as f64 / MICROS)
-            })
-        };
-        let metric = |what: &str| format!("container_pressure_{name}_{what}_seconds_total");
-        page.family(&metric("stalled"), Kind::Counter, times(|own| own.full.total));
-        page.family(&metric("waiting"), Kind::Counter, times(|own| own.some.total));
+    for (metric, value) in STALLS {
+        for (labels, usage) in groups {
+            if let Some(pressure) = &usage.pressure {
+                page.sample(metric, labels, value(pressure) as f64 / MICROS);
+            }
+        }
     }
 }
+
+const INTERFACES: [Row<InterfaceStats, u64>; 8] = [
+    (cadvisor::container_network_receive_bytes_total, |own| own.received.bytes),
+    (cadvisor::container_network_receive_errors_total, |own| own.received.errors),
+    (cadvisor::container_network_receive_packets_dropped_total, |own| own.received.dropped),
+    (cadvisor::container_network_receive_packets_total, |own| own.received.packets),
+    (cadvisor::container_network_transmit_bytes_total, |own| own.sent.bytes),
+    (cadvisor::container_network_transmit_errors_total, |own| own.sent.errors),
+    (cadvisor::container_network_transmit_packets_dropped_total, |own| own.sent.dropped),
+    (cadvisor::container_network_transmit_packets_total, |own| own.sent.packets),
+];
 
 fn network(page: &mut Page, node: &NodeStats) {
-    let rows: [Row<InterfaceStats, u64>; 8] = [
-        ("receive_bytes", |own| own.received.bytes),
-        ("receive_errors", |own| own.received.errors),
-        ("receive_packets_dropped", |own| own.received.dropped),
-        ("receive_packets", |own| own.received.packets),
-        ("transmit_bytes", |own| own.sent.bytes),
-        ("transmit_errors", |own| own.sent.errors),
-        ("transmit_packets_dropped", |own| own.sent.dropped),
-        ("transmit_packets", |own| own.sent.packets),
-    ];
-    for (name, value) in rows {
-        let links =
-            node.pods.iter().flat_map(|pod| pod.interfaces.iter().map(move |own| (pod, own)));
-        let samples = links.map(|(pod, own)| {
-            let labels = labels(&[
-                ("container", ""),
-                ("id", &pod.group.path),
-                ("image", ""),
-                ("interface", &own.name),
-                ("name", ""),
-                ("namespace", &pod.namespace),
-                ("pod", &pod.name),
-            ]);
-            (labels, value(own) as f64)
-        });
-        page.family(&format!("container_network_{name}_total"), Kind::Counter, samples);
+    for (metric, value) in INTERFACES {
+        for pod in &node.pods {
+            for link in &pod.interfaces {
+                let labels = ["", &pod.group.path, "", &link.name, "", &pod.namespace, &pod.name];
+                page.sample(metric, &labels, value(link));
+            }
+        }
     }
 }
 
-/// What only containers have.
-fn of_containers(page: &mut Page, node: &NodeStats) {
-    let each = |value: fn(&NodeStats, &ContainerStats) -> f64| {
-        containers(node).map(move |(pod, own)| {
-            let labels = labels(&[
-                ("container", &own.name),
-                ("id", &own.group.path),
-                ("image", &own.image),
-                ("name", &own.id),
-                ("namespace", &pod.namespace),
-                ("pod", &pod.name),
-            ]);
-            (labels, value(node, own))
-        })
-    };
-    let gauge = Kind::Gauge;
-    page.family("container_last_seen", gauge, each(|node, _| seconds(node.at).trunc()));
-    page.family("container_start_time_seconds", gauge, each(|_, own| seconds(own.started_at)));
-}
-
-fn machine(page: &mut Page, node: &NodeStats) {
-    let own = |value: u64| [(String::new(), value as f64)];
-    page.family("machine_cpu_cores", Kind::Gauge, own(node.cpus));
-    page.family("machine_memory_bytes", Kind::Gauge, own(node.memory));
+fn container_times(page: &mut Page, node: &NodeStats) {
+    for (pod, own) in containers(node) {
+        let labels = container_labels(pod, own);
+        page.sample(cadvisor::container_last_seen, &labels, node.at.as_second());
+    }
+    for (pod, own) in containers(node) {
+        let labels = container_labels(pod, own);
+        page.sample(cadvisor::container_start_time_seconds, &labels, seconds(own.started_at));
+    }
 }
 
 #[cfg(test)]

@@ -1,0 +1,303 @@
+//! Every metric that knarr exports, in a module per endpoint.
+//!
+//! After a change, regenerate the reference: `KNARR_BLESS=1 cargo xtask test core/metrics`.
+#![allow(non_upper_case_globals, reason = "a search for a metric's name finds its exporter")]
+
+use crate::{Kind, Metric, Section};
+
+/// Declares modules of metrics, each as `Kind name(labels) "help";`, and lists them in `SECTIONS`.
+macro_rules! catalog {
+    (@labels) => { &[] };
+    (@labels $labels:expr) => { $labels };
+    ($(mod $module:ident $title:literal $endpoint:literal {
+        $($kind:ident $name:ident $(($labels:expr))? $help:literal;)*
+    })*) => {
+        $(
+            #[doc = $title]
+            pub mod $module {
+                use super::*;
+                $(
+                    #[doc = $help]
+                    pub const $name: &Metric = &Metric {
+                        name: stringify!($name),
+                        kind: Kind::$kind,
+                        labels: catalog!(@labels $($labels)?),
+                        help: $help,
+                    };
+                )*
+            }
+        )*
+
+        /// The whole catalog.
+        pub const SECTIONS: &[Section] = &[$(Section {
+            module: stringify!($module),
+            title: $title,
+            endpoint: $endpoint,
+            metrics: &[$($module::$name),*],
+        }),*];
+    };
+}
+
+const FLOW: &[&str] = &["priority_level", "flow_schema"];
+const REJECTION: &[&str] = &["priority_level", "flow_schema", "reason"];
+const RPC: &[&str] = &["grpc_service", "grpc_method", "grpc_type"];
+const RPC_RESULT: &[&str] = &["grpc_service", "grpc_method", "grpc_type", "grpc_code"];
+const CLAIM: &[&str] = &["namespace", "persistentvolumeclaim"];
+const CONTAINER: &[&str] = &["container", "namespace", "pod"];
+const CGROUP: &[&str] = &["container", "id", "image", "name", "namespace", "pod"];
+const CGROUP_CPU: &[&str] = &["container", "id", "image", "name", "namespace", "pod", "cpu"];
+const CGROUP_FAULT: &[&str] =
+    &["container", "id", "image", "name", "namespace", "pod", "failure_type", "scope"];
+const INTERFACE: &[&str] = &["container", "id", "image", "interface", "name", "namespace", "pod"];
+const PROBE: &[&str] = &["container", "namespace", "pod", "pod_uid", "probe_type", "result"];
+
+catalog! {
+    mod apiserver "API server"
+        "`/metrics` on port 6443. The `TYPE` lines of its counters omit the suffix `_total`, as \
+         in OpenMetrics."
+    {
+        Counter apiserver_audit_error_total(&["plugin"]) "Audit events lost, by backend.";
+        Counter apiserver_audit_event_total "Audit events generated.";
+        Gauge apiserver_flowcontrol_current_executing_requests(FLOW)
+            "Requests currently executing.";
+        Gauge apiserver_flowcontrol_current_executing_seats(FLOW)
+            "Seats occupied by executing requests.";
+        Gauge apiserver_flowcontrol_current_inqueue_requests(FLOW) "Requests waiting in a queue.";
+        Gauge apiserver_flowcontrol_current_inqueue_seats(FLOW)
+            "Seats requested by queued requests.";
+        Counter apiserver_flowcontrol_dispatched_requests_total(FLOW) "Requests dispatched.";
+        Gauge apiserver_flowcontrol_nominal_limit_seats(&["priority_level"])
+            "Concurrency limit of a priority level, before borrowing and lending.";
+        Counter apiserver_flowcontrol_rejected_requests_total(REJECTION)
+            "Requests rejected by API priority and fairness.";
+        Histogram apiserver_request_duration_seconds(&["verb"])
+            "Seconds until the response headers, excluding watches.";
+        Counter apiserver_request_total(&["verb", "code"])
+            "Requests by HTTP method (or WATCH) and status code.";
+        Gauge knarr_store_archive_bytes "Disk space used by archived history.";
+        Gauge knarr_store_budget_bytes "Memory budget for current versions and recent history.";
+        Gauge knarr_store_history_bytes "Memory used by recent history.";
+        Gauge knarr_store_live_bytes "Memory used by the current version of all keys.";
+        Gauge knarr_store_refused_writes
+            "Writes refused because they would exceed the memory budget.";
+        Gauge knarr_store_revision "The newest durable revision.";
+        Gauge process_resident_memory_bytes "Resident memory size in bytes.";
+    }
+
+    mod etcd "etcd API"
+        "`/metrics` on the [etcd API](../etcd.md#health-and-metrics)'s client and metrics URLs. \
+         Members of a Raft group omit the metrics marked as standalone."
+    {
+        Gauge etcd_cluster_version(&["cluster_version"])
+            "Always 1; the label is the cluster version.";
+        Gauge etcd_debugging_auth_revision "Revision of the users and roles.";
+        Counter etcd_debugging_lease_granted_total "Leases granted.";
+        Gauge etcd_debugging_lease_held "Active leases.";
+        Counter etcd_debugging_lease_renewed_total "Leases renewed.";
+        Gauge etcd_debugging_mvcc_compact_revision "Revision of the last compaction.";
+        Gauge etcd_debugging_mvcc_current_revision "The current revision.";
+        Gauge etcd_debugging_mvcc_db_total_size_in_bytes "Memory used by live data and history.";
+        Counter etcd_debugging_mvcc_delete_total "Delete operations.";
+        Gauge etcd_debugging_mvcc_keys_total "Keys, including history.";
+        Counter etcd_debugging_mvcc_put_total "Put operations.";
+        Counter etcd_debugging_mvcc_range_total "Range reads.";
+        Counter etcd_debugging_mvcc_txn_total "Transactions with several operations.";
+        Gauge etcd_debugging_mvcc_watcher_total "Active watches.";
+        Histogram etcd_disk_backend_commit_duration_seconds
+            "Latency of checkpoint and history fsyncs, which writes do not wait for.";
+        Gauge etcd_disk_defrag_inflight "Whether defragmentation is active: always 0.";
+        Histogram etcd_disk_wal_fsync_duration_seconds
+            "Latency of log fsyncs, which writes wait for.";
+        Gauge etcd_disk_wal_write_bytes_total "Bytes written to the log.";
+        Gauge etcd_mvcc_db_total_size_in_bytes "Memory used by live data and history.";
+        Gauge etcd_mvcc_db_total_size_in_use_in_bytes "Memory used by live data.";
+        Counter etcd_mvcc_delete_total "Delete operations.";
+        Counter etcd_mvcc_put_total "Put operations.";
+        Counter etcd_mvcc_range_total "Range reads.";
+        Counter etcd_mvcc_txn_total "Transactions with several operations.";
+        Counter etcd_network_client_grpc_received_bytes_total
+            "Bytes of gRPC messages received from clients.";
+        Counter etcd_network_client_grpc_sent_bytes_total "Bytes of gRPC messages sent to clients.";
+        Gauge etcd_server_has_leader "Whether there is a leader.";
+        Counter etcd_server_health_failures "Failed health checks.";
+        Counter etcd_server_health_success "Successful health checks.";
+        Counter etcd_server_heartbeat_send_failures_total
+            "Heartbeats that failed to send. Standalone only: always 0.";
+        Gauge etcd_server_id(&["server_id"]) "Always 1; the label is the member ID.";
+        Gauge etcd_server_is_leader "Whether this member is the leader.";
+        Gauge etcd_server_is_learner "Whether this member is a learner.";
+        Counter etcd_server_leader_changes_seen_total
+            "Leader changes seen. Standalone only: always 1.";
+        Counter etcd_server_learner_promote_successes
+            "Learners promoted. Standalone only: always 0.";
+        Gauge etcd_server_proposals_applied_total "Index of the last applied entry.";
+        Gauge etcd_server_proposals_committed_total "Index of the last committed entry.";
+        Counter etcd_server_proposals_failed_total "Failed writes.";
+        Gauge etcd_server_proposals_pending "Writes in progress.";
+        Gauge etcd_server_quota_backend_bytes "Storage quota in bytes.";
+        Counter etcd_server_read_indexes_failed_total
+            "Reads that found no leader. Standalone only: always 0.";
+        Counter etcd_server_slow_read_indexes_total
+            "Reads that waited for a leader. Standalone only: always 0.";
+        Gauge etcd_server_snapshot_apply_in_progress_total
+            "Whether a snapshot is being applied. Standalone only: always 0.";
+        Gauge etcd_server_version(&["server_version"])
+            "Always 1; the label is the etcd version that knarr reports.";
+        Counter grpc_server_handled_total(RPC_RESULT) "RPCs completed, by status code.";
+        Histogram grpc_server_handling_seconds(RPC)
+            "RPC latency in seconds. Only with `--metrics extensive`.";
+        Counter grpc_server_msg_received_total(RPC) "gRPC messages received.";
+        Counter grpc_server_msg_sent_total(RPC) "gRPC messages sent.";
+        Counter grpc_server_started_total(RPC) "RPCs started.";
+        Gauge knarr_group_entries_behind
+            "Committed entries that this member has not applied. Only in a Raft group.";
+        Gauge knarr_group_follower_lag_limit_seconds
+            "Lag above which a follower is reported as late. Only in a Raft group.";
+        Gauge os_fd_limit "Limit on open file descriptors.";
+        Gauge os_fd_used "Open file descriptors.";
+        Counter process_cpu_seconds_total "CPU time in seconds.";
+        Gauge process_max_fds "Limit on open file descriptors.";
+        Gauge process_open_fds "Open file descriptors.";
+        Gauge process_resident_memory_bytes "Resident memory size in bytes.";
+        Gauge process_start_time_seconds "Process start time, in seconds since the Unix epoch.";
+        Gauge process_virtual_memory_bytes "Virtual memory size in bytes.";
+        Gauge process_virtual_memory_max_bytes "Limit on virtual memory in bytes.";
+    }
+
+    mod replication "Replication"
+        "`/metrics` of both the API server and the etcd API, on members of a [Raft \
+         group](../high-availability.md)."
+    {
+        Gauge knarr_group_checked_revision
+            "Revision of the last state hash of the corruption check.";
+        Gauge knarr_group_corrupt "Whether this member's state hash differs from the majority's.";
+        Gauge knarr_group_corrupt_alarms "Members with a corruption alarm.";
+        Gauge knarr_group_lag_seconds
+            "Seconds since this member was last in sync with the leader; absent until then.";
+    }
+
+    mod controllers "Controller manager and scheduler"
+        "`/metrics` on port 10257 of `knarr kube-controller-manager` and port 10259 of `knarr \
+         kube-scheduler`, when they run as separate processes. Only the leader exports the \
+         queue and scheduling metrics."
+    {
+        Gauge leader_election_master_status(&["name"])
+            "Whether this process holds the leader election Lease.";
+        Gauge process_resident_memory_bytes "Resident memory size in bytes.";
+        Gauge scheduler_pending_pods(&["queue"])
+            "Number of pending Pods, by queue. Scheduler only.";
+        Counter scheduler_schedule_attempts_total(&["profile", "result"])
+            "Attempts to schedule Pods, by result. Scheduler only.";
+        Gauge workqueue_depth(&["name"])
+            "Current depth of the work queue, by controller. Controller manager only.";
+    }
+
+    mod kubelet "kubelet"
+        "`/metrics` on port 10250."
+    {
+        Gauge kubelet_node_name(&["node"]) "Always 1; the label is the node's name.";
+        Gauge kubelet_running_containers(&["container_state"]) "Running containers.";
+        Gauge kubelet_running_pods "Running Pods.";
+        Gauge kubelet_volume_stats_available_bytes(CLAIM)
+            "Available space of the volume's file system.";
+        Gauge kubelet_volume_stats_capacity_bytes(CLAIM) "Size of the volume's file system.";
+        Gauge kubelet_volume_stats_inodes(CLAIM) "Inodes of the volume's file system.";
+        Gauge kubelet_volume_stats_inodes_free(CLAIM) "Free inodes of the volume's file system.";
+        Gauge kubelet_volume_stats_inodes_used(CLAIM) "Inodes used by the volume.";
+        Gauge kubelet_volume_stats_used_bytes(CLAIM) "Space used by the volume.";
+        Gauge kubernetes_build_info(&["git_version", "major", "minor"])
+            "Always 1; the labels are the Kubernetes version.";
+    }
+
+    mod resource "kubelet: resource metrics"
+        "`/metrics/resource` on port 10250."
+    {
+        Counter container_cpu_usage_seconds_total(CONTAINER) "CPU time used by the container.";
+        Gauge container_memory_working_set_bytes(CONTAINER)
+            "Memory usage of the container, minus inactive file pages.";
+        Gauge container_start_time_seconds(CONTAINER)
+            "Container start time, in seconds since the Unix epoch.";
+        Gauge container_swap_usage_bytes(CONTAINER) "Swap used by the container.";
+        Counter node_cpu_usage_seconds_total "Busy time of all CPUs of the node.";
+        Gauge node_memory_working_set_bytes "Memory of the node, minus available memory.";
+        Counter pod_cpu_usage_seconds_total(&["namespace", "pod"]) "CPU time used by the Pod.";
+        Gauge pod_memory_working_set_bytes(&["namespace", "pod"])
+            "Memory usage of the Pod, minus inactive file pages.";
+        Gauge resource_scrape_error "Always 0.";
+    }
+
+    mod cadvisor "kubelet: cAdvisor metrics"
+        "`/metrics/cadvisor` on port 10250. Samples for a whole Pod have empty `container`, \
+         `image` and `name` labels. Disk I/O and pressure metrics exist only where the cgroup \
+         reports them."
+    {
+        Counter container_cpu_cfs_periods_total(CGROUP) "Elapsed CFS enforcement periods.";
+        Counter container_cpu_cfs_throttled_periods_total(CGROUP)
+            "CFS periods in which the cgroup was throttled.";
+        Counter container_cpu_cfs_throttled_seconds_total(CGROUP)
+            "Time for which the cgroup was throttled.";
+        Counter container_cpu_system_seconds_total(CGROUP) "CPU time in kernel mode.";
+        Counter container_cpu_usage_seconds_total(CGROUP_CPU) "CPU time, summed over all CPUs.";
+        Counter container_cpu_user_seconds_total(CGROUP) "CPU time in user mode.";
+        Counter container_fs_reads_bytes_total(CGROUP) "Bytes read from block devices.";
+        Counter container_fs_reads_total(CGROUP) "Read operations on block devices.";
+        Counter container_fs_writes_bytes_total(CGROUP) "Bytes written to block devices.";
+        Counter container_fs_writes_total(CGROUP) "Write operations on block devices.";
+        Gauge container_last_seen(CGROUP)
+            "Time of the measurement, in seconds since the Unix epoch.";
+        Gauge container_memory_cache(CGROUP) "Page cache in bytes.";
+        Counter container_memory_failures_total(CGROUP_FAULT)
+            "Page faults: all (pgfault) and major (pgmajfault).";
+        Gauge container_memory_mapped_file(CGROUP) "Memory-mapped files in bytes.";
+        Gauge container_memory_rss(CGROUP) "Anonymous memory in bytes.";
+        Gauge container_memory_swap(CGROUP) "Swap usage in bytes.";
+        Gauge container_memory_usage_bytes(CGROUP) "All memory that counts against the limit.";
+        Gauge container_memory_working_set_bytes(CGROUP) "Memory usage minus inactive file pages.";
+        Counter container_network_receive_bytes_total(INTERFACE) "Bytes received by the Pod.";
+        Counter container_network_receive_errors_total(INTERFACE) "Receive errors.";
+        Counter container_network_receive_packets_dropped_total(INTERFACE)
+            "Incoming packets dropped.";
+        Counter container_network_receive_packets_total(INTERFACE) "Packets received by the Pod.";
+        Counter container_network_transmit_bytes_total(INTERFACE) "Bytes sent by the Pod.";
+        Counter container_network_transmit_errors_total(INTERFACE) "Transmit errors.";
+        Counter container_network_transmit_packets_dropped_total(INTERFACE)
+            "Outgoing packets dropped.";
+        Counter container_network_transmit_packets_total(INTERFACE) "Packets sent by the Pod.";
+        Counter container_oom_events_total(CGROUP) "Processes killed by the OOM killer.";
+        Counter container_pressure_cpu_stalled_seconds_total(CGROUP)
+            "Time in which all tasks waited for CPU (PSI full).";
+        Counter container_pressure_cpu_waiting_seconds_total(CGROUP)
+            "Time in which some tasks waited for CPU (PSI some).";
+        Counter container_pressure_io_stalled_seconds_total(CGROUP)
+            "Time in which all tasks waited for I/O (PSI full).";
+        Counter container_pressure_io_waiting_seconds_total(CGROUP)
+            "Time in which some tasks waited for I/O (PSI some).";
+        Counter container_pressure_memory_stalled_seconds_total(CGROUP)
+            "Time in which all tasks waited for memory (PSI full).";
+        Counter container_pressure_memory_waiting_seconds_total(CGROUP)
+            "Time in which some tasks waited for memory (PSI some).";
+        Gauge container_spec_memory_limit_bytes(CGROUP) "Memory limit; 0 if there is none.";
+        Gauge container_start_time_seconds(CGROUP)
+            "Container start time, in seconds since the Unix epoch.";
+        Gauge container_threads(CGROUP) "Threads in the cgroup.";
+        Gauge machine_cpu_cores "Logical CPUs of the node.";
+        Gauge machine_memory_bytes "Memory of the node.";
+    }
+
+    mod probes "kubelet: probe metrics"
+        "`/metrics/probes` on port 10250."
+    {
+        Counter prober_probe_total(PROBE) "Probes run, by type and result.";
+    }
+
+    mod kube_proxy "kube-proxy"
+        "`/metrics` on port 10249 of `knarr kube-proxy`, when it runs as a separate process."
+    {
+        Histogram kubeproxy_sync_proxy_rules_duration_seconds "Latency of successful rule updates.";
+        Counter kubeproxy_sync_proxy_rules_endpoint_changes_total "EndpointSlice changes received.";
+        Gauge kubeproxy_sync_proxy_rules_last_timestamp_seconds
+            "Time of the last successful rule update, in seconds since the Unix epoch.";
+        Counter kubeproxy_sync_proxy_rules_nftables_sync_failures_total "Failed rule updates.";
+        Counter kubeproxy_sync_proxy_rules_service_changes_total "Service changes received.";
+    }
+}

@@ -1,0 +1,75 @@
+//! The catalog of knarr's Prometheus metrics, and a writer for the text format.
+//!
+//! Only `catalog.rs` can construct a [`Metric`], and exporters take name, type, label names and
+//! help from it. `docs/reference/metrics.md` is generated from the catalog, so it is complete.
+#![no_std]
+
+extern crate alloc;
+
+mod catalog;
+mod page;
+
+pub use catalog::*;
+pub use page::Page;
+
+/// A Prometheus metric type.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// A value that only increases while the process runs.
+    Counter,
+    /// A value that can rise and fall.
+    Gauge,
+    /// Cumulative buckets with a sum and a count.
+    Histogram,
+}
+
+impl Kind {
+    /// The name in a `TYPE` line.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Counter => "counter",
+            Self::Gauge => "gauge",
+            Self::Histogram => "histogram",
+        }
+    }
+}
+
+/// The declaration of a metric.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Metric {
+    /// The name of its samples, including a counter's `_total`.
+    pub name: &'static str,
+    /// Its type.
+    pub kind: Kind,
+    /// Label names, in the order in which exporters pass the values.
+    pub labels: &'static [&'static str],
+    /// One line of help.
+    pub help: &'static str,
+}
+
+impl Metric {
+    /// Pairs each label name with its value.
+    ///
+    /// # Panics
+    /// If there are more values than labels.
+    pub fn label_set<V, const N: usize>(&self, values: [V; N]) -> [(&'static str, V); N] {
+        debug_assert_eq!(self.labels.len(), N, "labels of {}", self.name);
+        let mut names = self.labels.iter();
+        values.map(|value| (*names.next().expect("each value has a label"), value))
+    }
+}
+
+/// Metrics that are served together: a section of the reference.
+#[derive(Debug)]
+pub struct Section {
+    /// The module that declares them.
+    pub module: &'static str,
+    /// The component's name.
+    pub title: &'static str,
+    /// Where and when they are served, in Markdown.
+    pub endpoint: &'static str,
+    /// The metrics.
+    pub metrics: &'static [&'static Metric],
+}
