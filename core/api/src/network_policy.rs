@@ -10,6 +10,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::net::Ipv4Addr;
 
+use knarr_gostd_core::fnv::fnv64a;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -194,8 +195,7 @@ impl Peer {
 /// The same for what is the same. By FNV-1a: whoever makes two of their own peers the same has only
 /// themselves to blame.
 pub(crate) fn id(said: &Value) -> String {
-    let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
-    format!("{:016x}", said.to_string().bytes().fold(0xcbf2_9ce4_8422_2325, step))
+    format!("{:016x}", fnv64a(said.to_string().as_bytes()))
 }
 
 impl From<RawPort> for Port {

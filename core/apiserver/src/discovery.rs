@@ -6,6 +6,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::{Catalog, Kind, Status, Subresource};
+use knarr_gostd_core::fnv::fnv64a;
 use knarr_schema_core::{ApiKind, ApiSubresource, Scope};
 use serde_json::{Value, json};
 
@@ -256,10 +257,7 @@ fn openapi_index(world: &World) -> Value {
 
 /// FNV-1a: tells documents apart, protects nothing.
 fn fingerprint(text: &[u8], salt: &[u8]) -> u64 {
-    let bytes = text.iter().chain(salt);
-    bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
-        (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
-    })
+    fnv64a(text.iter().chain(salt))
 }
 
 /// The shell keeps documents once they are made; here is decided whether there is one.

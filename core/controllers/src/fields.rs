@@ -4,6 +4,7 @@ use alloc::string::{String, ToString};
 
 use jiff::Timestamp;
 use knarr_api_core::Resource;
+use knarr_gostd_core::fnv::fnv32a;
 use knarr_reconcile_core::Ctx;
 use serde_json::Value;
 
@@ -94,8 +95,7 @@ pub(crate) fn suffix(seed: u64) -> String {
 
 /// FNV-1a of a text.
 pub(crate) fn fnv(text: &str) -> u32 {
-    let step = |hash: u32, byte: u8| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193);
-    text.bytes().fold(0x811C_9DC5, step)
+    fnv32a(text.as_bytes())
 }
 
 /// A number, or a percentage of `total`, rounded up.

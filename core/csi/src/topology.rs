@@ -6,6 +6,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use knarr_gostd_core::fnv::fnv32;
 use serde_json::{Value, json};
 
 use crate::text;
@@ -116,9 +117,7 @@ fn spread(claim: &str) -> u32 {
         Some((name, at)) => (name.rsplit_once('-').map_or(name, |(_, set)| set), at),
         None => (claim, 0),
     };
-    // FNV-1
-    let step = |hash: u32, byte: u8| hash.wrapping_mul(0x0100_0193) ^ u32::from(byte);
-    name.bytes().fold(0x811C_9DC5, step).wrapping_add(at)
+    fnv32(name.as_bytes()).wrapping_add(at)
 }
 
 /// `nodeAffinity` of a volume that the driver says is at these places.

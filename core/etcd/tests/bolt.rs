@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use knarr_etcd_core::bolt::{Database, Element, Source, Writer};
+use knarr_gostd_core::fnv::fnv64a;
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
 
@@ -203,9 +204,7 @@ fn the_newer_of_two_states_counts_unless_it_is_damaged() {
     // The older state leads nowhere.
     let root = 16 + 16;
     bytes[root..root + 8].copy_from_slice(&77_u64.to_le_bytes());
-    let sum = bytes[16..16 + 56].iter().fold(0xcbf2_9ce4_8422_2325, |sum: u64, byte| {
-        (sum ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
-    });
+    let sum = fnv64a(&bytes[16..16 + 56]);
     bytes[16 + 56..16 + 64].copy_from_slice(&sum.to_le_bytes());
     assert!(read(&bytes).is_ok());
     bytes[PAGE + 16 + 20] ^= 1;

@@ -7,6 +7,8 @@ use alloc::collections::{BTreeMap, VecDeque};
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use knarr_gostd_core::fnv::fnv64a;
+
 use crate::classes::{Flow, Limited, PriorityLevel, Queuing};
 use crate::seats::Ticket;
 use crate::work::Work;
@@ -235,10 +237,7 @@ impl Queue {
 /// that two flows hardly ever share all of theirs.
 pub(crate) fn hand(flow: &Flow, queues: usize, size: usize) -> Vec<usize> {
     let parts = [flow.schema.as_bytes(), b"\0", flow.distinguisher.as_bytes()];
-    let mut hash = 0xcbf2_9ce4_8422_2325_u64;
-    for byte in parts.into_iter().flatten() {
-        hash = (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
-    }
+    let mut hash = fnv64a(parts.into_iter().flatten());
     // The low bits of this hash alone depend on little of the name.
     hash = (hash ^ (hash >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     hash ^= hash >> 29;

@@ -5,6 +5,8 @@ use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
+use knarr_gostd_core::fnv::fnv32a;
+
 const PARTS: usize = 128;
 
 /// Values by texts.
@@ -26,10 +28,8 @@ impl<V> Default for Shards<V> {
     }
 }
 
-/// FNV-1a.
 fn part(key: &str) -> usize {
-    let mix = |hash: u32, byte: u8| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193);
-    key.bytes().fold(0x811c_9dc5, mix) as usize % PARTS
+    fnv32a(key.as_bytes()) as usize % PARTS
 }
 
 impl<V> Shards<V> {

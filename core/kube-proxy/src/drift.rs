@@ -9,6 +9,8 @@
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 
+use knarr_gostd_core::fnv::fnv64a;
+
 use crate::rules::Delta;
 use crate::sets::Set;
 
@@ -68,8 +70,6 @@ impl TableSummary {
 
 /// FNV-1a, with a final shift so that sums of similar keys do not cancel out.
 fn hash(set: Set, key: &[u8]) -> u64 {
-    let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
-    let hash = [set.role as u8, set.family as u8].iter().fold(0xcbf2_9ce4_8422_2325, step);
-    let hash = key.iter().fold(hash, step);
+    let hash = fnv64a([set.role as u8, set.family as u8].iter().chain(key));
     (hash ^ hash >> 32).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }

@@ -17,6 +17,7 @@ use crate::nft::{Bytes, Chain, Element, ElementKey, Value, Verdict};
 use crate::sets::{Role, Set};
 use knarr_api_core::ip::{Cidr, Family};
 use knarr_api_core::reserved_ports::ReservedPorts;
+use knarr_gostd_core::fnv::fnv32a;
 
 /// The proxy's static configuration.
 #[derive(Clone, Debug, Default)]
@@ -347,9 +348,7 @@ fn count(backends: &[Backend]) -> u32 {
 /// The name of an endpoint for the clients that keep it: FNV-1a of it, the same whoever else is
 /// there. Should two of a Service ever share one, their clients share the later.
 fn name(endpoint: &[u8]) -> u32 {
-    endpoint
-        .iter()
-        .fold(0x811c_9dc5, |name, byte| (name ^ u32::from(*byte)).wrapping_mul(0x100_0193))
+    fnv32a(endpoint)
 }
 
 impl PortPlan<'_> {

@@ -13,6 +13,7 @@ use knarr_api_core::Resource;
 use knarr_api_core::bgp_peer::{BGP_PEERS, BgpPeer};
 use knarr_api_core::ip::{Cidr, Family};
 use knarr_api_core::ip_pool::{Announcement, BgpPath, IP_POOLS, IpPool};
+use knarr_gostd_core::fnv::fnv64a;
 use knarr_kube_proxy_core::{Key, NodeTable, Policy, ServiceType, Services};
 use knarr_reconcile_core::Change;
 use serde::Deserialize;
@@ -308,8 +309,7 @@ fn weight(node: &str, address: IpAddr) -> u64 {
         IpAddr::V4(v4) => v4.to_ipv6_mapped().octets(),
         IpAddr::V6(v6) => v6.octets(),
     };
-    let fnv = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01B3);
-    let hash = node.as_bytes().iter().chain(&octets).fold(0xCBF2_9CE4_8422_2325, fnv);
+    let hash = fnv64a(node.as_bytes().iter().chain(&octets));
     // FNV alone leaves the last bytes in the low bits; the order needs all of them mixed.
     let mixed = (hash ^ (hash >> 33)).wrapping_mul(0xFF51_AFD7_ED55_8CCD);
     let mixed = (mixed ^ (mixed >> 33)).wrapping_mul(0xC4CE_B9FE_1A85_EC53);

@@ -6,11 +6,11 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use http::HeaderName;
 use http::header::{COOKIE, HeaderMap, HeaderValue, SET_COOKIE};
 use knarr_gateway_core::Session;
+use knarr_gostd_core::fnv::fnv64a;
 
 /// An endpoint as clients see it: not its address, and the same on every gateway (FNV-1a).
 fn token(endpoint: SocketAddr) -> u64 {
-    let mix = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
-    endpoint.to_string().bytes().fold(0xcbf2_9ce4_8422_2325, mix)
+    fnv64a(endpoint.to_string().as_bytes())
 }
 
 fn now() -> u64 {

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use knarr_gostd_core::fnv::fnv64a;
+
 /// The store's own directory.
 pub fn store(data: &Path) -> PathBuf {
     data.join("store")
@@ -122,10 +124,7 @@ impl NodePaths {
 
 /// FNV-1a of the path in base 36: the same root has the same name at every start.
 fn instance(root: &Path) -> String {
-    let bytes = root.as_os_str().as_encoded_bytes().iter();
-    let mut hash = bytes.fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
-        (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
-    });
+    let mut hash = fnv64a(root.as_os_str().as_encoded_bytes());
     let letter = |digit: u64| b"0123456789abcdefghijklmnopqrstuvwxyz"[digit as usize] as char;
     let mut name = String::new();
     for _ in 0..4 {

@@ -3,7 +3,9 @@
 
 use alloc::vec::Vec;
 
-use super::{BRANCH, ELEMENT, Fault, HEADER, LEAF, MAGIC, META, NESTED, VERSION, checksum};
+use knarr_gostd_core::fnv::fnv64a;
+
+use super::{BRANCH, ELEMENT, Fault, HEADER, LEAF, MAGIC, META, NESTED, VERSION};
 
 /// How deep a tree may be. Two elements on each page of a file of 2^48 bytes need less.
 const MAX_DEPTH: usize = 48;
@@ -109,7 +111,7 @@ impl Meta {
         let page_size = u32_at(meta, 8)? as usize;
         let valid = u32_at(meta, 0)? == MAGIC
             && u32_at(meta, 4)? == VERSION
-            && u64_at(meta, META)? == checksum(&meta[..META])
+            && u64_at(meta, META)? == fnv64a(&meta[..META])
             && page_size.is_power_of_two()
             && (at == 0 || at == page_size);
         let (root, transaction) = (u64_at(meta, 16)?, u64_at(meta, 48)?);

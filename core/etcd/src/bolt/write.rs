@@ -9,8 +9,9 @@ use alloc::vec::Vec;
 use core::ops::Range;
 
 use bytes::Bytes;
+use knarr_gostd_core::fnv::fnv64a;
 
-use super::{BRANCH, ELEMENT, FREE, HEADER, LEAF, MAGIC, METAS, NESTED, PAGE, VERSION, checksum};
+use super::{BRANCH, ELEMENT, FREE, HEADER, LEAF, MAGIC, METAS, NESTED, PAGE, VERSION};
 
 /// Two meta pages and the list of free pages, which is empty.
 const FRONT: u64 = 3;
@@ -146,7 +147,7 @@ impl Writer {
             // The root and its number, the free pages, where pages end, the transaction.
             let words = [root, 0, FRONT - 1, self.pages, page];
             out.extend(words.into_iter().flat_map(u64::to_le_bytes));
-            let sum = checksum(&out[start..]);
+            let sum = fnv64a(&out[start..]);
             out.extend(sum.to_le_bytes());
             out.resize(out.len().next_multiple_of(PAGE), 0);
         }

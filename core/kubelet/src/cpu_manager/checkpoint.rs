@@ -7,6 +7,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use knarr_gostd_core::fnv::fnv32a;
 use serde::{Deserialize, Serialize};
 
 use super::Assignments;
@@ -85,14 +86,8 @@ impl CpuCheckpoint {
             self.default_cpu_set,
             entries.collect::<Vec<_>>().join(" ")
         );
-        fnv32a(&text)
+        fnv32a(text.as_bytes()).into()
     }
-}
-
-/// FNV-1a, in 32 bits.
-pub(crate) fn fnv32a(text: &str) -> u64 {
-    let add = |sum: u32, byte| (sum ^ u32::from(byte)).wrapping_mul(0x0100_0193);
-    text.bytes().fold(0x811c_9dc5, add).into()
 }
 
 #[cfg(test)]

@@ -28,7 +28,6 @@ use crate::topology_manager::{NumaNodes, TopologyManagerPolicy, unexpected};
 use crate::{Rejection, config, resources};
 
 pub use checkpoint::CpuCheckpoint;
-pub(crate) use checkpoint::fnv32a;
 pub use cpu_set::{CpuSet, cpu_list, parse_cpus};
 use options::{PolicyOption, PolicyOptions};
 pub use topology::{CpuInfo, CpuTopology};

@@ -5,11 +5,11 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use knarr_gostd_core::fnv::fnv32a;
 use serde::{Deserialize, Serialize};
 
 use super::Assignments;
 use super::state::{Block, MachineState, MemoryTable, NumaNodeState};
-use crate::cpu_manager::fnv32a;
 
 /// The file's content.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,14 +58,15 @@ impl MemoryCheckpoint {
             }))
         };
         let entries = self.entries.iter().map(|(pod, own)| format!("{pod}:map[{}]", of_pod(own)));
-        fnv32a(&format!(
+        let text = format!(
             "(*state.MemoryManagerCheckpoint){{PolicyName:(string){} \
              MachineState:(state.NUMANodeMap)map[{}] \
              Entries:(state.ContainerMemoryAssignments)map[{}] Checksum:(checksum.Checksum)0}}",
             self.policy_name,
             joined(nodes),
             joined(entries)
-        ))
+        );
+        fnv32a(text.as_bytes()).into()
     }
 }
 

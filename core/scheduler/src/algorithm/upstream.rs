@@ -21,6 +21,7 @@ use alloc::vec::Vec;
 use std::io::Write;
 
 use clusters::Cluster;
+use knarr_gostd_core::fnv::fnv64a;
 use serde_json::{Value, json};
 
 use super::*;
@@ -51,8 +52,7 @@ const SLIPS: [(&str, &str); 3] = [("194", "new4"), ("228", "new1"), ("376", "new
 
 /// FNV-1a.
 fn sum(text: &str) -> String {
-    let step = |sum: u64, byte: u8| (sum ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
-    format!("{:08x}", text.bytes().fold(0xcbf2_9ce4_8422_2325, step) as u32)
+    format!("{:08x}", fnv64a(text.as_bytes()) as u32)
 }
 
 fn write_clusters(path: &str) {

@@ -1,0 +1,6 @@
+//! The parts of Go's standard library that upstream's flags, fields and names rely on.
+#![no_std]
+
+extern crate alloc;
+
+pub mod fnv;
