@@ -4,6 +4,8 @@ use alloc::format;
 use alloc::string::String;
 use core::fmt;
 
+use knarr_gostd_core::percent;
+
 use crate::ObjectKey;
 
 /// A collection of objects. Names are static: those of kinds declared at run time are interned.
@@ -54,23 +56,10 @@ impl fmt::Display for Resource {
 
 /// Percent-encodes a query parameter value.
 pub fn encoded(word: &str) -> String {
-    escape_but(word, b"-._~")
+    percent::encode(word, "")
 }
 
 /// Percent-encodes what may not stand in a path segment (RBAC names have colons, which may).
 fn escape(name: &str) -> String {
-    escape_but(name, b"-._~:@!$&'()*+,;=")
-}
-
-fn escape_but(name: &str, marks: &[u8]) -> String {
-    let plain = |c: u8| c.is_ascii_alphanumeric() || marks.contains(&c);
-    let mut out = String::with_capacity(name.len());
-    for byte in name.bytes() {
-        if plain(byte) {
-            out.push(byte as char);
-        } else {
-            out.push_str(&format!("%{byte:02X}"));
-        }
-    }
-    out
+    percent::encode(name, ":@!$&'()*+,;=")
 }

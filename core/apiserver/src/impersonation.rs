@@ -12,10 +12,11 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::{Status, names};
+use knarr_gostd_core::percent;
 
 use crate::call::World;
 use crate::rbac::Attributes;
-use crate::request::{Plus, User, percent_decode};
+use crate::request::User;
 use crate::{audit, auth};
 
 const GROUP: &str = "authentication.k8s.io";
@@ -52,7 +53,7 @@ fn wanted(headers: &[(String, String)]) -> Result<Option<User>, Status> {
             "impersonate-group" => wanted.groups.push(value.clone()),
             name => {
                 let Some(key) = name.strip_prefix(EXTRA) else { continue };
-                let key = percent_decode(key, Plus::Itself);
+                let key = percent::decode(key).into_owned();
                 wanted.extra.entry(key).or_default().push(value.clone());
             }
         }

@@ -10,6 +10,7 @@ use bytes::Bytes;
 pub use knarr_api_core::User;
 use knarr_api_core::{Catalog, Kind, Method, ObjectKey, RequestAttributes};
 use knarr_audit_core::Trail;
+use knarr_gostd_core::percent;
 use knarr_mvcc_core::Revision;
 
 use crate::auth::Credential;
@@ -79,7 +80,7 @@ impl Request {
     pub(crate) fn take_moment(&mut self) {
         let Some(rest) = self.path.strip_prefix("/at/") else { return };
         let (at, rest) = rest.split_once('/').unwrap_or((rest, ""));
-        self.at = percent_decode(at, Plus::Itself);
+        self.at = percent::decode(at).into_owned();
         self.path = format!("/{rest}");
     }
 }
@@ -92,7 +93,7 @@ impl Query {
     pub(crate) fn parse(text: &str) -> Self {
         let pairs = text.split('&').filter(|pair| !pair.is_empty()).map(|pair| {
             let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-            (percent_decode(key, Plus::Space), percent_decode(value, Plus::Space))
+            (percent::decode_query(key).into_owned(), percent::decode_query(value).into_owned())
         });
         Self(pairs.collect())
     }
@@ -114,34 +115,6 @@ impl Query {
     pub(crate) fn flag(&self, key: &str) -> bool {
         matches!(self.get(key), "true" | "1" | "True" | "TRUE" | "t" | "T")
     }
-}
-
-/// Whether `+` stands for a space (in queries) or itself (in paths).
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Plus {
-    Space,
-    Itself,
-}
-
-/// Decodes `%XX`; what does not decode stands as it is.
-pub(crate) fn percent_decode(text: &str, plus: Plus) -> String {
-    let hex = |byte: u8| (byte as char).to_digit(16).map(|digit| digit as u8);
-    let bytes = text.as_bytes();
-    let mut out = Vec::with_capacity(bytes.len());
-    let mut at = 0;
-    while at < bytes.len() {
-        let pair = bytes.get(at + 1..at + 3).and_then(|pair| Some((hex(pair[0])?, hex(pair[1])?)));
-        match (bytes[at], pair) {
-            (b'%', Some((high, low))) => {
-                out.push(high << 4 | low);
-                at += 2;
-            }
-            (b'+', _) if plus == Plus::Space => out.push(b' '),
-            (byte, _) => out.push(byte),
-        }
-        at += 1;
-    }
-    String::from_utf8_lossy(&out).into_owned()
 }
 
 /// The verb, resource and object of a request.
@@ -173,12 +146,12 @@ impl RequestInfo {
     /// Reads method, path and query.
     pub fn parse(request: &Request, catalog: &Catalog) -> Self {
         let query = Query::parse(&request.query);
-        let path = percent_decode(&request.path, Plus::Itself);
+        let path = percent::decode(&request.path).into_owned();
         let parts: Vec<String> = request
             .path
             .split('/')
             .filter(|part| !part.is_empty())
-            .map(|part| percent_decode(part, Plus::Itself))
+            .map(|part| percent::decode(part).into_owned())
             .collect();
         let parts: Vec<&str> = parts.iter().map(String::as_str).collect();
         let mut info = Self {

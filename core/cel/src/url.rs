@@ -4,6 +4,8 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use knarr_gostd_core::percent;
+
 /// A URL in its parts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Url {
@@ -105,29 +107,18 @@ fn host(text: &str) -> Result<String, String> {
 }
 
 fn escaped_path(text: &str) -> Result<String, String> {
+    const ALLOWED: &str = "$&+,/:;=@";
     let plain = unescape(text)?;
-    let is_plain = |c: u8| c.is_ascii_alphanumeric() || b"-_.~$&+,/:;=@".contains(&c);
-    if text.bytes().all(|c| is_plain(c) || b"!'()*[]%".contains(&c)) {
-        return Ok(text.into());
-    }
-    let escaped = |c: u8| if is_plain(c) { char::from(c).into() } else { format!("%{c:02X}") };
-    Ok(plain.bytes().map(escaped).collect())
+    let is_valid =
+        |c: u8| percent::is_unreserved(c) || ALLOWED.bytes().chain(*b"!'()*[]%").any(|it| it == c);
+    Ok(if text.bytes().all(is_valid) { text.into() } else { percent::encode(&plain, ALLOWED) })
 }
 
 fn unescape(text: &str) -> Result<String, String> {
-    let mut bytes = Vec::new();
-    let mut rest = text;
-    while let Some(at) = rest.find('%') {
-        bytes.extend_from_slice(&rest.as_bytes()[..at]);
-        rest = &rest[at..];
-        let digits = rest.get(1..3).filter(|digits| digits.bytes().all(|c| c.is_ascii_hexdigit()));
-        let Some(byte) = digits.and_then(|digits| u8::from_str_radix(digits, 16).ok()) else {
-            let wrong: String = rest.chars().take(3).collect();
-            return Err(format!("invalid URL escape {wrong:?}"));
-        };
-        bytes.push(byte);
-        rest = &rest[3..];
+    let mut escapes = text.match_indices('%').map(|(at, _)| &text[at..]);
+    if let Some(escape) = escapes.find(|escape| percent::leading_byte(&escape[1..]).is_none()) {
+        let wrong: String = escape.chars().take(3).collect();
+        return Err(format!("invalid URL escape {wrong:?}"));
     }
-    bytes.extend_from_slice(rest.as_bytes());
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
+    Ok(percent::decode(text).into_owned())
 }

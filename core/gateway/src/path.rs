@@ -5,6 +5,8 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use knarr_gostd_core::percent;
+
 /// A path with unreserved characters decoded and without dot segments. `None` for one with a broken
 /// escape, or that some servers would still find a `..` in.
 pub fn normalised_path(path: &str) -> Option<Cow<'_, str>> {
@@ -19,11 +21,10 @@ fn decode_unreserved(path: &str) -> Option<String> {
     let mut parts = path.split('%');
     let mut decoded = String::from(parts.next()?);
     for part in parts {
-        let digits = part.get(..2).filter(|two| two.bytes().all(|it| it.is_ascii_hexdigit()))?;
-        let byte = u8::from_str_radix(digits, 16).ok()?;
-        match byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
+        let byte = percent::leading_byte(part)?;
+        match percent::is_unreserved(byte) {
             true => decoded.push(byte.into()),
-            false => decoded.extend(["%", &digits.to_ascii_uppercase()]),
+            false => decoded.extend(["%", &part[..2].to_ascii_uppercase()]),
         }
         decoded.push_str(&part[2..]);
     }
@@ -51,18 +52,8 @@ pub(crate) fn backend_readings(path: &str) -> Vec<String> {
     if !path.contains(['%', '\\', ';']) && !path.contains("//") {
         return Vec::new();
     }
-    let readings = [path.replace("%2F", "/").replace("%5C", "/"), decode_all(path)];
+    let readings = [path.replace("%2F", "/").replace("%5C", "/"), percent::decode(path).into()];
     readings.iter().map(|decoded| merge_segments(decoded)).collect()
-}
-
-fn decode_all(path: &str) -> String {
-    let mut parts = path.split('%');
-    let mut bytes = Vec::from(parts.next().unwrap_or_default());
-    for (digits, rest) in parts.filter_map(|part| part.split_at_checked(2)) {
-        bytes.extend(u8::from_str_radix(digits, 16));
-        bytes.extend(rest.bytes());
-    }
-    String::from_utf8_lossy(&bytes).into()
 }
 
 fn merge_segments(decoded: &str) -> String {

@@ -2,13 +2,13 @@
 
 use alloc::borrow::Cow;
 use alloc::boxed::Box;
-use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::cmp::Reverse;
 use core::net::IpAddr;
 use core::time::Duration;
 
+use knarr_gostd_core::percent::decode_query;
 use knarr_kube_proxy_core::Key;
 
 use crate::access::{Access, Guard};
@@ -103,31 +103,9 @@ impl Conditions {
 fn query<'a>(query: &'a str, name: &str) -> Option<Cow<'a, str>> {
     let pairs = query.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
     pairs
-        .map(|(key, value)| (decoded(key), value))
+        .map(|(key, value)| (decode_query(key), value))
         .find(|(key, _)| key == name)
-        .map(|p| decoded(p.1))
-}
-
-/// A part of a query as it was before it was encoded.
-fn decoded(text: &str) -> Cow<'_, str> {
-    if !text.contains(['%', '+']) {
-        return text.into();
-    }
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let [first, after @ ..] = rest {
-        rest = after;
-        let digits = after.get(..2).and_then(|two| core::str::from_utf8(two).ok());
-        match (first, digits.and_then(|two| u8::from_str_radix(two, 16).ok())) {
-            (b'%', Some(byte)) => {
-                bytes.push(byte);
-                rest = &after[2..];
-            }
-            (b'+', _) => bytes.push(b' '),
-            _ => bytes.push(*first),
-        }
-    }
-    String::from_utf8_lossy(&bytes).into_owned().into()
+        .map(|p| decode_query(p.1))
 }
 
 /// Where an entry is from: the oldest object goes first, then the first by name.

@@ -18,6 +18,7 @@ use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use knarr_clock::now;
+use knarr_gostd_core::percent;
 use knarr_images::Connector;
 use knarr_pki::Trust;
 use sha2::{Digest as _, Sha256};
@@ -79,7 +80,7 @@ impl Object {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         Ok(Some(Self {
             server,
-            path: encoded(&path, "/"),
+            path: percent::encode(&path, "/"),
             credentials,
             client: client()?,
             runtime,
@@ -394,23 +395,12 @@ fn element<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
 fn query_text(query: Query<'_>) -> String {
     let mut query: Vec<String> = query
         .iter()
-        .map(|(name, value)| format!("{}={}", encoded(name, ""), encoded(value, "")))
+        .map(|(name, value)| {
+            format!("{}={}", percent::encode(name, ""), percent::encode(value, ""))
+        })
         .collect();
     query.sort_unstable();
     query.join("&")
-}
-
-/// Percent-encodes all but unreserved characters and those in `plain`.
-fn encoded(text: &str, plain: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        let is_plain = byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
-        match is_plain || plain.as_bytes().contains(&byte) {
-            true => out.push(char::from(byte)),
-            false => _ = write!(out, "%{byte:02X}"),
-        }
-    }
-    out
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -501,6 +491,6 @@ mod tests {
 
     #[test]
     fn keys_are_encoded_as_they_are_signed() {
-        assert_eq!(encoded("/a b/ü+$.knarr", "/"), "/a%20b/%C3%BC%2B%24.knarr");
+        assert_eq!(percent::encode("/a b/ü+$.knarr", "/"), "/a%20b/%C3%BC%2B%24.knarr");
     }
 }

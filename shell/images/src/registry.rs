@@ -19,6 +19,7 @@ use http::header::{
 };
 use http::{Method, StatusCode};
 use hyper::body::Incoming;
+use knarr_gostd_core::percent;
 use knarr_oci_core::challenge::{Challenge, TokenAnswer};
 use knarr_oci_core::credentials::AuthConfig;
 use knarr_oci_core::go_json;
@@ -403,7 +404,8 @@ impl Repository {
         let usual = format!("repository:{}:pull", self.name);
         let scope = if scope.is_empty() { &usual } else { scope };
         let sign = if realm.contains('?') { '&' } else { '?' };
-        format!("{realm}{sign}service={}&scope={}", escaped(service), escaped(scope))
+        let (service, scope) = (percent::encode(service, "/:"), percent::encode(scope, "/:"));
+        format!("{realm}{sign}service={service}&scope={scope}")
     }
 
     /// Fetches a bearer token.
@@ -462,17 +464,6 @@ fn authorizing(headers: &HeaderMap, proof: Option<HeaderValue>) -> HeaderMap {
 fn accept() -> HeaderMap {
     let types = HeaderValue::try_from(MANIFEST_TYPES.join(", ")).expect("types are ASCII");
     HeaderMap::from_iter([(ACCEPT, types)])
-}
-
-fn escaped(text: &str) -> String {
-    text.bytes().fold(String::new(), |mut out, byte| {
-        if byte.is_ascii_alphanumeric() || b"-._~/:".contains(&byte) {
-            out.push(byte as char);
-        } else {
-            out.push_str(&format!("%{byte:02X}"));
-        }
-        out
-    })
 }
 
 /// The pause that a registry asks for, in seconds.

@@ -1,5 +1,7 @@
 //! Query string parsing for the kubelet's server.
 
+use knarr_gostd_core::percent::decode_query;
+
 /// Its parameters, decoded, in order.
 pub(crate) struct Query(Vec<(String, String)>);
 
@@ -7,7 +9,7 @@ impl Query {
     pub(crate) fn parse(text: &str) -> Self {
         let pairs = text.split('&').filter(|pair| !pair.is_empty()).map(|pair| {
             let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-            (decode(key), decode(value))
+            (decode_query(key).into_owned(), decode_query(value).into_owned())
         });
         Self(pairs.collect())
     }
@@ -26,28 +28,6 @@ impl Query {
     pub(crate) fn flag(&self, key: &str) -> bool {
         matches!(self.get(key), Some("true" | "1"))
     }
-}
-
-/// A text without percent signs for bytes.
-pub(crate) fn decode(text: &str) -> String {
-    let plain = text.replace('+', " ");
-    let mut out = Vec::with_capacity(plain.len());
-    let mut rest = plain.as_bytes();
-    while let Some((&byte, after)) = rest.split_first() {
-        let code =
-            after.get(..2).filter(|_| byte == b'%').and_then(|hex| std::str::from_utf8(hex).ok());
-        match code.and_then(|hex| u8::from_str_radix(hex, 16).ok()) {
-            Some(code) => {
-                out.push(code);
-                rest = &after[2..];
-            }
-            None => {
-                out.push(byte);
-                rest = after;
-            }
-        }
-    }
-    String::from_utf8_lossy(&out).into_owned()
 }
 
 #[cfg(test)]

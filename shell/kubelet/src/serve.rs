@@ -11,6 +11,7 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::{Frame, Incoming};
 use knarr_api_core::ObjectKey;
+use knarr_gostd_core::percent::decode_query;
 use knarr_kubelet_core::logs::{Run, log_of};
 use knarr_kubelet_core::stats::{self, NodeStats};
 use knarr_typed_core::{Pod, Typed};
@@ -24,7 +25,7 @@ use crate::agent::Node;
 use crate::authorization::{Authorizer, NodeAttributes, Refusal};
 use crate::logs::{Follow, Log, LogOptions};
 use crate::pod_workers::{PodsRequest, local_pods};
-use crate::query::{self, Query};
+use crate::query::Query;
 use crate::stats::{Detail, look};
 use crate::streams::PodName;
 use crate::{PODS, csi, image_peers, now, streams, system_logs};
@@ -183,7 +184,7 @@ impl Server {
             "logs" => system_logs::read(&self.node.config.system_logs_dir, "").await,
             other => match other.strip_prefix("logs/") {
                 Some(file) => {
-                    let file = query::decode(file);
+                    let file = decode_query(file).into_owned();
                     system_logs::read(&self.node.config.system_logs_dir, &file).await
                 }
                 None => session(&self.node, path, request).await,

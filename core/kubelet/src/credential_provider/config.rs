@@ -8,6 +8,7 @@ use core::fmt;
 
 use jiff::SignedDuration;
 use knarr_api_core::names::qualified_name;
+use knarr_gostd_core::percent;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
@@ -186,8 +187,7 @@ fn check_pattern(pattern: &str) -> Result<(), &'static str> {
     // What is in brackets is an address with colons.
     let port = host.rsplit_once(':').filter(|(_, port)| !port.contains(']'));
     let port = port.map_or("", |(_, port)| port);
-    let is_escape =
-        |rest: &str| rest.len() > 1 && rest.bytes().take(2).all(|digit| digit.is_ascii_hexdigit());
+    let is_escape = |rest: &str| percent::leading_byte(rest).is_some();
     match () {
         () if pattern.contains(char::is_control) => Err("invalid control character in URL"),
         () if host.contains([' ', '%', '\\', '^', '`', '{', '|', '}']) => {
