@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+use jiff::SignedDuration;
+use knarr_gostd_core::duration::parse_wide;
+
 /// Parses a Go duration such as `1m30s`. Rejects zero.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     match duration_or_zero(text)? {
@@ -14,31 +17,9 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
 
 /// Like [`duration`], but accepts zero.
 pub(crate) fn duration_or_zero(text: &str) -> Result<Duration, String> {
-    let bad = || format!("invalid duration {text:?}: expected a value such as 1m30s");
-    let (mut rest, mut sum) = (text, Duration::ZERO);
-    if text.is_empty() {
-        return Err(bad());
-    }
-    while !rest.is_empty() && text != "0" {
-        let digits = rest.find(|c: char| !c.is_ascii_digit()).ok_or_else(bad)?;
-        let number: u64 = rest[..digits].parse().map_err(|_| bad())?;
-        let units: [(&str, u64); 6] = [
-            ("ns", 1),
-            ("us", 1_000),
-            ("ms", 1_000_000),
-            ("s", 1_000_000_000),
-            ("m", 60_000_000_000),
-            ("h", 3_600_000_000_000),
-        ];
-        let (nanos, after) = units
-            .into_iter()
-            .find_map(|(unit, nanos)| Some((nanos, rest[digits..].strip_prefix(unit)?)))
-            .ok_or_else(bad)?;
-        let part = number.checked_mul(nanos).map(Duration::from_nanos);
-        sum = part.and_then(|part| sum.checked_add(part)).ok_or_else(bad)?;
-        rest = after;
-    }
-    Ok(sum)
+    let max_term = SignedDuration::from_nanos_i128(u64::MAX.into());
+    let duration = parse_wide(text, max_term).and_then(|duration| duration.try_into().ok());
+    duration.ok_or_else(|| format!("invalid duration {text:?}: expected a value such as 1m30s"))
 }
 
 /// Parses a boolean as Go's `strconv.ParseBool` does.
@@ -59,6 +40,8 @@ mod tests {
         let read = |text: &str| duration(text).ok().map(|read| read.as_millis());
         assert_eq!(read("50s"), Some(50_000));
         assert_eq!(read("1m30s"), Some(90_000));
+        assert_eq!(read("1.5s"), Some(1500));
+        assert_eq!(read("3000000h"), Some(10_800_000_000_000));
         assert_eq!(read("1h2ms"), Some(3_600_002));
         for bad in ["", "50", "s", "0", "0s", "-1s", "1d", "99999999999s"] {
             assert_eq!(read(bad), None, "{bad}");

@@ -7,9 +7,9 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use jiff::SignedDuration;
 use knarr_api_core::names;
 use knarr_cel_core::{Environment, Program, Type};
+use knarr_gostd_core::duration::parse_lenient;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
@@ -137,7 +137,7 @@ fn half_a_minute() -> Duration {
 }
 
 fn duration<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
-    let duration = String::deserialize(from)?.parse::<SignedDuration>();
+    let duration = parse_lenient(&String::deserialize(from)?);
     let duration = duration.map_err(serde::de::Error::custom)?;
     let positive = duration.try_into().ok().filter(|duration: &Duration| !duration.is_zero());
     positive.ok_or_else(|| serde::de::Error::custom("must be > 0s"))

@@ -51,7 +51,7 @@ pub use extension::{Cidr, Extension, Format, Scope};
 pub use issue::{Issue, Issues};
 pub use regexp::go_regex;
 pub use semver::Semver;
-pub use time::{parse_duration, parse_timestamp};
+pub use time::parse_timestamp;
 pub use types::{Generic, Type};
 pub use url::Url;
 pub use value::{Key, List, Map, Merge, Object, Value};

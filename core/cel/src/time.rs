@@ -11,46 +11,6 @@ use crate::error::Error;
 
 pub(crate) const SECOND: i64 = 1_000_000_000;
 
-const UNITS: [(&str, i64); 8] = [
-    ("ns", 1),
-    ("us", 1000),
-    ("\u{b5}s", 1000),
-    ("\u{3bc}s", 1000),
-    ("ms", 1_000_000),
-    ("s", SECOND),
-    ("m", 60 * SECOND),
-    ("h", 3600 * SECOND),
-];
-
-/// Nanoseconds of `1h2m3.5s`.
-pub fn parse_duration(text: &str) -> Option<i64> {
-    let mut rest = text.strip_prefix(['+', '-']).unwrap_or(text);
-    if rest.is_empty() || rest == "0" {
-        return (!rest.is_empty()).then_some(0);
-    }
-    let is_number = |c: char| c.is_ascii_digit() || c == '.';
-    let mut total: i128 = 0;
-    while !rest.is_empty() {
-        let (number, after) = rest.split_at(rest.find(|c| !is_number(c))?);
-        let (unit, after) = after.split_at(after.find(is_number).unwrap_or(after.len()));
-        let (_, unit) = UNITS.iter().find(|(name, _)| *name == unit)?;
-        total = total.checked_add(amount(number, *unit)?)?;
-        rest = after;
-    }
-    i64::try_from(if text.starts_with('-') { -total } else { total }).ok()
-}
-
-/// A decimal number of units.
-fn amount(number: &str, unit: i64) -> Option<i128> {
-    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    if whole.len() + fraction.len() == 0 || fraction.contains('.') {
-        return None;
-    }
-    let fraction = &fraction[..fraction.len().min(15)];
-    let digits: i128 = format!("0{whole}{fraction}").parse().ok()?;
-    Some(digits.checked_mul(unit.into())? / 10_i128.pow(fraction.len() as u32))
-}
-
 /// Seconds, as `string(duration)` writes them.
 pub(crate) fn duration_text(nanos: i64) -> String {
     format!("{}s", nanos as f64 / SECOND as f64)

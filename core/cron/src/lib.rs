@@ -11,6 +11,7 @@ use alloc::vec::Vec;
 use jiff::civil::{Date, time};
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp, ToSpan};
+use knarr_gostd_core::duration;
 
 /// After so many years without a match there is none.
 const YEARS: i16 = 5;
@@ -126,28 +127,6 @@ fn number(text: &str) -> Result<u32, String> {
     number.ok_or_else(|| format!("failed to parse int from {text}: invalid syntax"))
 }
 
-/// Go's durations: `1h30m`.
-fn duration(text: &str) -> Option<SignedDuration> {
-    let mut total = SignedDuration::ZERO;
-    let mut rest = text;
-    while !rest.is_empty() {
-        let digits = rest.bytes().take_while(u8::is_ascii_digit).count();
-        let (amount, after) = rest.split_at(digits);
-        let unit = after.bytes().take_while(|byte| !byte.is_ascii_digit()).count();
-        let (unit, after) = after.split_at(unit);
-        let seconds = match unit {
-            "h" => 3600,
-            "m" => 60,
-            "s" => 1,
-            _ => return None,
-        };
-        total = total
-            .checked_add(SignedDuration::from_secs(amount.parse().ok()?).checked_mul(seconds)?)?;
-        rest = after;
-    }
-    (!text.is_empty()).then_some(total)
-}
-
 /// The time zone of a name (IANA); an empty one is UTC.
 pub fn time_zone(name: &str) -> Option<TimeZone> {
     if ["", "UTC"].contains(&name) {
@@ -167,9 +146,10 @@ impl Schedule {
             return Err("empty spec string".to_string());
         }
         if let Some(every) = text.strip_prefix("@every ") {
-            let every = duration(every)
+            let every = duration::parse_wide(every, SignedDuration::MAX)
                 .ok_or_else(|| format!("failed to parse duration {text}: invalid duration"))?;
-            return Ok(Self(Kind::Every(every.max(SignedDuration::from_secs(1)))));
+            // robfig rounds down to whole seconds, and to at least one.
+            return Ok(Self(Kind::Every(SignedDuration::from_secs(every.as_secs().max(1)))));
         }
         let known = DESCRIPTORS.iter().find(|(name, _)| *name == text);
         if text.starts_with('@') && known.is_none() {
@@ -255,6 +235,8 @@ mod tests {
             ("2012-07-15T00:00:00Z", "0 0 1,15 * Sun", "2012-07-22T00:00:00Z"),
             ("2012-07-15T00:00:00Z", "@daily", "2012-07-16T00:00:00Z"),
             ("2012-07-15T00:00:30Z", "@every 1h30m", "2012-07-15T01:30:30Z"),
+            ("2012-07-15T00:00:30Z", "@every 1.5h900ms", "2012-07-15T01:30:30Z"),
+            ("2012-07-15T00:00:30Z", "@every 5ms", "2012-07-15T00:00:31Z"),
             ("2012-07-09T23:35:00Z", "0 0 30 Feb ?", ""),
         ] {
             let found = Schedule::parse(schedule)

@@ -9,7 +9,7 @@ use core::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use jiff::SignedDuration;
+use knarr_gostd_core::duration::parse_lenient;
 use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value};
 
@@ -98,7 +98,7 @@ fn three_seconds() -> Duration {
 }
 
 fn duration<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
-    let duration = String::deserialize(from)?.parse::<SignedDuration>();
+    let duration = parse_lenient(&String::deserialize(from)?);
     let duration = duration.map_err(serde::de::Error::custom)?;
     let positive = duration.try_into().ok().filter(|duration: &Duration| !duration.is_zero());
     positive.ok_or_else(|| serde::de::Error::custom("timeout should be a positive value"))

@@ -3,5 +3,6 @@
 
 extern crate alloc;
 
+pub mod duration;
 pub mod fnv;
 pub mod percent;

@@ -12,8 +12,8 @@ use alloc::vec::Vec;
 use core::cell::RefCell;
 use core::time::Duration;
 
-use jiff::SignedDuration;
 use knarr_api_core::ObjectKey;
+use knarr_gostd_core::duration::parse_lenient;
 use serde::{Deserialize, Deserializer};
 use serde_json::{Value, json};
 
@@ -73,7 +73,7 @@ struct ManagedResource {
 
 fn timeout<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
     let text = Cow::<'_, str>::deserialize(from)?;
-    let duration = text.parse::<SignedDuration>().map_err(serde::de::Error::custom)?;
+    let duration = parse_lenient(&text).map_err(serde::de::Error::custom)?;
     Ok(duration.unsigned_abs())
 }
 

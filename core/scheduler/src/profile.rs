@@ -8,7 +8,7 @@ use alloc::sync::Arc;
 use alloc::vec;
 use alloc::vec::Vec;
 
-use jiff::SignedDuration;
+use knarr_gostd_core::duration::parse_lenient;
 use serde_json::Value;
 
 use crate::framework::{MAX_NODE_SCORE, PluginSet};
@@ -280,7 +280,7 @@ impl Profile {
         fields(args, at, &["apiVersion", "kind", "bindingTimeout", "filterTimeout"])?;
         let duration = |name: &str, shortest: i64| {
             let Some(text) = args[name].as_str() else { return Ok(None) };
-            let duration = text.parse::<SignedDuration>().ok().map(|all| all.as_secs_f64());
+            let duration = parse_lenient(text).ok().map(|all| all.as_secs_f64());
             match duration.filter(|seconds| *seconds >= shortest as f64) {
                 None => Err(format!("{at}.{name}: must be a duration of at least {shortest}s")),
                 duration => Ok(duration),

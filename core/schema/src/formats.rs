@@ -6,7 +6,8 @@ use alloc::vec::Vec;
 
 use knarr_api_core::ip::{self, Cidr};
 use knarr_api_core::names;
-use knarr_cel_core::{go_regex, parse_duration};
+use knarr_cel_core::go_regex;
+use knarr_gostd_core::duration::parse_nanos;
 use serde_json::Value;
 
 use crate::time::{Precision, moment};
@@ -160,7 +161,7 @@ const UNITS: [(&[&str], &str, i64); 8] = [
 
 /// Nanoseconds of a duration of Go's, or of one of Scala's such as `22 seconds`.
 pub(crate) fn duration(text: &str) -> Option<i64> {
-    parse_duration(text).or_else(|| {
+    parse_nanos(text).or_else(|| {
         let (mut total, mut rest) = (None, text);
         while let Some(start) = rest.find(|c: char| c.is_ascii_digit()) {
             let digits = &rest[start..];

@@ -6,6 +6,8 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::cmp::Ordering;
 
+use knarr_gostd_core::duration;
+
 use super::{Outcome, Row, Run, unsupported};
 use crate::cost::Cost;
 use crate::error::Error;
@@ -391,7 +393,7 @@ fn to_duration(args: &[Value]) -> Outcome {
     match &args[0] {
         value @ Value::Duration(_) => Ok(value.clone()),
         value @ Value::String(text) => {
-            read(value, &Type::Duration, time::parse_duration(text).map(Value::Duration))
+            read(value, &Type::Duration, duration::parse_nanos(text).map(Value::Duration))
         }
         value @ Value::Int(_) => no_conversion(value, &Type::Duration),
         _ => unsupported(),

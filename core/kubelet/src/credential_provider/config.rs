@@ -8,6 +8,7 @@ use core::fmt;
 
 use jiff::SignedDuration;
 use knarr_api_core::names::qualified_name;
+use knarr_gostd_core::duration::parse_lenient;
 use knarr_gostd_core::percent;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
@@ -93,7 +94,7 @@ pub(super) enum CacheType {
 }
 
 pub(super) fn duration<'de, D: Deserializer<'de>>(from: D) -> Result<SignedDuration, D::Error> {
-    String::deserialize(from)?.parse().map_err(serde::de::Error::custom)
+    parse_lenient(&String::deserialize(from)?).map_err(serde::de::Error::custom)
 }
 
 /// Reads configurations, each with its file's name: the plugins of all, in this order.
