@@ -13,6 +13,7 @@ mod definition;
 pub mod ingress_annotations;
 pub mod ip;
 pub mod ip_pool;
+pub mod json;
 pub mod names;
 pub mod network_policy;
 pub mod node_key;

@@ -10,6 +10,7 @@ use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::{String, ToString};
 
+use crate::json::elements;
 use serde_json::{Value, json};
 
 use crate::ObjectKey;
@@ -111,8 +112,8 @@ impl ReservedPorts {
     /// network are exempt: nothing is forwarded to them, and they may run what needs the port.
     pub fn host_port_problems(&self, spec: &Value) -> impl Iterator<Item = String> {
         let is_forwarded = spec["hostNetwork"] != true;
-        let containers = items(&spec["containers"]).filter(move |_| is_forwarded);
-        containers.flat_map(|container| items(&container["ports"])).filter_map(|port| {
+        let containers = elements(&spec["containers"]).filter(move |_| is_forwarded);
+        containers.flat_map(|container| elements(&container["ports"])).filter_map(|port| {
             let why = self.refusal(protocol(port), number(&port["hostPort"])?)?;
             Some(format!("hostPort is not forwarded to the Pod: {why}"))
         })
@@ -124,10 +125,10 @@ impl ReservedPorts {
         service: &Value,
         is_node: impl Fn(&str) -> bool,
     ) -> impl Iterator<Item = String> {
-        let mut external = items(&service["spec"]["externalIPs"]).filter_map(Value::as_str);
+        let mut external = elements(&service["spec"]["externalIPs"]).filter_map(Value::as_str);
         let has_external = !service["spec"]["externalIPs"][0].is_null();
         let has_node = external.any(is_node);
-        items(&service["spec"]["ports"]).flat_map(move |port| {
+        elements(&service["spec"]["ports"]).flat_map(move |port| {
             let protocol = protocol(port);
             let is_refused = |number: &u16| {
                 has_node || has_external && self.contains_everywhere(protocol, *number)
@@ -151,10 +152,6 @@ impl ReservedPorts {
             "metadata": {"name": NAME, "namespace": NAMESPACE},
             "spec": {"clusterIP": "None", "ports": ports.collect::<Value>()}})
     }
-}
-
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
 }
 
 fn number(port: &Value) -> Option<u16> {

@@ -9,6 +9,7 @@ use alloc::vec::Vec;
 
 use jiff::Timestamp;
 use knarr_api_core::Kind;
+use knarr_api_core::json::items;
 use serde_json::{Value, json};
 
 use crate::object::text;
@@ -155,16 +156,12 @@ fn pairs(map: &Value) -> String {
     joined(map.map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default())))
 }
 
-fn list<'a>(object: &'a Value, pointer: &str) -> impl DoubleEndedIterator<Item = &'a Value> {
-    object.pointer(pointer).and_then(Value::as_array).into_iter().flatten()
-}
-
 fn number(object: &Value, pointer: &str) -> i64 {
     object.pointer(pointer).and_then(Value::as_i64).unwrap_or(0)
 }
 
 fn names(object: &Value, pointer: &str, field: &str) -> String {
-    joined(list(object, pointer).map(|item| text(item, field).to_owned()))
+    joined(items(object, pointer).map(|item| text(item, field).to_owned()))
 }
 
 #[cfg(test)]

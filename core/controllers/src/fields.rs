@@ -4,6 +4,7 @@ use alloc::string::{String, ToString};
 
 use jiff::Timestamp;
 use knarr_api_core::Resource;
+pub(crate) use knarr_api_core::json::{items, text};
 use knarr_gostd_core::fnv::fnv32a;
 use knarr_reconcile_core::Ctx;
 use serde_json::Value;
@@ -43,16 +44,6 @@ pub(crate) const CLUSTER_ROLES: Resource =
 /// The number at a JSON pointer.
 pub(crate) fn int(tree: &Value, pointer: &str) -> Option<i64> {
     tree.pointer(pointer).and_then(Value::as_i64)
-}
-
-/// The text at a JSON pointer, empty when there is none.
-pub(crate) fn text<'a>(tree: &'a Value, pointer: &str) -> &'a str {
-    tree.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
-}
-
-/// The elements of the list at a JSON pointer.
-pub(crate) fn items<'a>(tree: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value> {
-    tree.pointer(pointer).and_then(Value::as_array).into_iter().flatten()
 }
 
 /// A count as upstream's status has it: left out when it is zero.

@@ -10,7 +10,7 @@ use knarr_api_core::quantity::Quantity;
 use knarr_api_core::{ObjectKey, Resource};
 use serde_json::Value;
 
-use crate::{Finding, Object, Snapshot, list, text};
+use crate::{Finding, Object, Snapshot, items, text};
 
 const RBAC: &str = "rbac.authorization.k8s.io/v1";
 const ADMISSION: &str = "admissionregistration.k8s.io/v1";
@@ -88,7 +88,7 @@ impl<'a> Attributes<'a> {
     }
 
     fn is_bound_by(&self, binding: &Value) -> bool {
-        list(binding, "/subjects").any(|subject| {
+        items(binding, "/subjects").any(|subject| {
             match (text(subject, "/kind"), self.service_account()) {
                 ("ServiceAccount", Some(account)) => {
                     account == (text(subject, "/namespace"), text(subject, "/name"))
@@ -226,7 +226,7 @@ fn policy(message: &str, cluster: &Snapshot) -> Option<Finding> {
         "validatingadmissionpolicy/{name} denied the request through the binding {binding}"
     ));
     let policy = cluster.object(POLICIES, &ObjectKey::new("", name)).unwrap_or(&Value::Null);
-    let rules = list(policy, "/spec/validations").map(|rule| text(rule, "/expression"));
+    let rules = items(policy, "/spec/validations").map(|rule| text(rule, "/expression"));
     Some(finding.because(rules.map(|rule| Finding::new(format!("wanted: {rule}")))))
 }
 

@@ -30,6 +30,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::Resource;
+pub(crate) use knarr_api_core::json::{items, text};
 use serde_json::Value;
 
 pub use connection::connection;
@@ -89,7 +90,7 @@ impl<'a> Object<'a> {
     }
 
     pub(crate) fn list(&self, pointer: &str) -> impl Iterator<Item = &'a Value> + use<'a> {
-        list(self.tree, pointer)
+        items(self.tree, pointer)
     }
 
     pub(crate) fn count(&self, pointer: &str) -> i64 {
@@ -119,17 +120,6 @@ impl<'a> Object<'a> {
             namespace => format!(" -n {namespace}"),
         }
     }
-}
-
-pub(crate) fn text<'a>(tree: &'a Value, pointer: &str) -> &'a str {
-    tree.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
-}
-
-pub(crate) fn list<'a>(
-    tree: &'a Value,
-    pointer: &str,
-) -> impl Iterator<Item = &'a Value> + use<'a> {
-    tree.pointer(pointer).and_then(Value::as_array).into_iter().flatten()
 }
 
 /// Explains why an object is not healthy.

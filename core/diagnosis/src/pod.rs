@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 use knarr_api_core::{ObjectKey, Resource};
 use serde_json::Value;
 
-use crate::{CONFIG_MAPS, Finding, NODES, Object, SECRETS, Snapshot, list, scheduling, text};
+use crate::{CONFIG_MAPS, Finding, NODES, Object, SECRETS, Snapshot, items, scheduling, text};
 
 pub(crate) fn explain(pod: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
     match pod.text("/status/phase") {
@@ -164,7 +164,7 @@ fn not_ready(pod: &Object<'_>, status: &Value, cluster: &Snapshot) -> Option<Fin
     if !runs || status["ready"] == true {
         return None;
     }
-    let init = list(pod.tree, "/spec/initContainers").any(|row| text(row, "/name") == name);
+    let init = items(pod.tree, "/spec/initContainers").any(|row| text(row, "/name") == name);
     let which = match (status["started"] == true, init) {
         (true, _) => "readiness",
         (false, false) => "startup",

@@ -9,7 +9,7 @@ use core::cell::RefCell;
 use knarr_api_core::{ObjectKey, Resource, encoded};
 use serde_json::Value;
 
-use crate::{Object, list};
+use crate::{Object, items};
 
 /// The API server's response to a GET.
 #[derive(Clone, Debug, PartialEq)]
@@ -92,7 +92,7 @@ impl Snapshot {
 
     /// All items of a collection, or why they are not known.
     pub(crate) fn all(&self, resource: Resource, namespace: &str) -> Result<Vec<&Value>, Unknown> {
-        Ok(list(self.known(&resource.path(namespace))?, "/items").collect())
+        Ok(items(self.known(&resource.path(namespace))?, "/items").collect())
     }
 
     /// Whether it is known that there is no such object.
@@ -121,7 +121,7 @@ impl Snapshot {
             Some(Answer::Found(tree)) => tree,
             _ => &Value::Null,
         };
-        list(found, "/items")
+        items(found, "/items")
     }
 
     /// The newest Event about an object with one of these reasons: its message.

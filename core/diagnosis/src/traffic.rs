@@ -58,6 +58,6 @@ fn endpoints(service: &Object<'_>, cluster: &Snapshot) -> Option<Finding> {
 
 fn has_port(pod: &Object<'_>, name: &str) -> bool {
     let containers = pod.list("/spec/containers").chain(pod.list("/spec/initContainers"));
-    let mut ports = containers.flat_map(|container| crate::list(container, "/ports"));
+    let mut ports = containers.flat_map(|container| crate::items(container, "/ports"));
     ports.any(|port: &Value| text(port, "/name") == name)
 }

@@ -7,7 +7,7 @@ use knarr_api_core::storage::volume_claim;
 use knarr_api_core::{ObjectKey, Resource};
 use serde_json::Value;
 
-use crate::{CLAIMS, Finding, Object, PODS, Snapshot, list, text};
+use crate::{CLAIMS, Finding, Object, PODS, Snapshot, items, text};
 
 const CLASSES: Resource = Resource::new("storage.k8s.io/v1", "storageclasses");
 /// Events of provisioners.
@@ -60,7 +60,7 @@ fn waits_for_consumer(claim: &Object<'_>, cluster: &Snapshot) -> bool {
 
 /// Whether a Pod has a claim among its volumes.
 pub(crate) fn uses(pod: &Value, claim: &str) -> bool {
-    let mut claims = list(pod, "/spec/volumes").filter_map(|volume| volume_claim(pod, volume));
+    let mut claims = items(pod, "/spec/volumes").filter_map(|volume| volume_claim(pod, volume));
     claims.any(|name| name == claim)
 }
 

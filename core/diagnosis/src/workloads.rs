@@ -93,7 +93,7 @@ fn owned<'a>(
 ) -> impl Iterator<Item = &'a Value> {
     let uid = owner.text("/metadata/uid");
     cluster.list(resource, owner.namespace()).filter(move |tree| {
-        crate::list(tree, "/metadata/ownerReferences").any(|row| text(row, "/uid") == uid)
+        crate::items(tree, "/metadata/ownerReferences").any(|row| text(row, "/uid") == uid)
     })
 }
 

@@ -1,6 +1,7 @@
 //! What upstream's allocator of v1.36.2 makes of the cases of its own tests, with the features that
 //! are on by default: a case and its answer a line.
 
+use knarr_api_core::json::elements;
 use knarr_dra_core::{
     AllocatedState, Allocation, AllocationError, Allocator, Classes, DeviceClass, Node,
     ResourceClaim, ResourceSlices,
@@ -10,10 +11,6 @@ use serde_json::{Value, json};
 const CASES: &str = include_str!("allocations.jsonl");
 /// Stands for each uid of a share.
 const SHARE: &str = "aaaaaaaa-aaaa-aaaa-aaaa-aaaaaaaaaaaa";
-
-fn items(value: &Value) -> impl Iterator<Item = &Value> {
-    value.as_array().into_iter().flatten()
-}
 
 fn allocated(case: &Value) -> AllocatedState {
     let mut state = AllocatedState::default();
@@ -25,8 +22,8 @@ fn allocated(case: &Value) -> AllocatedState {
             serde_json::from_value(json!({"devices": {"results": [result]}})).unwrap();
         state.insert(&allocation);
     };
-    items(&case["allocated"]).for_each(|id| take(id.as_str().unwrap(), &json!({})));
-    items(&case["shared"]).for_each(|id| take(id.as_str().unwrap(), &json!({"shareID": SHARE})));
+    elements(&case["allocated"]).for_each(|id| take(id.as_str().unwrap(), &json!({})));
+    elements(&case["shared"]).for_each(|id| take(id.as_str().unwrap(), &json!({"shareID": SHARE})));
     for (id, consumed) in case["capacity"].as_object().into_iter().flatten() {
         take(id, &json!({"shareID": SHARE, "consumedCapacity": consumed}));
     }
@@ -35,14 +32,15 @@ fn allocated(case: &Value) -> AllocatedState {
 
 fn answer(case: &Value) -> Value {
     let (allocated, mut slices) = (allocated(case), ResourceSlices::default());
-    items(&case["slices"])
+    elements(&case["slices"])
         .for_each(|slice| slices.insert(serde_json::from_value(slice.clone()).unwrap()));
-    let classes = items(&case["classes"]).map(|class| {
+    let classes = elements(&case["classes"]).map(|class| {
         let name = class["metadata"]["name"].as_str().unwrap();
         (name.into(), serde_json::from_value::<DeviceClass>(class.clone()).unwrap())
     });
     let classes: Classes = classes.collect();
-    let claims = items(&case["claims"]).map(|claim| serde_json::from_value(claim.clone()).unwrap());
+    let claims =
+        elements(&case["claims"]).map(|claim| serde_json::from_value(claim.clone()).unwrap());
     let claims: Vec<ResourceClaim> = claims.collect();
     let node = &case["node"];
     let label = |key: &str| node["labels"][key].as_str();

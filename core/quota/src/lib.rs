@@ -18,6 +18,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use jiff::Timestamp;
+use knarr_api_core::json::text;
 use knarr_api_core::quantity::Quantity;
 use knarr_api_core::resources::{ResourceList, add, resource_list};
 use knarr_api_core::{GroupResource, LabelSelector};
@@ -45,10 +46,6 @@ const ALIASES: [&str; 4] = ["configmaps", "resourcequotas", "replicationcontroll
 
 fn one() -> Quantity {
     Quantity::from_units(1)
-}
-
-fn text<'v>(object: &'v Value, pointer: &str) -> &'v str {
-    object.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
 impl<'a> Evaluator<'a> {

@@ -6,6 +6,7 @@
 
 use std::net::IpAddr;
 
+use crate::route::text;
 use knarr_api_core::ip::Family;
 use knarr_cni_plugins_core::{Chain, Failure, IpNet, Match, Place, Rule, Sense, Table, Target};
 use knarr_net::nfnetlink::{
@@ -246,11 +247,6 @@ fn read_rule(bytes: &[u8]) -> Option<Known> {
     });
     let expressions = expressions.collect();
     Some(Known { chain: text(get(2)?), handle: get(3)?.try_into().ok()?, expressions })
-}
-
-fn text(bytes: &[u8]) -> String {
-    let end = bytes.iter().position(|byte| *byte == 0).unwrap_or(bytes.len());
-    String::from_utf8_lossy(&bytes[..end]).into_owned()
 }
 
 fn attribute(bytes: &[u8], kind: u16) -> Option<&[u8]> {

@@ -104,7 +104,8 @@ fn word(bytes: &[u8]) -> u32 {
     bytes.first_chunk().map_or(0, |word| u32::from_ne_bytes(*word))
 }
 
-fn text(bytes: &[u8]) -> String {
+/// Decodes a NUL-terminated string.
+pub(crate) fn text(bytes: &[u8]) -> String {
     let end = bytes.iter().position(|byte| *byte == 0).unwrap_or(bytes.len());
     String::from_utf8_lossy(&bytes[..end]).into_owned()
 }

@@ -7,6 +7,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::net::IpAddr;
 
+use knarr_api_core::json::items;
 use knarr_api_core::{Cause, GroupResource, ObjectKey, Status, names};
 use serde_json::Value;
 
@@ -38,10 +39,6 @@ const REASON: &str = "a condition reason must start with alphabetic character, o
                       alphanumeric character or '_' (e.g. 'my_name',  or 'MY_NAME',  or 'MyName', \
                       \u{20}or 'ReasonA,ReasonB',  or 'ReasonA:ReasonB', regex used for validation \
                       is '[A-Za-z]([A-Za-z0-9_,:]*[A-Za-z0-9_])?')";
-
-fn items<'v>(value: &'v Value, pointer: &str) -> impl Iterator<Item = &'v Value> {
-    value.pointer(pointer).and_then(Value::as_array).into_iter().flatten()
-}
 
 /// Which device, or share of it, is meant.
 fn device_of(entry: &Value) -> [&str; 4] {

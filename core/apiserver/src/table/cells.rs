@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use super::{field, human, joined, list, names, number, pairs, since};
+use super::{field, human, items, joined, names, number, pairs, since};
 use crate::object::{strings, text};
 
 /// What a column shows whose function does not exist; a test looks for it.
@@ -42,18 +42,18 @@ pub(super) fn cell(function: &str, object: &Value, now: Timestamp) -> Value {
             )
         }
         "data" => return data(object).into(),
-        "active" => return list(object, "/status/active").count().into(),
+        "active" => return items(object, "/status/active").count().into(),
         "last_schedule" => match text(object, "/status/lastScheduleTime") {
             "" => "<none>".to_owned(),
             at => since(at, now),
         },
         "endpoints" => endpoints(object),
-        "slice_ports" => more(list(object, "/ports").map(|p| p["port"].to_string()).collect()),
+        "slice_ports" => more(items(object, "/ports").map(|p| p["port"].to_string()).collect()),
         "cidrs" => strings(object, "/spec/cidrs").join(","),
         "parent_ref" => parent_ref(object),
         "slice_endpoints" => more(slice_endpoints(object)),
         "hosts" => hosts(object),
-        "ingress_ports" if list(object, "/spec/tls").next().is_some() => "80, 443".to_owned(),
+        "ingress_ports" if items(object, "/spec/tls").next().is_some() => "80, 443".to_owned(),
         "ingress_ports" => "80".to_owned(),
         "ingress_address" => load_balancer(object),
         "external_ip" => external_ip(object),
@@ -89,7 +89,7 @@ fn claim_state(claim: &Value) -> String {
         (is_deleted, "deleted"),
         (!is_allocated && !is_deleted, "pending"),
         (is_allocated, "allocated"),
-        (is_allocated && list(claim, "/status/reservedFor").next().is_some(), "reserved"),
+        (is_allocated && items(claim, "/status/reservedFor").next().is_some(), "reserved"),
     ];
     let states: Vec<&str> = states.iter().filter(|(so, _)| *so).map(|(_, state)| *state).collect();
     states.join(",")
@@ -109,7 +109,7 @@ fn grouped(function: &str, object: &Value, now: Timestamp) -> Value {
         Some(("quota", "requests")) => quota(object, |name| !name.starts_with("limits.")),
         Some(("quota", _)) => quota(object, |name| name.starts_with("limits.")),
         Some(("subjects", kind)) => {
-            let subjects = list(object, "/subjects").filter(|s| text(s, "/kind") == kind);
+            let subjects = items(object, "/subjects").filter(|s| text(s, "/kind") == kind);
             let shown = subjects.map(|subject| match text(subject, "/namespace") {
                 "" => text(subject, "/name").to_owned(),
                 namespace => format!("{namespace}/{}", text(subject, "/name")),
@@ -122,7 +122,7 @@ fn grouped(function: &str, object: &Value, now: Timestamp) -> Value {
 }
 
 fn condition<'a>(object: &'a Value, kind: &str) -> Option<&'a str> {
-    let found = list(object, "/status/conditions").find(|c| text(c, "/type") == kind)?;
+    let found = items(object, "/status/conditions").find(|c| text(c, "/type") == kind)?;
     Some(text(found, "/status"))
 }
 
@@ -134,7 +134,7 @@ struct PodCells {
 }
 
 fn restartable<'a>(pod: &'a Value, name: &str) -> Option<&'a Value> {
-    list(pod, "/spec/initContainers")
+    items(pod, "/spec/initContainers")
         .find(|c| text(c, "/name") == name)
         .filter(|c| text(c, "/restartPolicy") == "Always")
 }
@@ -171,12 +171,13 @@ fn pod(pod: &Value, now: Timestamp) -> PodCells {
         "" => text(pod, "/status/phase").to_owned(),
         reason => reason.to_owned(),
     };
-    if list(pod, "/status/conditions").any(|c| text(c, "/reason") == "SchedulingGated") {
+    if items(pod, "/status/conditions").any(|c| text(c, "/reason") == "SchedulingGated") {
         status = "SchedulingGated".to_owned();
     }
-    let sidecars =
-        list(pod, "/spec/initContainers").filter(|c| text(c, "/restartPolicy") == "Always").count();
-    let total = list(pod, "/spec/containers").count() + sidecars;
+    let sidecars = items(pod, "/spec/initContainers")
+        .filter(|c| text(c, "/restartPolicy") == "Always")
+        .count();
+    let total = items(pod, "/spec/containers").count() + sidecars;
     let (mut tally, sidecar_tally, initializing) = init_containers(pod);
     if let Some(reason) = &initializing {
         status = reason.clone();
@@ -205,8 +206,8 @@ fn pod(pod: &Value, now: Timestamp) -> PodCells {
 /// is doing.
 fn init_containers(pod: &Value) -> (Tally, Tally, Option<String>) {
     let (mut all, mut sidecars) = (Tally::default(), Tally::default());
-    let count = list(pod, "/spec/initContainers").count();
-    for (at, status) in list(pod, "/status/initContainerStatuses").enumerate() {
+    let count = items(pod, "/spec/initContainers").count();
+    for (at, status) in items(pod, "/status/initContainerStatuses").enumerate() {
         let sidecar = restartable(pod, text(status, "/name")).is_some();
         all.add(status);
         if sidecar {
@@ -235,7 +236,7 @@ fn init_containers(pod: &Value) -> (Tally, Tally, Option<String>) {
 
 fn app_containers(pod: &Value, tally: &mut Tally, status: &mut String) {
     let (mut running, mut error) = (false, String::new());
-    for container in list(pod, "/status/containerStatuses").rev() {
+    for container in items(pod, "/status/containerStatuses").rev() {
         tally.add(container);
         let state = &container["state"];
         let waiting = text(state, "/waiting/reason");
@@ -263,7 +264,7 @@ fn app_containers(pod: &Value, tally: &mut Tally, status: &mut String) {
 }
 
 fn pod_gates(pod: &Value) -> String {
-    let gates: Vec<_> = list(pod, "/spec/readinessGates").collect();
+    let gates: Vec<_> = items(pod, "/spec/readinessGates").collect();
     if gates.is_empty() {
         return "<none>".to_owned();
     }
@@ -280,9 +281,9 @@ fn selector(selector: &Value) -> String {
     }
     let labels = selector["matchLabels"].as_object().into_iter().flatten();
     let labels = labels.map(|(key, value)| format!("{key}={}", value.as_str().unwrap_or_default()));
-    let expressions = list(selector, "/matchExpressions").map(|expression| {
+    let expressions = items(selector, "/matchExpressions").map(|expression| {
         let key = text(expression, "/key");
-        let values: Vec<_> = list(expression, "/values").filter_map(Value::as_str).collect();
+        let values: Vec<_> = items(expression, "/values").filter_map(Value::as_str).collect();
         match text(expression, "/operator") {
             "Exists" => key.to_owned(),
             "DoesNotExist" => format!("!{key}"),
@@ -295,10 +296,10 @@ fn selector(selector: &Value) -> String {
 /// What the metrics of an autoscaler are and should be, the first two.
 fn hpa_targets(object: &Value) -> String {
     let mut shown = Vec::new();
-    for (at, spec) in list(object, "/spec/metrics").enumerate() {
+    for (at, spec) in items(object, "/spec/metrics").enumerate() {
         let mut field = text(spec, "/type").to_owned();
         field.get_mut(..1).into_iter().for_each(str::make_ascii_lowercase);
-        let current = list(object, "/status/currentMetrics").nth(at);
+        let current = items(object, "/status/currentMetrics").nth(at);
         let current = current.map_or(&Value::Null, |status| &status[&field]["current"]);
         let (source, target) = (&spec[&field], &spec[&field]["target"]);
         let is_resource = source.get("metric").is_none();
@@ -340,9 +341,9 @@ fn more(items: Vec<String>) -> String {
 
 fn endpoints(object: &Value) -> String {
     let mut shown = Vec::new();
-    for subset in list(object, "/subsets") {
-        for address in list(subset, "/addresses") {
-            for port in list(subset, "/ports") {
+    for subset in items(object, "/subsets") {
+        for address in items(subset, "/addresses") {
+            for port in items(subset, "/ports") {
                 shown.push(format!("{}:{}", text(address, "/ip"), port["port"]));
             }
         }
@@ -364,18 +365,18 @@ fn parent_ref(address: &Value) -> String {
 }
 
 fn slice_endpoints(object: &Value) -> Vec<String> {
-    let addresses = list(object, "/endpoints").flat_map(|endpoint| list(endpoint, "/addresses"));
+    let addresses = items(object, "/endpoints").flat_map(|endpoint| items(endpoint, "/addresses"));
     addresses.filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
 fn hosts(object: &Value) -> String {
-    let hosts = list(object, "/spec/rules").map(|rule| text(rule, "/host").to_owned());
+    let hosts = items(object, "/spec/rules").map(|rule| text(rule, "/host").to_owned());
     let hosts: Vec<_> = hosts.filter(|host| !host.is_empty()).collect();
     if hosts.is_empty() { "*".to_owned() } else { more(hosts) }
 }
 
 fn load_balancer(object: &Value) -> String {
-    let ingress = list(object, "/status/loadBalancer/ingress");
+    let ingress = items(object, "/status/loadBalancer/ingress");
     let shown = ingress.map(|point| match text(point, "/ip") {
         "" => text(point, "/hostname").to_owned(),
         ip => ip.to_owned(),
@@ -384,7 +385,7 @@ fn load_balancer(object: &Value) -> String {
 }
 
 fn external_ip(service: &Value) -> String {
-    let own = list(service, "/spec/externalIPs").filter_map(Value::as_str).map(str::to_owned);
+    let own = items(service, "/spec/externalIPs").filter_map(Value::as_str).map(str::to_owned);
     let own: Vec<_> = own.collect();
     match text(service, "/spec/type") {
         "ExternalName" => text(service, "/spec/externalName").to_owned(),
@@ -398,7 +399,7 @@ fn external_ip(service: &Value) -> String {
 }
 
 fn ports(service: &Value) -> String {
-    joined(list(service, "/spec/ports").map(|port| {
+    joined(items(service, "/spec/ports").map(|port| {
         let protocol = text(port, "/protocol");
         match number(port, "/nodePort") {
             0 => format!("{}/{protocol}", port["port"]),
@@ -409,7 +410,7 @@ fn ports(service: &Value) -> String {
 
 fn access_modes(object: &Value) -> String {
     let modes =
-        list(object, "/spec/accessModes").filter_map(Value::as_str).map(|mode| match mode {
+        items(object, "/spec/accessModes").filter_map(Value::as_str).map(|mode| match mode {
             "ReadWriteOnce" => "RWO",
             "ReadOnlyMany" => "ROX",
             "ReadWriteMany" => "RWX",
@@ -447,7 +448,7 @@ fn job(what: &str, job: &Value, now: Timestamp) -> String {
 
 fn node(what: &str, node: &Value) -> String {
     let address = |kind: &str| {
-        let found = list(node, "/status/addresses").find(|a| text(a, "/type") == kind);
+        let found = items(node, "/status/addresses").find(|a| text(a, "/type") == kind);
         found.map_or("<none>", |a| text(a, "/address")).to_owned()
     };
     match what {

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use knarr_api_core::json::text;
 use knarr_api_core::{LabelSelector, Resource};
 use serde_json::Value;
 
@@ -10,10 +11,6 @@ use super::machine::{NODES, PODS, key_of};
 use super::world::Cluster;
 
 const MAX_PODS: usize = 10;
-
-fn text<'a>(tree: &'a Value, pointer: &str) -> &'a str {
-    tree.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
-}
 
 /// The uid of what controls an object, or nothing.
 fn controller(object: &Value) -> &str {

@@ -18,7 +18,7 @@ use super::service::{endpoint, some};
 use super::{Client, Step, names};
 use crate::policies::{judge, pair};
 use crate::snapshot::Unknown;
-use crate::{Finding, Object, PODS, list, pod, text};
+use crate::{Finding, Object, PODS, items, pod, text};
 
 /// How a connection gets to another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -84,7 +84,7 @@ impl Client<'_> {
         }
         let nodes = self.cluster.all(NodeTable::NODES, "")?;
         let has = |node: &&&Value| {
-            let mut all = list(node, "/status/addresses").map(|it| text(it, "/address"));
+            let mut all = items(node, "/status/addresses").map(|it| text(it, "/address"));
             all.any(|it| it.parse() == Ok(address))
         };
         if let Some(node) = nodes.iter().find(has) {
@@ -92,7 +92,7 @@ impl Client<'_> {
         }
         let wanted = encoded(&format!("status.podIP={address}"));
         let path = format!("{}?fieldSelector={wanted}", PODS.path(""));
-        let pods = list(self.cluster.known(&path)?, "/items").map(|tree| Object::new("pod", tree));
+        let pods = items(self.cluster.known(&path)?, "/items").map(|tree| Object::new("pod", tree));
         let mut pods = pods.filter(|pod| !crate::policies::addresses(pod).is_empty());
         Ok(pods.next().map_or(Place::Outside, Place::Pod))
     }
@@ -203,7 +203,7 @@ impl Client<'_> {
             let why = unready.unwrap_or_else(|| to.finding("has no running container"));
             return Step::end("pod", why);
         }
-        let ports = to.list("/spec/containers").flat_map(|container| list(container, "/ports"));
+        let ports = to.list("/spec/containers").flat_map(|container| items(container, "/ports"));
         let ports: Vec<String> = ports.map(|it| it["containerPort"].to_string()).collect();
         let other = !ports.is_empty() && !ports.contains(&port.to_string());
         let hint = other.then(|| {

@@ -13,7 +13,7 @@ use serde_json::Value;
 use super::{Client, Step};
 use crate::policies::{judge, pair, typed};
 use crate::snapshot::{LOOKUP, Unknown};
-use crate::{Finding, Snapshot, list, traffic};
+use crate::{Finding, Snapshot, items, traffic};
 
 /// Names that may lead from one to the next.
 const MAX_ALIASES: usize = 8;
@@ -151,5 +151,5 @@ fn addresses(zone: &Zone, name: &str, cluster: &Snapshot) -> Result<Vec<IpAddr>,
 /// What those say who know names outside the cluster.
 fn outside(name: &str, cluster: &Snapshot) -> Result<Vec<IpAddr>, Unknown> {
     let found = cluster.known(&format!("{LOOKUP}{name}"))?;
-    Ok(list(found, "").filter_map(Value::as_str).filter_map(|text| text.parse().ok()).collect())
+    Ok(items(found, "").filter_map(Value::as_str).filter_map(|text| text.parse().ok()).collect())
 }

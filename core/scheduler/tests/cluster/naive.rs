@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use knarr_api_core::json::items;
 use knarr_api_core::quantity::Quantity;
 use serde_json::Value;
 
@@ -62,8 +63,7 @@ fn selects(term: &Value, pod: &Value) -> bool {
 }
 
 fn list<'a>(pod: &'a Value, at: &str) -> std::slice::Iter<'a, Value> {
-    let list = pod["spec"].pointer(at).and_then(Value::as_array);
-    list.map(Vec::as_slice).unwrap_or_default().iter()
+    items(&pod["spec"], at)
 }
 
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";

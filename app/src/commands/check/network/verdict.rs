@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use knarr_api_core::ip::Cidr;
+pub(super) use knarr_api_core::json::text;
 use serde_json::Value;
 
 use crate::commands::check::network::objects::{HOST, PEER, Page, Target, WEB};
@@ -374,11 +375,6 @@ fn unchanged(
 pub(super) fn ready(pod: &Value) -> bool {
     let conditions = pod.pointer("/status/conditions").and_then(Value::as_array);
     conditions.into_iter().flatten().any(|c| c["type"] == "Ready" && c["status"] == "True")
-}
-
-/// The string at a JSON pointer; empty if there is none.
-pub(super) fn text<'a>(object: &'a Value, pointer: &str) -> &'a str {
-    object.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
 #[cfg(test)]
