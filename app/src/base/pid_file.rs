@@ -8,9 +8,10 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use knarr_sync::lock;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::io::Errno;
@@ -53,7 +54,7 @@ pub(crate) fn terminate(pid: Pid) -> io::Result<()> {
 /// The pid files that this process has locked.
 fn held() -> MutexGuard<'static, Vec<File>> {
     static HELD: Mutex<Vec<File>> = Mutex::new(Vec::new());
-    HELD.lock().unwrap_or_else(PoisonError::into_inner)
+    lock(&HELD)
 }
 
 fn is_among(held: &[File], path: &Path) -> bool {

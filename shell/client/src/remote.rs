@@ -1,7 +1,7 @@
 //! The TLS transport.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -16,6 +16,7 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use knarr_api_core::Method;
 use knarr_pki::{Kubeconfig, PkiError, Trust};
+use knarr_sync::lock;
 use tower_service::Service;
 
 use crate::servers::{Current, Servers};
@@ -118,7 +119,7 @@ impl Remote {
 
     /// Has further requests use other credentials; those under way go on.
     pub(crate) fn set_session(&self, session: Session) {
-        *self.session.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(session);
+        *lock(&self.session) = Arc::new(session);
     }
 
     /// Asks the current server, and others when it cannot be reached; the answer, and whose it is.
@@ -166,7 +167,7 @@ impl Remote {
         body: Bytes,
     ) -> Result<http::Response<Incoming>, (ClientError, bool)> {
         let unknown = |why: &dyn std::fmt::Display| (ClientError::Unknown(why.to_string()), false);
-        let session = self.session.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let session = lock(&self.session).clone();
         let pool = if server.among > 1 { &session.several } else { &session.only };
         let mut request = http::Request::builder()
             .method(wire(method))

@@ -16,6 +16,7 @@ use knarr_cni_plugins_core::{
     Asking, Call, Command, DhcpConfig, Failure, Heard, Lease, PAUSES, Success, client_id, hash,
 };
 use knarr_net::DhcpSocket;
+use knarr_sync::lock;
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
@@ -151,7 +152,7 @@ pub fn serve(path: &Path) -> io::Result<()> {
 
 impl Keeper {
     fn leases(&self) -> MutexGuard<'_, BTreeMap<String, Held>> {
-        self.leases.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+        lock(&self.leases)
     }
 
     /// Goes on with what an earlier daemon kept.

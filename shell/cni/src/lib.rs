@@ -16,11 +16,12 @@ use std::io;
 use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use knarr_cni_core::{Attachment, Plugin, Verb, addresses, result};
 pub use knarr_cni_core::{List, Wanted, port_mappings, status};
+use knarr_sync::lock;
 use serde_json::Value;
 
 use records::Records;
@@ -134,7 +135,7 @@ impl Cni {
 
     fn configured(&self) -> Result<Option<List>, CniError> {
         let (network, selection) = selection::select(&self.config.conf_dir)?;
-        selection.replace(&mut self.selection.lock().unwrap_or_else(PoisonError::into_inner));
+        selection.replace(&mut lock(&self.selection));
         Ok(network)
     }
 
@@ -286,7 +287,7 @@ impl Cni {
     }
 
     fn records(&self) -> MutexGuard<'_, Records> {
-        self.records.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.records)
     }
 
     /// The addresses that plugins assigned to a sandbox.

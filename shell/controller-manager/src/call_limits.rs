@@ -2,8 +2,9 @@
 //! not block the others.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use knarr_sync::lock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Calls of one at a time: as CSI's sidecars have workers.
@@ -18,7 +19,7 @@ impl Callees {
     pub(crate) async fn turn(&self, path: &str) -> Option<OwnedSemaphorePermit> {
         let callee = path.rsplit_once('/').map_or(path, |(callee, _)| callee);
         let turns = {
-            let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut all = lock(&self.0);
             all.retain(|_, turns| Arc::strong_count(turns) > 1);
             let new = || Arc::new(Semaphore::new(MAX_CALLS));
             all.entry(callee.to_owned()).or_insert_with(new).clone()

@@ -6,13 +6,14 @@ use std::fs;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use knarr_mount::{beneath, unmount_below};
 use knarr_oci_core::cgroup_stats::CgroupStats;
 use knarr_oci_core::cri::{
     ContainerConfig, LinuxContainerResources, MemoryUsage, Mount, PodSandboxConfig,
 };
+use knarr_sync::lock;
 use rustix::fs::FileType;
 
 use crate::users::UserNamespaces;
@@ -56,7 +57,7 @@ pub(crate) struct Host {
 
 impl Host {
     pub(crate) fn limits(&self) -> MutexGuard<'_, BTreeMap<String, LinuxContainerResources>> {
-        self.limits.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.limits)
     }
 
     /// Makes what a sandbox needs.

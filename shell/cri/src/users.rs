@@ -3,10 +3,11 @@
 //! A Pod's range is recorded on its sandbox, where a restarted kubelet finds it.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use knarr_oci_core::cri::PodSandbox;
 use knarr_oci_core::spec::IdRange;
+use knarr_sync::lock;
 
 use crate::wire;
 
@@ -36,7 +37,7 @@ impl Drop for Reserved<'_> {
 
 impl UserNamespaces {
     fn making(&self) -> MutexGuard<'_, Vec<IdRange>> {
-        self.making.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.making)
     }
 
     /// The ranges of sandboxes that are being made now. Whoever chooses asks for them before the

@@ -6,9 +6,10 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use knarr_dra_core::PreparedDevice;
+use knarr_sync::lock;
 use serde::{Deserialize, Serialize};
 use tokio::fs;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
@@ -53,7 +54,7 @@ impl Claims {
     /// Waits for whoever does something with the same claim.
     async fn lock(&self, uid: &str) -> OwnedMutexGuard<()> {
         let lock = {
-            let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut locks = lock(&self.locks);
             locks.retain(|_, lock| Arc::strong_count(lock) > 1);
             locks.entry(uid.to_owned()).or_default().clone()
         };

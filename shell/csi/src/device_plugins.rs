@@ -6,9 +6,10 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileTypeExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use knarr_sync::lock;
 use tokio::net::UnixListener;
 use tokio::sync::mpsc;
 use tonic::transport::{Channel, Server};
@@ -147,17 +148,13 @@ fn call<T>(message: T) -> Request<T> {
 }
 
 impl DevicePlugins {
-    fn lock(&self) -> MutexGuard<'_, (u64, BTreeMap<String, Plugin>)> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn insert(
         &self,
         resource: &str,
         client: DevicePluginClient<Channel>,
         options: DevicePluginOptions,
     ) -> u64 {
-        let mut all = self.lock();
+        let mut all = lock(&self.0);
         all.0 += 1;
         let number = all.0;
         all.1.insert(resource.to_owned(), Plugin { client, options, number });
@@ -166,13 +163,13 @@ impl DevicePlugins {
 
     /// Whether it was the one that is registered.
     fn remove(&self, resource: &str, number: u64) -> bool {
-        let mut all = self.lock();
+        let mut all = lock(&self.0);
         let is_it = all.1.get(resource).is_some_and(|plugin| plugin.number == number);
         is_it && all.1.remove(resource).is_some()
     }
 
     fn get(&self, resource: &str) -> Result<Plugin, String> {
-        let found = self.lock().1.get(resource).cloned();
+        let found = lock(&self.0).1.get(resource).cloned();
         found.ok_or_else(|| format!("endpoint {resource} has been stopped"))
     }
 

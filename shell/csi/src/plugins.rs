@@ -9,10 +9,11 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use knarr_csi_core::NodeInfo;
+use knarr_sync::lock;
 use rustix::fs::inotify;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
@@ -167,7 +168,7 @@ impl Registry {
     async fn forget(&self, plugin: Plugin) {
         plugin.task.abort();
         plugin.task.await.ok();
-        let name = plugin.name.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let name = lock(&plugin.name).take();
         let Some((kind, name)) = name else { return };
         info!(driver = name, ?kind, "deregistered a driver");
         if kind == PluginType::Dra {
@@ -210,7 +211,7 @@ impl Registration {
 
     /// Has the cluster know what a CSI driver can do. Its volumes are mounted without that.
     async fn tell_capabilities(&self) -> Result<(), String> {
-        let registered = self.name.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let registered = lock(&self.name).clone();
         let Some((PluginType::Csi, name)) = registered else { return Ok(()) };
         let mut driver = self.drivers.csi.get(&name)?;
         let capabilities = Some(driver.capabilities().await?);
@@ -246,7 +247,7 @@ impl Registration {
     }
 
     fn note(&self, registered: Option<(PluginType, String)>) {
-        *self.name.lock().unwrap_or_else(PoisonError::into_inner) = registered;
+        *lock(&self.name) = registered;
     }
 
     /// Registers a DRA driver: the cluster hears of its devices from itself.
@@ -280,7 +281,7 @@ impl Registration {
     }
 
     async fn let_go(&self) {
-        let registered = self.name.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let registered = lock(&self.name).clone();
         match registered {
             Some((PluginType::Csi, name)) => {
                 self.drivers.csi.remove(&name);

@@ -7,12 +7,13 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use knarr_csi_core::{
     MountRequest, Volume, VolumeRecord, pod_volume_dir, pod_volumes_dir, staging_dir,
 };
 use knarr_mount::unmount_below;
+use knarr_sync::lock;
 use tokio::fs;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
@@ -88,7 +89,7 @@ impl Volumes {
     /// Waits for whoever does something with the same volume.
     async fn lock(&self, driver: &str, handle: &str) -> OwnedMutexGuard<Staged> {
         let lock = {
-            let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut locks = lock(&self.locks);
             // What is not staged and nobody waits for is as good as new.
             locks.retain(|_, lock| {
                 Arc::strong_count(lock) > 1 || lock.try_lock().is_ok_and(|staged| *staged)

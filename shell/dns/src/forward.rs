@@ -4,11 +4,12 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use knarr_dns_core::{Query, least_ttl, set_ttls};
 use knarr_pki::{PkiError, Trust, client_config};
+use knarr_sync::lock;
 use tokio::net::UdpSocket;
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::timeout;
@@ -261,10 +262,6 @@ impl Forwarder {
             None => in_the_clear(&own, server.address, patience).await,
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Asks by UDP, each time from another port, and by TCP where the answer is too long for that.

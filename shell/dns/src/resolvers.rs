@@ -3,9 +3,10 @@
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::SystemTime;
 
+use knarr_sync::lock;
 use rustls_pki_types::ServerName;
 
 use crate::DnsConfig;
@@ -152,7 +153,7 @@ impl Resolvers {
 
     /// Reads the file anew when it has changed.
     fn host<R>(&self, read: impl FnOnce(&Host) -> R) -> R {
-        let mut host = self.host.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut host = lock(&self.host);
         let changed = std::fs::metadata(&self.path).and_then(|found| found.modified()).ok();
         if changed.is_none() || changed != host.read_at {
             let text = std::fs::read_to_string(&self.path).unwrap_or_default();

@@ -1,10 +1,11 @@
 //! DNS over TLS to upstream servers (RFC 7858). A connection is reused, for one query at a time.
 
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use knarr_dns_core::Query;
+use knarr_sync::lock;
 use rustls_pki_types::ServerName;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
@@ -54,7 +55,7 @@ impl TlsServers {
     }
 
     fn idle(&self, server: &Server) -> Option<Stream> {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = lock(&self.idle);
         idle.retain(|(_, since, _)| since.elapsed() < IDLE);
         let at = idle.iter().rposition(|(with, ..)| with == server)?;
         Some(idle.remove(at).2)
@@ -67,7 +68,7 @@ impl TlsServers {
         if !query.is_answered_by(&answer) {
             return Err(io::ErrorKind::InvalidData.into());
         }
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = lock(&self.idle);
         if idle.len() == MAX_IDLE {
             idle.remove(0);
         }

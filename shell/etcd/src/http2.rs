@@ -8,7 +8,7 @@ use std::io;
 use std::mem;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicU8, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Wake, Waker, ready};
 
 use bytes::{Buf as _, Bytes, BytesMut};
@@ -19,6 +19,7 @@ use h2::server::{Builder, SendResponse};
 use h2::{RecvStream, SendStream};
 use http::{Request, Response};
 use http_body::{Body as _, Frame};
+use knarr_sync::lock;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::task::unconstrained;
 use tonic::Status;
@@ -153,7 +154,7 @@ struct Outbox(Arc<Mutex<BytesMut>>);
 
 impl Outbox {
     fn held(&self) -> MutexGuard<'_, BytesMut> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Sends what the other side takes. Whether all of that went, and somebody was held up.

@@ -8,9 +8,10 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use knarr_pki::{Clients, PkiError, Signed};
+use knarr_sync::lock;
 use rustls::ServerConfig;
 
 /// Paths of the TLS files.
@@ -55,7 +56,7 @@ impl TlsKeeper {
 
     /// The settings for a new connection.
     pub fn config(&self) -> Arc<ServerConfig> {
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = lock(&self.current);
         match self.files.stamps() {
             Ok(stamps) if stamps == current.0 => {}
             Ok(stamps) => match self.files.load() {

@@ -3,11 +3,12 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation, decode, encode};
 use knarr_etcd_core::auth::AuthError;
+use knarr_sync::lock;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
@@ -92,7 +93,7 @@ impl Tokens {
                 getrandom::fill(&mut random).expect("the kernel gives randomness");
                 let token: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
                 let now = Instant::now();
-                let mut sessions = sessions.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut sessions = lock(&sessions);
                 sessions.retain(|_, session| session.ends > now);
                 let session = Session { user: user.to_owned(), ends: now + *ttl };
                 sessions.insert(Sha256::digest(&token).into(), session);
@@ -109,7 +110,7 @@ impl Tokens {
                 // Found by its hash, so that no comparison tells how much of a guess was right.
                 let digest: [u8; 32] = Sha256::digest(token).into();
                 let now = Instant::now();
-                let mut sessions = sessions.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut sessions = lock(&sessions);
                 let session = sessions.get_mut(&digest).filter(|session| session.ends > now);
                 let session = session.ok_or(AuthError::InvalidAuthToken)?;
                 session.ends = now + *ttl;
@@ -122,7 +123,7 @@ impl Tokens {
     /// Forgets what a user was given. Words that speak for themselves know the revision instead.
     pub(crate) fn revoke(&self, user: &str) {
         if let Self::Simple { sessions, .. } = self {
-            let mut sessions = sessions.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut sessions = lock(&sessions);
             sessions.retain(|_, session| session.user != user);
         }
     }
@@ -130,7 +131,7 @@ impl Tokens {
     /// Forgets everything.
     pub(crate) fn revoke_all(&self) {
         if let Self::Simple { sessions, .. } = self {
-            sessions.lock().unwrap_or_else(PoisonError::into_inner).clear();
+            lock(&sessions).clear();
         }
     }
 }

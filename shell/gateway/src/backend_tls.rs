@@ -2,10 +2,11 @@
 
 use std::collections::HashMap;
 use std::hash::{Hash, Hasher};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use knarr_gateway_core::{AltName, BackendTls};
 use knarr_pki::Roots;
+use knarr_sync::lock;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_name;
 use rustls::crypto::aws_lc_rs::default_provider;
@@ -55,7 +56,7 @@ impl Trusts {
     }
 
     fn config(&self, trust: &Trust, is_http2: bool) -> Result<Arc<ClientConfig>, Error> {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = lock(&self.0);
         if let Some(config) = known.get(&(trust.clone(), is_http2)) {
             return Ok(config.clone());
         }

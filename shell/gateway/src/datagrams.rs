@@ -5,10 +5,11 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use knarr_gateway_core::LocalPort;
+use knarr_sync::lock;
 use rustix::net::{RecvFlags, SendFlags, recv, send};
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
@@ -105,7 +106,7 @@ fn endpoint(current: &Current, port: LocalPort, pool: &Pool) -> Option<Target> {
 /// Passes an endpoint's answers back until the flow is idle or refused; its client.
 async fn answer(flow: Arc<Flow>, listener: Arc<Listener>) -> SocketAddr {
     let pass = || {
-        let mut answer = listener.answer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut answer = lock(&listener.answer);
         let (length, _) = recv(&flow.socket, &mut answer[..], RecvFlags::empty())?;
         listener.socket.try_send_to(&answer[..length], flow.client).ok();
         Ok(())

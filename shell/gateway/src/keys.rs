@@ -1,10 +1,11 @@
 //! TLS certificates: loaded from Secrets and selected by SNI.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use knarr_gateway_core::ClientTls;
 use knarr_pki::{Roots, certified_key, verify_tls12_signature, verify_tls13_signature};
+use knarr_sync::lock;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::aws_lc_rs::default_provider;
@@ -149,7 +150,7 @@ impl Tls {
     }
 
     fn validating(&self, clients: &Arc<ClientTls>) -> Result<ServerConfig, String> {
-        let mut known = self.validating.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = lock(&self.validating);
         if let Some(settings) = known.get(clients) {
             return Ok(settings.clone());
         }

@@ -2,8 +2,9 @@
 //! is downloaded once.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
+use knarr_sync::lock;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
 type Lock = AsyncMutex<()>;
@@ -14,7 +15,7 @@ pub(crate) struct Keyed(Mutex<BTreeMap<String, Weak<Lock>>>);
 
 impl Keyed {
     fn get(&self, name: &str) -> Arc<Lock> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = lock(&self.0);
         if let Some(known) = all.get(name).and_then(Weak::upgrade) {
             return known;
         }

@@ -10,7 +10,7 @@
 //! Invariant: a mirror gets the registry's credentials only with `forward_credentials` in its
 //! `hosts.toml`.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -24,6 +24,7 @@ use knarr_oci_core::challenge::{Challenge, TokenAnswer};
 use knarr_oci_core::credentials::AuthConfig;
 use knarr_oci_core::go_json;
 use knarr_oci_core::image::MANIFEST_TYPES;
+use knarr_sync::lock;
 use tokio::sync::OnceCell;
 
 use crate::hosts::Host;
@@ -146,10 +147,6 @@ impl Failure {
         let retry_after = retry_after(&answer);
         Failure { error: complaint(method, path, answer).await, retry_after }
     }
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A manifest or index, with its type and the digest of its bytes.
@@ -333,14 +330,14 @@ impl Repository {
         url: &str,
         headers: &HeaderMap,
     ) -> Result<Answer, Failure> {
-        let known = locked(&self.authorization).clone();
+        let known = lock(&self.authorization).clone();
         let mut answer = self.transport.send(method, url, &authorizing(headers, known)).await?;
         let is_own = |answer: &Answer| origin(&answer.url) == origin(url);
         if is_challenge(&answer)
             && is_own(&answer)
             && let Some(proof) = self.proof(&answer, Challenger::Host).await?
         {
-            *locked(&self.authorization) = Some(proof.clone());
+            *lock(&self.authorization) = Some(proof.clone());
             answer = self.transport.send(method, url, &authorizing(headers, Some(proof))).await?;
         }
         match is_challenge(&answer) && !is_own(&answer) {
@@ -357,7 +354,7 @@ impl Repository {
         headers: &HeaderMap,
     ) -> Result<Answer, Failure> {
         let (url, target) = (answer.url.clone(), origin(&answer.url));
-        let known = locked(&self.redirect_token).clone().filter(|(of, _)| *of == target);
+        let known = lock(&self.redirect_token).clone().filter(|(of, _)| *of == target);
         if let Some((_, token)) = known {
             let headers = authorizing(headers, Some(token));
             answer = self.transport.send_elsewhere(method, &url, &headers).await?;
@@ -368,7 +365,7 @@ impl Repository {
         let Some(token) = self.proof(&answer, Challenger::RedirectTarget).await? else {
             return Ok(answer);
         };
-        *locked(&self.redirect_token) = Some((target, token.clone()));
+        *lock(&self.redirect_token) = Some((target, token.clone()));
         Ok(self.transport.send_elsewhere(method, &url, &authorizing(headers, Some(token))).await?)
     }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use knarr_client::{Client, ClientError, is_transient};
@@ -27,6 +27,7 @@ use knarr_kubelet_core::topology_manager::TopologyManagerConfig;
 use knarr_network_policy::SandboxEvent;
 use knarr_oci_core::cri::{ContainerState, SecurityProfile, VersionResponse};
 use knarr_scheduler_core::NodeAdmission;
+use knarr_sync::lock;
 use knarr_typed_core::Pod;
 use serde_json::Value;
 use tokio::net::TcpListener;
@@ -266,7 +267,7 @@ pub(crate) struct Node {
 
 impl Node {
     pub(crate) fn admission(&self) -> MutexGuard<'_, NodeAdmission> {
-        self.admission.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.admission)
     }
 
     /// What a container may use that has no limits: thousandths of a CPU, and bytes.
@@ -289,7 +290,7 @@ impl Node {
 
     /// The mirror Pods, by the uids of the files' Pods.
     pub(crate) fn mirrors(&self) -> MutexGuard<'_, BTreeMap<String, MirrorPod>> {
-        self.mirrors.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.mirrors)
     }
 
     /// Whether a container runs.

@@ -3,12 +3,13 @@
 //! `pkg/kubelet/server/auth.go`, webhook mode).
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use http::{HeaderMap, Method};
 use knarr_api_core::Resource;
 use knarr_client::{Client, ClientError};
+use knarr_sync::lock;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
@@ -81,7 +82,7 @@ impl NodeAttributes {
 
 impl Authorizer {
     fn answers(&self) -> MutexGuard<'_, Answers> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Whether somebody may do that with a node.

@@ -7,7 +7,7 @@
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use knarr_kubelet_core::Rejection;
 use knarr_kubelet_core::cpu_manager::{CpuCheckpoint, CpuManager};
@@ -17,6 +17,7 @@ use knarr_kubelet_core::node_resources::ResourceList;
 use knarr_kubelet_core::topology_manager::{
     HintProvider, NumaNode, TopologyManager, resume, unexpected,
 };
+use knarr_sync::lock;
 use knarr_typed_core::Pod;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -44,7 +45,7 @@ pub(crate) struct Checkpointed<M> {
 
 impl<M> Checkpointed<M> {
     pub(crate) fn manager(&self) -> MutexGuard<'_, M> {
-        self.manager.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.manager)
     }
 
     async fn write_down<C>(&self, checkpoint: impl FnOnce(&M) -> C) -> io::Result<()>

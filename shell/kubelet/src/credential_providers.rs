@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -17,6 +17,7 @@ use knarr_kubelet_core::credential_provider::{
 use knarr_kubelet_core::tokens::Token;
 use knarr_kubelet_core::volumes::Need;
 use knarr_oci_core::credentials::Keyring;
+use knarr_sync::lock;
 use knarr_typed_core::Pod;
 use tokio::process::Command;
 use tracing::warn;
@@ -60,10 +61,6 @@ struct Plugin {
 
 /// The plugins, and what they have answered.
 pub(crate) struct CredentialProviders(Vec<Arc<Plugin>>);
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 fn account_name(pod: &Pod) -> Option<&str> {
     let name = pod.spec.as_ref()?.service_account_name.as_deref()?;
@@ -162,7 +159,7 @@ impl Plugin {
         audience: &str,
     ) -> Result<String, String> {
         let key = (pod.metadata.uid.clone().unwrap_or_default(), account.uid.clone());
-        let known = locked(&self.tokens).get(&key).cloned();
+        let known = lock(&self.tokens).get(&key).cloned();
         if let Some(known) = known.filter(|token| now() < token.renew_at(0)) {
             return Ok(known.text);
         }
@@ -170,7 +167,7 @@ impl Plugin {
         let token = request_token(node, pod, &need).await;
         let token =
             token.map_err(|error| format!("failed to get service account token: {error}"))?;
-        let mut tokens = locked(&self.tokens);
+        let mut tokens = lock(&self.tokens);
         tokens.retain(|_, token| token.is_good(now()));
         tokens.insert(key, token.clone());
         Ok(token.text)
@@ -182,13 +179,13 @@ impl Plugin {
         identity: Option<&Identity>,
     ) -> Result<Answer, String> {
         let provider = &self.provider;
-        if let Some(known) = locked(&self.cache).lookup(provider, image, identity, now()) {
+        if let Some(known) = lock(&self.cache).lookup(provider, image, identity, now()) {
             return Ok(known.clone());
         }
         let request = provider.request(image, identity).to_string();
         let written = self.run(request, identity.map(|own| own.token.clone())).await?;
         let answer = provider.answer(&written, image, identity)?;
-        locked(&self.cache).insert(provider, identity, answer.clone(), now());
+        lock(&self.cache).insert(provider, identity, answer.clone(), now());
         Ok(answer)
     }
 
@@ -198,7 +195,7 @@ impl Plugin {
         request: String,
         token: Option<String>,
     ) -> Shared<BoxFuture<'static, Written>> {
-        let mut running = locked(&self.running);
+        let mut running = lock(&self.running);
         if let Some(known) = running.get(&request).and_then(WeakShared::upgrade) {
             return known;
         }

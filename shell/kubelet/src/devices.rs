@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use knarr_csi::device_wire::{ContainerAllocateResponse, Device};
@@ -14,6 +14,7 @@ use knarr_kubelet_core::devices::{
 };
 use knarr_kubelet_core::topology_manager::containers;
 use knarr_oci_core::cri;
+use knarr_sync::lock;
 use knarr_typed_core::{Container, Pod};
 use tokio::sync::{Mutex as AsyncMutex, mpsc, watch};
 use tracing::warn;
@@ -83,7 +84,7 @@ impl Devices {
     }
 
     pub(crate) fn manager(&self) -> MutexGuard<'_, DeviceManager> {
-        self.manager.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.manager)
     }
 
     pub(crate) async fn write_down(&self) -> io::Result<()> {

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,6 +16,7 @@ use knarr_dra_core::{
     ClaimName, EXTENDED_CLAIM, HealthInfo, PreparedDevice, claim_names, drivers_to_prepare,
     extended_claim_name,
 };
+use knarr_sync::lock;
 use knarr_typed_core::{Container, ContainerExtendedResourceRequest, Pod};
 use serde_json::Value;
 use tokio::sync::watch;
@@ -68,11 +69,11 @@ impl Dra {
     }
 
     fn prepared(&self) -> MutexGuard<'_, BTreeMap<String, PodDevices>> {
-        self.prepared.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.prepared)
     }
 
     pub(crate) fn health(&self) -> MutexGuard<'_, HealthInfo> {
-        self.health.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.health)
     }
 
     /// The time by which devices' health is judged.

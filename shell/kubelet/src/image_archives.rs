@@ -5,11 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, UNIX_EPOCH};
 use std::{fs, io};
 
 use knarr_kubelet_core::image_archives::{FileVersion, ImageArchives, is_archive};
+use knarr_sync::lock;
 use rustix::fs::inotify::WatchFlags;
 use tokio::sync::watch;
 use tracing::{info, warn};
@@ -41,7 +42,7 @@ impl Archives {
     }
 
     fn known(&self) -> MutexGuard<'_, ImageArchives> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.known)
     }
 
     /// Has Pods wait for archives no longer.

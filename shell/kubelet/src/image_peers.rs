@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::fs::File;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -19,6 +19,7 @@ use knarr_informer::{Scope, reflect};
 use knarr_kubelet_core::image_peers::{ImagePeer, ImagePeers as Nodes, proof};
 use knarr_pki::Trust;
 use knarr_reconcile_core::Change;
+use knarr_sync::lock;
 use rustls::pki_types::ServerName;
 use serde_json::Value;
 use tokio::net::TcpStream;
@@ -54,10 +55,6 @@ pub struct ImagePeers {
     _watch: JoinSet<()>,
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 fn read(object: &Bytes) -> Value {
     serde_json::from_slice(object).unwrap_or_default()
 }
@@ -76,7 +73,7 @@ impl ImagePeers {
         watch.spawn(reflect(client, Scope::all(NODES), Arc::default(), send));
         watch.spawn(async move {
             while let Some((_, change)) = items.recv().await {
-                let mut nodes = locked(&known);
+                let mut nodes = lock(&known);
                 match change {
                     Change::Restarted(_) => *nodes = Nodes::default(),
                     Change::Put(node, _) => nodes.put(&read(&node)),
@@ -96,9 +93,9 @@ impl ImagePeers {
         image: &str,
         digest: &str,
     ) -> Option<(String, UnsyncBoxBody<Bytes, hyper::Error>)> {
-        let nodes = locked(&self.nodes).clone();
+        let nodes = lock(&self.nodes).clone();
         for peer in nodes.having(image, &self.name) {
-            if locked(&self.blamed).get(&peer.name).is_some_and(|at| at.elapsed() < BLAMED) {
+            if lock(&self.blamed).get(&peer.name).is_some_and(|at| at.elapsed() < BLAMED) {
                 continue;
             }
             match tokio::time::timeout(PATIENCE, self.ask(peer, digest)).await {
@@ -117,7 +114,7 @@ impl ImagePeers {
 
     /// Excludes a node for a while.
     pub fn blame(&self, name: &str) {
-        locked(&self.blamed).insert(name.to_owned(), Instant::now());
+        lock(&self.blamed).insert(name.to_owned(), Instant::now());
     }
 
     async fn ask(

@@ -8,10 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 use knarr_kubelet_core::credential_provider::ServiceAccount;
 use knarr_oci_core::credentials::AuthConfig;
+use knarr_sync::lock;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tracing::warn;
@@ -93,13 +94,9 @@ impl PullRecords {
         Ok(PullRecords { file, records: Mutex::new(records) })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Records> {
-        self.records.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether it takes no credentials at all to use an image of a repository.
     pub(crate) fn is_for_all(&self, id: &str, repository: &str) -> bool {
-        let records = self.lock();
+        let records = lock(&self.records);
         match records.grants.get(id) {
             Some(grants) => grants.get(repository) == Some(&Grant::All),
             None => !records.intents.contains_key(repository),
@@ -108,7 +105,7 @@ impl PullRecords {
 
     /// Whether the credentials of one of these brought the image once.
     pub(crate) fn is_for(&self, id: &str, repository: &str, own: &[Holder]) -> bool {
-        let records = self.lock();
+        let records = lock(&self.records);
         match records.grants.get(id).and_then(|grants| grants.get(repository)) {
             Some(Grant::All) => true,
             Some(Grant::Holders(holders)) => own.iter().any(|own| holders.contains(own)),
@@ -118,7 +115,7 @@ impl PullRecords {
 
     /// Notes that a pull begins.
     pub(crate) fn intend<'a>(&'a self, repository: &'a str) -> io::Result<Intent<'a>> {
-        let mut records = self.lock();
+        let mut records = lock(&self.records);
         let count = records.intents.entry(repository.to_owned()).or_default();
         *count += 1;
         if *count == 1 {
@@ -128,7 +125,7 @@ impl PullRecords {
     }
 
     fn end(&self, repository: &str) -> io::Result<()> {
-        let mut records = self.lock();
+        let mut records = lock(&self.records);
         match records.intents.get_mut(repository) {
             Some(count) if *count > 1 => {
                 *count -= 1;
@@ -148,7 +145,7 @@ impl PullRecords {
         repository: &str,
         holder: Option<Holder>,
     ) -> io::Result<()> {
-        let mut records = self.lock();
+        let mut records = lock(&self.records);
         let grants = records.grants.entry(id.to_owned()).or_default();
         let grant = grants.entry(repository.to_owned()).or_insert(Grant::Holders(BTreeSet::new()));
         match (holder, grant) {
@@ -161,7 +158,7 @@ impl PullRecords {
 
     /// Forgets images that are gone.
     pub(crate) fn retain(&self, here: &BTreeSet<&str>) -> io::Result<()> {
-        let mut records = self.lock();
+        let mut records = lock(&self.records);
         let before = records.grants.len();
         records.grants.retain(|id, _| here.contains(id.as_str()));
         if records.grants.len() == before { Ok(()) } else { self.write(&records) }

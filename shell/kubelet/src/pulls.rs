@@ -4,7 +4,7 @@
 //! sync. Pulls are cancelled when the worker exits; downloaded data is kept.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use base64::Engine;
@@ -15,6 +15,7 @@ use knarr_kubelet_core::pulls::{self, Pull, PullOutcome};
 use knarr_oci_core::credentials::{AuthConfig, ConfigForm, Keyring};
 use knarr_oci_core::cri::ImageSpec;
 use knarr_oci_core::reference::Reference;
+use knarr_sync::lock;
 use knarr_typed_core::Pod;
 use serde_json::Value;
 use tokio::sync::Notify;
@@ -35,21 +36,15 @@ pub(crate) struct Pulls {
     tasks: JoinSet<()>,
 }
 
-fn locked(
-    known: &Mutex<BTreeMap<String, Pull>>,
-) -> std::sync::MutexGuard<'_, BTreeMap<String, Pull>> {
-    known.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Pulls {
     /// The last pull of each image.
     pub(crate) fn seen(&self) -> BTreeMap<String, Pull> {
-        locked(&self.known).clone()
+        lock(&self.known).clone()
     }
 
     /// Whether the image was pulled for this run of a container.
     pub(crate) fn were_for(&self, image: &str, name: &str, attempt: u32) -> bool {
-        let known = locked(&self.known);
+        let known = lock(&self.known);
         known.get(image).is_some_and(|pull| pull.name == name && pull.attempt == attempt)
     }
 
@@ -62,17 +57,17 @@ impl Pulls {
         attempt: u32,
     ) {
         while self.tasks.try_join_next().is_some() {}
-        let old = locked(&self.known).get(image).cloned();
+        let old = lock(&self.known).get(image).cloned();
         let (failures, error) =
             old.map_or_else(Default::default, |pull| (pull.failures, pull.error));
         let name = name.to_owned();
         let pull = Pull { name, attempt, outcome: PullOutcome::Running, failures, error };
-        locked(&self.known).insert(image.to_owned(), pull);
+        lock(&self.known).insert(image.to_owned(), pull);
         let (node, pod, news) = (node.clone(), pod.clone(), news.clone());
         let (known, image) = (self.known.clone(), image.to_owned());
         self.tasks.spawn(async move {
             let result = tell(&node, &pod, &image).await;
-            if let Some(pull) = locked(&known).get_mut(&image) {
+            if let Some(pull) = lock(&known).get_mut(&image) {
                 match result {
                     Ok(()) => (pull.outcome, pull.failures) = (PullOutcome::Done, 0),
                     Err(error) => {

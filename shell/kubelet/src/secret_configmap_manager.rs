@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::select_all;
@@ -23,6 +23,7 @@ use knarr_kubelet_core::tokens::Token;
 use knarr_kubelet_core::volumes::{
     Need, contents, csi_volumes, ephemeral_claims, fs_group, needs, shown, single_pod_volumes,
 };
+use knarr_sync::lock;
 use knarr_typed_core::{Container, Pod};
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -70,7 +71,7 @@ impl ObjectCache {
         client: &Client,
         key: (String, Need),
     ) -> watch::Receiver<CachedObject> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = lock(&self.0);
         if let Some(known) = all.get(&key) {
             return known.subscribe();
         }
@@ -91,7 +92,7 @@ impl ObjectCache {
                 () = send.closed() => {}
                 never = watch_one(&client, &key, &send) => match never {},
             }
-            let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut all = lock(&self.0);
             if send.receiver_count() == 0 {
                 all.remove(&key);
                 return;

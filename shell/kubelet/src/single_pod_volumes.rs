@@ -9,9 +9,10 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use knarr_mount::remove_dir_all;
+use knarr_sync::lock;
 
 use crate::files;
 
@@ -41,7 +42,7 @@ impl SinglePodVolumes {
             return Ok(());
         }
         files::dir(pod_dir, 0o750).map_err(|error| error.to_string())?;
-        let _taking = self.taking.lock().unwrap_or_else(PoisonError::into_inner);
+        let _taking = lock(&self.taking);
         let failed = |name: &str, why: &dyn std::fmt::Display| {
             format!("MountVolume.SetUp failed for volume {name:?} : {why}")
         };

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -20,6 +20,7 @@ use knarr_oci_core::cgroup_stats::{InterfaceStats, interfaces};
 use knarr_oci_core::cri::{
     Container, ContainerFilter, ContainerState, PodSandbox, PodSandboxFilter, PodSandboxState,
 };
+use knarr_sync::lock;
 use knarr_typed_core::Pod;
 use knarr_typed_core::k8s_openapi::api::core::v1::Volume;
 use tokio::sync::{OwnedMutexGuard, mpsc};
@@ -60,24 +61,20 @@ pub(crate) struct Usage {
 /// Host paths of volumes by their names, by the uid of their Pod.
 type VolumePaths = BTreeMap<String, BTreeMap<String, String>>;
 
-fn locked<T>(own: &Mutex<T>) -> MutexGuard<'_, T> {
-    own.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Usage {
     /// Says where a Pod's volumes are.
     pub(crate) fn note_volumes(&self, uid: &str, paths: BTreeMap<String, String>) {
-        locked(&self.volumes).insert(uid.to_owned(), paths);
+        lock(&self.volumes).insert(uid.to_owned(), paths);
     }
 
     /// How often probes have come out how.
     pub(crate) fn probes(&self) -> MutexGuard<'_, ProbeCounts> {
-        locked(&self.probes)
+        lock(&self.probes)
     }
 
     /// Forgets a Pod that is gone.
     pub(crate) fn forget(&self, uid: &str) {
-        locked(&self.volumes).remove(uid);
+        lock(&self.volumes).remove(uid);
         self.probes().forget(uid);
     }
 }
@@ -151,7 +148,7 @@ async fn targets(node: &Node, pods: &mpsc::Sender<PodsRequest>) -> Result<Vec<Ta
         }
     }
     let pods = local_pods(pods).await.unwrap_or_default();
-    let volumes = locked(&node.usage.volumes);
+    let volumes = lock(&node.usage.volumes);
     let target = |pod: Arc<Pod>| {
         let own_uid = pod.metadata.uid.clone()?;
         let of_pod = |sandbox: &&PodSandbox| {
@@ -300,7 +297,7 @@ fn volumes(target: &Target, detail: Detail) -> Vec<VolumeStats> {
 
 /// Says how busy everything keeps the processors, by what was seen before.
 fn rate(node: &Node, stats: &mut NodeStats) {
-    let mut rates = locked(&node.usage.rates);
+    let mut rates = lock(&node.usage.rates);
     let at = stats.at;
     stats.cpu_rate = rates.rate("/", at, stats.cpu);
     let groups = stats.pods.iter_mut().flat_map(|pod| {

@@ -7,8 +7,9 @@
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
+use knarr_sync::lock;
 use rustix::fd::{AsFd, AsRawFd};
 use rustix::io::Errno;
 use rustix::ioctl::{Getter, Opcode, Setter, ioctl, opcode};
@@ -111,7 +112,7 @@ fn own_project(path: &Path, folder: &File) -> io::Result<Option<u32>> {
 /// Gives a folder a project that nobody has.
 fn give_project(folder: &File) -> io::Result<u32> {
     static CHOICE: Mutex<()> = Mutex::new(());
-    let _alone = CHOICE.lock().unwrap_or_else(PoisonError::into_inner);
+    let _alone = lock(&CHOICE);
     for project in FIRST_PROJECT.. {
         let quota = match quotactl(folder, GET_QUOTA, project, Quota::default()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Quota::default(),

@@ -6,10 +6,11 @@
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use knarr_kube_proxy_core::sets::TableKind;
+use knarr_sync::lock;
 use tokio::sync::{broadcast, watch};
 use tracing::warn;
 
@@ -49,10 +50,6 @@ pub struct HostNetwork {
     pub(crate) links: Mutex<BTreeMap<String, KeptLink>>,
     /// Held while links are repaired, so that none is recreated just after its owner removed it.
     pub(crate) repairing: tokio::sync::Mutex<()>,
-}
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl HostNetwork {

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 
 use futures_util::TryStreamExt;
 use knarr_kube_proxy_core::links::{LinkChange, LinkSpec, LinkState, Mac, Sysctl, local_mac};
+use knarr_sync::lock;
 use netlink_packet_route::address::AddressAttribute;
 use netlink_packet_route::link::{LinkAttribute, LinkFlags, LinkMessage};
 use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourState};
@@ -14,7 +15,6 @@ use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteHeader, Rou
 use nix::net::if_::if_indextoname;
 use rtnetlink::{LinkBridge, LinkUnspec};
 
-use crate::host::lock;
 use crate::monitor::{KernelChange, Monitor};
 use crate::veth::{NetError, Network, PodEnd, add_address, during, find, lost, neighbour};
 

@@ -6,10 +6,11 @@ use std::sync::{Arc, Mutex};
 use knarr_kube_proxy_core::Delta;
 use knarr_kube_proxy_core::drift::{TableSummary, VerifiedGeneration};
 use knarr_kube_proxy_core::sets::TableKind;
+use knarr_sync::lock;
 use tokio::time::Instant;
 use tracing::warn;
 
-use crate::host::{HostNetwork, lock};
+use crate::host::HostNetwork;
 use crate::monitor::{Backoff, Delivery, Subscription};
 use crate::nfnetlink::{NetfilterError, Socket};
 use crate::nft::{INET, SUBSYSTEM};

@@ -14,13 +14,14 @@ mod outgoing;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use knarr_store::group::Network;
 use knarr_store::group::consensus::{EpochStart, Membership, VersionError};
 pub use knarr_store::group::consensus::{Member, Role, Versions};
+use knarr_sync::lock;
 use rustls::{ClientConfig, ServerConfig};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
@@ -264,12 +265,12 @@ impl Peers {
     /// Subscribes to join requests, each of which must be answered.
     pub fn joining(&self) -> mpsc::Receiver<Joining> {
         let (send, joining) = mpsc::channel(JOINING);
-        *self.joining.lock().unwrap_or_else(PoisonError::into_inner) = Some(send);
+        *lock(&self.joining) = Some(send);
         joining
     }
 
     async fn admit(&self, newcomer: Newcomer) -> Result<Admitted, Refusal> {
-        let known = self.joining.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let known = lock(&self.joining).clone();
         let nobody = || Refusal::Because("this member does not accept join requests".to_owned());
         let (answer, answered) = oneshot::channel();
         known.ok_or_else(nobody)?.send((newcomer, answer)).await.map_err(|_| nobody())?;
@@ -412,7 +413,7 @@ impl Peers {
     }
 
     fn lock(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.known)
     }
 }
 

@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
 use knarr_store::group::consensus::AddressBook;
+use knarr_sync::lock;
 use rustls_pki_types::ServerName;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufWriter};
@@ -48,7 +49,7 @@ pub(crate) struct Hints(Arc<Mutex<AddressBook<Address>>>);
 
 impl Hints {
     pub(crate) fn lock(&self) -> MutexGuard<'_, AddressBook<Address>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

@@ -1,10 +1,11 @@
 //! Broadcasts container events to subscribers.
 
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use knarr_oci_core::cri::{ContainerEventResponse, ContainerEventType, ContainerState};
 use knarr_sandbox::Event;
+use knarr_sync::lock;
 use tokio::sync::{mpsc, watch};
 
 use crate::{Inner, service};
@@ -22,13 +23,13 @@ pub(crate) struct Events {
 impl Events {
     pub(crate) fn listen(&self) -> mpsc::Receiver<ContainerEventResponse> {
         let (send, receive) = mpsc::channel(MAX_EVENTS);
-        self.listeners.lock().unwrap_or_else(PoisonError::into_inner).push(send);
+        lock(&self.listeners).push(send);
         receive
     }
 
     fn report(&self, event: &ContainerEventResponse) {
         self.count.send_modify(|count| *count = count.wrapping_add(1));
-        let mut listeners = self.listeners.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut listeners = lock(&self.listeners);
         listeners.retain(|listener| listener.try_send(event.clone()).is_ok());
     }
 }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use knarr_kube_proxy_core::sets::TableKind;
 use knarr_kube_proxy_core::{
@@ -14,6 +14,7 @@ use knarr_kube_proxy_core::{
 use knarr_net::{Conntrack, NetfilterError, Pool, Table, TableWatch};
 use knarr_oci_core::cri::PodSandboxConfig;
 use knarr_sandbox::Runtime;
+use knarr_sync::lock;
 
 /// The rules of one node.
 pub(crate) struct PortRules {
@@ -56,7 +57,7 @@ impl PortRules {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     /// Takes up the ports of the sandboxes that are there. [`Self::ensure`] loads them.

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use async_trait::async_trait;
 use knarr_cri::{CriError, ImageExtensions, ImageService, PullProgress};
 use knarr_images::{Progress, PullOptions, Stage, Watcher};
 use knarr_oci_core::credentials::AuthConfig;
 use knarr_oci_core::cri::{FilesystemIdentifier, FilesystemUsage, Image, ImageSpec};
+use knarr_sync::lock;
 
 use crate::{Runtime, unknown};
 
@@ -78,14 +79,10 @@ struct Layers(Mutex<BTreeMap<String, (u64, Stage)>>);
 #[derive(Default)]
 pub(crate) struct Pulls(Mutex<BTreeMap<String, Weak<Layers>>>);
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Pulls {
     /// Whom a pull tells of its progress. It is forgotten with the last of them.
     fn watcher(&self, image: &str) -> Watcher {
-        let mut pulls = locked(&self.0);
+        let mut pulls = lock(&self.0);
         pulls.retain(|_, layers| layers.strong_count() > 0);
         let known = pulls.get(image).and_then(Weak::upgrade);
         let layers = known.unwrap_or_default();
@@ -94,14 +91,14 @@ impl Pulls {
     }
 
     fn progress(&self, image: &str) -> Option<PullProgress> {
-        let layers = locked(&self.0).get(image).and_then(Weak::upgrade)?;
+        let layers = lock(&self.0).get(image).and_then(Weak::upgrade)?;
         layers.sum()
     }
 }
 
 impl Layers {
     fn note(&self, news: &Progress<'_>) {
-        let mut layers = locked(&self.0);
+        let mut layers = lock(&self.0);
         let is_coming =
             !matches!(layers.get(news.digest), None | Some((_, Stage::Waiting | Stage::Present)));
         // Another pull brings it.
@@ -113,7 +110,7 @@ impl Layers {
     /// What is to come and what has come; nothing before that is known.
     fn sum(&self) -> Option<PullProgress> {
         let mut sum = PullProgress { fetched: 0, total: 0 };
-        for (size, stage) in locked(&self.0).values() {
+        for (size, stage) in lock(&self.0).values() {
             let fetched = match stage {
                 Stage::Present => continue,
                 Stage::Waiting => 0,

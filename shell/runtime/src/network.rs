@@ -5,7 +5,7 @@
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use knarr_cni::{Cni, List, Wanted};
@@ -15,6 +15,7 @@ use knarr_net::{Attachment, NetfilterError, Network, Pool, PoolError, Subnet, Ta
 use knarr_oci_core::cri::{
     NETWORK_READY, PodSandboxConfig, PodSandboxNetworkStatus, PodSandboxState, RuntimeCondition,
 };
+use knarr_sync::lock;
 use serde_json::{Value, json};
 use tracing::{info, warn};
 
@@ -59,12 +60,12 @@ impl SourceRules {
     }
 
     fn invalidate(&self) {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner).1 = false;
+        lock(&self.table).1 = false;
     }
 
     /// Loads the table unless the kernel has it.
     fn ensure(&self) -> Result<(), NetfilterError> {
-        let (table, loaded) = &mut *self.table.lock().unwrap_or_else(PoisonError::into_inner);
+        let (table, loaded) = &mut *lock(&self.table);
         if !*loaded {
             table.replace(&source_rules(&self.links))?;
             *loaded = true;
@@ -139,7 +140,7 @@ impl PodNetwork {
     }
 
     fn pool(&self) -> MutexGuard<'_, Pool> {
-        self.pool.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.pool)
     }
 
     /// Takes up the ranges that the built-in network gives addresses of.

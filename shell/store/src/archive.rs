@@ -9,10 +9,11 @@
 //! here, so the archive always reaches the history in memory (and that of every checkpoint).
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 use std::time::Instant;
 
 use knarr_mvcc_core::{Event, EventBatch, Item, KeyRange, Keyspace, Mark, Marks, Piece, Revision};
+use knarr_sync::lock;
 
 use crate::append::Appender;
 use crate::checkpoint::{read_items, write_item};
@@ -174,7 +175,7 @@ impl Archive {
     }
 
     fn lock(&self) -> MutexGuard<'_, Shelf> {
-        self.shelf.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.shelf)
     }
 
     /// Everything up to this revision is durable here, or gone.

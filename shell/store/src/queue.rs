@@ -5,8 +5,10 @@
 
 use std::collections::VecDeque;
 use std::mem;
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Condvar, Mutex, MutexGuard};
 use std::time::Duration;
+
+use knarr_sync::lock;
 
 use crate::error::StoreError;
 use crate::writer::{Job, Message};
@@ -49,7 +51,7 @@ impl Drop for Sending<'_> {
 
 impl Queue {
     fn lock(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.waiting)
     }
 
     /// Adds a message; the writer is told unless more are to follow.

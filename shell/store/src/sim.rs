@@ -6,7 +6,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use knarr_sync::lock;
 
 use crate::clock::{Clock, SystemClock};
 use crate::config::StoreConfig;
@@ -258,7 +260,7 @@ impl SimDisk {
     }
 
     fn lock(&self) -> MutexGuard<'_, Platter> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     fn file(&self, inode: u64, boot: u64) -> Box<dyn DiskFile> {
@@ -558,7 +560,7 @@ impl Later {
     }
 
     fn lock(&self) -> MutexGuard<'_, VecDeque<Work>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fmt::Write as _;
 use std::io::{IsTerminal as _, Write as _};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use knarr_images::{Progress, Stage, Watcher};
+use knarr_sync::lock;
 
 const FRAME: Duration = Duration::from_millis(100);
 const WIDTH: u64 = 30;
@@ -31,7 +32,7 @@ impl Display {
         let layers = self.0.clone();
         let terminal = std::io::stderr().is_terminal();
         Arc::new(move |news: Progress<'_>| {
-            let mut layers = layers.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut layers = lock(&layers);
             if !layers.known.contains_key(news.digest) {
                 layers.order.push(news.digest.to_owned());
             }
@@ -61,7 +62,7 @@ impl Display {
     }
 
     fn frame(&self) {
-        let mut layers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut layers = lock(&self.0);
         let mut text = String::new();
         if layers.drawn > 0 {
             // Writing to a String does not fail.

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use base64::Engine;
@@ -24,6 +24,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use knarr_cri::CriError;
 use knarr_oci_core::cri::{AttachRequest, ExecRequest, PortForwardRequest};
+use knarr_sync::lock;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tracing::{debug, warn};
@@ -69,7 +70,7 @@ impl StreamingServer {
             Request::PortForward(_) => "portforward",
         };
         let url = format!("http://{}/{path}/{token}", self.address);
-        let mut requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut requests = lock(&self.requests);
         requests.retain(|_, (since, _)| since.elapsed() < TOKEN_LIFE);
         if requests.len() >= MAX_IN_FLIGHT {
             return Err(unknown("maximum number of in-flight requests exceeded"));
@@ -80,7 +81,7 @@ impl StreamingServer {
 
     fn take(&self, path: &str) -> Option<Request> {
         let token = path.rsplit('/').next()?;
-        let mut requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut requests = lock(&self.requests);
         let (since, request) = requests.remove(token)?;
         (since.elapsed() < TOKEN_LIFE).then_some(request)
     }

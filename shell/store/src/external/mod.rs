@@ -18,7 +18,7 @@ mod peers;
 mod tls;
 pub mod wire;
 
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -27,6 +27,7 @@ use knarr_etcdpb::etcdserverpb as pb;
 use knarr_etcdpb::etcdserverpb::kv_client::KvClient;
 use knarr_etcdpb::etcdserverpb::lease_client::LeaseClient;
 use knarr_mvcc_core::{Answer, Command, Keyspace, LeaseId, Revision, Txn, TxnResponse};
+use knarr_sync::lock;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -239,8 +240,7 @@ impl External {
 
     /// Lets go of etcd.
     pub(crate) async fn close(&self) {
-        let mut tasks =
-            std::mem::take(&mut *self.tasks.lock().unwrap_or_else(PoisonError::into_inner));
+        let mut tasks = std::mem::take(&mut *lock(&self.tasks));
         tasks.shutdown().await;
     }
 }

@@ -7,9 +7,10 @@
 //! request detects the failure sooner, by trying the next member.
 
 use std::future::Future;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use knarr_sync::lock;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::transport::Channel;
@@ -180,10 +181,6 @@ impl Peers {
         }
         unreachable!("the loop ends by its deadline")
     }
-}
-
-fn lock<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
-    value.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A connection whose ping is not answered in time is given up, with the writes on it unknown.
