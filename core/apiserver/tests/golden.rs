@@ -17,26 +17,22 @@
 //! of upstream's own server and are not rewritten.
 
 use std::fmt::Write as _;
+use std::fs;
 use std::path::Path;
-use std::{env, fs};
 
 use knarr_apiserver_core::Method;
+use knarr_test_runner::{golden, test_path};
 use serde_json::{Value, json};
 
 use crate::world::{Cluster, Sent};
 
 fn check(file: &str) {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(file);
-    let script = fs::read_to_string(&path).unwrap();
-    let out = play(&script, Cluster::new());
-    if env::var_os("KNARR_BLESS").is_some() && !file.starts_with("upstream") {
-        fs::write(&path, out).unwrap();
-        return;
+    let (path, play) =
+        (test_path!("golden").join(file), |script: &str| play(script, Cluster::new()));
+    match file.starts_with("upstream") {
+        true => golden::check_recorded_script(&path, play),
+        false => golden::check_script(&path, play),
     }
-    for (at, (wanted, got)) in script.lines().zip(out.lines()).enumerate() {
-        assert_eq!(wanted, got, "{file}:{}; KNARR_BLESS=1 accepts the new output", at + 1);
-    }
-    assert_eq!(script, out, "{file}");
 }
 
 /// The script with the answers that a cluster gives.

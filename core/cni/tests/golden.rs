@@ -7,13 +7,14 @@
 //! configuration of such a network, `status LINK` says what the Pod is told of a result,
 //! `addresses`, `failure` and `first` show theirs.
 
-use std::{env, fs};
+use std::fs;
 
 use knarr_cni_core::{
     Attachment, List, Refused, Verb, Wanted, addresses, attachments, candidates, failure, result,
     status,
 };
 use knarr_oci_core::cri::{NetworkAttachment, PodSandboxConfig};
+use knarr_test_runner::{golden, test_path};
 use serde_json::Value;
 
 #[derive(Default)]
@@ -136,8 +137,8 @@ fn where_multus_is_it_makes_the_further_networks() {
 
 #[test]
 fn what_is_said_and_understood() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden.txt");
-    let script = fs::read_to_string(path).unwrap();
+    let path = test_path!("golden.txt");
+    let script = fs::read_to_string(&path).unwrap();
     let mut world = World::default();
     let mut blocks = Vec::new();
     for block in script.trim_end().split("\n\n") {
@@ -152,8 +153,5 @@ fn what_is_said_and_understood() {
         blocks.push(lines.join("\n"));
     }
     let now = blocks.join("\n\n") + "\n";
-    if env::var_os("KNARR_BLESS").is_some() {
-        fs::write(path, &now).unwrap();
-    }
-    assert_eq!(fs::read_to_string(path).unwrap(), now);
+    golden::check(&path, &now);
 }

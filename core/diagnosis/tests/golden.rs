@@ -5,13 +5,12 @@
 //! `=> `. `KNARR_BLESS=1` rewrites the answers.
 
 use std::collections::BTreeMap;
-use std::path::Path;
-use std::{env, fs};
 
 use knarr_api_core::cluster_network_policy::{ClusterNetworkPolicy, Peer, SLICES_IN};
 use knarr_api_core::network_policy::{NetworkPolicy, PEERS, PodPeers};
 use knarr_api_core::{Catalog, encoded};
 use knarr_diagnosis_core::{Answer, LOOKUP, Snapshot, Target, connection, denied, trace, why};
+use knarr_test_runner::{golden, test_path};
 use serde_json::{Value, json};
 
 /// An API server of these objects, by path.
@@ -171,15 +170,5 @@ fn run(script: &str) -> String {
 
 #[test]
 fn answers_are_as_written() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
-    for entry in fs::read_dir(folder).unwrap() {
-        let file = entry.unwrap().path();
-        let script = fs::read_to_string(&file).unwrap();
-        let answered = run(&script);
-        if env::var_os("KNARR_BLESS").is_some() {
-            fs::write(&file, answered).unwrap();
-        } else {
-            assert_eq!(answered, script, "{}", file.display());
-        }
-    }
+    golden::check_scripts(&test_path!("scripts"), run);
 }

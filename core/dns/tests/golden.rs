@@ -2,7 +2,6 @@
 
 use std::fmt::Write;
 use std::net::IpAddr;
-use std::path::Path as File;
 
 use bytes::Bytes;
 use knarr_dns_core::{
@@ -10,6 +9,7 @@ use knarr_dns_core::{
 };
 use knarr_kube_proxy_core::Services;
 use knarr_reconcile_core::Change;
+use knarr_test_runner::{golden, test_path};
 use proptest::prelude::*;
 use serde_json::Value;
 
@@ -104,14 +104,7 @@ fn play(script: &str) -> String {
 
 #[test]
 fn names() {
-    let path = File::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/names.txt");
-    let script = std::fs::read_to_string(&path).unwrap();
-    let played = play(&script);
-    if std::env::var_os("KNARR_BLESS").is_some() {
-        std::fs::write(&path, played).unwrap();
-    } else {
-        assert_eq!(script, played);
-    }
+    golden::check_script(&test_path!("golden/names.txt"), play);
 }
 
 fn headless(count: u8) -> Zone {

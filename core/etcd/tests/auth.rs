@@ -6,11 +6,12 @@ use std::fmt::Write as _;
 use bytes::Bytes;
 use knarr_etcd_core::auth::{Auth, Edit, Need, Permission, PermissionType, Right, User, range};
 use knarr_mvcc_core::{Command, Keyspace};
+use knarr_test_runner::{golden, test_path};
 
 #[test]
 fn auth_scripts() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/auth.txt");
-    let text = std::fs::read_to_string(path).unwrap();
+    let path = test_path!("auth.txt");
+    let text = std::fs::read_to_string(&path).unwrap();
     let mut keyspace = Keyspace::new();
     let mut out = String::new();
     for line in text.lines() {
@@ -22,10 +23,7 @@ fn auth_scripts() {
         };
         writeln!(out, "{line}\n{}", run(&mut keyspace, command)).unwrap();
     }
-    if std::env::var_os("KNARR_BLESS").is_some() {
-        std::fs::write(path, &out).unwrap();
-    }
-    assert_eq!(text, out, "KNARR_BLESS=1 rewrites it");
+    golden::check(&path, &out);
 }
 
 fn run(keyspace: &mut Keyspace, line: &str) -> String {

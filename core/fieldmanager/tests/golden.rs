@@ -6,16 +6,16 @@
 //! as lines that begin with `=> `: the object, then its managers with their fields, or the refusal.
 
 use std::fmt::Write as _;
-use std::path::Path;
-use std::{env, fs};
+use std::fs;
 
 use knarr_fieldmanager_core::Mode;
+use knarr_test_runner::{golden, test_path};
 use serde_json::Value;
 
 use crate::object::Object;
 
 fn check(file: &str) {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(file);
+    let path = test_path!("golden").join(file);
     let script = fs::read_to_string(&path).unwrap();
     let mut object = Object::new();
     let mut out = String::new();
@@ -23,14 +23,7 @@ fn check(file: &str) {
         play(&mut object, block, &mut out);
     }
     let out = out.trim_end().to_owned() + "\n";
-    if env::var_os("KNARR_BLESS").is_some() {
-        fs::write(&path, out).unwrap();
-        return;
-    }
-    for (at, (wanted, got)) in script.lines().zip(out.lines()).enumerate() {
-        assert_eq!(wanted, got, "{file}:{}; KNARR_BLESS=1 accepts the new output", at + 1);
-    }
-    assert_eq!(script, out, "{file}");
+    golden::check(&path, &out);
 }
 
 fn play(object: &mut Object, block: &str, out: &mut String) {

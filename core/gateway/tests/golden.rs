@@ -10,8 +10,7 @@
 //! Gateways. `record` writes the record of hostnames, `restart` begins anew with the same objects.
 //! What follows `=> ` is the answer; `KNARR_BLESS=1` writes it anew.
 
-use std::path::Path;
-use std::{env, fs};
+use knarr_test_runner::{golden, test_path};
 
 use crate::world::World;
 
@@ -30,19 +29,7 @@ fn run(script: &str) -> String {
 
 #[test]
 fn scripts() {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
-    let mut paths: Vec<_> = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
-    paths.sort();
-    assert!(!paths.is_empty());
-    for path in paths {
-        let script = fs::read_to_string(&path).unwrap();
-        let answer = run(&script);
-        if env::var("KNARR_BLESS").is_ok() {
-            fs::write(&path, answer).unwrap();
-        } else {
-            assert_eq!(script, answer, "{}: bless with KNARR_BLESS=1", path.display());
-        }
-    }
+    golden::check_scripts(&test_path!("scripts"), run);
 }
 
 /// Whoever may make ListenerSets can make any number.

@@ -10,8 +10,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::path::Path;
-use std::{env, fs};
 
 use bytes::Bytes;
 use knarr_api_core::cluster_network_policy::{
@@ -25,6 +23,7 @@ use knarr_kube_proxy_core::{
     TooLarge,
 };
 use knarr_reconcile_core::Change;
+use knarr_test_runner::{golden, test_path};
 use serde_json::{Value, json};
 
 fn yaml(text: &str) -> Value {
@@ -249,16 +248,8 @@ fn run(script: &str) -> String {
 
 #[test]
 fn connections_are_as_policies_say() {
-    for name in ["cluster_policies.txt", "conformance.txt"] {
-        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests").join(name);
-        let script = fs::read_to_string(&file).unwrap();
-        let out = run(&script);
-        if env::var_os("KNARR_BLESS").is_some() {
-            fs::write(&file, out).unwrap();
-        } else {
-            assert_eq!(out, script, "{name}");
-        }
-    }
+    golden::check_script(&test_path!("cluster_policies.txt"), run);
+    golden::check_script(&test_path!("conformance.txt"), run);
 }
 
 /// A policy about everybody, with so many networks that it denies Pods to connect to.

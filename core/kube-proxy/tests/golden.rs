@@ -8,13 +8,12 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
-use std::path::Path;
-use std::{env, fs};
 
 use bytes::Bytes;
 use knarr_kube_proxy_core::nft::{show_element, show_rule};
 use knarr_kube_proxy_core::{Config, Delta, Key, NodeTopology, Nodes, Rules, Services};
 use knarr_reconcile_core::Change;
+use knarr_test_runner::{golden, test_path};
 use serde_json::{Value, json};
 
 #[derive(Default)]
@@ -147,17 +146,5 @@ fn run(script: &str) -> String {
 
 #[test]
 fn scripts() {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
-    let mut paths: Vec<_> = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
-    paths.sort();
-    assert!(!paths.is_empty());
-    for path in paths {
-        let script = fs::read_to_string(&path).unwrap();
-        let answer = run(&script);
-        if env::var("KNARR_BLESS").is_ok() {
-            fs::write(&path, answer).unwrap();
-        } else {
-            assert_eq!(script, answer, "{}: bless with KNARR_BLESS=1", path.display());
-        }
-    }
+    golden::check_scripts(&test_path!("scripts"), run);
 }

@@ -4,9 +4,8 @@
 //! `peers PEER ADDRESS…` says which Pods a peer means (`@NAME=NUMBER` among the addresses is a port
 //! that all of them have). An empty line ends a step. `KNARR_BLESS=1` rewrites the answers.
 
+use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
-use std::path::Path;
-use std::{env, fs};
 
 use bytes::Bytes;
 use knarr_api_core::network_policy::{NETWORK_POLICIES, NetworkPolicy, PEERS};
@@ -17,6 +16,7 @@ use knarr_kube_proxy_core::{
     TooLarge,
 };
 use knarr_reconcile_core::Change;
+use knarr_test_runner::{golden, test_path};
 use serde_json::{Value, json};
 
 fn yaml(text: &str) -> Value {
@@ -96,8 +96,8 @@ fn show(delta: &Delta) -> String {
 
 #[test]
 fn a_table_follows_the_policies() {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/policies.txt");
-    let script = fs::read_to_string(&file).unwrap();
+    let path = test_path!("policies.txt");
+    let script = fs::read_to_string(&path).unwrap();
     let mut policies = Policies::default();
     let mut out = String::new();
     for step in script.split("\n\n") {
@@ -111,11 +111,7 @@ fn a_table_follows_the_policies() {
         out += &format!("{}\n", show(&policies.plan()));
     }
     let out = format!("{}\n", out.trim_end());
-    if env::var_os("KNARR_BLESS").is_some() {
-        fs::write(&file, out).unwrap();
-    } else {
-        assert_eq!(out, script);
-    }
+    golden::check(&path, &out);
 }
 
 /// A policy for all Pods of a namespace, and a Pod there.

@@ -4,11 +4,12 @@
 //! rewrites them. A node's line may end in `behind ROUTER,…`.
 
 use std::fmt::Write as _;
-use std::{env, fs};
+use std::fs;
 
 use bytes::Bytes;
 use knarr_kube_proxy_core::{Cidr, NodeTable, POD_ROUTERS, PublicKey, WIREGUARD_KEY, tunnel_rules};
 use knarr_reconcile_core::Change;
+use knarr_test_runner::{golden, test_path};
 use serde_json::{Value, json};
 
 fn change(line: &str) -> Option<Change> {
@@ -56,8 +57,8 @@ fn answer(table: &NodeTable, links: &[Cidr]) -> String {
 
 #[test]
 fn routes_follow_nodes() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/routes.txt");
-    let script = fs::read_to_string(path).unwrap();
+    let path = test_path!("routes.txt");
+    let script = fs::read_to_string(&path).unwrap();
     let (mut table, mut links) = (NodeTable::default(), Vec::new());
     let mut told = String::new();
     for step in script.split("\n\n") {
@@ -75,10 +76,7 @@ fn routes_follow_nodes() {
         told.push('\n');
     }
     let told = format!("{}\n", told.trim_end());
-    if env::var_os("KNARR_BLESS").is_some() {
-        fs::write(path, &told).unwrap();
-    }
-    assert_eq!(told, script);
+    golden::check(&path, &told);
 }
 
 #[test]

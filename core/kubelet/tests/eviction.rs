@@ -5,9 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
-use std::path::Path;
 use std::sync::Arc;
-use std::{env, fs};
 
 use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::quantity::Quantity;
@@ -15,6 +13,7 @@ use knarr_kubelet_core::eviction::{
     Candidate, Config, ContainerUsage, DiskUse, Manager, Observation, Observations, PodStats,
     Shortage, Signal, ThresholdConfig, admit, default_hard, node_conditions,
 };
+use knarr_test_runner::{golden, test_path};
 use knarr_typed_core::Pod;
 use serde_json::{Value, json};
 
@@ -181,23 +180,7 @@ fn played(script: &str) -> String {
 
 #[test]
 fn scripts_answer_as_written() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/eviction");
-    let mut paths: Vec<_> =
-        fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).collect();
-    paths.sort();
-    assert!(!paths.is_empty());
-    for path in paths {
-        let script = fs::read_to_string(&path).unwrap();
-        let out = played(&script);
-        if env::var_os("KNARR_BLESS").is_some() {
-            fs::write(&path, out).unwrap();
-            continue;
-        }
-        for (at, (wanted, got)) in script.lines().zip(out.lines()).enumerate() {
-            assert_eq!(wanted, got, "{}:{}", path.display(), at + 1);
-        }
-        assert_eq!(script, out, "{}", path.display());
-    }
+    golden::check_scripts(&test_path!("eviction"), played);
 }
 
 #[test]

@@ -7,8 +7,6 @@
 //! `KNARR_BLESS=1` rewrites the answers. Times are seconds after midnight.
 
 use std::fmt::Write as _;
-use std::path::Path;
-use std::{env, fs};
 
 use jiff::{SignedDuration, Timestamp};
 use knarr_kubelet_core::allocation::{Allocation, PendingReason, PendingResize};
@@ -26,6 +24,7 @@ use knarr_oci_core::cri::{
     PodSandboxStatus,
 };
 use knarr_oci_core::generate::updated;
+use knarr_test_runner::{golden, test_path};
 use knarr_typed_core::Pod;
 use serde_json::{Value, json};
 
@@ -474,23 +473,7 @@ fn played(script: &str) -> String {
 
 #[test]
 fn scripts_answer_as_written() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
-    let mut paths: Vec<_> =
-        fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).collect();
-    paths.sort();
-    assert!(!paths.is_empty());
-    for path in paths {
-        let script = fs::read_to_string(&path).unwrap();
-        let out = played(&script);
-        if env::var_os("KNARR_BLESS").is_some() {
-            fs::write(&path, out).unwrap();
-            continue;
-        }
-        for (at, (wanted, got)) in script.lines().zip(out.lines()).enumerate() {
-            assert_eq!(wanted, got, "{}:{}", path.display(), at + 1);
-        }
-        assert_eq!(script, out, "{}", path.display());
-    }
+    golden::check_scripts(&test_path!("scripts"), played);
 }
 
 #[test]

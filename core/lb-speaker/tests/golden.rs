@@ -10,8 +10,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::net::IpAddr;
-use std::path::Path;
-use std::{env, fs};
 
 use bytes::Bytes;
 use knarr_api_core::Resource;
@@ -20,6 +18,7 @@ use knarr_api_core::ip_pool::IP_POOLS;
 use knarr_kube_proxy_core::{NodeTable, Services};
 use knarr_lb_speaker_core::{Cluster, Duties, Heartbeat, INTERVAL, Layer2, Peers, Time};
 use knarr_reconcile_core::Change;
+use knarr_test_runner::{golden, test_path};
 use serde_json::{Value, json};
 
 /// The cluster as each of its nodes sees it.
@@ -222,17 +221,5 @@ fn the_next_node_announces_an_address_within_a_second() {
 
 #[test]
 fn scripts() {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
-    let mut paths: Vec<_> = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
-    paths.sort();
-    assert!(!paths.is_empty());
-    for path in paths {
-        let script = fs::read_to_string(&path).unwrap();
-        let answered = run(&script);
-        if env::var_os("KNARR_BLESS").is_some() {
-            fs::write(&path, answered).unwrap();
-        } else {
-            assert_eq!(script, answered, "{}", path.display());
-        }
-    }
+    golden::check_scripts(&test_path!("scripts"), run);
 }

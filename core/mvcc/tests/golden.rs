@@ -3,9 +3,9 @@
 //! `KNARR_BLESS=1` writes the answers anew. Ranges: `k`, `a..c`, `a..`, `p*`, `*`.
 
 use std::fmt::Write as _;
-use std::path::Path;
 
 use knarr_mvcc_core::*;
+use knarr_test_runner::{golden, test_path};
 
 use crate::script::*;
 
@@ -17,20 +17,7 @@ struct Script {
 
 #[test]
 fn golden_scripts() {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
-    let mut ran = 0;
-    for entry in std::fs::read_dir(&dir).unwrap() {
-        let path = entry.unwrap().path();
-        let text = std::fs::read_to_string(&path).unwrap();
-        let actual = play(&text);
-        ran += 1;
-        if std::env::var_os("KNARR_BLESS").is_some() {
-            std::fs::write(&path, &actual).unwrap();
-            continue;
-        }
-        assert_eq!(text, actual, "{} (KNARR_BLESS=1 rewrites it)", path.display());
-    }
-    assert!(ran > 0, "no scripts in {}", dir.display());
+    golden::check_scripts(&test_path!("golden"), play);
 }
 
 /// The script with fresh answers; comments and blank lines stay.

@@ -9,14 +9,11 @@ use knarr_oci_core::log::{LogStream, MAX_LINE, rfc3339_nanos};
 use knarr_oci_core::reference::Reference;
 use knarr_oci_core::spec::{IdRange, NetworkNs, Rootfs, UserSpec};
 use knarr_oci_core::{cgroup, signal, user};
+use knarr_test_runner::{golden, test_path};
 
 /// Compares with a file, or writes it when `KNARR_BLESS` is set.
 fn golden(name: &str, actual: &str) {
-    let path = format!("{}/tests/golden/{name}", env!("CARGO_MANIFEST_DIR"));
-    if std::env::var_os("KNARR_BLESS").is_some() {
-        std::fs::write(&path, actual).unwrap();
-    }
-    assert_eq!(std::fs::read_to_string(&path).unwrap_or_default(), actual, "{path}");
+    golden::check(&test_path!("golden").join(name), actual);
 }
 
 #[test]

@@ -5,12 +5,12 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
-use std::path::Path;
 
 use knarr_api_core::ObjectKey;
 use knarr_scheduler_core::{
     Action, BindingOutcome, Configuration, ExtenderCall, Kind, PodRef, PreBindRequest, Verb,
 };
+use knarr_test_runner::{golden, test_path};
 use serde_json::Value;
 
 use crate::cluster::Cluster;
@@ -239,20 +239,5 @@ fn play(text: &str) -> String {
 
 #[test]
 fn scripts() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scripts");
-    let mut wrong = Vec::new();
-    for entry in std::fs::read_dir(folder).unwrap() {
-        let path = entry.unwrap().path();
-        let text = std::fs::read_to_string(&path).unwrap();
-        let played = play(&text);
-        if std::env::var_os("KNARR_BLESS").is_some() {
-            std::fs::write(&path, &played).unwrap();
-        } else if played != text {
-            let same = text.lines().zip(played.lines()).take_while(|(old, new)| old == new).count();
-            let line = |text: &str| text.lines().nth(same).unwrap_or("(end)").to_owned();
-            let (old, new) = (line(&text), line(&played));
-            wrong.push(format!("{}:{}\n  - {old}\n  + {new}", path.display(), same + 1));
-        }
-    }
-    assert!(wrong.is_empty(), "{}\n(KNARR_BLESS=1 takes the new answers)", wrong.join("\n"));
+    golden::check_scripts(&test_path!("scripts"), play);
 }

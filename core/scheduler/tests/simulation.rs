@@ -9,6 +9,7 @@ use std::fmt::Write;
 
 use knarr_api_core::ObjectKey;
 use knarr_scheduler_core::{Action, BindingOutcome, Kind, PodRef};
+use knarr_test_runner::seeds;
 use serde_json::Value;
 
 use crate::cluster;
@@ -247,10 +248,7 @@ impl Simulation {
 
 #[test]
 fn nodes_are_never_overcommitted_and_who_fits_gets_a_node() {
-    let seeds = std::env::var("KNARR_SIM_SEEDS").map_or(100, |seeds| seeds.parse().unwrap());
-    for seed in 0..seeds {
-        Simulation::run(seed);
-    }
+    seeds::for_each(100, |seed| _ = Simulation::run(seed));
 }
 
 #[test]

@@ -5,13 +5,13 @@ use knarr_schema_core::{
     PatchError, Schema, TypeId, encode, json_patch, merge_patch, resource_version_offset,
     strict_error, with_resource_version,
 };
+use knarr_test_runner::{golden, test_path};
 use serde_json::Value;
 use std::fmt::Write as _;
-use std::path::Path;
-use std::{env, fs};
+use std::fs;
 
 fn check(file: &str) {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(file);
+    let path = test_path!("golden").join(file);
     let script = fs::read_to_string(&path).unwrap();
     let schema = match file {
         "merge_item.txt" => Schema::parse(include_str!("merge_item.types")),
@@ -29,14 +29,7 @@ fn check(file: &str) {
         out.push('\n');
     }
     let out = out.trim_end().to_owned() + "\n";
-    if env::var_os("KNARR_BLESS").is_some() {
-        fs::write(&path, out).unwrap();
-        return;
-    }
-    for (wanted, got) in script.lines().zip(out.lines()) {
-        assert_eq!(wanted, got, "{file}; KNARR_BLESS=1 accepts the new output");
-    }
-    assert_eq!(script, out, "{file}");
+    golden::check(&path, &out);
 }
 
 fn run(schema: &Schema, command: &str, inputs: &[&str]) -> String {

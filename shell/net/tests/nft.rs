@@ -1,6 +1,5 @@
 //! Tables in a real kernel, as Debian's `nft` lists them. Needs root (network namespaces).
 
-use std::path::Path;
 use std::process::Command;
 
 use bytes::Bytes;
@@ -11,6 +10,7 @@ use knarr_kube_proxy_core::{
 };
 use knarr_net::Table;
 use knarr_reconcile_core::Change;
+use knarr_test_runner::{golden, test_path};
 use rustix::thread::UnshareFlags;
 
 /// Runs a job in a new network namespace, which is gone afterwards.
@@ -109,13 +109,7 @@ fn the_kernel_has_what_was_planned() {
         assert_eq!(nft("list ruleset"), "");
         first
     });
-    let listed = sorted(&listed);
-    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/listed.txt");
-    if std::env::var("KNARR_BLESS").is_ok() {
-        std::fs::write(&golden, listed).expect("written");
-    } else {
-        assert_eq!(listed, std::fs::read_to_string(golden).expect("it is there"));
-    }
+    golden::check(&test_path!("listed.txt"), &sorted(&listed));
 }
 
 #[test]

@@ -8,7 +8,7 @@
 //!
 //! A failing seed says how to run it alone: `KNARR_SEED=n`. `KNARR_SEEDS=n` runs more of them.
 
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -18,6 +18,7 @@ use knarr_store::{
     ArchiveConfig, ArchiveJob, CheckpointJob, Engine, Entry, OpenError, SegmentJob, StoreConfig,
     StoreError,
 };
+use knarr_test_runner::seeds;
 
 const SEEDS: u64 = 2000;
 
@@ -344,26 +345,18 @@ fn txn(rng: &mut Rng) -> Txn {
     Txn { compare: vec![compare], success: vec![put(rng)], failure: vec![delete] }
 }
 
-/// Runs one seed; a failure says how to see it again.
 fn seed(seed: u64) -> (u64, Seen) {
-    catch_unwind(AssertUnwindSafe(|| Run::new(seed, Fault::None).play())).unwrap_or_else(|panic| {
-        eprintln!("replay with: KNARR_SEED={seed} cargo test -p knarr-store --test simulation");
-        resume_unwind(panic)
-    })
-}
-
-fn from_env(name: &str) -> Option<u64> {
-    Some(std::env::var(name).ok()?.parse().expect("a number"))
+    Run::new(seed, Fault::None).play()
 }
 
 #[test]
 fn nothing_acknowledged_is_ever_lost() {
-    if let Some(only) = from_env("KNARR_SEED") {
+    if let Some(only) = seeds::selected() {
         eprintln!("{:?}", seed(only));
         return;
     }
     let mut total = Seen::default();
-    for number in 0..from_env("KNARR_SEEDS").unwrap_or(SEEDS) {
+    seeds::for_each(SEEDS, |number| {
         let (_, seen) = seed(number);
         total.cuts += seen.cuts;
         total.cut_while_opening += seen.cut_while_opening;
@@ -377,7 +370,7 @@ fn nothing_acknowledged_is_ever_lost() {
         total.sync_failures += seen.sync_failures;
         total.doubts_kept += seen.doubts_kept;
         total.doubts_lost += seen.doubts_lost;
-    }
+    });
     eprintln!("{total:?}");
     let all = [
         total.cuts,

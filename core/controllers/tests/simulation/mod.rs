@@ -6,7 +6,7 @@
 //! Pods than it takes. What holds in the end: everything is as its owner wants it. The same seed
 //! twice gives the same.
 //!
-//! `KNARR_SIM_SEEDS` says how many seeds run, `KNARR_SIM_SEED` runs one and prints what happened.
+//! `KNARR_SEEDS` says how many seeds run, `KNARR_SEED` runs one and prints what happened.
 
 mod api;
 mod check;
@@ -25,6 +25,7 @@ use jiff::SignedDuration;
 use knarr_api_core::{ApiRequest, Method, PatchType, Resource};
 use knarr_mvcc_core::{KeyRange, Revision};
 use knarr_reconcile_core::{Config, KindRow};
+use knarr_test_runner::seeds;
 use serde_json::{Value, json};
 
 use machine::{Machine, NODES, key_of};
@@ -297,16 +298,8 @@ fn is_systems(object: &Value) -> bool {
 
 #[test]
 fn whatever_happens_everything_becomes_as_it_was_asked_for() {
-    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
-    if let Some(seed) = number("KNARR_SIM_SEED") {
-        Simulation::run(seed, 1500, Log { shown: true, ..Log::default() });
-        return;
-    }
-    for seed in 0..number("KNARR_SIM_SEEDS").unwrap_or(6) {
-        // Shown when it fails.
-        eprintln!("KNARR_SIM_SEED={seed}");
-        Simulation::run(seed, 1500, Log::default());
-    }
+    let shown = seeds::selected().is_some();
+    seeds::for_each(6, |seed| _ = Simulation::run(seed, 1500, Log { shown, ..Log::default() }));
 }
 
 /// However late the watches are, no controller does again what it has done.

@@ -19,9 +19,9 @@
 //! | `show` | what all are |
 
 use std::fmt::Write as _;
-use std::path::Path;
 
 use knarr_raft_core::{Member, MemberId, Members, ReadMode, Role, State};
+use knarr_test_runner::{golden, test_path};
 
 use super::chaos;
 use super::world::{Held, Trace, World};
@@ -170,13 +170,5 @@ fn show(world: &World) -> String {
 
 /// Every file in `tests/scenarios` is a test.
 pub fn check(name: &str) {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/scenarios").join(name);
-    let path = path.with_extension("txt");
-    let wanted = std::fs::read_to_string(&path).expect("the scenario is there");
-    let got = run(&wanted);
-    if std::env::var_os("KNARR_BLESS").is_some() {
-        std::fs::write(&path, got).expect("it can be written");
-    } else {
-        assert!(wanted == got, "{name}; KNARR_BLESS=1 accepts this:\n{got}");
-    }
+    golden::check_script(&test_path!("scenarios").join(name).with_extension("txt"), run);
 }

@@ -18,6 +18,7 @@ use knarr_reconcile_core::{
     Ask, Change, Config, Controller, Engine, Execution, Finished, KindRow, Outcome, Plan, Step,
     WorkItem, Write,
 };
+use knarr_test_runner::golden;
 use serde_json::{Value, json};
 
 /// Kinds that scripts may use: apiVersion, kind, plural, namespaced.
@@ -589,27 +590,7 @@ fn shown_owners(resource: Resource) -> bool {
 
 /// Plays every script of a folder and compares what came of it.
 pub fn play_all(folder: &str, controllers: fn(&str) -> Vec<Controller>) {
-    let mut wrong = Vec::new();
-    let mut paths: Vec<_> =
-        std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).collect();
-    paths.sort();
-    assert!(!paths.is_empty(), "no scripts in {folder}");
-    for path in paths {
-        let text = std::fs::read_to_string(&path).unwrap();
-        let played = play(&text, controllers);
-        if std::env::var_os("KNARR_BLESS").is_some() {
-            std::fs::write(&path, &played).unwrap();
-        } else if played != text {
-            wrong.push(difference(&path, &text, &played));
-        }
-    }
-    assert!(wrong.is_empty(), "{}\n(KNARR_BLESS=1 takes the new answers)", wrong.join("\n"));
-}
-
-fn difference(path: &Path, old: &str, new: &str) -> String {
-    let same = old.lines().zip(new.lines()).take_while(|(old, new)| old == new).count();
-    let line = |text: &str| text.lines().nth(same).unwrap_or("(end)").to_owned();
-    format!("{}:{}\n  - {}\n  + {}", path.display(), same + 1, line(old), line(new))
+    golden::check_scripts(Path::new(folder), |script| play(script, controllers));
 }
 
 /// Plays one script; what it answers is the script with its answers.

@@ -21,6 +21,7 @@ use knarr_etcd::EtcdConfig;
 use knarr_mvcc_core::{LeaseId, Op, Revision, Txn};
 use knarr_store::sim::{SimClock, SimDisk};
 use knarr_store::{Store, StoreConfig};
+use knarr_test_runner::golden;
 use serde_json::Value;
 
 use super::etcd::Etcd;
@@ -72,7 +73,7 @@ async fn play(path: &PathBuf, mut played: Played, judge: bool) {
             writeln!(out, "{line}").unwrap();
         }
     }
-    if judge && std::env::var_os("KNARR_BLESS").is_some() {
+    if judge && golden::is_blessing() {
         return std::fs::write(path, out).unwrap();
     }
     let differing = text.lines().zip(out.lines()).find(|(wanted, is)| wanted != is);

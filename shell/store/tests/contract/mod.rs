@@ -16,6 +16,7 @@ use knarr_store::external::wire::Scope;
 use knarr_store::external::{ExternalConfig, Tls};
 use knarr_store::sim::{SimClock, SimDisk};
 use knarr_store::{Store, StoreConfig, WatchError};
+use knarr_test_runner::golden;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
@@ -116,7 +117,7 @@ async fn judge<Server>(name: &str, new: impl AsyncFn() -> (Subject, Server)) {
         if let Subject::Store(store) = &subject {
             store.close().await;
         }
-        if name == "etcd" && std::env::var_os("KNARR_BLESS").is_some() {
+        if name == "etcd" && golden::is_blessing() {
             fs::write(&path, &actual).unwrap();
             continue;
         }

@@ -18,40 +18,29 @@ mod room;
 mod run;
 pub(crate) mod traffic;
 
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use knarr_store::sim::Fault;
+use knarr_test_runner::seeds;
 use run::{Run, Seen};
 
 const SEEDS: u64 = 4000;
 
-/// Runs one seed; a failure says how to see it again.
 fn seed(seed: u64) -> (u64, Seen) {
-    let run = || Run::new(seed, Fault::None).play();
-    catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
-        eprintln!(
-            "replay with: KNARR_SEED={seed} cargo nextest run -p knarr-store --test linearizable \
-             every_history_has_an_order"
-        );
-        resume_unwind(panic)
-    })
-}
-
-fn from_env(name: &str) -> Option<u64> {
-    Some(std::env::var(name).ok()?.parse().expect("a number"))
+    Run::new(seed, Fault::None).play()
 }
 
 #[test]
 fn every_history_has_an_order() {
-    if let Some(only) = from_env("KNARR_SEED") {
+    if let Some(only) = seeds::selected() {
         eprintln!("{:?}", seed(only));
         return;
     }
     let mut total = Seen::default();
-    for number in 0..from_env("KNARR_SEEDS").unwrap_or(SEEDS) {
+    seeds::for_each(SEEDS, |number| {
         let (_, mut seen) = seed(number);
         total.all().into_iter().zip(seen.all()).for_each(|(total, seen)| *total += *seen);
-    }
+    });
     eprintln!("{total:?}");
     assert!(total.all().iter().all(|count| **count > 20), "the runs are too tame: {total:?}");
 }

@@ -14,6 +14,7 @@ use knarr_store::{
     ArchiveConfig, AutoCompaction, Clock as _, OpenError, PastError, Store, StoreConfig,
     StoreError, Watch, WatchError, WatchNotifier,
 };
+use knarr_test_runner::seeds;
 
 use tokio::runtime::{Builder, Runtime};
 
@@ -195,7 +196,7 @@ impl Run {
         }
         self.end();
         if let Err(why) = check(&self.calls, &self.told, self.past) {
-            if std::env::var_os("KNARR_SEED").is_some() {
+            if seeds::selected().is_some() {
                 self.calls.iter().for_each(|call| eprintln!("{call:?}"));
                 self.told.iter().for_each(|told| eprintln!("{told:?}"));
             }
