@@ -11,7 +11,6 @@ use std::path::Path;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use knarr_sync::lock;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::io::Errno;
@@ -54,7 +53,7 @@ pub(crate) fn terminate(pid: Pid) -> io::Result<()> {
 /// The pid files that this process has locked.
 fn held() -> MutexGuard<'static, Vec<File>> {
     static HELD: Mutex<Vec<File>> = Mutex::new(Vec::new());
-    lock(&HELD)
+    knarr_sync::lock(&HELD)
 }
 
 fn is_among(held: &[File], path: &Path) -> bool {

@@ -2,7 +2,6 @@
 //! with AWS Signature Version 4, using the standard AWS environment variables.
 
 use std::env;
-use std::fmt::Write as _;
 use std::io::{self, Read, Write};
 use std::time::Duration;
 

@@ -93,7 +93,7 @@ impl Tokens {
                 getrandom::fill(&mut random).expect("the kernel gives randomness");
                 let token: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
                 let now = Instant::now();
-                let mut sessions = lock(&sessions);
+                let mut sessions = lock(sessions);
                 sessions.retain(|_, session| session.ends > now);
                 let session = Session { user: user.to_owned(), ends: now + *ttl };
                 sessions.insert(Sha256::digest(&token).into(), session);
@@ -110,7 +110,7 @@ impl Tokens {
                 // Found by its hash, so that no comparison tells how much of a guess was right.
                 let digest: [u8; 32] = Sha256::digest(token).into();
                 let now = Instant::now();
-                let mut sessions = lock(&sessions);
+                let mut sessions = lock(sessions);
                 let session = sessions.get_mut(&digest).filter(|session| session.ends > now);
                 let session = session.ok_or(AuthError::InvalidAuthToken)?;
                 session.ends = now + *ttl;
@@ -123,7 +123,7 @@ impl Tokens {
     /// Forgets what a user was given. Words that speak for themselves know the revision instead.
     pub(crate) fn revoke(&self, user: &str) {
         if let Self::Simple { sessions, .. } = self {
-            let mut sessions = lock(&sessions);
+            let mut sessions = lock(sessions);
             sessions.retain(|_, session| session.user != user);
         }
     }
@@ -131,7 +131,7 @@ impl Tokens {
     /// Forgets everything.
     pub(crate) fn revoke_all(&self) {
         if let Self::Simple { sessions, .. } = self {
-            lock(&sessions).clear();
+            lock(sessions).clear();
         }
     }
 }
