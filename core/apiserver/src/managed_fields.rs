@@ -261,7 +261,7 @@ pub(crate) fn take(object: &mut Value) -> Option<Value> {
 }
 
 /// Puts back what a webhook has made unreadable, and says so.
-pub(crate) fn keep_readable(attributes: &Attributes<'_>, before: &Value, after: &mut Value) {
+pub(crate) fn restore_if_invalid(attributes: &Attributes<'_>, before: &Value, after: &mut Value) {
     let (old, new) = (&before["metadata"]["managedFields"], &after["metadata"]["managedFields"]);
     if old == new {
         return;

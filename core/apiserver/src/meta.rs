@@ -72,7 +72,7 @@ pub(crate) fn prepare_create(
 }
 
 /// Keeps what no update changes.
-pub(crate) fn keep_fixed(tree: &mut Value, live: &Value) {
+pub(crate) fn preserve_immutable(tree: &mut Value, live: &Value) {
     for key in [
         "namespace",
         "creationTimestamp",
@@ -287,11 +287,11 @@ mod tests {
         let live = json!({"metadata": {"name": "a", "generation": 4}, "spec": {"replicas": 1}});
         let mut same = json!({"metadata": {"name": "a", "labels": {"a": "b"}},
             "spec": {"replicas": 1}, "status": {"replicas": 1}});
-        keep_fixed(&mut same, &live);
+        preserve_immutable(&mut same, &live);
         count_generation(kind, &mut same, &live);
         assert_eq!(same["metadata"]["generation"], 4);
         let mut other = json!({"metadata": {"name": "a"}, "spec": {"replicas": 2}});
-        keep_fixed(&mut other, &live);
+        preserve_immutable(&mut other, &live);
         count_generation(kind, &mut other, &live);
         assert_eq!(other["metadata"]["generation"], 5);
     }

@@ -72,7 +72,7 @@ impl Takeover {
             return self.leave_out(what);
         }
         match canonical(&self.catalog, &self.schema, &key, &kv.value) {
-            Ok(stored) => self.keep(kv, &key, stored),
+            Ok(stored) => self.accept(kv, &key, stored),
             Err(why) => {
                 let stays = KeyValue { key: key.into(), ..kv.clone() };
                 self.report.unreadable.push((name.into_owned(), why.to_string()));
@@ -85,7 +85,7 @@ impl Takeover {
         *self.report.left_out.entry(what).or_default() += 1;
     }
 
-    fn keep(&mut self, kv: &KeyValue, key: &str, stored: Stored) {
+    fn accept(&mut self, kv: &KeyValue, key: &str, stored: Stored) {
         let tally = self.report.kinds.entry(stored.kind).or_default();
         match stored.value == kv.value {
             true => tally.passed += 1,

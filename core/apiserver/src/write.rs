@@ -12,7 +12,7 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 use jiff::Timestamp;
 use knarr_api_core::{Cause, Kind, ObjectKey, Reason, Status};
-use knarr_fieldmanager_core::{Mode, keep_times};
+use knarr_fieldmanager_core::{Mode, restore_timestamps};
 use knarr_mvcc_core::{
     Compare, CompareOp, CompareTarget, KeyRange, KeyValue, LeaseId, Op, OpResponse, Query,
     Revision, Txn, TxnResponse,
@@ -572,7 +572,7 @@ impl Write {
         let managed = managed_fields::take(&mut sent);
         let mut tree = self.subresource.write(&kind, &live, sent);
         self.managed_fields(world).carry(&live, managed, &mut tree);
-        meta::keep_fixed(&mut tree, &live);
+        meta::preserve_immutable(&mut tree, &live);
         // Binding sets `spec.nodeName` past upstream's strategy, so it is no new generation.
         if !matches!(self.operation, Operation::Bind(_)) {
             meta::count_generation(&kind, &mut tree, &live);
@@ -732,7 +732,7 @@ impl Write {
     ) -> Result<Bytes, Status> {
         world.schema().normalize(self.object_type(world)?, tree);
         if let Some(live) = live {
-            keep_times(live, tree);
+            restore_timestamps(live, tree);
         }
         stored::check_depth(tree)?;
         Ok(stored::encode(&self.kind, tree))

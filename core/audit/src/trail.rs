@@ -171,7 +171,7 @@ impl Record {
             }
         }
         if self.verdict.level >= Level::Request {
-            self.event.request_object = Some(self.kept(object));
+            self.event.request_object = Some(self.apply_omissions(object));
         }
     }
 
@@ -190,7 +190,7 @@ impl Record {
         if object.is_none() {
             self.event.annotations.insert(TRUNCATED.to_owned(), "true".to_owned());
         }
-        self.event.response_object = object.map(|object| self.kept(object));
+        self.event.response_object = object.map(|object| self.apply_omissions(object));
     }
 
     /// Makes an event of what is noted.
@@ -201,7 +201,7 @@ impl Record {
         }
     }
 
-    fn kept(&self, mut object: Value) -> Value {
+    fn apply_omissions(&self, mut object: Value) -> Value {
         if self.verdict.omit_managed_fields {
             omit_managed_fields(&mut object);
         }

@@ -179,7 +179,7 @@ impl<'a> Estimator<'a> {
         cost
     }
 
-    fn keep(&mut self, expr: &Expr, size: Option<Estimate>) {
+    fn record_size(&mut self, expr: &Expr, size: Option<Estimate>) {
         self.known.extend(size.map(|size| (expr.id, size)));
     }
 
@@ -233,7 +233,7 @@ impl<'a> Estimator<'a> {
         match (name, run) {
             ("dyn", _) => {
                 let size = self.size(&call.args[0]);
-                self.keep(expr, size);
+                self.record_size(expr, size);
                 self.entries.extend(self.entry(&call.args[0]).map(|entry| (expr.id, entry)));
                 return all.plus(Estimate::exactly(1));
             }
@@ -261,7 +261,7 @@ impl<'a> Estimator<'a> {
         {
             self.entries.insert(expr.id, one.union(other));
         }
-        self.keep(expr, result);
+        self.record_size(expr, result);
         all.plus(total)
     }
 
@@ -281,7 +281,7 @@ impl<'a> Estimator<'a> {
         let path = self.below(operand, if is_list { "@items" } else { "@values" });
         self.paths.insert(expr.id, path);
         let size = self.entry(operand).map(|entry| entry.value).or_else(|| self.size(expr));
-        self.keep(expr, size);
+        self.record_size(expr, size);
     }
 
     /// What a call costs without its arguments, and the size of what it makes.
@@ -362,7 +362,7 @@ impl<'a> Estimator<'a> {
         if is_bind {
             cost = cost.plus(self.cost(&loop_.result));
             let size = self.size(&loop_.result);
-            self.keep(expr, size);
+            self.record_size(expr, size);
             self.entries.extend(self.entry(&loop_.result).map(|entry| (expr.id, entry)));
             self.locals.truncate(depth);
             return cost;
@@ -376,7 +376,7 @@ impl<'a> Estimator<'a> {
         match &loop_.accu_init.node {
             Node::Literal(_) => {
                 let size = self.size(&loop_.accu_init);
-                self.keep(expr, size);
+                self.record_size(expr, size);
             }
             Node::List(_) | Node::Map(_) => {
                 self.known.insert(expr.id, turns);

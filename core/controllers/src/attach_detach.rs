@@ -300,7 +300,7 @@ impl<'a> NodeVolumes<'a> {
             if own.facts.is_attached && !own.row.meta.deleting() {
                 attached.insert(own.volume.clone());
             }
-            events.extend(self.row.map(|_| self.tell(own)).unwrap_or_default());
+            events.extend(self.row.map(|_| self.pod_events(own)).unwrap_or_default());
         }
         if let Some(row) = self.row {
             writes.extend(self.status(row, &attached));
@@ -335,7 +335,7 @@ impl<'a> NodeVolumes<'a> {
 
     fn judge(&self, own: &Attachment<'_>) -> Judgement {
         let has_node = self.row.is_some();
-        let may_lose = has_node && own.is_exclusive && !self.is_told(own);
+        let may_lose = has_node && own.is_exclusive && !self.is_reported(own);
         if may_lose && exclusive::has_rival(self.view, own) {
             return Judgement::Detach;
         }
@@ -354,15 +354,15 @@ impl<'a> NodeVolumes<'a> {
     }
 
     /// Whether the Node's status says that it may mount a volume.
-    fn is_told(&self, own: &Attachment<'_>) -> bool {
+    fn is_reported(&self, own: &Attachment<'_>) -> bool {
         self.node.volumes_attached.iter().any(|name| **name == *own.volume)
     }
 
     /// What the Pods that use a volume hear of its attachment.
-    fn tell(&self, own: &Attachment<'_>) -> Vec<Event> {
+    fn pod_events(&self, own: &Attachment<'_>) -> Vec<Event> {
         let Some(wanted) = self.wanted.get(&own.row.key.name) else { return Vec::new() };
         let volume = &wanted.volume.key.name;
-        let is_new = !self.is_told(own);
+        let is_new = !self.is_reported(own);
         let (kind, reason, text) = match (own.facts.is_attached, &*own.facts.error) {
             (true, _) if is_new => {
                 let text = format!("AttachVolume.Attach succeeded for volume {volume:?}");

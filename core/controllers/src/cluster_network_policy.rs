@@ -119,7 +119,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         wanted.insert(id, groups);
     }
     let slices = Policy { row, resource, kind: KIND, namespace: SLICES_IN };
-    let plan = slices.tell(view, &[Family::V4], wanted, ctx);
+    let plan = slices.sync_slices(view, &[Family::V4], wanted, ctx);
     match &policy.not_kept {
         Some(what) => plan.with_event(event(row, "NetworkPolicyNotKept", what)),
         None => plan,

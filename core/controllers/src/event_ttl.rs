@@ -28,7 +28,7 @@ pub fn controller() -> Controller {
 
 fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(EVENTS, &key.object) else { return Plan::none() };
-    let age = last_told(row).map(|at| ctx.now.duration_since(at)).unwrap_or_default();
+    let age = last_observed(row).map(|at| ctx.now.duration_since(at)).unwrap_or_default();
     let age = Duration::try_from(age).unwrap_or_default();
     match TTL.checked_sub(age) {
         Some(left) if !left.is_zero() => Plan::none().again_after(left),
@@ -36,7 +36,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     }
 }
 
-fn last_told(row: &CachedObject) -> Option<Timestamp> {
+fn last_observed(row: &CachedObject) -> Option<Timestamp> {
     let tree = row.tree();
     let at = |pointer: &&str| tree.pointer(pointer).and_then(Value::as_str)?.parse().ok();
     TOLD.iter().filter_map(at).max()

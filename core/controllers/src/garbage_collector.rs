@@ -149,7 +149,7 @@ fn follow_owners(
         return Plan::view_is_behind();
     }
     if any(State::Solid) {
-        let write = keep_owners(resource, row, |at, _| states[at] == State::Solid);
+        let write = retain_owners(resource, row, |at, _| states[at] == State::Solid);
         return Plan::writes([write].into());
     }
     let depended_on = dependents(view, row).next().is_some();
@@ -181,7 +181,7 @@ fn delete(resource: Resource, row: &CachedObject, policy: &str) -> Write {
 }
 
 /// Keeps only some of the owner references.
-fn keep_owners(
+fn retain_owners(
     resource: Resource,
     row: &CachedObject,
     keep: impl Fn(usize, &Owner) -> bool,
@@ -207,7 +207,7 @@ fn change_owners(
 /// Lets go of what depends on the object, then of the object.
 fn orphan(view: &InformerCache, resource: Resource, row: &CachedObject) -> Plan {
     let writes = dependents(view, row).map(|(resource, dependent)| {
-        keep_owners(resource, dependent, |_, owner| owner.uid != row.meta.uid)
+        retain_owners(resource, dependent, |_, owner| owner.uid != row.meta.uid)
     });
     let writes: Vec<Write> = writes.collect();
     match writes.is_empty() {

@@ -269,7 +269,7 @@ impl<'a> Job<'a> {
             tally.succeeded = tally.completed.len();
         }
         if self.limit_per_index().is_some() {
-            self.keep_last_failures(&mut tally);
+            self.retain_last_failures(&mut tally);
         }
         tally
     }
@@ -287,7 +287,7 @@ impl<'a> Job<'a> {
         }
     }
 
-    fn keep_last_failures(&self, tally: &mut Tally) {
+    fn retain_last_failures(&self, tally: &mut Tally) {
         let active: BTreeSet<i64> =
             self.pods.iter().filter(|pod| pod.is_active()).filter_map(JobPod::index).collect();
         let mut last: BTreeMap<i64, (i64, &JobPod<'_>)> = BTreeMap::new();

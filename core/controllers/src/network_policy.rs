@@ -152,7 +152,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         wanted.extend(left.map(|_| (peers.gateway_id.as_str(), groups)));
     }
     let policy = Policy { row, resource: NETWORK_POLICIES, kind: "NetworkPolicy", namespace };
-    let plan = policy.tell(view, &[], wanted, ctx);
+    let plan = policy.sync_slices(view, &[], wanted, ctx);
     match left {
         Some(_) => plan,
         None => plan.with_event(too_large(row)),
@@ -181,7 +181,7 @@ pub(crate) struct Policy<'a> {
 impl Policy<'_> {
     /// The writes after which its slices tell of these peers, by id, and then of no others. Each
     /// peer keeps a slice of these families, be it an empty one.
-    pub(crate) fn tell(
+    pub(crate) fn sync_slices(
         &self,
         view: &InformerCache,
         families: &[Family],

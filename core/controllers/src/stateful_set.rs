@@ -187,7 +187,7 @@ impl Set<'_> {
         let mut all = Plan::none();
         for ordinal in range.clone() {
             let pod = self.pods.iter().find(|pod| pod.ordinal == ordinal);
-            let (plan, done) = self.keep(ordinal, pod);
+            let (plan, done) = self.sync_replica(ordinal, pod);
             if self.is_ordered() && !done {
                 return plan;
             }
@@ -207,7 +207,7 @@ impl Set<'_> {
     }
 
     /// Sees to it that a Pod is there and as it should be; whether the next one may have its turn.
-    fn keep(&self, ordinal: i64, pod: Option<&Member<'_>>) -> (Plan, bool) {
+    fn sync_replica(&self, ordinal: i64, pod: Option<&Member<'_>>) -> (Plan, bool) {
         let Some(pod) = pod else { return (self.create(ordinal), false) };
         if pod.has_ended() {
             // It is made anew, however it ended.
@@ -256,7 +256,7 @@ impl Set<'_> {
         self.mount_claims(&mut pod, ordinal);
         let write = Write::create(PODS, &self.row.key.namespace, pod);
         let mut plan = self.missing_claims(ordinal).then([write].into());
-        plan.events.push(self.told("SuccessfulCreate", "Create", &name));
+        plan.events.push(self.success_event("SuccessfulCreate", "Create", &name));
         plan.on_refusal = Some(self.refused("FailedCreate", "Create", &name));
         plan
     }
@@ -264,7 +264,7 @@ impl Set<'_> {
     fn delete(&self, pod: &Member<'_>) -> Plan {
         let name = &pod.row.key.name;
         let mut plan = Plan::writes([Write::delete(PODS, pod.row)].into());
-        plan.events.push(self.told("SuccessfulDelete", "Delete", name));
+        plan.events.push(self.success_event("SuccessfulDelete", "Delete", name));
         plan.on_refusal = Some(self.refused("FailedDelete", "Delete", name));
         plan
     }
@@ -304,7 +304,7 @@ impl Set<'_> {
         waiting
     }
 
-    fn told(&self, reason: &'static str, verb: &str, pod: &str) -> Event {
+    fn success_event(&self, reason: &'static str, verb: &str, pod: &str) -> Event {
         let name = &self.row.key.name;
         self.event(
             EventKind::Normal,

@@ -134,7 +134,7 @@ mod tests {
         ("pool".to_owned(), device.to_owned())
     }
 
-    fn told(health: HealthStatus, message: &str) -> DeviceHealth {
+    fn device_health(health: HealthStatus, message: &str) -> DeviceHealth {
         DeviceHealth { health, timeout: None, message: message.to_owned() }
     }
 
@@ -154,8 +154,8 @@ mod tests {
         let mut health = HealthInfo::default();
         let at = Duration::from_secs;
         let new = [
-            (key("one"), told(HealthStatus::Healthy, "")),
-            (key("two"), told(HealthStatus::Unhealthy, "it burns")),
+            (key("one"), device_health(HealthStatus::Healthy, "")),
+            (key("two"), device_health(HealthStatus::Unhealthy, "it burns")),
         ];
         let changed = health.update("gpu.example.com", new.clone(), at(0));
         assert_eq!(changed, [key("one"), key("two")].into());
@@ -179,7 +179,7 @@ mod tests {
     #[test]
     fn messages_have_an_end() {
         let mut health = HealthInfo::default();
-        let long = [(key("one"), told(HealthStatus::Healthy, &"ä".repeat(600)))];
+        let long = [(key("one"), device_health(HealthStatus::Healthy, &"ä".repeat(600)))];
         health.update("d", long, Duration::ZERO);
         let (kept, _) = &health.0["d"][&key("one")];
         assert!(kept.message.len() <= MAX_MESSAGE && kept.message.ends_with("ä..."));

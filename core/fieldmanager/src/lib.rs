@@ -7,8 +7,8 @@
 //! update `metadata.managedFields`.
 //!
 //! The caller must pass objects in stored form (defaulted, normalised), but the applied
-//! configuration as it was sent. It must call [`keep_times`] on the final object, so that a write
-//! without changes stays a no-op.
+//! configuration as it was sent. It must call [`restore_timestamps`] on the final object, so that
+//! a write without changes stays a no-op.
 
 #![no_std]
 
@@ -281,7 +281,7 @@ pub fn validate(managed_fields: &Value) -> Result<(), String> {
 }
 
 /// Restores the timestamps of `live` in `new`, if nothing else differs.
-pub fn keep_times(live: &Value, new: &mut Value) {
+pub fn restore_timestamps(live: &Value, new: &mut Value) {
     let (old, managed) = (&live["metadata"]["managedFields"], &new["metadata"]["managedFields"]);
     let (Value::Array(old), Value::Array(managed)) = (old, managed) else { return };
     let timeless = || old.iter().zip(managed).all(|(old, new)| same_but(&["time"], old, new));

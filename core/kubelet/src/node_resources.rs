@@ -129,7 +129,12 @@ impl Reservations {
 
     /// The non-allocatable part of a resource: the reservations plus the eviction threshold.
     #[must_use]
-    pub fn kept(&self, name: &str, all: &Quantity, thresholds: &[Threshold]) -> Quantity {
+    pub fn non_allocatable(
+        &self,
+        name: &str,
+        all: &Quantity,
+        thresholds: &[Threshold],
+    ) -> Quantity {
         let signal = match name {
             "memory" => Signal::MemoryAvailable,
             "ephemeral-storage" => Signal::NodeFsAvailable,
@@ -150,7 +155,9 @@ impl Reservations {
         capacity: &ResourceList,
         thresholds: &[Threshold],
     ) -> Result<ResourceList, String> {
-        let rest = |(name, all): (&String, &Quantity)| match self.kept(name, all, thresholds) {
+        let rest = |(name, all): (&String, &Quantity)| match self
+            .non_allocatable(name, all, thresholds)
+        {
             kept if kept > *all => Err(format!(
                 "{name}: reservations and eviction thresholds total {kept}, but the node has {all}"
             )),

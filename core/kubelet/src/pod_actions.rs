@@ -552,14 +552,14 @@ impl DecisionBuilder<'_> {
         for container in view.ephemeral {
             let run = view.newest(&container.name);
             if run.is_none_or(|run| view.lives_in(run, &sandbox.id)) {
-                self.keep(view, &sandbox.id, container);
+                self.sync_container(view, &sandbox.id, container);
             }
         }
         if !self.run_inits(view, &sandbox.id) {
             return;
         }
         for container in &view.spec.containers {
-            self.keep(view, &sandbox.id, container);
+            self.sync_container(view, &sandbox.id, container);
         }
     }
 
@@ -622,7 +622,7 @@ impl DecisionBuilder<'_> {
             .any(|c| view.newest(&c.name).is_some_and(|run| view.lives_in(run, sandbox)));
         for container in view.inits() {
             if is_sidecar(container) {
-                self.keep(view, sandbox, container);
+                self.sync_container(view, sandbox, container);
                 let run = view.newest(&container.name);
                 if !begun && !run.is_some_and(|run| view.started(container, run)) {
                     return false;
@@ -633,7 +633,7 @@ impl DecisionBuilder<'_> {
             let through =
                 run.is_some_and(|run| run.state == ContainerState::Exited && run.exit_code == 0);
             if !begun && !through {
-                self.keep(view, sandbox, container);
+                self.sync_container(view, sandbox, container);
                 return false;
             }
         }
@@ -641,7 +641,7 @@ impl DecisionBuilder<'_> {
     }
 
     /// Keeps a container going as its policy says.
-    fn keep(&mut self, view: &PodView<'_>, sandbox: &str, container: &Container) {
+    fn sync_container(&mut self, view: &PodView<'_>, sandbox: &str, container: &Container) {
         let name = container.name.as_str();
         let runs = view.runs(name);
         let own = runs.first().filter(|run| view.lives_in(run, sandbox));

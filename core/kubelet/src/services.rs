@@ -171,7 +171,7 @@ mod tests {
         services
     }
 
-    fn told(services: &Services, namespace: &str, links: bool) -> String {
+    fn environment_text(services: &Services, namespace: &str, links: bool) -> String {
         let pod = json!({"metadata": {"namespace": namespace, "name": "p"},
             "spec": {"enableServiceLinks": links, "containers": []}});
         let pod = serde_json::from_value(pod).expect("a Pod");
@@ -204,8 +204,8 @@ REDIS_MASTER_SERVICE_HOST=10.96.0.9
 REDIS_MASTER_SERVICE_PORT=6379
 REDIS_MASTER_SERVICE_PORT_SEN_TINEL=26379
 ";
-        assert_eq!(told(&cluster(), "d", true), [MASTERS, own].concat());
-        assert_eq!(told(&cluster(), "d", false), MASTERS);
+        assert_eq!(environment_text(&cluster(), "d", true), [MASTERS, own].concat());
+        assert_eq!(environment_text(&cluster(), "d", false), MASTERS);
     }
 
     #[test]
@@ -213,9 +213,13 @@ REDIS_MASTER_SERVICE_PORT_SEN_TINEL=26379
         let mut services = cluster();
         services.put(&service("e", "kubernetes", "fd00::1", json!([{"port": 80}])));
         services.put(&service("a", "kubernetes", "10.96.0.3", json!([{"port": 80}])));
-        assert!(told(&services, "e", true).contains("KUBERNETES_PORT=tcp://[fd00::1]:80\n"));
-        assert!(told(&services, "a", true).contains("KUBERNETES_SERVICE_HOST=10.96.0.3\n"));
-        assert_eq!(told(&services, "e", false), MASTERS);
+        assert!(
+            environment_text(&services, "e", true).contains("KUBERNETES_PORT=tcp://[fd00::1]:80\n")
+        );
+        assert!(
+            environment_text(&services, "a", true).contains("KUBERNETES_SERVICE_HOST=10.96.0.3\n")
+        );
+        assert_eq!(environment_text(&services, "e", false), MASTERS);
     }
 
     #[test]
@@ -227,6 +231,6 @@ REDIS_MASTER_SERVICE_PORT_SEN_TINEL=26379
         assert!(!services.is_synced());
         services.synced();
         assert!(services.is_synced());
-        assert_eq!(told(&services, "d", true), MASTERS);
+        assert_eq!(environment_text(&services, "d", true), MASTERS);
     }
 }

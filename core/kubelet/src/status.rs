@@ -218,7 +218,7 @@ fn default_wait(view: &PodView<'_>, container: &Container) -> &'static str {
 }
 
 /// What was reported of a container of a Pod that is over: it stands though the container is gone.
-fn told(view: &PodView<'_>, container: &Container) -> Option<Value> {
+fn final_reported_status(view: &PodView<'_>, container: &Container) -> Option<Value> {
     view.final_phase()?;
     serde_json::to_value(view.reported(&container.name)?).ok()
 }
@@ -246,7 +246,7 @@ fn ephemeral(mut status: Value) -> Value {
 
 fn container(view: &PodView<'_>, waiting: &Waiting, container: &Container) -> Value {
     let runs = view.runs(&container.name);
-    if let Some(told) = told(view, container).filter(|_| runs.is_empty()) {
+    if let Some(told) = final_reported_status(view, container).filter(|_| runs.is_empty()) {
         return told;
     }
     let held = waiting.0.get(&container.name);

@@ -100,7 +100,12 @@ impl Raft {
             return;
         }
         for to in self.others() {
-            if self.lead.progress.get_mut(&to).is_some_and(|progress| progress.tell(index)) {
+            if self
+                .lead
+                .progress
+                .get_mut(&to)
+                .is_some_and(|progress| progress.notify_witness(index))
+            {
                 self.send(self.message(to, Body::Advance { last }));
             }
         }

@@ -162,7 +162,7 @@ impl Progress {
     }
 
     /// Whether a witness is to be told this position. Then it was.
-    pub(crate) fn tell(&mut self, index: u64) -> bool {
+    pub(crate) fn notify_witness(&mut self, index: u64) -> bool {
         let ProgressState::Witness { told, is_lost } = &mut self.state else { return false };
         let is_due = index > *told || *is_lost && index > self.match_index;
         if is_due {

@@ -4,7 +4,7 @@
 use knarr_cni_plugins_core::{Call, Failure, Limit, Limits, Success, ifb_name};
 use knarr_net::nfnetlink::{F_CREATE, F_EXCL, Messages};
 
-use crate::container::told;
+use crate::container::result_interface;
 use crate::netns::{Space, during};
 use crate::route::{Link, link};
 use crate::{PLAIN, Plugin};
@@ -123,7 +123,7 @@ fn add(call: &Call) -> Result<Success, Failure> {
         let ifb = host.link(&name)?;
         redirect(&mut host, &outer, &ifb)?;
         put_limit(&mut host, &ifb, limit)?;
-        result.interfaces.push(told(&ifb, ""));
+        result.interfaces.push(result_interface(&ifb, ""));
     }
     Ok(result)
 }

@@ -9,7 +9,9 @@ use knarr_cni_plugins_core::{
 use knarr_net::nfnetlink::{Messages, attributes};
 use rustix::io::Errno;
 
-use crate::container::{self, Duplicates, configure, forward, make_veth, set_up_masquerade, told};
+use crate::container::{
+    self, Duplicates, configure, forward, make_veth, result_interface, set_up_masquerade,
+};
 use crate::ipam::Ipam;
 use crate::netns::{Space, during};
 use crate::route::{Link, link, read_mac};
@@ -67,9 +69,13 @@ fn add(call: &Call) -> Result<Success, Failure> {
     }
     // The bridge's may have changed with its first port.
     let (bridge, outer) = (host.link(&config.bridge)?, host.link(&outer.name)?);
-    result.interfaces = vec![told(&bridge, ""), told(&outer, ""), told(&inner, &call.netns)];
+    result.interfaces = vec![
+        result_interface(&bridge, ""),
+        result_interface(&outer, ""),
+        result_interface(&inner, &call.netns),
+    ];
     if config.is_gateway && config.vlan != 0 && !result.ips.is_empty() {
-        result.interfaces.push(told(&host.link(&vlan_link(&config))?, ""));
+        result.interfaces.push(result_interface(&host.link(&vlan_link(&config))?, ""));
     }
     result.dns = config.link.dns.or(result.dns);
     Ok(result)

@@ -84,7 +84,7 @@ pub(crate) fn random_name() -> Result<String, Failure> {
 }
 
 /// As results have a link.
-pub(crate) fn told(link: &Link, sandbox: &str) -> Interface {
+pub(crate) fn result_interface(link: &Link, sandbox: &str) -> Interface {
     let (name, mac) = (link.name.clone(), link.mac.clone());
     Interface { name, mac, sandbox: sandbox.into(), ..Interface::default() }
 }

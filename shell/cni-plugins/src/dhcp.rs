@@ -236,7 +236,7 @@ impl Keeper {
         let (keeper, id) = (self.clone(), client_id(&record.call));
         self.write(&record);
         self.leases().insert(id.clone(), Held { record, _stop: stop });
-        std::thread::spawn(move || keeper.keep(&id, &stopped));
+        std::thread::spawn(move || keeper.maintain_lease(&id, &stopped));
     }
 
     fn write(&self, record: &Record) {
@@ -249,7 +249,7 @@ impl Keeper {
     }
 
     /// Renews a lease until nobody wants it any more, or it ends.
-    fn keep(&self, id: &str, stopped: &Receiver<()>) {
+    fn maintain_lease(&self, id: &str, stopped: &Receiver<()>) {
         loop {
             let Some(record) = self.leases().get(id).map(|held| held.record.clone()) else {
                 return;

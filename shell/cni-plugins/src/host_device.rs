@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use knarr_cni_plugins_core::{Call, Command, DeviceConfig, Failure, Interface, Success};
 
-use crate::container::{self, Duplicates, configure, told};
+use crate::container::{self, Duplicates, configure, result_interface};
 use crate::ipam::{self, Ipam};
 use crate::netns::{Space, during};
 use crate::route::{Link, link, read_mac};
@@ -85,7 +85,7 @@ fn add(call: &Call) -> Result<Success, Failure> {
             out.text(link::NAME, &call.interface);
             out.text(link::ALIAS, &dev.name);
         })?;
-        told(&space.link(&call.interface)?, &call.netns)
+        result_interface(&space.link(&call.interface)?, &call.netns)
     };
     let mut result = Success { interfaces: vec![interface], ..Success::default() };
     if let Some(ipam) = Ipam::of(call) {

@@ -49,7 +49,7 @@ impl<'a> Ipam<'a> {
     /// Asks for addresses.
     pub(crate) fn add(&self) -> Result<Success, Failure> {
         let result = match self.own()? {
-            Some(own) => (own.add)(&self.told(Command::Add))?,
+            Some(own) => (own.add)(&self.call_for(Command::Add))?,
             None => self.run(Command::Add)?,
         };
         match result.ips.is_empty() {
@@ -67,10 +67,10 @@ impl<'a> Ipam<'a> {
             Command::Gc => own.gc,
             _ => own.status,
         };
-        act(&self.told(command))
+        act(&self.call_for(command))
     }
 
-    fn told(&self, command: Command) -> Call {
+    fn call_for(&self, command: Command) -> Call {
         Call { command, ..self.call.clone() }
     }
 

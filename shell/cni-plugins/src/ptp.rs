@@ -2,7 +2,9 @@
 
 use knarr_cni_plugins_core::{Call, Command, Failure, IpNet, PtpConfig, Success};
 
-use crate::container::{self, Duplicates, configure, forward, make_veth, set_up_masquerade, told};
+use crate::container::{
+    self, Duplicates, configure, forward, make_veth, result_interface, set_up_masquerade,
+};
 use crate::ipam::Ipam;
 use crate::netns::Space;
 use crate::{PLAIN, Plugin};
@@ -33,7 +35,7 @@ fn connect(call: &Call, config: &PtpConfig, mut result: Success) -> Result<Succe
     let (mut host, mut space) = (Space::host()?, Space::open(&call.netns)?);
     forward(&host, &result)?;
     let (outer, inner) = make_veth(&call.interface, (&mut host, &mut space), config.link.mtu, "")?;
-    result.interfaces = vec![told(&outer, ""), told(&inner, &call.netns)];
+    result.interfaces = vec![result_interface(&outer, ""), result_interface(&inner, &call.netns)];
     result.ips.iter_mut().for_each(|ip| ip.interface = Some(1));
     configure(&mut space, &call.interface, &result, Duplicates::None)?;
     for ip in &result.ips {

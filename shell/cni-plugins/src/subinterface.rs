@@ -4,7 +4,7 @@
 use knarr_cni_plugins_core::{Call, Command, Dns, Failure, Success, UpperConfig};
 use knarr_net::nfnetlink::Messages;
 
-use crate::container::{self, Duplicates, configure, random_name, told};
+use crate::container::{self, Duplicates, configure, random_name, result_interface};
 use crate::ipam::Ipam;
 use crate::netns::{Space, during};
 use crate::route::{Link, link, read_mac};
@@ -166,7 +166,7 @@ fn connect(
     dev: &Link,
     mut result: Success,
 ) -> Result<Success, Failure> {
-    result.interfaces = vec![told(dev, &call.netns)];
+    result.interfaces = vec![result_interface(dev, &call.netns)];
     result.ips.iter_mut().for_each(|ip| ip.interface = Some(0));
     result.dns = Dns::default();
     if kind != "vlan" && !result.ips.is_empty() {

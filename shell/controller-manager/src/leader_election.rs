@@ -46,7 +46,7 @@ pub async fn lead<F: Future<Output = ()>>(
                 info!(lease = lease.name, holder = lease.holder, "leading");
                 // A task of its own: no long pass of the work keeps it from renewing.
                 let mut keeper = JoinSet::new();
-                keeper.spawn(keep(client.clone(), lease.clone()));
+                keeper.spawn(renew_loop(client.clone(), lease.clone()));
                 tokio::select! {
                     () = work(drain.clone()) => {
                         keeper.shutdown().await;
@@ -67,7 +67,7 @@ pub async fn lead<F: Future<Output = ()>>(
 }
 
 /// Renews until that cannot be done in time.
-async fn keep(client: Client, lease: Lease) {
+async fn renew_loop(client: Client, lease: Lease) {
     let mut renewed = Instant::now();
     loop {
         tokio::time::sleep(RETRY).await;

@@ -23,7 +23,7 @@ use crate::device_wire::{
     ContainerPreferredAllocationRequest, Device, DevicePluginOptions, Empty,
     PreStartContainerRequest, PreferredAllocationRequest, RegisterRequest,
 };
-use crate::driver::{connect, told};
+use crate::driver::{connect, format_status};
 
 const VERSION: &str = "v1beta1";
 /// How long a plugin may take for a call; upstream's bound for PreStartContainer.
@@ -109,7 +109,7 @@ impl Registration for Registry {
         let (plugins, news) = (self.plugins.clone(), self.news.clone());
         tokio::spawn(async move {
             if let Err(error) = follow(client, &resource, &news).await {
-                warn!(resource, why = told(&error), "device plugin disconnected");
+                warn!(resource, why = format_status(&error), "device plugin disconnected");
             }
             if plugins.remove(&resource, number) {
                 news.send(DeviceNews::Gone(resource)).await.ok();
@@ -196,7 +196,10 @@ impl DevicePlugins {
         let request = PreferredAllocationRequest { container_requests: vec![request] };
         let answer = plugin.client.get_preferred_allocation(call(request)).await;
         let answer = answer.map_err(|error| {
-            format!("device plugin GetPreferredAllocation rpc failed with err: {}", told(&error))
+            format!(
+                "device plugin GetPreferredAllocation rpc failed with err: {}",
+                format_status(&error)
+            )
         })?;
         let responses = answer.into_inner().container_responses;
         Ok(responses.into_iter().flat_map(|own| own.device_i_ds).collect())
@@ -214,7 +217,8 @@ impl DevicePlugins {
         let mut plugin = self.get(resource)?;
         let request = ContainerAllocateRequest { devices_ids: devices.iter().cloned().collect() };
         let request = AllocateRequest { container_requests: vec![request] };
-        let answer = plugin.client.allocate(call(request)).await.map_err(|error| told(&error))?;
+        let answer =
+            plugin.client.allocate(call(request)).await.map_err(|error| format_status(&error))?;
         let first = answer.into_inner().container_responses.into_iter().next();
         first.ok_or_else(|| "no containers return in allocation response".to_owned())
     }
@@ -235,7 +239,10 @@ impl DevicePlugins {
         let request = PreStartContainerRequest { devices_ids: devices.iter().cloned().collect() };
         let answer = plugin.client.pre_start_container(call(request)).await;
         answer.map(drop).map_err(|error| {
-            format!("device plugin PreStartContainer rpc failed with err: {}", told(&error))
+            format!(
+                "device plugin PreStartContainer rpc failed with err: {}",
+                format_status(&error)
+            )
         })
     }
 }

@@ -15,7 +15,7 @@ use crate::dra_wire::v1::{
     NodeUnprepareResourcesRequest, NodeUnprepareResourcesResponse,
 };
 use crate::dra_wire::{v1, v1beta1};
-use crate::driver::{Drivers, connect, told};
+use crate::driver::{Drivers, connect, format_status};
 
 /// How long a driver may take for one call.
 const WITHIN: Duration = Duration::from_secs(45);
@@ -119,7 +119,8 @@ impl DraDriver {
     ) -> Result<Vec<PreparedDevice>, String> {
         let message = NodePrepareResourcesRequest { claims: vec![wire(claim)] };
         let answer = self.node_prepare_resources(message).await;
-        let answer = answer.map_err(|error| format!("NodePrepareResources: {}", told(&error)))?;
+        let answer =
+            answer.map_err(|error| format!("NodePrepareResources: {}", format_status(&error)))?;
         let answers = answer.into_inner().claims;
         let own = only("NodePrepareResources", claim, answers, |answer| &answer.error)?;
         let devices = own.devices.into_iter().map(|device| PreparedDevice {
@@ -136,7 +137,8 @@ impl DraDriver {
     pub(crate) async fn unprepare(&mut self, claim: &ClaimRecord) -> Result<(), String> {
         let message = NodeUnprepareResourcesRequest { claims: vec![wire(claim)] };
         let answer = self.node_unprepare_resources(message).await;
-        let answer = answer.map_err(|error| format!("NodeUnprepareResources: {}", told(&error)))?;
+        let answer =
+            answer.map_err(|error| format!("NodeUnprepareResources: {}", format_status(&error)))?;
         let answers = answer.into_inner().claims;
         only("NodeUnprepareResources", claim, answers, |answer| &answer.error).map(drop)
     }

@@ -60,7 +60,7 @@ pub(crate) fn connect(socket: &Path) -> Result<Channel, String> {
 }
 
 /// An error as upstream's Events show it.
-pub(crate) fn told(status: &Status) -> String {
+pub(crate) fn format_status(status: &Status) -> String {
     let code = match status.code() {
         Code::Cancelled => "Canceled".to_owned(),
         other => format!("{other:?}"),
@@ -123,9 +123,10 @@ impl Driver {
     pub async fn capabilities(&mut self) -> Result<DriverCapabilities, String> {
         let node = self.node_get_capabilities().await?;
         let node = node.expand_volume.then(|| "EXPAND_VOLUME".to_owned()).into_iter().collect();
-        let plugin = self.plugin_capabilities().await.map_err(|error| told(&error))?;
+        let plugin = self.plugin_capabilities().await.map_err(|error| format_status(&error))?;
         // Its controller may be another process, which serves elsewhere.
-        let controller = self.controller_capabilities().await.map_err(|error| told(&error))?;
+        let controller =
+            self.controller_capabilities().await.map_err(|error| format_status(&error))?;
         Ok(DriverCapabilities { plugin, controller, node })
     }
 
@@ -156,7 +157,7 @@ impl Driver {
     /// The driver's error as a human-readable message; the same applies to all calls.
     pub async fn node_get_info(&mut self) -> Result<NodeInfo, String> {
         let answer = self.node.node_get_info(call(NodeGetInfoRequest {})).await;
-        let answer = answer.map_err(|error| told(&error))?.into_inner();
+        let answer = answer.map_err(|error| format_status(&error))?.into_inner();
         Ok(NodeInfo {
             node_id: answer.node_id,
             max_volumes: answer.max_volumes_per_node,
@@ -171,7 +172,7 @@ impl Driver {
     /// See [`Self::node_get_info`].
     pub async fn node_get_capabilities(&mut self) -> Result<Capabilities, String> {
         let answer = self.node.node_get_capabilities(call(NodeGetCapabilitiesRequest {})).await;
-        let listed = answer.map_err(|error| told(&error))?.into_inner().capabilities;
+        let listed = answer.map_err(|error| format_status(&error))?.into_inner().capabilities;
         let can = |wanted: i32| {
             listed.iter().any(|one| one.rpc.as_ref().is_some_and(|rpc| rpc.r#type == wanted))
         };
@@ -197,14 +198,14 @@ impl Driver {
             volume_context: request.volume_context.clone(),
         };
         let answer = self.node.node_stage_volume(call(message)).await;
-        answer.map(drop).map_err(|error| told(&error))
+        answer.map(drop).map_err(|error| format_status(&error))
     }
 
     pub(crate) async fn unstage(&mut self, handle: &str, staging: &Path) -> Result<(), String> {
         let (volume_id, staging_target_path) = (handle.to_owned(), word(staging));
         let message = NodeUnstageVolumeRequest { volume_id, staging_target_path };
         let answer = self.node.node_unstage_volume(call(message)).await;
-        answer.map(drop).map_err(|error| told(&error))
+        answer.map(drop).map_err(|error| format_status(&error))
     }
 
     /// `staging` is where the volume was staged, if it was.
@@ -225,7 +226,7 @@ impl Driver {
             volume_context: request.volume_context.clone(),
         };
         let answer = self.node.node_publish_volume(call(message)).await;
-        answer.map(drop).map_err(|error| told(&error))
+        answer.map(drop).map_err(|error| format_status(&error))
     }
 
     /// Has what is on a volume use all of a size. `staging` is where it was staged, if it was.
@@ -246,7 +247,7 @@ impl Driver {
         };
         let answer = self.node.node_expand_volume(call(message)).await;
         answer.map(drop).map_err(|error| {
-            let why = told(&error);
+            let why = format_status(&error);
             match error.code() {
                 Code::FailedPrecondition => ExpandError::InUse(why),
                 Code::InvalidArgument | Code::OutOfRange | Code::NotFound => {
@@ -261,7 +262,7 @@ impl Driver {
         let message =
             NodeUnpublishVolumeRequest { volume_id: handle.to_owned(), target_path: word(target) };
         let answer = self.node.node_unpublish_volume(call(message)).await;
-        answer.map(drop).map_err(|error| told(&error))
+        answer.map(drop).map_err(|error| format_status(&error))
     }
 }
 

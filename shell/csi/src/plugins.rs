@@ -24,7 +24,7 @@ use tonic::transport::Channel;
 use tracing::{info, warn};
 
 use crate::dra::{DraDriver, SERVICES};
-use crate::driver::{Driver, Drivers, connect, told};
+use crate::driver::{Driver, Drivers, connect, format_status};
 use crate::registration_wire::registration_client::RegistrationClient;
 use crate::registration_wire::{InfoRequest, PluginInfo, RegistrationStatus};
 
@@ -198,7 +198,7 @@ impl Registration {
             wait = (wait * 2).min(LAST_RETRY);
         }
         wait = FIRST_RETRY;
-        while let Err(why) = self.tell_capabilities().await {
+        while let Err(why) = self.publish_capabilities().await {
             warn!(
                 socket = %self.socket.display(),
                 why,
@@ -210,7 +210,7 @@ impl Registration {
     }
 
     /// Has the cluster know what a CSI driver can do. Its volumes are mounted without that.
-    async fn tell_capabilities(&self) -> Result<(), String> {
+    async fn publish_capabilities(&self) -> Result<(), String> {
         let registered = lock(&self.name).clone();
         let Some((PluginType::Csi, name)) = registered else { return Ok(()) };
         let mut driver = self.drivers.csi.get(&name)?;
@@ -223,7 +223,8 @@ impl Registration {
         let mut plugin = RegistrationClient::new(connect(&self.socket)?);
         let mut request = Request::new(InfoRequest {});
         request.set_timeout(WITHIN);
-        let info = plugin.get_info(request).await.map_err(|error| told(&error))?.into_inner();
+        let info =
+            plugin.get_info(request).await.map_err(|error| format_status(&error))?.into_inner();
         let taken = match validate(&info) {
             Ok(PluginType::Csi) => self.take(&info).await,
             Ok(PluginType::Dra) => self.take_dra(&info),
@@ -314,7 +315,11 @@ async fn notify(
         RegistrationStatus { plugin_registered: taken.is_ok(), error: error.unwrap_or_default() };
     let mut request = Request::new(status);
     request.set_timeout(WITHIN);
-    plugin.notify_registration_status(request).await.map(drop).map_err(|error| told(&error))
+    plugin
+        .notify_registration_status(request)
+        .await
+        .map(drop)
+        .map_err(|error| format_status(&error))
 }
 
 /// What it is, if it is of a version that is spoken here.

@@ -99,7 +99,7 @@ impl EtcdServer {
     /// has lost its disk.
     pub fn begun(&self) -> Vec<u64> {
         let has_begun = |member: &pb::Member| {
-            told(&self.store, member.id).is_some_and(|told| !told.name.is_empty())
+            published_member(&self.store, member.id).is_some_and(|told| !told.name.is_empty())
         };
         self.members().iter().filter(|member| has_begun(member)).map(|member| member.id).collect()
     }
@@ -141,7 +141,7 @@ impl EtcdServer {
         let Some(group) = self.store.group() else { return vec![self.own()] };
         let members = group.borrow().members.clone();
         let member = |(id, member): (u64, Member)| {
-            let told = told(&self.store, id).unwrap_or_else(|| {
+            let told = published_member(&self.store, id).unwrap_or_else(|| {
                 let known = self.config.members.get(&id).cloned().unwrap_or_default();
                 pb::Member {
                     id,
@@ -252,7 +252,7 @@ impl EtcdServer {
         let Some(group) = self.store.group() else { return Vec::new() };
         let members = group.borrow().members.clone();
         let former = self.store.read(|keyspace, _| former_members(keyspace, &members));
-        former.into_iter().filter_map(|id| told(&self.store, id)).collect()
+        former.into_iter().filter_map(|id| published_member(&self.store, id)).collect()
     }
 
     /// Whether another site was promoted while this was a member, and it has not rejoined.
@@ -289,7 +289,7 @@ impl EtcdServer {
     /// The reason for the refusal.
     pub async fn admit(&self, joiner: Joiner) -> Result<(), String> {
         let Joiner { id, has_joined, member, named, site } = joiner;
-        let known = told(&self.store, id).unwrap_or_default();
+        let known = published_member(&self.store, id).unwrap_or_default();
         let own = pb::Member { id, name: named.name, peer_ur_ls: named.peer_urls, ..known };
         let is_known = || self.members().iter().any(|known| known.id == id);
         if !is_known() {
@@ -394,7 +394,7 @@ impl EtcdServer {
 }
 
 /// What a member has said of itself.
-fn told(store: &Store, id: u64) -> Option<pb::Member> {
+fn published_member(store: &Store, id: u64) -> Option<pb::Member> {
     store.read(|keyspace, _| record(keyspace, id))
 }
 

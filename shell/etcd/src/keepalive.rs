@@ -123,7 +123,7 @@ impl<R: AsyncRead + Unpin> AsyncRead for Heard<R> {
 }
 
 /// Lets the kernel ask whether the other side of a socket is there.
-pub(crate) fn keep_tcp(stream: &TcpStream) -> io::Result<()> {
+pub(crate) fn enable_tcp_keepalive(stream: &TcpStream) -> io::Result<()> {
     let times = TcpKeepalive::new().with_time(TCP_SILENCE).with_interval(TCP_SILENCE);
     SockRef::from(stream).set_tcp_keepalive(&times)
 }

@@ -17,7 +17,7 @@ use crate::wire::signed;
 const MIN_TTL: i64 = 2;
 
 impl EtcdServer {
-    async fn kept_alive(&self, id: i64) -> Result<pb::LeaseKeepAliveResponse, Status> {
+    async fn renew_lease(&self, id: i64) -> Result<pb::LeaseKeepAliveResponse, Status> {
         let ttl = self.store.lease_keep_alive(LeaseId(id)).await.map_err(failed)?.unwrap_or(0);
         Ok(pb::LeaseKeepAliveResponse { header: self.header_now(), id, ttl })
     }
@@ -77,7 +77,7 @@ impl Lease for Leases {
         let server = self.0.clone();
         let alive = move |asked: Result<pb::LeaseKeepAliveRequest, Status>| {
             let server = server.clone();
-            async move { server.kept_alive(asked?.id).await }
+            async move { server.renew_lease(asked?.id).await }
         };
         Ok(Response::new(request.into_inner().then(alive).boxed()))
     }

@@ -121,7 +121,7 @@ async fn accept(listener: &Listener) -> std::io::Result<Accepted> {
         Listener::Tcp(listener, tls) => {
             let (stream, _) = listener.accept().await?;
             stream.set_nodelay(true)?;
-            keepalive::keep_tcp(&stream)?;
+            keepalive::enable_tcp_keepalive(&stream)?;
             Ok(match tls {
                 Some(tls) => Accepted::Tls(stream, tls.clone()),
                 None => Accepted::Plain(stream),

@@ -116,7 +116,7 @@ impl Session {
                 },
                 tokens = self.bell.wait() => self.deliver(tokens).await,
                 () = sleep_until(progress_at.unwrap_or_else(Instant::now)),
-                    if progress_at.is_some() => self.tell_progress().await,
+                    if progress_at.is_some() => self.notify_progress().await,
             };
             if done.is_err() {
                 return;
@@ -269,7 +269,7 @@ impl Session {
     }
 
     /// Tells the watches that want it, and have been quiet, how far they have come.
-    async fn tell_progress(&mut self) -> Result<(), Gone> {
+    async fn notify_progress(&mut self) -> Result<(), Gone> {
         let now = Instant::now();
         let due = |watched: &Watched| watched.progress_at.is_some_and(|at| at <= now);
         let due: Vec<u64> = self.watches.iter().filter(|(_, w)| due(w)).map(|(t, _)| *t).collect();

@@ -29,7 +29,7 @@ pub(crate) fn of(ports: &BTreeSet<LocalPort>) -> HostPorts {
 
 /// Keeps the Service as `ports` says, which is `None` until that is known; clients find the gateway
 /// at `addresses`.
-pub(crate) async fn keep(
+pub(crate) async fn sync_service(
     client: Client,
     addresses: Vec<IpAddr>,
     mut ports: watch::Receiver<Option<HostPorts>>,

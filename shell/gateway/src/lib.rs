@@ -93,7 +93,7 @@ pub async fn run(
     let mut recorder = Recorder::new(client.clone());
     let (host_ports, kept) = watch::channel(None);
     let mut keeper = JoinSet::new();
-    keeper.spawn(host_ports::keep(client.clone(), config.addresses.clone(), kept));
+    keeper.spawn(host_ports::sync_service(client.clone(), config.addresses.clone(), kept));
     let mut model = Model::new(config, read_key_pair, has_certificate);
     let current = Current::default();
     let mut sockets = Sockets::new(current.clone(), &balancers);

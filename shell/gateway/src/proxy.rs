@@ -155,7 +155,8 @@ impl Proxy {
         let (share, turn) = self.pool.draw();
         let rule = &decision.rule;
         let redirects = rule.filters.as_ref().is_some_and(|filters| filters.redirect.is_some());
-        let told = rule.session.as_ref().and_then(|one| sessions::told(one, request.headers()));
+        let told =
+            rule.session.as_ref().and_then(|one| sessions::read_token(one, request.headers()));
         let has = |one: &WeightedBackend, told| {
             let backend = router.backend(&one.name);
             backend.is_some_and(|one| one.endpoints.iter().any(|at| sessions::is(*at, told)))
@@ -234,7 +235,7 @@ impl Proxy {
         let rule = verdict.rule();
         let session = rule.session.as_ref();
         let stays =
-            session.and_then(|one| Some(sessions::told(one, request.headers())?.to_owned()));
+            session.and_then(|one| Some(sessions::read_token(one, request.headers())?.to_owned()));
         let client = hyper::upgrade::on(&mut request);
         let (mut head, body) = request.into_parts();
         let protocol = remove_hop_by_hop(&mut head.headers);
@@ -259,7 +260,7 @@ impl Proxy {
         self.mirror(verdict, &mut request);
         let (endpoint, mut response) = exchange.carry_out(request).await?;
         if let Some(session) = session.filter(|_| !exchange.stayed(endpoint)) {
-            sessions::tell(session, endpoint, response.headers_mut());
+            sessions::write_token(session, endpoint, response.headers_mut());
         }
         self.finish(response, protocol.map(|_| client))
     }

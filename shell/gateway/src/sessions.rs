@@ -18,7 +18,7 @@ fn now() -> u64 {
 }
 
 /// What a client says of its session, if that has not ended.
-pub(crate) fn told<'a>(session: &Session, headers: &'a HeaderMap) -> Option<&'a str> {
+pub(crate) fn read_token<'a>(session: &Session, headers: &'a HeaderMap) -> Option<&'a str> {
     let value = if session.in_header {
         headers.get(&*session.name)?.to_str().ok()?
     } else {
@@ -38,7 +38,7 @@ pub(crate) fn is(endpoint: SocketAddr, told: &str) -> bool {
 }
 
 /// Tells a client which endpoint it is to stay with.
-pub(crate) fn tell(session: &Session, endpoint: SocketAddr, headers: &mut HeaderMap) {
+pub(crate) fn write_token(session: &Session, endpoint: SocketAddr, headers: &mut HeaderMap) {
     let end = session.timeout.map(|timeout| format!("-{:x}", now() + timeout.as_secs()));
     let mut value = format!("{:016x}{}", token(endpoint), end.unwrap_or_default());
     let name =

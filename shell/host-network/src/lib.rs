@@ -58,7 +58,7 @@ pub async fn run(
         ended = firewall => ended,
         never = bus::follow(&config) => Ok(never),
         never = events => Ok(never),
-        never = node_status::keep_condition(&client, &config.node_name) => Ok(never),
+        never = node_status::sync_condition(&client, &config.node_name) => Ok(never),
         _ = drain.wait_for(|drain| *drain) => return Ok(()),
     };
     ended.map(|never| match never {})

@@ -49,7 +49,7 @@ async fn record(
 }
 
 /// Keeps the Node's condition up to date.
-pub(crate) async fn keep_condition(client: &Client, node: &str) -> Infallible {
+pub(crate) async fn sync_condition(client: &Client, node: &str) -> Infallible {
     let mut tables = HostNetwork::current().policy_tables();
     loop {
         let PolicyTables { failures, written } = tables.borrow_and_update().clone();

@@ -44,7 +44,7 @@ pub(crate) fn read_files(stream: impl Read, dir: &Path, limits: Limits) -> Resul
     let stream = decompressed(stream).map_err(broken)?;
     tarball::read_entries(stream, limits.entries, |entry, data| {
         let name = plain_name(&entry.path)?;
-        tarball::keep_name(&mut names, name.len())?;
+        tarball::charge_name(&mut names, name.len())?;
         match entry.kind {
             Kind::File => {
                 left = left.checked_sub(entry.size).ok_or_else(|| bad("archive is too large"))?;
@@ -55,11 +55,11 @@ pub(crate) fn read_files(stream: impl Read, dir: &Path, limits: Limits) -> Resul
             Kind::Symlink(target) => {
                 let parent = Path::new(&name).parent().unwrap_or(Path::new(""));
                 let target = plain_join(parent, Path::new(&target))?;
-                tarball::keep_name(&mut names, target.len())?;
+                tarball::charge_name(&mut names, target.len())?;
                 blobs.link(name, target);
             }
             Kind::HardLink(target) => {
-                tarball::keep_name(&mut names, target.len())?;
+                tarball::charge_name(&mut names, target.len())?;
                 blobs.link(name, plain_name(&target)?);
             }
             Kind::Dir => {}

@@ -32,7 +32,7 @@ use crate::failures::Failures;
 use crate::hosts::{Scheme, hosts};
 use crate::keyed_lock::Keyed;
 use crate::registry::{Document, RegistryError, Repository};
-use crate::store::{Arrival, PullDir, Store, chains, folder_names, is_older, keep_blob, parse};
+use crate::store::{Arrival, PullDir, Store, chains, folder_names, is_older, parse, retain_blob};
 use crate::{Error, io_error};
 
 /// Layers of one image that are fetched at a time; containerd's default.
@@ -127,7 +127,7 @@ struct Pull {
 }
 
 impl Pull {
-    fn tell(&self, layer: &Descriptor, stage: Stage) {
+    fn report_progress(&self, layer: &Descriptor, stage: Stage) {
         if let Some(watcher) = &self.watcher {
             watcher(Progress { digest: &layer.digest, size: layer.size, stage });
         }
@@ -428,7 +428,7 @@ impl Pull {
         let mut tasks = JoinSet::new();
         let rows = plan.layers.iter().zip(&plan.diff_ids).zip(chains(&plan.diff_ids));
         for ((layer, diff_id), chain) in rows {
-            self.tell(layer, Stage::Waiting);
+            self.report_progress(layer, Stage::Waiting);
             tasks.spawn(self.clone().layer(layer.clone(), diff_id.clone(), chain));
         }
         while let Some(done) = tasks.join_next().await {
@@ -447,7 +447,7 @@ impl Pull {
         // In this order everywhere: chain, place in the pull, blob.
         let chain_lock = inner.locks.lock(&chain).await;
         if inner.has(&chain) {
-            self.tell(&layer, Stage::Present);
+            self.report_progress(&layer, Stage::Present);
             return Ok(());
         }
         let place = self.parallel.acquire().await.map_err(broken)?;
@@ -455,7 +455,7 @@ impl Pull {
         let blob = self.blob(&layer).await?;
         drop(place);
         let unpacker = inner.unpackers.clone().acquire_owned().await.map_err(broken)?;
-        self.tell(&layer, Stage::Unpacking);
+        self.report_progress(&layer, Stage::Unpacking);
         let stop = Stop::default();
         let stopped = stop.clone();
         let _stop = stop.when_dropped();
@@ -464,16 +464,16 @@ impl Pull {
             // Held by the thread, which goes on for a moment when the pull is dropped.
             let _held = (chain_lock, blob_lock, unpacker);
             inner.unpack(&blob, &diff_id, &chain, stopped)?;
-            kept.map_or(Ok(()), |digest| keep_blob(&inner.dir.path.join(chain), &digest, &blob))
+            kept.map_or(Ok(()), |digest| retain_blob(&inner.dir.path.join(chain), &digest, &blob))
         });
         unpacked.await.map_err(|error| broken(format!("failed to extract layer {error}")))?;
-        self.tell(&layer, Stage::Done);
+        self.report_progress(&layer, Stage::Done);
         Ok(())
     }
 
     /// The file with a layer as the registry has it.
     async fn blob(&self, layer: &Descriptor) -> Result<PathBuf, RegistryError> {
-        let progress = |length: u64| self.tell(layer, Stage::Downloading(length));
+        let progress = |length: u64| self.report_progress(layer, Stage::Downloading(length));
         let paths = || self.inner.blob_paths(&layer.digest);
         let fetch = || download(&self.repositories, layer, paths(), &progress);
         let Some(peers) = &self.peers else { return fetch().await };

@@ -540,7 +540,7 @@ fn sync_dir(dir: &Path) -> io::Result<()> {
 }
 
 /// Keeps a layer as it came beside what was unpacked of it.
-pub(crate) fn keep_blob(layer: &Path, digest: &str, blob: &Path) -> Result<(), Error> {
+pub(crate) fn retain_blob(layer: &Path, digest: &str, blob: &Path) -> Result<(), Error> {
     let place = layer.join(format!("{}{BLOB}", hex(digest)));
     fs::hard_link(blob, place).map_err(io_error("keep a layer blob for other nodes"))
 }

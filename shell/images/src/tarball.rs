@@ -62,7 +62,7 @@ const MAP_ENTRY: u64 = 64;
 ///
 /// # Errors
 /// There is none.
-pub(crate) fn keep_name(left: &mut u64, length: usize) -> io::Result<()> {
+pub(crate) fn charge_name(left: &mut u64, length: usize) -> io::Result<()> {
     let rest = left.checked_sub(MAP_ENTRY + length as u64);
     *left = rest.ok_or_else(|| bad("entry names are too long"))?;
     Ok(())

@@ -129,7 +129,7 @@ impl Layer {
     fn make_missing(&mut self, parent: &OwnedFd, path: &Path) -> io::Result<OwnedFd> {
         let name = path.file_name().unwrap_or_default();
         match rustix::fs::mkdirat(parent, name, Mode::from_raw_mode(0o755)) {
-            Ok(()) => self.keep(self.place(parent)?.join(name), None)?,
+            Ok(()) => self.record_folder(self.place(parent)?.join(name), None)?,
             Err(Errno::EXIST) => {
                 let target = rustix::fs::readlinkat(parent, name, Vec::new())?;
                 let above = path.parent().unwrap_or(Path::new(""));
@@ -141,10 +141,10 @@ impl Layer {
     }
 
     /// Remembers a folder with its time.
-    fn keep(&mut self, folder: PathBuf, mtime: Option<i64>) -> io::Result<()> {
+    fn record_folder(&mut self, folder: PathBuf, mtime: Option<i64>) -> io::Result<()> {
         let length = folder.as_os_str().len();
         match self.folders.insert(folder, mtime) {
-            None => tarball::keep_name(&mut self.names, length),
+            None => tarball::charge_name(&mut self.names, length),
             Some(_) => Ok(()),
         }
     }
@@ -182,7 +182,7 @@ impl Layer {
             return Err(bad(Path::new(&entry.path), "the root is not a directory"));
         }
         let root = self.open(Path::new(""), OFlags::RDONLY | OFlags::DIRECTORY)?;
-        self.keep(PathBuf::new(), Some(entry.mtime))?;
+        self.record_folder(PathBuf::new(), Some(entry.mtime))?;
         set_metadata(&root, entry)
     }
 
@@ -195,7 +195,7 @@ impl Layer {
     ) -> io::Result<()> {
         match &entry.kind {
             Kind::Dir => {
-                self.keep(self.place(parent)?.join(name), Some(entry.mtime))?;
+                self.record_folder(self.place(parent)?.join(name), Some(entry.mtime))?;
                 return add_dir(parent, name, entry);
             }
             Kind::Device => return Ok(()),

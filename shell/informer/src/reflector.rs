@@ -126,7 +126,7 @@ async fn follow(
         };
         match item {
             Ok(item) => {
-                if let Some(change) = cursor.handle(told(item))
+                if let Some(change) = cursor.handle(to_watch_item(item))
                     && send.send((resource, change)).await.is_err()
                 {
                     return false;
@@ -142,7 +142,7 @@ async fn follow(
     }
 }
 
-fn told(item: StreamItem) -> WatchItem {
+fn to_watch_item(item: StreamItem) -> WatchItem {
     match item {
         StreamItem::Event { event, object, revision } => WatchItem::Object(match event {
             EventType::Deleted => Change::Deleted(object, revision),

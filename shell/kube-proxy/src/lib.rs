@@ -85,7 +85,7 @@ pub async fn run(
     let mut proxy = Proxy::open(&config).map_err(ProxyError::Netfilter)?;
     let table = proxy.watch().map_err(ProxyError::Netfilter)?;
     let mut pages = JoinSet::new();
-    let told = proxy.told();
+    let told = proxy.status();
     for (address, path) in
         [(config.healthz, health_server::HEALTHZ), (config.metrics, health_server::METRICS)]
     {

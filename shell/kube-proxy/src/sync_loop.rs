@@ -97,7 +97,7 @@ impl Proxy {
     }
 
     /// What it tells about itself.
-    pub(crate) fn told(&self) -> Arc<Told> {
+    pub(crate) fn status(&self) -> Arc<Told> {
         self.told.clone()
     }
 
@@ -133,7 +133,7 @@ impl Proxy {
                 let changed = std::mem::take(&mut self.changed);
                 self.forget_flows(&changed);
                 self.release_reserved_ports();
-                self.tell_balancers(&changed).await;
+                self.sync_health_checks(&changed).await;
             }
             Err(error) => {
                 warn!(%error, "failed to update nftables rules; will reload them in full");
@@ -202,7 +202,7 @@ impl Proxy {
     }
 
     /// Keeps a port open for every Service whose load balancer asks, with a fresh answer.
-    async fn tell_balancers(&mut self, changed: &BTreeSet<Key>) {
+    async fn sync_health_checks(&mut self, changed: &BTreeSet<Key>) {
         // A port that goes from one Service to another stays open.
         let mut unused: BTreeSet<u16> =
             changed.iter().filter_map(|key| self.health_ports.remove(key)).collect();
@@ -236,7 +236,7 @@ impl Proxy {
                 let (send, receive) = watch::channel(local);
                 let server = health_server::serve(
                     listener,
-                    health_server::Subject::Service(receive, self.told()),
+                    health_server::Subject::Service(receive, self.status()),
                 );
                 let server = tokio::spawn(server).abort_handle();
                 self.health.insert(port, HealthPort { send, server });

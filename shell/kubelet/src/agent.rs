@@ -300,7 +300,7 @@ impl Node {
     }
 
     /// Says that a Pod has no network any more.
-    pub(crate) async fn tell_stopped(&self, uid: &str) {
+    pub(crate) async fn notify_stopped(&self, uid: &str) {
         if let Some(events) = &self.config.sandbox_events {
             // Nobody listens when everything ends.
             events.send(SandboxEvent::Stopped(uid.to_owned())).await.ok();

@@ -142,7 +142,7 @@ fn open_memory(
     capacity: &ResourceList,
     thresholds: &[Threshold],
 ) -> Result<Checkpointed<MemoryManager>, String> {
-    let kept = config.reservations.kept("memory", &capacity["memory"], thresholds);
+    let kept = config.reservations.non_allocatable("memory", &capacity["memory"], thresholds);
     let mut manager = MemoryManager::new(&config.memory_manager, nodes, &kept)?;
     let file = config.pods_dir.join("memory_manager_state");
     restore("memory manager", &file, |read: &MemoryCheckpoint| manager.restore(read))?;

@@ -521,7 +521,7 @@ impl PodWorkers {
         self.tasks.spawn(async move {
             worker.run().await;
             // Its sandbox may have stopped before this agent began.
-            node.tell_stopped(&uid).await;
+            node.notify_stopped(&uid).await;
             uid
         });
     }

@@ -66,7 +66,7 @@ impl Pulls {
         let (node, pod, news) = (node.clone(), pod.clone(), news.clone());
         let (known, image) = (self.known.clone(), image.to_owned());
         self.tasks.spawn(async move {
-            let result = tell(&node, &pod, &image).await;
+            let result = pull_with_events(&node, &pod, &image).await;
             if let Some(pull) = lock(&known).get_mut(&image) {
                 match result {
                     Ok(()) => (pull.outcome, pull.failures) = (PullOutcome::Done, 0),
@@ -82,7 +82,7 @@ impl Pulls {
 }
 
 /// Pulls an image and tells people of it.
-async fn tell(node: &Arc<Node>, pod: &Pod, image: &str) -> Result<(), String> {
+async fn pull_with_events(node: &Arc<Node>, pod: &Pod, image: &str) -> Result<(), String> {
     node_status::pod_event(node, pod, &pulls::begun(image));
     let asked = Instant::now();
     match pull(node, pod, image).await {

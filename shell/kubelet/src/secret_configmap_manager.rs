@@ -77,11 +77,11 @@ impl ObjectCache {
         }
         let (send, receive) = watch::channel(CachedObject::Unknown);
         all.insert(key.clone(), send.clone());
-        tokio::spawn(self.clone().keep(client.clone(), key, send));
+        tokio::spawn(self.clone().run_watch(client.clone(), key, send));
         receive
     }
 
-    async fn keep(
+    async fn run_watch(
         self: Arc<Self>,
         client: Client,
         key: (String, Need),
@@ -123,7 +123,7 @@ async fn watch_one(
             }
             Err(error) => {
                 debug!(%resource, namespace, name, %error, "failed to start a watch");
-                tell(send, CachedObject::Refused(error.to_string()));
+                publish(send, CachedObject::Refused(error.to_string()));
             }
         }
         tokio::time::sleep(wait).await;
@@ -136,19 +136,21 @@ async fn follow_one(mut stream: WatchStream, send: &watch::Sender<CachedObject>)
     let mut found = false;
     while let Ok(item) = stream.next().await {
         match item {
-            StreamItem::Event { event: EventType::Deleted, .. } => tell(send, CachedObject::Absent),
+            StreamItem::Event { event: EventType::Deleted, .. } => {
+                publish(send, CachedObject::Absent)
+            }
             StreamItem::Event { object, .. } => {
                 found = true;
                 let object: Value = serde_json::from_slice(&object).unwrap_or_default();
                 let immutable = object["immutable"] == true;
-                tell(send, CachedObject::Here(Arc::new(object)));
+                publish(send, CachedObject::Here(Arc::new(object)));
                 if immutable {
                     drop(stream);
                     return std::future::pending().await;
                 }
             }
             StreamItem::Bookmark { initial_end: true, .. } if !found => {
-                tell(send, CachedObject::Absent)
+                publish(send, CachedObject::Absent)
             }
             StreamItem::Bookmark { .. } => {}
         }
@@ -156,7 +158,7 @@ async fn follow_one(mut stream: WatchStream, send: &watch::Sender<CachedObject>)
 }
 
 /// What was seen stays while the API server is away.
-fn tell(send: &watch::Sender<CachedObject>, now: CachedObject) {
+fn publish(send: &watch::Sender<CachedObject>, now: CachedObject) {
     send.send_if_modified(|seen| {
         let news = match (&*seen, &now) {
             (CachedObject::Here(_) | CachedObject::Absent, CachedObject::Refused(_)) => false,

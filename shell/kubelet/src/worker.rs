@@ -568,7 +568,7 @@ impl Worker {
             Action::StopSandbox { id } => {
                 let stopped = self.node.runtime.stop_pod_sandbox(id).await;
                 stopped.map_err(|error| failed(&error))?;
-                self.node.tell_stopped(pod.metadata.uid.as_deref().unwrap_or_default()).await;
+                self.node.notify_stopped(pod.metadata.uid.as_deref().unwrap_or_default()).await;
                 Ok(())
             }
             Action::RemoveSandbox { id } => {

@@ -104,10 +104,10 @@ impl Announcer {
 
     /// Tells the nodes that take over that this one leaves.
     pub(crate) fn leave(&self) {
-        self.tell(Heartbeat::Leaving);
+        self.send_heartbeat(Heartbeat::Leaving);
     }
 
-    fn tell(&self, heartbeat: Heartbeat) {
+    fn send_heartbeat(&self, heartbeat: Heartbeat) {
         let Some((_, socket)) = &self.heartbeats else { return };
         for peer in &self.duties.successors {
             // Nobody there is no news: the API knows it, too.
@@ -146,7 +146,7 @@ impl Announcer {
         if is_new || self.looked.is_none_or(|looked| looked.elapsed() >= LOOK) {
             self.look_at_links(cluster, now).await;
         }
-        self.tell(Heartbeat::Alive);
+        self.send_heartbeat(Heartbeat::Alive);
         self.ports.values_mut().for_each(|port| port.announce(now));
         self.next = Some(Instant::now() + self.pause(now));
     }

@@ -35,7 +35,7 @@ impl Network {
             sysctls: router_sysctls(seats.iter().map(|seat| seat.address)),
             ..LinkSpec::default()
         };
-        self.keep_bridge(name, spec).await
+        self.manage_bridge(name, spec).await
     }
 
     /// Connects a namespace to the bridge with a veth whose local end is `link`. Idempotent.
@@ -59,7 +59,7 @@ impl Network {
         }
         // Not kept up: taking the link down is how people simulate the loss of a node.
         let spec = LinkSpec { bridge: Some(bridge.to_owned()), ..LinkSpec::default() };
-        self.keep(link, KeptLink { spec, ..KeptLink::default() }).await?;
+        self.manage(link, KeptLink { spec, ..KeptLink::default() }).await?;
         up(&self.host, link).await
     }
 

@@ -21,7 +21,7 @@ impl Network {
             self.drop_addresses(existing.index, addresses).await?;
         }
         let addresses = addresses.iter().map(|ip| (*ip, host_prefix(*ip))).collect();
-        self.keep_bridge(link, LinkSpec { addresses, ..LinkSpec::default() }).await
+        self.manage_bridge(link, LinkSpec { addresses, ..LinkSpec::default() }).await
     }
 
     /// Takes away the addresses of an earlier life.

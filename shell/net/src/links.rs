@@ -226,7 +226,7 @@ impl Network {
     }
 
     /// Applies a spec to a link that exists, and reconciles the link from now on.
-    pub(crate) async fn keep(&self, name: &str, link: KeptLink) -> Result<(), NetError> {
+    pub(crate) async fn manage(&self, name: &str, link: KeptLink) -> Result<(), NetError> {
         self.forget(name).await;
         self.set_up(name, &link.spec).await?;
         lock(&self.shared.links).insert(name.to_owned(), link);
@@ -242,7 +242,7 @@ impl Network {
     }
 
     /// Sets sysctls of any link, and reconciles them from now on.
-    pub(crate) fn keep_sysctls(&self, link: &str, sysctls: &[Sysctl]) -> Result<(), NetError> {
+    pub(crate) fn manage_sysctls(&self, link: &str, sysctls: &[Sysctl]) -> Result<(), NetError> {
         let mut links = lock(&self.shared.links);
         let kept = &mut links.entry(link.to_owned()).or_default().spec.sysctls;
         for sysctl in sysctls {
@@ -255,13 +255,13 @@ impl Network {
     }
 
     /// Creates a bridge unless it exists, and reconciles it from now on.
-    pub(crate) async fn keep_bridge(&self, name: &str, spec: LinkSpec) -> Result<(), NetError> {
+    pub(crate) async fn manage_bridge(&self, name: &str, spec: LinkSpec) -> Result<(), NetError> {
         let existing = find(&self.host, name).await?.and_then(|link| link.mac);
         let spec = LinkSpec { up: true, mac: Some(existing.map_or_else(random_mac, Ok)?), ..spec };
         if existing.is_none() {
             self.create_bridge(name, &spec).await?;
         }
-        self.keep(name, KeptLink { spec, origin: Origin::Bridge }).await
+        self.manage(name, KeptLink { spec, origin: Origin::Bridge }).await
     }
 
     async fn create_bridge(&self, name: &str, spec: &LinkSpec) -> Result<(), NetError> {

@@ -101,7 +101,7 @@ impl Network {
     /// # Errors
     /// [`NetError`].
     pub fn forward_from(&self, link: &str) -> Result<(), NetError> {
-        self.keep_sysctls(link, &[Sysctl::ForwardV4, Sysctl::ForwardV6])
+        self.manage_sysctls(link, &[Sysctl::ForwardV4, Sysctl::ForwardV6])
     }
 }
 

@@ -96,7 +96,7 @@ impl Network {
             sysctls: router_sysctls(own()),
             ..LinkSpec::default()
         };
-        self.keep(name, KeptLink { spec, ..KeptLink::default() }).await?;
+        self.manage(name, KeptLink { spec, ..KeptLink::default() }).await?;
         Ok(find(&self.host, name).await?.ok_or_else(|| lost(name))?.index)
     }
 

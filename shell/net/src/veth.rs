@@ -154,7 +154,7 @@ impl Network {
         let pod = PodEnd::new(netns, random_mac()?, &want.addresses)?;
         let link = pod.clone().host_end(random_mac()?, mtu);
         self.create_pod_link(&want.link, &link.spec, &pod).await?;
-        self.keep(&want.link, link).await
+        self.manage(&want.link, link).await
     }
 
     /// Takes over the link of a running Pod from an earlier process, or makes it if it is gone.
@@ -179,7 +179,7 @@ impl Network {
             })
         });
         let pod = PodEnd::new(netns, pod_mac.await?, &want.addresses)?;
-        self.keep(&want.link, pod.host_end(mac, mtu)).await
+        self.manage(&want.link, pod.host_end(mac, mtu)).await
     }
 
     /// Creates the veth pair and configures the Pod's side.
@@ -235,7 +235,7 @@ impl Network {
     /// # Errors
     /// [`NetError`].
     pub fn route_loopback(&self, link: &str) -> Result<(), NetError> {
-        self.keep_sysctls(link, &[Sysctl::RouteLocalnet])
+        self.manage_sysctls(link, &[Sysctl::RouteLocalnet])
     }
 
     /// Removes a Pod's link, and its routes with it. Idempotent.

@@ -166,7 +166,7 @@ async fn admit(
     match peers.admit(newcomer).await {
         Ok(admitted) => {
             Reply::Welcome.say(stream).await?;
-            tell_of(peers, member, stream).await?;
+            send_addresses(peers, member, stream).await?;
             admitted.say(stream).await?;
         }
         Err(Refusal::Superseded) => Reply::Superseded.say(stream).await?,
@@ -190,11 +190,11 @@ async fn introduce(
         return Reply::Stranger.say(stream).await;
     };
     Reply::Welcome.say(stream).await?;
-    tell_of(peers, *member, stream).await
+    send_addresses(peers, *member, stream).await
 }
 
 /// Tells a member of itself and the others.
-async fn tell_of(
+async fn send_addresses(
     peers: &Peers,
     member: MemberId,
     stream: &mut (impl AsyncWrite + Unpin),

@@ -304,13 +304,13 @@ impl Routes {
             );
         }
         if !own.is_empty() {
-            self.tell(links).await;
+            self.publish_links(links).await;
         }
     }
 
     /// Has the Node say where its links lead, for those who ask which way packets take. A link to
     /// one address, as Pods have, leads to no node.
-    async fn tell(&mut self, links: &[Cidr]) {
+    async fn publish_links(&mut self, links: &[Cidr]) {
         let wide = |link: &&Cidr| link.prefix() < link.family().bits();
         let ranges = links.iter().filter(wide).filter(|link| !link.network().is_loopback());
         let ranges: BTreeSet<String> = ranges.map(ToString::to_string).collect();

@@ -149,7 +149,7 @@ fn new_id() -> Result<String, Error> {
 }
 
 /// One request on a connection of its own, which brings the answer.
-fn tell(dir: &SandboxDir, request: &Request) -> Result<OwnedFd, Error> {
+fn send_to_shim(dir: &SandboxDir, request: &Request) -> Result<OwnedFd, Error> {
     let socket = protocol::connect(&dir.0).map_err(io_error("connect to the pod shim"))?;
     protocol::send_request(&socket, request, &[])
         .map_err(io_error("send a request to the pod shim"))?;
@@ -324,7 +324,8 @@ impl Runtime {
             sandbox.state = PodSandboxState::NotReady;
         }
         // A shim that does not answer is killed with its group.
-        let _ = tell(&dir, &Request::Shutdown).and_then(|shim| hear_end(&shim, Duration::ZERO));
+        let _ =
+            send_to_shim(&dir, &Request::Shutdown).and_then(|shim| hear_end(&shim, Duration::ZERO));
         self.inner.take_down(id)
     }
 
@@ -495,7 +496,7 @@ impl Runtime {
         };
         let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
         let request = Request::Stop { id: id.to_string(), signal, timeout_ms };
-        let told = tell(&self.inner.sandbox_dir(&sandbox), &request);
+        let told = send_to_shim(&self.inner.sandbox_dir(&sandbox), &request);
         match status.state {
             ContainerState::Running => told.map(Some),
             // It may be starting, for an agent that is gone; without a shim it is not.
@@ -705,7 +706,7 @@ impl Inner {
 
     /// One request to a shim on a connection of its own, and its answer.
     fn ask(&self, sandbox: &str, request: &Request) -> Result<Reply, Error> {
-        tell(&self.sandbox_dir(sandbox), request).and_then(|shim| hear(&shim))
+        send_to_shim(&self.sandbox_dir(sandbox), request).and_then(|shim| hear(&shim))
     }
 
     /// Passes on a shim's reply to a stop. After a timeout the sandbox is killed: nothing else

@@ -68,7 +68,7 @@ impl Shared {
             Ok(()) => {}
             Err(error) if protocol::is_gone(&error) => self.inner.shim_gone(sandbox),
             // The reply of a newer shim, or no file descriptors left: the shim is not at fault.
-            Err(error) => self.inner.keep_unreadable(sandbox, &error),
+            Err(error) => self.inner.retain_unreadable(sandbox, &error),
         }
     }
 
@@ -79,7 +79,8 @@ impl Shared {
         match protocol::receive::<Reply>(&socket) {
             // The shim is frozen or the machine is swapping. Its hello still counts when it comes.
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                self.inner.keep_unreadable(sandbox, &io::Error::other("its shim has not answered"));
+                self.inner
+                    .retain_unreadable(sandbox, &io::Error::other("its shim has not answered"));
             }
             hello => self.inner.heard(sandbox, &hello?.ok_or(io::ErrorKind::UnexpectedEof)?.0),
         }

@@ -46,10 +46,10 @@ impl Appender {
 
     /// How much was put and not written.
     pub(crate) fn pending(&self) -> usize {
-        self.buffer.len() - self.kept()
+        self.buffer.len() - self.partial_block_len()
     }
 
-    fn kept(&self) -> usize {
+    fn partial_block_len(&self) -> usize {
         (self.end % self.block as u64) as usize
     }
 
@@ -60,7 +60,8 @@ impl Appender {
 
     /// Writes what was put. Returns how many bytes that is.
     pub(crate) fn write(&mut self) -> io::Result<u64> {
-        let (kept, len, written) = (self.kept(), self.buffer.len(), self.pending() as u64);
+        let (kept, len, written) =
+            (self.partial_block_len(), self.buffer.len(), self.pending() as u64);
         self.buffer.resize(len.next_multiple_of(self.block), 0);
         self.file.write_at(self.end - kept as u64, &self.buffer)?;
         self.buffer.truncate(len);

@@ -293,7 +293,7 @@ impl Mutating {
             self.reinvocation.require();
             let own = in_version(exchange, attributes, (kind, own), [patched]).await;
             let [mut tree] = own.map_err(Failure::Status)?;
-            managed_fields::keep_readable(attributes, object, &mut tree);
+            managed_fields::restore_if_invalid(attributes, object, &mut tree);
             *object = tree;
         }
         self.reinvocation.asked(key, policy.rules.reinvocation);

@@ -17,14 +17,14 @@ use crate::object::{copy, text};
 pub(super) fn prepare(attributes: &Attributes<'_>, pod: &mut Value) {
     match (attributes.old, attributes.subresource) {
         (None, _) => begin(pod),
-        (Some(live), "status") => keep_reported(pod, live),
+        (Some(live), "status") => preserve_reported(pod, live),
         _ => {}
     }
 }
 
 /// What a status does not change, or not by leaving it out: owners, the quality of service, and
 /// which generation was observed (upstream's `preserveOldObservedGeneration`).
-fn keep_reported(pod: &mut Value, live: &Value) {
+fn preserve_reported(pod: &mut Value, live: &Value) {
     copy(&live["metadata"], &mut pod["metadata"], "ownerReferences");
     let old = &live["status"];
     for field in ["qosClass", "observedGeneration"] {

@@ -39,7 +39,7 @@ pub(super) fn validate(pod: &Value, live: &Value, out: &mut Vec<Cause>) {
         spec.get(list).items().zip(old)
     };
     for (new, old) in pairs("initContainers").chain(pairs("containers")) {
-        kept(&new.get("resources"), &old["resources"], "resource", out);
+        forbid_removal(&new.get("resources"), &old["resources"], "resource", out);
     }
     for (new, old) in pairs("containers") {
         if fixed(new.value) != fixed(old) {
@@ -65,7 +65,7 @@ fn of_pod(spec: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     if old.is_object() && !new.is_set() {
         return new.forbidden("pod-level resources cannot be removed", out);
     }
-    kept(&new, old, "pod-level resource", out);
+    forbid_removal(&new, old, "pod-level resource", out);
     if others(new.value) != others(old) {
         spec.forbidden("only cpu and memory resources are mutable at pod-level", out);
     }
@@ -92,7 +92,7 @@ fn same_containers(spec: &Part<'_>, live: &Value, out: &mut Vec<Cause>) -> bool 
 }
 
 /// No amount is taken away; `what` is asked for.
-fn kept(new: &Part<'_>, old: &Value, what: &str, out: &mut Vec<Cause>) {
+fn forbid_removal(new: &Part<'_>, old: &Value, what: &str, out: &mut Vec<Cause>) {
     for list in ["requests", "limits"] {
         let mut names = old[list].as_object().into_iter().flat_map(Map::keys);
         if names.any(|name| !new.get(list).key(name).is_set()) {

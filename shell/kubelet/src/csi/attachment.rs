@@ -35,21 +35,23 @@ pub(crate) async fn adopt(node: &Node, live: &Value) -> Result<(), ClientError> 
         Err(why) => {
             warn!(why, "failed to reconstruct mounted volumes; leaving them attached");
             // For no Pod that could let go of them.
-            in_use.extend(told(live).map(|name| (name.to_owned(), [String::new()].into())));
+            in_use.extend(
+                reported_in_use(live).map(|name| (name.to_owned(), [String::new()].into())),
+            );
         }
     }
-    tell(node, &in_use).await.map(drop)
+    report_in_use(node, &in_use).await.map(drop)
 }
 
 /// The volumes that the Node's status says are in use.
-fn told(live: &Value) -> impl Iterator<Item = &str> {
+fn reported_in_use(live: &Value) -> impl Iterator<Item = &str> {
     let told = live.pointer("/status/volumesInUse").and_then(Value::as_array);
     told.into_iter().flatten().filter_map(Value::as_str)
 }
 
 /// Has the Node's status say what is in use, whatever it says now: a request without an answer may
 /// have been carried out, and one that was given up may be still.
-async fn tell(node: &Node, in_use: &InUse) -> Result<Value, ClientError> {
+async fn report_in_use(node: &Node, in_use: &InUse) -> Result<Value, ClientError> {
     let names: Vec<&String> = in_use.keys().collect();
     let patch = json!({"status": {"volumesInUse": names}});
     node.client.patch(NODES, &own_key(node), "status", PatchType::Merge, &patch).await
@@ -58,8 +60,8 @@ async fn tell(node: &Node, in_use: &InUse) -> Result<Value, ClientError> {
 /// Puts right what the Node's status says is in use, if that is not so.
 pub(crate) async fn correct(node: &Node, live: &Value) {
     let in_use = node.csi.in_use.lock().await;
-    if !told(live).eq(in_use.keys().map(String::as_str))
-        && let Err(error) = tell(node, &in_use).await
+    if !reported_in_use(live).eq(in_use.keys().map(String::as_str))
+        && let Err(error) = report_in_use(node, &in_use).await
     {
         warn!(%error, "failed to update the Node's volumesInUse");
     }
@@ -74,7 +76,7 @@ async fn claim(node: &Node, name: &str, uid: &str) -> Result<Value, String> {
     let mut in_use = node.csi.in_use.lock().await;
     // Before it is told: this may be given up while the request is on its way.
     in_use.entry(name.to_owned()).or_default().insert(uid.to_owned());
-    tell(node, &in_use).await.map_err(|error| error.to_string())
+    report_in_use(node, &in_use).await.map_err(|error| error.to_string())
 }
 
 /// Lets go of the volumes that only this Pod has used: they are unmounted.
@@ -84,7 +86,7 @@ pub(crate) async fn release(node: &Node, uid: &str) -> Result<(), String> {
         pods.remove(uid);
         !pods.is_empty()
     });
-    match tell(node, &in_use).await {
+    match report_in_use(node, &in_use).await {
         // Nothing is mounted for a node that the cluster does not have any more.
         Err(error) if !error.is(Reason::NotFound) => Err(error.to_string()),
         _ => Ok(()),

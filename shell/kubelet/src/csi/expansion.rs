@@ -57,7 +57,7 @@ impl VolumeMounter {
         };
         if self.volume.read_only {
             self.growth.is_over = true;
-            self.tell(
+            self.record_events(
                 &claim,
                 "FileSystemResizeFailed",
                 "failed",
@@ -75,7 +75,7 @@ impl VolumeMounter {
             Ok(()) => {
                 self.growth.size = Some(expansion.bytes);
                 let node = self.node.config.name.clone();
-                self.tell(&claim, "FileSystemResizeSuccessful", "succeeded", &node);
+                self.record_events(&claim, "FileSystemResizeSuccessful", "succeeded", &node);
                 if expansion.is_awaited {
                     patch(expansion.done(&claim)).await?;
                 }
@@ -110,7 +110,7 @@ impl VolumeMounter {
     }
 
     /// Tells the Pod and the claim how it went.
-    fn tell(&self, claim: &Value, reason: &str, how: &str, more: &str) {
+    fn record_events(&self, claim: &Value, reason: &str, how: &str, more: &str) {
         let name = &self.volume.spec_name;
         let text = format!("MountVolume.NodeExpandVolume {how} for volume {name:?} {more}");
         let is_failure = how == "failed";

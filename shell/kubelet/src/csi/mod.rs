@@ -64,5 +64,5 @@ pub(crate) async fn serve(node: Arc<Node>) {
             warn!(%error, "CSI plugin registration stopped");
         }
     };
-    tokio::join!(watch, registration::tell(node.clone(), announcements));
+    tokio::join!(watch, registration::publish_drivers(node.clone(), announcements));
 }

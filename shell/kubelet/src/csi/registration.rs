@@ -47,11 +47,14 @@ async fn own_csi_node(node: &Node, live: &Value) -> Result<Value, ClientError> {
 }
 
 /// Passes on which drivers come and go, in that order.
-pub(crate) async fn tell(node: Arc<Node>, mut announcements: mpsc::Receiver<Announcement>) {
+pub(crate) async fn publish_drivers(
+    node: Arc<Node>,
+    mut announcements: mpsc::Receiver<Announcement>,
+) {
     while let Some(Announcement { driver, info, done }) = announcements.recv().await {
         let mut told = Ok(());
         for _ in 0..TRIES {
-            told = tell_of(&node, &driver, info.as_ref()).await;
+            told = publish_driver(&node, &driver, info.as_ref()).await;
             if !matches!(&told, Err(TellError::Api(error)) if error.is(Reason::Conflict)) {
                 break;
             }
@@ -78,7 +81,11 @@ impl From<ClientError> for TellError {
     }
 }
 
-async fn tell_of(node: &Node, driver: &str, info: Option<&NodeInfo>) -> Result<(), TellError> {
+async fn publish_driver(
+    node: &Node,
+    driver: &str,
+    info: Option<&NodeInfo>,
+) -> Result<(), TellError> {
     let key = own_key(node);
     let live = node.client.get(NODES, &key).await?;
     if let Some(mut patch) = node_patch(&live, driver, info).map_err(TellError::Collision)? {

@@ -13,7 +13,7 @@ use knarr_backup::history;
 use knarr_clock::now;
 use knarr_etcd::{EtcdServer, Placed};
 use knarr_peers::{Address, Admitted, Peers};
-use knarr_store::group::{Kept, keep_shared};
+use knarr_store::group::{Kept, copy_shared_state};
 use knarr_store::{Disk, ReadDisk, Store, StoreConfig};
 use serde_json::{Value, json};
 use tokio::time::sleep;
@@ -153,7 +153,7 @@ impl Superseded {
         admitted: &Admitted,
     ) -> Result<(), Error> {
         let kept = match ReadDisk::open(knarr_paths::store(&self.dir)) {
-            Ok(old) => keep_shared(&(Arc::new(old) as _), new, config, &admitted.epochs),
+            Ok(old) => copy_shared_state(&(Arc::new(old) as _), new, config, &admitted.epochs),
             Err(_) => Ok(None),
         };
         let kept = kept.map_err(|error| {

@@ -241,7 +241,7 @@ impl Forwards {
         }
     }
 
-    async fn tell(&self, bytes: Bytes) -> Option<()> {
+    async fn send_message(&self, bytes: Bytes) -> Option<()> {
         self.sink.lock().await.send(Message::Binary(bytes)).await.ok()
     }
 }
@@ -297,7 +297,7 @@ impl Tunnel {
                 forwards.abort(stream);
                 Some(())
             }
-            Frame::Ping(id) => forwards.tell(spdy::pong(id)).await,
+            Frame::Ping(id) => forwards.send_message(spdy::pong(id)).await,
             Frame::GoAway | Frame::Other => Some(()),
         }
     }
@@ -313,9 +313,9 @@ impl Tunnel {
         let known = matches!(word("streamtype"), "data" | "error");
         let full = forwards.lanes.len().max(self.pairs.len()) >= MAX_CONNECTIONS;
         let Some(port) = port.filter(|_| known && !full) else {
-            return forwards.tell(spdy::reset(stream)).await;
+            return forwards.send_message(spdy::reset(stream)).await;
         };
-        forwards.tell(self.writer.reply(stream)).await?;
+        forwards.send_message(self.writer.reply(stream)).await?;
         let id = word("requestid").to_owned();
         let pair = self.pairs.entry(id.clone()).or_default();
         match word("streamtype") {
@@ -338,7 +338,7 @@ async fn by_channels(
 ) -> Result<(), spdy::SpdyError> {
     for (port, channel) in ports.iter().zip((0..=254u8).step_by(2)) {
         for channel in [channel, channel + 1] {
-            forwards.tell(channels::framed(channel, &port.to_le_bytes())).await;
+            forwards.send_message(channels::framed(channel, &port.to_le_bytes())).await;
         }
         forwards.open(channel.into(), *port, Kind::Channel(channel));
     }

@@ -38,7 +38,7 @@ struct Client {
 
 impl Client {
     /// Sends on a channel; nothing when the client is gone.
-    async fn tell(&self, channel: u8, data: &[u8]) -> Option<()> {
+    async fn send(&self, channel: u8, data: &[u8]) -> Option<()> {
         let message = channels::message(self.encoding, channel, data);
         self.sink.lock().await.send(message).await.ok()
     }
@@ -117,7 +117,7 @@ async fn serve(inner: Arc<Inner>, plan: Plan, protocol: Protocol, socket: Socket
         Ok(session) => {
             // Clients wait for a first word.
             let first = if streams.stdout { STDOUT } else { ERROR };
-            if client.tell(first, &[]).await.is_none() {
+            if client.send(first, &[]).await.is_none() {
                 return;
             }
             match converse(session, &work, streams, protocol, &client, &mut source).await {
@@ -127,7 +127,7 @@ async fn serve(inner: Arc<Inner>, plan: Plan, protocol: Protocol, socket: Socket
         }
     };
     if let Some(last) = channels::last_message(protocol.version, &status)
-        && client.tell(ERROR, &last).await.is_none()
+        && client.send(ERROR, &last).await.is_none()
     {
         return;
     }
@@ -189,7 +189,7 @@ async fn pump(from: Option<OwnedFd>, channel: Option<u8>, client: &Client) -> Op
     // A terminal that nobody holds any more ends with EIO.
     while let Ok(count @ 1..) = from.read(&mut buffer).await {
         if let Some(channel) = channel {
-            client.tell(channel, &buffer[..count]).await?;
+            client.send(channel, &buffer[..count]).await?;
         }
     }
     Some(())

@@ -147,11 +147,11 @@ pub(super) async fn command(
                 ERROR => Bytes::from(status(version, bytes)),
                 _ => message.slice(1..),
             };
-            tell(&to_client, spdy::data(*stream, &told, false)).await?;
+            send_frame(&to_client, spdy::data(*stream, &told, false)).await?;
         }
         for channel in [STDOUT, STDERR, ERROR] {
             if let Some(stream) = streams.get(&channel) {
-                tell(&to_client, spdy::data(*stream, &[], true)).await?;
+                send_frame(&to_client, spdy::data(*stream, &[], true)).await?;
             }
         }
         to_client.lock().await.shutdown().await.ok()?;
@@ -180,7 +180,7 @@ fn status(version: Version, json: &[u8]) -> Vec<u8> {
 
 type ToClient = Mutex<WriteHalf<Client>>;
 
-async fn tell(client: &ToClient, frame: Bytes) -> Option<()> {
+async fn send_frame(client: &ToClient, frame: Bytes) -> Option<()> {
     client.lock().await.write_all(&frame).await.ok()
 }
 
@@ -225,11 +225,11 @@ impl Listener<'_> {
                 ];
                 let kind = headers.get("streamtype").map_or("", String::as_str);
                 let Some((_, channel)) = known.iter().find(|(name, _)| *name == kind) else {
-                    return tell(self.to_client, spdy::reset(stream)).await;
+                    return send_frame(self.to_client, spdy::reset(stream)).await;
                 };
                 self.streams.insert(*channel, stream);
                 let reply = self.writer.reply(stream);
-                tell(self.to_client, reply).await
+                send_frame(self.to_client, reply).await
             }
             Frame::Data { stream, bytes, last } => {
                 let mut streams = self.streams.iter();
@@ -243,7 +243,7 @@ impl Listener<'_> {
                     false => Some(()),
                 }
             }
-            Frame::Ping(id) => tell(self.to_client, spdy::pong(id)).await,
+            Frame::Ping(id) => send_frame(self.to_client, spdy::pong(id)).await,
             Frame::Reset(_) | Frame::GoAway | Frame::Other => Some(()),
         }
     }

@@ -21,7 +21,7 @@ impl Inner {
             Ok(Some(records)) => self.adopt(id, records),
             Ok(None) => cleanup::remove_sandbox(&self.hierarchies, &dir)
                 .map_err(io_error("remove a sandbox"))?,
-            Err(error) => self.keep_unreadable(id, &error),
+            Err(error) => self.retain_unreadable(id, &error),
         }
         Ok(())
     }

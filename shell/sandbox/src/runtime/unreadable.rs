@@ -44,7 +44,7 @@ impl Unreadable {
 
 impl Inner {
     /// Keeps a sandbox that cannot be adopted, and reports it.
-    pub(crate) fn keep_unreadable(&self, id: &str, cause: &io::Error) {
+    pub(crate) fn retain_unreadable(&self, id: &str, cause: &io::Error) {
         let dir = self.sandbox_dir(id);
         if protocol::connect(&dir.0).is_err_and(|error| protocol::is_gone(&error))
             && state::is_nonsense(cause)

@@ -56,7 +56,7 @@ impl Tap {
 impl Shim {
     pub(super) fn attach_output(&mut self, client: ClientId, id: &str, fds: Vec<OwnedFd>) {
         let Some(container) = self.containers.get_mut(id) else {
-            return self.tell(client, &Reply::NotRunning);
+            return self.send_reply(client, &Reply::NotRunning);
         };
         for (output, fd) in container.outputs.iter_mut().zip(fds) {
             // A stream that has ended is told by closing its pipe.
@@ -65,19 +65,19 @@ impl Shim {
                 output.taps.push(Tap { client, fd, behind: Vec::new(), source: None });
             }
         }
-        self.tell(client, &Reply::Attached);
+        self.send_reply(client, &Reply::Attached);
     }
 
     pub(super) fn attach_input(&mut self, client: ClientId, id: &str, at_end: AtEnd) {
         let Some(container) = self.containers.get_mut(id) else {
-            return self.tell(client, &Reply::NotRunning);
+            return self.send_reply(client, &Reply::NotRunning);
         };
         if at_end == AtEnd::CloseInput {
             container.once.push(client);
         }
         let fd = input_of(container).and_then(|fd| fd.try_clone().ok());
         let fds: Vec<OwnedFd> = fd.into_iter().collect();
-        self.tell_with(client, &Reply::Attached, &fds);
+        self.send_reply_with(client, &Reply::Attached, &fds);
     }
 
     /// Ends whatever attachment a connection stood for.

@@ -117,11 +117,11 @@ impl Shim {
     pub(super) fn start_container(&mut self, client: ClientId, id: &str) {
         if self.containers.contains_key(id) {
             let why = format!("container {id} is already running");
-            return self.tell(client, &Reply::Refused { why });
+            return self.send_reply(client, &Reply::Refused { why });
         }
         if let Err(message) = self.fork_container(client, id) {
             self.clean_cgroup(id);
-            self.tell(client, &Reply::StartFailed { message });
+            self.send_reply(client, &Reply::StartFailed { message });
         }
     }
 
@@ -255,7 +255,7 @@ impl Shim {
             Err(error) if error.kind() == ErrorKind::WouldBlock => return Heard::Nothing,
             Ok(Some((ChildMessage::Failed(why), _))) => self.note_failure(starting, why),
             Ok(Some(_)) if *in_sight => {}
-            Ok(Some((ChildMessage::Terminal, mut fds))) => self.keep_terminal(starting, fds.pop()),
+            Ok(Some((ChildMessage::Terminal, mut fds))) => self.store_terminal(starting, fds.pop()),
             Ok(Some((ChildMessage::Successor(pid), mut fds))) => {
                 *in_sight = true;
                 if let Some(pidfd) = fds.pop() {
@@ -295,7 +295,7 @@ impl Shim {
         }
     }
 
-    fn keep_terminal(&mut self, starting: &Starting, terminal: Option<OwnedFd>) {
+    fn store_terminal(&mut self, starting: &Starting, terminal: Option<OwnedFd>) {
         let Some(terminal) = terminal else { return };
         match starting {
             Starting::Exec(id) => {
@@ -334,7 +334,7 @@ impl Shim {
         container.started_at = state::now();
         let running = container.running(id).expect("it has been set up");
         let _ = state::write(&container.dir.running(), &running);
-        self.tell(setup.client, &Reply::Started { pid: running.pid, at: running.started_at });
+        self.send_reply(setup.client, &Reply::Started { pid: running.pid, at: running.started_at });
     }
 
     pub(super) fn stop_container(
@@ -345,7 +345,7 @@ impl Shim {
         timeout: Duration,
     ) {
         let Some(container) = self.containers.get_mut(id) else {
-            return self.tell(client, &Reply::NotRunning);
+            return self.send_reply(client, &Reply::NotRunning);
         };
         container.stopping.push(client);
         let signal = if timeout.is_zero() { libc::SIGKILL } else { signal };
@@ -361,7 +361,7 @@ impl Shim {
             Some(Ok(())) => Reply::Done,
             Some(Err(error)) => Reply::Refused { why: format!("reopen the log: {error}") },
         };
-        self.tell(client, &reply);
+        self.send_reply(client, &reply);
     }
 
     pub(super) fn exec(
@@ -373,7 +373,7 @@ impl Shim {
         fds: Vec<OwnedFd>,
     ) {
         if let Err(message) = self.fork_exec(client, id, process, deadline, fds) {
-            self.tell(client, &Reply::StartFailed { message });
+            self.send_reply(client, &Reply::StartFailed { message });
         }
     }
 
@@ -425,7 +425,7 @@ impl Shim {
             let (client, terminal) = (exec.client, exec.terminal.iter());
             let started = Reply::Started { pid: exec.process.pid, at: state::now() };
             let fds: Vec<OwnedFd> = terminal.flat_map(OwnedFd::try_clone).collect();
-            self.tell_with(client, &started, &fds);
+            self.send_reply_with(client, &started, &fds);
         }
     }
 
@@ -473,7 +473,7 @@ impl Shim {
             Some(message) => Reply::StartFailed { message },
             None => Reply::ExecExited { code: ended.code, timed_out: exec.timed_out },
         };
-        self.tell(exec.client, &reply);
+        self.send_reply(exec.client, &reply);
     }
 
     fn container_ended(&mut self, id: &str, ended: &Reaped) {
@@ -496,12 +496,12 @@ impl Shim {
         let _ = self.hierarchies.remove(&container.spec.cgroup);
         let _ = state::write(&container.dir.exit(), &exit);
         if let (Some(client), Some(message)) = (container.told_of_failure, container.failure) {
-            self.tell(client, &Reply::StartFailed { message });
+            self.send_reply(client, &Reply::StartFailed { message });
         }
         let reply = Reply::Exited { id: id.to_string(), exit };
         let waiting = container.stopping.into_iter().chain(self.subscribers.clone());
         for client in waiting.collect::<Vec<_>>() {
-            self.tell(client, &reply);
+            self.send_reply(client, &reply);
         }
     }
 

@@ -231,7 +231,7 @@ impl Shim {
                 Ok(request) => self.answer(client, request, fds),
                 Err(error) => {
                     let why = format!("protocol version {}: {error}", protocol::VERSION);
-                    self.tell(client, &Reply::Refused { why });
+                    self.send_reply(client, &Reply::Refused { why });
                 }
             },
             Ok(None) | Err(_) => self.forget_client(client),
@@ -260,24 +260,24 @@ impl Shim {
         self.subscribers.push(client);
         let running = self.containers.iter().filter_map(|(id, container)| container.running(id));
         let hello = Reply::Hello { version: protocol::VERSION, running: running.collect() };
-        self.tell(client, &hello);
+        self.send_reply(client, &hello);
     }
 
     fn shut_down(&mut self, client: ClientId) {
         if self.containers.is_empty() {
-            self.tell(client, &Reply::Done);
+            self.send_reply(client, &Reply::Done);
             self.ending = true;
         } else {
             let why = "containers are still running".to_string();
-            self.tell(client, &Reply::Refused { why });
+            self.send_reply(client, &Reply::Refused { why });
         }
     }
 
-    fn tell(&mut self, client: ClientId, reply: &Reply) {
-        self.tell_with(client, reply, &[]);
+    fn send_reply(&mut self, client: ClientId, reply: &Reply) {
+        self.send_reply_with(client, reply, &[]);
     }
 
-    fn tell_with(&mut self, client: ClientId, reply: &Reply, fds: &[OwnedFd]) {
+    fn send_reply_with(&mut self, client: ClientId, reply: &Reply, fds: &[OwnedFd]) {
         let Some(socket) = self.clients.get(&client) else { return };
         let fds: Vec<_> = fds.iter().map(AsFd::as_fd).collect();
         // An agent that does not read is told nothing more: it reconnects and asks anew.

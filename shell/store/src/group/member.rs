@@ -174,7 +174,7 @@ impl Member {
             fence_at: 0,
             checker: Checker::new(check, engine.config().corrupt_check_interval, election_timeout),
         };
-        member.tell(now, engine);
+        member.publish_status(now, engine);
         (member, watched)
     }
 
@@ -254,7 +254,7 @@ impl Member {
             self.promote(now);
         }
         self.compare_hashes(now, engine);
-        self.tell(now, engine);
+        self.publish_status(now, engine);
         self.questions.pass_on();
         done
     }
@@ -601,7 +601,7 @@ impl Member {
     }
 
     /// Says what the group is like now.
-    fn tell(&self, now: u64, engine: &Engine) {
+    fn publish_status(&self, now: u64, engine: &Engine) {
         let settings = read_lock(&engine.keyspace()).settings().version();
         let (raft, applied) = (&self.raft, self.applied.1);
         let (term, leader, commit) = (raft.term().0, raft.leader(), raft.commit());

@@ -46,7 +46,7 @@ pub use epoch::{
 pub(crate) use member::Member;
 pub(crate) use purge::committed;
 pub(crate) use raft_loop::Input;
-pub use rejoin::{Kept, keep_shared};
+pub use rejoin::{Kept, copy_shared_state};
 pub(crate) use restore::read;
 pub use restore::{Owner, owner};
 pub use start::{ForcePreview, plan_start, prepare_start, preview_force};

@@ -38,7 +38,7 @@ pub struct Kept {
 ///
 /// # Errors
 /// [`OpenError`] of the new directory.
-pub fn keep_shared(
+pub fn copy_shared_state(
     old: &Arc<dyn Disk>,
     new: &Arc<dyn Disk>,
     config: &StoreConfig,

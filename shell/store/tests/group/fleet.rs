@@ -13,7 +13,7 @@ use knarr_store::group::consensus::{
     AddressBook, Member, Members, ReadMode, Role, Start, StartOptions, Versions,
 };
 use knarr_store::group::{
-    GroupConfig, GroupStatus, keep_shared, plan_start, prepare_start, preview_force,
+    GroupConfig, GroupStatus, copy_shared_state, plan_start, prepare_start, preview_force,
 };
 use knarr_store::sim::{Pump, Rng, SimClock, SimDisk};
 use knarr_store::{Disk, Identity, OpenError, Store, StoreConfig};
@@ -202,7 +202,7 @@ impl Fleet {
                 let (new, epochs) =
                     (&self.machines[at].disk, server.group()?.borrow().epochs.clone());
                 let config = StoreConfig { identity, ..config(0) };
-                keep_shared(&shared(&old), &shared(new), &config, &epochs).unwrap();
+                copy_shared_state(&shared(&old), &shared(new), &config, &epochs).unwrap();
             }
             let told = server.members().into_iter().map(|member| (member.id, member.peer_ur_ls));
             Some((identity, Members::new(), told.collect()))

@@ -9,7 +9,7 @@ use std::task::{Context, Poll, Waker};
 use bytes::Bytes;
 use knarr_store::group::consensus::{Member, Members, ReadMode, Role, StartOptions, Versions};
 use knarr_store::group::{
-    GroupConfig, GroupStatus, Network, WitnessStore, keep_shared, prepare_start,
+    GroupConfig, GroupStatus, Network, WitnessStore, copy_shared_state, prepare_start,
 };
 use knarr_store::mvcc::*;
 use knarr_store::sim::{Pump, Rng, SimClock, SimDisk};
@@ -143,7 +143,7 @@ impl World {
     pub fn inherit(&mut self, old: u64, new: u64, newer: &GroupStatus) -> Option<u64> {
         self.crash(old);
         let disk = |id| Arc::new(self.nodes[&id].disk.clone()) as Arc<dyn Disk>;
-        keep_shared(&disk(old), &disk(new), &config(new), &newer.epochs)
+        copy_shared_state(&disk(old), &disk(new), &config(new), &newer.epochs)
             .unwrap()
             .map(|kept| kept.index)
     }

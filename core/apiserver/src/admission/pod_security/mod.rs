@@ -218,12 +218,12 @@ fn violating_pods(world: &World, namespace: &str, enforce: LevelVersion) -> Vec<
         ));
     }
     let told: BTreeSet<String> =
-        found.iter().map(|(reasons, names)| told(reasons, names)).collect();
+        found.iter().map(|(reasons, names)| format_warning(reasons, names)).collect();
     warnings.into_iter().chain(told).collect()
 }
 
 /// `a (and 2 other pods): privileged`
-fn told(reasons: &str, names: &[&str]) -> String {
+fn format_warning(reasons: &str, names: &[&str]) -> String {
     let first = names.iter().min().copied().unwrap_or_default();
     match names.len() - 1 {
         0 => format!("{first}: {reasons}"),

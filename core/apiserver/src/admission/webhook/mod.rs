@@ -196,7 +196,7 @@ impl Mutating {
             let Some(seen) = matched else { continue };
             match mutate(exchange, attributes, webhook, seen).await {
                 Ok(Some(mut tree)) => {
-                    managed_fields::keep_readable(attributes, object, &mut tree);
+                    managed_fields::restore_if_invalid(attributes, object, &mut tree);
                     *object = tree;
                     changed = true;
                     self.reinvocation.require();

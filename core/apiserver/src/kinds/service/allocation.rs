@@ -83,7 +83,7 @@ fn held_ports(service: &Value) -> BTreeSet<u16> {
 }
 
 /// How much of a range is kept for those who ask for a certain place: one `step`th, within bounds.
-fn kept_for_static(size: u128, max: u128, step: u128) -> u128 {
+fn static_band_size(size: u128, max: u128, step: u128) -> u128 {
     if size <= 16 { 0 } else { (size / step).clamp(16, max) }
 }
 
@@ -205,7 +205,7 @@ impl<'a> Pool<'a> {
         for range in self.ranges.clone().iter().filter(|range| range.family() == family) {
             let host = u32::from(family.bits() - range.prefix());
             let size = 1u128.checked_shl(host).unwrap_or(u128::MAX);
-            let lower = kept_for_static(size, 256, 16);
+            let lower = static_band_size(size, 256, 16);
             let places = order(size, lower, self.world.seed >> 64);
             let addresses = places.filter_map(|at| range.nth(at));
             let mut free = addresses.filter(|address| {
@@ -329,7 +329,7 @@ impl<'a> Pool<'a> {
     fn take_any_port(&self, held: &mut BTreeSet<u16>) -> Result<u16, Status> {
         let range = &self.world.config.node_ports;
         let (start, size) = (u128::from(*range.start()), range.len() as u128);
-        let places = order(size, kept_for_static(size, 128, 32), self.world.seed);
+        let places = order(size, static_band_size(size, 128, 32), self.world.seed);
         let ports = places.filter_map(|at| u16::try_from(start + at).ok());
         let reserved = reserved_ports(self.world);
         let ports = ports.filter(|port| !PROTOCOLS.iter().any(|it| reserved.contains(it, *port)));

@@ -60,13 +60,13 @@ pub(super) fn create(service: &mut Value) {
 
 /// A changed Service.
 pub(super) fn update(service: &mut Value, live: &Value) {
-    keep_allocated(service, live);
+    preserve_allocated(service, live);
     align_addresses(service, live);
     drop_what_the_type_has_not(service, live);
 }
 
 /// What the server gave stays, when the writer does not mention it.
-fn keep_allocated(service: &mut Value, live: &Value) {
+fn preserve_allocated(service: &mut Value, live: &Value) {
     let keep = |service: &mut Value, field: &str| {
         if is_blank(&service["spec"][field]) && !is_blank(&live["spec"][field]) {
             service["spec"][field] = live["spec"][field].clone();
@@ -78,7 +78,7 @@ fn keep_allocated(service: &mut Value, live: &Value) {
     }
     if needs_node_ports(live) && needs_node_ports(service) && allocates(live) && allocates(service)
     {
-        keep_node_ports(service, live);
+        preserve_node_ports(service, live);
     }
     if needs_health_port(live) && needs_health_port(service) {
         keep(service, "healthCheckNodePort");
@@ -98,7 +98,7 @@ pub(super) fn node_ports(service: &Value) -> BTreeSet<u16> {
     numbers.filter_map(|number| u16::try_from(number).ok()).filter(|number| *number != 0).collect()
 }
 
-fn keep_node_ports(service: &mut Value, live: &Value) {
+fn preserve_node_ports(service: &mut Value, live: &Value) {
     let (old, new) = (node_ports(live), node_ports(service));
     let kept: BTreeSet<u64> = old.intersection(&new).map(|port| u64::from(*port)).collect();
     let of_live = live["spec"]["ports"].as_array().into_iter().flatten();
