@@ -8,7 +8,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -53,7 +53,7 @@ pub(crate) fn terminate(pid: Pid) -> io::Result<()> {
 /// The pid files that this process has locked.
 fn held() -> MutexGuard<'static, Vec<File>> {
     static HELD: Mutex<Vec<File>> = Mutex::new(Vec::new());
-    HELD.lock().unwrap_or_else(PoisonError::into_inner)
+    knarr_sync::lock(&HELD)
 }
 
 fn is_among(held: &[File], path: &Path) -> bool {

@@ -4,6 +4,8 @@ use alloc::string::{String, ToString};
 
 use jiff::Timestamp;
 use knarr_api_core::Resource;
+pub(crate) use knarr_api_core::json::{items, text};
+use knarr_gostd_core::fnv::fnv32a;
 use knarr_reconcile_core::Ctx;
 use serde_json::Value;
 
@@ -42,16 +44,6 @@ pub(crate) const CLUSTER_ROLES: Resource =
 /// The number at a JSON pointer.
 pub(crate) fn int(tree: &Value, pointer: &str) -> Option<i64> {
     tree.pointer(pointer).and_then(Value::as_i64)
-}
-
-/// The text at a JSON pointer, empty when there is none.
-pub(crate) fn text<'a>(tree: &'a Value, pointer: &str) -> &'a str {
-    tree.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
-}
-
-/// The elements of the list at a JSON pointer.
-pub(crate) fn items<'a>(tree: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value> {
-    tree.pointer(pointer).and_then(Value::as_array).into_iter().flatten()
 }
 
 /// A count as upstream's status has it: left out when it is zero.
@@ -94,8 +86,7 @@ pub(crate) fn suffix(seed: u64) -> String {
 
 /// FNV-1a of a text.
 pub(crate) fn fnv(text: &str) -> u32 {
-    let step = |hash: u32, byte: u8| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193);
-    text.bytes().fold(0x811C_9DC5, step)
+    fnv32a(text.as_bytes())
 }
 
 /// A number, or a percentage of `total`, rounded up.

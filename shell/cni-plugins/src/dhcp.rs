@@ -16,6 +16,7 @@ use knarr_cni_plugins_core::{
     Asking, Call, Command, DhcpConfig, Failure, Heard, Lease, PAUSES, Success, client_id, hash,
 };
 use knarr_net::DhcpSocket;
+use knarr_sync::lock;
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
@@ -151,7 +152,7 @@ pub fn serve(path: &Path) -> io::Result<()> {
 
 impl Keeper {
     fn leases(&self) -> MutexGuard<'_, BTreeMap<String, Held>> {
-        self.leases.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+        lock(&self.leases)
     }
 
     /// Goes on with what an earlier daemon kept.
@@ -235,7 +236,7 @@ impl Keeper {
         let (keeper, id) = (self.clone(), client_id(&record.call));
         self.write(&record);
         self.leases().insert(id.clone(), Held { record, _stop: stop });
-        std::thread::spawn(move || keeper.keep(&id, &stopped));
+        std::thread::spawn(move || keeper.maintain_lease(&id, &stopped));
     }
 
     fn write(&self, record: &Record) {
@@ -248,7 +249,7 @@ impl Keeper {
     }
 
     /// Renews a lease until nobody wants it any more, or it ends.
-    fn keep(&self, id: &str, stopped: &Receiver<()>) {
+    fn maintain_lease(&self, id: &str, stopped: &Receiver<()>) {
         loop {
             let Some(record) = self.leases().get(id).map(|held| held.record.clone()) else {
                 return;

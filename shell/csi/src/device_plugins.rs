@@ -6,9 +6,10 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileTypeExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use knarr_sync::lock;
 use tokio::net::UnixListener;
 use tokio::sync::mpsc;
 use tonic::transport::{Channel, Server};
@@ -22,7 +23,7 @@ use crate::device_wire::{
     ContainerPreferredAllocationRequest, Device, DevicePluginOptions, Empty,
     PreStartContainerRequest, PreferredAllocationRequest, RegisterRequest,
 };
-use crate::driver::{connect, told};
+use crate::driver::{connect, format_status};
 
 const VERSION: &str = "v1beta1";
 /// How long a plugin may take for a call; upstream's bound for PreStartContainer.
@@ -108,7 +109,7 @@ impl Registration for Registry {
         let (plugins, news) = (self.plugins.clone(), self.news.clone());
         tokio::spawn(async move {
             if let Err(error) = follow(client, &resource, &news).await {
-                warn!(resource, why = told(&error), "device plugin disconnected");
+                warn!(resource, why = format_status(&error), "device plugin disconnected");
             }
             if plugins.remove(&resource, number) {
                 news.send(DeviceNews::Gone(resource)).await.ok();
@@ -147,17 +148,13 @@ fn call<T>(message: T) -> Request<T> {
 }
 
 impl DevicePlugins {
-    fn lock(&self) -> MutexGuard<'_, (u64, BTreeMap<String, Plugin>)> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn insert(
         &self,
         resource: &str,
         client: DevicePluginClient<Channel>,
         options: DevicePluginOptions,
     ) -> u64 {
-        let mut all = self.lock();
+        let mut all = lock(&self.0);
         all.0 += 1;
         let number = all.0;
         all.1.insert(resource.to_owned(), Plugin { client, options, number });
@@ -166,13 +163,13 @@ impl DevicePlugins {
 
     /// Whether it was the one that is registered.
     fn remove(&self, resource: &str, number: u64) -> bool {
-        let mut all = self.lock();
+        let mut all = lock(&self.0);
         let is_it = all.1.get(resource).is_some_and(|plugin| plugin.number == number);
         is_it && all.1.remove(resource).is_some()
     }
 
     fn get(&self, resource: &str) -> Result<Plugin, String> {
-        let found = self.lock().1.get(resource).cloned();
+        let found = lock(&self.0).1.get(resource).cloned();
         found.ok_or_else(|| format!("endpoint {resource} has been stopped"))
     }
 
@@ -199,7 +196,10 @@ impl DevicePlugins {
         let request = PreferredAllocationRequest { container_requests: vec![request] };
         let answer = plugin.client.get_preferred_allocation(call(request)).await;
         let answer = answer.map_err(|error| {
-            format!("device plugin GetPreferredAllocation rpc failed with err: {}", told(&error))
+            format!(
+                "device plugin GetPreferredAllocation rpc failed with err: {}",
+                format_status(&error)
+            )
         })?;
         let responses = answer.into_inner().container_responses;
         Ok(responses.into_iter().flat_map(|own| own.device_i_ds).collect())
@@ -217,7 +217,8 @@ impl DevicePlugins {
         let mut plugin = self.get(resource)?;
         let request = ContainerAllocateRequest { devices_ids: devices.iter().cloned().collect() };
         let request = AllocateRequest { container_requests: vec![request] };
-        let answer = plugin.client.allocate(call(request)).await.map_err(|error| told(&error))?;
+        let answer =
+            plugin.client.allocate(call(request)).await.map_err(|error| format_status(&error))?;
         let first = answer.into_inner().container_responses.into_iter().next();
         first.ok_or_else(|| "no containers return in allocation response".to_owned())
     }
@@ -238,7 +239,10 @@ impl DevicePlugins {
         let request = PreStartContainerRequest { devices_ids: devices.iter().cloned().collect() };
         let answer = plugin.client.pre_start_container(call(request)).await;
         answer.map(drop).map_err(|error| {
-            format!("device plugin PreStartContainer rpc failed with err: {}", told(&error))
+            format!(
+                "device plugin PreStartContainer rpc failed with err: {}",
+                format_status(&error)
+            )
         })
     }
 }

@@ -9,10 +9,11 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use knarr_csi_core::NodeInfo;
+use knarr_sync::lock;
 use rustix::fs::inotify;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
@@ -23,7 +24,7 @@ use tonic::transport::Channel;
 use tracing::{info, warn};
 
 use crate::dra::{DraDriver, SERVICES};
-use crate::driver::{Driver, Drivers, connect, told};
+use crate::driver::{Driver, Drivers, connect, format_status};
 use crate::registration_wire::registration_client::RegistrationClient;
 use crate::registration_wire::{InfoRequest, PluginInfo, RegistrationStatus};
 
@@ -167,7 +168,7 @@ impl Registry {
     async fn forget(&self, plugin: Plugin) {
         plugin.task.abort();
         plugin.task.await.ok();
-        let name = plugin.name.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let name = lock(&plugin.name).take();
         let Some((kind, name)) = name else { return };
         info!(driver = name, ?kind, "deregistered a driver");
         if kind == PluginType::Dra {
@@ -197,7 +198,7 @@ impl Registration {
             wait = (wait * 2).min(LAST_RETRY);
         }
         wait = FIRST_RETRY;
-        while let Err(why) = self.tell_capabilities().await {
+        while let Err(why) = self.publish_capabilities().await {
             warn!(
                 socket = %self.socket.display(),
                 why,
@@ -209,8 +210,8 @@ impl Registration {
     }
 
     /// Has the cluster know what a CSI driver can do. Its volumes are mounted without that.
-    async fn tell_capabilities(&self) -> Result<(), String> {
-        let registered = self.name.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    async fn publish_capabilities(&self) -> Result<(), String> {
+        let registered = lock(&self.name).clone();
         let Some((PluginType::Csi, name)) = registered else { return Ok(()) };
         let mut driver = self.drivers.csi.get(&name)?;
         let capabilities = Some(driver.capabilities().await?);
@@ -222,7 +223,8 @@ impl Registration {
         let mut plugin = RegistrationClient::new(connect(&self.socket)?);
         let mut request = Request::new(InfoRequest {});
         request.set_timeout(WITHIN);
-        let info = plugin.get_info(request).await.map_err(|error| told(&error))?.into_inner();
+        let info =
+            plugin.get_info(request).await.map_err(|error| format_status(&error))?.into_inner();
         let taken = match validate(&info) {
             Ok(PluginType::Csi) => self.take(&info).await,
             Ok(PluginType::Dra) => self.take_dra(&info),
@@ -246,7 +248,7 @@ impl Registration {
     }
 
     fn note(&self, registered: Option<(PluginType, String)>) {
-        *self.name.lock().unwrap_or_else(PoisonError::into_inner) = registered;
+        *lock(&self.name) = registered;
     }
 
     /// Registers a DRA driver: the cluster hears of its devices from itself.
@@ -280,7 +282,7 @@ impl Registration {
     }
 
     async fn let_go(&self) {
-        let registered = self.name.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let registered = lock(&self.name).clone();
         match registered {
             Some((PluginType::Csi, name)) => {
                 self.drivers.csi.remove(&name);
@@ -313,7 +315,11 @@ async fn notify(
         RegistrationStatus { plugin_registered: taken.is_ok(), error: error.unwrap_or_default() };
     let mut request = Request::new(status);
     request.set_timeout(WITHIN);
-    plugin.notify_registration_status(request).await.map(drop).map_err(|error| told(&error))
+    plugin
+        .notify_registration_status(request)
+        .await
+        .map(drop)
+        .map_err(|error| format_status(&error))
 }
 
 /// What it is, if it is of a version that is spoken here.

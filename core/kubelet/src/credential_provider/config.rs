@@ -8,6 +8,8 @@ use core::fmt;
 
 use jiff::SignedDuration;
 use knarr_api_core::names::qualified_name;
+use knarr_gostd_core::duration::parse_lenient;
+use knarr_gostd_core::percent;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
@@ -92,7 +94,7 @@ pub(super) enum CacheType {
 }
 
 pub(super) fn duration<'de, D: Deserializer<'de>>(from: D) -> Result<SignedDuration, D::Error> {
-    String::deserialize(from)?.parse().map_err(serde::de::Error::custom)
+    parse_lenient(&String::deserialize(from)?).map_err(serde::de::Error::custom)
 }
 
 /// Reads configurations, each with its file's name: the plugins of all, in this order.
@@ -186,8 +188,7 @@ fn check_pattern(pattern: &str) -> Result<(), &'static str> {
     // What is in brackets is an address with colons.
     let port = host.rsplit_once(':').filter(|(_, port)| !port.contains(']'));
     let port = port.map_or("", |(_, port)| port);
-    let is_escape =
-        |rest: &str| rest.len() > 1 && rest.bytes().take(2).all(|digit| digit.is_ascii_hexdigit());
+    let is_escape = |rest: &str| percent::leading_byte(rest).is_some();
     match () {
         () if pattern.contains(char::is_control) => Err("invalid control character in URL"),
         () if host.contains([' ', '%', '\\', '^', '`', '{', '|', '}']) => {
