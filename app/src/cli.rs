@@ -17,6 +17,7 @@ use crate::commands::completion::{self, CompletionFlags};
 use crate::commands::dns::{self, DnsRoleFlags};
 use crate::commands::down::{self, DownFlags};
 use crate::commands::gateway::{self, GatewayRoleFlags};
+use crate::commands::hollow::{self, HollowFlags};
 use crate::commands::images::{self, ImagesFlags};
 use crate::commands::kube_controller_manager::{self, ControllerManagerFlags};
 use crate::commands::kube_proxy::{self, ProxyFlags};
@@ -96,6 +97,10 @@ pub(crate) enum Command {
     /// Serves gRPC, and JSON over HTTP. Accepts etcd's flags, ETCD_ variables and configuration
     /// file.
     Etcd(EtcdFlags),
+    /// Simulate many nodes in one process, for load tests.
+    ///
+    /// Hollow nodes report their Pods as Running but run no containers. Does not need root.
+    Hollow(HollowFlags),
     /// Show the knarr processes and nodes on this machine.
     Status(StatusFlags),
     /// Install admin credentials in a user's kubeconfig. Needs root.
@@ -193,6 +198,7 @@ fn dispatch(command: Command) -> Result<(), Fatal> {
         Command::KubeProxy(flags) => process::run(|shutdown| kube_proxy::run(flags, shutdown)),
         Command::Gateway(flags) => process::run(|shutdown| gateway::run(flags, shutdown)),
         Command::Etcd(flags) => process::run(|shutdown| etcd::run(flags, shutdown)),
+        Command::Hollow(flags) => process::run(|shutdown| hollow::run(flags, shutdown)),
         Command::Status(flags) => status::run(&flags),
         Command::Kubeconfig(flags) => kubeconfig::run(&flags),
         Command::Sites(flags) => process::run(|_| sites::run(flags)),

@@ -10,6 +10,7 @@ pub(crate) mod dns;
 pub(crate) mod down;
 pub(crate) mod etcd;
 pub(crate) mod gateway;
+pub(crate) mod hollow;
 pub(crate) mod images;
 pub(crate) mod kube_apiserver;
 pub(crate) mod kube_controller_manager;

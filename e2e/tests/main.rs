@@ -30,6 +30,7 @@ mod external_etcd;
 mod gateway;
 mod groups;
 mod guestbook;
+mod hollow;
 mod home;
 mod host_network;
 mod host_ports;

@@ -1,0 +1,121 @@
+//! API requests with retries. Responses are returned as bytes, because most are not read.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use knarr_api_core::{ObjectKey, Resource};
+use knarr_client::{Client, ClientError, Method, PatchType};
+use serde_json::Value;
+
+use crate::stats::Stats;
+
+const JSON: &str = "application/json";
+const FIRST_DELAY: Duration = Duration::from_millis(50);
+const MAX_DELAY: Duration = Duration::from_secs(5);
+
+/// Exponential back-off. The seed stretches each delay by up to 100 %, so that nodes which failed
+/// together do not retry together.
+pub(crate) struct Backoff {
+    delay: Duration,
+    jitter_percent: u32,
+}
+
+impl Backoff {
+    fn new(seed: u32) -> Self {
+        Self { delay: FIRST_DELAY, jitter_percent: seed % 100 }
+    }
+
+    pub(crate) async fn sleep(&mut self) {
+        tokio::time::sleep(self.delay * (100 + self.jitter_percent) / 100).await;
+        self.delay = (self.delay * 2).min(MAX_DELAY);
+    }
+}
+
+/// An encoded request.
+pub(crate) struct Request {
+    method: Method,
+    target: String,
+    content_type: &'static str,
+    body: Bytes,
+}
+
+impl Request {
+    pub(crate) fn get(resource: Resource, key: &ObjectKey) -> Self {
+        Self::read(resource.object_path(key, ""))
+    }
+
+    fn read(target: String) -> Self {
+        Self { method: Method::Get, target, content_type: JSON, body: Bytes::new() }
+    }
+
+    pub(crate) fn write(method: Method, target: String, body: &Value) -> Self {
+        let body = serde_json::to_vec(body).expect("a tree has a JSON form").into();
+        Self { method, target, content_type: JSON, body }
+    }
+
+    pub(crate) fn create(resource: Resource, namespace: &str, object: &Value) -> Self {
+        Self::write(Method::Post, resource.path(namespace), object)
+    }
+
+    pub(crate) fn patch(target: String, kind: PatchType, patch: &Value) -> Self {
+        Self { content_type: kind.media_type(), ..Self::write(Method::Patch, target, patch) }
+    }
+
+    pub(crate) fn delete(resource: Resource, key: &ObjectKey, options: &Value) -> Self {
+        Self::write(Method::Delete, resource.object_path(key, ""), options)
+    }
+}
+
+/// A client with one identity.
+#[derive(Clone)]
+pub(crate) struct Api {
+    pub(crate) client: Client,
+    pub(crate) stats: Arc<Stats>,
+    seed: u32,
+}
+
+impl Api {
+    pub(crate) fn new(client: Client, stats: Arc<Stats>, seed: u32) -> Self {
+        Self { client, stats, seed }
+    }
+
+    pub(crate) fn backoff(&self) -> Backoff {
+        Backoff::new(self.seed)
+    }
+
+    /// Checks that the server answers, and opens the connection.
+    pub(crate) async fn ping(&self) -> Result<(), ClientError> {
+        self.send_once(&Request::read("/version".to_owned())).await.map(drop)
+    }
+
+    pub(crate) async fn send_once(&self, request: &Request) -> Result<Bytes, ClientError> {
+        let Request { method, target, content_type, body } = request;
+        self.client.send(*method, target, content_type, body.clone()).await
+    }
+
+    /// Sends a request, and repeats it for as long as the server is unreachable or overloaded.
+    pub(crate) async fn send(&self, request: &Request) -> Result<Bytes, ClientError> {
+        let mut backoff = self.backoff();
+        loop {
+            match self.send_once(request).await {
+                Err(error) if is_retriable(&error) => self.stats.fail(&request.target, &error),
+                result => return result,
+            }
+            backoff.sleep().await;
+        }
+    }
+
+    /// As [`Self::send`], and parses the response.
+    pub(crate) async fn json(&self, request: &Request) -> Result<Value, ClientError> {
+        let response = self.send(request).await?;
+        serde_json::from_slice(&response).map_err(|error| ClientError::Unknown(error.to_string()))
+    }
+}
+
+fn is_retriable(error: &ClientError) -> bool {
+    match error {
+        ClientError::Unknown(_) => true,
+        ClientError::Refused(status) => matches!(status.code, 429 | 500..),
+    }
+}

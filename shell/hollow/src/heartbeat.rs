@@ -1,0 +1,88 @@
+//! Lease renewals and Node status updates.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use knarr_api_core::{ObjectKey, Reason, Resource};
+use knarr_client::{ClientError, PatchType};
+use knarr_informer::now;
+use serde_json::{Value, json};
+use tokio::time::{Instant, Interval, MissedTickBehavior};
+
+use crate::HOLLOW;
+use crate::api::Request;
+use crate::node::{Node, find_condition};
+
+const LEASES: Resource = Resource::new("coordination.k8s.io/v1", "leases");
+const NAMESPACE: &str = "kube-node-lease";
+const LEASE_SECONDS: u64 = 40;
+const RENEW_INTERVAL: Duration = Duration::from_secs(10);
+/// Renewals between two periodic status updates: five minutes.
+const STATUS_PERIOD: u32 = 30;
+/// After this long without a renewal, the node lifecycle controller may have marked the node.
+const LATE: Duration = Duration::from_secs(25);
+
+/// Renews the Lease forever, and restores the Ready condition if the control plane changed it.
+pub(crate) async fn renew_lease(node: Arc<Node>) {
+    let (mut ticks, mut renewed) = (ticks(&node), Instant::now());
+    // The offset spreads the nodes' status updates over the period.
+    for beat in node.index.. {
+        ticks.tick().await;
+        let started = Instant::now();
+        if let Err(error) = renew(&node).await {
+            node.api.stats.lease_failures.increment();
+            node.api.stats.fail("renew a Lease", &error);
+            continue;
+        }
+        node.api.stats.record_renewal(started.elapsed());
+        let was_late = std::mem::replace(&mut renewed, Instant::now()).elapsed() > LATE;
+        let is_due = beat % STATUS_PERIOD == 0;
+        if (was_late || is_due)
+            && let Err(error) = sync_status(&node).await
+        {
+            node.api.stats.fail("update a Node's status", &error);
+        }
+    }
+}
+
+/// Ticks in the node's own slot of the interval, so that the renewals of all nodes are even.
+fn ticks(node: &Node) -> Interval {
+    let slot = node.fleet.started + RENEW_INTERVAL * node.index / node.fleet.config.nodes;
+    let passed = slot.elapsed().as_nanos().div_ceil(RENEW_INTERVAL.as_nanos());
+    let mut ticks = tokio::time::interval_at(slot + RENEW_INTERVAL * passed as u32, RENEW_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    ticks
+}
+
+async fn sync_status(node: &Node) -> Result<(), ClientError> {
+    let live = node.get().await?;
+    if find_condition(&live, "Ready", "True").is_none() {
+        node.update_status(&live).await?;
+    }
+    Ok(())
+}
+
+fn spec(node: &Node) -> Value {
+    let time = now().strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string();
+    json!({"holderIdentity": node.name, "leaseDurationSeconds": LEASE_SECONDS, "renewTime": time})
+}
+
+/// Sends the request of knarr's kubelet. It is not retried: the next renewal replaces it.
+async fn renew(node: &Node) -> Result<(), ClientError> {
+    let target = LEASES.object_path(&ObjectKey::new(NAMESPACE, &node.name), "");
+    let request = Request::patch(target, PatchType::Merge, &json!({"spec": spec(node)}));
+    match node.api.send_once(&request).await {
+        Err(error) if error.is(Reason::NotFound) => create_lease(node).await,
+        result => result.map(drop),
+    }
+}
+
+/// Creates the node's Lease, unless it exists.
+pub(crate) async fn create_lease(node: &Node) -> Result<(), ClientError> {
+    let lease = json!({"apiVersion": "coordination.k8s.io/v1", "kind": "Lease",
+        "metadata": {"name": node.name, "labels": {HOLLOW: "true"}}, "spec": spec(node)});
+    match node.api.send(&Request::create(LEASES, NAMESPACE, &lease)).await {
+        Err(error) if !error.is(Reason::AlreadyExists) => Err(error),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,185 @@
+//! Watches a node's Pods, assigns their IP addresses and counts those that are running.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use knarr_api_core::{ObjectKey, Reason, Resource};
+use knarr_informer::Scope;
+use knarr_reconcile_core::Change;
+use serde::Deserialize;
+use serde_json::json;
+
+use crate::addresses::IpPool;
+use crate::api::Request;
+use crate::light;
+use crate::node::Node;
+use crate::stats::GaugeGuard;
+use crate::watcher::Watcher;
+
+pub(crate) const PODS: Resource = Resource::new("v1", "pods");
+
+/// The fields that are read from every Pod event. The rest is skipped without allocation.
+#[derive(Deserialize)]
+pub(crate) struct PodSummary {
+    pub(crate) metadata: Metadata,
+    pub(crate) spec: Spec,
+    #[serde(default)]
+    status: Status,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Metadata {
+    namespace: String,
+    name: String,
+    pub(crate) uid: String,
+    /// Set together with `deletionTimestamp`.
+    pub(crate) deletion_grace_period_seconds: Option<i64>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Spec {
+    #[serde(default)]
+    host_network: bool,
+    pub(crate) containers: Vec<Container>,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct Container {
+    pub(crate) name: String,
+    #[serde(default)]
+    pub(crate) image: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Status {
+    phase: String,
+    #[serde(rename = "podIP")]
+    pod_ip: String,
+    conditions: Vec<Condition>,
+}
+
+#[derive(Deserialize)]
+struct Condition {
+    #[serde(rename = "type")]
+    kind: String,
+    status: String,
+}
+
+impl PodSummary {
+    pub(crate) fn key(&self) -> ObjectKey {
+        ObjectKey::new(&self.metadata.namespace, &self.metadata.name)
+    }
+
+    pub(crate) fn is_ready(&self) -> bool {
+        let is_ready = |it: &Condition| it.kind == "Ready" && it.status == "True";
+        self.status.phase == "Running" && self.status.conditions.iter().any(is_ready)
+    }
+
+    /// Whether it is neither being deleted nor in a terminal phase.
+    pub(crate) fn is_active(&self) -> bool {
+        self.metadata.deletion_grace_period_seconds.is_none()
+            && !matches!(&*self.status.phase, "Succeeded" | "Failed")
+    }
+}
+
+/// What is kept for each Pod.
+#[derive(Default)]
+struct Entry {
+    ip: Option<IpAddr>,
+    running: Option<GaugeGuard>,
+}
+
+struct Pods {
+    node: Arc<Node>,
+    by_uid: BTreeMap<String, Entry>,
+    pool: IpPool,
+}
+
+/// Runs the node's Pods forever.
+pub(crate) async fn run(node: Arc<Node>) {
+    let mut watcher = Watcher::new(&node, Scope::with_field(PODS, "spec.nodeName", &node.name));
+    let pool = IpPool::new(node.pod_cidr);
+    let mut pods = Pods { node: node.clone(), by_uid: BTreeMap::new(), pool };
+    // No address is assigned during a list: a later Pod of the list may have it.
+    let mut listing: Option<Vec<Bytes>> = None;
+    loop {
+        let Ok(change) = watcher.next().await else { continue };
+        match (change, &mut listing) {
+            (Change::Restarted(_), _) => listing = Some(Vec::new()),
+            (Change::Put(json, _), Some(list)) => list.push(json),
+            (Change::Put(json, _), None) => {
+                if let Some(pod) = pods.parse(&json) {
+                    pods.update(&pod).await;
+                }
+            }
+            (Change::Deleted(json, _), _) => pods.remove(&json),
+            (Change::Synced(_), _) => pods.replace(listing.take().unwrap_or_default()).await,
+        }
+    }
+}
+
+impl Pods {
+    fn parse(&self, json: &[u8]) -> Option<PodSummary> {
+        let parsed = serde_json::from_slice(json);
+        parsed.inspect_err(|error| self.node.api.stats.fail("decode a Pod", error)).ok()
+    }
+
+    fn remove(&mut self, json: &[u8]) {
+        if let Some(pod) = self.parse(json) {
+            self.by_uid.remove(&pod.metadata.uid);
+        }
+    }
+
+    /// Applies a complete list. Pods keep the addresses that an earlier run gave them.
+    async fn replace(&mut self, list: Vec<Bytes>) {
+        let pods: Vec<PodSummary> = list.iter().filter_map(|json| self.parse(json)).collect();
+        let uids: BTreeSet<&String> = pods.iter().map(|pod| &pod.metadata.uid).collect();
+        self.by_uid.retain(|uid, _| uids.contains(uid));
+        for pod in &pods {
+            let entry = self.by_uid.entry(pod.metadata.uid.clone()).or_default();
+            entry.ip = entry.ip.or(pod.status.pod_ip.parse().ok());
+        }
+        for pod in &pods {
+            self.update(pod).await;
+        }
+    }
+
+    async fn update(&mut self, pod: &PodSummary) {
+        let known = self.by_uid.get(&pod.metadata.uid).and_then(|entry| entry.ip);
+        let ip = known.or_else(|| self.allocate(pod));
+        let entry = self.by_uid.entry(pod.metadata.uid.clone()).or_default();
+        entry.ip = ip;
+        entry.running = pod.is_ready().then(|| self.node.api.stats.pods_running.track());
+        if ip.is_none() && pod.is_active() {
+            let error = format!("no free address in {}", self.node.pod_cidr);
+            return self.node.api.stats.fail(&format!("start Pod {}", pod.key()), &error);
+        }
+        Box::pin(light::sync(&self.node, pod, ip)).await;
+    }
+
+    fn allocate(&mut self, pod: &PodSummary) -> Option<IpAddr> {
+        match (pod.is_active(), pod.spec.host_network) {
+            (false, _) => None,
+            (true, true) => Some(self.node.ip),
+            (true, false) => {
+                self.pool.allocate(|ip| self.by_uid.values().any(|entry| entry.ip == Some(ip)))
+            }
+        }
+    }
+}
+
+/// Deletes a terminated Pod's object.
+pub(crate) async fn delete(node: &Node, key: &ObjectKey, uid: &str) {
+    let options = json!({"gracePeriodSeconds": 0, "preconditions": {"uid": uid}});
+    if let Err(error) = node.api.send(&Request::delete(PODS, key, &options)).await
+        && !error.is(Reason::NotFound)
+        && !error.is(Reason::Conflict)
+    {
+        node.api.stats.fail(&format!("delete Pod {key}"), &error);
+    }
+}
