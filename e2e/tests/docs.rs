@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use knarr_e2e::{Machine, Outcome, alone};
 
 /// The pages, each with a test of its own below.
-const PAGES: [&str; 22] = [
+const PAGES: [&str; 23] = [
     "../README",
     "backup",
     "certificates",
@@ -26,6 +26,7 @@ const PAGES: [&str; 22] = [
     "networking",
     "nodes",
     "requirements",
+    "scale",
     "scheduling",
     "security",
     "storage",

@@ -13,6 +13,7 @@ mod node;
 mod process;
 mod pull;
 mod requests;
+mod scale;
 mod scheduler;
 
 use std::error::Error;
@@ -77,8 +78,11 @@ const CONTAINERS: usize = 200;
 /// Set in the namespaces; holds the folder.
 const INSIDE: &str = "KNARR_BENCH_INSIDE";
 
-/// Runs the chore: `[NAME…] [--knarr PATH] [--json FILE]`.
+/// Runs the chore: `[NAME…] [--knarr PATH] [--json FILE]`, or `scale [OPTIONS]`.
 pub(crate) fn run(args: &[String]) -> Result<(), String> {
+    if args.first().is_some_and(|name| name == "scale") {
+        return scale::run(&args[1..]).map_err(|error| error.to_string());
+    }
     let (names, wanted) =
         (names(args), |name: &str| BENCHMARKS.iter().any(|known| known.0 == name));
     let is_known_flag = |arg: &&String| ["--knarr", "--json"].contains(&arg.as_str());

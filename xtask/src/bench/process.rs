@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, ChildStdout, Command, Stdio};
 
 use super::cluster::megabytes;
 use super::{Outcome, Site};
@@ -51,6 +51,16 @@ impl Process {
     /// Processor time so far, in ticks.
     pub(super) fn cpu(&self) -> Outcome<f64> {
         ticks(&Path::new("/proc").join(self.0.id().to_string()))
+    }
+
+    /// Takes its standard output.
+    pub(super) fn stdout(&mut self) -> Outcome<ChildStdout> {
+        Ok(self.0.stdout.take().ok_or("standard output is already taken")?)
+    }
+
+    /// Peak resident set size, in MB. Fails once the process has exited.
+    pub(super) fn peak_memory(&self) -> Outcome<f64> {
+        megabytes(&fs::read_to_string(format!("/proc/{}/status", self.0.id()))?, "VmHWM:")
     }
 
     /// Proportional set size, in MB.
