@@ -15,6 +15,7 @@ mod pull;
 mod requests;
 mod scale;
 mod scheduler;
+mod weight;
 
 use std::error::Error;
 use std::fs;
@@ -32,6 +33,7 @@ type Outcome<T> = Result<T, Box<dyn Error>>;
 type Benchmark = (&'static str, &'static str, fn(&Site) -> Outcome<Vec<Row>>);
 
 const BENCHMARKS: &[Benchmark] = &[
+    ("size", "the size of the binary", weight::size),
     ("start", "process start to Ready, on nothing and on the state of a run before", start),
     ("first-pod", "process start to the first Pod Running, its image present", first_pod),
     ("memory", "PSS of all knarr processes, idle and with 30 Pods", memory),
@@ -52,6 +54,7 @@ const BENCHMARKS: &[Benchmark] = &[
     ),
     ("dns", "questions for the addresses of 1,000 Services, beside unbound", dns),
     ("gateway", "requests from outside, plain and with TLS, beside nginx; route changes", gateway),
+    ("quickstart", "the README's first command, with nothing compiled", weight::quickstart),
     // Last: plugins leave their bridge and chains.
     ("cni", "ADD and DEL of the built-in CNI plugins, beside Debian's", cni::cni),
 ];
@@ -129,7 +132,7 @@ fn alone(names: &[&str]) -> Outcome<()> {
 
 fn measure(args: &[String], names: &[&str], dir: PathBuf) -> Outcome<()> {
     let knarr = fs::canonicalize(crate::flag(args, "--knarr").map_or_else(|_| built(), Into::into))
-        .map_err(|error| format!("no binary ({error}); run `cargo build --release`"))?;
+        .map_err(|error| format!("no binary ({error}); run `scripts/build`"))?;
     let site = Site { knarr, dir };
     let mut all = Vec::new();
     println!("{HEAD}");
@@ -228,8 +231,8 @@ fn start(site: &Site) -> Outcome<Vec<Row>> {
         again.push(ms(cluster.ready));
     }
     Ok(vec![
-        Row::new("start to Ready", "ms", fresh).at_most(500.0),
-        Row::new("start to Ready, state of a run before", "ms", again).at_most(500.0),
+        Row::new("start to Ready", "ms", fresh).at_most(120.0),
+        Row::new("start to Ready, state of a run before", "ms", again).at_most(120.0),
     ])
 }
 
@@ -264,7 +267,7 @@ fn memory(site: &Site) -> Outcome<Vec<Row>> {
     pods.all_running(PODS_AT_ONCE)?;
     let (busy, busy_anonymous) = look(&cluster)?;
     Ok(vec![
-        Row::new("memory, idle", "MB", idle).at_most(50.0),
+        Row::new("memory, idle", "MB", idle).at_most(45.0),
         Row::new("memory, idle, without pages of files", "MB", idle_anonymous),
         Row::new("memory, 30 Pods", "MB", busy),
         Row::new("memory, 30 Pods, without pages of files", "MB", busy_anonymous),

@@ -27,7 +27,7 @@ const ANNOUNCEMENTS: &str = include_str!("../data/announcements.json");
 /// The definition of NetworkAttachmentDefinitions, as Multus has it: networks that Pods ask for.
 const NETWORKS: &str = include_str!("../data/network-attachments.json");
 /// The definition of ClusterNetworkPolicies: the standard channel of the network policy API,
-/// v0.2.0, as it is (Apache-2.0, The Kubernetes Authors).
+/// v0.2.0, with our own descriptions (see NOTICE).
 const CLUSTER_NETWORK_POLICIES: &str = include_str!("../data/cluster-network-policies.json");
 const API: &str = "rbac.authorization.k8s.io";
 

@@ -386,9 +386,12 @@ mod tests {
         assert!(Arc::ptr_eq(&before, &view), "a status changed the view");
         let old = pod("node-7", "s", "Running");
         Placement::put(&mut view, key("p7"), Some(&old), None);
-        let copied = view.0.iter().filter(|(node, pods)| !Arc::ptr_eq(pods, &before.0[*node]));
-        let copied: Vec<String> = copied.map(|(node, _)| (**node).to_owned()).collect();
-        assert_eq!(copied, ["node-7"]);
+        let shards = view.0.iter().filter(|(at, shard)| !Arc::ptr_eq(shard, &before.0[*at]));
+        let nodes: Vec<_> = shards.flat_map(|(_, shard)| shard.iter()).collect();
+        assert!(nodes.len() < 10, "{} nodes were copied", nodes.len());
+        let is_shared = |node: &str, pods: &Pods| core::ptr::eq(pods, before.node(node).unwrap());
+        let copied = nodes.iter().filter(|(node, pods)| !is_shared(node, pods));
+        assert_eq!(copied.map(|(node, _)| &***node).collect::<Vec<_>>(), ["node-7"]);
         assert!(before.runs("node-7", &key("p7")) && !view.runs("node-7", &key("p7")));
         // A deletion whose old version nobody knows any more.
         Placement::put(&mut view, key("p8"), None, None);

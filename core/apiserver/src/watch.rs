@@ -16,11 +16,11 @@ use knarr_audit_core::Trail;
 use knarr_mvcc_core::{Event, KeyRange, KeyValue, RangeEnd, Revision};
 use serde_json::{Value, json};
 
-use crate::call::World;
 use crate::convert::served_builtin;
 use crate::filter::{Filter, selectable_fields};
-use crate::object::pieces;
+use crate::object::{Snapshot, pieces};
 use crate::read::{Rendering, render};
+use crate::views::Views;
 
 /// The starting point of a watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,9 +96,9 @@ impl WatchSpec {
     }
 
     /// The stored objects that may match.
-    pub fn stored(&self, world: &World) -> Vec<KeyValue> {
-        let (snapshot, at) = (&world.snapshot, world.snapshot.revision());
-        let keys = self.filter.indexed_keys(&world.views, &self.kind, at);
+    pub fn stored(&self, snapshot: &Snapshot, views: &Views) -> Vec<KeyValue> {
+        let at = snapshot.revision();
+        let keys = self.filter.indexed_keys(views, &self.kind, at);
         let found = keys.and_then(|keys| snapshot.pieces(&self.range, at).only(Some(keys)).next());
         found.and_then(Result::ok).unwrap_or_else(|| snapshot.all(&self.range))
     }

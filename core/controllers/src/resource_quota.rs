@@ -5,10 +5,12 @@
 //! creation changes.
 //!
 //! The cache may show a charge before the object that it is for. With one quota in a namespace,
-//! a recount that a charge or a creation triggers therefore never lowers the usage. One that a
-//! deletion triggers can undo a concurrent charge until the object is cached, as upstream's can.
+//! a charge triggers no recount, and one that a creation triggers never lowers the usage. A recount
+//! after a deletion, or the periodic one, can undo a concurrent charge until the object is cached,
+//! as upstream's can.
 
 use alloc::vec::Vec;
+use core::time::Duration;
 
 use knarr_api_core::resources::resource_list;
 use knarr_api_core::{GroupResource, Resource};
@@ -17,12 +19,17 @@ use knarr_reconcile_core::{
     CUSTOM_KINDS, CachedObject, Controller, Ctx, Delta, InformerCache, Key, Plan, Wake, Watch,
     Write,
 };
+use serde_json::Value;
 
 use crate::facts::{Phase, Pod};
 use crate::fields::{PODS, RESOURCE_QUOTAS, drop_missing};
 
 /// The resource of the keys whose recount may only raise the usage.
 const RAISE_ONLY: Resource = Resource::new("v1", "resourcequotas/status");
+
+/// Upstream's `--resource-quota-sync-period`, in seconds. Each quota waits between half and all of
+/// it, so that recounts spread out.
+const SYNC_PERIOD: u64 = 300;
 
 /// The controller's definition. `resources` are the namespaced ones.
 pub fn controller(resources: &[Resource]) -> Controller {
@@ -45,9 +52,21 @@ fn group_resource(resource: Resource) -> GroupResource<'static> {
 /// With several quotas a charge precedes its object's write, which may fail: it has to be undone.
 fn own_key(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let key = &delta.latest().key;
-    let is_charge = !delta.differs(|quota| quota.tree()["spec"].take())
-        && view.in_namespace(RESOURCE_QUOTAS, &key.namespace).count() == 1;
-    [Key::new(if is_charge { RAISE_ONLY } else { RESOURCE_QUOTAS }, key.clone())].into()
+    let is_alone = view.in_namespace(RESOURCE_QUOTAS, &key.namespace).count() == 1;
+    let trees = delta.old.zip(delta.new).map(|(old, new)| (old.tree(), new.tree()));
+    let resource = match trees.filter(|(old, new)| is_alone && old["spec"] == new["spec"]) {
+        Some((old, new)) if only_raises(&old["status"], &new["status"]) => return Vec::new(),
+        Some(_) => RAISE_ONLY,
+        None => RESOURCE_QUOTAS,
+    };
+    [Key::new(resource, key.clone())].into()
+}
+
+fn only_raises(old: &Value, new: &Value) -> bool {
+    let (before, after) = (resource_list(&old["used"]), resource_list(&new["used"]));
+    old["hard"] == new["hard"]
+        && before.keys().eq(after.keys())
+        && before.values().zip(after.values()).all(|(before, after)| before <= after)
 }
 
 /// The quotas of a namespace, when something in it may use less than before.
@@ -63,13 +82,12 @@ fn quotas_of(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
             delta.old.is_some() && (is_storage || resource.plural == "services")
         }
     };
-    // A count may have missed what is created, though it was charged: when the quota was written
+    // A count may have missed what is created, though it was charged: when a recount was written
     // after that, or was not charged in the same transaction, as with several quotas.
-    let is_missed = |quota: &CachedObject| {
-        let created = delta.new.filter(|_| delta.old.is_none());
-        created.is_some_and(|new| quotas.len() > 1 || quota.revision > new.revision)
-    };
-    let stale = quotas.iter().filter(|quota| uses_less || is_missed(quota));
+    let (created, recounted) =
+        (delta.new.filter(|_| delta.old.is_none()), view.last_written(RESOURCE_QUOTAS));
+    let is_missed = created.is_some_and(|new| quotas.len() > 1 || recounted > new.revision);
+    let stale = quotas.iter().filter(|_| uses_less || is_missed);
     let resource = if uses_less { RESOURCE_QUOTAS } else { RAISE_ONLY };
     stale.map(|quota| Key::new(resource, quota.key.clone())).collect()
 }
@@ -107,5 +125,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     for part in ["hard", "used"] {
         drop_missing(&mut status[part], &tree["status"][part]);
     }
-    Plan::writes(Write::status(RESOURCE_QUOTAS, row, &status).into_iter().collect())
+    let plan = Plan::writes(Write::status(RESOURCE_QUOTAS, row, &status).into_iter().collect());
+    let period = Duration::from_secs(SYNC_PERIOD - ctx.seed % (SYNC_PERIOD / 2));
+    if key.resource == RAISE_ONLY { plan } else { plan.again_after(period) }
 }

@@ -178,3 +178,30 @@ fn an_address_costs_the_same_however_many_are_given() {
     let grown = small.iter().zip(&large).any(|(small, large)| *large > small + SLACK);
     assert!(!grown, "{small:?} {large:?}");
 }
+
+/// What a Pod and its quota charge cost, where the namespace has so many Pods.
+fn cost_of_a_charge(pods: usize) -> u64 {
+    let config = Config { kinds: sim::kinds(), ..Config::default() };
+    let mut sim = Sim::new(knarr_controllers_core::all(&config));
+    sim.put(namespace("team"));
+    sim.put(node("node", true));
+    for at in 0..pods {
+        sim.put(pod(&format!("web-{at}"), "node"));
+    }
+    sim.put(json!({"apiVersion": "v1", "kind": "ResourceQuota",
+        "metadata": {"name": "q", "namespace": "team"}, "spec": {"hard": {"pods": "1k"}}}));
+    sim.settle();
+    let mut quota = sim.all("resourcequotas").remove(0);
+    assert_eq!(quota["status"]["used"]["pods"], pods.to_string());
+    let before = sim.engine.view().visited();
+    quota["status"]["used"]["pods"] = (pods + 1).to_string().into();
+    sim.put(pod("new", "node"));
+    sim.put(quota);
+    sim.settle();
+    sim.engine.view().visited() - before
+}
+
+#[test]
+fn a_quota_charge_costs_the_same_in_a_larger_namespace() {
+    assert_eq!(cost_of_a_charge(200), cost_of_a_charge(10));
+}

@@ -268,6 +268,11 @@ impl Engine {
             // that is done.
             Outcome::Unknown(written, _) => (written, true, None),
         };
+        for write in &written {
+            if let Written::At(resource, revision) = write {
+                self.view.note_write(*resource, *revision);
+            }
+        }
         state.refused = refused;
         state.gate = Gate::new(written);
         if failed {

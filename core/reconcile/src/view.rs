@@ -107,6 +107,8 @@ struct Table {
     rows: BTreeSet<Entry>,
     indexes: Vec<(Index, BTreeMap<String, Keys>)>,
     revision: u64,
+    /// See [`InformerCache::last_written`].
+    written: u64,
     synced: bool,
     /// How often it was asked to be read anew, and had been when the reading at hand began.
     asked: u64,
@@ -301,6 +303,18 @@ impl InformerCache {
         self.tables.get(&resource).map_or(0, |table| table.revision)
     }
 
+    /// The newest revision at which a controller may have written a resource: that of the last
+    /// finished write, or of the last list, which shows unknown writes and a previous leader's.
+    pub fn last_written(&self, resource: Resource) -> u64 {
+        self.tables.get(&resource).map_or(0, |table| table.written)
+    }
+
+    pub(crate) fn note_write(&mut self, resource: Resource, revision: u64) {
+        if let Some(table) = self.tables.get_mut(&resource) {
+            table.written = table.written.max(revision);
+        }
+    }
+
     /// Whether the initial list has been received.
     pub fn synced(&self, resource: Resource) -> bool {
         self.tables.get(&resource).is_some_and(|table| table.synced)
@@ -344,6 +358,9 @@ impl InformerCache {
             }
             Change::Synced(revision) => {
                 table.revision = table.revision.max(*revision);
+                if !table.synced {
+                    table.written = table.written.max(*revision);
+                }
                 table.synced = table.began >= table.asked;
                 let stale = core::mem::take(&mut table.stale);
                 let gone = stale.iter().filter_map(|key| table.remove(key));

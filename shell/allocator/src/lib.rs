@@ -54,15 +54,21 @@ const SHIM: u8 = 2;
 static ROLE: AtomicU8 = AtomicU8::new(0);
 
 impl ByRole {
+    #[inline]
     fn is_shim(&self) -> bool {
         match ROLE.load(Ordering::Relaxed) {
-            0 => {
-                let role = if first_argument_is(self.0) { SHIM } else { SERVER };
-                ROLE.store(role, Ordering::Relaxed);
-                role == SHIM
-            }
+            0 => self.find_role() == SHIM,
             role => role == SHIM,
         }
+    }
+
+    /// Not inlined: its buffer would cost every allocation a stack probe.
+    #[cold]
+    #[inline(never)]
+    fn find_role(&self) -> u8 {
+        let role = if first_argument_is(self.0) { SHIM } else { SERVER };
+        ROLE.store(role, Ordering::Relaxed);
+        role
     }
 }
 

@@ -144,7 +144,8 @@ impl Watcher {
             }
             WatchStart::Initial => {
                 let world = self.server.world();
-                let (revision, stored) = (world.snapshot.revision(), self.spec.stored(&world));
+                let revision = world.snapshot.revision();
+                let stored = self.spec.stored(&world.snapshot, &world.views);
                 drop(world);
                 let mut found = self.served(stored).await?.into_iter();
                 while found.len() > 0 {

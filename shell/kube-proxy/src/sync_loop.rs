@@ -132,7 +132,6 @@ impl Proxy {
                 self.told.synced(began.elapsed());
                 let changed = std::mem::take(&mut self.changed);
                 self.forget_flows(&changed);
-                self.release_reserved_ports();
                 self.sync_health_checks(&changed).await;
             }
             Err(error) => {
@@ -166,38 +165,29 @@ impl Proxy {
         Ok(true)
     }
 
-    /// Forgets UDP flows that lead nowhere.
+    /// Deletes the UDP flows to removed endpoints, and those that began before a port was reserved
+    /// or under an earlier release.
     fn forget_flows(&mut self, changed: &BTreeSet<Key>) {
         let udp = |key: &&Key| {
             let ports = self.services.get(key).into_iter().flat_map(|service| &service.ports);
             ports.into_iter().any(|port| port.protocol == Protocol::Udp)
         };
         let changed: Vec<&Key> = changed.iter().filter(udp).collect();
-        if changed.is_empty() {
+        let reserved = self.rules.reserved_ports();
+        let is_released = self.released.as_ref() == Some(reserved);
+        if changed.is_empty() && is_released {
             return;
         }
         let forgotten = self.conntrack.flows().and_then(|flows| {
-            let stale = stale(&self.services, changed, flows);
-            stale.iter().try_for_each(|flow| self.conntrack.forget(flow))
+            let mut doomed = stale(&self.services, changed, flows.iter().copied());
+            if !is_released {
+                doomed.extend(captured(reserved, |address| self.rules.is_node(address), flows));
+            }
+            doomed.iter().try_for_each(|flow| self.conntrack.forget(flow))
         });
-        if let Err(error) = forgotten {
-            warn!(%error, "failed to delete stale UDP conntrack entries");
-        }
-    }
-
-    /// Removes the UDP flows that began before a port was reserved, or under an earlier release.
-    fn release_reserved_ports(&mut self) {
-        let reserved = self.rules.reserved_ports();
-        if self.released.as_ref() == Some(reserved) {
-            return;
-        }
-        let removed = self.conntrack.flows().and_then(|flows| {
-            let flows = captured(reserved, |address| self.rules.is_node(address), flows);
-            flows.iter().try_for_each(|flow| self.conntrack.forget(flow))
-        });
-        match removed {
+        match forgotten {
             Ok(()) => self.released = Some(reserved.clone()),
-            Err(error) => warn!(%error, "failed to remove UDP flows to reserved ports"),
+            Err(error) => warn!(%error, "failed to delete stale UDP conntrack entries"),
         }
     }
 

@@ -10,6 +10,7 @@ use crate::nfnetlink::{F_ACK, F_DUMP, Messages, NetfilterError, Socket, attribut
 const GET: u16 = 1 << 8 | 1;
 const DELETE: u16 = 1 << 8 | 2;
 const UDP: u8 = 17;
+const AF_UNSPEC: u8 = 0;
 
 const TUPLE_ORIGINAL: u16 = 1;
 const TUPLE_REPLY: u16 = 2;
@@ -90,12 +91,11 @@ impl Conntrack {
     /// [`NetfilterError`].
     pub fn flows(&mut self) -> Result<Vec<Flow>, NetfilterError> {
         let mut flows = Vec::new();
-        for family in Family::ALL {
-            let mut ask = Messages::default();
-            ask.begin(GET, F_DUMP, family_number(family), 0);
-            ask.end();
-            self.socket.exchange(&ask, |bytes| flows.extend(flow(bytes)))?;
-        }
+        // One dump for both families: each walks the kernel's whole hash table.
+        let mut ask = Messages::default();
+        ask.begin(GET, F_DUMP, AF_UNSPEC, 0);
+        ask.end();
+        self.socket.exchange(&ask, |bytes| flows.extend(flow(bytes)))?;
         Ok(flows)
     }
 

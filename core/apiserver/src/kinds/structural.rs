@@ -159,7 +159,9 @@ fn values(schema: &Part<'_>, any: bool, first: bool, out: &mut Vec<Cause>) {
         nested(&schema.get("not"), false, out);
     }
     let pattern = schema.get("pattern");
-    if let Err(why) = knarr_cel_core::go_regex(pattern.text()) {
+    if !pattern.text().is_empty()
+        && let Err(why) = knarr_cel_core::go_regex(pattern.text())
+    {
         pattern.invalid(&format!("must be a valid regular expression, but isn't: {why}"), out);
     }
 }

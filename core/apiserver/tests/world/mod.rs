@@ -487,7 +487,7 @@ impl Cluster {
         let after = match spec.start {
             WatchStart::After(revision) => revision,
             WatchStart::Initial => {
-                let stored = spec.stored(&self.keyspace.snapshot());
+                let stored = spec.stored(&self.keyspace.snapshot(), &self.views);
                 for seen in spec.select(self.served(&spec, stored)) {
                     spec.encode(&seen, self.now, &mut out);
                 }

@@ -1,0 +1,36 @@
+//! The size of the binary, and the time of the README's first command.
+
+use std::fs;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Instant;
+
+use super::cluster::Site;
+use super::{Outcome, Row, root};
+
+pub(super) fn size(site: &Site) -> Outcome<Vec<Row>> {
+    let megabytes = fs::metadata(&site.knarr)?.len() as f64 / 1e6;
+    Ok(vec![Row::new("binary size", "MB", vec![megabytes]).at_most(60.0)])
+}
+
+/// Runs `scripts/quickstart` with an empty build directory. There is no network here, so the crates
+/// and Debian packages must be present.
+pub(super) fn quickstart(site: &Site) -> Outcome<Vec<Row>> {
+    const DATA: &str = "/var/lib/knarr";
+    if Path::new(DATA).exists() {
+        return Err(format!("{DATA} exists, and this benchmark would remove it").into());
+    }
+    let run = |args: &[&str]| {
+        let mut script = Command::new(root().join("scripts/quickstart"));
+        script.args(args).env("CARGO_TARGET_DIR", site.dir.join("target"));
+        script.stdin(Stdio::null()).output()
+    };
+    let started = Instant::now();
+    let output = run(&[])?;
+    let minutes = started.elapsed().as_secs_f64() / 60.0;
+    let reset = run(&["--reset"])?;
+    if let Some(failed) = [output, reset].into_iter().find(|output| !output.status.success()) {
+        return Err(String::from_utf8_lossy(&failed.stderr).into());
+    }
+    Ok(vec![Row::new("scripts/quickstart, nothing compiled", "min", vec![minutes]).at_most(8.0)])
+}
