@@ -150,11 +150,12 @@ fn measure(args: &[String], names: &[&str], dir: PathBuf) -> Outcome<()> {
     Ok(())
 }
 
-/// The release binary of this workspace, the static one if it was built.
+/// The release binary of this workspace: the static one, unless that is a quick build, which has no
+/// symbol file.
 fn built() -> PathBuf {
     let target = root().join("target");
     let fixed = target.join("x86_64-unknown-linux-gnu/release/knarr");
-    if fixed.exists() { fixed } else { target.join("release/knarr") }
+    if fixed.with_extension("debug").exists() { fixed } else { target.join("release/knarr") }
 }
 
 fn root() -> &'static Path {

@@ -85,7 +85,7 @@ fn number<T: FromStr>(text: &str) -> Outcome<T> {
 pub(super) fn run(args: &[String]) -> Outcome<()> {
     let options = Options::parse(args)?;
     let knarr = fs::canonicalize(&options.knarr)
-        .map_err(|error| format!("no binary ({error}); run `cargo build --release`"))?;
+        .map_err(|error| format!("no binary ({error}); run `scripts/build`"))?;
     let Some(dir) = std::env::var_os(INSIDE) else { return super::alone(&["scale"]) };
     let site = Site { knarr, dir: dir.into() };
     let mut rows = Vec::new();

@@ -16,13 +16,19 @@ pub(super) fn size(site: &Site) -> Outcome<Vec<Row>> {
 /// Runs `scripts/quickstart` with an empty build directory. There is no network here, so the crates
 /// and Debian packages must be present.
 pub(super) fn quickstart(site: &Site) -> Outcome<Vec<Row>> {
-    const DATA: &str = "/var/lib/knarr";
-    if Path::new(DATA).exists() {
-        return Err(format!("{DATA} exists, and this benchmark would remove it").into());
+    // It ends with a reset, which must not reach a cluster of this machine.
+    if let Some(dir) = ["/var/lib/knarr", "/etc/knarr"].iter().find(|dir| Path::new(dir).exists()) {
+        eprintln!("xtask: not measuring the quickstart, because {dir} exists");
+        return Ok(Vec::new());
     }
     let run = |args: &[&str]| {
         let mut script = Command::new(root().join("scripts/quickstart"));
         script.args(args).env("CARGO_TARGET_DIR", site.dir.join("target"));
+        for (name, _) in std::env::vars_os() {
+            if name.as_encoded_bytes().starts_with(b"KNARR_") {
+                script.env_remove(name);
+            }
+        }
         script.stdin(Stdio::null()).output()
     };
     let started = Instant::now();
