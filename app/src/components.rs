@@ -11,6 +11,7 @@ pub(crate) mod dns;
 pub(crate) mod etcd;
 pub(crate) mod gateway;
 pub(crate) mod health;
+pub(crate) mod ip_pool;
 pub(crate) mod kubelet;
 pub(crate) mod loopback_proxy;
 pub(crate) mod node_identity;

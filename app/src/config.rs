@@ -2,10 +2,13 @@
 //! and the merging of files and environment variables.
 
 pub(crate) mod admission;
+pub(crate) mod apiserver;
 pub(crate) mod audit;
 pub(crate) mod auth;
 pub(crate) mod backup;
 pub(crate) mod component;
+pub(crate) mod container_runtime;
+pub(crate) mod control_plane;
 pub(crate) mod controller_manager;
 pub(crate) mod credential_providers;
 pub(crate) mod dns;
@@ -18,6 +21,7 @@ pub(crate) mod kubelet_config;
 pub(crate) mod local;
 pub(crate) mod membership;
 pub(crate) mod named_clusters;
+pub(crate) mod node;
 pub(crate) mod node_resources;
 pub(crate) mod publish;
 pub(crate) mod ranges;

@@ -1,4 +1,5 @@
 //! Checks the direction of imports in `app/`: a layer may use itself and the layers below it.
+//! `components` takes typed configuration, so it may not name `clap` or a `*Flags` type.
 //!
 //! Unit tests are exempt, so that they can parse whole command lines.
 
@@ -32,6 +33,13 @@ fn check_file(name: &str, text: &str) -> Vec<String> {
     let mut broken = Vec::new();
     let lines = text.lines().take_while(|line| *line != "mod tests {").enumerate();
     for (at, line) in lines.filter(|(_, line)| !line.trim_start().starts_with("//")) {
+        if let Some(word) = clap_name(line).filter(|_| LAYERS[own] == "components") {
+            broken.push(format!(
+                "app/src/{name}:{}: a component may not name `{word}`: convert the flags to typed \
+                 configuration in `config`",
+                at + 1
+            ));
+        }
         let line = line.replace(&to_root, "crate::").replace("pub(crate)", "");
         for path in line.split("crate::").skip(1) {
             let layer = path.split(|c: char| !c.is_alphanumeric() && c != '_').next();
@@ -45,6 +53,12 @@ fn check_file(name: &str, text: &str) -> Vec<String> {
         }
     }
     broken
+}
+
+/// The first identifier in `line` that is `clap` or ends in `Flags`.
+fn clap_name(line: &str) -> Option<&str> {
+    let mut words = line.split(|c: char| !c.is_alphanumeric() && c != '_');
+    words.find(|word| *word == "clap" || word.ends_with("Flags"))
 }
 
 #[cfg(test)]
@@ -62,6 +76,10 @@ mod tests {
             ("base/process.rs", "use crate::{base, cli};", 1),
             ("base/process.rs", "/// See [`crate::cli`].", 0),
             ("config/server.rs", "mod tests {\n    use crate::cli::Cli;\n}", 0),
+            ("components/dns.rs", "use crate::config::dns::DnsFlags;\nuse clap::Args;", 2),
+            ("components/dns.rs", "use crate::config::dns::DnsSettings;", 0),
+            ("components/dns.rs", "mod tests {\n    use clap::Parser;\n}", 0),
+            ("local/nodes.rs", "use crate::config::local::UpFlags;", 0),
             ("stray.rs", "", 1),
         ] {
             assert_eq!(check_file(name, text).len(), violations, "{name}: {text}");

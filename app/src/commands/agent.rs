@@ -6,7 +6,6 @@ use std::time::Duration;
 use clap::Args;
 use knarr_api_core::ip::Cidr;
 use knarr_membership::token::{JoinToken, TokenSource};
-use knarr_paths::NodePaths;
 use tracing::warn;
 
 use crate::base::address::RestartWhen;
@@ -58,9 +57,10 @@ pub(crate) struct AgentFlags {
 /// Joins a cluster and runs the agent.
 pub(crate) async fn run(flags: AgentFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
     preflight::require_root()?;
-    preflight::preflight(&flags.node, &flags.cluster_cidr).await?;
+    let is_embedded = flags.node.has_embedded_runtime();
+    preflight::preflight(&flags.node.paths(), is_embedded, &flags.cluster_cidr).await?;
     let shutdown = if flags.end_with_stdin { or_end_of_stdin(shutdown) } else { shutdown };
-    let (shutdown, stop_pods) = node_shutdown::after_pods(shutdown, &flags.node);
+    let (shutdown, stop_pods) = node_shutdown::after_pods(shutdown, is_embedded);
     let (server, mut stopped) = (flags.server.clone(), shutdown.clone());
     let (bootstrap, node) = tokio::select! {
         joined = join(flags, stop_pods) => joined?,
@@ -79,21 +79,23 @@ async fn join(
     stop_pods: StopPods,
 ) -> Result<(NodeBootstrap, PreparedNode), Fatal> {
     let token = TokenSource { text: flags.token, file: flags.token_file };
-    let state = NodePaths::new(&flags.node.root_dir).state;
+    let state = flags.node.paths().state;
     let servers =
         KnownServers::new(&flags.server, Some(node_identity::file(&state, "servers"))).urls();
     let ca = knarr_client::fetch_ca(&servers, &ca_hash(&token, &state)?).await?;
     version_skew::check_node(&servers, &ca).await?;
-    let name = node_name(&flags.node, &state)?;
+    let name = node_name(flags.node.node_name.as_deref(), &state)?;
+    // Read once, so that later changes to the files cannot stop a running node.
+    let credential_providers = flags.node.credential_providers.read()?;
     let bootstrap = NodeBootstrap {
-        credential_providers: flags.node.credential_providers.read()?,
-        flags: flags.node,
+        settings: flags.node.settings(),
         cluster_cidrs: flags.cluster_cidr,
         identity: Identity { name, state, server: flags.server, ca, token },
         check_interval: flags.certificate_check_interval,
         stop_pods,
     };
-    let node = bootstrap.prepare().await?;
+    let joined = bootstrap.join().await?;
+    let node = bootstrap.prepare(joined, flags.node.kubelet(credential_providers)?).await?;
     Ok((bootstrap, node))
 }
 

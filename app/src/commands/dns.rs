@@ -37,15 +37,16 @@ pub(crate) struct DnsRoleFlags {
 
 pub(crate) async fn run(flags: DnsRoleFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
     let client = connect(&flags.kubeconfig)?;
-    let addresses = addresses(&flags.dns, &client).await?;
+    let dns = flags.dns.settings();
+    let addresses = addresses(&dns, &client).await?;
     let instance = NodePaths::new(&flags.root_dir).instance;
     let node = flags.node_name.unwrap_or_default();
     let mut cluster = ClusterInfo::fetch(&client).await?;
-    cluster.domain = flags.dns.cluster_domain.clone().unwrap_or(cluster.domain);
+    cluster.domain = dns.domain.clone().unwrap_or(cluster.domain);
     if !flags.ranges.is_empty() {
         cluster = ClusterInfo { cluster_cidrs: flags.ranges, service_cidrs: Vec::new(), ..cluster };
     }
-    let mut config = config(&flags.dns, addresses, &cluster, (&instance, &node));
+    let mut config = config(&dns, addresses, &cluster, (&instance, &node));
     config.port = flags.port;
     Ok(knarr_dns::run(config, client, shutdown).await?)
 }

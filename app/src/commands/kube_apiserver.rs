@@ -8,7 +8,8 @@ use crate::config::server::ServerFlags;
 
 /// Runs store and API server alone.
 pub(crate) async fn run(flags: ServerFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
-    let mut plane = ControlPlane::start(&flags, &LocalNodes::default(), shutdown).await?;
+    let config = flags.control_plane()?;
+    let mut plane = ControlPlane::start(&config, &LocalNodes::default(), shutdown).await?;
     if let Some(file) = &flags.kubeconfig {
         plane.install_kubeconfig(Some(file));
     }

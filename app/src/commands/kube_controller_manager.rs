@@ -53,7 +53,7 @@ pub(crate) async fn run(
 ) -> Result<(), Fatal> {
     let gauges = Arc::<Gauges>::default();
     let subject = Subject { lease: LEASE, gauges: gauges.clone() };
-    let health = Health::bind(&flags.component.health, HEALTH_PORT, subject).await?;
+    let health = Health::bind(flags.component.health.address(HEALTH_PORT), subject).await?;
     tokio::select! {
         result = manage(flags, shutdown, gauges) => result,
         () = health.serve() => Ok(()),
@@ -68,7 +68,8 @@ async fn manage(
     let kubeconfig = Kubeconfig::read(&flags.component.kubeconfig)?;
     let client = connect(&flags.component.kubeconfig)?.named(LEASE);
     let authority = Arc::new(Authority::load_or_create(&flags.pki_dir)?);
-    let config = config(&authority, &ranges::pods(&flags.cluster_cidr)?, &flags.controllers);
+    let config =
+        config(&authority, &ranges::pods(&flags.cluster_cidr)?, flags.controllers.config());
     let names: BTreeSet<&str> =
         knarr_controllers_core::all(&config).iter().map(|row| row.user).collect();
     let mut clients = std::collections::BTreeMap::new();

@@ -30,9 +30,10 @@ pub(crate) async fn run(flags: SchedulerRoleFlags, shutdown: ShutdownSignal) -> 
     let lease = Lease { name: "kube-scheduler", holder: lease_holder() };
     let gauges = Arc::<Gauges>::default();
     let subject = Subject { lease: lease.name, gauges: gauges.clone() };
-    let health = Health::bind(&flags.component.health, HEALTH_PORT, subject).await?;
+    let health = Health::bind(flags.component.health.address(HEALTH_PORT), subject).await?;
+    let configuration = flags.scheduler.configuration();
     tokio::select! {
-        () = run_leading(client, &flags.scheduler, lease, shutdown, gauges) => {}
+        () = run_leading(client, configuration, lease, shutdown, gauges) => {}
         () = health.serve() => {}
     }
     Ok(())

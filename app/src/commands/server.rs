@@ -2,7 +2,7 @@
 
 use knarr_api_core::ip::Family;
 
-use crate::base::address::{RestartWhen, own_address};
+use crate::base::address::RestartWhen;
 use crate::base::fatal::Fatal;
 use crate::base::process::ShutdownSignal;
 use crate::components::certificates::LocalNodes;
@@ -13,15 +13,16 @@ use crate::config::server::ServerFlags;
 /// Runs a control plane, or a witness, until shutdown.
 pub(crate) async fn run(flags: ServerFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
     if flags.backend.is_witness() {
-        let address = flags.advertise_address.unwrap_or_else(|| own_address(flags.bind_address));
-        return witness::run(&flags.backend, &flags.data_dir, address, shutdown).await;
+        let membership = flags.backend.membership();
+        return witness::run(&membership, &flags.data_dir, flags.advertise(), shutdown).await;
     }
-    let mut plane = ControlPlane::start(&flags, &LocalNodes::default(), shutdown.clone()).await?;
+    let config = flags.control_plane()?;
+    let mut plane = ControlPlane::start(&config, &LocalNodes::default(), shutdown.clone()).await?;
     if let Some(file) = &flags.kubeconfig {
         plane.install_kubeconfig(Some(file));
     }
-    plane.start_controllers(&flags, &shutdown);
-    plane.start_gateway(&flags.gateway, &[], &shutdown);
+    plane.start_controllers(flags.controllers.config(), flags.scheduler.configuration(), &shutdown);
+    plane.start_gateway(flags.gateway.settings(&[]), &shutdown);
     tokio::spawn(match plane.detected_address {
         Some(address) if address.is_loopback() => {
             RestartWhen::Online(vec![Family::of(flags.bind_address)], flags.ranges()).run()

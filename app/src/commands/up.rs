@@ -8,7 +8,7 @@ use knarr_api_core::{ObjectKey, node_key};
 use knarr_apiserver::Server;
 use knarr_apiserver_core::User;
 use knarr_client::PatchType;
-use knarr_paths::NodePaths;
+use knarr_kubelet::CredentialProviderConfig;
 use serde_json::json;
 use tracing::warn;
 
@@ -19,10 +19,11 @@ use crate::base::process::ShutdownSignal;
 use crate::base::{journal, log_file, pid_file, sd_notify, state_format};
 use crate::components::certificates::LocalNodes;
 use crate::components::control_plane::{ControlPlane, client_of};
-use crate::components::kubelet::{self, NodeBootstrap};
+use crate::components::kubelet::{self, NodeBootstrap, PreparedNode};
 use crate::components::node_identity::Identity;
 use crate::components::node_shutdown::{self, StopPods};
 use crate::components::preflight;
+use crate::config::kubelet::NodeFlags;
 use crate::config::local::UpFlags;
 use crate::local::detach;
 use crate::local::nodes::{self, NodeNetwork, local_identity};
@@ -46,7 +47,9 @@ pub(crate) async fn run(mut flags: UpFlags, shutdown: ShutdownSignal) -> Result<
         return servers::run(flags, number, shutdown).await;
     }
     check(&flags).await?;
-    let (shutdown, stop_pods) = node_shutdown::after_pods(shutdown, &flags.node);
+    let (shutdown, stop_pods) =
+        node_shutdown::after_pods(shutdown, flags.node.has_embedded_runtime());
+    // Read once, so that later changes to the files cannot stop a running node.
     let credential_providers = flags.node.credential_providers.read()?;
     detach::logs_to(&flags).map(|path| tokio::spawn(log_file::run_rotation(path)));
     let began = Instant::now();
@@ -56,16 +59,13 @@ pub(crate) async fn run(mut flags: UpFlags, shutdown: ShutdownSignal) -> Result<
         Some(network) => Servers::open(&mut flags, network).await?,
         None => Servers::default(),
     };
-    let mut plane = ControlPlane::start(&flags.server, &local_nodes, shutdown.clone()).await?;
-    plane.install_kubeconfig(flags.server.kubeconfig.as_deref());
-    plane.start_controllers(&flags.server, &shutdown);
-    plane.start_gateway(&flags.server.gateway, &flags.node.node_ip, &shutdown);
+    let plane = start_control_plane(&flags, &local_nodes, &shutdown).await?;
     print_line(if flags.nodes == 1 { "Starting the node …" } else { "Starting the nodes …" });
-    let bootstrap = first_node(&flags, &plane, credential_providers, stop_pods.clone())?;
+    let bootstrap = first_node(&flags, &plane, stop_pods.clone())?;
     wait_for_name(&flags, &plane, &bootstrap.identity, shutdown.clone()).await?;
     let mut stopped = shutdown.clone();
     let node = tokio::select! {
-        node = bootstrap.prepare() => node?,
+        node = prepare_node(&bootstrap, &flags.node, credential_providers) => node?,
         _ = stopped.wait_for(|shutdown| *shutdown) => return Ok(()),
     };
     if plane.server.store().group().is_none() {
@@ -110,19 +110,46 @@ pub(crate) async fn run(mut flags: UpFlags, shutdown: ShutdownSignal) -> Result<
     Ok(())
 }
 
+/// Starts the API server, the controllers and the gateway.
+async fn start_control_plane(
+    flags: &UpFlags,
+    local_nodes: &LocalNodes,
+    shutdown: &ShutdownSignal,
+) -> Result<ControlPlane, Fatal> {
+    let server = &flags.server;
+    let config = server.control_plane()?;
+    let mut plane = ControlPlane::start(&config, local_nodes, shutdown.clone()).await?;
+    plane.install_kubeconfig(server.kubeconfig.as_deref());
+    plane.start_controllers(
+        server.controllers.config(),
+        server.scheduler.configuration(),
+        shutdown,
+    );
+    plane.start_gateway(server.gateway.settings(&flags.node.node_ip), shutdown);
+    Ok(plane)
+}
+
+async fn prepare_node(
+    bootstrap: &NodeBootstrap,
+    flags: &NodeFlags,
+    providers: CredentialProviderConfig,
+) -> Result<PreparedNode, Fatal> {
+    let joined = bootstrap.join().await?;
+    bootstrap.prepare(joined, flags.kubelet(providers)?).await
+}
+
 /// The node that runs in the control plane's process.
 fn first_node(
     flags: &UpFlags,
     plane: &ControlPlane,
-    credential_providers: knarr_kubelet::CredentialProviderConfig,
     stop_pods: StopPods,
 ) -> Result<NodeBootstrap, Fatal> {
-    let state = NodePaths::new(&flags.node.root_dir).state;
+    let state = flags.node.paths().state;
+    let name = kubelet::node_name(flags.node.node_name.as_deref(), &state)?;
     Ok(NodeBootstrap {
-        flags: flags.node.clone(),
-        credential_providers,
+        settings: flags.node.settings(),
         cluster_cidrs: Vec::new(),
-        identity: local_identity(flags, plane, kubelet::node_name(&flags.node, &state)?, state),
+        identity: local_identity(flags, plane, name, state),
         check_interval: flags.server.certificate_check_interval,
         stop_pods,
     })
@@ -161,9 +188,10 @@ async fn wait_for_name(
 async fn check(flags: &UpFlags) -> Result<(), Fatal> {
     preflight::require_root()?;
     pid_file::refuse_second(&flags.server.data_dir)?;
-    state_format::check(&NodePaths::new(&flags.node.root_dir).state)?;
+    state_format::check(&flags.node.paths().state)?;
     servers::check(flags)?;
-    preflight::preflight(&flags.node, &flags.server.cluster_cidr).await
+    let is_embedded = flags.node.has_embedded_runtime();
+    preflight::preflight(&flags.node.paths(), is_embedded, &flags.server.cluster_cidr).await
 }
 
 /// Chooses addresses for server and node where the default route does not provide them. Returns the
@@ -234,7 +262,7 @@ fn print_ready(flags: &UpFlags, plane: &ControlPlane, all: &[(&str, &[String])],
     let seconds = began.elapsed().as_secs_f64();
     let kubeconfig = plane.kubeconfig.display();
     let root = flags.node.root_dir.display();
-    let paths = NodePaths::new(&flags.node.root_dir);
+    let paths = flags.node.paths();
     let ready = format!("Ready: {}{} ({seconds:.2} s)", list(all), plane.endpoint);
     print_line(&ready);
     sd_notify::ready(&ready);

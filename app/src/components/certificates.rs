@@ -17,8 +17,8 @@ use tracing::{info, warn};
 use crate::base::fatal::Fatal;
 use crate::base::kubeconfig;
 use crate::components::{controller_manager, scheduler};
+use crate::config::control_plane::ControlPlaneConfig;
 use crate::config::ranges::Ranges;
-use crate::config::server::ServerFlags;
 
 /// The inputs from which the control plane's certificates are issued.
 pub(crate) struct Certificates {
@@ -42,17 +42,17 @@ impl Certificates {
     /// Issues nothing yet.
     pub(crate) fn new(
         authority: Arc<Authority>,
-        flags: &ServerFlags,
+        config: &ControlPlaneConfig,
         urls: Urls,
-        (advertise, local_nodes): (IpAddr, &LocalNodes),
+        local_nodes: &LocalNodes,
         ranges: &Ranges,
     ) -> Self {
         Self {
             authority,
-            data_dir: flags.data_dir.clone(),
-            name: flags.name.as_ref().map_or("knarr".to_owned(), |name| format!("knarr-{name}")),
+            data_dir: config.data_dir.clone(),
+            name: config.cluster_name.clone(),
             urls,
-            serving: serving_identity(flags, (advertise, local_nodes), ranges),
+            serving: serving_identity(config, local_nodes, ranges),
         }
     }
 
@@ -148,18 +148,18 @@ impl Certificates {
 }
 
 fn serving_identity(
-    flags: &ServerFlags,
-    (advertise, local_nodes): (IpAddr, &LocalNodes),
+    config: &ControlPlaneConfig,
+    local_nodes: &LocalNodes,
     ranges: &Ranges,
 ) -> Identity {
     let mut dns: Vec<String> =
         ["kubernetes", "kubernetes.default", "kubernetes.default.svc"].map(str::to_owned).to_vec();
     dns.push("kubernetes.default.svc.cluster.local".to_owned());
     dns.push("localhost".to_owned());
-    let mut addresses = vec![IpAddr::from([127, 0, 0, 1]), advertise];
-    addresses.extend(local_nodes.addresses.iter().chain(&flags.virtual_ip));
+    let mut addresses = vec![IpAddr::from([127, 0, 0, 1]), config.advertise];
+    addresses.extend(local_nodes.addresses.iter().chain(&config.virtual_ip));
     addresses.extend(ranges.services.iter().filter_map(|range| range.nth(1)));
-    for san in &flags.tls_san {
+    for san in &config.tls_sans {
         match san.parse() {
             Ok(address) => addresses.push(address),
             Err(_) => dns.push(san.clone()),

@@ -12,7 +12,7 @@ use tracing::warn;
 use crate::base::address;
 use crate::base::fatal::Fatal;
 use crate::components::connection;
-use crate::config::server::ServerFlags;
+use crate::config::control_plane::ControlPlaneConfig;
 
 const CONFIG_MAPS: Resource = Resource::new("v1", "configmaps");
 const SERVICES: Resource = Resource::new("v1", "services");
@@ -101,18 +101,22 @@ impl ClusterInfo {
 }
 
 /// The ports that a server's configuration needs. `peer_urls` are those of its group's members.
-pub(crate) fn server_ports(flags: &ServerFlags, api: u16, peer_urls: &[String]) -> ReservedPorts {
+pub(crate) fn server_ports(
+    config: &ControlPlaneConfig,
+    api: u16,
+    peer_urls: &[String],
+) -> ReservedPorts {
     let mut ports = ReservedPorts::default();
     ports.add("TCP", api, "api-server");
     ports.add_kubelet(DEFAULT_KUBELET_PORT);
-    let clients = flags.etcd.etcd_listen_client_urls.iter().map(ToString::to_string);
+    let clients = config.etcd_endpoint.urls.iter().map(ToString::to_string);
     // An etcd behind a web port is on another machine, and the gateway needs that port.
     let is_web =
         |url: &&String| [":80", ":443"].iter().any(|p| url.trim_end_matches('/').ends_with(p));
     let clients =
-        clients.chain(flags.backend.etcd_servers().iter().filter(|url| !is_web(url)).cloned());
+        clients.chain(config.backend.etcd_servers().iter().filter(|url| !is_web(url)).cloned());
     let clients = clients.map(|url| (url, "etcd-clients"));
-    let peers = flags.backend.peer_urls().chain(peer_urls.to_vec()).map(|url| (url, "store-peers"));
+    let peers = config.peer_urls.iter().chain(peer_urls).map(|url| (url.clone(), "store-peers"));
     for (url, purpose) in peers.chain(clients) {
         if let Ok(ListenUrl::Tcp { port, .. }) = url.parse() {
             ports.add("TCP", port, purpose);

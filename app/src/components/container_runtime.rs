@@ -14,53 +14,9 @@ use knarr_paths::NodePaths;
 use tracing::warn;
 
 use crate::base::fatal::Fatal;
-use crate::base::process::{POD_SHIM, ShutdownSignal};
+use crate::base::process::ShutdownSignal;
 use crate::components::cgroups::NodeCgroups;
-use crate::config::kubelet::NodeFlags;
-
-pub(crate) fn from_flags(
-    flags: &NodeFlags,
-    paths: &NodePaths,
-    peers: Option<Arc<dyn Peers>>,
-) -> ContainerRuntime {
-    match flags.container_runtime_endpoint.clone() {
-        Some(runtime) => {
-            let images = flags.image_service_endpoint.clone();
-            ContainerRuntime::Remote(Endpoints { runtime, images }, paths.clone())
-        }
-        None => ContainerRuntime::Embedded(runtime_config(flags, paths), paths.clone(), peers),
-    }
-}
-
-fn runtime_config(flags: &NodeFlags, paths: &NodePaths) -> knarr_runtime::Config {
-    let mut cni = cni_config(paths);
-    cni.wait_for_config = flags.wait_for_cni;
-    cni.bin_dirs.clone_from(&flags.cni_bin_dir);
-    cni.conf_dir = flags.cni_conf_dir.clone().unwrap_or(cni.conf_dir);
-    knarr_runtime::Config {
-        state_dir: paths.state.clone(),
-        instance: paths.instance.clone(),
-        // Not by path: an upgrade may have replaced the binary there.
-        shim: vec!["/proc/self/exe".to_owned(), POD_SHIM.to_owned()],
-        index: flags.node_index,
-        selinux: flags.selinux,
-        certs_dir: paths.certs.clone(),
-        cdi_dirs: paths.cdi.clone(),
-        cni,
-        pod_mtu: flags.host_network.pod_mtu,
-    }
-}
-
-/// A node's CNI configuration, without plugin directories.
-pub(crate) fn cni_config(node: &NodePaths) -> knarr_cni::Config {
-    knarr_cni::Config {
-        conf_dir: node.cni.clone(),
-        wait_for_config: false,
-        bin_dirs: Vec::new(),
-        state_dir: node.state.join("cni"),
-        patience: knarr_cni::PATIENCE,
-    }
-}
+use crate::config::container_runtime::{Endpoints, RuntimeConfig};
 
 /// A node's container runtime.
 pub(crate) enum ContainerRuntime {
@@ -70,14 +26,18 @@ pub(crate) enum ContainerRuntime {
     Remote(Endpoints, NodePaths),
 }
 
-/// The CRI endpoints of an external runtime.
-#[derive(Clone, Debug)]
-pub(crate) struct Endpoints {
-    pub(crate) runtime: String,
-    pub(crate) images: Option<String>,
-}
-
 impl ContainerRuntime {
+    pub(crate) fn new(
+        config: RuntimeConfig,
+        paths: NodePaths,
+        peers: Option<Arc<dyn Peers>>,
+    ) -> Self {
+        match config {
+            RuntimeConfig::Embedded(config) => Self::Embedded(config, paths, peers),
+            RuntimeConfig::Remote(endpoints) => Self::Remote(endpoints, paths),
+        }
+    }
+
     pub(crate) async fn open(
         self,
         cgroups: Arc<dyn CgroupManager>,

@@ -4,16 +4,18 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
+use knarr_api_core::Reason;
 use knarr_api_core::ip::Cidr;
+use knarr_api_core::ip_pool::AddressRange;
 use knarr_api_core::reserved_ports::ReservedPorts;
 use knarr_apiserver::{Server, ServerConfig};
-use knarr_apiserver_core::{Config, ExternalIps, User};
+use knarr_apiserver_core::User;
 use knarr_backup::in_place::RestoreTarget;
 use knarr_client::Client;
 use knarr_controller_manager::Lease;
 use knarr_membership::token::{self, TokenDetails};
 use knarr_membership::{server_token, socket};
-use knarr_pki::{Authority, Signed};
+use knarr_pki::Authority;
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::IpFreebind;
 use tokio::net::{TcpListener, TcpSocket};
@@ -21,26 +23,22 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tracing::{info, warn};
 
-use crate::base::address::{self, own_address};
+use crate::base::address;
 use crate::base::fatal::Fatal;
 use crate::base::kubeconfig::{self, KubeconfigOwner};
 use crate::base::output::print_line;
 use crate::base::process::{self, ShutdownSignal};
-use crate::base::version::VERSION;
 use crate::base::{pid_file, sd_notify, state_format, version_skew};
 use crate::components::certificates::{Certificates, LocalNodes, Urls};
 use crate::components::cluster_info::{ClusterInfo, server_ports};
 use crate::components::virtual_ip::VirtualIpHolder;
-use crate::components::{connection, controller_manager, etcd, gateway, scheduler, storage};
-use crate::config::admission;
-use crate::config::gateway::GatewayFlags;
+use crate::components::{
+    connection, controller_manager, etcd, gateway, ip_pool, scheduler, storage,
+};
+use crate::config::control_plane::ControlPlaneConfig;
+use crate::config::gateway::GatewaySettings;
 use crate::config::ranges::Ranges;
-use crate::config::server::ServerFlags;
-use crate::config::service_addresses::ServiceAddressFlags;
-use knarr_api_core::Reason;
 
-/// The issuer of ServiceAccount tokens.
-const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 /// The prefix of the line that a server prints once it serves. Scripts wait for it.
 pub(crate) const READY: &str = "Ready";
 /// The listen backlog of the virtual IP's socket.
@@ -70,12 +68,12 @@ pub(crate) struct ControlPlane {
 impl ControlPlane {
     /// Opens the store and starts the API server.
     pub(crate) async fn start(
-        flags: &ServerFlags,
+        config: &ControlPlaneConfig,
         local_nodes: &LocalNodes,
         mut shutdown: ShutdownSignal,
     ) -> Result<Self, Fatal> {
         let mut store = None;
-        let started = Self::start_with(flags, local_nodes, shutdown.clone(), &mut store).await;
+        let started = Self::start_with(config, local_nodes, shutdown.clone(), &mut store).await;
         // A corrupt member still votes and reports its hash. The next start waits for the alarm's
         // end before it writes anything.
         if let Err(error) = &started
@@ -90,64 +88,62 @@ impl ControlPlane {
 
     /// Puts the store into `opened` once it has quorum.
     async fn start_with(
-        flags: &ServerFlags,
+        config: &ControlPlaneConfig,
         local_nodes: &LocalNodes,
         shutdown: ShutdownSignal,
         opened: &mut Option<knarr_store::Store>,
     ) -> Result<Self, Fatal> {
-        if flags.backend.is_witness() {
-            return Err(Fatal("--witness is only supported by `knarr server`".into()));
-        }
-        let (listeners, port) = listen(flags, local_nodes).await?;
-        let advertise = flags.advertise_address.unwrap_or_else(|| own_address(flags.bind_address));
+        let (listeners, port) = listen(config, local_nodes).await?;
+        let (advertise, data) = (config.advertise, config.data_dir.as_path());
         let url = format!("https://{}", SocketAddr::new(advertise, port));
-        let ranges = Ranges::check(flags, advertise)?;
-        version_skew::check(&flags.data_dir, &ranges.services)?;
+        let ranges = Ranges::check(&config.service_cidrs, &config.cluster_cidrs, advertise)?;
+        version_skew::check(data, &ranges.services)?;
         let (restored_sender, restored) = watch::channel(());
-        let target = RestoreTarget::new(flags.backend.encryption().is_some(), restored_sender);
-        let joined = storage::open(flags, advertise, target.clone()).await?;
+        let target = RestoreTarget::new(config.apiserver.encrypts(), restored_sender);
+        let joined = storage::open(&config.backend, data, advertise, target.clone()).await?;
         let store = joined.store.clone();
-        pid_file::write_pid(&flags.data_dir)?;
-        state_format::write(&flags.data_dir)?;
-        let dir = knarr_paths::pki(&flags.data_dir);
+        pid_file::write_pid(data)?;
+        state_format::write(data)?;
+        let dir = knarr_paths::pki(data);
         let authority = Arc::new(Authority::load_or_create(&dir)?);
-        storage::wait_for_group(&store, &flags.data_dir, shutdown.clone()).await?;
+        storage::wait_for_group(&store, data, shutdown.clone()).await?;
         *opened = Some(store.clone());
-        let shared = flags.virtual_ip.map(|ip| format!("https://{}", SocketAddr::new(ip, port)));
+        let shared = config.virtual_ip.map(|ip| format!("https://{}", SocketAddr::new(ip, port)));
         let endpoint = shared.unwrap_or_else(|| url.clone());
-        let near = (advertise, local_nodes);
         let urls = Urls { own: url.clone(), endpoint: endpoint.clone() };
-        let certificates = Certificates::new(authority.clone(), flags, urls, near, &ranges);
+        let certificates = Certificates::new(authority.clone(), config, urls, local_nodes, &ranges);
         let node_client = certificates.node_client()?;
-        let config = config(flags, SocketAddr::new(advertise, port), &ranges, node_client)?;
+        let loaded =
+            config.apiserver.load(SocketAddr::new(advertise, port), &ranges, node_client)?;
         let sites = joined.local_store.clone().map(socket::page);
-        let server = Server::new(store, &authority, ServerConfig { sites, ..config }).await?;
+        let server = Server::new(store, &authority, ServerConfig { sites, ..loaded }).await?;
         target.attach(&server);
         let (renewed, tls) = watch::channel(certificates.tls()?);
-        let mut tasks = serve(&server, flags, listeners, &tls, &shutdown).await?;
-        let reserved = server_ports(flags, port, &joined.known_urls().concat());
+        let mut tasks = serve(&server, config, listeners, &tls, &shutdown).await?;
+        let reserved = server_ports(config, port, &joined.known_urls().concat());
         let info = (cluster_info(&ranges, local_nodes), reserved);
         ensure_bootstrap_objects(&server, &info).await?;
         tokio::spawn(bootstrap_after_restores(Arc::downgrade(&server), info, restored.clone()));
-        storage::record_etcd(flags)?;
-        tokio::spawn(ensure_pool(Arc::downgrade(&server), flags.service_addresses.clone()).await?);
+        storage::record_etcd(&config.backend, data)?;
+        tokio::spawn(
+            ensure_pool(Arc::downgrade(&server), config.load_balancer_ranges.clone()).await?,
+        );
         if server.store().is_shared() {
             tasks.spawn(server.clone().stay_announced(shutdown.clone()));
         }
         tasks.spawn(server.clone().check_api_services(shutdown.clone()));
         tasks.spawn(server.clone().keep_flow_control(shutdown.clone()));
-        ensure_tokens(&server, &flags.data_dir, authority.certificate(), joined.known_urls())
-            .await?;
-        let kubeconfig = knarr_paths::kubeconfig(&flags.data_dir);
-        kubeconfig::reinstall_if_changed(&flags.data_dir, || certificates.write_kubeconfigs())?;
-        let interval = flags.certificate_check_interval;
+        ensure_tokens(&server, data, authority.certificate(), joined.known_urls()).await?;
+        let kubeconfig = knarr_paths::kubeconfig(data);
+        kubeconfig::reinstall_if_changed(data, || certificates.write_kubeconfigs())?;
+        let interval = config.certificate_check_interval;
         tokio::spawn(certificates.run_rotation(server.clone(), renewed, interval));
-        tokio::spawn(flags.access.clone().follow(ISSUER, Arc::downgrade(&server)));
-        version_skew::record_start(&flags.data_dir, &ranges.services, &configuration_files(flags))?;
+        tokio::spawn(config.apiserver.follow(Arc::downgrade(&server)));
+        version_skew::record_start(data, &ranges.services, &config.apiserver.files())?;
         info!(url, "API server ready");
         Ok(Self {
-            local_url: local_url(flags, port).unwrap_or_else(|| url.clone()),
-            detected_address: detects_address(flags, &server).then_some(advertise),
+            local_url: local_url(config.bind.ip(), port).unwrap_or_else(|| url.clone()),
+            detected_address: detects_address(config, &server).then_some(advertise),
             server,
             authority,
             kubeconfig,
@@ -175,11 +171,15 @@ impl ControlPlane {
     /// Starts the controller manager and the scheduler in this process. The lease holder is the
     /// data directory, so that a restart need not wait for the old lease to expire; with a shared
     /// etcd it is this process.
-    pub(crate) fn start_controllers(&mut self, flags: &ServerFlags, shutdown: &ShutdownSignal) {
+    pub(crate) fn start_controllers(
+        &mut self,
+        controllers: knarr_reconcile_core::Config,
+        scheduling: knarr_scheduler_core::Configuration,
+        shutdown: &ShutdownSignal,
+    ) {
         let identity = self.server.store().identity();
         let holder = format!("knarr_{:016x}_{:x}", identity.cluster, identity.member);
-        let config =
-            controller_manager::config(&self.authority, &self.cluster_cidrs, &flags.controllers);
+        let config = controller_manager::config(&self.authority, &self.cluster_cidrs, controllers);
         let (server, authority) = (self.server.clone(), self.authority.clone());
         let lease = Lease { name: "kube-controller-manager", holder: holder.clone() };
         let client = server.clone().client(connection::user(controller_manager::USER));
@@ -194,29 +194,24 @@ impl ControlPlane {
         let lease = Lease { name: "kube-scheduler", holder };
         let client = self.server.clone().client(connection::user(scheduler::USER));
         let client = client.named(lease.name);
-        let (flags, shutdown) = (flags.scheduler.clone(), shutdown.clone());
+        let shutdown = shutdown.clone();
         let store = self.server.store().clone();
         self.tasks.spawn(async move {
             storage::until_voter(&store, shutdown.clone()).await;
-            scheduler::run_leading(client, &flags, lease, shutdown, Arc::default()).await;
+            scheduler::run_leading(client, scheduling, lease, shutdown, Arc::default()).await;
         });
     }
 
-    /// Starts the gateway in this process; `own` are addresses of this machine.
-    pub(crate) fn start_gateway(
-        &mut self,
-        flags: &GatewayFlags,
-        own: &[IpAddr],
-        shutdown: &ShutdownSignal,
-    ) {
+    /// Starts the gateway in this process.
+    pub(crate) fn start_gateway(&mut self, settings: GatewaySettings, shutdown: &ShutdownSignal) {
         let client = self.server.clone().client(connection::user(gateway::USER));
         let client = client.named("knarr-gateway");
-        let balancers = flags.gateway_proxy_protocol.clone();
+        let GatewaySettings { config, balancers, host_addresses } = settings;
         let advertised =
             self.url.trim_start_matches("https://").parse().map(|at: SocketAddr| at.ip());
-        let candidates: Vec<IpAddr> = own.iter().copied().chain(advertised).collect();
+        let candidates: Vec<IpAddr> = host_addresses.into_iter().chain(advertised).collect();
         let sources = gateway::sources(&self.cluster_cidrs, &candidates);
-        let config = knarr_gateway::Config { sources, ..flags.config(own) };
+        let config = knarr_gateway::Config { sources, ..config };
         let run = knarr_gateway::run(config, balancers, client, shutdown.clone());
         self.tasks.spawn(run);
         let (server, mut restored) = (Arc::downgrade(&self.server), self.restored.clone());
@@ -261,14 +256,12 @@ async fn ensure_tokens(
     Ok(())
 }
 
-fn local_url(flags: &ServerFlags, port: u16) -> Option<String> {
-    (flags.bind_address == Ipv4Addr::UNSPECIFIED).then(|| format!("https://127.0.0.1:{port}"))
+fn local_url(bind: IpAddr, port: u16) -> Option<String> {
+    (bind == Ipv4Addr::UNSPECIFIED).then(|| format!("https://127.0.0.1:{port}"))
 }
 
-fn detects_address(flags: &ServerFlags, server: &Server) -> bool {
-    flags.advertise_address.is_none()
-        && flags.bind_address.is_unspecified()
-        && server.store().group().is_none()
+fn detects_address(config: &ControlPlaneConfig, server: &Server) -> bool {
+    config.is_advertise_detected && server.store().group().is_none()
 }
 
 fn cluster_info(ranges: &Ranges, local_nodes: &LocalNodes) -> ClusterInfo {
@@ -317,10 +310,10 @@ async fn ensure_bootstrap_objects(
 /// Writes the default IPPool. Returns the retries, which a webhook that is down makes necessary.
 async fn ensure_pool(
     server: Weak<Server>,
-    flags: ServiceAddressFlags,
+    ranges: Vec<AddressRange>,
 ) -> Result<impl Future<Output = ()>, Fatal> {
     let write = async move || match server.upgrade() {
-        Some(server) => flags.write_pool(&client_of(server)).await,
+        Some(server) => ip_pool::write_default(&ranges, &client_of(server)).await,
         None => Ok(()),
     };
     let mut result = match write().await {
@@ -362,53 +355,10 @@ async fn bootstrap_after_restores(
     }
 }
 
-/// The files that the API server's flags name, which backups include.
-fn configuration_files(flags: &ServerFlags) -> Vec<PathBuf> {
-    let encryption = flags.backend.encryption().map(|config| config.file);
-    let files = [&encryption, &flags.admission_control_config_file].into_iter();
-    let files = files.chain(flags.access.files()).chain(flags.audit.files()).flatten();
-    files.flat_map(std::path::absolute).collect()
-}
-
-/// Converts the flags to the API server's configuration.
-fn config(
-    flags: &ServerFlags,
-    advertise: SocketAddr,
-    ranges: &Ranges,
-    node_client: Signed,
-) -> Result<ServerConfig, Fatal> {
-    let (access, authentication) = flags.access.read(ISSUER)?;
-    let pipeline = Config {
-        version: VERSION.to_owned(),
-        issuer: ISSUER.to_owned(),
-        advertise: advertise.to_string(),
-        service_cidrs: ranges.services.clone(),
-        node_ports: flags.service_node_port_range.clone(),
-        external_ips: ExternalIps {
-            allowed: flags.service_addresses.service_external_ip_range.clone(),
-            cluster_cidrs: ranges.pods.clone(),
-            virtual_ip: flags.virtual_ip,
-        },
-        plugins: admission::plugins(flags)?,
-        pod_security: admission::pod_security(flags.admission_control_config_file.as_deref())?,
-        access,
-    };
-    Ok(ServerConfig {
-        pipeline,
-        node_client,
-        audit: flags.audit.read()?,
-        encryption: flags.backend.encryption(),
-        authentication,
-        max_requests_inflight: flags.max_requests_inflight + flags.max_mutating_requests_inflight,
-        cbor: flags.feature_gates.last().is_some_and(|gate| gate.enabled),
-        sites: None,
-    })
-}
-
 /// Serves the API on all listeners, manages the virtual IP, and serves the optional etcd API.
 async fn serve(
     server: &Arc<Server>,
-    flags: &ServerFlags,
+    config: &ControlPlaneConfig,
     listeners: Vec<TcpListener>,
     tls: &watch::Receiver<Arc<rustls::ServerConfig>>,
     shutdown: &ShutdownSignal,
@@ -418,11 +368,16 @@ async fn serve(
         let serve = knarr_apiserver::serve(server.clone(), listener, tls.clone(), shutdown.clone());
         tasks.spawn(serve);
     }
-    if let Some(holder) = VirtualIpHolder::open(flags, server.store()).await? {
+    if let Some(address) = config.virtual_ip {
+        let holder = VirtualIpHolder::open(address, server.store()).await?;
         tasks.spawn(holder.run(shutdown.clone()));
     }
-    let etcd_api =
-        etcd::serve_endpoint(&flags.etcd, &flags.data_dir, server.store(), shutdown.clone());
+    let etcd_api = etcd::serve_endpoint(
+        &config.etcd_endpoint,
+        &config.data_dir,
+        server.store(),
+        shutdown.clone(),
+    );
     let mut etcd_tasks = etcd_api.await?;
     tasks.spawn(async move { while etcd_tasks.join_next().await.is_some() {} });
     Ok(tasks)
@@ -437,25 +392,24 @@ pub(crate) fn report_ready(plane: &ControlPlane) {
 /// Binds the bind address, plus the local nodes' addresses and the virtual IP unless it covers
 /// them.
 async fn listen(
-    flags: &ServerFlags,
+    config: &ControlPlaneConfig,
     local_nodes: &LocalNodes,
 ) -> Result<(Vec<TcpListener>, u16), Fatal> {
     let bind = async |ip: IpAddr, port: u16| {
         let address = SocketAddr::new(ip, port);
         TcpListener::bind(address).await.map_err(|error| port_taken(address, &error))
     };
-    let first = bind(flags.bind_address, flags.secure_port).await?;
+    let bound = config.bind.ip();
+    let first = bind(bound, config.bind.port()).await?;
     let port = first.local_addr()?.port();
     let mut listeners = vec![first];
-    if !flags.bind_address.is_unspecified() {
-        for address in local_nodes.addresses.iter().filter(|ip| **ip != flags.bind_address) {
+    if !bound.is_unspecified() {
+        for address in local_nodes.addresses.iter().filter(|ip| **ip != bound) {
             listeners.push(bind(*address, port).await?);
         }
     }
-    let is_heard = |ip: &IpAddr| {
-        flags.bind_address.is_unspecified() && (flags.bind_address.is_ipv6() || ip.is_ipv4())
-    };
-    if let Some(ip) = flags.virtual_ip.filter(|ip| !is_heard(ip)) {
+    let is_heard = |ip: &IpAddr| bound.is_unspecified() && (bound.is_ipv6() || ip.is_ipv4());
+    if let Some(ip) = config.virtual_ip.filter(|ip| !is_heard(ip)) {
         let address = SocketAddr::new(ip, port);
         listeners.push(listen_ahead(address).map_err(|error| port_taken(address, &error))?);
     }

@@ -13,23 +13,17 @@ use knarr_reconcile_core::{Config, KindRow};
 
 use crate::base::process::ShutdownSignal;
 use crate::components::connection::user;
-use crate::config::controller_manager::ControllerFlags;
 
 pub(crate) const USER: &str = "system:kube-controller-manager";
 pub(crate) const LEASE: &str = "kube-controller-manager";
 
-/// Converts the flags to the controllers' configuration.
-pub(crate) fn config(
-    authority: &Authority,
-    cluster_cidrs: &[Cidr],
-    flags: &ControllerFlags,
-) -> Config {
+/// Completes `base` with the cluster's CA, Pod ranges and kinds.
+pub(crate) fn config(authority: &Authority, cluster_cidrs: &[Cidr], base: Config) -> Config {
     Config {
         root_ca: authority.certificate().to_owned(),
         cluster_cidrs: cluster_cidrs.iter().map(ToString::to_string).collect(),
         kinds: kinds(),
-        controllers: flags.controllers.clone(),
-        node_monitor_grace_period: Some(flags.node_monitor_grace_period),
+        ..base
     }
 }
 

@@ -10,15 +10,18 @@ use tracing::warn;
 use crate::base::fatal::Fatal;
 use crate::components::cluster_info::ClusterInfo;
 use crate::components::connection;
-use crate::config::dns::DnsFlags;
+use crate::config::dns::DnsSettings;
 
 const SERVICES: Resource = Resource::new("v1", "services");
 pub(crate) const PORT: u16 = 53;
 
 /// The `--cluster-dns` addresses, else the cluster IPs of `kube-dns`; empty without that Service.
-pub(crate) async fn addresses(flags: &DnsFlags, client: &Client) -> Result<Vec<IpAddr>, Fatal> {
-    if !flags.cluster_dns.is_empty() {
-        return Ok(flags.cluster_dns.clone());
+pub(crate) async fn addresses(
+    settings: &DnsSettings,
+    client: &Client,
+) -> Result<Vec<IpAddr>, Fatal> {
+    if !settings.addresses.is_empty() {
+        return Ok(settings.addresses.clone());
     }
     match connection::get(client, SERVICES, &ObjectKey::new("kube-system", "kube-dns")).await {
         Ok(service) => {
@@ -36,7 +39,7 @@ pub(crate) async fn addresses(flags: &DnsFlags, client: &Client) -> Result<Vec<I
 
 /// The configuration of a node's DNS server.
 pub(crate) fn config(
-    flags: &DnsFlags,
+    settings: &DnsSettings,
     addresses: Vec<IpAddr>,
     cluster: &ClusterInfo,
     (instance, node): (&str, &str),
@@ -47,8 +50,8 @@ pub(crate) fn config(
         link: Some(format!("kn{instance}dns")),
         domain: cluster.domain.clone(),
         ranges: cluster.cluster_cidrs.iter().chain(&cluster.service_cidrs).copied().collect(),
-        resolv_conf: knarr_dns::reachable_resolv_conf(&flags.resolv_conf),
-        stub_domains: flags.stub_domains.clone(),
+        resolv_conf: knarr_dns::reachable_resolv_conf(&settings.resolv_conf),
+        stub_domains: settings.stub_domains.clone(),
         node: node.to_owned(),
     }
 }

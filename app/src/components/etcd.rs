@@ -14,16 +14,16 @@ use tracing::info;
 
 use crate::base::fatal::Fatal;
 use crate::base::process::ShutdownSignal;
-use crate::config::etcd::EtcdEndpointFlags;
+use crate::config::etcd::EtcdEndpoint;
 
 /// Serves a control plane's store through the etcd API, if `--etcd-listen-client-urls` is set.
 pub(crate) async fn serve_endpoint(
-    flags: &EtcdEndpointFlags,
+    endpoint: &EtcdEndpoint,
     data: &Path,
     store: &Store,
     shutdown: ShutdownSignal,
 ) -> Result<JoinSet<()>, Fatal> {
-    let urls = &flags.etcd_listen_client_urls;
+    let urls = &endpoint.urls;
     if urls.is_empty() {
         return Ok(JoinSet::new());
     }
@@ -46,7 +46,7 @@ pub(crate) async fn serve_endpoint(
     let config = EtcdConfig {
         name: "knarr".to_owned(),
         client_urls: urls.iter().map(ListenUrl::to_string).collect(),
-        protected: (!flags.unsafe_registry_writes).then(|| "/registry/".into()),
+        protected: endpoint.protects_registry.then(|| "/registry/".into()),
         ..EtcdConfig::default()
     };
     let server = EtcdServer::new(store.clone(), config)?;

@@ -22,7 +22,6 @@ use tokio::task::JoinSet;
 use tracing::debug;
 
 use crate::base::fatal::Fatal;
-use crate::config::component::HealthFlags;
 
 /// Connections served at the same time; more wait.
 const MAX_CONNECTIONS: usize = 16;
@@ -45,13 +44,8 @@ pub(crate) struct Health {
 }
 
 impl Health {
-    /// Binds `--health-port`, or the default `port`. Port 0 disables the server.
-    pub(crate) async fn bind(
-        flags: &HealthFlags,
-        port: u16,
-        subject: Subject,
-    ) -> Result<Self, Fatal> {
-        let address = SocketAddr::new(flags.bind_address, flags.health_port.unwrap_or(port));
+    /// Binds `address`. Port 0 disables the server.
+    pub(crate) async fn bind(address: SocketAddr, subject: Subject) -> Result<Self, Fatal> {
         let listener = match address.port() {
             0 => None,
             _ => Some(TcpListener::bind(address).await.map_err(|error| {
@@ -195,11 +189,10 @@ mod tests {
         let ip = IpAddr::from([127, 0, 0, 1]);
         let listener = TcpListener::bind((ip, 0)).await.expect("a free port");
         let address = listener.local_addr().expect("it is bound");
-        let flags = HealthFlags { bind_address: ip, health_port: None };
-        let taken = Health::bind(&flags, address.port(), subject()).await;
+        let taken = Health::bind(address, subject()).await;
         assert!(taken.err().expect("the port is taken").0.contains("--health-port"));
-        let off = HealthFlags { health_port: Some(0), ..flags };
-        let off = Health::bind(&off, address.port(), subject()).await.expect("nothing to bind");
+        let off = SocketAddr::new(ip, 0);
+        let off = Health::bind(off, subject()).await.expect("nothing to bind");
         assert!(off.listener.is_none());
         let health = Health { listener: Some(listener), subject: subject() };
         let ask = async {

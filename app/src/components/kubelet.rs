@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::net::{IpAddr, ToSocketAddrs as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,16 +10,14 @@ use knarr_api_core::ip::{Cidr, Family};
 use knarr_api_core::reserved_ports::ReservedPorts;
 use knarr_client::Client;
 use knarr_dns::DnsConfig;
+use knarr_host_network::HostNetworkConfig;
 use knarr_images::Peers;
 use knarr_kube_proxy::ProxyConfig;
-use knarr_kubelet::{
-    Certificates, CredentialProviderConfig, ImageConfig, ImageGcPolicy, ImagePeers,
-    LogRotationPolicy, NodeConfig, SysctlAllowlist,
-};
+use knarr_kubelet::{Certificates, ImagePeers, NodeConfig};
 use knarr_kubelet_core::dns_config::ClusterDns;
 use knarr_lb_speaker::{AnnounceConfig, PodRouters};
+use knarr_net::HostNetwork;
 use knarr_network_policy::PoliciesConfig;
-use knarr_oci_core::cri::SecurityProfile;
 use knarr_paths::NodePaths;
 use knarr_routes::{Encryption, RoutesConfig};
 use tokio::net::TcpListener;
@@ -34,22 +32,19 @@ use crate::base::version::VERSION;
 use crate::base::{pid_file, state_format};
 use crate::components::cgroups::NodeCgroups;
 use crate::components::cluster_info::{self, ClusterInfo};
-use crate::components::container_runtime::{ContainerRuntime, Nodes, from_flags};
+use crate::components::container_runtime::{ContainerRuntime, Nodes};
 use crate::components::node_identity::{self, Identity};
 use crate::components::node_shutdown::StopPods;
 use crate::components::{dns, loopback_proxy, preflight, service_route};
-use crate::config::kubelet::NodeFlags;
+use crate::config::node::{KubeletSettings, NodeSettings};
 use crate::config::ranges;
-use crate::config::registration::{Label, taints};
 
 /// Capacity of the channel of sandbox events from the kubelet to network policies.
 const MAX_SANDBOX_EVENTS: usize = 64;
 
 /// The inputs for starting a node.
 pub(crate) struct NodeBootstrap {
-    pub(crate) flags: NodeFlags,
-    /// Read once, so that later changes to the files cannot stop a running node.
-    pub(crate) credential_providers: CredentialProviderConfig,
+    pub(crate) settings: NodeSettings,
     /// Pod ranges; if empty, they are read from the cluster.
     pub(crate) cluster_cidrs: Vec<Cidr>,
     pub(crate) identity: Identity,
@@ -61,7 +56,7 @@ pub(crate) struct NodeBootstrap {
 impl NodeBootstrap {
     /// The node's addresses, unless they were configured.
     pub(crate) fn detected_addresses(&self, node: &PreparedNode) -> Vec<IpAddr> {
-        if self.flags.node_ip.is_empty() { node.addresses() } else { Vec::new() }
+        if self.settings.addresses.is_empty() { node.addresses() } else { Vec::new() }
     }
 
     /// Runs the node, with certificate rotation and API server discovery in the background.
@@ -80,6 +75,17 @@ impl NodeBootstrap {
     }
 }
 
+/// A node that has its certificates, its addresses and the cluster's settings.
+pub(crate) struct JoinedNode {
+    client: Client,
+    certificates: watch::Sender<Certificates>,
+    cluster: ClusterInfo,
+    address: IpAddr,
+    second_address: Option<IpAddr>,
+    dns: DnsConfig,
+    published: Vec<(TcpListener, u16)>,
+}
+
 /// A node that has its certificates and configuration, and is not running yet.
 pub(crate) struct PreparedNode {
     pub(crate) config: NodeConfig,
@@ -92,7 +98,7 @@ pub(crate) struct PreparedNode {
     published: Vec<(TcpListener, u16)>,
     reserved: ReservedPorts,
     encryption: Encryption,
-    host_network: knarr_host_network::HostNetworkConfig,
+    host_network: HostNetworkConfig,
 }
 
 impl PreparedNode {
@@ -168,13 +174,12 @@ impl PreparedNode {
 
 /// The configured name, that of the last start, or the host name. Volumes and Pods are bound to a
 /// Node, so a new host name must not make a second one.
-pub(crate) fn node_name(flags: &NodeFlags, state: &Path) -> Result<String, Fatal> {
-    let name = flags
-        .node_name
-        .clone()
+pub(crate) fn node_name(configured: Option<&str>, state: &Path) -> Result<String, Fatal> {
+    let name = configured
+        .map(str::to_owned)
         .or_else(|| node_identity::stored_name(state))
         .unwrap_or_else(host_name);
-    if flags.node_name.is_none() && name != host_name() {
+    if configured.is_none() && name != host_name() {
         info!(name, host = host_name(), "keeping the node's name; --node-name sets another");
     }
     knarr_api_core::names::dns1123_subdomain(&name)
@@ -217,64 +222,80 @@ fn addresses(
 }
 
 impl NodeBootstrap {
-    /// Loads the node's certificates, or joins to get them, and builds the components'
-    /// configuration.
-    pub(crate) async fn prepare(&self) -> Result<PreparedNode, Fatal> {
-        let Self { flags, identity, .. } = self;
-        let paths = NodePaths::new(&flags.root_dir);
-        let name = identity.name.clone();
-        ranges::node_ips(&flags.node_ip)?;
-        let published = loopback_proxy::listen(&flags.publish).await?;
-        claim_dirs(&paths)?;
+    /// Loads the node's certificates, or joins to get them, and reads the cluster's settings.
+    pub(crate) async fn join(&self) -> Result<JoinedNode, Fatal> {
+        let Self { settings, identity, .. } = self;
+        let paths = &settings.paths;
+        ranges::node_ips(&settings.addresses)?;
+        let published = loopback_proxy::listen(&settings.published).await?;
+        claim_dirs(paths)?;
         let (client, certificates) = identity.connect().await?;
-        let dns_servers = dns::addresses(&flags.dns, &client).await?;
-        let servers = dns_servers.iter().map(ToString::to_string).collect();
+        let dns_servers = dns::addresses(&settings.dns, &client).await?;
         let cluster = self.cluster_info(&client).await?;
         let (address, second_address) =
-            addresses(&flags.node_ip, &cluster.cluster_cidrs, &identity.server)?;
-        preflight::warn_of_overlaps(&paths, &cluster).await;
+            addresses(&settings.addresses, &cluster.cluster_cidrs, &identity.server)?;
+        preflight::warn_of_overlaps(paths, &cluster).await;
+        let dns =
+            dns::config(&settings.dns, dns_servers, &cluster, (&paths.instance, &identity.name));
+        Ok(JoinedNode { client, certificates, cluster, address, second_address, dns, published })
+    }
 
-        let dns = dns::config(&flags.dns, dns_servers, &cluster, (&paths.instance, &name));
-        flags.resources.warn_of_unused();
-        let runtime = from_flags(flags, &paths, self.image_peers(&client, &certificates));
+    /// Builds the components' configuration.
+    pub(crate) async fn prepare(
+        &self,
+        node: JoinedNode,
+        kubelet: KubeletSettings,
+    ) -> Result<PreparedNode, Fatal> {
+        let Self { settings, identity, .. } = self;
+        let JoinedNode { client, certificates, cluster, dns, .. } = node;
+        let paths = settings.paths.clone();
+        let peers = kubelet.images.are_shared.then(|| self.image_peers(&client, &certificates));
+        let runtime = ContainerRuntime::new(kubelet.runtime, paths.clone(), peers);
+        let servers = dns.addresses.iter().map(ToString::to_string).collect();
         let config = NodeConfig {
             sandbox_events: None,
             stop_pods: Some(self.stop_pods.subscribe()),
-            name,
-            labels: flags.node_labels.iter().cloned().map(|Label(k, v)| (k, v)).collect(),
-            taints: taints(&flags.register_with_taints)?,
-            sysctls: sysctls(flags)?,
+            name: identity.name.clone(),
+            labels: kubelet.labels,
+            taints: kubelet.taints,
+            sysctls: kubelet.sysctls,
             has_apparmor: knarr_sandbox::has_apparmor(),
-            seccomp_default: seccomp_default(flags),
+            seccomp_default: kubelet.seccomp_default,
             instance: paths.instance,
             state_dir: paths.state,
             pods_dir: paths.pods,
             logs_dir: paths.logs,
-            system_logs_dir: flags.root_dir.join("var/log"),
-            configuration: flags.configuration.0.clone(),
-            images: self.images(paths.image_archives),
-            eviction: flags.resources.eviction()?,
-            reservations: flags.resources.reservations()?,
-            cpu_manager: flags.resources.cpu_manager(),
-            memory_manager: flags.resources.memory_manager()?,
-            topology_manager: flags.resources.topology_manager(),
-            max_pods: flags.resources.max_pods,
-            static_pod_path: flags.resources.pod_manifest_path.clone(),
-            pod_pids_limit: flags.resources.pod_pids_limit(),
-            shutdown_grace_periods: flags.resources.shutdown_grace_periods()?,
-            log_rotation: log_rotation(flags),
+            system_logs_dir: kubelet.system_logs_dir,
+            configuration: kubelet.configuration,
+            images: kubelet.images,
+            eviction: kubelet.eviction,
+            reservations: kubelet.reservations,
+            cpu_manager: kubelet.cpu_manager,
+            memory_manager: kubelet.memory_manager,
+            topology_manager: kubelet.topology_manager,
+            max_pods: kubelet.max_pods,
+            static_pod_path: kubelet.static_pod_path,
+            pod_pids_limit: kubelet.pod_pids_limit,
+            shutdown_grace_periods: kubelet.shutdown_grace_periods,
+            log_rotation: kubelet.log_rotation,
             cluster_dns: ClusterDns { servers, domain: cluster.domain },
             resolv_conf: dns.resolv_conf.clone(),
-            address,
-            second_address,
-            port: flags.kubelet_port,
+            address: node.address,
+            second_address: node.second_address,
+            port: kubelet.port,
             ca: identity.ca.clone(),
             certificates: certificates.subscribe(),
             node_key: identity.public_key()?,
             version: VERSION.to_owned(),
         };
+        // All of the node's network components share this setting.
+        HostNetwork::current().set_resync_period(settings.resync_period);
         Ok(PreparedNode {
-            host_network: flags.host_network.apply(&config.name, &config.instance),
+            host_network: HostNetworkConfig {
+                node_name: config.name.clone(),
+                instance: config.instance.clone(),
+                firewall: settings.firewall,
+            },
             reserved: cluster_info::node_ports(&client, config.port).await?,
             config,
             runtime,
@@ -283,18 +304,18 @@ impl NodeBootstrap {
             cluster_cidrs: cluster.cluster_cidrs,
             service_cidrs: cluster.service_cidrs,
             dns,
-            published,
-            encryption: if flags.wireguard { Encryption::WireGuard } else { Encryption::None },
+            published: node.published,
+            encryption: settings.encryption,
         })
     }
 
-    /// Fetches the cluster's ranges and domain; this node's flags override them.
+    /// Fetches the cluster's ranges and domain; this node's settings override them.
     async fn cluster_info(&self, client: &Client) -> Result<ClusterInfo, Fatal> {
         let mut cluster = ClusterInfo::fetch(client).await?;
         if !self.cluster_cidrs.is_empty() {
             cluster.cluster_cidrs.clone_from(&self.cluster_cidrs);
         }
-        cluster.domain = self.flags.dns.cluster_domain.clone().unwrap_or(cluster.domain);
+        cluster.domain = self.settings.dns.domain.clone().unwrap_or(cluster.domain);
         Ok(cluster)
     }
 
@@ -302,29 +323,10 @@ impl NodeBootstrap {
         &self,
         client: &Client,
         certificates: &watch::Sender<Certificates>,
-    ) -> Option<Arc<dyn Peers>> {
+    ) -> Arc<dyn Peers> {
         let Identity { name, ca, .. } = &self.identity;
-        let start = || ImagePeers::start(name, ca, certificates.subscribe(), client.clone());
-        Some(Arc::new(Nodes(self.flags.share_images.then(start)?)))
-    }
-
-    fn images(&self, archives: PathBuf) -> ImageConfig {
-        let flags = &self.flags;
-        let (high, low) = (flags.image_gc_high_threshold, flags.image_gc_low_threshold);
-        ImageConfig {
-            max_parallel_pulls: flags.max_parallel_image_pulls,
-            credential_providers: self.credential_providers.clone(),
-            archives_dir: flags.image_archives.clone().unwrap_or(archives),
-            are_shared: flags.share_images,
-            gc: ImageGcPolicy::new(high, low, flags.minimum_image_ttl_seconds),
-        }
-    }
-}
-
-fn log_rotation(flags: &NodeFlags) -> LogRotationPolicy {
-    LogRotationPolicy {
-        max_size: flags.container_log_max_size,
-        max_files: flags.container_log_max_files.into(),
+        let peers = ImagePeers::start(name, ca, certificates.subscribe(), client.clone());
+        Arc::new(Nodes(peers))
     }
 }
 
@@ -338,16 +340,4 @@ fn claim_dirs(paths: &NodePaths) -> Result<(), Fatal> {
     })?;
     pid_file::write_pid(&paths.pid_dir())?;
     state_format::write(&paths.state)
-}
-
-fn sysctls(flags: &NodeFlags) -> Result<SysctlAllowlist, Fatal> {
-    let allowed = SysctlAllowlist::with(&flags.allowed_unsafe_sysctls);
-    allowed.map_err(|why| Fatal(format!("--allowed-unsafe-sysctls: {why}")))
-}
-
-fn seccomp_default(flags: &NodeFlags) -> SecurityProfile {
-    match flags.seccomp_default {
-        true => SecurityProfile::RuntimeDefault,
-        false => SecurityProfile::Unconfined,
-    }
 }

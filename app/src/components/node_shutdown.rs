@@ -12,7 +12,6 @@ use tracing::warn;
 
 use crate::base::init;
 use crate::base::process::{self, ShutdownSignal};
-use crate::config::kubelet::NodeFlags;
 
 /// Becomes true when Pods are to stop. Each node subscribes, and drops its receiver when done.
 pub(crate) type StopPods = watch::Sender<bool>;
@@ -21,12 +20,12 @@ pub(crate) type StopPods = watch::Sender<bool>;
 /// all Pods have stopped.
 pub(crate) fn after_pods(
     mut shutdown: ShutdownSignal,
-    node: &NodeFlags,
+    has_embedded_runtime: bool,
 ) -> (ShutdownSignal, StopPods) {
     let ((send, delayed), stop_pods) = (watch::channel(false), StopPods::new(false));
     let stop = stop_pods.clone();
     // The containers of an external runtime outlive knarr's own.
-    let ends_with_init = init::is_child() && node.container_runtime_endpoint.is_none();
+    let ends_with_init = init::is_child() && has_embedded_runtime;
     tokio::spawn(async move {
         shutdown.wait_for(|shutdown| *shutdown).await.ok();
         let is_shutdown = async { tokio::task::spawn_blocking(is_shutdown).await.unwrap_or(false) };

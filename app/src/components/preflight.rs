@@ -15,7 +15,6 @@ use tracing::warn;
 
 use crate::base::fatal::Fatal;
 use crate::components::cluster_info::ClusterInfo;
-use crate::config::kubelet::NodeFlags;
 
 /// `mount_setattr` came with this version.
 const OLDEST_KERNEL: (u32, u32) = (5, 12);
@@ -76,9 +75,12 @@ pub(crate) fn require_root() -> Result<(), Fatal> {
 
 /// Logs warnings and fails on errors. Ports are reported by the listeners, and the firewall by the
 /// running node.
-pub(crate) async fn preflight(flags: &NodeFlags, pods: &[Cidr]) -> Result<(), Fatal> {
-    let is_embedded = flags.container_runtime_endpoint.is_none();
-    let findings = node(&NodePaths::new(&flags.root_dir), is_embedded, pods).await;
+pub(crate) async fn preflight(
+    paths: &NodePaths,
+    is_embedded: bool,
+    pods: &[Cidr],
+) -> Result<(), Fatal> {
+    let findings = node(paths, is_embedded, pods).await;
     findings.iter().for_each(log);
     let errors = findings.iter().filter(|finding| finding.severity == Severity::Error);
     let errors: Vec<_> = errors.map(|it| format!("{}: {}", it.check, it.message)).collect();

@@ -4,21 +4,20 @@ use std::sync::Arc;
 
 use knarr_client::Client;
 use knarr_controller_manager::{Gauges, Lease, lead};
+use knarr_scheduler_core::Configuration;
 
 use crate::base::process::ShutdownSignal;
-use crate::config::scheduler::SchedulerFlags;
 
 pub(crate) const USER: &str = "system:kube-scheduler";
 
 /// Runs the scheduler while its lease is held.
 pub(crate) async fn run_leading(
     client: Client,
-    flags: &SchedulerFlags,
+    configuration: Configuration,
     lease: Lease,
     shutdown: ShutdownSignal,
     gauges: Arc<Gauges>,
 ) {
-    let configuration = flags.configuration();
     let run = |stop| {
         let configuration = configuration.clone();
         knarr_controller_manager::run_scheduler(client.clone(), configuration, gauges.clone(), stop)

@@ -11,8 +11,8 @@ use knarr_backup::in_place::RestoreTarget;
 use knarr_membership::group::{OpenStore, Opened};
 use knarr_membership::server_token::KeyScope;
 use knarr_schema_core::Schema;
+use knarr_store::external::ExternalConfig;
 use knarr_store::external::wire::{Canonical, Scope};
-use knarr_store::external::{ExternalConfig, Tls};
 use knarr_store::group::consensus::Role;
 use knarr_store::group::{GroupStatus, Owner, owner};
 use knarr_store::{Identity, OpenError, RealDisk, Store, StoreConfig, StoreError, SystemClock};
@@ -20,9 +20,7 @@ use tracing::warn;
 
 use crate::base::fatal::Fatal;
 use crate::base::process::{self, ShutdownSignal};
-use crate::config::retention::RetentionFlags;
-use crate::config::server::ServerFlags;
-use crate::config::storage::StorageFlags;
+use crate::config::storage::{Backend, ExternalEtcd, Membership};
 
 /// How long startup waits for etcd, as upstream.
 const ETCD_CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -31,15 +29,18 @@ const KEYS: &str = "/registry/";
 
 /// Opens the store in the data directory, or connects to etcd.
 pub(crate) async fn open(
-    ServerFlags { data_dir, backend: flags, retention, .. }: &ServerFlags,
+    backend: &Backend,
+    data: &Path,
     address: IpAddr,
     target: RestoreTarget,
 ) -> Result<OpenStore, Fatal> {
-    match flags.etcd_servers.is_empty() {
-        true => open_log(data_dir, flags, retention, address, target).await,
-        false => {
-            let store = connect(flags).await?;
-            refuse_emptied_etcd(&store, data_dir, &flags.etcd_prefix)?;
+    match backend {
+        Backend::Embedded { store, membership } => {
+            open_log(data, store, membership, address, target).await
+        }
+        Backend::Etcd(etcd) => {
+            let store = connect(etcd).await?;
+            refuse_emptied_etcd(&store, data, &etcd.prefix)?;
             Ok(OpenStore::alone(store))
         }
     }
@@ -51,11 +52,9 @@ fn etcd_marker(data: &Path) -> std::path::PathBuf {
 }
 
 /// Records that the external etcd, if there is one, has been bootstrapped.
-pub(crate) fn record_etcd(
-    ServerFlags { data_dir, backend, .. }: &ServerFlags,
-) -> Result<(), Fatal> {
-    if !backend.etcd_servers.is_empty() {
-        knarr_pki::write_public(&etcd_marker(data_dir), backend.etcd_prefix.as_bytes())?;
+pub(crate) fn record_etcd(backend: &Backend, data: &Path) -> Result<(), Fatal> {
+    if let Backend::Etcd(etcd) = backend {
+        knarr_pki::write_public(&etcd_marker(data), etcd.prefix.as_bytes())?;
     }
     Ok(())
 }
@@ -132,8 +131,8 @@ fn random() -> Result<u64, Fatal> {
 
 async fn open_log(
     data: &Path,
-    flags: &StorageFlags,
-    retention: &RetentionFlags,
+    config: &StoreConfig,
+    membership: &Membership,
     address: IpAddr,
     target: RestoreTarget,
 ) -> Result<OpenStore, Fatal> {
@@ -149,13 +148,13 @@ async fn open_log(
         )),
         error => Fatal(format!("failed to open --data-dir {}: {error}", data.display())),
     };
-    let config = retention.over(new_store()?);
-    let member = flags.group.config()?;
+    let config = StoreConfig { identity: new_store()?.identity, ..config.clone() };
+    let member = membership.configured()?;
     let superseded = member.take_superseded(data)?;
     let disk = RealDisk::open(knarr_paths::store(data)).map_err(refused)?;
     let missing = match owner(&disk).map_err(refused)? {
         Owner::Nobody if superseded.is_none() => {
-            let has_members = !flags.join.is_empty() || member.names_members();
+            let has_members = membership.joins() || member.names_members();
             if !has_members && knarr_paths::server_token(data).exists() {
                 return Err(Fatal(format!(
                     "this server was a member of a group, but its state is missing from {}: \
@@ -165,7 +164,7 @@ async fn open_log(
             }
             Some(KeyScope::All)
         }
-        Owner::Store if !flags.join.is_empty() => {
+        Owner::Store if membership.joins() => {
             return Err(Fatal(
                 "--join: --data-dir already holds a cluster; start without --join, and join the \
                  other servers to this one"
@@ -174,7 +173,7 @@ async fn open_log(
         }
         _ => None,
     };
-    let group = flags.member_config(data, address, missing).await?;
+    let group = membership.resolve(data, address, missing).await?;
     let name = group.own_name()?;
     group.check(&name)?;
     let made = knarr_paths::pki(data).join("peers");
@@ -192,8 +191,8 @@ async fn open_log(
 }
 
 /// Connects to etcd, which may be starting at the same time.
-async fn connect(flags: &StorageFlags) -> Result<Store, Fatal> {
-    let external = config(flags);
+async fn connect(etcd: &ExternalEtcd) -> Result<Store, Fatal> {
+    let external = config(etcd);
     // The cluster is etcd's; this process is a member of its own, whatever directory it shares.
     let identity = Identity { cluster: 0, member: random()? };
     let config = StoreConfig { identity, ..StoreConfig::default() };
@@ -222,16 +221,15 @@ async fn restart_after_restore(rolled_back: impl Future<Output = bool>) {
     }
 }
 
-fn config(flags: &StorageFlags) -> ExternalConfig {
-    let client = flags.etcd_certfile.clone().zip(flags.etcd_keyfile.clone());
-    let theirs = format!("/{}/", flags.etcd_prefix.trim_matches('/'));
+fn config(etcd: &ExternalEtcd) -> ExternalConfig {
+    let theirs = format!("/{}/", etcd.prefix.trim_matches('/'));
     let schema = Arc::new(Schema::builtin());
     let (canonical, outgoing) = (canonical(schema.clone()), outgoing(schema));
     ExternalConfig {
-        endpoints: flags.etcd_servers.clone(),
-        tls: Tls { authority: flags.etcd_cafile.clone(), client },
+        endpoints: etcd.endpoints.clone(),
+        tls: etcd.tls.clone(),
         scope: Scope { ours: KEYS.into(), theirs: theirs.into(), canonical, outgoing },
-        compact_every: flags.etcd_compaction_interval,
+        compact_every: etcd.compaction_interval,
     }
 }
 

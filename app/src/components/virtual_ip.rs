@@ -2,6 +2,7 @@
 //!
 //! A group has one leader at a time, and a leader that loses contact with the majority steps down.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use knarr_lb_speaker::VirtualIp;
@@ -11,7 +12,6 @@ use tokio::sync::watch;
 
 use crate::base::fatal::Fatal;
 use crate::base::process::ShutdownSignal;
-use crate::config::server::ServerFlags;
 
 /// Interval at which the address is refreshed.
 const RENEW: Duration = Duration::from_millis(500);
@@ -25,15 +25,13 @@ pub(crate) struct VirtualIpHolder {
 }
 
 impl VirtualIpHolder {
-    /// Returns `None` without `--virtual-ip`. If this server leads, the address is assigned on
-    /// return.
-    pub(crate) async fn open(flags: &ServerFlags, store: &Store) -> Result<Option<Self>, Fatal> {
-        let Some(address) = flags.virtual_ip else { return Ok(None) };
+    /// If this server leads, the address is assigned on return.
+    pub(crate) async fn open(address: IpAddr, store: &Store) -> Result<Self, Fatal> {
         let refused = |error| Fatal(format!("--virtual-ip: {error}"));
         let address = VirtualIp::open(address).await.map_err(refused)?;
         let mut this = Self { address, own: store.identity().member, group: store.group() };
         this.look().await;
-        Ok(Some(this))
+        Ok(this)
     }
 
     async fn look(&mut self) {

@@ -10,11 +10,11 @@ use knarr_store::group::{Owner, owner};
 use crate::base::fatal::Fatal;
 use crate::base::process::ShutdownSignal;
 use crate::base::{output, pid_file, sd_notify, state_format};
-use crate::config::storage::StorageFlags;
+use crate::config::storage::Membership;
 
 /// Runs `knarr server --witness`: a vote, without a control plane.
 pub(crate) async fn run(
-    flags: &StorageFlags,
+    membership: &Membership,
     data: &Path,
     address: IpAddr,
     shutdown: ShutdownSignal,
@@ -24,11 +24,11 @@ pub(crate) async fn run(
     pid_file::write_pid(data)?;
     state_format::write(data)?;
     let made = knarr_paths::pki(data).join("peers");
-    let superseded = flags.group.config()?.take_superseded(data)?;
+    let superseded = membership.configured()?.take_superseded(data)?;
     let owner = owner(&RealDisk::open(knarr_paths::store(data))?)?;
     let is_new = owner == Owner::Nobody && superseded.is_none();
     let missing = is_new.then_some(KeyScope::Peers);
-    let group = flags.member_config(data, address, missing).await?;
+    let group = membership.resolve(data, address, missing).await?;
     let name = group.own_name()?;
     Ok(group.run_witness(&name, data, Some(&made), superseded, report_ready, shutdown).await?)
 }

@@ -1,15 +1,13 @@
-//! Admission plugin flags, and the `AdmissionConfiguration` (apiserver.config.k8s.io/v1) of
-//! `--admission-control-config-file`.
+//! The `AdmissionConfiguration` (apiserver.config.k8s.io/v1) of `--admission-control-config-file`.
 
 use std::fs;
 use std::path::Path;
 
-use knarr_apiserver_core::{Plugins, PodSecurity};
+use knarr_apiserver_core::PodSecurity;
 use serde::Deserialize;
 use serde_json::Value;
 
 use crate::base::fatal::Fatal;
-use crate::config::server::ServerFlags;
 
 const KIND: &str = "AdmissionConfiguration";
 const API_VERSIONS: [&str; 2] = ["apiserver.config.k8s.io/v1", "apiserver.k8s.io/v1alpha1"];
@@ -32,12 +30,6 @@ struct AdmissionPluginConfiguration {
     #[serde(default)]
     path: String,
     configuration: Option<Value>,
-}
-
-/// The enabled admission plugins.
-pub(crate) fn plugins(flags: &ServerFlags) -> Result<Plugins, Fatal> {
-    let ServerFlags { enable_admission_plugins, disable_admission_plugins, .. } = flags;
-    Plugins::choose(enable_admission_plugins, disable_admission_plugins).map_err(Fatal)
 }
 
 /// The PodSecurity configuration; the defaults if there is no file or no entry for it.

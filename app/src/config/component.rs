@@ -1,6 +1,6 @@
 //! Flags shared by the standalone controller manager and scheduler.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use clap::Args;
@@ -20,9 +20,16 @@ pub(crate) struct ComponentFlags {
 pub(crate) struct HealthFlags {
     /// Address to serve health checks and metrics on, over HTTP.
     #[arg(long, default_value = "127.0.0.1", value_name = "IP")]
-    pub(crate) bind_address: IpAddr,
+    bind_address: IpAddr,
     /// Port for health checks and metrics; 0 disables them [default: 10257 for the controller
     /// manager, 10259 for the scheduler].
     #[arg(long, value_name = "PORT")]
-    pub(crate) health_port: Option<u16>,
+    health_port: Option<u16>,
+}
+
+impl HealthFlags {
+    /// The listen address, with `default_port` unless `--health-port` is set.
+    pub(crate) fn address(&self, default_port: u16) -> SocketAddr {
+        SocketAddr::new(self.bind_address, self.health_port.unwrap_or(default_port))
+    }
 }

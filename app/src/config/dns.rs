@@ -26,3 +26,24 @@ pub(crate) struct DnsFlags {
     #[arg(long = "stub-domain", value_name = "DOMAIN=SERVER[,SERVER]")]
     pub(crate) stub_domains: Vec<StubDomain>,
 }
+
+/// The configuration of a node's DNS server, before the cluster's defaults are known.
+pub(crate) struct DnsSettings {
+    /// If empty, the cluster IPs of `kube-dns` apply.
+    pub(crate) addresses: Vec<IpAddr>,
+    /// Overrides the cluster's domain.
+    pub(crate) domain: Option<String>,
+    pub(crate) resolv_conf: PathBuf,
+    pub(crate) stub_domains: Vec<StubDomain>,
+}
+
+impl DnsFlags {
+    pub(crate) fn settings(&self) -> DnsSettings {
+        DnsSettings {
+            addresses: self.cluster_dns.clone(),
+            domain: self.cluster_domain.clone(),
+            resolv_conf: self.resolv_conf.clone(),
+            stub_domains: self.stub_domains.clone(),
+        }
+    }
+}

@@ -26,6 +26,23 @@ const SECOND: Duration = Duration::from_secs(1);
 /// A Go-style boolean flag: `--switch`, `--switch=true`, `--switch=false`.
 const SWITCH: std::ops::RangeInclusive<usize> = 0..=1;
 
+/// The etcd API of a control plane's store.
+pub(crate) struct EtcdEndpoint {
+    /// Empty if the API is disabled.
+    pub(crate) urls: Vec<ListenUrl>,
+    /// Whether writes below `/registry/` are refused.
+    pub(crate) protects_registry: bool,
+}
+
+impl EtcdEndpointFlags {
+    pub(crate) fn endpoint(&self) -> EtcdEndpoint {
+        EtcdEndpoint {
+            urls: self.etcd_listen_client_urls.clone(),
+            protects_registry: !self.unsafe_registry_writes,
+        }
+    }
+}
+
 impl EtcdTlsFlags {
     pub(crate) fn keeper(&self, data: &Path) -> Result<Option<Arc<TlsKeeper>>, Fatal> {
         let files = match (&self.cert_file, &self.key_file) {

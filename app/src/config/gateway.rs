@@ -33,7 +33,25 @@ pub(crate) struct GatewayFlags {
     pub(crate) gateway_proxy_protocol: Vec<Cidr>,
 }
 
+/// The configuration of a gateway that runs in a control plane's process.
+pub(crate) struct GatewaySettings {
+    pub(crate) config: Config,
+    /// The load balancers that are trusted to send the PROXY protocol.
+    pub(crate) balancers: Vec<Cidr>,
+    /// Known addresses of this machine.
+    pub(crate) host_addresses: Vec<IpAddr>,
+}
+
 impl GatewayFlags {
+    /// Converts the flags for a control plane. `own` are known addresses of this machine.
+    pub(crate) fn settings(&self, own: &[IpAddr]) -> GatewaySettings {
+        GatewaySettings {
+            config: self.config(own),
+            balancers: self.gateway_proxy_protocol.clone(),
+            host_addresses: own.to_vec(),
+        }
+    }
+
     /// Converts the flags to the gateway's configuration. `own` are known addresses of this
     /// machine.
     pub(crate) fn config(&self, own: &[IpAddr]) -> Config {

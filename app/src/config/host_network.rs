@@ -4,8 +4,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use clap::{ArgAction, Args};
-use knarr_host_network::{FirewallMode, HostNetworkConfig};
-use knarr_net::HostNetwork;
+use knarr_host_network::FirewallMode;
 
 use crate::base::parse::duration;
 
@@ -25,17 +24,12 @@ pub(crate) struct HostNetworkFlags {
     /// Interval of full resyncs with the kernel's network state.
     #[arg(long, hide = true, value_name = "DURATION", value_parser = duration)]
     #[arg(default_value = "30s")]
-    network_resync_period: Duration,
+    pub(crate) network_resync_period: Duration,
 }
 
 impl HostNetworkFlags {
-    /// Applies the settings that all of a node's network components share. Call it before they
-    /// start.
-    pub(crate) fn apply(&self, node_name: &str, instance: &str) -> HostNetworkConfig {
-        HostNetwork::current().set_resync_period(self.network_resync_period);
-        let firewall =
-            if self.manage_host_firewall { FirewallMode::Manage } else { FirewallMode::Ignore };
-        HostNetworkConfig { node_name: node_name.into(), instance: instance.into(), firewall }
+    pub(crate) fn firewall(&self) -> FirewallMode {
+        if self.manage_host_firewall { FirewallMode::Manage } else { FirewallMode::Ignore }
     }
 
     /// Passes the flags on to a child node.

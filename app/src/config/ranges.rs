@@ -18,9 +18,13 @@ pub(crate) struct Ranges {
 
 impl Ranges {
     /// Rejects unusable or overlapping ranges, and an unusable advertise address.
-    pub(crate) fn check(flags: &ServerFlags, advertise: IpAddr) -> Result<Self, Fatal> {
-        let services = services(&flags.service_cluster_ip_range)?;
-        let pods = pods(&flags.cluster_cidr)?;
+    pub(crate) fn check(
+        service_cidrs: &[Cidr],
+        cluster_cidrs: &[Cidr],
+        advertise: IpAddr,
+    ) -> Result<Self, Fatal> {
+        let services = services(service_cidrs)?;
+        let pods = pods(cluster_cidrs)?;
         for (service, pod) in services.iter().flat_map(|s| pods.iter().map(move |p| (s, p))) {
             if service.overlaps(pod) {
                 return Err(Fatal(format!(
@@ -106,7 +110,9 @@ mod tests {
         let cli = Cli::try_parse_from(words).map_err(|error| error.to_string())?;
         let Command::Server(flags) = cli.command else { panic!("a server") };
         let own = "192.168.7.1".parse().expect("an address");
-        Ranges::check(&flags, own).map(drop).map_err(|error| error.to_string())
+        Ranges::check(&flags.service_cluster_ip_range, &flags.cluster_cidr, own)
+            .map(drop)
+            .map_err(|error| error.to_string())
     }
 
     #[test]

@@ -9,10 +9,13 @@ use knarr_apiserver::EncryptionConfig;
 use knarr_membership::group::MemberConfig;
 use knarr_membership::server_token::{self, KeyScope};
 use knarr_membership::token::TokenSource;
+use knarr_store::StoreConfig;
+use knarr_store::external::Tls;
 
 use crate::base::fatal::Fatal;
 use crate::base::parse::duration;
 use crate::config::membership::MemberFlags;
+use crate::config::retention::RetentionFlags;
 
 /// Flags for the storage backend, encryption at rest and joining a control plane.
 #[derive(Clone, Debug, Args)]
@@ -74,32 +77,32 @@ impl StorageFlags {
         self.group.witness
     }
 
-    /// The URLs of an external etcd.
-    pub(crate) fn etcd_servers(&self) -> &[String] {
-        &self.etcd_servers
+    pub(crate) fn config(&self, retention: &RetentionFlags) -> Backend {
+        if self.etcd_servers.is_empty() {
+            let store = retention.over(StoreConfig::default());
+            return Backend::Embedded { store, membership: self.membership() };
+        }
+        let client = self.etcd_certfile.clone().zip(self.etcd_keyfile.clone());
+        Backend::Etcd(ExternalEtcd {
+            endpoints: self.etcd_servers.clone(),
+            tls: Tls { authority: self.etcd_cafile.clone(), client },
+            prefix: self.etcd_prefix.clone(),
+            compaction_interval: self.etcd_compaction_interval,
+        })
+    }
+
+    pub(crate) fn membership(&self) -> Membership {
+        Membership {
+            member: self.group.config().map_err(|Fatal(why)| why),
+            join: self.join.clone(),
+            token: TokenSource { text: self.token.clone(), file: self.token_file.clone() },
+        }
     }
 
     /// The listen and advertise peer URLs.
     pub(crate) fn peer_urls(&self) -> impl Iterator<Item = String> {
         let listened = self.group.listen_peer_urls.iter().map(ToString::to_string);
         listened.chain(self.group.initial_advertise_peer_urls.clone())
-    }
-
-    /// The member's configuration. With `--join`, first fetches the `missing` keys and the member
-    /// list.
-    pub(crate) async fn member_config(
-        &self,
-        data: &Path,
-        address: IpAddr,
-        missing: Option<KeyScope>,
-    ) -> Result<MemberConfig, Fatal> {
-        let mut group = self.group.config()?;
-        group.default_peer_urls(address);
-        if let Some(wanted) = missing.filter(|_| !self.join.is_empty()) {
-            let token = TokenSource { text: self.token.clone(), file: self.token_file.clone() };
-            group.join_members(&server_token::join(&self.join, &token, data, wanted).await?);
-        }
-        Ok(group)
     }
 
     /// Sets the site, so that the store starts a group or resumes its own.
@@ -117,6 +120,71 @@ impl StorageFlags {
     pub(crate) fn encryption(&self) -> Option<EncryptionConfig> {
         let reload = self.encryption_provider_config_automatic_reload;
         self.encryption_provider_config.clone().map(|file| EncryptionConfig { file, reload })
+    }
+}
+
+/// A control plane's storage backend.
+pub(crate) enum Backend {
+    /// The store in the data directory. `store` has no identity yet.
+    Embedded {
+        store: StoreConfig,
+        membership: Membership,
+    },
+    Etcd(ExternalEtcd),
+}
+
+impl Backend {
+    /// The URLs of an external etcd; empty for the embedded store.
+    pub(crate) fn etcd_servers(&self) -> &[String] {
+        match self {
+            Self::Embedded { .. } => &[],
+            Self::Etcd(etcd) => &etcd.endpoints,
+        }
+    }
+}
+
+/// The connection to an external etcd.
+pub(crate) struct ExternalEtcd {
+    pub(crate) endpoints: Vec<String>,
+    pub(crate) tls: Tls,
+    pub(crate) prefix: String,
+    /// Zero disables compaction.
+    pub(crate) compaction_interval: Duration,
+}
+
+/// A server's Raft membership, and the servers through which it joins.
+pub(crate) struct Membership {
+    /// An error is reported when the store opens, after the checks of the data directory.
+    member: Result<MemberConfig, String>,
+    join: Vec<String>,
+    token: TokenSource,
+}
+
+impl Membership {
+    /// The member's configuration, without default peer URLs or the result of a join.
+    pub(crate) fn configured(&self) -> Result<MemberConfig, Fatal> {
+        self.member.clone().map_err(Fatal)
+    }
+
+    /// Whether `--join` is set.
+    pub(crate) fn joins(&self) -> bool {
+        !self.join.is_empty()
+    }
+
+    /// The member's complete configuration. With `--join`, first fetches the `missing` keys and the
+    /// member list.
+    pub(crate) async fn resolve(
+        &self,
+        data: &Path,
+        address: IpAddr,
+        missing: Option<KeyScope>,
+    ) -> Result<MemberConfig, Fatal> {
+        let mut group = self.configured()?;
+        group.default_peer_urls(address);
+        if let Some(wanted) = missing.filter(|_| self.joins()) {
+            group.join_members(&server_token::join(&self.join, &self.token, data, wanted).await?);
+        }
+        Ok(group)
     }
 }
 

@@ -8,7 +8,8 @@ use tracing::warn;
 
 use crate::base::fatal::Fatal;
 use crate::base::pid_file::{running, terminate};
-use crate::components::container_runtime::{self, cni_config};
+use crate::components::container_runtime;
+use crate::config::container_runtime::cni_config;
 use crate::config::instance::InstanceFlags;
 
 /// The nodes on this machine, starting with the one in the control plane's process.

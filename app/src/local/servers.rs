@@ -31,8 +31,9 @@ pub(crate) async fn run_control_plane(
     local_nodes: &LocalNodes,
     shutdown: ShutdownSignal,
 ) -> Result<(), Fatal> {
-    let mut plane = ControlPlane::start(flags, local_nodes, shutdown.clone()).await?;
-    plane.start_controllers(flags, &shutdown);
+    let config = flags.control_plane()?;
+    let mut plane = ControlPlane::start(&config, local_nodes, shutdown.clone()).await?;
+    plane.start_controllers(flags.controllers.config(), flags.scheduler.configuration(), &shutdown);
     report_ready(&plane);
     plane.finish().await;
     Ok(())

@@ -1,0 +1,114 @@
+//! Loads the API server's configuration.
+//!
+//! Its files are read only once the store has quorum, which may take long, and the authentication
+//! and authorization files are read again when they change.
+
+use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
+use std::sync::Weak;
+
+use knarr_api_core::ip::Cidr;
+use knarr_apiserver::{EncryptionConfig, Server, ServerConfig};
+use knarr_apiserver_core::{Config, ExternalIps, Plugins};
+use knarr_pki::Signed;
+
+use crate::base::fatal::Fatal;
+use crate::base::version::VERSION;
+use crate::config::admission;
+use crate::config::audit::AuditFlags;
+use crate::config::auth::AuthFlags;
+use crate::config::ranges::Ranges;
+use crate::config::server::ServerFlags;
+
+/// The issuer of ServiceAccount tokens.
+const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
+
+/// Builds the API server's configuration from its settings and the files that they name.
+pub(crate) struct ApiServerLoader {
+    access: AuthFlags,
+    audit: AuditFlags,
+    /// An error is reported by [`Self::load`].
+    plugins: Result<Plugins, String>,
+    admission_file: Option<PathBuf>,
+    encryption: Option<EncryptionConfig>,
+    node_ports: RangeInclusive<u16>,
+    allowed_external_ips: Vec<Cidr>,
+    virtual_ip: Option<IpAddr>,
+    max_requests_inflight: u32,
+    cbor: bool,
+}
+
+impl ApiServerLoader {
+    pub(super) fn new(flags: &ServerFlags) -> Self {
+        Self {
+            access: flags.access.clone(),
+            audit: flags.audit.clone(),
+            plugins: Plugins::choose(
+                &flags.enable_admission_plugins,
+                &flags.disable_admission_plugins,
+            ),
+            admission_file: flags.admission_control_config_file.clone(),
+            encryption: flags.backend.encryption(),
+            node_ports: flags.service_node_port_range.clone(),
+            allowed_external_ips: flags.service_addresses.service_external_ip_range.clone(),
+            virtual_ip: flags.virtual_ip,
+            max_requests_inflight: flags.max_requests_inflight
+                + flags.max_mutating_requests_inflight,
+            cbor: flags.feature_gates.last().is_some_and(|gate| gate.enabled),
+        }
+    }
+
+    /// Whether encryption at rest is configured.
+    pub(crate) fn encrypts(&self) -> bool {
+        self.encryption.is_some()
+    }
+
+    /// The configuration files, which backups include.
+    pub(crate) fn files(&self) -> Vec<PathBuf> {
+        let encryption = self.encryption.as_ref().map(|config| config.file.clone());
+        let files = [&encryption, &self.admission_file].into_iter();
+        let files = files.chain(self.access.files()).chain(self.audit.files()).flatten();
+        files.flat_map(std::path::absolute).collect()
+    }
+
+    /// Reads and validates the files.
+    pub(crate) fn load(
+        &self,
+        advertise: SocketAddr,
+        ranges: &Ranges,
+        node_client: Signed,
+    ) -> Result<ServerConfig, Fatal> {
+        let (access, authentication) = self.access.read(ISSUER)?;
+        let pipeline = Config {
+            version: VERSION.to_owned(),
+            issuer: ISSUER.to_owned(),
+            advertise: advertise.to_string(),
+            service_cidrs: ranges.services.clone(),
+            node_ports: self.node_ports.clone(),
+            external_ips: ExternalIps {
+                allowed: self.allowed_external_ips.clone(),
+                cluster_cidrs: ranges.pods.clone(),
+                virtual_ip: self.virtual_ip,
+            },
+            plugins: self.plugins.clone().map_err(Fatal)?,
+            pod_security: admission::pod_security(self.admission_file.as_deref())?,
+            access,
+        };
+        Ok(ServerConfig {
+            pipeline,
+            node_client,
+            audit: self.audit.read()?,
+            encryption: self.encryption.clone(),
+            authentication,
+            max_requests_inflight: self.max_requests_inflight,
+            cbor: self.cbor,
+            sites: None,
+        })
+    }
+
+    /// Reloads the authentication and authorization files when they change.
+    pub(crate) fn follow(&self, server: Weak<Server>) -> impl Future<Output = ()> + use<> {
+        self.access.clone().follow(ISSUER, server)
+    }
+}

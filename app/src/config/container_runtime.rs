@@ -1,0 +1,65 @@
+//! Converts a node's flags to the configuration of its container runtime.
+
+use knarr_paths::NodePaths;
+
+use crate::base::process::POD_SHIM;
+use crate::config::kubelet::NodeFlags;
+
+/// The configuration of a node's container runtime.
+pub(crate) enum RuntimeConfig {
+    Embedded(knarr_runtime::Config),
+    Remote(Endpoints),
+}
+
+/// The CRI endpoints of an external runtime.
+#[derive(Clone, Debug)]
+pub(crate) struct Endpoints {
+    pub(crate) runtime: String,
+    pub(crate) images: Option<String>,
+}
+
+impl NodeFlags {
+    pub(crate) fn has_embedded_runtime(&self) -> bool {
+        self.container_runtime_endpoint.is_none()
+    }
+
+    pub(super) fn runtime(&self, paths: &NodePaths) -> RuntimeConfig {
+        match self.container_runtime_endpoint.clone() {
+            Some(runtime) => {
+                let images = self.image_service_endpoint.clone();
+                RuntimeConfig::Remote(Endpoints { runtime, images })
+            }
+            None => RuntimeConfig::Embedded(embedded(self, paths)),
+        }
+    }
+}
+
+fn embedded(flags: &NodeFlags, paths: &NodePaths) -> knarr_runtime::Config {
+    let mut cni = cni_config(paths);
+    cni.wait_for_config = flags.wait_for_cni;
+    cni.bin_dirs.clone_from(&flags.cni_bin_dir);
+    cni.conf_dir = flags.cni_conf_dir.clone().unwrap_or(cni.conf_dir);
+    knarr_runtime::Config {
+        state_dir: paths.state.clone(),
+        instance: paths.instance.clone(),
+        // Not by path: an upgrade may have replaced the binary there.
+        shim: vec!["/proc/self/exe".to_owned(), POD_SHIM.to_owned()],
+        index: flags.node_index,
+        selinux: flags.selinux,
+        certs_dir: paths.certs.clone(),
+        cdi_dirs: paths.cdi.clone(),
+        cni,
+        pod_mtu: flags.host_network.pod_mtu,
+    }
+}
+
+/// A node's CNI configuration, without plugin directories.
+pub(crate) fn cni_config(node: &NodePaths) -> knarr_cni::Config {
+    knarr_cni::Config {
+        conf_dir: node.cni.clone(),
+        wait_for_config: false,
+        bin_dirs: Vec::new(),
+        state_dir: node.state.join("cni"),
+        patience: knarr_cni::PATIENCE,
+    }
+}

@@ -1,0 +1,76 @@
+//! Converts a control plane's flags to typed configuration.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use knarr_api_core::ip::Cidr;
+use knarr_api_core::ip_pool::AddressRange;
+
+use crate::base::address::own_address;
+use crate::base::fatal::Fatal;
+use crate::config::apiserver::ApiServerLoader;
+use crate::config::etcd::EtcdEndpoint;
+use crate::config::server::ServerFlags;
+use crate::config::storage::Backend;
+
+/// The configuration of a control plane's store and API server.
+pub(crate) struct ControlPlaneConfig {
+    pub(crate) data_dir: PathBuf,
+    /// The cluster's name in kubeconfigs.
+    pub(crate) cluster_name: String,
+    pub(crate) bind: SocketAddr,
+    pub(crate) advertise: IpAddr,
+    /// Whether `advertise` is the default route's address, and not a configured one.
+    pub(crate) is_advertise_detected: bool,
+    pub(crate) virtual_ip: Option<IpAddr>,
+    /// Additional DNS names and IP addresses for the serving certificate.
+    pub(crate) tls_sans: Vec<String>,
+    /// Not yet validated: see [`Ranges::check`](crate::config::ranges::Ranges::check).
+    pub(crate) service_cidrs: Vec<Cidr>,
+    /// Not yet validated, like `service_cidrs`.
+    pub(crate) cluster_cidrs: Vec<Cidr>,
+    /// The addresses of the default IPPool; if empty, the pool is not written.
+    pub(crate) load_balancer_ranges: Vec<AddressRange>,
+    pub(crate) backend: Backend,
+    /// The configured listen and advertise peer URLs.
+    pub(crate) peer_urls: Vec<String>,
+    pub(crate) etcd_endpoint: EtcdEndpoint,
+    pub(crate) apiserver: ApiServerLoader,
+    pub(crate) certificate_check_interval: Duration,
+}
+
+impl ServerFlags {
+    /// `--advertise-address`, else the bind address, else that of the default route.
+    pub(crate) fn advertise(&self) -> IpAddr {
+        self.advertise_address.unwrap_or_else(|| own_address(self.bind_address))
+    }
+
+    /// Fails for a witness, which has no control plane.
+    pub(crate) fn control_plane(&self) -> Result<ControlPlaneConfig, Fatal> {
+        if self.backend.is_witness() {
+            return Err(Fatal("--witness is only supported by `knarr server`".into()));
+        }
+        Ok(ControlPlaneConfig {
+            data_dir: self.data_dir.clone(),
+            cluster_name: self
+                .name
+                .as_ref()
+                .map_or("knarr".to_owned(), |name| format!("knarr-{name}")),
+            bind: SocketAddr::new(self.bind_address, self.secure_port),
+            advertise: self.advertise(),
+            is_advertise_detected: self.advertise_address.is_none()
+                && self.bind_address.is_unspecified(),
+            virtual_ip: self.virtual_ip,
+            tls_sans: self.tls_san.clone(),
+            service_cidrs: self.service_cluster_ip_range.clone(),
+            cluster_cidrs: self.cluster_cidr.clone(),
+            load_balancer_ranges: self.service_addresses.load_balancer_ip_range.clone(),
+            backend: self.backend.config(&self.retention),
+            peer_urls: self.backend.peer_urls().collect(),
+            etcd_endpoint: self.etcd.endpoint(),
+            apiserver: ApiServerLoader::new(self),
+            certificate_check_interval: self.certificate_check_interval,
+        })
+    }
+}

@@ -1,0 +1,143 @@
+//! Converts a node's flags to typed configuration: one part for joining the cluster and for the
+//! network, and one for the kubelet.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use knarr_host_network::FirewallMode;
+use knarr_kubelet::{
+    CpuManagerConfig, CredentialProviderConfig, EvictionConfig, GracePeriod, ImageConfig,
+    ImageGcPolicy, LogRotationPolicy, MemoryManagerConfig, Reservations, SysctlAllowlist,
+    TopologyManagerConfig,
+};
+use knarr_oci_core::cri::SecurityProfile;
+use knarr_paths::NodePaths;
+use knarr_routes::Encryption;
+use serde_json::Value;
+
+use crate::base::fatal::Fatal;
+use crate::config::container_runtime::RuntimeConfig;
+use crate::config::dns::DnsSettings;
+use crate::config::kubelet::NodeFlags;
+use crate::config::publish::Published;
+use crate::config::registration::{Label, taints};
+
+/// A node's paths and network configuration.
+pub(crate) struct NodeSettings {
+    pub(crate) paths: NodePaths,
+    /// If empty, the addresses are detected.
+    pub(crate) addresses: Vec<IpAddr>,
+    pub(crate) published: Vec<Published>,
+    pub(crate) dns: DnsSettings,
+    pub(crate) encryption: Encryption,
+    pub(crate) firewall: FirewallMode,
+    /// Interval of full resyncs with the kernel's network state.
+    pub(crate) resync_period: Duration,
+}
+
+/// The validated configuration of the kubelet and its runtime. Except for `runtime`, the fields are
+/// those of [`knarr_kubelet::NodeConfig`] that do not depend on the cluster.
+pub(crate) struct KubeletSettings {
+    pub(crate) runtime: RuntimeConfig,
+    pub(crate) labels: Vec<(String, String)>,
+    pub(crate) taints: Vec<Value>,
+    pub(crate) sysctls: SysctlAllowlist,
+    pub(crate) seccomp_default: SecurityProfile,
+    pub(crate) system_logs_dir: PathBuf,
+    pub(crate) configuration: Value,
+    pub(crate) images: ImageConfig,
+    pub(crate) eviction: EvictionConfig,
+    pub(crate) reservations: Reservations,
+    pub(crate) cpu_manager: CpuManagerConfig,
+    pub(crate) memory_manager: MemoryManagerConfig,
+    pub(crate) topology_manager: TopologyManagerConfig,
+    pub(crate) max_pods: u32,
+    pub(crate) static_pod_path: Option<PathBuf>,
+    pub(crate) pod_pids_limit: Option<u32>,
+    pub(crate) shutdown_grace_periods: Vec<GracePeriod>,
+    pub(crate) log_rotation: LogRotationPolicy,
+    pub(crate) port: u16,
+}
+
+impl NodeFlags {
+    pub(crate) fn paths(&self) -> NodePaths {
+        NodePaths::new(&self.root_dir)
+    }
+
+    pub(crate) fn settings(&self) -> NodeSettings {
+        NodeSettings {
+            paths: self.paths(),
+            addresses: self.node_ip.clone(),
+            published: self.publish.clone(),
+            dns: self.dns.settings(),
+            encryption: if self.wireguard { Encryption::WireGuard } else { Encryption::None },
+            firewall: self.host_network.firewall(),
+            resync_period: self.host_network.network_resync_period,
+        }
+    }
+
+    /// Validates the kubelet's flags, and logs those that have no effect.
+    pub(crate) fn kubelet(
+        &self,
+        providers: CredentialProviderConfig,
+    ) -> Result<KubeletSettings, Fatal> {
+        let (paths, resources) = (self.paths(), &self.resources);
+        resources.warn_of_unused();
+        Ok(KubeletSettings {
+            runtime: self.runtime(&paths),
+            labels: self.node_labels.iter().cloned().map(|Label(k, v)| (k, v)).collect(),
+            taints: taints(&self.register_with_taints)?,
+            sysctls: sysctls(self)?,
+            seccomp_default: seccomp_default(self),
+            system_logs_dir: self.root_dir.join("var/log"),
+            configuration: self.configuration.0.clone(),
+            images: images(self, providers, paths.image_archives),
+            eviction: resources.eviction()?,
+            reservations: resources.reservations()?,
+            cpu_manager: resources.cpu_manager(),
+            memory_manager: resources.memory_manager()?,
+            topology_manager: resources.topology_manager(),
+            max_pods: resources.max_pods,
+            static_pod_path: resources.pod_manifest_path.clone(),
+            pod_pids_limit: resources.pod_pids_limit(),
+            shutdown_grace_periods: resources.shutdown_grace_periods()?,
+            log_rotation: log_rotation(self),
+            port: self.kubelet_port,
+        })
+    }
+}
+
+fn images(
+    flags: &NodeFlags,
+    providers: CredentialProviderConfig,
+    archives: PathBuf,
+) -> ImageConfig {
+    let (high, low) = (flags.image_gc_high_threshold, flags.image_gc_low_threshold);
+    ImageConfig {
+        max_parallel_pulls: flags.max_parallel_image_pulls,
+        credential_providers: providers,
+        archives_dir: flags.image_archives.clone().unwrap_or(archives),
+        are_shared: flags.share_images,
+        gc: ImageGcPolicy::new(high, low, flags.minimum_image_ttl_seconds),
+    }
+}
+
+fn log_rotation(flags: &NodeFlags) -> LogRotationPolicy {
+    LogRotationPolicy {
+        max_size: flags.container_log_max_size,
+        max_files: flags.container_log_max_files.into(),
+    }
+}
+
+fn sysctls(flags: &NodeFlags) -> Result<SysctlAllowlist, Fatal> {
+    let allowed = SysctlAllowlist::with(&flags.allowed_unsafe_sysctls);
+    allowed.map_err(|why| Fatal(format!("--allowed-unsafe-sysctls: {why}")))
+}
+
+fn seccomp_default(flags: &NodeFlags) -> SecurityProfile {
+    match flags.seccomp_default {
+        true => SecurityProfile::RuntimeDefault,
+        false => SecurityProfile::Unconfined,
+    }
+}
