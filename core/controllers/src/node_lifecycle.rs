@@ -79,8 +79,9 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     }
 }
 
-/// How long until the node has been silent for too long. Its lease tells, or else its status, or
-/// else its age; and nobody listened before the controllers began.
+/// Time until the node monitor grace period expires and the node becomes NotReady. It counts from
+/// the last heartbeat (Lease or status), or from the Node's creation if there is none, but never
+/// from before the controllers started.
 fn time_until_unreachable(
     view: &InformerCache,
     row: &CachedObject,
@@ -98,7 +99,7 @@ fn time_until_unreachable(
     until.map_or(grace, |until| until.duration_since(ctx.now))
 }
 
-/// Says of a silent node that nothing is known of it; `None` when that is said already.
+/// Sets the conditions of a node without heartbeats to `Unknown`; `None` if they already are.
 fn declare_unknown(
     view: &InformerCache,
     row: &CachedObject,

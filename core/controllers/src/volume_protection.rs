@@ -91,7 +91,7 @@ fn reconcile_class(view: &InformerCache, key: &Key, _: &Ctx<'_>) -> Plan {
     }
 }
 
-/// The claims of a Pod that is gone, or as good as gone.
+/// The claims of a Pod that is deleted or shut down.
 fn keys_of_pod(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let has_ended = delta.new.is_none_or(|pod| pod.meta.deleting() && is_shut_down(&pod.tree()));
     let Some(pod) = delta.old.filter(|_| has_ended) else { return Vec::new() };
@@ -99,7 +99,7 @@ fn keys_of_pod(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     claims.map(|name| Key::new(CLAIMS, ObjectKey::new(&*pod.key.namespace, &**name))).collect()
 }
 
-/// Whether a Pod's node has let go of its volumes, or nobody waits for the node.
+/// Whether a Pod is deleted with no grace period left: by its kubelet, or by a force deletion.
 fn is_shut_down(pod: &Value) -> bool {
     let metadata = &pod["metadata"];
     metadata["deletionTimestamp"].is_string() && metadata["deletionGracePeriodSeconds"] == 0
@@ -125,14 +125,14 @@ fn reconcile_claim(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     }
     let ObjectKey { namespace, name } = &*row.key;
     let own = alloc::format!("{namespace}/{name}");
-    // A node begins no Pod whose claim is on its way out.
+    // The kubelet does not start a Pod whose claim is being deleted.
     let is_kept_by = |pod: &CachedObject| {
         !Pod::of(pod).node.is_empty() && (!pod.meta.deleting() || keeps(&pod.tree(), name))
     };
     if view.by_index(PODS, &BY_VOLUME_CLAIM, &own).any(is_kept_by) {
         return Plan::none();
     }
-    // One may have come to its node that the view does not show yet.
+    // The cache may miss a newly scheduled Pod: confirm with a live list.
     let ask = Ask::All { resource: PODS, namespace: namespace.clone() };
     let Some(pods) = ctx.answer(&ask) else { return Plan::ask([ask].into()) };
     match items(pods, "").any(|pod| keeps(pod, name)) {
@@ -150,7 +150,7 @@ fn reconcile_volume(view: &InformerCache, key: &Key, _: &Ctx<'_>) -> Plan {
     }
 }
 
-/// Gives an object from before there was admission its finalizer.
+/// Adds the protection finalizer if admission has not.
 fn protect(resource: Resource, row: &CachedObject, finalizer: &str) -> Plan {
     if row.meta.has_finalizer(finalizer) {
         return Plan::none();
@@ -159,6 +159,7 @@ fn protect(resource: Resource, row: &CachedObject, finalizer: &str) -> Plan {
     put(resource, row, all.collect())
 }
 
+/// Removes the protection finalizer.
 fn release(resource: Resource, row: &CachedObject, finalizer: &str) -> Plan {
     if !row.meta.has_finalizer(finalizer) {
         return Plan::none();

@@ -1,4 +1,5 @@
-//! Replaces the `:authority` of HTTP/2 requests, for servers that never read it.
+//! Rewrites the `:authority` of HTTP/2 requests to a valid placeholder, so that gRPC servers accept
+//! grpc-go clients. Only for servers that ignore the authority.
 //!
 //! grpc-go sends what it dialled as `:authority`: a socket path, a URL, a list of endpoints. The
 //! `h2` crate resets such a stream as malformed. [`AuthorityRewriter`] takes the bytes that a

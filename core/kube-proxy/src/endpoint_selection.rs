@@ -21,7 +21,7 @@ pub struct NodeTopology {
     pub zone: String,
 }
 
-/// What can be chosen for a port.
+/// The usable endpoints of a Service port, by traffic policy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Choice {
     /// With policy Cluster.
@@ -47,8 +47,8 @@ fn is_last_resort(endpoint: &Endpoint) -> bool {
     !endpoint.ready && endpoint.serving && endpoint.terminating
 }
 
-/// Ready ones that hints leave to this place; hints count only if all ready ones have them and one
-/// is for here.
+/// The ready endpoints, filtered by topology hints. Hints apply only if all ready endpoints have
+/// them and one names this node or zone.
 fn hinted(found: &Found<'_>, place: &NodeTopology) -> Vec<Backend> {
     let ready = || found.values().filter(|endpoint| endpoint.ready);
     let for_node = |e: &Endpoint| e.for_nodes.contains(&place.node);
@@ -62,7 +62,7 @@ fn hinted(found: &Found<'_>, place: &NodeTopology) -> Vec<Backend> {
     }
 }
 
-/// What may be chosen for a port.
+/// Selects a port's endpoints. Falls back to serving, terminating endpoints if none is ready.
 pub(crate) fn choose(
     service: &Service,
     port: &ServicePort,

@@ -14,7 +14,7 @@ use knarr_oci_core::cri::ContainerStatus;
 
 const FIRST_SECONDS: i64 = 10;
 const MAX_SECONDS: i64 = 300;
-/// A container that ends longer than this after its start was allowed begins with a clean record.
+/// The back-off resets if a container exits more than this long after its restart was allowed.
 const FORGIVEN_AFTER_SECONDS: i64 = 600;
 const NANOS: i64 = 1_000_000_000;
 
@@ -36,7 +36,7 @@ struct Record {
     next: Option<Window>,
 }
 
-/// For how long after its last end a container is not started.
+/// The restart delay, counted from the container's last exit.
 #[derive(Clone, Copy, Debug)]
 struct Window {
     seconds: i64,
@@ -67,13 +67,13 @@ impl Window {
 }
 
 impl Backoffs {
-    /// Whether people have not yet been told that a container waits after this run.
+    /// Records the back-off after this run; true if it has not been reported yet.
     pub(crate) fn first_wait(&mut self, name: &str, ended: &ContainerStatus) -> bool {
         let attempt = ended.metadata.attempt;
         self.told.insert(name.to_owned(), attempt) != Some(attempt)
     }
 
-    /// Whether people have not yet been told that a container waits for this.
+    /// Records a container's waiting message; true if it differs from the last one.
     pub(crate) fn first_telling(&mut self, name: &str, telling: &str) -> bool {
         self.waits.insert(name.to_owned(), telling.to_owned()).as_deref() != Some(telling)
     }

@@ -65,14 +65,15 @@ impl Raft {
         self.reply(self.config.id, Body::Matched { index: position.index });
     }
 
-    /// Sends everybody what is new.
+    /// Sends new entries to all other members.
     pub(crate) fn broadcast(&mut self) {
         for to in self.others() {
             self.send_entries(to, false);
         }
     }
 
-    /// Sends a member as much as may be on the way; if told to, even a message without entries.
+    /// Sends AppendEntries up to the member's in-flight limit; with `even_none`, even if empty.
+    /// Sends a snapshot (InstallSnapshot) instead if the entries it needs have been compacted.
     pub(crate) fn send_entries(&mut self, to: MemberId, mut even_none: bool) {
         let (window, last) = (self.config.window(), self.log.last().index);
         while to != self.config.id

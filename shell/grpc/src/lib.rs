@@ -1,4 +1,4 @@
-//! Connections of gRPC servers that accept any `:authority`, as grpc-go's servers do.
+//! Wraps a gRPC server's connections so that it accepts any `:authority`, as grpc-go does.
 //!
 //! Go clients that dial a Unix socket by its path send that path as the authority, which the HTTP
 //! library refuses. Every gRPC server on a Unix socket takes its connections from [`incoming`].
