@@ -127,7 +127,7 @@ pub(crate) enum Command {
     ///
     /// Running servers and nodes rotate their own certificates.
     Certificate(CertificateFlags),
-    /// Manage the tokens with which nodes and servers join.
+    /// Manage join tokens for nodes and servers.
     Token(TokenFlags),
     /// Manage a node's container images.
     Images(ImagesFlags),

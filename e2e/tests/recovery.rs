@@ -75,7 +75,7 @@ fn servers_that_return_after_a_forced_start_join_the_new_epoch() {
         kubectl(machine, 2, "create configmap forced").success();
 
         for mut old in [0, 1].map(|n| server(machine, n, "")) {
-            says(&old, "joins that group at its next start");
+            says(&old, "will join the new group on restart");
             old.wait();
         }
         let _back = [0, 1].map(|n| ready(server(machine, n, "")));

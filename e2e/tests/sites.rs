@@ -363,7 +363,7 @@ fn the_far_site_goes_on_alone() {
             assert!(!lists[0].contains("received"), "{}", lists[0]);
             // What both groups had is not sent again.
             let output = site.member.as_ref().unwrap().output();
-            assert!(output.contains("is kept"), "{} was sent everything", site.name);
+            assert!(output.contains("reusing the local"), "{} was sent everything", site.name);
         }
         far.says(&[("north", "None"), ("south", "None"), ("far", "None")], 3);
 

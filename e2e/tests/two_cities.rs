@@ -234,7 +234,7 @@ fn credentials_are_renewed_while_more_than_a_year_goes_by() {
             w.start(&format!("kube-controller-manager {manager}")),
             w.start("kube-scheduler --kubeconfig @a/scheduler.kubeconfig"),
         ];
-        components.iter().for_each(|component| says(component, "leading"));
+        components.iter().for_each(|component| says(component, "acquired the leader lease"));
         until("they know b", || components.iter().all(|it| it.output().contains(&b.address)));
         let check = |name| machine.knarr(&format!("certificate check --data-dir @{name} @root"));
         assert!(check("w").failure().contains("pki/peers/client.crt"));

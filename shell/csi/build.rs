@@ -1,4 +1,4 @@
-//! Generates messages, clients and servers from `proto/`. No program outside Rust is needed.
+//! Generates messages, clients and servers from `proto/`. Does not need `protoc`.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo::rerun-if-changed=proto");

@@ -1,5 +1,4 @@
-//! Packs the descriptions: finds the sources of k8s-openapi, reads the prose out of them,
-//! compresses it into one file.
+//! Extracts the API descriptions from the k8s-openapi sources, and compresses them into one file.
 //!
 //! Nothing is fetched. Cargo has the sources wherever it builds the crate from, and tells this
 //! script which version that is by the crate's `links` metadata. Asking `cargo metadata` instead

@@ -1,5 +1,5 @@
-//! Generates messages, clients and servers from `proto/`, and keeps their description for the
-//! JSON gateway. No program outside Rust is needed.
+//! Generates messages, clients and servers from `proto/`, and saves their descriptors for the JSON
+//! gateway. Does not need `protoc`.
 
 use std::path::PathBuf;
 

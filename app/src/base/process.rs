@@ -50,7 +50,7 @@ pub(crate) fn or_end_of_stdin(mut shutdown: ShutdownSignal) -> ShutdownSignal {
     both
 }
 
-/// Raises the limit of open files to [`OPEN_FILES`], or as far as the hard limit allows.
+/// Raises the open file limit to [`OPEN_FILES`], or as far as the hard limit allows.
 fn raise_open_files_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let hard = maximum.unwrap_or(u64::MAX);
@@ -60,7 +60,7 @@ fn raise_open_files_limit() {
     if current.is_some_and(|soft| soft < OPEN_FILES)
         && let Err(error) = raise(OPEN_FILES).or_else(|_| raise(hard))
     {
-        tracing::warn!(%error, "failed to raise the limit of open files");
+        tracing::warn!(%error, "failed to raise the open file limit");
     }
 }
 

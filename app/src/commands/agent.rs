@@ -37,8 +37,8 @@ pub(crate) struct AgentFlags {
     pub(crate) token: Option<String>,
     /// Path to a file with the join token.
     ///
-    /// Use DATA_DIR/token of a server, or the output of `knarr token create`. Needed only for the
-    /// first start, and after the node's certificate has expired.
+    /// Copy DATA_DIR/token from a server, or use the output of `knarr token create`. Needed only
+    /// for the first start, and after the node's certificate has expired.
     #[arg(long, value_name = "FILE", conflicts_with = "token")]
     pub(crate) token_file: Option<PathBuf>,
     /// Pod CIDR ranges [default: read from the cluster].
@@ -105,7 +105,7 @@ fn ca_hash(token: &TokenSource, state: &Path) -> Result<String, Fatal> {
         (Err(error), None) => Err(error.into()),
         (token, Some(ca)) => {
             if let Err(error) = token {
-                warn!(%error, "continuing with the node's certificate");
+                warn!(%error, "continuing with the existing node certificate");
             }
             Ok(knarr_pki::ca_hash(&ca)?)
         }

@@ -25,7 +25,7 @@ use crate::config::backup::{DecryptFlags, S3Flags};
 /// Flags of `knarr restore`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct RestoreFlags {
-    /// Name of the cluster to restore, if it is to have one.
+    /// Name for the restored cluster, as in `knarr up --name`.
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
     /// Data directory of the control plane.

@@ -37,8 +37,7 @@ pub(crate) struct SitesFlags {
     data_dir: PathBuf,
     /// Query the API server of this kubeconfig.
     ///
-    /// By default a member on this machine is queried or, if none is running, the server that
-    /// kubectl uses.
+    /// The default is a member on this machine, or kubectl's current server if none is running.
     #[arg(long, value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
     /// Output format.

@@ -38,7 +38,7 @@ enum TokenCommand {
     },
     /// Create a token and print it.
     Create {
-        /// Role that the token lets a machine join as.
+        /// Role of the machines that join with this token.
         #[arg(long, value_enum, default_value_t = RoleArg::Node)]
         role: RoleArg,
         /// Time until the token expires; 0 means never.

@@ -148,7 +148,7 @@ async fn wait_for_name(
             return identity.release_name(&admin).await;
         }
         let taken = node_key::name_taken(&identity.name);
-        warn!("the API is served, but the node is waiting: {taken}");
+        warn!("the API server is ready, but the node cannot register: {taken}");
         tokio::select! {
             () = tokio::time::sleep(Duration::from_secs(5)) => {}
             _ = shutdown.wait_for(|shutdown| *shutdown) => return Err(Fatal(taken)),
@@ -200,8 +200,8 @@ async fn choose_addresses(
     join_network(flags, &mut local_nodes).await?;
     warn!(
         address = %local_nodes.addresses[0],
-        "no usable default route; using an address that only this machine reaches. To serve a \
-         local network, set --node-ip"
+        "no usable default route; using a host-only address. To serve a local network, set \
+         --node-ip"
     );
     Ok((None, local_nodes, Some(online)))
 }

@@ -32,7 +32,7 @@ pub(crate) struct DiagnosisFlags {
     /// Name of the cluster, if it was started with --name.
     #[arg(long, value_name = "NAME")]
     pub(crate) name: Option<String>,
-    /// Namespace of the objects [default: that of the kubeconfig's context].
+    /// Namespace of the objects [default: the current context's namespace].
     #[arg(long, short, value_name = "NAMESPACE")]
     pub(crate) namespace: Option<String>,
     /// Path to the kubeconfig file [default: kubectl's, else the admin kubeconfig].

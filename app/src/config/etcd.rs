@@ -131,7 +131,7 @@ pub(crate) struct EtcdFlags {
     /// If set, other flags and ETCD_ variables are ignored.
     #[arg(long, value_name = "FILE")]
     config_file: Option<PathBuf>,
-    /// Print the etcd version that is implemented, and exit.
+    /// Print the supported etcd version and exit.
     #[arg(long, value_parser = parse_bool, action = ArgAction::Set, num_args = SWITCH)]
     #[arg(require_equals = true, default_value = "false", default_missing_value = "true")]
     pub(crate) version: bool,

@@ -22,7 +22,7 @@ pub(crate) struct GatewayFlags {
     /// It is bound only once an Ingress or Gateway uses TLS.
     #[arg(long, default_value_t = 443, value_name = "PORT")]
     pub(crate) gateway_https_port: u16,
-    /// Addresses to publish in Ingress and Gateway status [default: that of the default route].
+    /// Addresses to publish in Ingress and Gateway status [default: the host's default IP].
     ///
     /// The first of each IP family is shared; the others are for Gateways that get a dedicated
     /// address.

@@ -13,7 +13,7 @@ use crate::base::parse::duration;
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Pod network")]
 pub(crate) struct HostNetworkFlags {
-    /// MTU of new Pods' interfaces [default: that of the uplink].
+    /// MTU of new Pods' interfaces [default: the uplink's MTU].
     #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u32).range(576..=65535))]
     pub(crate) pod_mtu: Option<u32>,
     /// Allow Pod traffic in the host's firewall.

@@ -39,7 +39,7 @@ pub(crate) struct NodeFlags {
     /// Directory of image archives shared by all nodes on this machine.
     #[arg(long, hide = true)]
     pub(crate) image_archives: Option<PathBuf>,
-    /// Name of the node [default: that of the last start, or the host name].
+    /// Name of the node [default: the previously used name, or the host name].
     #[arg(long, value_name = "NAME")]
     pub(crate) node_name: Option<String>,
     /// Labels to register the node with, as KEY=VALUE.
@@ -53,7 +53,7 @@ pub(crate) struct NodeFlags {
     /// The IP defaults to 127.0.0.1. May be repeated.
     #[arg(long, short, value_name = "PORTS", value_parser = Published::parse)]
     pub(crate) publish: Vec<Published>,
-    /// IP addresses of the node [default: those of the default routes].
+    /// IP addresses of the node [default: the host's default IP in each family].
     ///
     /// One per IP family; for dual-stack, list the primary address first.
     #[arg(long, value_name = "IP", value_delimiter = ',')]
@@ -75,7 +75,7 @@ pub(crate) struct NodeFlags {
     pub(crate) image_service_endpoint: Option<String>,
     /// CNI configuration directory [default: ROOT/etc/cni/net.d].
     ///
-    /// The first file by name replaces the built-in Pod network.
+    /// The first file in alphabetical order replaces the built-in Pod network.
     #[arg(long, value_name = "DIR")]
     #[arg(help_heading = "Pod network")]
     pub(crate) cni_conf_dir: Option<PathBuf>,
@@ -92,7 +92,7 @@ pub(crate) struct NodeFlags {
     pub(crate) cni_bin_dir: Vec<PathBuf>,
     /// Encrypt Pod traffic between nodes with WireGuard.
     ///
-    /// Set it on all nodes: Pods on nodes with and without it cannot reach each other.
+    /// Set it on all nodes or on none: Pod traffic fails between nodes with different settings.
     #[arg(long)]
     #[arg(help_heading = "Pod network")]
     pub(crate) wireguard: bool,
@@ -120,7 +120,7 @@ pub(crate) struct NodeFlags {
     #[arg(value_name = "PERCENT")]
     #[arg(help_heading = "Images")]
     pub(crate) image_gc_high_threshold: u64,
-    /// Disk usage that image garbage collection aims for.
+    /// Target disk usage for image garbage collection.
     #[arg(long, default_value_t = 80, value_parser = clap::value_parser!(u64).range(..=100))]
     #[arg(value_name = "PERCENT")]
     #[arg(help_heading = "Images")]

@@ -40,7 +40,7 @@ pub(crate) struct MemberFlags {
     pub(crate) initial_advertise_peer_urls: Vec<String>,
     /// Initial members of the Raft group as NAME=URL, including this one.
     ///
-    /// The group is available while a majority of its voters (quorum) is.
+    /// The group needs a majority of its voters (quorum) to be available.
     #[arg(long, value_name = "MEMBERS", value_delimiter = ',')]
     initial_cluster: Vec<String>,
     /// Whether to bootstrap a new group or join an existing one.
@@ -58,13 +58,14 @@ pub(crate) struct MemberFlags {
     force_new_cluster: Force,
     /// Interval of corruption checks; 0 disables them.
     ///
-    /// The members compare hashes of their state; the leader's value applies.
+    /// The members compare hashes of their state. Only the leader's setting is used.
     #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = duration_or_zero)]
     #[arg(alias = "experimental-corrupt-check-time")]
     corrupt_check_time: Duration,
     /// Failure domain of this member, such as a data center.
     ///
-    /// Starts a group if there is none. `knarr sites` shows the impact of losing each site.
+    /// On a server it is also the member's name, unless --initial-cluster assigns one. Setting it
+    /// starts a Raft group if there is none. `knarr sites` shows the impact of losing each site.
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
     #[arg(value_parser = site_name)]
     pub(crate) site: String,
@@ -75,7 +76,7 @@ pub(crate) struct MemberFlags {
     leader_priority: u8,
     /// Highest group protocol version to use [default: the newest].
     ///
-    /// While any member sets it, the group does not upgrade beyond it, so all members can be
+    /// Set it on any member to hold the group at this version, so that members can still be
     /// downgraded to an older knarr.
     #[arg(long, value_name = "VERSION", value_parser = known_version)]
     group_version: Option<u32>,

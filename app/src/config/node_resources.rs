@@ -165,7 +165,7 @@ pub(crate) struct NodeResourceFlags {
     #[arg(long, default_value_t = 0, value_name = "SECONDS")]
     #[arg(help_heading = "Eviction and shutdown")]
     eviction_max_pod_grace_period: u32,
-    /// Time by which a host shutdown is delayed to stop Pods, through systemd-logind.
+    /// Time to delay a host shutdown so that Pods can stop. Uses systemd-logind.
     #[arg(long, default_value = "0s", value_name = "DURATION", value_parser = duration_or_zero)]
     #[arg(help_heading = "Eviction and shutdown")]
     shutdown_grace_period: Duration,

@@ -43,7 +43,7 @@ pub(crate) struct ServerFlags {
     /// HTTPS port of the API server.
     #[arg(long, default_value_t = 6443, value_name = "PORT")]
     pub(crate) secure_port: u16,
-    /// Address to advertise to clients [default: --bind-address, or that of the default route].
+    /// Address to advertise to clients [default: --bind-address, or the host's default IP].
     #[arg(long, value_name = "IP")]
     pub(crate) advertise_address: Option<IpAddr>,
     /// Virtual IP for API server failover.
@@ -64,7 +64,7 @@ pub(crate) struct ServerFlags {
     pub(crate) cluster_cidr: Vec<Cidr>,
     /// Service CIDR ranges; one per IP family for dual-stack.
     ///
-    /// The first address is the API server's, and the tenth that of the cluster DNS.
+    /// The API server gets the first address, and the cluster DNS the tenth.
     #[arg(
         long,
         default_value = "10.43.0.0/16",

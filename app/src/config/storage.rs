@@ -45,7 +45,7 @@ pub(crate) struct StorageFlags {
     /// Reload --encryption-provider-config when it changes.
     #[arg(long, requires = "encryption_provider_config")]
     encryption_provider_config_automatic_reload: bool,
-    /// URLs of servers whose control plane to join, for high availability.
+    /// URLs of existing servers to join, for a highly available control plane.
     ///
     /// This server receives the cluster's keys and becomes a member of the Raft group.
     #[arg(long, value_name = "URL", value_delimiter = ',')]
@@ -60,7 +60,7 @@ pub(crate) struct StorageFlags {
     token: Option<String>,
     /// Path to a file with the server token for --join.
     ///
-    /// Use DATA_DIR/server-token of a server in the group, or the output of `knarr token create
+    /// Copy DATA_DIR/server-token from an existing server, or use the output of `knarr token create
     /// --role server`. Needed only for the first start.
     #[arg(long, value_name = "FILE", requires = "join", conflicts_with = "token")]
     #[arg(help_heading = "High availability")]

@@ -1,5 +1,5 @@
-//! The ports that the cluster itself needs on its machines. No Service, Gateway listener or
-//! `hostPort` gets one.
+//! Host ports reserved for the cluster's own components. No Service, Gateway listener or `hostPort`
+//! may use them.
 //!
 //! Some are fixed ([`ReservedPorts::default`]). Each server adds those of its configuration to the
 //! headless Service `kube-system/reserved-ports`: every component that hands out ports watches

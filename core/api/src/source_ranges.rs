@@ -1,4 +1,5 @@
-//! The annotation that `spec.loadBalancerSourceRanges` replaced. It applies if that field is empty.
+//! The legacy load balancer source ranges annotation, used if `spec.loadBalancerSourceRanges` is
+//! empty.
 
 use alloc::format;
 use alloc::string::String;

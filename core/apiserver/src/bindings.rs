@@ -1,4 +1,4 @@
-//! Requests other than plain reads and writes: bindings, evictions and TokenReviews.
+//! Handlers for Pod bindings, evictions and TokenReviews.
 //!
 //! Other reviews are in `reviews`, TokenRequests in `token_request`, and requests proxied to a node
 //! or Pod in `streams`.

@@ -1,4 +1,5 @@
-//! API Priority and Fairness in the pipeline: a request's flow, its seats, and the outcome.
+//! API Priority and Fairness in the request pipeline: flow classification, seat estimate and
+//! result.
 
 use alloc::format;
 use alloc::string::String;

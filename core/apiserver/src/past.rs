@@ -1,4 +1,5 @@
-//! Point-in-time reads (time travel): which requests qualify, and the exchange with the shell.
+//! Point-in-time reads (time travel): selects the eligible requests, and queries the shell for
+//! history.
 //!
 //! A request gives the time in a header or a path prefix (`/at/WHEN/api/v1/…`). Only plain reads of
 //! stored objects are supported. Authorization uses the current rules, so a past role neither

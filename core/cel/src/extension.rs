@@ -1,4 +1,4 @@
-//! Values of the types that Kubernetes' libraries add.
+//! CEL values of the extension types from the Kubernetes libraries.
 
 use alloc::string::String;
 use alloc::sync::Arc;

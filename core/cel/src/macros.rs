@@ -1,4 +1,4 @@
-//! Macro expansion: calls that stand for comprehensions and other longer expressions.
+//! CEL macro expansion: rewrites macro calls into comprehensions and other expressions.
 
 use alloc::borrow::ToOwned;
 use alloc::format;

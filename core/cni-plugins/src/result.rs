@@ -1,4 +1,4 @@
-//! The result of an ADD, in each version's form.
+//! The result of a CNI ADD, encoded for each version of the specification.
 
 use alloc::string::String;
 use alloc::vec::Vec;

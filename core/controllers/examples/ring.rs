@@ -1,4 +1,5 @@
-//! What a ring of all controllers costs: memory per Pod beside its JSON, CPU per Pod event.
+//! Benchmarks all controllers together: memory per Pod compared with its JSON size, and CPU time
+//! per Pod event.
 //!
 //! `ring PODS` prints both, for ReplicaSets of 100 Pods, each behind a Service. The API server only
 //! stores what it is told.

@@ -1,4 +1,4 @@
-//! Conditions of a status: a list with one entry per type.
+//! Status conditions: a list with one entry per type.
 
 use alloc::string::String;
 use alloc::vec::Vec;

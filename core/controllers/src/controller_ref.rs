@@ -1,4 +1,5 @@
-//! ControllerRef management: a controller adopts what its selector matches and releases the rest.
+//! ControllerRef management: a controller adopts the objects that match its selector, and releases
+//! those that no longer do.
 //!
 //! Adoption and release are a separate step. After any, the controller waits until the cache shows
 //! them before it acts.

@@ -1,4 +1,5 @@
-//! The generic ephemeral volume controller: creates claims that the Pod owns and that go with it.
+//! The generic ephemeral volume controller: creates claims that are owned by a Pod and deleted with
+//! it.
 
 use alloc::format;
 use alloc::vec::Vec;

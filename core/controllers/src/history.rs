@@ -1,4 +1,4 @@
-//! ControllerRevisions: the templates that a StatefulSet or DaemonSet has had, for rollouts and
+//! ControllerRevisions: the template history of a StatefulSet or DaemonSet, for rollouts and
 //! rollbacks.
 
 use alloc::boxed::Box;

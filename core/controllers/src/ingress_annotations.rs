@@ -1,5 +1,5 @@
-//! Records Events on Ingresses that the gateway refuses, serves without some annotations, or skips
-//! because their class does not exist. It writes nothing else; the gateway enforces the review.
+//! Records Events on an Ingress if the gateway rejects it, ignores some of its annotations, or
+//! cannot find its class. This controller only reports; the gateway enforces the decision.
 
 use alloc::format;
 use alloc::string::{String, ToString};

@@ -1,5 +1,6 @@
-//! The ServiceCIDR and IPAddress repair controllers (KEP-1880): keep a range while its addresses
-//! are in use, and reconcile addresses left by a write or an import with their Services.
+//! The ServiceCIDR and IPAddress repair controllers (KEP-1880): protect a ServiceCIDR from deletion
+//! while its addresses are in use, and repair IPAddresses that do not match their Services after a
+//! write or an import.
 
 use alloc::format;
 use alloc::string::{String, ToString};

@@ -1,5 +1,5 @@
-//! The EndpointSlice reconciler: the fewest writes from an owner's existing slices to the desired
-//! ones (KEP-752).
+//! The EndpointSlice reconciler: computes the fewest writes that turn an owner's existing slices
+//! into the desired ones (KEP-752).
 //!
 //! Endpoints stay in their slice. New ones first fill slices that change anyway, then one with
 //! room, then new slices. An obsolete slice is reused for a new one.

@@ -1,5 +1,5 @@
-//! Topology aware hints (`service.kubernetes.io/topology-mode: Auto`, KEP-2433): each zone gets a
-//! share of a Service's endpoints that follows its share of the allocatable CPU.
+//! Topology aware hints (`service.kubernetes.io/topology-mode: Auto`, KEP-2433): assigns a
+//! Service's endpoints to zones in proportion to their allocatable CPU.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

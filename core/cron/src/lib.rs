@@ -1,4 +1,4 @@
-//! Schedules of CronJobs: `30 2 * * 1-5`, `@daily`, `@every 1h30m`; the syntax and the answers of
+//! Parses CronJob schedules: `30 2 * * 1-5`, `@daily`, `@every 1h30m`. Compatible with
 //! `github.com/robfig/cron/v3`, which upstream uses.
 #![no_std]
 

@@ -1,5 +1,5 @@
 //! Controller-side volume expansion and the claim's resize status. Both match external-resizer's,
-//! so nodes can continue from there ([`crate::Expansion`]).
+//! so the kubelet can complete the expansion ([`crate::Expansion`]).
 
 use alloc::collections::BTreeMap;
 use alloc::format;

@@ -1,4 +1,4 @@
-//! The API responses fetched so far.
+//! A cache of the API responses fetched for a diagnosis.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;

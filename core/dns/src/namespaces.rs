@@ -1,4 +1,4 @@
-//! The namespaces that exist: Pod records are answered only for those, as by CoreDNS.
+//! The set of existing namespaces. As in CoreDNS, Pod records are served only for these.
 
 use alloc::collections::BTreeSet;
 use alloc::string::String;

@@ -1,4 +1,5 @@
-//! Server-side apply: merge, conflicts, and the removal of what is no longer applied.
+//! Server-side apply: merges a configuration, detects conflicts, and prunes fields that are no
+//! longer applied.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! Validates a Gateway's listeners: which are served, and why the others are not.
+//! Validates a Gateway's listeners, and gives the reason for each rejected one.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;

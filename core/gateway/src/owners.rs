@@ -1,4 +1,5 @@
-//! Hostname ownership: the first namespace to claim a hostname, or a wildcard above it, owns it.
+//! Hostname ownership: a hostname belongs to the first namespace that claims it or a matching
+//! wildcard.
 //!
 //! An object's age does not show when it first named a host, and its author can forge its content.
 //! The order of claims is therefore recorded in a ConfigMap that all gateways read and write, one

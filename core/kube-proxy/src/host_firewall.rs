@@ -1,4 +1,4 @@
-//! The rules that let Pods' packets through a host firewall that is built on `iptables`.
+//! Computes the rules that allow Pod traffic through an `iptables` host firewall.
 //!
 //! An accept in knarr's own table cannot override a drop in another, so the rules have to be in
 //! the firewall's own chains. They go just before the chain's default verdict: explicit rules of

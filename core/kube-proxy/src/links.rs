@@ -1,4 +1,4 @@
-//! The desired state of a link, and the changes that bring an observed link back to it.
+//! The desired state of a network interface, and the changes that correct any drift from it.
 //!
 //! Only what knarr configured is compared. Addresses, routes and neighbours that others added to
 //! the link stay.

@@ -1,4 +1,4 @@
-//! The table that drops packets from a Pod whose source address is not the Pod's own.
+//! Anti-spoofing: the nftables table that drops Pod packets with a forged source address.
 //!
 //! Network policies identify Pods by address. `rp_filter` cannot guarantee that: it is for IPv4
 //! only, and systemd overwrites it on every new link with whatever the machine is configured to.

@@ -1,5 +1,5 @@
-//! Detects that a running container differs from its spec, where only the image may change
-//! (upstream's container hash).
+//! Detects that a running container no longer matches its spec (upstream's container hash). Only
+//! the image can change.
 
 use alloc::borrow::ToOwned;
 use alloc::string::String;

@@ -1,4 +1,5 @@
-//! Peer-to-peer image distribution: selects the nodes to fetch layers from, and authorizes that.
+//! Peer-to-peer image distribution: selects the nodes to fetch layers from, and authorizes layer
+//! requests.
 //!
 //! Nodes list their images in their status; a false entry only attracts a request. A layer is
 //! served to any client that knows its digest, because digests come from the manifest, which only

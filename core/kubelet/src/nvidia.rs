@@ -1,4 +1,5 @@
-//! Warns of GPUs that NVIDIA's device plugin hands over in a way that only its own runtime reads.
+//! Warns when NVIDIA's device plugin allocates GPUs in a way that requires the NVIDIA container
+//! runtime.
 //!
 //! With the strategies `envvar` and `volume-mounts`, or a CDI annotation prefix of its own, the
 //! container would start without the GPU and without an error.

@@ -1,4 +1,5 @@
-//! Restart policy: whether an exited container restarts, by its rules, its policy, then the Pod's.
+//! Decides whether an exited container restarts. Checks its restart rules, then its restart policy,
+//! then the Pod's.
 
 use knarr_typed_core::Container;
 use knarr_typed_core::k8s_openapi::api::core::v1::ContainerRestartRule;

@@ -1,4 +1,4 @@
-//! A Pod's volumes: the API objects to fetch, and the resulting contents.
+//! Determines the API objects that a Pod's volumes need, and builds the volume contents from them.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::{BTreeMap, BTreeSet};

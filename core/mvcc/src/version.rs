@@ -1,5 +1,5 @@
-//! One version of one key, in a single allocation shared by the key's version chain, the history
-//! and readers.
+//! A single version of a key. One allocation is shared by the key's version chain, the history and
+//! readers.
 //!
 //! The layout is four numbers (mod revision, create revision, version, lease), the key length, the
 //! key and the value. As in etcd, a tombstone has version 0. Rejected alternative: separate handles

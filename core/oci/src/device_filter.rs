@@ -1,4 +1,4 @@
-//! Device rules as an eBPF program, for version 2 control groups, which have no other way.
+//! Compiles device access rules to an eBPF program, as cgroup v2 requires.
 //!
 //! The program reads the kernel's `struct bpf_cgroup_dev_ctx` and answers 1 (allowed) or 0. The
 //! last rule that matches decides, so the rules are laid out from the last to the first.

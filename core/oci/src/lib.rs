@@ -1,4 +1,4 @@
-//! Image references, image configuration and runtime specifications, as values.
+//! Types for image references, image configuration and OCI runtime specifications.
 
 #![no_std]
 

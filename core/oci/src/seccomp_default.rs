@@ -1,4 +1,5 @@
-//! The `RuntimeDefault` profile, as data: the calls that containerd's and docker's default allow.
+//! The `RuntimeDefault` seccomp profile: the system calls that containerd and Docker allow by
+//! default.
 //!
 //! Calls newer than both lists stay refused (EPERM), except `clone3`, which answers ENOSYS so that
 //! C libraries fall back to `clone`, whose flags a filter can see.

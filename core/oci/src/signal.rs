@@ -1,4 +1,4 @@
-//! Signals by name, with the numbers that x86-64 and aarch64 share.
+//! Signal names and numbers, which are the same on x86-64 and aarch64.
 
 /// SIGTERM.
 pub const TERM: i32 = 15;

@@ -1,4 +1,4 @@
-//! Where to dial a member whose address may have changed.
+//! Selects the addresses to dial for a member whose address may have changed.
 //!
 //! The group records each member's address in its state, and changing that record needs a quorum,
 //! which may need the member that has moved. So other addresses are tried after the recorded ones.

@@ -1,4 +1,5 @@
-//! `Ready`, the core's output. Output that depends on a disk write is held until that is durable.
+//! `Ready`, the output of the Raft core. Output that depends on a disk write is held until the
+//! write is durable.
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;

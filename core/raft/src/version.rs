@@ -1,6 +1,6 @@
 //! The cluster version during a rolling upgrade: the newest protocol and record version that all
-//! members support. It only rises, and only when all members are present; until then a member can
-//! be rolled back.
+//! members support. It never decreases, and increases only when all members are present; until then
+//! a member can be rolled back.
 
 use core::fmt;
 

@@ -1,4 +1,5 @@
-//! The own-writes gate: holds a key back until the informer cache shows its previous writes.
+//! Read-your-writes for controllers: delays a key's next reconcile until the informer cache shows
+//! its previous writes.
 
 use alloc::string::String;
 use alloc::vec::Vec;

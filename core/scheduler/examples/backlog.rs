@@ -1,5 +1,5 @@
-//! How many Pods per second the scheduler places from a backlog, alone: the API server only
-//! acknowledges, and everything happens on one thread. Objects come as JSON, as a watch has them.
+//! Benchmarks scheduler throughput on a backlog of Pods, on one thread and against a stub API
+//! server. Objects arrive as JSON, as from a watch.
 //!
 //! `backlog NODES PODS` prints the rate, from the first Pod to the last one seen on its node.
 #![allow(clippy::print_stdout, reason = "that is what it is for")]

@@ -1,4 +1,4 @@
-//! The scheduling information of a Pod, shared by all Pods that plugins cannot distinguish.
+//! The scheduling information of a Pod, shared among Pods that are equivalent for scheduling.
 //!
 //! The *signature* stands for the JSON of the spec fields that plugins read ([`PodSpec`]), so no
 //! plugin can read a field that it omits. Pods of one template have one signature and share their

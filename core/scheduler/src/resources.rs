@@ -1,4 +1,4 @@
-//! Amounts of resources as dense vectors: a name is looked up once, when an object is read.
+//! Resource amounts as dense vectors. Resource names are resolved once, when an object is decoded.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;

@@ -1,4 +1,4 @@
-//! Typed decoding with Go's error texts: the tree that comes out holds only known fields.
+//! Decodes objects by type, with Go's error messages. The result contains only known fields.
 //!
 //! One pass over serde's events, steered by the table, serves bytes and trees alike. Like Go's
 //! decoder it goes on after a value of the wrong type and reports the first one; a value that its

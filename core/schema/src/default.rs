@@ -1,4 +1,4 @@
-//! Default values: walks a tree by its type and applies the rules of every type it meets.
+//! Defaulting: walks an object and applies the default rules of each type in it.
 use alloc::string::{String, ToString};
 
 use knarr_api_core::quantity::Quantity;

@@ -1,4 +1,5 @@
-//! Canonical bytes: `{"kind":…,"apiVersion":…,"metadata":{…},…`, without resourceVersion.
+//! The canonical JSON encoding: `{"kind":…,"apiVersion":…,"metadata":{…},…`, without
+//! resourceVersion.
 //!
 //! Readers get head, `"resourceVersion":"N"` and tail copied in one go, so nothing on the way out
 //! ever parses. Keys below the top are sorted: equal trees have equal bytes.

@@ -1,4 +1,4 @@
-//! Trees as Go's `fmt` prints them with `%v`: parts of upstream's error texts.
+//! Formats JSON values like Go's `%v`, to match upstream's error messages.
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;

@@ -1,4 +1,5 @@
-//! Bytes to trees and back: strict decoding, defaulting, pruning, patches, OpenAPI, tables.
+//! Schema-driven handling of API objects: encoding, strict decoding, defaulting, pruning, patches,
+//! OpenAPI and tables.
 //!
 //! One engine driven by a data table (`data/types.txt`, made by `cargo xtask types`): nothing here
 //! names a built-in kind outside the data. A request runs

@@ -1,4 +1,5 @@
-//! Kubernetes' protobuf: `k8s\0`, an envelope that names the kind, and the object's own message.
+//! The Kubernetes protobuf encoding: the prefix `k8s\0`, then an envelope with the kind and the
+//! encoded object.
 //!
 //! client-go writes built-in kinds this way unless told otherwise. The numbers come from the data
 //! table and the presence rules are those of Go's generated code: what is no pointer is always

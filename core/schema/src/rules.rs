@@ -1,4 +1,4 @@
-//! Default rules: the small language of `data/defaults.txt`, parsed once, applied to trees.
+//! Parses the defaulting rules in `data/defaults.txt` once, and applies them to objects.
 use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;

@@ -1,4 +1,4 @@
-//! Zero values, and Go's canonical forms of scalars with their own text format.
+//! Zero values, and Go's canonical form of scalar types that have a custom text format.
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;

@@ -1,4 +1,4 @@
-//! Strategic merge patch: lists merged by the keys the table names, with all its directives.
+//! Strategic merge patch, with all directives. The merge keys of lists come from the type table.
 //!
 //! In a patch, `$patch: delete|replace` acts on the object it stands in, `$retainKeys` clears all
 //! other keys, `$deleteFromPrimitiveList/x` removes values of list `x` and `$setElementOrder/x`

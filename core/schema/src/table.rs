@@ -1,4 +1,4 @@
-//! The data table in memory: types, their fields, and how each is written on the wire.
+//! The type table: API types, their fields and their wire encodings.
 //!
 //! The text form is `data/types.txt`; its header says what a line holds. Strings stay slices of
 //! that text: parsing allocates only the vectors. Types declared at run time own their strings.

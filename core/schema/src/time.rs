@@ -1,4 +1,4 @@
-//! RFC 3339 times as Go's `time` package reads and writes them, with its error texts.
+//! Parses and formats RFC 3339 times like Go's `time` package, with the same error messages.
 use alloc::format;
 use alloc::string::{String, ToString};
 

@@ -1,5 +1,5 @@
-//! Shares the work on recent events among watchers: an object is decoded once for all selectors,
-//! and an event is encoded once per binary format.
+//! A cache of recent events, shared by watchers: an object is decoded once for all selectors, and
+//! an event is encoded once per binary format.
 //!
 //! Entries are matched by the object's bytes, so a miss only repeats work.
 

@@ -1,5 +1,6 @@
 //! Watches with a `spec.nodeName` selector. One dispatcher per resource follows the store and
-//! queues each event for the watches of its node only, so an event costs the same in any cluster.
+//! queues each event for the watches of its node only, so the cost of an event does not grow with
+//! the cluster.
 //!
 //! A watch that starts behind the dispatcher first reads the gap from the store, unless the
 //! dispatcher knows that its node had no change there. A watch whose queue overflows ends after the

@@ -1,4 +1,4 @@
-//! One watch: streams from the store the events that the pipeline granted.
+//! Serves one watch: streams events from the store after the request pipeline has authorized it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

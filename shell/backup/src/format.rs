@@ -1,5 +1,5 @@
-//! The backup file: a gzipped tar whose last entry, `sums.json`, is the manifest. A file that is
-//! cut or damaged is refused before anything is restored.
+//! The backup file: a gzipped tar whose last entry, `sums.json`, is the manifest. A truncated or
+//! corrupt file is rejected before anything is restored.
 //!
 //! | version | entries |
 //! | --- | --- |

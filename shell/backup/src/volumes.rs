@@ -1,4 +1,4 @@
-//! The local volumes of this machine in a backup.
+//! Backup and restore of this machine's local volumes.
 //!
 //! Containers may change a volume while it is read. So the kernel resolves every path beneath the
 //! volume without following links or entering mounts, and a file is opened for reading only after

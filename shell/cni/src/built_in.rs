@@ -1,4 +1,4 @@
-//! The built-in plugins as files, for plugins that delegate to them.
+//! Exposes the built-in plugins as executable files, so that other plugins can delegate to them.
 //!
 //! flannel and Multus search `CNI_PATH` for `bridge` or `host-local`. The directory of links made
 //! here comes last in it. The links lead to `/proc/PID/exe`, which stays this program when its file

@@ -1,4 +1,4 @@
-//! Attachment records, one file each. The files are the state, and survive a kubelet restart.
+//! CNI attachment records, one file each, so that they survive a kubelet restart.
 //!
 //! Invariant: an attachment is recorded before its plugin runs, and is deleted with the
 //! configuration that added it.

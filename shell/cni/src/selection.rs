@@ -26,7 +26,7 @@ impl Selection {
     /// Takes the place of the previous selection, and logs what is new.
     pub(crate) fn replace(self, previous: &mut Self) {
         for (file, engine) in self.skipped.iter().filter(|it| !previous.skipped.contains(it)) {
-            warn!(file = %file.display(), "not using a CNI network of {engine} for Pods");
+            warn!(file = %file.display(), "ignoring {engine}'s CNI network for Pods");
         }
         match &self.chosen {
             chosen if *chosen == previous.chosen => {}

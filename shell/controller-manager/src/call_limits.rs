@@ -1,5 +1,5 @@
-//! Limits concurrent calls per callee reached through the API server, so that one that hangs does
-//! not block the others.
+//! Limits concurrent calls to each backend behind the API server, so that a hung backend does not
+//! block the others.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

@@ -43,7 +43,7 @@ pub async fn lead<F: Future<Output = ()>>(
     while !*drain.borrow() {
         match acquire(&client, &lease, &mut observed).await {
             Ok(true) => {
-                info!(lease = lease.name, holder = lease.holder, "leading");
+                info!(lease = lease.name, holder = lease.holder, "acquired the leader lease");
                 // A task of its own: no long pass of the work keeps it from renewing.
                 let mut keeper = JoinSet::new();
                 keeper.spawn(renew_loop(client.clone(), lease.clone()));

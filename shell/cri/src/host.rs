@@ -1,5 +1,5 @@
-//! Work that CRI leaves to the kubelet, and that the embedded runtime does itself: Pod cgroups, log
-//! directories and volume subPaths.
+//! Host operations outside CRI: Pod cgroups, log directories and volume subPaths. The kubelet
+//! performs them for an external runtime; the embedded runtime does so itself.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,4 +1,4 @@
-//! The Container Runtime Interface (CRI): everything the kubelet asks of its container runtime.
+//! The Container Runtime Interface (CRI) between the kubelet and its container runtime.
 //!
 //! The traits are CRI v1's services, shaped as in upstream's `cri-api`; the messages are in
 //! [`knarr_oci_core::cri`]. Calls that the kubelet does not use are omitted.

@@ -1,4 +1,4 @@
-//! User namespaces (`hostUsers: false`): CRI has the kubelet allocate the ID ranges.
+//! Allocates ID ranges for user namespaces (`hostUsers: false`), which CRI leaves to the kubelet.
 //!
 //! A Pod's range is recorded on its sandbox, where a restarted kubelet finds it.
 

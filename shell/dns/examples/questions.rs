@@ -1,5 +1,5 @@
-//! Asks for the addresses of 1,000 Services, of a node's DNS and of Debian's unbound with the same
-//! names as local data: `questions ROUNDS`; `cargo xtask bench dns` does.
+//! Benchmarks lookups of 1,000 Services against a node's DNS server, and against Debian's unbound
+//! with the same names as local data. Usage: `questions ROUNDS`, or `cargo xtask bench dns`.
 #![allow(clippy::print_stdout, reason = "it reports to whoever runs it")]
 
 use std::fmt::Write;

@@ -1,4 +1,4 @@
-//! Lets the cluster's DNS answer at port 53 without binding it.
+//! Rewrites ports with nftables, so that the cluster DNS serves port 53 without binding it.
 //!
 //! A socket at one address and port 53 conflicts with a resolver of the host at `*:53`, and the one
 //! that starts second fails. So the server listens at ports that the kernel picks, and an nftables

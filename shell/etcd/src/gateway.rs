@@ -1,5 +1,5 @@
-//! The gRPC gateway: the services as JSON over HTTP, usable with `curl`. One engine serves a table
-//! of paths.
+//! The gRPC gateway: the services as JSON over HTTP, usable with `curl`. All paths are defined in
+//! one table.
 //!
 //! A JSON body is converted to the method's request message, framed as in gRPC, and passed to the
 //! same service; the response returns the same way. Nothing here is specific to a method. The

@@ -76,7 +76,7 @@ impl Maintenance for Keeper {
         request: Request<pb::DefragmentRequest>,
     ) -> Result<Response<pb::DefragmentResponse>, Status> {
         self.administrator(&request)?;
-        tracing::info!("defragment: nothing to do, space is reclaimed as it becomes free");
+        tracing::info!("defragment: skipped, free space is reclaimed automatically");
         Ok(Response::new(pb::DefragmentResponse { header: self.0.header_now() }))
     }
 

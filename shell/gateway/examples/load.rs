@@ -1,6 +1,6 @@
-//! Requests over connections that stay open, through the gateway and through Debian's nginx as a
-//! reverse proxy, to the same nginx: `load ROUNDS`; `cargo xtask bench gateway` does. Needs nginx
-//! and openssl.
+//! Benchmarks keep-alive requests to an nginx backend, through the gateway and through Debian's
+//! nginx as a reverse proxy. Usage: `load ROUNDS`, or `cargo xtask bench gateway`. Needs nginx and
+//! openssl.
 //!
 //! What counts is the processors' time of the proxy alone: who asks and who answers share them.
 #![allow(clippy::print_stdout, reason = "it reports to whoever runs it")]

@@ -1,5 +1,5 @@
-//! 10,000 HTTPRoutes are changed one by one while clients ask for them: `route_changes`;
-//! `cargo xtask bench gateway` does. A request that fails ends it.
+//! Updates 10,000 HTTPRoutes one by one under client load, and stops at the first failed request.
+//! Usage: `route_changes`, or `cargo xtask bench gateway`.
 //!
 //! Measured from the watch item to the first answer of the new backend; there is no API server.
 #![allow(clippy::print_stdout, reason = "it reports to whoever runs it")]

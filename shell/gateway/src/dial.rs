@@ -1,4 +1,5 @@
-//! Sockets to endpoints, opened so that network policies treat them alike on every node.
+//! Opens connections to backend endpoints so that network policies apply equally to local and
+//! remote Pods.
 //!
 //! Each is bound to the node's address: the route to a local Pod names no source, and the kernel
 //! would take any address of the machine. Each is marked, because packets that a node sends to its

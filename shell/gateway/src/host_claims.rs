@@ -1,4 +1,4 @@
-//! Watches and writes the ConfigMap that records who claimed which hostname first.
+//! Watches and writes the ConfigMap that records the owner of each hostname.
 
 use std::sync::Arc;
 use std::time::Duration;

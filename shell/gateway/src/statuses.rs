@@ -1,5 +1,5 @@
-//! Writes statuses, a few concurrently. Of several updates for one object, only the last is
-//! written.
+//! Writes object statuses with bounded concurrency. Pending updates for one object are coalesced to
+//! the latest.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

@@ -1,5 +1,5 @@
-//! Follows firewalld and the network managers on the system bus: they may start before or after
-//! knarr, and a machine need not have a bus at all.
+//! Watches firewalld and the network managers over D-Bus. They may start before or after knarr, and
+//! the machine may have no system bus.
 
 use std::convert::Infallible;
 use std::os::unix::fs::MetadataExt;

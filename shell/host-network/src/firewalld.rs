@@ -1,4 +1,4 @@
-//! Puts knarr's links into firewalld's zone `trusted`.
+//! Adds knarr's interfaces to firewalld's `trusted` zone.
 //!
 //! This goes through firewalld's API, because recent versions own their nftables table and the
 //! kernel refuses other writers. Only the runtime configuration changes: nothing is stored, and no

@@ -1,4 +1,4 @@
-//! Keeps a node's network working beside the other software of its machine.
+//! Keeps the node's network working alongside the host's firewall and network managers.
 //!
 //! [`run`] reconciles knarr's links, lets Pods through the host's firewall, tells network managers
 //! to leave knarr's links alone, and reports on the Node what had to be repaired. Tables and routes

@@ -1,4 +1,4 @@
-//! Tells NetworkManager and systemd-networkd not to manage knarr's links.
+//! Marks knarr's interfaces as unmanaged in NetworkManager and systemd-networkd.
 //!
 //! A configuration that matches every Ethernet link, as many images have, would otherwise run DHCP
 //! on Pods' links and flush their routes. The files are below `/run`, so they end with the links.
@@ -74,7 +74,7 @@ impl Manager {
             self.remove_file(instance)?;
             return Err(format!("failed to make {name} read {}: {error}", path.display()));
         }
-        info!(file = %path.display(), "told {name} not to manage Pod interfaces (kn{instance}*)");
+        info!(file = %path.display(), "configured {name} to ignore Pod interfaces (kn{instance}*)");
         Ok(())
     }
 

@@ -1,5 +1,5 @@
-//! One HTTP/1 or HTTP/2 server connection, with the timeouts that keep an unauthenticated client
-//! from holding it open. The API server and the kubelet share them, as upstream's do.
+//! Serves one HTTP/1 or HTTP/2 connection, with timeouts so that an unauthenticated client cannot
+//! hold it open. As upstream, the API server and the kubelet use the same timeouts.
 
 use std::convert::Infallible;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The errors of the hosts that were tried in turn, as one error.
+//! Combines the errors from a registry and its mirrors into one error.
 
 use tracing::warn;
 

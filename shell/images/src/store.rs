@@ -1,4 +1,4 @@
-//! The store: images by name, layers by chain id.
+//! The image store's index of images (by name) and layers (by chain ID).
 
 mod repair;
 

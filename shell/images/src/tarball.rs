@@ -1,4 +1,4 @@
-//! Tar streams as entries with bounded headers.
+//! Reads the entries of a tar stream, with a limit on header size.
 //!
 //! The library decodes single headers. Framing and extension headers (GNU long names, PAX records)
 //! are done here, as Go's `archive/tar` does them: an extension may claim any length, and a PAX

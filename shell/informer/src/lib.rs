@@ -1,5 +1,5 @@
-//! What every component needs around its client, as client-go's `tools/cache` and `tools/record`:
-//! a reflector ([`reflect`]) that keeps an informer cache current, and an Event [`Recorder`].
+//! The equivalent of client-go's `tools/cache` and `tools/record`: a reflector ([`reflect`]) that
+//! keeps an informer cache current, and an Event [`Recorder`].
 
 mod recorder;
 mod reflector;

@@ -1,5 +1,5 @@
-//! Measures a full load and one change, beside `nft -f` of the same elements. Run as root, in a
-//! network namespace of its own: `load RUNS`; `cargo xtask bench proxy` does.
+//! Benchmarks a full rule load and a single update against `nft -f` with the same elements. Run as
+//! root in a separate network namespace. Usage: `load RUNS`, or `cargo xtask bench proxy`.
 #![allow(clippy::print_stdout, reason = "it reports to whoever runs it")]
 
 use std::collections::BTreeMap;

@@ -1,5 +1,5 @@
-//! The cgroups above the Pods': node allocatable limits for all Pods together, and CPU shares of
-//! the QoS classes.
+//! The parent cgroups of Pods: node allocatable limits for all Pods together, and CPU shares of the
+//! QoS classes.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,5 +1,5 @@
-//! Registry credentials for the whole node, from Docker's configuration files, as upstream's
-//! kubelet has them. They are read for each pull.
+//! Node-wide registry credentials from Docker's configuration files, as in upstream's kubelet. The
+//! files are read for each pull.
 
 use std::fs::File;
 use std::io::{ErrorKind, Read};

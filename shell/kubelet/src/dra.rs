@@ -1,4 +1,5 @@
-//! Dynamic Resource Allocation (DRA): has drivers prepare the ResourceClaims of the node's Pods.
+//! Dynamic Resource Allocation (DRA): calls drivers to prepare the ResourceClaims of the node's
+//! Pods.
 //!
 //! A Pod's claims have their own task ([`PodClaims`]), which wakes the Pod worker when it finishes.
 //! Failures are reported as Events, and retried with backoff and when a driver registers.

@@ -74,7 +74,7 @@ async fn synchronize(
     if shortage.is_of_images() {
         delete_unused(node, &ended).await;
         if manager.is_resolved(&observe(node).await?) {
-            info!(resource, "reclaimed enough without evicting Pods");
+            info!(resource, "relieved node pressure without evicting Pods");
             return Ok(None);
         }
     }

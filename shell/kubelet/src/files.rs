@@ -282,7 +282,7 @@ pub(crate) fn read_rebuildable<T: serde::de::DeserializeOwned>(file: &Path) -> O
         Err(Err(error)) => {
             let kept = file.with_extension("damaged");
             let kept = fs::copy(file, &kept).map(|_| kept).ok();
-            warn!(file = %file.display(), ?kept, %error, "failed to read; rebuilding it");
+            warn!(file = %file.display(), ?kept, %error, "failed to read state; rebuilding it");
         }
         Err(Ok(())) => {}
     }

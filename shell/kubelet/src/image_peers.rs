@@ -1,5 +1,6 @@
 //! Peer-to-peer sharing of image layers between nodes. A node authenticates with its certificate
-//! and shows with [`proof`] that it may have a layer. The pulling node verifies what it receives.
+//! and presents a [`proof`] that it is authorized for the layer. The pulling node verifies each
+//! layer that it receives.
 
 use std::collections::BTreeMap;
 use std::error::Error;

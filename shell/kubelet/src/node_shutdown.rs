@@ -1,6 +1,6 @@
-//! Stops the node's Pods before the machine shuts down, in the order that
-//! [`knarr_kubelet_core::node_shutdown`] says: under an inhibitor lock of logind with
-//! `--shutdown-grace-period`, otherwise when the service manager stops the process.
+//! Graceful node shutdown: stops Pods in the order given by [`knarr_kubelet_core::node_shutdown`].
+//! With `--shutdown-grace-period` it holds a logind inhibitor lock; otherwise it runs when the
+//! service manager stops the process.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Notices that the machine has resumed from suspend, or that its clock was set.
+//! Detects a resume from suspend or a jump of the wall clock.
 //!
 //! Timers stand still during suspend, while tokens expire by the wall clock.
 

@@ -786,7 +786,7 @@ impl Worker {
         let options =
             json!({"gracePeriodSeconds": 0, "preconditions": {"uid": self.node.api_uid(pod)}});
         match self.node.client.delete(PODS, &key(pod), &options).await {
-            Ok(_) => info!(pod = %key(pod), "Pod gone"),
+            Ok(_) => info!(pod = %key(pod), "Pod deleted"),
             Err(error) => debug!(pod = %key(pod), %error, "the Pod is already deleted"),
         }
     }

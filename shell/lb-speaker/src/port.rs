@@ -1,4 +1,4 @@
-//! An interface on which addresses are announced: its sockets, and the requests answered on it.
+//! The sockets of one network interface, which announce addresses and answer ARP and NDP requests.
 
 use std::collections::BTreeSet;
 use std::io;

@@ -142,9 +142,9 @@ impl OpenStore {
         if let Some(Named { peer_urls, .. }) = recorded.filter(|it| it.peer_urls != self.urls) {
             let (old, new) = (peer_urls.join(","), self.urls.join(","));
             warn!(
-                "the peer address of this member has changed from {old} to {new}. The others \
-                 follow once it reaches them; if they run an older knarr, use `etcdctl member \
-                 update {own:x} --peer-urls={new}`"
+                "the peer address of this member has changed from {old} to {new}. The other \
+                 members are updated when it connects to them; if they run an older knarr, use \
+                 `etcdctl member update {own:x} --peer-urls={new}`"
             );
         }
     }

@@ -1,4 +1,4 @@
-//! Lets Pods' packets through the host's `iptables` firewall (Docker, ufw), in both variants.
+//! Allows Pod traffic through the host's `iptables` firewall (Docker, ufw), in both variants.
 //! [`knarr_kube_proxy_core::host_firewall`] decides which rules go where.
 
 use std::collections::BTreeSet;
@@ -107,7 +107,7 @@ impl HostFirewall {
     fn admit(&self) -> (bool, BTreeSet<String>) {
         let (pass, links) = (self.edit(Presence::Present), &self.links);
         for chain in &pass.edited {
-            info!("added rules that accept packets of Pod interfaces ({links}+) to {chain}");
+            info!("added accept rules for Pod interfaces ({links}+) to {chain}");
         }
         let failures = pass.failures.iter().map(|failure| {
             format!("failed to let Pod interfaces ({links}+) through the host firewall: {failure}")

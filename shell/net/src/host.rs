@@ -1,4 +1,5 @@
-//! State that a node's components share about the network namespace that they all configure.
+//! Host network state shared by a node's components, which all configure the same network
+//! namespace.
 //!
 //! A namespace belongs to the process, not to one component, so this state is looked up by the
 //! calling thread's namespace. Code that creates a link or writes a watched table takes part

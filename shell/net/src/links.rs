@@ -1,5 +1,5 @@
-//! Keeps the links that knarr configured as it configured them: their state, addresses, neighbour
-//! entries, host routes and sysctls. [`knarr_kube_proxy_core::links`] decides what to change.
+//! Repairs drift on knarr's network interfaces: link state, addresses, neighbour entries, host
+//! routes and sysctls. [`knarr_kube_proxy_core::links`] decides what to change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;

@@ -1,4 +1,4 @@
-//! Netlink notifications, and the pace at which repairs follow them.
+//! Watches netlink notifications, and rate-limits the repairs that they trigger.
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Tells the owner of an nftables table when another program has changed it, and reports the
-//! repair. [`knarr_kube_proxy_core::drift`] explains why this costs nothing while nobody does.
+//! Notifies the owner of an nftables table when another program changes it, and reports the repair.
+//! See [`knarr_kube_proxy_core::drift`] for why there is no overhead while the table is unchanged.
 
 use std::sync::{Arc, Mutex};
 
@@ -147,7 +147,7 @@ impl Watch {
         if state.resync_at <= Instant::now() {
             state.resync_at = Instant::now() + self.host.resync_period();
             if let Err(error) = self.compare(state) {
-                warn!(table = self.name, %error, "failed to read an nftables table back");
+                warn!(table = self.name, %error, "failed to check an nftables table");
             }
         }
         if state.changed_by.is_none() || matches!(state.expected, Expected::Unknown) {

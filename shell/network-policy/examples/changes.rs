@@ -1,5 +1,5 @@
-//! Measures one change among 10,000 NetworkPolicies on 1,000 Pods, from its JSON to the kernel's
-//! rules. Run as root, in a network namespace of its own; `cargo xtask bench policies` does.
+//! Benchmarks one update among 10,000 NetworkPolicies on 1,000 Pods, from JSON to kernel rules. Run
+//! as root in a separate network namespace, or with `cargo xtask bench policies`.
 #![allow(clippy::print_stdout, reason = "it reports to whoever runs it")]
 
 use std::time::{Duration, Instant};

@@ -191,7 +191,7 @@ async fn welcomed(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<()> {
     match stream.read_u8().await? {
         0 => Ok(()),
         1 => Err(io::Error::other("the peer belongs to another cluster, or has another member ID")),
-        2 => Err(io::Error::other("the peer does not know this member")),
+        2 => Err(io::Error::other("this member is not in the peer's member list")),
         3 => Err(io::Error::other(text(stream).await?)),
         4 => Err(io::Error::other(Refusal::Superseded)),
         _ => Err(io::Error::other("the peer uses another protocol version")),

@@ -54,7 +54,7 @@ pub async fn serve(peers: Arc<Peers>, inbox: impl Inbox, listener: TcpListener, 
                 let (peers, inbox) = (peers.clone(), inbox.clone());
                 connections.spawn(async move {
                     if let Err(error) = connection(&peers, &inbox, stream, is_secure).await {
-                        tracing::info!(%address, %error, "a member's connection ended");
+                        tracing::info!(%address, %error, "peer connection closed");
                     }
                 });
             }

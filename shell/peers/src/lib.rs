@@ -248,9 +248,9 @@ impl Peers {
         }
         if is_new && outsider.is_foreign {
             tracing::error!(
-                "{} is a member of another cluster that had this address. If this one was restored \
-                 to replace it, stop the old members, move their DATA_DIR/store away, and join \
-                 them to this one",
+                "rejected peer {}: cluster ID mismatch. If this cluster was restored from a \
+                 backup, stop the old members, move their DATA_DIR/store away, and join them to \
+                 this cluster",
                 outsider.urls.join(",")
             );
         }

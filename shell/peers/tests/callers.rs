@@ -95,9 +95,9 @@ async fn who_does_not_know_the_groups_version_hears_so() {
         told.unwrap_err().to_string()
     };
     member.agree(Some(1));
-    assert_eq!(ask(OLD).await, "the peer does not know this member");
+    assert_eq!(ask(OLD).await, "this member is not in the peer's member list");
     member.agree(Some(2));
-    assert_eq!(ask(NEW).await, "the peer does not know this member");
+    assert_eq!(ask(NEW).await, "this member is not in the peer's member list");
     let told = ask(OLD).await;
     assert!(told.contains("uses version 2") && told.contains("up to 1"), "{told}");
 }

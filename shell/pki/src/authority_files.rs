@@ -1,4 +1,4 @@
-//! The CA's files, and what happens when one is missing or damaged.
+//! Loads the CA's files, and handles missing or corrupt ones.
 //!
 //! What can be derived from the CA's key is made again. What cannot (`ca.crt`, `ca.key`, `sa.key`)
 //! is an error with the path and the remedy. A file that cannot be parsed is never overwritten.

@@ -1,5 +1,5 @@
-//! The rustls verifiers for servers and clients: a path by [`crate::chain`], the host name, and the
-//! handshake signature.
+//! The rustls verifiers for servers and clients. They check the certificate chain
+//! ([`crate::chain`]), the host name and the handshake signature.
 
 use std::sync::{Arc, LazyLock, OnceLock};
 

@@ -103,7 +103,7 @@ impl PodNetwork {
         let all = sandboxes.list_pod_sandbox();
         for sandbox in all.iter().filter(|sandbox| sandbox.state == PodSandboxState::Ready) {
             if let Err(error) = this.adopt(sandboxes, &sandbox.id).await {
-                warn!(sandbox = sandbox.id, %error, "failed to take over a Pod's link");
+                warn!(sandbox = sandbox.id, %error, "failed to adopt a Pod's interface");
             }
         }
         Ok(this)

@@ -1,4 +1,4 @@
-//! Keeps a new sandbox from getting an address that a running one has.
+//! Prevents a new sandbox from getting the IP address of a running one.
 //!
 //! The built-in network and a CNI provider allocate from the same Pod CIDR, and neither knows the
 //! other's allocations. That matters while a node has Pods of both.

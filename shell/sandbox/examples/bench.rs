@@ -1,4 +1,5 @@
-//! Create, start, end and delete of a container, many times, beside `crun` where it is installed.
+//! Benchmarks the container lifecycle (create, start, exit, delete), and compares it with `crun` if
+//! that is installed.
 //!
 //! `cargo run --release -p knarr-sandbox --example bench -- <shim> <static program> [count]`; as
 //! root. crun refuses hybrid control groups, so it gets a mount namespace without the unified one.

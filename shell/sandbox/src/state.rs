@@ -1,4 +1,4 @@
-//! The state directory: its layout, and atomic writes that leave whole files after a crash.
+//! The layout of the state directory, and crash-safe atomic writes.
 //!
 //! ```text
 //! <state>/sandboxes/<sandbox id>/

@@ -1,4 +1,4 @@
-//! The system calls that no safe library wraps, each as one small function.
+//! Thin wrappers for system calls that no safe library provides.
 #![allow(unsafe_code)] // raw system calls; every block says why it is sound
 
 use std::ffi::CString;

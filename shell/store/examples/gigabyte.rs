@@ -1,4 +1,5 @@
-//! How a gigabyte of state starts, and what checkpoints and compactions cost the puts beside them.
+//! Benchmarks startup with a gigabyte of state, and the impact of checkpoints and compactions on
+//! concurrent puts.
 //!
 //! `gigabyte DIR [KEYS]`: a directory on the disk to be measured; it is made, and stays.
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a measurement, run by hand")]

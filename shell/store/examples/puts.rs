@@ -1,5 +1,5 @@
-//! What a put costs, thread by thread; what a key costs in memory; and what a compaction costs the
-//! puts beside it.
+//! Benchmarks the cost of a put per thread, memory per key, and the impact of a compaction on
+//! concurrent puts.
 //!
 //! `puts keys|compaction DIR`: a directory on the disk to be measured; it is made, and removed at
 //! the end.

@@ -1,4 +1,4 @@
-//! How many durable writes a second 16 clients get of a disk whose fdatasync takes a millisecond.
+//! Benchmarks durable writes per second from 16 clients on a disk with 1 ms of fdatasync latency.
 //!
 //! `slow_disk [SECONDS]` prints `N writes/s, M syncs/s`. The disk is the simulated one, so that
 //! nothing but the waiting is measured.

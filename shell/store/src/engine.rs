@@ -1,5 +1,5 @@
-//! Log and keyspace as one deterministic machine, without threads: the writer thread drives it,
-//! and so does the simulator.
+//! The storage engine: the log and the keyspace as a deterministic state machine without threads.
+//! The writer thread or the simulator drives it.
 //!
 //! Invariant: checkpoints, backups, hashing, compaction and archiving take the state lock in
 //! bounded steps.
@@ -468,7 +468,7 @@ impl Engine {
     pub(crate) fn retire(&mut self, record: u64, checkpoint: u64, needed: impl Fn(u64) -> bool) {
         let retired = self.log.retire(record);
         if let Err(error) = retired.and_then(|()| self.retire_checkpoints(checkpoint, needed)) {
-            tracing::warn!(%error, "the checkpoint did not free space");
+            tracing::warn!(%error, "failed to remove old log segments or checkpoints");
         }
     }
 

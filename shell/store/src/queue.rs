@@ -1,4 +1,4 @@
-//! The writer's command queue, and when the writer is woken.
+//! The writer's command queue and wake-up logic.
 //!
 //! A caller with several commands submits them together. If the writer were woken for the first, it
 //! would sync that one alone while the others wait.

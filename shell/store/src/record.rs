@@ -1,4 +1,5 @@
-//! File headers and records as bytes. Little endian; crc32 (IEEE) over everything but itself.
+//! The binary encoding of file headers and records: little endian, with a CRC-32 (IEEE) over all
+//! other bytes.
 //!
 //! A file opens with 64 bytes: magic (8), format (4), oldest reader version (4), cluster id (8),
 //! member id (8), index (8), zeros (20), crc (4). The index is the first one of a log segment and

@@ -418,7 +418,7 @@ impl Writer {
             // That somebody else compacted as far already is as good.
             Ok(_) => {
                 self.compactor.done(now, revision);
-                tracing::info!(revision = revision.0, "compacted");
+                tracing::info!(revision = revision.0, "compacted the store");
             }
             Err(error) => tracing::warn!(%error, "failed to compact; will retry"),
         }

@@ -1,5 +1,5 @@
-//! An emulated machine for tests that need another kernel than the one they run on: Debian's cloud
-//! kernel with all its modules, pure cgroup v2, AppArmor, and whatever a test puts on its disk.
+//! A virtual machine for tests that need a different kernel from the host's: Debian's cloud kernel
+//! with all its modules, pure cgroup v2, AppArmor, and whatever a test puts on its disk.
 //!
 //! Only tests depend on this crate, and `scripts/setup` fetches the kernel. Modules load on demand,
 //! as on any machine (`ip link add type vrf`, `mount -t xfs`); [`Guest::module`] loads one at boot.

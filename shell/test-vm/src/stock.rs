@@ -1,5 +1,5 @@
-//! A stock Debian machine, by emulation: systemd as PID 1, udev, systemd-resolved, nftables and
-//! Docker. `scripts/guest-image` makes its disk.
+//! An emulated stock Debian machine: systemd as PID 1, udev, systemd-resolved, nftables and Docker.
+//! `scripts/guest-image` makes its disk.
 //!
 //! Its only network is a tap device in the caller's network namespace.
 

@@ -1,4 +1,4 @@
-//! Throughput between Pods: on one node, through a Service, between two nodes.
+//! Measures Pod-to-Pod throughput: on one node, through a Service, and between two nodes.
 
 use std::fs;
 use std::path::PathBuf;

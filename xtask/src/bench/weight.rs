@@ -1,4 +1,4 @@
-//! The size of the binary, and the time of the README's first command.
+//! Measures the size of the binary, and the run time of the README's first command.
 
 use std::fs;
 use std::path::Path;

@@ -43,7 +43,7 @@ pub(crate) struct NetworkFlags {
     /// Path to the kubeconfig file.
     #[arg(long, value_name = "FILE", default_value = "/var/lib/knarr/admin.kubeconfig")]
     pub(crate) kubeconfig: PathBuf,
-    /// Test image [default: one that each node builds from its knarr binary].
+    /// Test image [default: built on each node from its knarr binary].
     ///
     /// Its entrypoint must be knarr; any other image is replaced by the default.
     #[arg(long, value_name = "NAME")]

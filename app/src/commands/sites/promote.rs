@@ -21,7 +21,7 @@ const EFFECT: &str = "This member becomes the only one of its group, in a new ep
 /// Flags of `knarr sites promote`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct PromoteFlags {
-    /// Site to promote; must be that of the local member.
+    /// Site to promote; must be the local member's site.
     #[arg(value_name = "SITE")]
     site: String,
     #[command(flatten)]

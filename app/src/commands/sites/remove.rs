@@ -1,4 +1,4 @@
-//! `knarr sites remove`: takes a member out of the group, after showing what that does to quorum.
+//! `knarr sites remove`: shows the effect on quorum, then removes a member from the group.
 
 use std::path::Path;
 

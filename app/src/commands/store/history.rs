@@ -34,7 +34,7 @@ pub(crate) enum HistoryCommand {
     /// Show field-level changes between two points in time.
     #[command(after_help = MOMENTS)]
     Diff {
-        /// Time range; without an end, until now.
+        /// Time range; the end defaults to now.
         #[arg(long, value_name = "MOMENT[..MOMENT]", allow_hyphen_values = true)]
         at: String,
         #[command(flatten)]

@@ -48,7 +48,7 @@ pub(crate) struct ImportFlags {
     pub(crate) dry_run: bool,
     /// Import unreadable values, such as encrypted ones, unchanged.
     ///
-    /// knarr can serve neither such an object nor a list that contains it.
+    /// Requests for such an object, and lists that contain it, will fail.
     #[arg(long)]
     pub(crate) keep_unreadable: bool,
     #[command(flatten)]

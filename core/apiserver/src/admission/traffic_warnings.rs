@@ -1,5 +1,5 @@
-//! Warns of Ingress annotations that the gateway does not implement, and of ports that are not
-//! forwarded because the cluster needs them. The objects are stored; the data plane enforces both.
+//! Admission warnings for unsupported Ingress annotations and for reserved ports. The objects are
+//! still stored; the data plane enforces both restrictions.
 
 use alloc::format;
 use alloc::string::String;

@@ -1,5 +1,5 @@
-//! Upstream's API warnings for valid but probably unintended values, with upstream's texts.
-//! Warnings for single deprecated fields are in `data/deprecated.txt`.
+//! API warnings for valid but probably unintended values, with upstream's texts. Warnings for
+//! individual deprecated fields are in `data/deprecated.txt`.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! The built-in external-resizer: expands volumes in the controller. Nodes do the rest.
+//! The built-in external-resizer: controller-side volume expansion. The kubelet does the node side.
 
 use alloc::format;
 use alloc::string::{String, ToString};

@@ -1,4 +1,4 @@
-//! Sets of completion indexes, as the status of a Job writes them: `0-3,5,7,8`.
+//! Sets of completion indexes, in the format of a Job's status: `0-3,5,7,8`.
 
 use alloc::collections::BTreeSet;
 use alloc::string::String;

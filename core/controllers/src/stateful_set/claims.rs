@@ -1,5 +1,5 @@
 //! The PersistentVolumeClaims of a StatefulSet: one for each template and ordinal. They outlive
-//! their Pod, and go with it or with the set only where the retention policy says so.
+//! their Pod, unless the retention policy deletes them with the Pod or the StatefulSet.
 
 use alloc::format;
 use alloc::string::String;

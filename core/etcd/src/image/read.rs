@@ -1,4 +1,4 @@
-//! Reads an etcd snapshot file, whether or not knarr wrote it.
+//! Reads a snapshot file written by etcd or by knarr.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;

@@ -1,4 +1,5 @@
-//! The chains of the network policy table. The policies supply the elements that they look up.
+//! The nftables chains of the network policy table. They look up set elements generated from the
+//! policies.
 
 use alloc::format;
 use alloc::string::ToString;

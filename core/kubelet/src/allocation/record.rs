@@ -1,5 +1,5 @@
-//! The stored form of an [`Allocation`], `allocation.json`. It has types of its own so that it does
-//! not change with the API; the node's state format is its version.
+//! The stored form of an [`Allocation`], `allocation.json`. It has separate types so that API
+//! changes do not affect it, and is versioned by the node's state format.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;

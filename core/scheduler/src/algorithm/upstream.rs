@@ -1,4 +1,4 @@
-//! Decisions on random clusters, compared with those of upstream's scheduler (v1.36.2).
+//! Compares scheduling decisions on random clusters with those of upstream's scheduler (v1.36.2).
 //!
 //! `tests/data/upstream_decisions.txt` holds upstream's results. After a numbered string table,
 //! each cluster has a line with its seed and a checksum of its objects, and a line per pending Pod.

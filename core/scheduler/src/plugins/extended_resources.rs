@@ -1,4 +1,4 @@
-//! The part of DynamicResources for Pods that request devices as extended resources.
+//! Extended resource support for the DynamicResources plugin.
 //!
 //! If a DeviceClass backs the resource and no device plugin on the node provides it, a claim is
 //! created for the Pod once its node is chosen.

@@ -1,4 +1,4 @@
-//! VolumeZone: a Pod goes to the zone and region that its PersistentVolumes are labelled with.
+//! VolumeZone: filters nodes by the zone and region labels of a Pod's PersistentVolumes.
 
 use alloc::format;
 use alloc::string::String;

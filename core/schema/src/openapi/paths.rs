@@ -1,4 +1,4 @@
-//! The paths of a document: which operations a kind has, with which bodies and parameters.
+//! Generates the OpenAPI `paths`: each kind's operations, request bodies and parameters.
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;

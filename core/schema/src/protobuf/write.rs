@@ -1,4 +1,5 @@
-//! Trees to messages, fields in the order of their numbers and maps by key, as Go writes them.
+//! Encodes JSON values as protobuf messages. As in Go, fields are ordered by number and maps by
+//! key.
 use alloc::vec::Vec;
 
 use base64::Engine as _;

@@ -1,4 +1,4 @@
-//! Defaults that need code: image tags, sums over containers, names derived from names.
+//! Computed defaults, which depend on image tags, sums over containers or other names.
 use alloc::string::{String, ToString};
 
 use knarr_api_core::resources::{Requirement, containers_total};

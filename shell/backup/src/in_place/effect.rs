@@ -1,5 +1,5 @@
-//! What an in-place restore changes. This is the server's answer to `knarr restore --in-place`,
-//! which may be of another release: fields are only added, and each has a default.
+//! The summary of changes that the server returns to `knarr restore --in-place`. The client may be
+//! of another release, so fields are only added, and each has a default.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

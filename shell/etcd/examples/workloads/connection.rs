@@ -1,6 +1,6 @@
-//! As much of HTTP/2 (RFC 9113) as a client of gRPC needs that costs next to nothing beside the
-//! server it measures: all requests of one turn leave in one write, all answers of one are read at
-//! once, and a request's fields are six bytes after the first.
+//! A minimal HTTP/2 (RFC 9113) client for gRPC, with negligible overhead compared with the server
+//! under test. Requests are batched into one write and responses into one read. After the first
+//! request, the headers take six bytes.
 
 use std::collections::VecDeque;
 

@@ -1,5 +1,6 @@
-//! A light client with the workloads of etcd's own `benchmark` tool, for any server that speaks
-//! etcd's API: it writes HTTP/2 frames by itself, so that what is measured is the server.
+//! A lightweight client that runs the workloads of etcd's `benchmark` tool against any
+//! etcd-compatible server. It writes HTTP/2 frames directly, so that client overhead does not skew
+//! the results.
 //!
 //! `workloads WORKLOAD ADDRESS CLIENTS VALUE_BYTES SECONDS [SERVER_PIDS]`; WORKLOAD is put, range,
 //! txn-put, txn-mixed, watch or watch-latency. Prints one line of JSON: operations per second,

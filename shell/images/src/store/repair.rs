@@ -1,4 +1,5 @@
-//! Recovery from damaged state files, such as a disk that ignores `fsync` leaves after a power cut.
+//! Recovers from corrupt state files, for example after a power loss on a disk that ignores
+//! `fsync`.
 //!
 //! What cannot be parsed is moved to `damaged/` and never deleted. Names come back from their
 //! second copy; an image or a layer is pulled or imported again. An I/O error is not damage: it is
@@ -61,7 +62,7 @@ impl Store {
         let intact = self.intact_names()?;
         if intact.is_none() && !damage.name_files.is_empty() {
             let store = self.root.display();
-            warn!(%store, "the names of all images are lost; pull or import them again");
+            warn!(%store, "all image names were lost; pull or import them again");
         }
         let mut names = intact.unwrap_or_default();
         for file in &damage.name_files {

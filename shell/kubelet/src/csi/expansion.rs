@@ -1,4 +1,4 @@
-//! Node-side volume expansion: has CSI drivers grow the file system of an expanded volume.
+//! Node-side volume expansion: calls CSI drivers to grow the file system of an expanded volume.
 //! `knarr_csi_core::Expansion` decides when, and the claim's resulting status.
 
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! CSI volumes in the kubelet: the API objects that it reads and updates for them.
+//! The kubelet's CSI volume handling, and the API objects that it reads and updates.
 //!
 //! `knarr_csi` discovers and calls the drivers; `knarr_csi_core` builds the requests. A Pod's
 //! volumes are mounted by a separate task ([`PodMounts`]), which wakes the Pod worker when it

@@ -1,4 +1,4 @@
-//! Mounts a Pod's CSI volumes: one task for all of them, for as long as the Pod needs them.
+//! Mounts a Pod's CSI volumes. One task per Pod runs for as long as the volumes are needed.
 //!
 //! Failures are reported as Events and retried with backoff. Volumes are republished periodically
 //! if the driver requires it. The task never cancels a driver call in progress; it exits after the

@@ -1,4 +1,4 @@
-//! Shuts down the process of a member that must not continue.
+//! Shuts down this process when its member must stop.
 
 use rustix::process::{Signal, getpid, kill_process};
 

@@ -1,4 +1,5 @@
-//! Fencing of a member whose group was replaced by a promotion or a forced start while it was away.
+//! Fences a member that was offline or partitioned when a promotion or `--force-new-cluster`
+//! replaced its group.
 //!
 //! On contact with the newer epoch the member stops, and at its next start it joins that epoch. Its
 //! old state is moved aside, and the writes that only it had are listed.
@@ -97,9 +98,9 @@ pub(crate) fn end(data: &Path, members: Vec<Vec<String>>) {
     let dir = data.join(now().strftime("superseded-%Y%m%dT%H%M%SZ").to_string());
     let text = json!({"members": members, "dir": dir}).to_string();
     if let Err(error) = knarr_pki::write_private(&knarr_paths::superseded(data), text.as_bytes()) {
-        return error!(%error, "{WHY}; failed to record that, and this member has stopped");
+        return error!(%error, "{WHY}; this member stopped, but failed to record the reason");
     }
-    error!("{WHY}: this member is shutting down, and joins that group at its next start");
+    error!("{WHY}: this member is shutting down, and will join the new group on restart");
     terminate_self();
 }
 
@@ -129,7 +130,7 @@ impl Superseded {
         let dir = self.dir.display();
         match self.list(since) {
             Ok(count) => warn!(
-                "{count} changes, which the newer epoch may never have received, are listed in \
+                "{count} changes may be missing from the new group and are listed in \
                  {dir}/{LIST}; `knarr store diff --data-dir {dir} --at {since}` shows them"
             ),
             Err(error) => {
@@ -160,7 +161,7 @@ impl Superseded {
             Error::DataDir(format!("failed to initialize the new store: {error}"))
         })?;
         match kept {
-            Some(Kept { index, .. }) => info!("the state up to entry {index} is kept"),
+            Some(Kept { index, .. }) => info!("reusing the local state up to Raft index {index}"),
             None => info!("no shared state found; the new group will send a full snapshot"),
         }
         self.list_lost(kept.map_or(admitted.promoted_after, |kept| kept.revision.0));

@@ -1,5 +1,5 @@
-//! The channels that `exec` and `attach` have inside WebSocket messages (`v5.channel.k8s.io` and
-//! its predecessors): the first byte of a message names the channel, the rest is its data.
+//! The WebSocket channel protocol of `exec` and `attach` (`v5.channel.k8s.io` and its
+//! predecessors): the first byte of a message is the channel number, and the rest is data.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;

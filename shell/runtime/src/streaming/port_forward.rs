@@ -1,4 +1,4 @@
-//! `port-forward`: connections to a Pod's ports, many on one WebSocket.
+//! `port-forward`: multiplexes connections to a Pod's ports over one WebSocket.
 //!
 //! kubectl tunnels SPDY through it and opens two streams per connection, one for data and one for
 //! errors. Other clients name their ports up front and get two channels for each.

@@ -1,4 +1,4 @@
-//! `exec` and `attach`: a session's streams on the channels of a WebSocket.
+//! `exec` and `attach`: maps a session's streams to WebSocket channels.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;

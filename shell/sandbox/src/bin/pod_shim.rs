@@ -1,4 +1,4 @@
-//! The shim as a program of its own, for the tests and the benchmark of this crate.
+//! A standalone shim binary, for this crate's tests and benchmark.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,5 @@
-//! Sandboxes whose records cannot be read. They are never killed or deleted for that.
+//! Handles sandboxes with unreadable records. An unreadable record never causes a sandbox to be
+//! killed or deleted.
 //!
 //! While its shim runs, such a sandbox stays listed, so that its Pod keeps its address and is not
 //! started a second time. Its status is an error, which the kubelet reports as an Event. Only an

@@ -1,5 +1,5 @@
-//! Empty files in a member's directory that record one fact each across restarts. Earlier releases
-//! ignore them.
+//! Marker files: empty files in a member's directory that each persist one flag across restarts.
+//! Earlier releases ignore them.
 
 use std::io;
 

@@ -194,9 +194,7 @@ impl Member {
     /// Takes a frame of another member.
     pub(super) fn hear(&mut self, now: u64, from: MemberId, frame: Frame, engine: &Engine) {
         if frame.sender().is_some_and(|sender| sender != from) {
-            return tracing::warn!(
-                "ignoring a message from member {from:x} with another sender ID"
-            );
+            return tracing::warn!("ignoring a message from member {from:x}: sender ID mismatch");
         }
         match frame {
             Frame::Raft(message) => {
@@ -312,7 +310,7 @@ impl Member {
     fn send(&mut self, now: u64, engine: &Engine, mut message: Message) {
         let to = message.to;
         if matches!(message.body, Body::Snapshot(_)) && self.is_corrupt(self.raft.id()) {
-            return tracing::error!("member {to:x} needs a checkpoint; a corrupt one is not sent");
+            return tracing::error!("refusing to send a corrupt checkpoint to member {to:x}");
         }
         if let Body::Snapshot(piece) = &mut message.body
             && let Err(error) = self.snapshots.read(now, engine, to, piece)

@@ -1,4 +1,4 @@
-//! The state of a member that a history purge keeps: see [`crate::purge_history`].
+//! The Raft state that is preserved by a history purge ([`crate::purge_history`]).
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! A member's recovery at startup: the last checkpoint that its log names, and the entries after
-//! it.
+//! Recovers a member at startup: loads the last checkpoint that its log references, and the entries
+//! after it.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Stored objects that this version treats differently from release 0.1.
+//! Finds stored objects that this version treats differently from release 0.1.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! MutatingWebhookConfigurations and ValidatingWebhookConfigurations, ready to be matched.
+//! Parsed MutatingWebhookConfigurations and ValidatingWebhookConfigurations, for request matching.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;

@@ -1,4 +1,5 @@
-//! Device nodes of a container: the node's numbers, mode, owner and group; and `/dev/console`.
+//! Creates a container's device nodes, with the host's device numbers, mode, owner and group, and
+//! `/dev/console`.
 
 use std::fs;
 use std::os::fd::{AsFd, OwnedFd};

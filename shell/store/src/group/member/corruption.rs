@@ -1,4 +1,4 @@
-//! A member's part in the corruption check.
+//! The member side of the corruption check.
 //!
 //! The leader appends a marker entry. Every member hashes its state right after applying it, and
 //! sends the result to the others, again and again because frames may be lost. The marker is a
@@ -137,7 +137,7 @@ impl Member {
             log_alarm(*id, *alarm, self.raft.id());
         }
         for id in before.keys().filter(|id| !alarms.contains_key(id)) {
-            tracing::info!("the CORRUPT alarm of member {id:x} has ended");
+            tracing::info!("the CORRUPT alarm of member {id:x} was cleared");
         }
         if let Err(error) = Marker::Corrupt.set(engine.disk(), self.is_corrupt(self.raft.id())) {
             tracing::error!(%error, "failed to record the result of the corruption check on disk");
@@ -165,8 +165,8 @@ fn log_alarm(id: MemberId, alarm: Alarm, own: MemberId) {
              (see `knarr sites`)"
         ),
         Alarm::Mismatch => tracing::error!(
-            "alarm CORRUPT: the state of member {id:x} differs from another member's, and no \
-             majority has said yet which is right (see `knarr sites`)"
+            "alarm CORRUPT: the state of member {id:x} differs from another member's, and there \
+             is no majority yet to decide (see `knarr sites`)"
         ),
     }
 }

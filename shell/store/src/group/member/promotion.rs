@@ -1,5 +1,5 @@
-//! A member's part in a promotion: starting the new epoch, skipping the lost revisions, and fencing
-//! the members left behind.
+//! The member side of a promotion: starts the new epoch, skips the lost revisions, and fences the
+//! old members.
 
 use knarr_mvcc_core::{Command, Revision};
 
