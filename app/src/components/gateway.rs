@@ -1,4 +1,4 @@
-//! The gateway's identity and its source addresses towards Pods.
+//! Configures the gateway's identity and the source addresses of its connections to Pods.
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -180,7 +180,11 @@ pub(crate) fn node_name(configured: Option<&str>, state: &Path) -> Result<String
         .or_else(|| node_identity::stored_name(state))
         .unwrap_or_else(host_name);
     if configured.is_none() && name != host_name() {
-        info!(name, host = host_name(), "keeping the node's name; --node-name sets another");
+        info!(
+            name,
+            host = host_name(),
+            "using the previous node name; set --node-name to change it"
+        );
     }
     knarr_api_core::names::dns1123_subdomain(&name)
         .map_err(|why| Fatal(format!("invalid node name {name:?}: {why}; use --node-name")))?;

@@ -24,8 +24,8 @@ use crate::components::connection::{self, KnownServers, START_TIMEOUT};
 const NODES: Resource = Resource::new("v1", "nodes");
 /// The longest pause after a failed renewal.
 const RETRY: Duration = Duration::from_secs(10);
-pub(crate) const NO_TOKEN: &str = "a join token is needed: copy DATA_DIR/token of a server, or the \
-                                   output of `knarr token create`, to a file and pass --token-file";
+pub(crate) const NO_TOKEN: &str = "a join token is needed: copy DATA_DIR/token from a server, or \
+    the output of `knarr token create`, to a file and pass --token-file";
 
 /// A file of the identity below a node's state directory.
 pub(crate) fn file(state: &Path, name: &str) -> PathBuf {
@@ -145,7 +145,7 @@ impl Identity {
             })?;
         // Before they are stored: stored certificates count as proof that the Node is ours.
         self.check_name(&Client::connect(&self.kubeconfig(Some(&joined.client)))?).await?;
-        info!(node = self.name, "joined");
+        info!(node = self.name, "node joined the cluster");
         Ok(joined)
     }
 
@@ -172,7 +172,7 @@ impl Identity {
 
     /// Lets the next machine that joins take the Node; `admin` may patch it.
     pub(crate) async fn release_name(&self, admin: &Client) -> Result<(), Fatal> {
-        warn!(node = self.name, "the node's key is lost; binding its Node to a new one");
+        warn!(node = self.name, "the node key is missing; binding the Node to a new key");
         let patch = json!({"metadata": {"annotations": {node_key::ANNOTATION: ""}}});
         admin.patch(NODES, &ObjectKey::new("", &self.name), "", PatchType::Merge, &patch).await?;
         Ok(())

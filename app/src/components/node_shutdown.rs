@@ -1,4 +1,4 @@
-//! Stops Pods before the process ends, if it ends because the machine shuts down.
+//! Stops Pods before exiting when the machine is shutting down.
 //!
 //! Containers outlive a stop or restart of knarr. At a shutdown nothing else would stop them before
 //! the network is gone, and systemd would wait 90 seconds for those that ignore SIGTERM.

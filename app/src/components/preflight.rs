@@ -1,4 +1,4 @@
-//! Preflight checks: tries out each kernel feature that a node needs.
+//! Preflight checks: tests each kernel feature that a node needs.
 //!
 //! `knarr check host` prints the findings; `up` and `agent` refuse to start after an error.
 

@@ -18,7 +18,7 @@ pub(crate) async fn route_services(instance: String, ranges: Vec<Cidr>, node: Ve
             let source = node.iter().copied().find(|ip| Family::of(*ip) == range.family());
             let add = async { Network::open()?.route_services(&link, *range, source).await };
             match add.await {
-                Ok(()) => info!(%range, link, "no route covered the Service range; added one"),
+                Ok(()) => info!(%range, link, "added a route for the Service range"),
                 Err(_) if has_warned => {}
                 Err(error) => {
                     warn!(%error, "failed to add a route for the Service range, so the host \

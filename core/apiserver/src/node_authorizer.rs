@@ -362,7 +362,6 @@ impl Question<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use alloc::borrow::ToOwned;
     use serde_json::json;
 
     fn pod(node: &str, secret: &str, phase: &str) -> Value {
