@@ -50,9 +50,10 @@ fn inside(machine: &Machine, line: &str) -> String {
 fn gone(machine: &Machine) {
     machine.kubectl("delete pod p --timeout=60s");
     let table = fs::read_to_string("/proc/self/mountinfo").unwrap();
-    let left: Vec<_> = table.lines().filter(|line| line.contains("/kubelet/pods/")).collect();
+    let own = machine.path("root/var/lib/kubelet/pods");
+    let left: Vec<_> = table.lines().filter(|line| line.contains(own.to_str().unwrap())).collect();
     assert!(left.is_empty(), "still mounted: {left:#?}");
-    let pods = fs::read_dir(machine.path("root/var/lib/kubelet/pods")).unwrap().count();
+    let pods = fs::read_dir(own).unwrap().count();
     assert_eq!(pods, 0, "folders of Pods are left");
 }
 
