@@ -34,7 +34,7 @@ pub(crate) struct HollowFlags {
     /// Path to a kubeconfig that may create and approve CertificateSigningRequests.
     #[arg(long, value_name = "FILE")]
     kubeconfig: PathBuf,
-    /// How much of a real node's load to simulate.
+    /// Simulation mode.
     #[arg(long, value_enum)]
     mode: Mode,
     /// Prefix of the node names, which are PREFIX-0, PREFIX-1 and so on.

@@ -179,7 +179,7 @@ fn an_address_costs_the_same_however_many_are_given() {
     assert!(!grown, "{small:?} {large:?}");
 }
 
-/// What a Pod and its quota charge cost, where the namespace has so many Pods.
+/// The objects visited for one Pod and its quota charge, in a namespace with `pods` Pods.
 fn cost_of_a_charge(pods: usize) -> u64 {
     let config = Config { kinds: sim::kinds(), ..Config::default() };
     let mut sim = Sim::new(knarr_controllers_core::all(&config));

@@ -22,7 +22,7 @@ use crate::server::Server;
 const QUEUE_BYTES: usize = 4 << 20;
 /// The most nodes whose last change is remembered.
 const MAX_NODES: usize = 100_000;
-/// How often an idle dispatcher takes over the store's revision, for bookmarks.
+/// The interval at which an idle dispatcher advances its revision, for bookmarks.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The running dispatchers, by key prefix. Each stops with its last watch.

@@ -136,7 +136,7 @@ impl fmt::Display for StartError {
     }
 }
 
-/// What the nodes of a process share.
+/// State shared by all nodes of the process.
 struct Fleet {
     config: HollowConfig,
     signer: Signer,

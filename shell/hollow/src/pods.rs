@@ -87,7 +87,7 @@ impl PodSummary {
     }
 }
 
-/// What is kept for each Pod.
+/// Per-Pod state.
 #[derive(Default)]
 struct Entry {
     ip: Option<IpAddr>,
