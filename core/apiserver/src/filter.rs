@@ -14,7 +14,7 @@ use knarr_mvcc_core::{KeyRange, Revision};
 use serde::de::{DeserializeSeed, Deserializer as _, IgnoredAny, MapAccess, Visitor};
 use serde_json::{Map, Value};
 
-use crate::object::tree;
+use crate::object::{field, tree};
 use crate::request::RequestInfo;
 use crate::views::Views;
 
@@ -114,10 +114,7 @@ pub(crate) fn selectable_fields(kind: &Kind, object: &[u8]) -> Option<Value> {
 
 /// The `spec.nodeName` of a stored object.
 pub fn node_name(object: &[u8]) -> Option<String> {
-    let mut fields = Fields::default();
-    fields.add(NODE_NAME);
-    let object = fields.or_all(object)?;
-    object["spec"]["nodeName"].as_str().filter(|node| !node.is_empty()).map(str::to_owned)
+    field(object, &["spec", "nodeName"]).as_str().filter(|node| !node.is_empty()).map(str::to_owned)
 }
 
 /// Fields of an object, each with those of its own that are meant; none are all.

@@ -11,11 +11,13 @@ use alloc::vec::Vec;
 
 use knarr_api_core::bgp_peer::PASSWORDS;
 use knarr_api_core::storage::volume_claim;
-use knarr_api_core::{GroupResource, ObjectKey};
+use knarr_api_core::{GroupResource, ObjectKey, json};
+use knarr_encryption_core::MARK;
 use serde_json::Value;
 
 use crate::call::World;
-use crate::object::text;
+use crate::filter::node_name;
+use crate::object::{set, text};
 use crate::rbac::Attributes;
 use crate::references::{self, items};
 
@@ -51,6 +53,19 @@ fn shard_of(node: &str) -> u8 {
     node.bytes().fold(0, |hash, byte| (hash * 31 + u32::from(byte)) % SHARDS) as u8
 }
 
+/// All that [`references`] reads of a Pod.
+const REFERRING_PARTS: [&[&str]; 5] = [
+    &["metadata", "annotations"],
+    &["metadata", "name"],
+    &["spec"],
+    &["status", "resourceClaimStatuses"],
+    &["status", "extendedResourceClaimStatus"],
+];
+
+fn referring_parts(stored: &[u8]) -> [Option<&[u8]>; 5] {
+    REFERRING_PARTS.map(|path| json::raw(stored, path))
+}
+
 fn references(pod: &Value) -> References {
     // A node makes these itself: they must not open anything to it.
     if pod["metadata"]["annotations"].get("kubernetes.io/config.mirror").is_some() {
@@ -77,25 +92,36 @@ fn references(pod: &Value) -> References {
 }
 
 impl Placement {
-    /// Takes up a changed Pod; `None` when it was deleted.
+    /// Applies a change between two stored versions of a Pod; `new` is `None` for a deletion.
     pub(crate) fn put(
         this: &mut Arc<Self>,
         key: ObjectKey,
-        old: Option<&Value>,
-        pod: Option<&Value>,
+        old: Option<&[u8]>,
+        new: Option<&[u8]>,
     ) {
-        let Some(pod) = pod else {
+        let is_readable = |stored: &&[u8]| !stored.starts_with(MARK);
+        let old = old.filter(is_readable);
+        let Some(new) = new.filter(is_readable) else {
             // Without the old version, the Pod may have been on any node.
             let nodes: Vec<Arc<str>> = match old {
-                Some(old) => [text(old, "/spec/nodeName").into()].into(),
+                Some(old) => node_name(old).map(Arc::from).into_iter().collect(),
                 None => this.0.values().flat_map(|shard| shard.keys().cloned()).collect(),
             };
             return nodes.iter().for_each(|node| Self::remove(this, node, &key));
         };
-        let (node, references) = (text(pod, "/spec/nodeName"), references(pod));
-        let known = this.node(node).and_then(|pods| pods.get(&key));
-        if !node.is_empty() && known.is_none_or(|known| **known != references) {
-            let pods = Self::shard_mut(this, node).entry(node.into()).or_default();
+        let Some(node) = node_name(new) else { return };
+        let parts = referring_parts(new);
+        let known = this.node(&node).and_then(|pods| pods.get(&key));
+        if known.is_some() && old.is_some_and(|old| referring_parts(old) == parts) {
+            return;
+        }
+        let mut pod = Value::Null;
+        for (path, part) in REFERRING_PARTS.into_iter().zip(parts) {
+            set(&mut pod, path, part.and_then(|part| json::parse(part).ok()).unwrap_or_default());
+        }
+        let references = references(&pod);
+        if known.is_none_or(|known| **known != references) {
+            let pods = Self::shard_mut(this, &node).entry(node.into()).or_default();
             Arc::make_mut(pods).insert(key, references.into());
         }
     }
@@ -361,13 +387,28 @@ impl Question<'_> {
 
 #[cfg(test)]
 mod tests {
+    use alloc::string::ToString;
+
     use super::*;
     use serde_json::json;
 
-    fn pod(node: &str, secret: &str, phase: &str) -> Value {
+    fn pod(node: &str, secret: &str, phase: &str) -> Vec<u8> {
         json!({"spec": {"nodeName": node, "serviceAccountName": "default",
             "volumes": [{"name": "v", "secret": {"secretName": secret}}]},
             "status": {"phase": phase}})
+        .to_string()
+        .into()
+    }
+
+    #[test]
+    fn a_claim_that_only_the_status_names_is_a_reference() {
+        let (mut view, key) = (Arc::new(Placement::default()), ObjectKey::new("default", "p"));
+        let old = pod("n", "s", "Pending");
+        let mut new: Value = json::parse(&old).unwrap();
+        new["status"]["resourceClaimStatuses"] = json!([{"resourceClaimName": "c"}]);
+        Placement::put(&mut view, key.clone(), None, Some(&old));
+        Placement::put(&mut view, key, Some(&old), Some(new.to_string().as_bytes()));
+        assert!(view.of("n").any(|reference| reference == ("default", Target::ResourceClaim, "c")));
     }
 
     /// Statuses change all the time; only what Pods refer to may cost anything, and then for the

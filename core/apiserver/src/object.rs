@@ -8,7 +8,8 @@ use alloc::vec::Vec;
 use core::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use knarr_api_core::{Kind, ObjectKey, Status};
+pub(crate) use knarr_api_core::json::text;
+use knarr_api_core::{Kind, ObjectKey, Status, json};
 use knarr_encryption_core::MARK;
 use knarr_mvcc_core::{Compacted, Event, KeyRange, KeyValue, Keyspace, ReadError, Revision};
 use knarr_schema_core::Schema;
@@ -239,7 +240,12 @@ impl Iterator for Pieces<'_> {
 
 /// Reads stored bytes as a tree.
 pub(crate) fn tree(bytes: &[u8]) -> Result<Value, Status> {
-    serde_json::from_slice(bytes).map_err(Status::internal)
+    json::parse(bytes).map_err(Status::internal)
+}
+
+/// One field of stored bytes as a tree; null if it is absent.
+pub(crate) fn field(bytes: &[u8], path: &[&str]) -> Value {
+    json::raw(bytes, path).and_then(|raw| json::parse(raw).ok()).unwrap_or_default()
 }
 
 /// A stored object as a tree that carries its resourceVersion, as clients see it.
@@ -286,11 +292,6 @@ pub fn pieces(value: &Bytes, revision: Revision, out: &mut Vec<Bytes>) {
     out.push(value.slice(at..));
 }
 
-/// A string field, empty when absent.
-pub(crate) fn text<'a>(tree: &'a Value, pointer: &str) -> &'a str {
-    tree.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
-}
-
 /// The object behind a storage key: what follows the kind's prefix.
 pub(crate) fn key_of(kind: &Kind, key: &[u8]) -> ObjectKey {
     let key = core::str::from_utf8(key).unwrap_or_default();
@@ -331,6 +332,5 @@ pub(crate) fn remove(tree: &mut Value, path: &[&str]) -> Option<Value> {
 
 /// Names of a list of strings at a pointer.
 pub(crate) fn strings(tree: &Value, pointer: &str) -> Vec<String> {
-    let list = tree.pointer(pointer).and_then(Value::as_array).into_iter().flatten();
-    list.filter_map(Value::as_str).map(str::to_owned).collect()
+    json::items(tree, pointer).filter_map(Value::as_str).map(str::to_owned).collect()
 }

@@ -157,10 +157,12 @@ impl Subresource {
             }
             Self::Whole => sent,
             Self::Status => {
-                let mut object = live.clone();
-                copy(&sent, &mut object, "status");
-                copy(&sent, &mut object, "metadata");
-                object
+                let is_sent = |name: &str| name == "status" || name == "metadata";
+                let kept =
+                    live.as_object().into_iter().flatten().filter(|(name, _)| !is_sent(name));
+                let sent = sent.as_object_mut().map(core::mem::take).unwrap_or_default();
+                let sent = sent.into_iter().filter(|(name, _)| is_sent(name));
+                kept.map(|(name, value)| (name.clone(), value.clone())).chain(sent).collect()
             }
             Self::Scale => {
                 let paths = kind.definition.scale.as_ref().map(|paths| &paths.spec_replicas);

@@ -51,15 +51,14 @@ pub(crate) fn warn(attributes: &Attributes<'_>, object: &Value) {
             Some((at, template)) if of == "pods" && !field.is_empty() => (Some(template), at),
             _ => (own.then_some(object), ""),
         };
+        let Some(own) = own else { continue };
         let in_list = |list: &str| field.replace(CONTAINERS, &format!("spec.{list}[]"));
         let fields = match (of_containers, adds_ephemeral) {
             (true, true) => Vec::from([in_list("ephemeralContainers")]),
             (true, false) => Vec::from([field.to_owned(), in_list("initContainers")]),
             (false, _) => Vec::from([field.to_owned()]),
         };
-        let found = own
-            .into_iter()
-            .flat_map(|own| fields.iter().flat_map(|field| places(own, field, at.to_owned())));
+        let found = fields.iter().flat_map(|field| places(own, field, at.to_owned()));
         found.for_each(|at| match at.as_str() {
             "" => attributes.warn(text.to_owned()),
             at => attributes.warn(format!("{at}: {text}")),
@@ -75,6 +74,9 @@ fn places(object: &Value, field: &str, at: String) -> Vec<String> {
         let fits = wanted.is_empty() || object.as_str() == Some(wanted);
         return if fits && !object.is_null() { [at].into() } else { Vec::new() };
     };
+    if object.get(name.trim_end_matches("[]")).is_none() {
+        return Vec::new();
+    }
     let rest = if wanted.is_empty() { rest.to_owned() } else { format!("{rest}={wanted}") };
     let at = if at.is_empty() { at } else { at + "." };
     let Some(list) = name.strip_suffix("[]") else {

@@ -114,10 +114,6 @@ impl Change {
     fn new_tree(&self) -> Option<Value> {
         tree(self.new.as_ref()?).ok()
     }
-
-    fn old_tree(&self) -> Option<Value> {
-        tree(self.old.as_ref()?).ok()
-    }
 }
 
 /// A CustomResourceDefinition.
@@ -137,7 +133,7 @@ pub(crate) struct Definition {
 #[derive(Clone)]
 pub struct Views {
     revision: Revision,
-    sources: Arc<[(Arc<Kind>, Put)]>,
+    sources: Arc<[(Arc<Kind>, KeyRange, Put)]>,
     builtin: Arc<Catalog>,
     builtin_schema: Arc<Schema>,
     /// By their names.
@@ -172,7 +168,10 @@ impl Views {
         let catalog = Arc::new(Catalog::builtin());
         let sources = SOURCES.iter();
         let sources = sources
-            .filter_map(|(resource, put)| Some((catalog.preferred(*resource)?.clone(), *put)))
+            .filter_map(|(resource, put)| {
+                let kind = catalog.preferred(*resource)?;
+                Some((kind.clone(), KeyRange::prefix(kind.prefix().into_bytes()), *put))
+            })
             .collect();
         let schema = Arc::new(schema);
         Self {
@@ -212,10 +211,9 @@ impl Views {
     /// Advances the views to the snapshot's revision, rebuilding them if the history in between is
     /// gone.
     pub fn advance(&mut self, snapshot: &Snapshot) {
-        for (kind, put) in &*self.sources.clone() {
-            let range = KeyRange::prefix(kind.prefix().into_bytes());
+        for (kind, range, put) in &*self.sources.clone() {
             let known = self.revision != Revision(0);
-            match snapshot.changes(&range, self.revision).filter(|_| known) {
+            match snapshot.changes(range, self.revision).filter(|_| known) {
                 Some(events) => {
                     for Event { key, old, new, revision, .. } in events {
                         let [old, new] = [old, new].map(|kv| kv.map(|kv| kv.value));
@@ -225,7 +223,7 @@ impl Views {
                 }
                 None if known => return self.begin_anew(snapshot),
                 None => {
-                    for kv in snapshot.all(&range) {
+                    for kv in snapshot.all(range) {
                         let revision = kv.mod_revision;
                         self.look_for_policy(kind, Some(&kv.value));
                         let change = Change { old: None, new: Some(kv.value), revision };
@@ -288,10 +286,8 @@ impl Views {
     }
 
     fn put_pod(&mut self, _: &Kind, object: ObjectKey, change: &Change) {
-        let new = change.new_tree();
-        self.lacks_pods |= new.is_none() && change.new.is_some();
-        let old = if new.is_none() { change.old_tree() } else { None };
-        Placement::put(&mut self.placement, object, old.as_ref(), new.as_ref());
+        self.lacks_pods |= change.new.as_ref().is_some_and(|new| new.starts_with(MARK));
+        Placement::put(&mut self.placement, object, change.old.as_deref(), change.new.as_deref());
     }
 
     /// The Pods of a node at `revision`; `None` if the views cannot tell.

@@ -3,6 +3,7 @@
 
 mod embedded_crds;
 mod golden;
+mod growth;
 mod operations;
 mod stored_by_releases;
 mod takeover;

@@ -125,16 +125,16 @@ impl FieldManager<'_> {
 
     /// The managers before the request: those it sends, if they are sound, else those there are.
     fn entries(&self, live: Option<&Value>, given: Option<Value>) -> Vec<Entry> {
-        let known = live.and_then(|live| live.pointer("/metadata/managedFields"));
-        let reset = [json!([]), json!([{}])];
-        match given.filter(|_| self.subresource.is_empty()) {
+        let known = live.and_then(|live| live["metadata"].get("managedFields"));
+        match given {
             Some(given) if Some(&given) == known => managers::trusted(given),
-            Some(given) if reset.contains(&given) => Vec::new(),
+            None => known.cloned().map(managers::trusted).unwrap_or_default(),
+            _ if !self.subresource.is_empty() => self.entries(live, None),
+            Some(given) if [json!([]), json!([{}])].contains(&given) => Vec::new(),
             Some(given) => match managers::decode(&given) {
                 Ok(entries) if !entries.is_empty() => entries,
-                _ => known.cloned().map(managers::trusted).unwrap_or_default(),
+                _ => self.entries(live, None),
             },
-            None => known.cloned().map(managers::trusted).unwrap_or_default(),
         }
     }
 

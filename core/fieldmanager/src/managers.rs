@@ -32,8 +32,9 @@ impl Entry {
     /// Whether both are of the same manager: who applies is one whatever the version, who updates
     /// is another one in each.
     pub(crate) fn is(&self, other: &Self) -> bool {
-        let who = |entry: &Self| (entry.applied, entry.manager.clone(), entry.subresource.clone());
-        who(self) == who(other) && (self.applied || self.api_version == other.api_version)
+        (self.applied, &self.manager, &self.subresource)
+            == (other.applied, &other.manager, &other.subresource)
+            && (self.applied || self.api_version == other.api_version)
     }
 
     /// As messages name it.

@@ -18,7 +18,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use jiff::Timestamp;
-use knarr_api_core::json::text;
+use knarr_api_core::json::{items, text};
 use knarr_api_core::quantity::Quantity;
 use knarr_api_core::resources::{ResourceList, add, resource_list};
 use knarr_api_core::{GroupResource, LabelSelector};
@@ -110,8 +110,8 @@ impl<'a> Evaluator<'a> {
     /// Whether a quota applies to an object: all its scopes match, and it limits a resource that
     /// the object may use.
     pub fn matches(&self, quota: &Value, object: &Value) -> bool {
-        let hard = resource_list(&quota["status"]["hard"]);
-        hard.keys().any(|name| self.counts(name))
+        let hard = quota["status"]["hard"].as_object();
+        hard.is_some_and(|hard| hard.keys().any(|name| self.counts(name)))
             && scopes(quota).iter().all(|scope| self.in_scope(scope, object))
     }
 
@@ -195,8 +195,7 @@ fn beyond(now: &ResourceList, before: &ResourceList) -> ResourceList {
 fn scopes(quota: &Value) -> Vec<Value> {
     let scopes = quota["spec"]["scopes"].as_array().into_iter().flatten();
     let scopes = scopes.map(|scope| json!({"scopeName": scope, "operator": "Exists"}));
-    let terms = quota.pointer("/spec/scopeSelector/matchExpressions").and_then(Value::as_array);
-    scopes.chain(terms.into_iter().flatten().cloned()).collect()
+    scopes.chain(items(quota, "/spec/scopeSelector/matchExpressions").cloned()).collect()
 }
 
 /// Whether a term of a scope selector holds for a name that the object refers to, if any.

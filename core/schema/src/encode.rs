@@ -4,7 +4,7 @@
 //! Readers get head, `"resourceVersion":"N"` and tail copied in one go, so nothing on the way out
 //! ever parses. Keys below the top are sorted: equal trees have equal bytes.
 use alloc::format;
-use alloc::string::{String, ToString};
+use alloc::string::String;
 use alloc::vec::Vec;
 
 use serde_json::{Map, Value};
@@ -50,7 +50,7 @@ fn write_entries(out: &mut Vec<u8>, entries: Option<&Map<String, Value>>, withou
 }
 
 fn write(out: &mut Vec<u8>, value: &Value) {
-    out.extend_from_slice(value.to_string().as_bytes());
+    out.extend(serde_json::to_vec(value).expect("a tree has a JSON form"));
 }
 
 /// The offset for the resourceVersion in canonical bytes: right after `"metadata":{`. `None` if the

@@ -9,16 +9,17 @@ impl Schema {
     /// presence rules, and adds zero values for fields without `omitempty`. Values of the wrong
     /// type are left alone.
     pub fn normalize(&self, id: TypeId, tree: &mut Value) {
-        if let Value::Object(entries) = tree {
-            let mut old = core::mem::take(entries);
-            let def = self.get(id);
-            for field in &def.fields {
-                if let Some(value) = self.written(field, old.remove(&*field.name)) {
-                    entries.insert(field.name.clone().into_owned(), value);
-                }
-            }
-            if def.open {
-                entries.append(&mut old);
+        let Value::Object(entries) = tree else { return };
+        let def = self.get(id);
+        entries.retain(|name, value| {
+            let Some(field) = def.field(name) else { return def.open };
+            self.written(field, Some(value.take())).map(|written| *value = written).is_some()
+        });
+        for field in def.fields.iter().filter(|field| !is_optional(field)) {
+            if !entries.contains_key(&*field.name)
+                && let Some(value) = self.written(field, None)
+            {
+                entries.insert(field.name.clone().into_owned(), value);
             }
         }
     }
@@ -62,6 +63,17 @@ impl Schema {
             }
             _ => {}
         }
+    }
+}
+
+/// Whether an absent field is known to stay absent. It saves a lookup for most fields.
+fn is_optional(field: &Field) -> bool {
+    match field.presence {
+        Presence::Pointer | Presence::Given => true,
+        Presence::OmitEmpty => {
+            matches!(field.shape, Shape::String | Shape::Bool | Shape::List(_) | Shape::Map(_))
+        }
+        _ => false,
     }
 }
 

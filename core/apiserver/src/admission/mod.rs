@@ -242,3 +242,14 @@ fn core<'a>(world: &'a World, resource: &str) -> Option<&'a Kind> {
 fn find(world: &World, resource: &str, namespace: &str, name: &str) -> Option<Value> {
     world.snapshot.tree(core(world, resource)?, &ObjectKey::new(namespace, name))
 }
+
+/// One field of a cluster-scoped object, null if it is absent; `None` if the object is.
+fn find_field(world: &World, resource: &str, name: &str, path: &[&str]) -> Option<Value> {
+    let stored = world.snapshot.get(core(world, resource)?, &ObjectKey::new("", name))?;
+    crate::stored::readable(&stored).ok().map(|()| crate::object::field(&stored.value, path))
+}
+
+/// The labels of a cluster-scoped object; null if there are none.
+fn find_labels(world: &World, resource: &str, name: &str) -> Value {
+    find_field(world, resource, name, &["metadata", "labels"]).unwrap_or_default()
+}

@@ -7,9 +7,8 @@ use knarr_api_core::{GroupResource, ObjectKey, Status};
 use knarr_mvcc_core::KeyRange;
 use serde_json::{Value, json};
 
-use super::{Attributes, Operation, core, find};
+use super::{Attributes, Operation, core, find_field};
 use crate::call::World;
-use crate::object::text;
 
 /// Namespaces that may not be deleted.
 const IMMORTAL: [&str; 3] = ["default", "kube-system", "kube-public"];
@@ -43,10 +42,9 @@ pub(super) fn admit(
         _ if name.is_empty() => return Ok(()),
         _ => {}
     }
-    let namespace = find(world, "namespaces", "", name).ok_or_else(|| namespace_missing(name))?;
-    if attributes.operation != Operation::Create
-        || text(&namespace, "/status/phase") != "Terminating"
-    {
+    let phase = find_field(world, "namespaces", name, &["status", "phase"]);
+    let phase = phase.ok_or_else(|| namespace_missing(name))?;
+    if attributes.operation != Operation::Create || phase != "Terminating" {
         return Ok(());
     }
     let why =

@@ -3,7 +3,7 @@
 use knarr_api_core::Status;
 use serde_json::Value;
 
-use super::{Attributes, Operation, find};
+use super::{Attributes, Operation, find_labels};
 use crate::call::World;
 use crate::object::{set, text};
 
@@ -26,9 +26,9 @@ pub(super) fn admit(
     if node.is_empty() {
         return Ok(());
     }
-    let node = find(world, "nodes", "", node).unwrap_or_default();
+    let labels = find_labels(world, "nodes", node);
     for label in LABELS {
-        if let Some(value) = node["metadata"]["labels"].get(label) {
+        if let Some(value) = labels.get(label) {
             set(object, &["metadata", "labels", label], value.clone());
         }
     }

@@ -3,14 +3,13 @@
 
 use alloc::borrow::ToOwned;
 use alloc::format;
-use alloc::vec::Vec;
 
 use knarr_api_core::{GroupResource, Kind, ObjectKey, Status};
 use serde_json::{Value, json};
 
 use super::{Attributes, Operation};
 use crate::call::World;
-use crate::object::{set, text};
+use crate::object::{field, set, text, tree};
 
 const GROUP: &str = "scheduling.k8s.io";
 
@@ -22,9 +21,8 @@ fn classes(world: &World) -> Option<&Kind> {
 /// The class of Pods that name none; the lowest, should a race have made several.
 fn default_class(world: &World, kind: &Kind) -> Option<Value> {
     let all = world.snapshot.prefix(&kind.prefix());
-    let trees = all.iter().filter_map(|kv| crate::object::tree(&kv.value).ok());
-    let defaults: Vec<Value> = trees.filter(|class| class["globalDefault"] == true).collect();
-    defaults.into_iter().min_by_key(|class| class["value"].as_i64())
+    let defaults = all.iter().filter(|kv| field(&kv.value, &["globalDefault"]) == true);
+    defaults.filter_map(|kv| tree(&kv.value).ok()).min_by_key(|class| class["value"].as_i64())
 }
 
 pub(super) fn admit(

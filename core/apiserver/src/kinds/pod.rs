@@ -4,8 +4,8 @@ use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::vec::Vec;
 
-use knarr_api_core::Cause;
 use knarr_api_core::placement::apply_match_label_keys;
+use knarr_api_core::{Cause, names};
 use serde_json::{Value, json};
 
 use super::part::Part;
@@ -104,6 +104,11 @@ pub(super) const MIRROR: &str = "kubernetes.io/config.mirror";
 pub(super) fn validate(attributes: &Attributes<'_>, pod: &Value, out: &mut Vec<Cause>) {
     let root = Part::root(pod);
     let spec = root.get("spec");
+    // As upstream, these do not validate the spec: only a binding changes it, by the node name.
+    if let (Some(live), "binding" | "status") = (attributes.old, attributes.subresource) {
+        spec.get("nodeName").if_set_follows(names::dns1123_subdomain, out);
+        return mirror(&root.get("metadata").get("annotations"), live, out);
+    }
     pod_spec::validate(&spec, out);
     // Templates may have it.
     for list in ["containers", "initContainers", "ephemeralContainers"] {
@@ -127,8 +132,6 @@ pub(super) fn validate(attributes: &Attributes<'_>, pod: &Value, out: &mut Vec<C
         (None, _) => created(&spec, out),
         (Some(live), "ephemeralcontainers") => ephemeral_containers(&spec, live, out),
         (Some(live), "resize") => pod_resize::validate(pod, live, out),
-        // A binding is judged where it is made.
-        (Some(_), "binding" | "status") => {}
         (Some(live), _) => pod_update::validate(&spec, &live["spec"], out),
     }
 }

@@ -1,6 +1,7 @@
 //! A cluster without IO: the pipeline over a keyspace in memory, a clock that is turned by hand,
 //! randomness that is counted.
 
+use std::cell::Cell;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use base64::Engine as _;
@@ -22,6 +23,11 @@ use serde_json::{Value, json};
 
 /// The revision of the first write of every script.
 const FIRST_REVISION: u64 = 1001;
+
+thread_local! {
+    /// How many keys requests have read or counted.
+    pub static KEYS_READ: Cell<usize> = const { Cell::new(0) };
+}
 
 /// A request in the words of a script.
 #[derive(Clone)]
@@ -104,11 +110,13 @@ impl Storage for Shared {
         at: Revision,
         limit: usize,
     ) -> Result<Vec<KeyValue>, ReadError> {
-        Storage::range(&*self.get(), range, at, limit)
+        let found = Storage::range(&*self.get(), range, at, limit);
+        found.inspect(|found| KEYS_READ.set(KEYS_READ.get() + found.len()))
     }
 
     fn count(&self, range: &KeyRange, at: Revision, limit: usize) -> Result<usize, ReadError> {
-        Storage::count(&*self.get(), range, at, limit)
+        let count = Storage::count(&*self.get(), range, at, limit);
+        count.inspect(|count| KEYS_READ.set(KEYS_READ.get() + count))
     }
 
     fn events(

@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use self::checks::{PodLike, Violation, evaluate};
 pub use self::policy::{Level, LevelVersion, Policy, Version};
-use super::{Attributes, Operation, core, find, pod_template};
+use super::{Attributes, Operation, core, find_labels, pod_template};
 use crate::call::World;
 use crate::object::{text, tree};
 
@@ -102,8 +102,8 @@ pub(super) fn validate(
 }
 
 fn policy_of(world: &World, namespace: &str) -> Policy {
-    let namespace = find(world, "namespaces", "", namespace).unwrap_or_default();
-    Policy::of(&namespace["metadata"]["labels"], world.config.pod_security.defaults).0
+    let labels = find_labels(world, "namespaces", namespace);
+    Policy::of(&labels, world.config.pod_security.defaults).0
 }
 
 /// By what a request is not checked, if it is not.
