@@ -11,7 +11,7 @@ use knarr_reconcile_core::{
 };
 use serde_json::{Value, json};
 
-use crate::facts::BY_VOLUME_CLAIM;
+use crate::facts::{BY_VOLUME_CLAIM, Pod};
 use crate::fields::{PERSISTENT_VOLUME_CLAIMS as CLAIMS, PODS, items, text};
 
 /// The controller's definition.
@@ -20,11 +20,16 @@ pub fn controller() -> Controller {
         name: "ephemeral-volume-controller",
         user: "system:serviceaccount:kube-system:ephemeral-volume-controller",
         watches: Vec::from([
-            Watch::new(PODS, Wake::Itself).with_indexes(&[BY_VOLUME_CLAIM]),
+            Watch::new(PODS, Wake::With(pod_with_claims)).with_indexes(&[BY_VOLUME_CLAIM]),
             Watch::new(CLAIMS, Wake::With(keys_of_claim)),
         ]),
         reconcile,
     }
+}
+
+fn pod_with_claims(_: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
+    let pod = delta.new.filter(|pod| !Pod::of(pod).claims.is_empty());
+    pod.map(|pod| Key::new(PODS, pod.key.clone())).into_iter().collect()
 }
 
 /// The Pods whose claim somebody has deleted.

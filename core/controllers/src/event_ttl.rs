@@ -8,13 +8,11 @@ use knarr_api_core::Resource;
 use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, InformerCache, Key, Plan, Wake, Watch, Write,
 };
-use serde_json::Value;
 
 const EVENTS: Resource = Resource::new("v1", "events");
 const TTL: Duration = Duration::from_secs(3600);
 /// Where an event says when it was told.
-const TOLD: [&str; 4] =
-    ["/lastTimestamp", "/series/lastObservedTime", "/eventTime", "/metadata/creationTimestamp"];
+const TOLD: [&[&str]; 3] = [&["lastTimestamp"], &["series", "lastObservedTime"], &["eventTime"]];
 
 /// The controller's definition. It runs as the user that may delete anything.
 pub fn controller() -> Controller {
@@ -37,7 +35,6 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
 }
 
 fn last_observed(row: &CachedObject) -> Option<Timestamp> {
-    let tree = row.tree();
-    let at = |pointer: &&str| tree.pointer(pointer).and_then(Value::as_str)?.parse().ok();
-    TOLD.iter().filter_map(at).max()
+    let times = TOLD.iter().filter_map(|path| row.field(path).as_str()?.parse().ok());
+    times.chain(row.meta.creation_timestamp).max()
 }

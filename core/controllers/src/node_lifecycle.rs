@@ -5,7 +5,7 @@ use alloc::format;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use jiff::SignedDuration;
+use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_reconcile_core::{
     CachedObject, Controller, Ctx, Event, EventKind, InformerCache, Key, Plan, Wake, Watch, Write,
@@ -20,6 +20,10 @@ const LEASES: Resource = Resource::new("coordination.k8s.io/v1", "leases");
 const LEASE_NAMESPACE: &str = "kube-node-lease";
 /// How long a node may be silent (upstream's default).
 const GRACE: SignedDuration = SignedDuration::from_secs(50);
+/// The normal age of the leader's Lease, which is renewed every two seconds.
+const LEADER_LEASE_AGE: SignedDuration = SignedDuration::from_secs(4);
+/// The longest that a lagging cache postpones the detection of a failed node.
+const MAX_LAG: SignedDuration = SignedDuration::from_mins(5);
 
 /// When a node that is not ready is looked at again: how many others are decides, too.
 const LOOK_AGAIN: Duration = Duration::from_secs(10);
@@ -88,15 +92,28 @@ fn time_until_unreachable(
     tree: &Value,
     ctx: &Ctx<'_>,
 ) -> SignedDuration {
-    let lease = view.get(LEASES, &ObjectKey::new(LEASE_NAMESPACE, row.key.name.as_str()));
-    let renewed = lease.and_then(|lease| time(text(&lease.tree(), "/spec/renewTime")));
+    let renewed = renew_time(view, LEASE_NAMESPACE, &row.key.name);
     let beats = items(tree, "/status/conditions");
     let beat = beats.filter_map(|condition| time(text(condition, "/lastHeartbeatTime"))).max();
     let heard = renewed.max(beat).or(row.meta.creation_timestamp);
     let grace = ctx.config.node_monitor_grace_period;
     let grace = grace.and_then(|grace| grace.try_into().ok()).unwrap_or(GRACE);
     let until = heard.and_then(|heard| heard.max(ctx.since).saturating_add(grace).ok());
-    until.map_or(grace, |until| until.duration_since(ctx.now))
+    let left = until.map_or(grace, |until| until.duration_since(ctx.now));
+    if left.is_positive() { left } else { left.saturating_add(cache_lag(view, ctx)) }
+}
+
+/// How far the cached Leases are behind, as shown by the controller manager's own Lease. Under
+/// overload, heartbeats of that period may exist that the cache does not show yet.
+fn cache_lag(view: &InformerCache, ctx: &Ctx<'_>) -> SignedDuration {
+    let own = renew_time(view, "kube-system", "kube-controller-manager");
+    let age = own.filter(|own| *own > ctx.since).map(|own| ctx.now.duration_since(own));
+    (age.unwrap_or_default() - LEADER_LEASE_AGE).clamp(SignedDuration::ZERO, MAX_LAG)
+}
+
+fn renew_time(view: &InformerCache, namespace: &str, name: &str) -> Option<Timestamp> {
+    let lease = view.get(LEASES, &ObjectKey::new(namespace, name))?;
+    time(lease.field(&["spec", "renewTime"]).as_str()?)
 }
 
 /// Sets the conditions of a node without heartbeats to `Unknown`; `None` if they already are.

@@ -13,7 +13,7 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use knarr_api_core::resources::resource_list;
-use knarr_api_core::{GroupResource, Resource};
+use knarr_api_core::{GroupResource, Resource, json};
 use knarr_quota_core::{Evaluator, recount};
 use knarr_reconcile_core::{
     CUSTOM_KINDS, CachedObject, Controller, Ctx, Delta, InformerCache, Key, Plan, Wake, Watch,
@@ -53,9 +53,10 @@ fn group_resource(resource: Resource) -> GroupResource<'static> {
 fn own_key(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let key = &delta.latest().key;
     let is_alone = view.in_namespace(RESOURCE_QUOTAS, &key.namespace).count() == 1;
-    let trees = delta.old.zip(delta.new).map(|(old, new)| (old.tree(), new.tree()));
-    let resource = match trees.filter(|(old, new)| is_alone && old["spec"] == new["spec"]) {
-        Some((old, new)) if only_raises(&old["status"], &new["status"]) => return Vec::new(),
+    let has_same_spec = !delta.differs(|quota| json::raw(&quota.bytes, &["spec"]));
+    let status = |quota: &CachedObject| quota.field(&["status"]);
+    let resource = match delta.old.zip(delta.new).filter(|_| is_alone && has_same_spec) {
+        Some((old, new)) if only_raises(&status(old), &status(new)) => return Vec::new(),
         Some(_) => RAISE_ONLY,
         None => RESOURCE_QUOTAS,
     };
@@ -76,6 +77,10 @@ fn quotas_of(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let uses_less = match delta.resource {
         _ if quotas.is_empty() => false,
         _ if delta.new.is_none() => true,
+        // Without a new generation there was no resize, and only its end frees what a Pod uses.
+        PODS if delta.rows().all(|pod| Pod::of(pod).generation == 1 && !pod.meta.deleting()) => {
+            delta.old.is_some() && delta.differs(|pod| Pod::of(pod).finished())
+        }
         PODS => delta.old.is_some() && delta.differs(pod_usage),
         resource => {
             let is_storage = Evaluator::of(group_resource(resource)).counts("requests.storage");

@@ -11,7 +11,7 @@ use core::any::Any;
 
 use bytes::Bytes;
 use jiff::Timestamp;
-use knarr_api_core::ObjectKey;
+use knarr_api_core::{ObjectKey, json};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
@@ -101,7 +101,7 @@ impl CachedObject {
     /// When two controllers read the same resource as different types.
     pub fn facts<T: Facts>(&self) -> &T {
         let read = || -> Box<dyn Any + Send + Sync> {
-            Box::new(serde_json::from_slice::<T>(&self.bytes).unwrap_or_default())
+            Box::new(json::parse::<T>(&self.bytes).unwrap_or_default())
         };
         let facts: &(dyn Any + Send + Sync) = &**self.facts.call_once(read);
         facts.downcast_ref().expect("objects of a resource have facts of one type")
@@ -109,7 +109,12 @@ impl CachedObject {
 
     /// The object as a tree, to put it back changed; null when it does not parse.
     pub fn tree(&self) -> Value {
-        serde_json::from_slice(&self.bytes).unwrap_or_default()
+        json::parse(&self.bytes).unwrap_or_default()
+    }
+
+    /// One field as a tree; null if it is absent.
+    pub fn field(&self, path: &[&str]) -> Value {
+        json::raw(&self.bytes, path).and_then(|raw| json::parse(raw).ok()).unwrap_or_default()
     }
 }
 
@@ -132,11 +137,6 @@ pub fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
     Option::<T>::deserialize(from).map(Option::unwrap_or_default)
 }
 
-#[derive(Deserialize)]
-struct Object {
-    metadata: Metadata,
-}
-
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct Metadata {
@@ -155,9 +155,13 @@ struct Metadata {
     deletion_timestamp: Option<Timestamp>,
 }
 
+fn metadata(object: &[u8]) -> Option<Metadata> {
+    json::parse(json::raw(object, &["metadata"])?).ok()
+}
+
 /// The name of an object; `None` when it is no object.
 pub(crate) fn key_of(bytes: &[u8]) -> Option<ObjectKey> {
-    let Object { metadata } = serde_json::from_slice(bytes).ok()?;
+    let metadata = metadata(bytes)?;
     Some(ObjectKey { namespace: metadata.namespace, name: metadata.name })
 }
 
@@ -206,7 +210,7 @@ impl Reader {
         revision: u64,
         known: impl Fn(&ObjectKey) -> Option<Arc<ObjectKey>>,
     ) -> Option<CachedObject> {
-        let Object { metadata } = serde_json::from_slice(bytes).ok()?;
+        let metadata = metadata(bytes)?;
         let key = ObjectKey { namespace: metadata.namespace, name: metadata.name };
         let meta = ObjectMeta {
             uid: metadata.uid,

@@ -82,6 +82,9 @@ impl Queue {
 
     /// Looks again at the keys that waited for what this resource shows by now.
     pub(crate) fn seen(&mut self, resource: Resource, view: &InformerCache) {
+        if self.gated.is_empty() {
+            return;
+        }
         let upto = if view.watches(resource) { view.revision(resource) } else { u64::MAX };
         let range = Pending { resource, revision: 0 }..=Pending { resource, revision: upto };
         let due: Vec<Pending> = self.gated.range(range).map(|(pending, _)| *pending).collect();
@@ -106,7 +109,7 @@ impl Queue {
 
     /// Wakes a key at that time, and at no other that was set before.
     pub(crate) fn set_timer(&mut self, key: &Key, at: Option<Timestamp>) {
-        let state = self.states.entry(key.clone()).or_default();
+        let state = self.state(key);
         let old = core::mem::replace(&mut state.timer, at);
         if let Some(old) = old {
             self.timers.remove(&(old, key.clone()));

@@ -14,7 +14,7 @@ mod scheduler;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use knarr_api_core::Resource;
@@ -38,6 +38,8 @@ pub use scheduler::run_scheduler;
 const MAX_JOBS: usize = 64;
 /// Watch items waiting for the engine.
 const MAX_ITEMS: usize = 1024;
+/// How long the engine takes in watch items before the tasks that share its thread run.
+const MAX_TURN: Duration = Duration::from_millis(5);
 
 /// The inputs of a control loop.
 pub struct ControllerManager {
@@ -101,14 +103,20 @@ pub async fn run(ring: ControllerManager, mut drain: watch::Receiver<bool>) {
         let deadline = engine.deadline();
         tokio::select! {
             Some((resource, change)) = items.recv() => {
+                let turn = Instant::now();
                 engine.handle(resource, &change);
                 let mut defined = resource == DEFINITIONS;
-                while let Ok((resource, change)) = items.try_recv() {
+                while turn.elapsed() < MAX_TURN
+                    && let Ok((resource, change)) = items.try_recv()
+                {
                     engine.handle(resource, &change);
                     defined |= resource == DEFINITIONS;
                 }
                 if defined {
                     reflectors.follow(&engine);
+                }
+                if !items.is_empty() {
+                    tokio::task::yield_now().await;
                 }
             }
             Some(Ok((job, outcome))) = jobs.join_next(), if !jobs.is_empty() => {

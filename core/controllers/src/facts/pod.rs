@@ -44,6 +44,8 @@ pub(crate) struct NamedPort {
 #[derive(Debug, Default, PartialEq, Deserialize)]
 #[serde(from = "Object")]
 pub(crate) struct Pod {
+    /// 1 until the spec changes or the Pod is deleted; 0 if it is not recorded.
+    pub(crate) generation: u64,
     /// Empty while it has none.
     pub(crate) node: Box<str>,
     pub(crate) phase: Phase,
@@ -89,6 +91,7 @@ struct Object {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Metadata {
+    generation: u64,
     name: Box<str>,
     #[serde(deserialize_with = "or_default")]
     annotations: BTreeMap<String, String>,
@@ -229,6 +232,7 @@ impl From<Object> for Pod {
             .iter()
             .filter_map(|entry| entry.resource_claim_template_name.clone());
         Self {
+            generation: metadata.generation,
             resource_claims: entries.filter_map(|one| one.resource_claim_name.clone()).collect(),
             claim_templates: templates.collect(),
             claims: claims.collect(),

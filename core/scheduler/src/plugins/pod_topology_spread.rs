@@ -321,32 +321,35 @@ fn soft<'a>(state: &CycleState<'a>) -> Vec<SoftConstraint<'a>> {
 }
 
 impl SoftConstraint<'_> {
-    /// How many Pods share each node's domain, and how many domains these nodes are in.
+    /// How many Pods share each node's domain (`None` for a node without the label), and how many
+    /// domains these nodes are in.
     fn count(
         &self,
         state: &CycleState<'_>,
         nodes: &[NodeIndex],
         counted: &impl Fn(NodeIndex) -> bool,
-    ) -> (Vec<i64>, usize) {
+    ) -> (Vec<Option<i64>>, usize) {
+        let node = |at: NodeIndex| &*state.cache.node(at).node;
+        let value = |at| node(at).label(&self.constraint.topology_key);
         if self.constraint.topology_key == HOSTNAME {
             let on = |at: &NodeIndex| {
                 let counts = self.pods.iter().filter_map(|alike| alike.nodes.get(at));
-                counts.map(|count| count.staying).sum()
+                value(*at).map(|_| counts.map(|count| count.staying).sum())
             };
             return (nodes.iter().map(on).collect(), nodes.len());
         }
-        let node = |at: NodeIndex| &*state.cache.node(at).node;
-        let value = |at| node(at).label(&self.constraint.topology_key).unwrap_or_default();
-        let mut domains: BTreeMap<&str, i64> = nodes.iter().map(|at| (value(*at), 0)).collect();
+        let values: Vec<Option<&str>> = nodes.iter().map(|at| value(*at)).collect();
+        let mut domains: BTreeMap<&str, i64> = BTreeMap::new();
+        domains.extend(values.iter().map(|value| (value.unwrap_or_default(), 0)));
         for (at, count) in self.pods.iter().flat_map(|alike| &alike.nodes) {
             if counted(*at)
                 && self.constraint.includes(state.pod, node(*at))
-                && let Some(sum) = domains.get_mut(value(*at))
+                && let Some(sum) = domains.get_mut(value(*at).unwrap_or_default())
             {
                 *sum += count.staying;
             }
         }
-        (nodes.iter().map(|at| domains[value(*at)]).collect(), domains.len())
+        (values.iter().map(|value| value.map(|value| domains[value])).collect(), domains.len())
     }
 }
 
@@ -365,11 +368,9 @@ fn score(state: &CycleState<'_>, nodes: &[NodeIndex]) -> Option<Vec<i64>> {
     for constraint in &soft {
         let (counts, domains) = constraint.count(state, &candidates, &judged);
         let weight = ln(domains as f64 + 2.0);
-        let TopologySpreadConstraint { topology_key, max_skew, .. } = constraint.constraint;
-        for ((sum, count), at) in sums.iter_mut().zip(counts).zip(&candidates) {
-            if node(*at).label(topology_key).is_some() {
-                *sum += count as f64 * weight + (max_skew - 1) as f64;
-            }
+        let max_skew = constraint.constraint.max_skew;
+        for (sum, count) in sums.iter_mut().zip(counts) {
+            *sum += count.map_or(0.0, |count| count as f64 * weight + (max_skew - 1) as f64);
         }
     }
     let mut scores = normalize(sums.iter().map(|sum| (sum + 0.5) as i64).collect()).into_iter();
