@@ -282,7 +282,9 @@ async fn send(
         Body::Watch(spec) => {
             let schema = server.views().schema.clone();
             let is_cut_off = server.is_cut_off.subscribe();
-            Events { watcher: server.watch(spec), drain, is_cut_off, encoding, schema }.body()
+            let mut watcher = server.watch(spec);
+            watcher.is_remote = true;
+            Events { watcher, drain, is_cut_off, encoding, schema }.body()
         }
         Body::Proxy(target) => return nodes::dispatch(server, target, arrived).await,
         Body::Own(_) => whole(Vec::new()),

@@ -26,6 +26,7 @@ mod proxy_rewrite;
 mod quorum;
 mod quota_queues;
 mod resource_metrics;
+mod run_queues;
 mod server;
 mod snapshot;
 #[cfg(test)]

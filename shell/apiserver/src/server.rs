@@ -1,5 +1,6 @@
 //! The API server: drives the request pipeline and performs its I/O.
 
+use std::cell::RefCell;
 use std::fmt;
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -38,6 +39,7 @@ use crate::openapi::Documents;
 use crate::past;
 use crate::quota_queues::QuotaQueues;
 use crate::resource_metrics::Meter;
+use crate::run_queues::{RunQueues, outside};
 use crate::snapshot::snapshot;
 use crate::tokens::Tokens;
 use crate::watcher::Watcher;
@@ -143,6 +145,7 @@ pub struct Server {
     pub(crate) dispatchers: Dispatchers,
     pub(crate) event_cache: EventCache,
     quota_queues: QuotaQueues,
+    pub(crate) run_queues: RunQueues,
 }
 
 /// Who is let in, and who decides what they may do; it may change while the server runs.
@@ -223,6 +226,7 @@ impl Server {
             dispatchers: Dispatchers::default(),
             event_cache: EventCache::default(),
             quota_queues: QuotaQueues::default(),
+            run_queues: RunQueues::new(),
         });
         if server.store.group().is_some() {
             tokio::spawn(crate::quorum::probe(Arc::downgrade(&server)));
@@ -441,19 +445,22 @@ impl Server {
         body: impl Future<Output = Result<Content, Status>>,
     ) -> Result<T, StoreError> {
         let (mut body, mut answer, mut _seat) = (Some(body), None, None);
-        let mut turn = None;
+        let (mut turn, mut queue, mut slot) = (None, None, None);
         loop {
             let step = call.step(self.world(), answer);
+            slot.take_if(|_| !matches!(step, Step::Ask(Ask::Body)));
             turn.take_if(|_| !matches!(step, Step::Ask(Ask::Commit(_))));
             self.write_audit(call.audit());
             answer = Some(match step {
                 Step::Reply(reply) => return Ok(reply),
                 Step::Ask(Ask::Body) => {
-                    Answer::Body(body.take().expect("a body is asked for once").await)
+                    let body = body.take().expect("a body is asked for once");
+                    Answer::Body(outside(queue.as_ref(), &mut slot, body).await)
                 }
                 Step::Ask(Ask::Seat(flow, cost)) => {
                     let classes = self.views().flow.clone();
                     _seat = self.flow_control.seat(&classes, &flow, &cost).await.ok();
+                    slot = queue.insert(self.run_queues.level(&flow.level)).enter().await;
                     Answer::Seat(_seat.as_ref().map(|_| ()).ok_or(()))
                 }
                 Step::Ask(Ask::Commit(txn)) => {
@@ -484,7 +491,7 @@ impl Server {
                     Answer::Paused
                 }
                 Step::Ask(Ask::Yield) => {
-                    tokio::task::yield_now().await;
+                    outside(queue.as_ref(), &mut slot, tokio::task::yield_now()).await;
                     Answer::Paused
                 }
                 Step::Ask(Ask::ResourceMetrics(nodes)) => {
@@ -634,11 +641,17 @@ impl Server {
     }
 }
 
-/// 128 bits that nobody can guess.
+/// 128 bits that nobody can guess. They are read from the kernel in batches.
 pub(crate) fn random() -> u128 {
-    let mut seed = [0; 16];
-    getrandom::fill(&mut seed).expect("the kernel gives randomness");
-    u128::from_le_bytes(seed)
+    thread_local!(static UNUSED: RefCell<Vec<u128>> = const { RefCell::new(Vec::new()) });
+    UNUSED.with_borrow_mut(|unused| {
+        if unused.is_empty() {
+            let mut batch = [[0; 16]; 32];
+            getrandom::fill(batch.as_flattened_mut()).expect("the kernel gives randomness");
+            unused.extend(batch.map(u128::from_le_bytes));
+        }
+        unused.pop().expect("it was refilled")
+    })
 }
 
 /// The wall clock.

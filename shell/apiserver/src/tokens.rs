@@ -1,9 +1,17 @@
 //! Service account tokens: JWTs signed with the cluster's ECDSA P-256 key (KEP-1205).
 
+use std::time::Duration;
+
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
 use knarr_apiserver_core::Claims;
 use knarr_pki::{Authority, PkiError};
 use serde_json::{Value, json};
+
+use crate::ttl_cache::Remembered;
+
+/// How long a signature check is cached, in seconds. The objects that a token is bound to are
+/// still checked on each request.
+const CACHE_SECONDS: i64 = 60;
 
 /// Signs and checks tokens.
 pub(crate) struct Tokens {
@@ -11,6 +19,8 @@ pub(crate) struct Tokens {
     signing: EncodingKey,
     checking: DecodingKey,
     key: Value,
+    /// Tokens for this server whose signature was checked.
+    verified: Remembered<Claims>,
 }
 
 impl Tokens {
@@ -20,7 +30,13 @@ impl Tokens {
         let signing = EncodingKey::from_ec_pem(private.as_bytes()).map_err(material)?;
         let checking = DecodingKey::from_ec_pem(public.as_bytes()).map_err(material)?;
         let key = public_key(authority.token_public_point());
-        Ok(Self { issuer: issuer.to_owned(), signing, checking, key })
+        Ok(Self {
+            issuer: issuer.to_owned(),
+            signing,
+            checking,
+            key,
+            verified: Remembered::default(),
+        })
     }
 
     /// A token for `claims`, good for `seconds`.
@@ -60,7 +76,11 @@ impl Tokens {
             return None;
         }
         let own = [self.issuer.clone()];
-        let audiences = if audiences.is_empty() { &own } else { audiences };
+        let is_for_us = audiences.is_empty();
+        if is_for_us && let Some(claims) = self.verified.get(token) {
+            return Some((claims, own.into()));
+        }
+        let audiences = if is_for_us { &own } else { audiences };
         let mut rules = Validation::new(Algorithm::ES256);
         rules.set_audience(audiences);
         rules.set_issuer(&[&self.issuer]);
@@ -82,6 +102,11 @@ impl Tokens {
             node: bound("node"),
             id: body.get("jti").and_then(Value::as_str).unwrap_or_default().to_owned(),
         };
+        let left =
+            body["exp"].as_i64().unwrap_or(0).saturating_sub(crate::server::now().as_second());
+        if is_for_us && let Ok(seconds) = u64::try_from(left.min(CACHE_SECONDS)) {
+            self.verified.put(token, claims.clone(), Duration::from_secs(seconds));
+        }
         Some((claims, audiences.iter().filter(is_for).cloned().collect()))
     }
 
@@ -131,7 +156,14 @@ mod tests {
         let own = vec!["https://a".to_owned()];
         let other = "other".to_owned();
         assert_eq!(tokens.verify(&token, &[]), Some((claims.clone(), own.clone())));
+        assert_eq!(tokens.verified.get(&token), Some(claims.clone()));
         assert_eq!(tokens.verify(&token, std::slice::from_ref(&other)), None);
+        // Neither a review for another audience nor a token within the leeway is cached.
+        let foreign = tokens.sign(&claims, std::slice::from_ref(&other), 600);
+        assert!(tokens.verify(&foreign, std::slice::from_ref(&other)).is_some());
+        assert_eq!(tokens.verify(&foreign, &[]), None);
+        let expired = tokens.sign(&claims, &[], -5);
+        assert!(tokens.verify(&expired, &[]).is_some() && tokens.verified.get(&expired).is_none());
         // It says of none that it is for them where it is not.
         assert_eq!(tokens.verify(&token, &[other, own[0].clone()]), Some((claims.clone(), own)));
         assert_eq!(tokens.verify(&tokens.sign(&claims, &[], -600), &[]), None);

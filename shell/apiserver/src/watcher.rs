@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::poll_immediate;
 use knarr_api_core::Status;
 use knarr_apiserver_core::{Seen, WatchSpec, WatchStart};
 use knarr_mvcc_core::{Event, KeyValue, Revision};
@@ -88,6 +89,8 @@ pub struct Watcher {
     queue: VecDeque<Next>,
     end: Instant,
     bookmark: Instant,
+    /// Whether it writes to a connection.
+    pub(crate) is_remote: bool,
     _open: Open,
     _counted: Option<CountedWatch>,
 }
@@ -100,7 +103,18 @@ impl Watcher {
         let (end, bookmark) = (now + timeout, now + BOOKMARK_EVERY);
         let _open = Open(server.clone(), spec.audit.clone());
         let _counted = spec.place().map(|place| server.flow_control.count_watch(place));
-        Self { spec, server, watch, events, queue, end, bookmark, _open, _counted }
+        Self {
+            spec,
+            server,
+            watch,
+            events,
+            queue,
+            end,
+            bookmark,
+            is_remote: false,
+            _open,
+            _counted,
+        }
     }
 
     /// The watch as the pipeline granted it.
@@ -209,7 +223,7 @@ impl Watcher {
             batch = watch.next(&self.server) => {
                 let after = watch.progress();
                 self.events = batch.map_err(|error| over(error, after))?;
-                Ok(())
+                self.gather().await
             }
             () = sleep_until(wake) => {
                 if Instant::now() >= self.end {
@@ -220,6 +234,17 @@ impl Watcher {
                 Ok(())
             }
         }
+    }
+
+    /// Waits in the run queue and adds the events that arrive meanwhile, so that the busier the
+    /// server is, the more events share one write.
+    async fn gather(&mut self) -> Result<(), WatcherEnd> {
+        let Some(watch) = self.watch.as_mut().filter(|_| self.is_remote) else { return Ok(()) };
+        let _slot = self.server.run_queues.watches.enter().await;
+        if let Some(batch) = poll_immediate(watch.next(&self.server)).await {
+            self.events.extend(batch.map_err(|error| over(error, watch.progress()))?);
+        }
+        Ok(())
     }
 
     /// Encodes an item for the wire.
