@@ -6,8 +6,10 @@
 mod api;
 mod cluster;
 mod cni;
+mod containers;
 mod etcd;
 mod group;
+mod ingress;
 mod network;
 mod node;
 mod process;
@@ -59,6 +61,14 @@ const BENCHMARKS: &[Benchmark] = &[
     ("cni", "ADD and DEL of the built-in CNI plugins, beside Debian's", cni::cni),
 ];
 
+/// A benchmark that runs only when named: as [`Benchmark`], with the default of `--count`.
+type Long = (&'static str, &'static str, usize, fn(&Site, usize) -> Outcome<Vec<Row>>);
+
+const LONG: &[Long] = &[
+    ("containers", "real containers on several nodes", 10_000, containers::containers),
+    ("ingress", "requests through an Ingress during rollouts", 100_000_000, ingress::ingress),
+];
+
 /// What benchmarks run that are programs of their own: crates' examples.
 const EXAMPLES: &[(&str, &str, &str)] = &[
     ("container", "knarr-sandbox", "bench"),
@@ -81,18 +91,19 @@ const CONTAINERS: usize = 200;
 /// Set in the namespaces; holds the folder.
 const INSIDE: &str = "KNARR_BENCH_INSIDE";
 
-/// Runs the chore: `[NAME…] [--knarr PATH] [--json FILE]`, or `scale [OPTIONS]`.
+/// Runs the chore: `[NAME…] [--knarr PATH] [--json FILE] [--count N]`, or `scale [OPTIONS]`.
 pub(crate) fn run(args: &[String]) -> Result<(), String> {
     if args.first().is_some_and(|name| name == "scale") {
         return scale::run(&args[1..]).map_err(|error| error.to_string());
     }
-    let (names, wanted) =
-        (names(args), |name: &str| BENCHMARKS.iter().any(|known| known.0 == name));
-    let is_known_flag = |arg: &&String| ["--knarr", "--json"].contains(&arg.as_str());
+    let short = BENCHMARKS.iter().map(|(name, about, _)| (*name, *about));
+    let known = short.chain(LONG.iter().map(|(name, about, ..)| (*name, *about)));
+    let (names, wanted) = (names(args), |name: &str| known.clone().any(|known| known.0 == name));
+    let is_known_flag = |arg: &&String| ["--knarr", "--json", "--count"].contains(&arg.as_str());
     let flags = args.iter().filter(|arg| arg.starts_with("--") && !is_known_flag(arg));
     let unknown = names.iter().copied().filter(|name| !wanted(name));
     if let Some(unknown) = unknown.chain(flags.map(String::as_str)).next() {
-        let known = BENCHMARKS.iter().map(|(name, about, _)| format!("\n  {name:<12} {about}"));
+        let known = known.clone().map(|(name, about)| format!("\n  {name:<12} {about}"));
         return Err(format!("no benchmark {unknown}; there are:{}", known.collect::<String>()));
     }
     let ran = match std::env::var_os(INSIDE) {
@@ -136,11 +147,20 @@ fn measure(args: &[String], names: &[&str], dir: PathBuf) -> Outcome<()> {
     let site = Site { knarr, dir };
     let mut all = Vec::new();
     println!("{HEAD}");
+    let mut report = |name: &str, rows: Outcome<Vec<Row>>| -> Outcome<()> {
+        let rows = rows.map_err(|error| format!("{name}: {error}"))?;
+        rows.iter().for_each(|row| println!("{}", row.line()));
+        all.extend(rows);
+        Ok(())
+    };
+    for (name, _, default, benchmark) in LONG.iter().filter(|long| names.contains(&long.0)) {
+        let count = crate::flag(args, "--count").map_or(Ok(*default), |count| count.parse());
+        let count = count.ok().filter(|count| *count > 0).ok_or("--count must be positive")?;
+        report(name, benchmark(&site, count))?;
+    }
     for (name, _, benchmark) in BENCHMARKS {
         if names.is_empty() || names.contains(name) {
-            let rows = benchmark(&site).map_err(|error| format!("{name}: {error}"))?;
-            rows.iter().for_each(|row| println!("{}", row.line()));
-            all.extend(rows);
+            report(name, benchmark(&site))?;
         }
     }
     if let Ok(file) = crate::flag(args, "--json") {

@@ -10,6 +10,8 @@ use serde_json::Value;
 
 use super::Outcome;
 
+const JSON: &str = "application/json";
+
 /// One connection; one request at a time.
 pub(super) struct Connection {
     openssl: Child,
@@ -48,7 +50,7 @@ impl Connection {
 
     /// Sends a request and reads the answer.
     pub(super) fn send(&mut self, method: &str, path: &str, body: &str) -> Outcome<Value> {
-        Ok(serde_json::from_slice(&self.send_as("application/json", method, path, body)?)?)
+        Ok(serde_json::from_slice(&self.send_as(JSON, method, path, body)?)?)
     }
 
     /// The same with a body of another type; the answer's body as it came.
@@ -59,7 +61,7 @@ impl Connection {
         path: &str,
         body: &str,
     ) -> Outcome<Vec<u8>> {
-        let (code, form) = self.ask(kind, method, path, body)?;
+        let (code, form) = self.ask([JSON, kind], method, path, body)?;
         let mut answer = Vec::new();
         match form {
             Body::Sized(length) => {
@@ -76,8 +78,13 @@ impl Connection {
     }
 
     /// Starts a watch; the connection is then only good for its events.
-    pub(super) fn watch(mut self, path: &str) -> Outcome<Events> {
-        match self.ask("application/json", "GET", path, "")? {
+    pub(super) fn watch(self, path: &str) -> Outcome<Events> {
+        self.watch_as(JSON, path)
+    }
+
+    /// The same in another media type.
+    pub(super) fn watch_as(mut self, accept: &str, path: &str) -> Outcome<Events> {
+        match self.ask([accept, JSON], "GET", path, "")? {
             (200, Body::Chunked) => Ok(Events { connection: self, read: Vec::new() }),
             (code, _) => Err(format!("watch {path}: {code}").into()),
         }
@@ -113,10 +120,16 @@ impl Connection {
     }
 
     /// Sends a request and reads the head of the answer.
-    fn ask(&mut self, kind: &str, method: &str, path: &str, body: &str) -> Outcome<(u16, Body)> {
+    fn ask(
+        &mut self,
+        [accept, kind]: [&str; 2],
+        method: &str,
+        path: &str,
+        body: &str,
+    ) -> Outcome<(u16, Body)> {
         let length = body.len();
         let head = format!(
-            "{method} {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nAccept: application/json\r\n\
+            "{method} {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nAccept: {accept}\r\n\
              Content-Type: {kind}\r\nContent-Length: {length}\r\n\r\n{body}"
         );
         self.to.write_all(head.as_bytes())?;
@@ -161,6 +174,22 @@ pub(super) struct Events {
 }
 
 impl Events {
+    /// Waits for the next event of a protobuf watch, and discards it.
+    pub(super) fn skip_frame(&mut self) -> Outcome<()> {
+        loop {
+            let length = self.read.first_chunk().map(|length| u32::from_be_bytes(*length));
+            if let Some(end) = length.map(|length| 4 + length as usize)
+                && end <= self.read.len()
+            {
+                self.read.drain(..end);
+                return Ok(());
+            }
+            if !self.connection.chunk(&mut self.read)? {
+                return Err("the watch ended".into());
+            }
+        }
+    }
+
     /// Waits for the next event.
     pub(super) fn next(&mut self) -> Outcome<Value> {
         loop {

@@ -42,18 +42,21 @@ impl Site {
 
     /// Puts busybox into the image store of the next cluster.
     pub(super) fn import(&self) -> Outcome<()> {
-        let archive = self.dir.join("busybox.tar").display().to_string();
-        if !Path::new(&archive).exists() {
-            crate::image::run(&["--out".to_owned(), archive.clone(), "busybox".to_owned()])?;
-        }
-        self.run(&format!("images import {archive} @root"))
+        self.import_image("busybox", "root")
     }
 
     /// Puts busybox into the image store of a further node, whose root this folder is.
     pub(super) fn import_into(&self, folder: &str) -> Outcome<()> {
-        let (archive, root) = (self.dir.join("busybox.tar"), self.dir.join(folder));
-        let (archive, root) = (archive.display(), root.display());
-        self.run(&format!("images import {archive} --root-dir {root}"))
+        self.import_image("busybox", folder)
+    }
+
+    /// Builds a test image and imports it into the node whose root this folder is.
+    pub(super) fn import_image(&self, image: &str, folder: &str) -> Outcome<()> {
+        let archive = self.dir.join(format!("{image}.tar")).display().to_string();
+        if !Path::new(&archive).exists() {
+            crate::image::run(&["--out".to_owned(), archive.clone(), image.to_owned()])?;
+        }
+        self.run(&format!("images import {archive} --root-dir {}", self.dir.join(folder).display()))
     }
 
     /// Starts a cluster and waits for `Ready`.
@@ -142,7 +145,11 @@ impl Cluster<'_> {
         let (mut all, mut anonymous) = (0.0, 0.0);
         for entry in fs::read_dir("/proc")?.flatten() {
             if fs::read_link(entry.path().join("exe")).is_ok_and(|exe| exe == binary) {
-                let rollup = fs::read_to_string(entry.path().join("smaps_rollup"))?;
+                // The shim of a deleted Pod may exit at any time.
+                let rollup = fs::read_to_string(entry.path().join("smaps_rollup"));
+                let Some(rollup) = rollup.ok().filter(|rollup| !rollup.is_empty()) else {
+                    continue;
+                };
                 all += megabytes(&rollup, "Pss:")?;
                 anonymous += megabytes(&rollup, "Pss_Anon:")?;
             }
@@ -210,6 +217,16 @@ impl Pods {
     /// Waits until that many Pods, all that there are, run.
     pub(super) fn all_running(&mut self, count: usize) -> Outcome<()> {
         self.until_all(count, runs)
+    }
+
+    /// Waits until that many Pods are Ready.
+    pub(super) fn all_ready(&mut self, count: usize) -> Outcome<()> {
+        self.until_all(count, |event| {
+            let mut conditions =
+                event["object"]["status"]["conditions"].as_array().into_iter().flatten();
+            conditions
+                .any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
+        })
     }
 
     /// Deletes all Pods, that many, and waits until they are gone.

@@ -76,3 +76,14 @@ pub(super) fn ticks(dir: &Path) -> Outcome<f64> {
     let fields = stat.rsplit(") ").next().unwrap_or_default().split(' ').skip(11).take(2);
     Ok(fields.filter_map(|ticks| ticks.parse::<f64>().ok()).sum())
 }
+
+/// Ticks of `/proc` in a second.
+pub(super) const TICKS: f64 = 100.0;
+
+/// The busy time of all processors so far, in ticks.
+pub(super) fn machine_ticks() -> Outcome<f64> {
+    let stat = fs::read_to_string("/proc/stat")?;
+    let columns: Vec<&str> = stat.split_whitespace().skip(1).take(7).collect();
+    // Columns 3 and 4 are idle and iowait.
+    [0, 1, 2, 5, 6].iter().map(|at| Ok(columns[*at].parse::<f64>()?)).sum()
+}

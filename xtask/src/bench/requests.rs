@@ -1,8 +1,8 @@
 //! Compares the API server's CPU time per request with upstream's kube-apiserver.
 //!
-//! knarr's figure includes its in-process store; upstream's excludes the `knarr etcd` behind it.
-//! They are measured in alternation. `KNARR_KUBE_APISERVER` names upstream's binary; without it
-//! only knarr is measured.
+//! knarr's figure includes its in-process store, and upstream's includes its etcd. They are
+//! measured in alternation. `KNARR_KUBE_APISERVER` names upstream's binary; without it only knarr
+//! is measured. `KNARR_ETCD` overrides the etcd in `PATH`.
 
 use std::path::Path;
 use std::process::Command;
@@ -12,23 +12,23 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 
 use super::api::{Connection, Events};
-use super::process::Process;
+use super::process::{Process, TICKS};
 use super::{Outcome, Row, Site, ms};
 
 /// Rounds of each kind of request, and requests in one.
 const ROUNDS: usize = 3;
-const REQUESTS: usize = 1_000;
-const LISTS: usize = 10;
-const WATCHERS: usize = 100;
-const EVENTS: usize = 200;
+const REQUESTS: usize = 4_000;
+const LISTS: usize = 16;
+const CLIENTS: usize = 16;
+const WATCHERS: usize = 200;
+const EVENTS: usize = 400;
 /// What memory and waits are measured with.
 const MANY: usize = 50_000;
-/// Ticks of `/proc/PID/stat` in a second.
-const TICKS: f64 = 100.0;
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const JSON: &str = "application/json";
+const PROTOBUF: &str = "application/vnd.kubernetes.protobuf";
 const MERGE: &str = "application/merge-patch+json";
 const APPLY: &str = "application/apply-patch+yaml";
 
@@ -37,15 +37,15 @@ type Request = (&'static str, f64, usize, fn(&mut Connection, usize) -> Outcome<
 
 const KINDS: &[Request] = &[
     ("create", 0.1, REQUESTS, |server, n| send(server, JSON, "POST", MAPS, n)),
-    ("get", 0.05, REQUESTS, |server, n| send(server, JSON, "GET", &one(n), n)),
+    ("get", 0.07, REQUESTS, |server, n| send(server, JSON, "GET", &one(n), n)),
     ("update", 0.1, REQUESTS, |server, n| send(server, JSON, "PUT", &one(n), n)),
     ("merge patch", 0.1, REQUESTS, |server, n| send(server, MERGE, "PATCH", &one(n), n)),
     ("apply", 0.1, REQUESTS, |server, n| {
         let path = format!("{}?fieldManager=bench&force=true", one(n));
         send(server, APPLY, "PATCH", &path, n)
     }),
-    ("list", 1.0 / 15.0, LISTS, |server, _| server.send_as(JSON, "GET", MAPS, "").map(drop)),
-    ("create a Pod", 0.1, REQUESTS, |server, n| {
+    ("list", 0.05, LISTS, |server, _| server.send_as(JSON, "GET", MAPS, "").map(drop)),
+    ("create a Pod", 0.15, REQUESTS, |server, n| {
         let containers = json!([{"name": "c", "image": "i", "env": [{"name": "A", "value": "b"}],
             "resources": {"requests": {"cpu": "100m", "memory": "64Mi"}}}]);
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": format!("p-{n}")},
@@ -70,23 +70,53 @@ fn send(server: &mut Connection, kind: &str, method: &str, path: &str, n: usize)
 /// A server under measurement.
 struct Server {
     process: Process,
+    etcd: Option<Process>,
     port: u16,
+}
+
+impl Server {
+    /// The ticks that the server and its etcd use while all connections do their share of `count`
+    /// requests.
+    fn cost(
+        &self,
+        pki: &Path,
+        count: usize,
+        request: impl Fn(&mut Connection, usize) -> Outcome<()> + Sync,
+        then: impl FnOnce() -> Outcome<()>,
+    ) -> Outcome<f64> {
+        let connect = |_| -> Outcome<Connection> {
+            let mut connection = Connection::open(pki, self.port)?;
+            connection.send("GET", "/version", "")?;
+            Ok(connection)
+        };
+        let mut clients = (0..CLIENTS).map(connect).collect::<Outcome<Vec<_>>>()?;
+        let cpu =
+            || self.etcd.iter().chain([&self.process]).map(Process::cpu).sum::<Outcome<f64>>();
+        let (before, request) = (cpu()?, &request);
+        thread::scope(|scope| {
+            let clients = clients.iter_mut().enumerate().map(|(first, client)| {
+                let mut share = (first..count).step_by(CLIENTS);
+                scope.spawn(move || {
+                    share.try_for_each(|n| request(client, n).map_err(|error| error.to_string()))
+                })
+            });
+            let mut clients = clients.collect::<Vec<_>>().into_iter();
+            clients.try_for_each(|client| client.join().unwrap_or(Err("a client panicked".into())))
+        })?;
+        then()?;
+        Ok(cpu()? - before)
+    }
 }
 
 /// The benchmark.
 pub(super) fn requests(site: &Site) -> Outcome<Vec<Row>> {
     let data = site.dir.join("requests");
     let pki = data.join("pki");
-    let mut servers = vec![Server { process: Process::api_server(site, &data, 6443)?, port: 6443 }];
-    // It ends with the benchmark.
-    let _store = match std::env::var_os("KNARR_KUBE_APISERVER") {
-        Some(binary) => {
-            let (upstream, store) = upstream(site, &pki, Path::new(&binary))?;
-            servers.push(upstream);
-            Some(store)
-        }
-        None => None,
-    };
+    let process = Process::api_server(site, &data, 6443)?;
+    let mut servers = vec![Server { process, etcd: None, port: 6443 }];
+    if let Some(binary) = std::env::var_os("KNARR_KUBE_APISERVER") {
+        servers.push(upstream(site, &pki, Path::new(&binary))?);
+    }
     let account = json!({"metadata": {"name": "default"}}).to_string();
     for server in &servers {
         let path = "/api/v1/namespaces/default/serviceaccounts";
@@ -95,26 +125,29 @@ pub(super) fn requests(site: &Site) -> Outcome<Vec<Row>> {
     let mut rows = Vec::new();
     for (name, target, count, request) in KINDS {
         let work = |server: &Server, round: usize| {
-            let mut connection = Connection::open(&pki, server.port)?;
-            (0..*count).try_for_each(|n| request(&mut connection, round * count + n))
+            let request = |client: &mut Connection, n| request(client, round * count + n);
+            server.cost(&pki, *count, request, || Ok(()))
         };
         rows.extend(compare(name, *target, *count, &servers, work)?);
     }
-    let work = |server: &Server, _: usize| tell_watchers(&pki, server);
-    let name = format!("an event to {WATCHERS} watchers");
-    rows.extend(compare(&name, 1.0 / 15.0, EVENTS, &servers, work)?);
+    for (format, accept) in [("JSON", JSON), ("protobuf", PROTOBUF)] {
+        let work = |server: &Server, round| tell_watchers(&pki, server, accept, round);
+        let name = format!("an event to {WATCHERS} {format} watchers");
+        rows.extend(compare(&name, 0.15, EVENTS, &servers, work)?);
+    }
     let ours = servers.swap_remove(0);
     drop(servers);
     rows.extend(many(&pki, &ours)?);
     Ok(rows)
 }
 
-/// Upstream's server, with the first one's certificates, and the store that it has.
-fn upstream(site: &Site, pki: &Path, binary: &Path) -> Outcome<(Server, Process)> {
+/// Upstream's server, with the first one's certificates.
+fn upstream(site: &Site, pki: &Path, binary: &Path) -> Outcome<Server> {
     let urls = ["--listen-client-urls", "--advertise-client-urls"]
         .map(|flag| format!("{flag}=http://127.0.0.1:2379"));
     let store = format!("--data-dir={}", site.dir.join("upstream").display());
-    let store = Process::start(site, "etcd", &[&store, &urls[0], &urls[1]])?;
+    let mut etcd = Command::new(std::env::var_os("KNARR_ETCD").unwrap_or("etcd".into()));
+    let etcd = Some(Process::run(site, "etcd", etcd.arg(store).args(urls))?);
     let port = 6444;
     let public = pki.join("sa.pub");
     let mut openssl = Command::new("openssl");
@@ -143,7 +176,7 @@ fn upstream(site: &Site, pki: &Path, binary: &Path) -> Outcome<(Server, Process)
         let ready = Connection::open(pki, port)
             .and_then(|mut server| server.send_as(JSON, "GET", "/readyz", ""));
         if ready.is_ok() {
-            return Ok((Server { process, port }, store));
+            return Ok(Server { process, etcd, port });
         }
         thread::sleep(Duration::from_millis(200));
     }
@@ -156,14 +189,12 @@ fn compare(
     target: f64,
     count: usize,
     servers: &[Server],
-    work: impl Fn(&Server, usize) -> Outcome<()>,
+    work: impl Fn(&Server, usize) -> Outcome<f64>,
 ) -> Outcome<Vec<Row>> {
     let mut times = vec![Vec::new(); servers.len()];
     for round in 0..ROUNDS {
         for (server, times) in servers.iter().zip(&mut times) {
-            let before = server.process.cpu()?;
-            work(server, round)?;
-            times.push((server.process.cpu()? - before) / TICKS * 1e6 / count as f64);
+            times.push(work(server, round)? / TICKS * 1e6 / count as f64);
         }
     }
     let rows = ["knarr", "upstream"].iter().zip(&times);
@@ -177,24 +208,29 @@ fn compare(
     Ok(rows)
 }
 
-/// Changes an object while many watch, and waits until all have seen it.
-fn tell_watchers(pki: &Path, server: &Server) -> Outcome<()> {
-    let mut connection = Connection::open(pki, server.port)?;
-    let path = format!("{MAPS}?labelSelector=app=bench&fieldSelector=metadata.name=c-0&watch=1");
-    let watch = |_| Connection::open(pki, server.port)?.watch(&path);
+/// The cost of changing objects until all watchers have seen it.
+fn tell_watchers(pki: &Path, server: &Server, accept: &'static str, round: usize) -> Outcome<f64> {
+    let list = Connection::open(pki, server.port)?.send("GET", &format!("{MAPS}?limit=1"), "")?;
+    let version = list["metadata"]["resourceVersion"].as_str().unwrap_or_default();
+    let path = format!("{MAPS}?labelSelector=app=bench&watch=1&resourceVersion={version}");
+    let watch = |_| Connection::open(pki, server.port)?.watch_as(accept, &path);
     let watchers = (0..WATCHERS).map(watch).collect::<Outcome<Vec<Events>>>()?;
     let read = |mut events: Events| {
-        // The first one says what there is.
-        thread::spawn(move || (0..=EVENTS).all(|_| events.next().is_ok()))
+        thread::spawn(move || {
+            let mut next =
+                |_| if accept == JSON { events.next().map(drop) } else { events.skip_frame() };
+            (0..EVENTS).all(|n| next(n).is_ok()).then_some(events)
+        })
     };
     let readers: Vec<_> = watchers.into_iter().map(read).collect();
-    let stamp = Instant::now();
-    for n in 0..EVENTS {
-        let patch = json!({"data": {"now": format!("{n} {:?}", stamp.elapsed())}});
-        connection.send_as(MERGE, "PATCH", &one(0), &patch.to_string())?;
-    }
-    let all = readers.into_iter().all(|reader| reader.join().unwrap_or(false));
-    all.then_some(()).ok_or("a watcher was cut off".into())
+    let patch = json!({"data": {"now": format!("{accept} {round}")}}).to_string();
+    let change =
+        |client: &mut Connection, n| client.send_as(MERGE, "PATCH", &one(n), &patch).map(drop);
+    let mut open = Vec::new();
+    server.cost(pki, EVENTS, change, || {
+        open.extend(readers.into_iter().filter_map(|reader| reader.join().ok().flatten()));
+        (open.len() == WATCHERS).then_some(()).ok_or("a watcher was cut off".into())
+    })
 }
 
 /// What many objects take, and how long a write waits beside a list that looks at all of them.
