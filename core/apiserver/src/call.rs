@@ -27,8 +27,8 @@ use crate::request::{Request, RequestInfo, User};
 use crate::response::Response;
 use crate::views::Views;
 use crate::{
-    aggregation, audit, auth, bindings, custom, discovery, flow, impersonation, past, read,
-    resource_metrics, write,
+    aggregation, audit, auth, bindings, custom, discovery, flow, impersonation, past, projection,
+    read, resource_metrics, write,
 };
 
 /// The API server's configuration.
@@ -171,6 +171,7 @@ async fn dispatch(
     info: RequestInfo,
     user: &User,
 ) -> Result<Response, Status> {
+    projection::check(request, &info)?;
     if !request.at.is_empty() {
         return past::serve(exchange, request, info).await;
     }

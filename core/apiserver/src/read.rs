@@ -452,6 +452,7 @@ fn watch(
         mark_initial: send_initial,
         timeout: query.get("timeoutSeconds").parse().ok(),
         audit: world.audit.clone(),
+        is_projected: crate::projection::is_requested(info),
         kind: kind.clone(),
         filter,
         rendering,

@@ -71,6 +71,9 @@ pub struct WatchSpec {
     pub timeout: Option<u64>,
     /// The audit context, logged when the watch ends.
     pub audit: Trail,
+    /// Whether the shell must pass objects through [`project_node`](crate::project_node), and
+    /// events through [`project_event`](crate::project_event), before any other step.
+    pub is_projected: bool,
     pub(crate) kind: Arc<Kind>,
     pub(crate) filter: Filter,
     pub(crate) rendering: Rendering,
@@ -88,11 +91,11 @@ impl WatchSpec {
     }
 
     /// The key prefix under which this watch is counted. `None` for a watch of one node's objects:
-    /// those are found by an index.
+    /// those are found by an index. Also for a projected watch, which most writes do not wake.
     pub fn place(&self) -> Option<String> {
         let place = String::from_utf8_lossy(&self.range.start);
         let name = if self.range.end == RangeEnd::Single { "" } else { self.filter.name() };
-        self.node().is_none().then(|| [&*place, name].concat())
+        (self.node().is_none() && !self.is_projected).then(|| [&*place, name].concat())
     }
 
     /// The stored objects that may match.

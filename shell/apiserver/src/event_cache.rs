@@ -12,6 +12,7 @@ use knarr_apiserver_core::{Seen, Selectable, WatchSpec};
 use knarr_mvcc_core::Revision;
 
 use crate::encoding::Encoding;
+use crate::projected_watch::Projections;
 
 /// The estimated memory of each of the two caches, in bytes.
 const BUDGET: usize = 4 << 20;
@@ -22,6 +23,7 @@ const OVERHEAD: usize = 2048;
 pub(crate) struct EventCache {
     selectable: Recent<SameKind, Arc<Selectable>>,
     frames: Recent<(EventType, Encoding), Bytes>,
+    pub(crate) projections: Projections,
 }
 
 impl EventCache {

@@ -17,6 +17,7 @@ use crate::audit::Open;
 use crate::encoding::Encoding;
 use crate::flow_control::CountedWatch;
 use crate::node_watch::NodeWatch;
+use crate::projected_watch::ProjectedWatch;
 use crate::server::{Server, now};
 
 /// How often a quiet watcher hears how far it has come.
@@ -55,6 +56,7 @@ pub enum Next {
 enum Source {
     Store(Watch),
     Node(NodeWatch),
+    Projected(ProjectedWatch),
 }
 
 impl Source {
@@ -67,6 +69,7 @@ impl Source {
                 Ok(events)
             }
             Self::Node(watch) => watch.next(server).await,
+            Self::Projected(watch) => watch.next(server).await,
         }
     }
 
@@ -74,6 +77,7 @@ impl Source {
         match self {
             Self::Store(watch) => watch.progress(),
             Self::Node(watch) => watch.progress(),
+            Self::Projected(watch) => watch.progress(),
         }
     }
 }
@@ -147,9 +151,16 @@ impl Watcher {
                 let revision = world.snapshot.revision();
                 let stored = self.spec.stored(&world.snapshot, &world.views);
                 drop(world);
+                let projections = &self.server.event_cache.projections;
+                if self.spec.is_projected {
+                    projections.evict_deleted(&self.spec.range, &stored);
+                }
                 let mut found = self.served(stored).await?.into_iter();
                 while found.len() > 0 {
-                    let piece = found.by_ref().take(PIECE).collect();
+                    let mut piece: Vec<_> = found.by_ref().take(PIECE).collect();
+                    if self.spec.is_projected {
+                        piece.iter_mut().for_each(|kv| kv.value = projections.project(kv));
+                    }
                     self.queue.extend(self.spec.select(piece).into_iter().map(Next::Seen));
                     if found.len() > 0 {
                         tokio::task::yield_now().await;
@@ -163,6 +174,9 @@ impl Watcher {
         };
         self.watch = Some(match NodeWatch::start(&self.server, &self.spec, after) {
             Some(watch) => Source::Node(watch),
+            None if self.spec.is_projected => {
+                Source::Projected(ProjectedWatch::start(&self.server, &self.spec, after))
+            }
             None => Source::Store(self.server.store().watch(self.spec.range.clone(), after)),
         });
         Ok(())
