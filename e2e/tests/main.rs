@@ -73,6 +73,7 @@ mod upgrade;
 mod upkeep;
 mod vendor_plugins;
 mod volumes;
+mod watches;
 mod webhooks;
 mod websockets;
 mod why;

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use knarr_api_core::ip::Cidr;
+use knarr_informer::Informers;
 use knarr_paths::NodePaths;
 
 use crate::base::fatal::Fatal;
@@ -48,5 +49,5 @@ pub(crate) async fn run(flags: DnsRoleFlags, shutdown: ShutdownSignal) -> Result
     }
     let mut config = config(&dns, addresses, &cluster, (&instance, &node));
     config.port = flags.port;
-    Ok(knarr_dns::run(config, client, shutdown).await?)
+    Ok(knarr_dns::run(config, Informers::new(client), shutdown).await?)
 }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use knarr_api_core::ip::Cidr;
+use knarr_informer::Informers;
 use knarr_kube_proxy::ProxyConfig;
 use knarr_paths::NodePaths;
 
@@ -63,7 +64,7 @@ pub(crate) async fn run(flags: ProxyFlags, shutdown: ShutdownSignal) -> Result<(
     };
     let events = knarr_host_network::record_events(client.clone(), config.node_name.clone());
     tokio::select! {
-        ended = knarr_kube_proxy::run(config, client, shutdown) => Ok(ended?),
+        ended = knarr_kube_proxy::run(config, Informers::new(client), shutdown) => Ok(ended?),
         never = events => match never {},
     }
 }

@@ -11,7 +11,7 @@ use knarr_api_core::{ObjectKey, Resource};
 use knarr_apiserver_core::User;
 use knarr_client::{Client, ClientError, is_transient, retry};
 use knarr_clock::POLL;
-use knarr_informer::{Scope, reflect};
+use knarr_informer::{Informers, Scope, Subset, reflect};
 use knarr_pki::Kubeconfig;
 use knarr_reconcile_core::Change;
 use serde_json::Value;
@@ -89,21 +89,31 @@ impl KnownServers {
     }
 
     /// Watches the `kubernetes` EndpointSlice and updates the client's servers, until dropped.
-    pub(crate) async fn follow(mut self, client: Client) {
+    pub(crate) async fn follow(self, client: Client) {
         let scope = Scope { selector: SELECTOR.to_owned(), ..Scope::all(ENDPOINT_SLICES) };
-        let (send, mut changes) = mpsc::channel(1);
-        let learning = async {
-            while let Some((_, change)) = changes.recv().await {
-                if let Change::Put(slice, _) = change
-                    && self.learn(&serde_json::from_slice(&slice).unwrap_or_default())
-                {
-                    client.set_servers(&self.urls());
-                    self.save();
-                    info!(servers = self.urls(), "updated the list of API servers");
-                }
+        let (send, changes) = mpsc::channel(1);
+        let watch = reflect(client.clone(), scope, Arc::default(), send);
+        tokio::join!(watch, self.apply(changes, &client));
+    }
+
+    /// As [`KnownServers::follow`], for a process that watches all EndpointSlices anyway.
+    pub(crate) async fn follow_shared(self, informers: Informers) {
+        let slice = Subset::Named(ObjectKey::new("default", "kubernetes"));
+        let (send, changes) = mpsc::channel(1);
+        let watch = informers.subscribe_to(Scope::all(ENDPOINT_SLICES), slice, send);
+        tokio::join!(watch, self.apply(changes, informers.client()));
+    }
+
+    async fn apply(mut self, mut changes: mpsc::Receiver<(Resource, Change)>, client: &Client) {
+        while let Some((_, change)) = changes.recv().await {
+            if let Change::Put(slice, _) = change
+                && self.learn(&serde_json::from_slice(&slice).unwrap_or_default())
+            {
+                client.set_servers(&self.urls());
+                self.save();
+                info!(servers = self.urls(), "updated the list of API servers");
             }
-        };
-        tokio::join!(reflect(client.clone(), scope, Arc::default(), send), learning);
+        }
     }
 
     /// Adds the servers of an EndpointSlice, and returns whether the list changed. A single server

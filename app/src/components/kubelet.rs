@@ -12,6 +12,7 @@ use knarr_client::Client;
 use knarr_dns::DnsConfig;
 use knarr_host_network::HostNetworkConfig;
 use knarr_images::Peers;
+use knarr_informer::Informers;
 use knarr_kube_proxy::ProxyConfig;
 use knarr_kubelet::{Certificates, ImagePeers, NodeConfig};
 use knarr_kubelet_core::dns_config::ClusterDns;
@@ -65,9 +66,9 @@ impl NodeBootstrap {
         node: PreparedNode,
         shutdown: ShutdownSignal,
     ) -> Result<(), Fatal> {
-        let (client, certificates) = (node.client.clone(), node.certificates.clone());
+        let (client, certificates) = (node.informers.client().clone(), node.certificates.clone());
         let mut tasks = JoinSet::new();
-        tasks.spawn(self.identity.known_servers().follow(client.clone()));
+        tasks.spawn(self.identity.known_servers().follow_shared(node.informers.clone()));
         tasks.spawn(async move {
             self.identity.renew(&client, certificates, self.check_interval).await;
         });
@@ -90,7 +91,7 @@ pub(crate) struct JoinedNode {
 pub(crate) struct PreparedNode {
     pub(crate) config: NodeConfig,
     runtime: ContainerRuntime,
-    client: Client,
+    informers: Informers,
     certificates: watch::Sender<Certificates>,
     cluster_cidrs: Vec<Cidr>,
     service_cidrs: Vec<Cidr>,
@@ -107,9 +108,10 @@ impl PreparedNode {
     }
 
     /// Runs the kubelet, kube-proxy, routes, network policies, DNS and the load balancer speaker,
-    /// all with the node's credentials.
+    /// all with the node's credentials and the same informers.
     pub(crate) async fn run(self, shutdown: ShutdownSignal) -> Result<(), Fatal> {
         let (instance, services) = (self.config.instance.clone(), self.service_cidrs.clone());
+        let informers = self.informers.clone();
         let mut tasks = JoinSet::new();
         tasks.spawn(service_route::route_services(instance, services, self.addresses()));
         let pod_routers = PodRouters::default();
@@ -121,7 +123,7 @@ impl PreparedNode {
             cluster_cidrs: self.cluster_cidrs.clone(),
         };
         knarr_routes::prepare(&routes).await?;
-        let routes = knarr_routes::run(routes, self.client.clone(), shutdown.clone());
+        let routes = knarr_routes::run(routes, informers.clone(), shutdown.clone());
         let proxy = ProxyConfig {
             node_name: self.config.name.clone(),
             instance: self.config.instance.clone(),
@@ -130,16 +132,16 @@ impl PreparedNode {
             healthz: None,
             metrics: None,
         };
-        let proxy = knarr_kube_proxy::run(proxy, self.client.clone(), shutdown.clone());
+        let proxy = knarr_kube_proxy::run(proxy, informers.clone(), shutdown.clone());
         let dns = async {
             match self.dns.addresses.is_empty() {
                 true => Ok(()),
-                false => knarr_dns::run(self.dns, self.client.clone(), shutdown.clone()).await,
+                false => knarr_dns::run(self.dns, informers.clone(), shutdown.clone()).await,
             }
         };
         let announce = AnnounceConfig { node_name: self.config.name.clone(), pod_routers };
-        let announce = knarr_lb_speaker::run(announce, self.client.clone(), shutdown.clone());
-        let local = loopback_proxy::run(self.client.clone(), self.published, shutdown.clone());
+        let announce = knarr_lb_speaker::run(announce, informers.clone(), shutdown.clone());
+        let local = loopback_proxy::run(informers.clone(), self.published, shutdown.clone());
         let local = async {
             local.await;
             Ok(())
@@ -150,11 +152,11 @@ impl PreparedNode {
         };
         let (sandbox_events, sandboxes) = mpsc::channel(MAX_SANDBOX_EVENTS);
         let policies =
-            knarr_network_policy::run(policies, self.client.clone(), sandboxes, shutdown.clone());
+            knarr_network_policy::run(policies, informers.clone(), sandboxes, shutdown.clone());
         let config = NodeConfig { sandbox_events: Some(sandbox_events), ..self.config };
         let cgroups = Arc::new(NodeCgroups(knarr_sandbox::Hierarchies::detect()?));
         let cri = self.runtime.open(cgroups.clone(), self.reserved, shutdown.clone()).await?;
-        let node = knarr_kubelet::run(config, cri, cgroups, self.client.clone(), shutdown.clone());
+        let node = knarr_kubelet::run(config, cri, cgroups, informers.clone(), shutdown.clone());
         let proxy = async { proxy.await.map_err(Fatal::from) };
         let dns = async { dns.await.map_err(Fatal::from) };
         let routes = async { routes.await.map_err(Fatal::from) };
@@ -164,8 +166,11 @@ impl PreparedNode {
             policies.await.map_err(refused)
         };
         let node = async { node.await.map_err(Fatal::from) };
-        let host =
-            knarr_host_network::run(self.host_network, self.client.clone(), shutdown.clone());
+        let host = knarr_host_network::run(
+            self.host_network,
+            informers.client().clone(),
+            shutdown.clone(),
+        );
         let host = async { host.await.map_err(Fatal::from) };
         tokio::try_join!(host, node, proxy, dns, routes, policies, announce, local)?;
         Ok(())
@@ -303,7 +308,7 @@ impl NodeBootstrap {
             reserved: cluster_info::node_ports(&client, config.port).await?,
             config,
             runtime,
-            client,
+            informers: Informers::new(client),
             certificates,
             cluster_cidrs: cluster.cluster_cidrs,
             service_cidrs: cluster.service_cidrs,
@@ -329,7 +334,7 @@ impl NodeBootstrap {
         certificates: &watch::Sender<Certificates>,
     ) -> Arc<dyn Peers> {
         let Identity { name, ca, .. } = &self.identity;
-        let peers = ImagePeers::start(name, ca, certificates.subscribe(), client.clone());
+        let peers = ImagePeers::new(name, ca, certificates.subscribe(), client.clone());
         Arc::new(Nodes(peers))
     }
 }

@@ -6,13 +6,11 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::Arc;
 use std::time::Duration;
 
 use knarr_api_core::reserved_ports::{self, ReservedPorts};
 use knarr_api_core::{ObjectKey, Resource};
-use knarr_client::Client;
-use knarr_informer::{Scope, reflect};
+use knarr_informer::{Informers, Scope};
 use knarr_reconcile_core::Change;
 use serde_json::Value;
 use tokio::net::{TcpListener, TcpStream};
@@ -49,13 +47,13 @@ pub(crate) async fn listen(wanted: &[Published]) -> Result<Vec<(TcpListener, u16
 
 /// Forwards connections until shutdown.
 pub(crate) async fn run(
-    client: Client,
+    informers: Informers,
     published: Vec<(TcpListener, u16)>,
     mut shutdown: watch::Receiver<bool>,
 ) {
     let (send, mut items) = mpsc::channel(MAX_ITEMS);
     let mut tasks = JoinSet::new();
-    tasks.spawn(reflect(client, Scope::all(SERVICES), Arc::default(), send));
+    tasks.spawn(informers.subscribe(Scope::all(SERVICES), send));
     let (publish, targets) = watch::channel(None);
     for (listener, port) in published {
         tasks.spawn(accept(listener, port, targets.clone()));

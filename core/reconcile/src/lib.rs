@@ -26,6 +26,7 @@ mod gate;
 mod object;
 mod plan;
 mod queue;
+mod shared_cache;
 mod view;
 
 pub use controller::{Config, Controller, Ctx, Key, KindRow, Wake, Watch};
@@ -37,4 +38,5 @@ pub use execution::{Execution, Finished, Step, Verdict, judge};
 pub use gate::Written;
 pub use object::{CachedObject, Facts, Labels, ObjectMeta, Owner, or_default, timestamp};
 pub use plan::{Ask, Event, EventKind, Plan, Usage, Write};
+pub use shared_cache::{SharedCache, SubscriberId, Subset};
 pub use view::{Change, Delta, Index, InformerCache};

@@ -21,9 +21,8 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use knarr_api_core::Resource;
 use knarr_api_core::ip::Cidr;
-use knarr_client::Client;
 use knarr_dns_core::{Clients, Zone};
-use knarr_informer::{Scope, reflect};
+use knarr_informer::{Informers, Scope};
 use knarr_kube_proxy_core::Services;
 use knarr_net::{NetError, NetfilterError, Network};
 use knarr_pki::{PkiError, Trust};
@@ -113,7 +112,7 @@ pub struct Known {
 /// [`DnsError`] if it cannot start.
 pub async fn run(
     config: DnsConfig,
-    client: Client,
+    informers: Informers,
     mut drain: watch::Receiver<bool>,
 ) -> Result<(), DnsError> {
     let zone = Zone::new(&config.domain, config.ranges.clone());
@@ -121,12 +120,11 @@ pub async fn run(
     let (send, items) = mpsc::channel(MAX_ITEMS);
     let mut tasks = JoinSet::new();
     for resource in [Services::SERVICES, Services::SLICES, Zone::NAMESPACES] {
-        let scope = Scope::all(resource);
-        tasks.spawn(reflect(client.clone(), scope, Arc::default(), send.clone()));
+        tasks.spawn(informers.subscribe(Scope::all(resource), send.clone()));
     }
     if !config.node.is_empty() {
         let scope = Scope::with_field(PODS, "spec.nodeName", &config.node);
-        tasks.spawn(reflect(client.clone(), scope, Arc::default(), send));
+        tasks.spawn(informers.subscribe(scope, send));
     }
     let (synced, mut ready) = watch::channel(false);
     tasks.spawn(learn(known.clone(), items, synced));

@@ -1,15 +1,18 @@
 //! The equivalent of client-go's `tools/cache` and `tools/record`: a reflector ([`reflect`]) that
-//! keeps an informer cache current, and an Event [`Recorder`].
+//! keeps an informer cache current, shared [`Informers`], and an Event [`Recorder`].
 
 mod recorder;
 mod reflector;
+mod shared;
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use jiff::Timestamp;
 
+pub use knarr_reconcile_core::Subset;
 pub use recorder::{Recorder, RecorderTask};
 pub use reflector::{Restart, Scope, reflect};
+pub use shared::Informers;
 
 /// The wall clock.
 #[must_use]

@@ -13,14 +13,14 @@ use tracing::warn;
 const FIRST_RETRY: Duration = Duration::from_millis(50);
 const LAST_RETRY: Duration = Duration::from_secs(10);
 
-type Sender = mpsc::Sender<(Resource, Change)>;
+pub(crate) type Sender = mpsc::Sender<(Resource, Change)>;
 
 /// The resource and selector of a watch.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Scope {
     /// The resource, in all namespaces.
     pub resource: Resource,
-    /// An encoded selector query; empty for all objects.
+    /// An encoded query with selectors or a projection; empty for all objects.
     pub selector: String,
     /// Whether the resource may be undefined, which is treated as having no objects.
     pub is_custom: bool,
@@ -41,6 +41,14 @@ impl Scope {
     pub fn with_field(resource: Resource, field: &str, value: &str) -> Self {
         let selector = format!("fieldSelector={field}%3D{}", encoded(value));
         Self { selector, ..Self::all(resource) }
+    }
+
+    /// Every Node, reduced to the fields that node networking reads: name, labels, Pod CIDRs,
+    /// addresses, kubelet port, readiness and `network.knarr.io` annotations. Changes to other
+    /// fields cause no event. A server that does not know the projection sends whole Nodes.
+    pub fn network_of_nodes() -> Self {
+        let selector = "knarr.io/projection=network".to_owned();
+        Self { selector, ..Self::all(Resource::new("v1", "nodes")) }
     }
 
     /// The objects that have this label.

@@ -9,12 +9,10 @@ mod sync_loop;
 
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::Arc;
 
 use knarr_api_core::ip::Cidr;
-use knarr_client::Client;
-use knarr_informer::{Scope, reflect};
-use knarr_kube_proxy_core::{NodeTable, Services};
+use knarr_informer::{Informers, Scope};
+use knarr_kube_proxy_core::Services;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
@@ -79,7 +77,7 @@ async fn drained(drain: &mut watch::Receiver<bool>) {
 /// [`ProxyError`], only at startup.
 pub async fn run(
     config: ProxyConfig,
-    client: Client,
+    informers: Informers,
     mut drain: watch::Receiver<bool>,
 ) -> Result<(), ProxyError> {
     let mut proxy = Proxy::open(&config).map_err(ProxyError::Netfilter)?;
@@ -98,10 +96,10 @@ pub async fn run(
         ));
     }
     let (send, mut items) = mpsc::channel(MAX_ITEMS);
-    let mut reflectors = JoinSet::new();
-    for resource in [Services::SERVICES, Services::SLICES, NodeTable::NODES] {
-        let scope = Scope::all(resource);
-        reflectors.spawn(reflect(client.clone(), scope, Arc::default(), send.clone()));
+    let mut subscriptions = JoinSet::new();
+    let [services, slices] = [Services::SERVICES, Services::SLICES].map(Scope::all);
+    for scope in [services, slices, Scope::network_of_nodes()] {
+        subscriptions.spawn(informers.subscribe(scope, send.clone()));
     }
     loop {
         let again = proxy.retry_at();

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use knarr_client::{Client, ClientError, is_transient};
 use knarr_cri::{CgroupManager, CriError, ImageService, RuntimeService};
-use knarr_informer::{Scope, reflect};
+use knarr_informer::{Informers, Scope};
 use knarr_kubelet_core::PodEndpoints;
 use knarr_kubelet_core::config::Paths;
 use knarr_kubelet_core::cpu_manager::CpuManagerConfig;
@@ -211,6 +211,7 @@ pub struct Cri {
 pub(crate) struct Node {
     pub(crate) config: NodeConfig,
     pub(crate) client: Client,
+    pub(crate) informers: Informers,
     pub(crate) runtime: Arc<dyn RuntimeService>,
     pub(crate) images: Arc<dyn ImageService>,
     /// What the runtime calls itself, and its version.
@@ -344,7 +345,7 @@ pub async fn run(
     mut config: NodeConfig,
     cri: Cri,
     cgroups: Arc<dyn CgroupManager>,
-    client: Client,
+    informers: Informers,
     mut drain: watch::Receiver<bool>,
 ) -> Result<(), AgentError> {
     let listener = TcpListener::bind((config.address, config.port)).await;
@@ -387,7 +388,8 @@ pub async fn run(
         single_pod_volumes: SinglePodVolumes::new(&config.pods_dir),
         dra: Dra::new(&config.pods_dir),
         devices: Devices::open(&config).map_err(AgentError::State)?,
-        client,
+        client: informers.client().clone(),
+        informers,
         config,
     });
     let registered = knarr_client::retry(Duration::MAX, || register(node.clone()), is_transient);
@@ -400,7 +402,6 @@ pub async fn run(
     let (look, looks) = mpsc::channel(MAX_ITEMS);
     serve_containers(&mut tasks, &node, &look);
     let items = watch_pods(&mut tasks, &node);
-    tasks.spawn(follow_events(node.clone(), look));
     let (send, requests) = mpsc::channel(1);
     tasks.spawn(serve::serve(Server::new(node.clone(), send.clone()), listener, drain.clone()));
     serve_pods(&mut tasks, &node, &send, stop_pods);
@@ -418,7 +419,7 @@ fn watch_pods(
 ) -> mpsc::Receiver<(knarr_api_core::Resource, knarr_reconcile_core::Change)> {
     let (send, items) = mpsc::channel(MAX_ITEMS);
     let scope = Scope::with_field(PODS, "spec.nodeName", &node.config.name);
-    tasks.spawn(reflect(node.client.clone(), scope, Arc::default(), send));
+    tasks.spawn(node.informers.subscribe(scope, send));
     items
 }
 
@@ -451,6 +452,7 @@ fn serve_containers(tasks: &mut JoinSet<()>, node: &Arc<Node>, look: &mpsc::Send
     tasks.spawn(dra::wipe_resource_slices(node.clone()));
     tasks.spawn(dra_health::follow(node.clone(), look.clone()));
     tasks.spawn(devices::serve(node.clone(), look.clone()));
+    tasks.spawn(follow_events(node.clone(), look.clone()));
 }
 
 async fn register(node: Arc<Node>) -> Result<(), ClientError> {

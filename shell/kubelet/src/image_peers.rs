@@ -1,11 +1,14 @@
 //! Peer-to-peer sharing of image layers between nodes. A node authenticates with its certificate
 //! and presents a [`proof`] that it is authorized for the layer. The pulling node verifies each
 //! layer that it receives.
+//!
+//! Peers are found by listing Nodes when a pull needs them. A watch of `status.images` would send
+//! every node's status to every other node.
 
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::fs::File;
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -14,20 +17,17 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Empty};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
+use knarr_api_core::encoded;
 use knarr_api_core::names::node_server_name;
-use knarr_client::Client;
-use knarr_informer::{Scope, reflect};
+use knarr_client::{Client, ClientError};
 use knarr_kubelet_core::image_peers::{ImagePeer, ImagePeers as Nodes, proof};
 use knarr_pki::Trust;
-use knarr_reconcile_core::Change;
 use knarr_sync::lock;
 use rustls::pki_types::ServerName;
-use serde_json::Value;
 use tokio::net::TcpStream;
-use tokio::sync::{Semaphore, mpsc, watch};
-use tokio::task::JoinSet;
+use tokio::sync::{Semaphore, watch};
 use tokio_rustls::TlsConnector;
-use tracing::debug;
+use tracing::{debug, warn};
 
 use crate::agent::{Node, blocking};
 use crate::serve::{Answer, answer};
@@ -42,49 +42,68 @@ const PATIENCE: Duration = Duration::from_secs(2);
 const BLAMED: Duration = Duration::from_secs(600);
 /// How many layers are sent at a time; whoever else asks goes to the registry.
 static PLACES: Semaphore = Semaphore::const_new(8);
-/// Watch items that wait.
-const MAX_ITEMS: usize = 256;
+/// A lookup reads at most so many pages of Nodes, so its cost does not grow with the cluster.
+const MAX_PAGES: usize = 5;
+const PAGE_SIZE: usize = 100;
+/// A lookup stops at the page on which it has found so many peers.
+const ENOUGH_PEERS: usize = 2;
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the result of a lookup serves the other layers of its image.
+const LOOKUP_TTL: Duration = Duration::from_secs(10);
 
 /// The client for fetching layers from other nodes.
 pub struct ImagePeers {
     name: String,
     ca: String,
     certificates: watch::Receiver<Certificates>,
-    nodes: Arc<Mutex<Nodes>>,
+    client: Client,
+    /// The time and result of recent lookups, by image. Locked during a lookup.
+    lookups: tokio::sync::Mutex<BTreeMap<String, (Instant, Vec<ImagePeer>)>>,
     /// Since when nodes are not asked.
     blamed: Mutex<BTreeMap<String, Instant>>,
-    _watch: JoinSet<()>,
-}
-
-fn read(object: &Bytes) -> Value {
-    serde_json::from_slice(object).unwrap_or_default()
 }
 
 impl ImagePeers {
-    /// Starts tracking which images other nodes have.
-    pub fn start(
+    /// The peers of the node `name`.
+    pub fn new(
         name: &str,
         ca: &str,
         certificates: watch::Receiver<Certificates>,
         client: Client,
     ) -> Self {
-        let nodes = Arc::<Mutex<Nodes>>::default();
-        let (send, mut items) = mpsc::channel(MAX_ITEMS);
-        let (known, mut watch) = (nodes.clone(), JoinSet::new());
-        watch.spawn(reflect(client, Scope::all(NODES), Arc::default(), send));
-        watch.spawn(async move {
-            while let Some((_, change)) = items.recv().await {
-                let mut nodes = lock(&known);
-                match change {
-                    Change::Restarted(_) => *nodes = Nodes::default(),
-                    Change::Put(node, _) => nodes.put(&read(&node)),
-                    Change::Deleted(node, _) => nodes.remove(&read(&node)),
-                    Change::Synced(_) => {}
-                }
-            }
+        let (name, ca, (lookups, blamed)) = (name.to_owned(), ca.to_owned(), Default::default());
+        Self { name, ca, certificates, client, lookups, blamed }
+    }
+
+    /// The nodes to ask for an image's layers; none if the lookup fails.
+    async fn having(&self, image: &str) -> Vec<ImagePeer> {
+        let mut lookups = self.lookups.lock().await;
+        lookups.retain(|_, (at, _)| at.elapsed() < LOOKUP_TTL);
+        if let Some((_, peers)) = lookups.get(image) {
+            return peers.clone();
+        }
+        let found = tokio::time::timeout(LOOKUP_TIMEOUT, self.look_up(image)).await;
+        let found = found.unwrap_or_else(|_| Err(ClientError::Unknown("timed out".to_owned())));
+        let peers = found.unwrap_or_else(|error| {
+            warn!(image, %error, "failed to list Nodes for image sharing; using the registry");
+            Vec::new()
         });
-        let (name, ca) = (name.to_owned(), ca.to_owned());
-        Self { name, ca, certificates, nodes, blamed: Mutex::default(), _watch: watch }
+        lookups.insert(image.to_owned(), (Instant::now(), peers.clone()));
+        peers
+    }
+
+    async fn look_up(&self, image: &str) -> Result<Vec<ImagePeer>, ClientError> {
+        let (mut nodes, mut query) = (Nodes::default(), format!("limit={PAGE_SIZE}"));
+        for _ in 0..MAX_PAGES {
+            let page = self.client.list(NODES, "", &query).await?;
+            page["items"].as_array().into_iter().flatten().for_each(|node| nodes.put(node));
+            let next = page["metadata"]["continue"].as_str().unwrap_or_default();
+            if next.is_empty() || nodes.having(image, &self.name).len() >= ENOUGH_PEERS {
+                break;
+            }
+            query = format!("limit={PAGE_SIZE}&continue={}", encoded(next));
+        }
+        Ok(nodes.having(image, &self.name).into_iter().cloned().collect())
     }
 
     /// Fetches a layer of an image (`registry/repository@digest`) from a node that reports having
@@ -94,8 +113,7 @@ impl ImagePeers {
         image: &str,
         digest: &str,
     ) -> Option<(String, UnsyncBoxBody<Bytes, hyper::Error>)> {
-        let nodes = lock(&self.nodes).clone();
-        for peer in nodes.having(image, &self.name) {
+        for peer in &self.having(image).await {
             if lock(&self.blamed).get(&peer.name).is_some_and(|at| at.elapsed() < BLAMED) {
                 continue;
             }

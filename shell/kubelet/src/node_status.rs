@@ -8,7 +8,7 @@ use std::time::Duration;
 use knarr_api_core::{ObjectKey, Reason, node_key};
 use knarr_client::{Client, ClientError, PatchType};
 use knarr_cri::CriError;
-use knarr_informer::{Scope, reflect};
+use knarr_informer::Scope;
 use knarr_kubelet_core::PodEvent;
 use knarr_kubelet_core::eviction::node_conditions;
 use knarr_kubelet_core::image_gc::reported;
@@ -243,7 +243,7 @@ async fn follow_node(node: &Node) {
     let mut has_range = false;
     let (send, mut items) = mpsc::channel(1);
     let scope = Scope::with_field(NODES, "metadata.name", &node.config.name);
-    let watching = reflect(node.client.clone(), scope, Arc::default(), send);
+    let watching = node.informers.subscribe(scope, send);
     let taking = async {
         while let Some((_, change)) = items.recv().await {
             let Change::Put(object, _) = change else { continue };

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use knarr_api_core::Resource;
-use knarr_informer::{Scope, reflect};
+use knarr_informer::Scope;
 use knarr_kubelet_core::PodEndpoints;
 use knarr_kubelet_core::services::{Services, UNREAD};
 use knarr_reconcile_core::Change;
@@ -28,8 +28,7 @@ const PATIENCE: Duration = Duration::from_secs(2);
 /// Follows Services and their endpoints for as long as the node runs.
 pub(crate) async fn follow(node: Arc<Node>) {
     let (send, mut items) = mpsc::channel(MAX_ITEMS);
-    let watch =
-        |resource| reflect(node.client.clone(), Scope::all(resource), Arc::default(), send.clone());
+    let watch = |resource| node.informers.subscribe(Scope::all(resource), send.clone());
     let (services, slices) = (watch(SERVICES), watch(SLICES));
     let taking = async {
         while let Some((resource, change)) = items.recv().await {

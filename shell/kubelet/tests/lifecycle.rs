@@ -9,6 +9,7 @@ use knarr_api_core::{ObjectKey, Resource};
 use knarr_apiserver::{Server, ServerConfig};
 use knarr_apiserver_core::{Access, Config, Plugins, PodSecurity, User};
 use knarr_client::{Client, EventType, PatchType, StreamItem};
+use knarr_informer::Informers;
 use knarr_kubelet::{Cri, EvictionConfig, ImageConfig, LogRotationPolicy, NodeConfig};
 use knarr_kubelet_core::eviction::ThresholdConfig;
 use knarr_network_policy::{NewPod, SandboxEvent};
@@ -37,7 +38,9 @@ impl Agent {
         threads.spawn(async move {
             let cri = Cri { runtime: runtime.clone(), images: runtime.clone() };
             let (_drain, drained) = watch::channel(false);
-            knarr_kubelet::run(config, cri, runtime, client, drained).await.unwrap();
+            knarr_kubelet::run(config, cri, runtime, Informers::new(client), drained)
+                .await
+                .unwrap();
         });
         Self(Some(threads))
     }

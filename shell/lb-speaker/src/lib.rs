@@ -11,11 +11,9 @@ mod virtual_ip;
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::sync::Arc;
 
 use knarr_api_core::Resource;
-use knarr_client::Client;
-use knarr_informer::{Scope, reflect};
+use knarr_informer::{Informers, Scope};
 use knarr_lb_speaker_core::Cluster;
 use knarr_net::NetError;
 use knarr_reconcile_core::Change;
@@ -29,6 +27,7 @@ use bgp::{Passwords, Speakers};
 use layer2::Announcer;
 pub use virtual_ip::{VirtualIp, VirtualIpError};
 
+const NODES: Resource = Resource::new("v1", "nodes");
 /// Watch items waiting.
 const MAX_ITEMS: usize = 1024;
 
@@ -68,30 +67,33 @@ impl fmt::Display for AnnounceError {
 /// What the API says, from watches of what has to be known by now.
 struct Watches {
     cluster: Cluster,
-    client: Client,
+    informers: Informers,
     /// Where the client works.
     runtime: Handle,
     send: mpsc::Sender<(Resource, Change)>,
     items: mpsc::Receiver<(Resource, Change)>,
     watched: BTreeSet<Resource>,
-    reflectors: JoinSet<()>,
+    subscriptions: JoinSet<()>,
 }
 
 impl Watches {
-    fn new(node: &str, client: Client) -> Self {
+    fn new(node: &str, informers: Informers) -> Self {
         let (send, items) = mpsc::channel(MAX_ITEMS);
-        let (watched, reflectors) = Default::default();
+        let (watched, subscriptions) = Default::default();
         let (cluster, runtime) = (Cluster::new(node), Handle::current());
-        Self { cluster, client, runtime, send, items, watched, reflectors }
+        Self { cluster, informers, runtime, send, items, watched, subscriptions }
     }
 
     /// Waits for changes, and takes them in.
     async fn changed(&mut self) {
         for resource in self.cluster.resources() {
             if self.watched.insert(resource) {
-                let (client, send) = (self.client.clone(), self.send.clone());
-                let reflector = reflect(client, Scope::all(resource), Arc::default(), send);
-                self.reflectors.spawn_on(reflector, &self.runtime);
+                let scope = match resource {
+                    NODES => Scope::network_of_nodes(),
+                    _ => Scope::all(resource),
+                };
+                let subscription = self.informers.subscribe(scope, self.send.clone());
+                self.subscriptions.spawn_on(subscription, &self.runtime);
             }
         }
         let mut next = self.items.recv().await;
@@ -116,10 +118,10 @@ async fn drained(drain: &mut watch::Receiver<bool>) {
 /// [`AnnounceError`], only at startup.
 pub async fn run(
     config: AnnounceConfig,
-    client: Client,
+    informers: Informers,
     mut drain: watch::Receiver<bool>,
 ) -> Result<(), AnnounceError> {
-    let mut watches = Watches::new(&config.node_name, client);
+    let mut watches = Watches::new(&config.node_name, informers);
     while !watches.cluster.is_needed() {
         tokio::select! {
             () = watches.changed() => {}
@@ -148,7 +150,7 @@ async fn announce(
     mut drain: watch::Receiver<bool>,
 ) -> Result<(), AnnounceError> {
     let mut announcer = Announcer::new().map_err(AnnounceError::Network)?;
-    let (client, runtime) = (watches.client.clone(), watches.runtime.clone());
+    let (client, runtime) = (watches.informers.client().clone(), watches.runtime.clone());
     let mut speakers = Speakers::new(Passwords { client, runtime }, pod_routers);
     loop {
         tokio::select! {

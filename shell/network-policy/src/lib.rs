@@ -19,7 +19,7 @@ use knarr_api_core::Resource;
 use knarr_api_core::cluster_network_policy::CLUSTER_NETWORK_POLICIES;
 use knarr_api_core::network_policy::{NETWORK_POLICIES, PEERS};
 use knarr_client::Client;
-use knarr_informer::{Recorder, RecorderTask, Scope, reflect};
+use knarr_informer::{Informers, Recorder, RecorderTask, Scope, Subset};
 use knarr_kube_proxy_core::sets::TableKind;
 use knarr_kube_proxy_core::{Key, Policies, Services, TooLarge};
 use knarr_net::{NetfilterError, Table};
@@ -74,20 +74,20 @@ pub struct PoliciesConfig {
 /// Where netfilter cannot be used.
 pub async fn run(
     config: PoliciesConfig,
-    client: Client,
+    informers: Informers,
     mut sandboxes: mpsc::Receiver<SandboxEvent>,
     mut drain: watch::Receiver<bool>,
 ) -> Result<(), NetfilterError> {
     let mut enforcer = Enforcer::open(&config.instance)?;
     let table = enforcer.table.watch()?;
-    let mut complaints = Complaints::new(client.clone(), &config.node_name);
+    let mut complaints = Complaints::new(informers.client().clone(), &config.node_name);
     let (send, mut items) = mpsc::channel(MAX_ITEMS);
-    let mut reflectors = JoinSet::new();
-    let mut watch = |scope| {
-        drop(reflectors.spawn(reflect(client.clone(), scope, Arc::default(), send.clone())))
-    };
+    let mut subscriptions = JoinSet::new();
+    // The node's other components watch all EndpointSlices.
+    let slices = Scope::all(Services::SLICES);
+    subscriptions.spawn(informers.subscribe_to(slices, Subset::Labelled(PEERS), send.clone()));
+    let mut watch = |scope| drop(subscriptions.spawn(informers.subscribe(scope, send.clone())));
     watch(Scope::with_field(PODS, "spec.nodeName", &config.node_name));
-    watch(Scope::labelled(Services::SLICES, PEERS));
     watch(Scope::all(NETWORK_POLICIES));
     watch(Scope::custom(CLUSTER_NETWORK_POLICIES));
     let mut namespaces = Some(Scope::all(Policies::NAMESPACES));

@@ -5,13 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use knarr_api_core::ObjectKey;
 use knarr_api_core::ip::Cidr;
 use knarr_client::{Client, ClientError, PatchType};
-use knarr_informer::{Scope, reflect};
+use knarr_informer::{Informers, Scope};
 use knarr_kube_proxy_core::{
     LINKS, NodeTable, POD_ROUTERS, PodRoute, PublicKey, RoutePlan, WIREGUARD_KEY,
 };
@@ -115,12 +114,12 @@ pub async fn prepare(config: &RoutesConfig) -> Result<(), NetError> {
 /// [`NetError`], only at startup.
 pub async fn run(
     config: RoutesConfig,
-    client: Client,
+    informers: Informers,
     mut drain: watch::Receiver<bool>,
 ) -> Result<(), NetError> {
     let (send, mut items) = mpsc::channel(MAX_ITEMS);
-    let mut reflectors = JoinSet::new();
-    reflectors.spawn(reflect(client.clone(), Scope::all(NodeTable::NODES), Arc::default(), send));
+    let mut subscription = JoinSet::new();
+    subscription.spawn(informers.subscribe(Scope::network_of_nodes(), send));
     let network = Network::open()?;
     let (mut kernel, table) = (RouteWatch::open()?, network.watch_tunnel_rules(&config.instance)?);
     let key = match config.encryption {
@@ -132,7 +131,7 @@ pub async fn run(
         network,
         key,
         nodes: NodeTable::default(),
-        client,
+        client: informers.client().clone(),
         told: String::new(),
         done: false,
         applied: None,
