@@ -14,6 +14,10 @@ use knarr_kube_proxy_core::Services;
 use knarr_pki::Trust;
 use knarr_reconcile_core::Change;
 
+/// As in the server.
+#[global_allocator]
+static ALLOCATOR: knarr_allocator::ByRole = knarr_allocator::ByRole("pod-shim");
+
 const SERVICES: usize = 1_000;
 /// Questions on their way at a time.
 const WINDOW: usize = 64;

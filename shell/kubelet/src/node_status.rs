@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use knarr_api_core::{ObjectKey, Reason, node_key};
 use knarr_client::{Client, ClientError, PatchType};
@@ -33,6 +34,8 @@ use crate::{EVENTS, LEASES, NODES, csi, local_volumes, now, stamp};
 const LEASE_SECONDS: u64 = 40;
 /// A quarter of the lease, as upstream's kubelet renews it.
 const RENEW_EVERY: Duration = Duration::from_secs(10);
+/// After this long without a renewal, the node may have been marked NotReady.
+const LATE: Duration = Duration::from_secs(15);
 /// The status is told again this often even when nothing changed.
 const REPORT_EVERY: u32 = 30;
 
@@ -235,11 +238,13 @@ async fn update_pod_cidr(node: &Node, live: &Value) -> bool {
 
 /// Renews the node's lease and now and then its status, and does what the Node object asks for.
 pub(crate) async fn heartbeat(node: Arc<Node>) {
-    tokio::join!(follow_node(&node), report_status(&node), local_volumes::grow(&node));
+    let seems_unready = AtomicBool::new(false);
+    let following = follow_node(&node, &seems_unready);
+    tokio::join!(following, report_status(&node, &seems_unready), local_volumes::grow(&node));
 }
 
 /// Takes up the Pod address range once there is one, and removes volumes that are released.
-async fn follow_node(node: &Node) {
+async fn follow_node(node: &Node, seems_unready: &AtomicBool) {
     let mut has_range = false;
     let (send, mut items) = mpsc::channel(1);
     let scope = Scope::with_field(NODES, "metadata.name", &node.config.name);
@@ -248,6 +253,7 @@ async fn follow_node(node: &Node) {
         while let Some((_, change)) = items.recv().await {
             let Change::Put(object, _) = change else { continue };
             let live = serde_json::from_slice(&object).unwrap_or_default();
+            seems_unready.store(is_unready(&live), Ordering::Relaxed);
             node.csi.node_changes.send_modify(|count| *count += 1);
             has_range = has_range || update_pod_cidr(node, &live).await;
             local_volumes::remove_released(node, &live).await;
@@ -260,7 +266,7 @@ async fn follow_node(node: &Node) {
     }
 }
 
-async fn report_status(node: &Arc<Node>) {
+async fn report_status(node: &Arc<Node>, seems_unready: &AtomicBool) {
     let mut images = watch_images(node).await;
     if let Err(error) = &images {
         warn!(%error, "failed to watch images; reporting them periodically");
@@ -268,12 +274,17 @@ async fn report_status(node: &Arc<Node>) {
     let (mut told, mut pressure) = (None, node.pressure.subscribe());
     let mut shuts_down = node.shuts_down.subscribe();
     let mut devices = node.devices.counts.subscribe();
+    let mut renewed = Instant::now();
     for beat in 0_u32.. {
-        if let Err(error) = renew_lease(node).await {
-            warn!(%error, "failed to renew the node lease");
+        let previous = renewed;
+        match renew_lease(node).await {
+            Ok(()) => renewed = Instant::now(),
+            Err(error) => warn!(%error, "failed to renew the node lease"),
         }
+        // After a late renewal the watch may be stale too.
+        let is_in_doubt = seems_unready.load(Ordering::Relaxed) || previous.elapsed() > LATE;
         let trouble = trouble(node, &node.runtime.status().await);
-        if trouble != told || beat % REPORT_EVERY == 0 || is_unready(node).await {
+        if trouble != told || beat % REPORT_EVERY == 0 || is_in_doubt && reads_unready(node).await {
             trouble.iter().for_each(|why| warn!(why, "node is not ready"));
             try_update_node_status(node).await;
             told = trouble;
@@ -311,8 +322,11 @@ async fn news(folder: &mut io::Result<pipe::Receiver>) {
 }
 
 /// Whether the cluster believes that this node is not ready, as after it was not heard for long.
-async fn is_unready(node: &Node) -> bool {
-    let live = node.client.get(NODES, &own_key(node)).await.unwrap_or_default();
+async fn reads_unready(node: &Node) -> bool {
+    is_unready(&node.client.get(NODES, &own_key(node)).await.unwrap_or_default())
+}
+
+fn is_unready(live: &Value) -> bool {
     let conditions = live.pointer("/status/conditions").and_then(Value::as_array);
     conditions.into_iter().flatten().any(|c| c["type"] == "Ready" && c["status"] != "True")
 }
