@@ -15,7 +15,9 @@ use knarr_store::external::ExternalConfig;
 use knarr_store::external::wire::{Canonical, Scope};
 use knarr_store::group::consensus::Role;
 use knarr_store::group::{GroupStatus, Owner, owner};
-use knarr_store::{Identity, OpenError, RealDisk, Store, StoreConfig, StoreError, SystemClock};
+use knarr_store::{
+    HistoryCache, Identity, OpenError, RealDisk, Store, StoreConfig, StoreError, SystemClock,
+};
 use tracing::warn;
 
 use crate::base::fatal::Fatal;
@@ -195,7 +197,8 @@ async fn connect(etcd: &ExternalEtcd) -> Result<Store, Fatal> {
     let external = config(etcd);
     // The cluster is etcd's; this process is a member of its own, whatever directory it shares.
     let identity = Identity { cluster: 0, member: random()? };
-    let config = StoreConfig { identity, ..StoreConfig::default() };
+    let history_cache = HistoryCache::API_SERVER;
+    let config = StoreConfig { identity, history_cache, ..StoreConfig::default() };
     let start = Instant::now();
     loop {
         match Store::connect(external.clone(), config.clone()).await {

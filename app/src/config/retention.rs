@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use knarr_store::{ArchiveConfig, AutoCompaction, StoreConfig};
+use knarr_backup::history::LEASES;
+use knarr_store::{ArchiveConfig, AutoCompaction, HistoryCache, Renewals, StoreConfig};
 
 use crate::base::parse::{duration, duration_or_zero};
 
@@ -24,6 +25,11 @@ pub(crate) struct RetentionFlags {
     /// Maximum disk space for history.
     #[arg(long, default_value = "1Gi", value_name = "BYTES", value_parser = bytes)]
     history_size: u64,
+    /// Time to keep Lease renewals in the history on disk.
+    ///
+    /// They take at most a quarter of --history-size.
+    #[arg(long, default_value = "5m", value_name = "DURATION", value_parser = duration)]
+    lease_history_retention: Duration,
 }
 
 /// Parses a size in bytes, Ki, Mi or Gi.
@@ -38,9 +44,12 @@ fn bytes(text: &str) -> Result<u64, String> {
 impl RetentionFlags {
     /// Applies the flags to `config`.
     pub(crate) fn over(&self, config: StoreConfig) -> StoreConfig {
-        let archive = ArchiveConfig { bytes: self.history_size, age: self.history_retention };
+        let renewals = Some(Renewals { prefix: LEASES, age: self.lease_history_retention });
+        let archive =
+            ArchiveConfig { bytes: self.history_size, age: self.history_retention, renewals };
         let memory = self.store_memory.map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
-        StoreConfig { archive, memory_bytes: memory.unwrap_or(config.memory_bytes), ..config }
+        let memory_bytes = memory.unwrap_or(config.memory_bytes);
+        StoreConfig { archive, memory_bytes, history_cache: HistoryCache::API_SERVER, ..config }
     }
 }
 

@@ -74,6 +74,8 @@ pub enum Ask {
         range: KeyRange,
         /// When.
         at: Moment,
+        /// The maximum number of key-values, from the start of the range.
+        limit: usize,
         /// Whether compacted revisions may be returned, if they are still on disk.
         compacted: bool,
     },
@@ -246,9 +248,10 @@ impl Exchange {
         &self,
         range: KeyRange,
         at: Moment,
+        limit: usize,
         compacted: bool,
     ) -> Result<PastRange, PastRefusal> {
-        let ask = Ask::Past { range, at, compacted };
+        let ask = Ask::Past { range, at, limit, compacted };
         let Answer::Past(found) = self.ask(ask).await else { misanswered() };
         found
     }

@@ -124,14 +124,9 @@ pub(crate) async fn serve(
     }
     // A later page goes on where the first one was.
     let moment = read::continued(&info)?.map_or(moment, Moment::Revision);
-    let found =
-        look(exchange, &info, &kind, moment, true).await.map_err(|refusal| match refusal {
-            PastRefusal::Gone(why) => Status::expired(why),
-            other => refused(other, &info),
-        })?;
-    let now = found.time.unwrap_or(now);
-    let world = World { now, ..exchange.world() };
-    answer(exchange, world, request, &info, &kind, found).await
+    Lookup { exchange, request, info: &info, kind: &kind, purpose: Purpose::TimeTravel }
+        .run(moment)
+        .await
 }
 
 /// Serves a list; one at a revision that memory no longer has is read from the past.
@@ -144,56 +139,87 @@ pub(crate) async fn list(
     let at = {
         let world = exchange.world();
         let at = read::list_revision(&world, &info)?;
-        if at >= world.snapshot.oldest_readable() {
+        let snapshot = world.snapshot.clone();
+        if at >= snapshot.oldest_readable() {
             let (world, kind) = custom::prepared(exchange, world, &info, kind).await?;
-            return read::serve(exchange, &world, request, &info, &kind).await;
+            match read::serve(exchange, &world, request, &info, &kind).await {
+                // The revision left memory during the read.
+                Err(status) if status.code == 410 && at < snapshot.oldest_readable() => {}
+                done => return done,
+            }
         }
         at
     };
-    let found = look(exchange, &info, kind, Moment::Revision(at), false).await;
-    let found = found.map_err(|refusal| refused(refusal, &info))?;
-    answer(exchange, exchange.world(), request, &info, kind, found).await
+    let lookup = Lookup { exchange, request, info: &info, kind, purpose: Purpose::List };
+    lookup.run(Moment::Revision(at)).await
 }
 
-fn refused(refusal: PastRefusal, info: &RequestInfo) -> Status {
-    match refusal {
-        PastRefusal::Gone(_) => read::gone_list(info),
-        PastRefusal::Future(newest) => Status::bad_request(format!(
-            "that point is in the future: the newest revision is {}",
-            newest.0
-        )),
-        PastRefusal::Failed(why) => Status::internal(why),
+/// Why a request reads the past.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    /// It names a point in time, which may be compacted.
+    TimeTravel,
+    /// It lists at a revision that is no longer in memory.
+    List,
+}
+
+/// A read from the past.
+struct Lookup<'a> {
+    exchange: &'a Exchange,
+    request: &'a Request,
+    info: &'a RequestInfo,
+    kind: &'a Arc<Kind>,
+    purpose: Purpose,
+}
+
+/// How much more is read when too few objects match a page's selector.
+const WINDOW_GROWTH: usize = 8;
+
+impl Lookup<'_> {
+    async fn run(&self, mut at: Moment) -> Result<Response, Status> {
+        let Self { exchange, request, info, kind, .. } = *self;
+        if info.verb == "get" {
+            let range = KeyRange::single(kind.key(&info.object).into_bytes());
+            let (world, kind) = self.world(self.read(range, at, 1).await?).await?;
+            return read::serve(exchange, &world, request, info, &kind).await;
+        }
+        let (range, mut limit) = read::window(info, kind)?;
+        loop {
+            let found = self.read(range.clone(), at, limit).await?;
+            let is_whole = found.kvs.len() < limit;
+            at = Moment::Revision(found.revision);
+            let (world, kind) = self.world(found).await?;
+            let listed = read::list(exchange, &world, request, info, &kind).await?;
+            if is_whole || listed.has_more {
+                return Ok(listed.response);
+            }
+            limit = limit.saturating_mul(WINDOW_GROWTH);
+        }
     }
-}
 
-async fn look(
-    exchange: &Exchange,
-    info: &RequestInfo,
-    kind: &Kind,
-    at: Moment,
-    compacted: bool,
-) -> Result<PastRange, PastRefusal> {
-    let range = match info.object.name.as_str() {
-        "" => KeyRange::prefix(kind.namespace_prefix(&info.object.namespace).into_bytes()),
-        _ => KeyRange::single(kind.key(&info.object).into_bytes()),
-    };
-    exchange.past(range, at, compacted).await
-}
+    async fn read(&self, range: KeyRange, at: Moment, limit: usize) -> Result<PastRange, Status> {
+        let is_time_travel = self.purpose == Purpose::TimeTravel;
+        let found = self.exchange.past(range, at, limit, is_time_travel).await;
+        found.map_err(|refusal| match refusal {
+            PastRefusal::Gone(why) if is_time_travel => Status::expired(why),
+            PastRefusal::Gone(_) => read::gone_list(self.info),
+            PastRefusal::Future(newest) => Status::bad_request(format!(
+                "that point is in the future: the newest revision is {}",
+                newest.0
+            )),
+            PastRefusal::Failed(why) => Status::internal(why),
+        })
+    }
 
-/// Answers a read from what was found.
-async fn answer(
-    exchange: &Exchange,
-    world: World,
-    request: &Request,
-    info: &RequestInfo,
-    kind: &Arc<Kind>,
-    found: PastRange,
-) -> Result<Response, Status> {
-    let revision = found.revision;
-    let keyspace = Arc::new(keyspace(found).map_err(Status::internal)?);
-    let world = World { snapshot: Snapshot::new(keyspace, revision), ..world };
-    let (world, kind) = custom::prepared(exchange, world, info, kind).await?;
-    read::serve(exchange, &world, request, info, &kind).await
+    /// A world that holds just what was found.
+    async fn world(&self, found: PastRange) -> Result<(World, Arc<Kind>), Status> {
+        let world = self.exchange.world();
+        let time = found.time.filter(|_| self.purpose == Purpose::TimeTravel);
+        let (now, revision) = (time.unwrap_or(world.now), found.revision);
+        let keyspace = Arc::new(keyspace(found).map_err(Status::internal)?);
+        let world = World { now, snapshot: Snapshot::new(keyspace, revision), ..world };
+        custom::prepared(self.exchange, world, self.info, self.kind).await
+    }
 }
 
 /// A keyspace that holds just this.

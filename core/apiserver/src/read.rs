@@ -79,7 +79,7 @@ pub(crate) async fn serve(
     match info.verb {
         "get" => get(world, info, kind, rendering),
         "watch" => watch(world, info, kind, rendering),
-        _ => list(exchange, world, info, kind, rendering).await,
+        _ => Ok(list(exchange, world, request, info, kind).await?.response),
     }
 }
 
@@ -154,6 +154,15 @@ struct Page {
     limit: usize,
     /// When the first page was asked for.
     since: i64,
+    /// The number of keys in the range, if the previous page counted them.
+    count: Option<usize>,
+}
+
+/// The answer to a list.
+pub(crate) struct Listed {
+    pub(crate) response: Response,
+    /// Whether the snapshot has more matching objects.
+    pub(crate) has_more: bool,
 }
 
 /// How long a list may take to be read: with its defaults, upstream's server forgets after this
@@ -168,13 +177,19 @@ struct ContinueToken {
     after: String,
     /// When the first page was asked for, in seconds since 1970.
     since: i64,
+    /// The number of keys after that key at that revision. Absent for a list with a selector, and
+    /// in tokens of older releases.
+    remaining: Option<usize>,
 }
 
 impl ContinueToken {
     fn encode(&self) -> String {
         let at = self.at.map_or(json!(-1), |at| at.0.into());
-        let token =
+        let mut token =
             json!({"v": "meta.k8s.io/v1", "rv": at, "start": self.after, "since": self.since});
+        if let Some(remaining) = self.remaining {
+            token["remaining"] = remaining.into();
+        }
         URL_SAFE_NO_PAD.encode(token.to_string())
     }
 
@@ -191,12 +206,22 @@ impl ContinueToken {
             _ => Some(Revision(token["rv"].as_u64().filter(|rv| *rv > 0).ok_or_else(bad_token)?)),
         };
         let after = token["start"].as_str().ok_or_else(bad_token)?.to_owned();
-        Ok(Some(Self { at, after, since: token["since"].as_i64().unwrap_or(i64::MAX) }))
+        let since = token["since"].as_i64().unwrap_or(i64::MAX);
+        let remaining = at.and(token["remaining"].as_u64()).and_then(|it| it.try_into().ok());
+        Ok(Some(Self { at, after, since, remaining }))
+    }
+
+    /// The part of a list's range that follows the previous page.
+    fn rest_of(&self, range: KeyRange) -> Result<KeyRange, Status> {
+        if !range.contains(self.after.as_bytes()) {
+            return Err(bad_token());
+        }
+        Ok(KeyRange { start: [self.after.as_bytes(), b"\0"].concat().into(), ..range })
     }
 
     /// The refusal of a list whose beginning is forgotten, with a token to go on all the same.
     fn expired(self) -> Status {
-        let token = Self { at: None, ..self }.encode();
+        let token = Self { at: None, remaining: None, ..self }.encode();
         let message = format!(
             "{TOO_OLD}, or use the continue token in this response to retrieve the remainder of \
              the results. Continuing with the provided token results in an inconsistent list - \
@@ -248,25 +273,36 @@ fn check_options(query: &Query, watch: bool) -> Result<(), Status> {
 }
 
 fn page(world: &World, info: &RequestInfo, range: KeyRange) -> Result<Page, Status> {
-    let query = &info.query;
-    let limit = match query.get("limit") {
-        "" => 0,
-        text => text.parse().map_err(|_| {
-            let why = format!("strconv.ParseInt: parsing {text:?}: invalid syntax");
-            Status::bad_request(why)
-        })?,
+    let (limit, at) = (limit_of(&info.query)?, list_revision(world, info)?);
+    let Some(token) = ContinueToken::of(&info.query)? else {
+        return Ok(Page { at, range, limit, since: world.now.as_second(), count: None });
     };
-    let at = list_revision(world, info)?;
-    let Some(token) = ContinueToken::of(query)? else {
-        return Ok(Page { at, range, limit, since: world.now.as_second() });
-    };
-    if !range.contains(token.after.as_bytes()) {
-        return Err(bad_token());
-    }
-    let start = Bytes::from([token.after.as_bytes(), b"\0"].concat());
     // From here on the list is one of now.
     let since = token.at.map_or(world.now.as_second(), |_| token.since);
-    Ok(Page { at, range: KeyRange { start, ..range }, limit, since })
+    Ok(Page { at, range: token.rest_of(range)?, limit, since, count: token.remaining })
+}
+
+/// The page size; 0 is no limit.
+fn limit_of(query: &Query) -> Result<usize, Status> {
+    match query.get("limit") {
+        "" => Ok(0),
+        text => text.parse().map_err(|_| {
+            Status::bad_request(format!("strconv.ParseInt: parsing {text:?}: invalid syntax"))
+        }),
+    }
+}
+
+/// The keys that a list reads, and how many of them it needs at least: `usize::MAX` if it has to
+/// count them all.
+pub(crate) fn window(info: &RequestInfo, kind: &Kind) -> Result<(KeyRange, usize), Status> {
+    let filter = Filter::parse(info, kind)?;
+    let (limit, range) = (limit_of(&info.query)?, filter.range(kind, &info.object.namespace));
+    let (range, count) = match ContinueToken::of(&info.query)? {
+        Some(token) => (token.rest_of(range)?, token.remaining),
+        None => (range, None),
+    };
+    let needs_all = limit == 0 || filter.is_empty() && count.is_none();
+    Ok((range, if needs_all { usize::MAX } else { limit.saturating_add(1) }))
 }
 
 fn bad_token() -> Status {
@@ -331,13 +367,13 @@ pub(crate) fn gone_list(info: &RequestInfo) -> Status {
     }
 }
 
-async fn list(
+pub(crate) async fn list(
     exchange: &Exchange,
     world: &World,
+    request: &Request,
     info: &RequestInfo,
     kind: &Arc<Kind>,
-    rendering: Rendering,
-) -> Result<Response, Status> {
+) -> Result<Listed, Status> {
     let filter = Filter::parse(info, kind)?;
     let page = page(world, info, filter.range(kind, &info.object.namespace))?;
     let limit = if page.limit == 0 { usize::MAX } else { page.limit };
@@ -364,15 +400,19 @@ async fn list(
     let mut metadata = json!({"resourceVersion": page.at.0.to_string()});
     if let Some(last) = objects.last().filter(|_| has_more) {
         let after = String::from_utf8_lossy(&last.key).into_owned();
-        let token = ContinueToken { at: Some(page.at), after, since: page.since };
-        metadata["continue"] = token.encode().into();
+        let mut remaining = None;
         if filter.is_empty() {
-            let all = world.snapshot.count(&page.range, page.at, 0);
-            let all = all.map_err(|error| gone(&error, info))?;
-            metadata["remainingItemCount"] = (all - objects.len()).into();
+            let count = || world.snapshot.count(&page.range, page.at, 0);
+            let all = page.count.map_or_else(count, Ok).map_err(|error| gone(&error, info))?;
+            // The count in a token is the client's input.
+            remaining = Some(all.saturating_sub(objects.len()).max(1));
+            metadata["remainingItemCount"] = remaining.into();
         }
+        let token = ContinueToken { at: Some(page.at), after, since: page.since, remaining };
+        metadata["continue"] = token.encode().into();
     }
-    Ok(list_response(kind, rendering, &objects, metadata, world.now))
+    let rendering = Rendering::of(&request.accept);
+    Ok(Listed { response: list_response(kind, rendering, &objects, metadata, world.now), has_more })
 }
 
 fn list_response(

@@ -4,6 +4,7 @@
 mod embedded_crds;
 mod golden;
 mod operations;
+mod paging;
 mod stored_by_releases;
 mod takeover;
 mod world;

@@ -91,7 +91,7 @@ impl Image {
                     image.put(LEASE.into(), Bytes::copy_from_slice(&id.0.to_be_bytes()), lease);
                 }
                 // What is for our own use, and what no snapshot has.
-                Item::Settings { .. } | Item::Mark(_) | Item::Past(_) => {}
+                Item::Settings { .. } | Item::Mark(_) | Item::Past(_) | Item::Omitted(_) => {}
                 Item::Setting { key, value } => image.setting(&key, &value),
                 Item::Base(version) => {
                     let kv = version.kv();

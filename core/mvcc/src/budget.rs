@@ -19,7 +19,8 @@ struct Growth {
 }
 
 impl Keyspace {
-    /// The memory used by the latest versions and the history, in bytes.
+    /// The memory used by the latest versions and the history, in bytes. The history cache is left
+    /// out: it shrinks as they grow.
     pub fn held_bytes(&self) -> usize {
         self.live_bytes() + self.history_bytes()
     }

@@ -16,6 +16,7 @@ use crate::model::{
     Compare, CompareOp, CompareTarget, Event, KeyRange, KeyValue, LeaseId, Op, Order, OrderBy,
     Part, Query, RangeEnd, Revision, Txn,
 };
+use crate::past::Omitted;
 use crate::settings::Change;
 use crate::snapshot::{Item, Meta};
 use crate::time::Mark;
@@ -175,7 +176,20 @@ impl Item {
                 let (new, old) = (event.new.as_ref().map(Parts::of), event.old.as_ref());
                 put_past(out, event.revision, &event.key, new, old.map(Parts::of));
             }
+            Self::Omitted(Omitted { prefix, first, last }) => {
+                out.push(9);
+                put_bytes(out, prefix);
+                put_numbers(out, &[first.0, last.0]);
+            }
         }
+    }
+
+    /// The revision and key of an encoded [`Item::Past`], without decoding its values; `None` for
+    /// anything else.
+    pub fn peek_past(bytes: &[u8]) -> Option<(Revision, &[u8])> {
+        let mut reader = Reader::new(bytes).ok()?;
+        reader.byte().ok().filter(|tag| *tag == 8)?;
+        Some((reader.revision().ok()?, reader.slice().ok()?))
     }
 
     /// Decodes a snapshot item.
@@ -201,6 +215,11 @@ impl Item {
                 key: reader.bytes()?,
                 new: reader.option(Reader::kv)?,
                 old: reader.option(Reader::kv)?,
+            }),
+            9 => Self::Omitted(Omitted {
+                prefix: reader.bytes()?,
+                first: reader.revision()?,
+                last: reader.revision()?,
             }),
             _ => return Err(CodecError::Invalid),
         };

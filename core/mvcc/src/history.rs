@@ -1,18 +1,23 @@
 //! The event history: every change after a floor revision, in order. A watcher is a cursor into it.
 
-use alloc::collections::{VecDeque, vec_deque};
+use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use core::{fmt, mem};
+
+use bytes::Bytes;
 
 use crate::codec::encode_past;
 use crate::keys::Key;
 use crate::keyspace::Keyspace;
 use crate::model::{Event, KeyRange, Revision};
+use crate::past::Omitted;
 use crate::version::{Version, weight};
 
 /// How many events one call looks at before it hands the cursor back, matching or not: it bounds
 /// how long a reader of a quiet range holds the keyspace.
 const SCAN_LIMIT: usize = 65_536;
+/// How many changes a piece for the archive spans, selected or not.
+const PIECE_CHANGES: usize = 4096;
 
 /// All changes with a revision above the floor (and, of the revision at the floor, what has not
 /// gone with the rest of it: nobody reads it any more).
@@ -26,7 +31,11 @@ pub(crate) struct History {
     hold: Revision,
     /// And no further than the least of these, where somebody reads.
     readers: Vec<Revision>,
+    /// The weight of the changes that are not cached.
     bytes: usize,
+    /// The oldest changes: over the budget, and kept only by the history cache.
+    cached: usize,
+    cached_bytes: usize,
 }
 
 /// One change. A key's changes are linked, latest first, so old versions are found from the current
@@ -51,26 +60,31 @@ pub struct EventBatch {
     pub next: Revision,
 }
 
-/// A run of consecutive changes in stored form. It never splits a revision.
-#[derive(Debug)]
-pub struct Piece<'a> {
-    changes: vec_deque::Iter<'a, Change>,
-    /// Everything up to it, inclusive, is in it.
-    pub upto: Revision,
-    /// The memory cost of its changes.
-    pub weight: usize,
+/// Which changes a [`Piece`] has. A renewal is a revision whose only change updates an existing key
+/// under the given prefix.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Selection<'a> {
+    /// Every change.
+    All,
+    /// Every change but renewals.
+    WithoutRenewals(&'a [u8]),
+    /// Renewals only.
+    Renewals(&'a [u8]),
 }
 
-impl<'a> Piece<'a> {
-    /// The changes, oldest first.
-    pub fn changes(&self) -> impl Iterator<Item = &'a Change> + use<'a> {
-        self.changes.clone()
-    }
-
-    /// The first revision that is in it.
-    pub fn first(&self) -> Revision {
-        self.changes.clone().next().map_or(self.upto, |change| change.revision)
-    }
+/// The selected changes of consecutive revisions, in stored form. It never splits a revision.
+#[derive(Debug)]
+pub struct Piece<'a> {
+    /// The selected changes, oldest first.
+    pub changes: Vec<&'a Change>,
+    /// The renewals that [`Selection::WithoutRenewals`] left out.
+    pub omitted: Option<Omitted>,
+    /// The first revision that it covers.
+    pub first: Revision,
+    /// The last revision that it covers.
+    pub upto: Revision,
+    /// The memory cost of all changes that it covers.
+    pub weight: usize,
 }
 
 /// The requested history has been compacted.
@@ -134,13 +148,13 @@ impl Keyspace {
         Ok(self.history.after(after).map(|change| (change.revision, change.new.key())))
     }
 
-    /// The changes after a revision, up to `bytes` in size; `None` if there are none or they were
-    /// trimmed.
-    pub fn piece(&self, after: Revision, bytes: usize) -> Option<Piece<'_>> {
+    /// The selected changes after a revision, up to `bytes` in size; `None` if there are no later
+    /// revisions or they were trimmed.
+    pub fn piece(&self, after: Revision, bytes: usize, select: Selection<'_>) -> Option<Piece<'_>> {
         if after < self.history.floor || after >= self.revision {
             return None;
         }
-        Some(self.history.piece(after, self.revision, bytes))
+        Some(self.history.piece(after, self.revision, bytes, select))
     }
 
     fn gone(&self) -> Compacted {
@@ -152,9 +166,14 @@ impl Keyspace {
         self.history.floor
     }
 
-    /// Bytes the held history weighs.
+    /// Bytes the held history weighs, without the history cache.
     pub fn history_bytes(&self) -> usize {
         self.history.bytes
+    }
+
+    /// Bytes the history cache weighs.
+    pub fn cached_bytes(&self) -> usize {
+        self.history.cached_bytes
     }
 }
 
@@ -162,7 +181,7 @@ impl Default for History {
     fn default() -> Self {
         let (changes, first, floor) = (VecDeque::new(), 1, Revision(0));
         let (hold, readers) = (Revision(u64::MAX), Vec::new());
-        Self { changes, first, floor, hold, readers, bytes: 0 }
+        Self { changes, first, floor, hold, readers, bytes: 0, cached: 0, cached_bytes: 0 }
     }
 }
 
@@ -213,10 +232,10 @@ impl History {
         Some(&change.new).filter(|version| version.is_live())
     }
 
-    /// Whether the oldest change is to go: it is at or below `wanted`, or there are more than
-    /// `budget` bytes; and nobody holds it.
+    /// Whether the oldest change outside the cache is to move there: it is at or below `wanted`,
+    /// or there are more than `budget` bytes; and nobody holds it.
     pub(crate) fn due(&self, wanted: Revision, budget: usize) -> bool {
-        let Some(oldest) = self.changes.front() else { return false };
+        let Some(oldest) = self.changes.get(self.cached) else { return false };
         let wanted = oldest.revision <= wanted || self.bytes > budget;
         let mut held = self.readers.iter().chain([&self.hold]);
         wanted && held.all(|held| oldest.revision <= *held)
@@ -224,6 +243,9 @@ impl History {
 
     /// The floor that a budget would leave, if nobody read what is below it.
     pub(crate) fn floor_within(&self, budget: usize) -> Revision {
+        if budget >= self.bytes + self.cached_bytes {
+            return self.floor;
+        }
         let mut bytes = 0;
         let is_beyond = |change: &&Change| {
             bytes += change.weight();
@@ -233,9 +255,29 @@ impl History {
         beyond.map_or(self.floor, |change| change.revision.min(self.hold).max(self.floor))
     }
 
-    pub(crate) fn pop(&mut self, wanted: Revision, budget: usize) -> Option<Change> {
-        let change = self.due(wanted, budget).then(|| self.changes.pop_front())??;
-        self.bytes -= change.weight();
+    /// Moves the next change to the cache if it is [due](Self::due); whether it was.
+    pub(crate) fn release(&mut self, wanted: Revision, budget: usize) -> bool {
+        let is_due = self.due(wanted, budget);
+        if is_due {
+            let weight = self.changes[self.cached].weight();
+            self.bytes -= weight;
+            self.cached_bytes += weight;
+            self.cached += 1;
+        }
+        is_due
+    }
+
+    /// As [`Self::due`], whether the oldest change is to leave the cache.
+    pub(crate) fn is_evictable(&self, wanted: Revision, budget: usize) -> bool {
+        let Some(oldest) = self.changes.front().filter(|_| self.cached > 0) else { return false };
+        (oldest.revision <= wanted || self.cached_bytes > budget)
+            && self.readers.iter().all(|held| oldest.revision <= *held)
+    }
+
+    pub(crate) fn evict(&mut self, wanted: Revision, budget: usize) -> Option<Change> {
+        let change = self.is_evictable(wanted, budget).then(|| self.changes.pop_front())??;
+        self.cached_bytes -= change.weight();
+        self.cached -= 1;
         self.floor = change.revision;
         self.first += 1;
         Some(change)
@@ -247,20 +289,43 @@ impl History {
         self.changes.range(first..)
     }
 
-    fn piece(&self, after: Revision, newest: Revision, bytes: usize) -> Piece<'_> {
-        let first = self.changes.partition_point(|change| change.revision <= after);
-        let (mut end, mut upto, mut weight, mut len) = (first, after, 0, 0);
-        for change in self.changes.range(first..) {
-            if len >= bytes && change.revision > upto {
-                let changes = self.changes.range(first..end);
-                return Piece { changes, upto, weight };
+    fn piece(
+        &self,
+        after: Revision,
+        newest: Revision,
+        bytes: usize,
+        select: Selection<'_>,
+    ) -> Piece<'_> {
+        let mut changes = self.after(after).enumerate().peekable();
+        let first = changes.peek().map_or(newest, |(_, change)| change.revision);
+        let mut piece = Piece { changes: Vec::new(), omitted: None, first, upto: after, weight: 0 };
+        let mut len = 0;
+        while let Some((scanned, change)) = changes.next() {
+            let revision = change.revision;
+            let is_first = revision > piece.upto;
+            if is_first && (len >= bytes || scanned >= PIECE_CHANGES) {
+                return piece;
             }
-            upto = change.revision;
-            weight += change.weight();
-            len += change.weight() + change.new.value().len();
-            end += 1;
+            piece.upto = revision;
+            piece.weight += change.weight();
+            let is_alone = is_first && changes.peek().is_none_or(|(_, it)| it.revision > revision);
+            let is_renewal = |prefix| is_alone && change.updates(prefix);
+            match select {
+                Selection::WithoutRenewals(prefix) if is_renewal(prefix) => {
+                    let new = || {
+                        let prefix = Bytes::copy_from_slice(prefix);
+                        Omitted { prefix, first: revision, last: revision }
+                    };
+                    piece.omitted.get_or_insert_with(new).last = revision;
+                }
+                Selection::Renewals(prefix) if !is_renewal(prefix) => {}
+                _ => {
+                    len += change.weight() + change.new.value().len();
+                    piece.changes.push(change);
+                }
+            }
         }
-        Piece { changes: self.changes.range(first..), upto: newest, weight }
+        Piece { upto: newest, ..piece }
     }
 
     pub(crate) fn hold(&mut self, revision: Revision) {
@@ -268,7 +333,8 @@ impl History {
     }
 
     pub(crate) fn is_at_hold(&self) -> bool {
-        self.floor >= self.hold
+        let newest_cached = self.cached.checked_sub(1).map(|at| self.changes[at].revision);
+        newest_cached.unwrap_or(self.floor) >= self.hold
     }
 
     pub(crate) fn enter(&mut self, reader: Revision) {
@@ -316,6 +382,11 @@ impl Change {
         let key = kv.key.clone();
         let new = self.new.is_live().then_some(kv);
         Event { revision: self.revision, key, new, old: self.old.as_ref().map(Version::kv) }
+    }
+
+    /// Whether it updates an existing key under a prefix.
+    fn updates(&self, prefix: &[u8]) -> bool {
+        self.old.is_some() && self.new.is_live() && self.new.key().starts_with(prefix)
     }
 
     /// Appends its encoding as a [`crate::Item::Past`].

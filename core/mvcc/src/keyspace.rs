@@ -5,6 +5,7 @@ use core::fmt;
 
 use bytes::Bytes;
 
+use crate::cache::{HistoryCache, HistoryLimits};
 use crate::command::{Answer, Command, MAX_LEASE_TTL_SECS, Outcome, Refusal};
 use crate::history::History;
 use crate::keys::{FRAME, Key, Keys, Place};
@@ -70,6 +71,11 @@ impl Keyspace {
     /// previous state panic.
     pub fn replace(&mut self, state: Self) {
         *self = Self { replaced: self.replaced + 1, ..state };
+    }
+
+    /// How often the state was [replaced](Self::replace). That invalidates history indexes.
+    pub fn generation(&self) -> u64 {
+        self.replaced
     }
 
     /// Applies the log entry at `index`. The same entries in the same order give the same state
@@ -189,6 +195,21 @@ impl Keyspace {
         Ok(self.versions_at(range, at).count())
     }
 
+    /// As [`Keyspace::count`] for at most `limit` keys; also returns the next key, if there is one.
+    ///
+    /// # Errors
+    /// [`ReadError`] when `at` is not held.
+    pub fn count_some(
+        &self,
+        range: &KeyRange,
+        at: Revision,
+        limit: usize,
+    ) -> Result<(usize, Option<Bytes>), ReadError> {
+        let mut versions = self.versions_at(range, self.resolve(at)?);
+        let count = versions.by_ref().take(limit).count();
+        Ok((count, versions.next().map(|next| next.kv().key)))
+    }
+
     pub(crate) fn resolve(&self, at: Revision) -> Result<Revision, ReadError> {
         self.meta().resolve(at)
     }
@@ -209,9 +230,10 @@ impl Keyspace {
         (found, last.map(|key| Bytes::copy_from_slice(key.newest.key())))
     }
 
-    /// The key-values of a range at a revision not below [`Keyspace::floor`], ignoring compaction.
-    pub fn held_at(&self, range: &KeyRange, at: Revision) -> Vec<KeyValue> {
-        self.versions_at(range, at).map(Version::kv).collect()
+    /// The first `limit` key-values of a range at a revision not below [`Keyspace::floor`],
+    /// ignoring compaction.
+    pub fn held_at(&self, range: &KeyRange, at: Revision, limit: usize) -> Vec<KeyValue> {
+        self.versions_at(range, at).take(limit).map(Version::kv).collect()
     }
 
     /// The keys of a range; an upside-down range is empty.
@@ -307,10 +329,22 @@ impl Keyspace {
     /// Returns whether more remain. Reads of trimmed history fail as compacted. Trimming is local
     /// memory policy, not replicated state.
     pub fn forget(&mut self, budget: usize, limit: usize) -> bool {
+        self.forget_within(HistoryLimits { budget, cache: HistoryCache::OFF, quota: 0 }, limit)
+    }
+
+    /// As [`Keyspace::forget`], with a history cache.
+    pub fn forget_within(&mut self, limits: HistoryLimits, limit: usize) -> bool {
         // A watcher may still start at the compaction revision itself, as with etcd.
         let wanted = Revision(self.compacted.0.saturating_sub(1));
         for _ in 0..limit {
-            let Some(change) = self.history.pop(wanted, budget) else { break };
+            if !self.history.release(wanted, limits.budget) {
+                break;
+            }
+        }
+        let (cache_bytes, expired) = self.cache_limits(limits);
+        let expired = expired.max(wanted);
+        for _ in 0..limit {
+            let Some(change) = self.history.evict(expired, cache_bytes) else { break };
             // Who was deleted, and did not come back, is held for no longer than that is known.
             if !change.new.is_live()
                 && let Ok(place) = self.keys.find(change.new.key())
@@ -320,7 +354,7 @@ impl Keyspace {
             }
         }
         self.marks.forget(self.history.floor());
-        self.history.due(wanted, budget)
+        self.history.due(wanted, limits.budget) || self.history.is_evictable(expired, cache_bytes)
     }
 
     /// [`Keyspace::forget`] to the end.

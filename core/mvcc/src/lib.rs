@@ -8,7 +8,8 @@
 //! * `model` – data types; `command` – log commands and results; `codec` – their encoding.
 //! * `check` – stateless validation; `txn` – transactions; `query` – range reads.
 //! * `keyspace` – all versions of every key; `keys` – the key index; `version` – one version;
-//!   `history` – the events that watchers read.
+//!   `history` – the events that watchers read; `segment` – their index by key; `cache` – how
+//!   many more of them a large store keeps.
 //! * `mirror` – following another store; `lease` – leases; `settings` – metadata outside the
 //!   keyspace; `snapshot` – the whole state as a stream of items.
 //! * `time` – revision timestamps; `past` – reconstructing old states; `revert` – restoring them.
@@ -18,6 +19,7 @@
 extern crate alloc;
 
 mod budget;
+mod cache;
 mod check;
 mod codec;
 mod command;
@@ -31,22 +33,25 @@ mod model;
 mod past;
 mod query;
 mod revert;
+mod segment;
 mod settings;
 mod snapshot;
 mod time;
 mod txn;
 mod version;
 
+pub use cache::{HistoryCache, HistoryLimits};
 pub use check::MAX_TXN_DEPTH;
 pub use codec::CodecError;
 pub use command::{Answer, Command, MAX_LEASE_TTL_SECS, Outcome, Refusal};
 pub use compactor::{AutoCompaction, Compactor};
-pub use history::{Compacted, EventBatch, Piece};
+pub use history::{Compacted, EventBatch, Piece, Selection};
 pub use keyspace::{Keyspace, ReadError};
 pub use lease::Lease;
 pub use model::*;
-pub use past::Undo;
+pub use past::{Omitted, Undo};
 pub use revert::{Revert, RevertPolicy};
+pub use segment::{KeyHash, Segment};
 pub use settings::{Change, Settings};
 pub use snapshot::{Item, Meta, Restore, RestoreError, Walk};
 pub use time::{Mark, Marks};

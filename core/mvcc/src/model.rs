@@ -300,6 +300,11 @@ impl KeyRange {
             RangeEnd::Unbounded => key >= &self.start[..],
         }
     }
+
+    /// Whether a key with this prefix can lie in this range.
+    pub fn overlaps_prefix(&self, prefix: &[u8]) -> bool {
+        self.start.starts_with(prefix) || self.contains(prefix)
+    }
 }
 
 /// The first key after all keys that begin with `prefix`; `None` when there is none.

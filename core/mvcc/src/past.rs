@@ -5,9 +5,28 @@ use alloc::vec::Vec;
 
 use bytes::Bytes;
 
-use crate::model::{Event, KeyRange, KeyValue};
+use crate::model::{Event, KeyRange, KeyValue, Revision};
 
-/// Reconstructs a range's state before a sequence of changes.
+/// Records that a run of archived changes lacks the renewals of the keys under a prefix.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Omitted {
+    /// The prefix of the keys.
+    pub prefix: Bytes,
+    /// The revision of the first omitted change.
+    pub first: Revision,
+    /// The revision of the last omitted change.
+    pub last: Revision,
+}
+
+impl Omitted {
+    /// Whether a change of a range with `after < revision <= upto` may be among them.
+    pub fn affects(&self, range: &KeyRange, after: Revision, upto: Revision) -> bool {
+        self.last > after && self.first <= upto && range.overlaps_prefix(&self.prefix)
+    }
+}
+
+/// Reconstructs a range's state before a sequence of changes. If updates are missing from the
+/// sequence, the keys are still right, and exactly the wrong versions have a later `mod_revision`.
 #[derive(Clone, Debug)]
 pub struct Undo {
     range: KeyRange,
@@ -30,9 +49,22 @@ impl Undo {
 
     /// Given the key-values after all the changes, returns those before them, in key order.
     pub fn finish(self, after: impl IntoIterator<Item = KeyValue>) -> Vec<KeyValue> {
-        let mut state: BTreeMap<Bytes, Option<KeyValue>> =
-            after.into_iter().map(|kv| (kv.key.clone(), Some(kv))).collect();
-        state.extend(self.before);
-        state.into_values().flatten().collect()
+        overlay(after, self.before)
     }
+
+    /// As [`Undo::finish`] for the start of the range, up to the last key of `after`.
+    pub fn page(&self, after: Vec<KeyValue>) -> Vec<KeyValue> {
+        let Some(last) = after.last().map(|kv| kv.key.clone()) else { return after };
+        overlay(after, self.before.range(..=last).map(|(key, kv)| (key.clone(), kv.clone())))
+    }
+}
+
+fn overlay(
+    after: impl IntoIterator<Item = KeyValue>,
+    before: impl IntoIterator<Item = (Bytes, Option<KeyValue>)>,
+) -> Vec<KeyValue> {
+    let mut state: BTreeMap<Bytes, Option<KeyValue>> =
+        after.into_iter().map(|kv| (kv.key.clone(), Some(kv))).collect();
+    state.extend(before);
+    state.into_values().flatten().collect()
 }

@@ -14,6 +14,7 @@ use crate::history::History;
 use crate::keyspace::{Keyspace, ReadError};
 use crate::lease::Lease;
 use crate::model::{Event, KeyRange, KeyValue, LeaseId, Revision};
+use crate::past::Omitted;
 use crate::time::Mark;
 use crate::version::Version;
 
@@ -70,6 +71,8 @@ pub enum Item {
     /// A change with its previous version. History archives consist of these and of marks; a
     /// snapshot already contains the previous version.
     Past(Event),
+    /// In a history archive: changes that it leaves out.
+    Omitted(Omitted),
 }
 
 /// The cursor of an incremental snapshot, taken while writes continue.
@@ -233,7 +236,7 @@ impl Restore {
         let (meta, state) = self.state.as_mut().ok_or(RestoreError::Meta)?;
         match item {
             Item::Meta(_) => return Err(RestoreError::Meta),
-            Item::Past(_) => return Err(RestoreError::Order),
+            Item::Past(_) | Item::Omitted(_) => return Err(RestoreError::Order),
             Item::Mark(mark) => state.marks.push(mark),
             Item::Lease { id, ttl_secs } => {
                 state.leases.insert(Lease { id, ttl_secs, deadline: 0, keys: BTreeSet::new() });

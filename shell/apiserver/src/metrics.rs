@@ -91,7 +91,7 @@ fn gauges(store: &Store) -> Registry {
     for (metric, value) in [
         (apiserver::knarr_store_revision, store.durable().0 as f64),
         (apiserver::knarr_store_live_bytes, weights.live as f64),
-        (apiserver::knarr_store_history_bytes, weights.history as f64),
+        (apiserver::knarr_store_history_bytes, (weights.history + weights.cached) as f64),
         (apiserver::knarr_store_budget_bytes, weights.budget as f64),
         (apiserver::knarr_store_archive_bytes, weights.archive as f64),
         (apiserver::knarr_store_refused_writes, weights.refused as f64),

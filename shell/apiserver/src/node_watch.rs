@@ -2,11 +2,12 @@
 //! queues each event for the watches of its node only, so the cost of an event does not grow with
 //! the cluster.
 //!
-//! A watch that starts behind the dispatcher first reads the gap from the store, unless the
-//! dispatcher knows that its node had no change there. A watch whose queue overflows ends after the
-//! queued events, and the client resumes it.
+//! The dispatcher also indexes recent revisions by node. A watch that starts behind it reads only
+//! its node's revisions from the store. If the index begins later, as after a restart, it is first
+//! extended backwards, once for all watches. A watch whose queue overflows ends after the queued
+//! events, and the client resumes it.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
@@ -14,14 +15,14 @@ use knarr_apiserver_core::{WatchSpec, node_name};
 use knarr_mvcc_core::{Event, KeyRange, Revision};
 use knarr_store::{Watch, WatchError};
 use tokio::sync::Notify;
-use tokio::task::AbortHandle;
+use tokio::task::{AbortHandle, JoinHandle};
 
 use crate::server::Server;
 
 /// The most object bytes that are queued for one watch.
 const QUEUE_BYTES: usize = 4 << 20;
-/// The most nodes whose last change is remembered.
-const MAX_NODES: usize = 100_000;
+/// The number of revisions that the index covers; it is trimmed at twice that.
+const INDEX_SPAN: u64 = 500_000;
 /// The interval at which an idle dispatcher advances its revision, for bookmarks.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -32,6 +33,10 @@ pub(crate) struct Dispatchers(Mutex<HashMap<String, Weak<Dispatcher>>>);
 struct Dispatcher {
     state: Arc<Mutex<State>>,
     task: AbortHandle,
+    /// The keys of the resource.
+    range: KeyRange,
+    /// Held while the index is extended backwards.
+    backfilling: tokio::sync::Mutex<()>,
 }
 
 impl Drop for Dispatcher {
@@ -44,9 +49,9 @@ impl Drop for Dispatcher {
 struct State {
     /// All events up to this revision have been queued.
     position: Revision,
-    /// The revision of each node's last event after `tracked_after`.
-    last_change: HashMap<String, Revision>,
-    tracked_after: Revision,
+    /// The revisions of each node's events after `indexed_after`, in ascending order.
+    index: HashMap<String, VecDeque<Revision>>,
+    indexed_after: Revision,
     queues: HashMap<String, Vec<Queue>>,
     has_ended: bool,
 }
@@ -67,11 +72,13 @@ impl Dispatchers {
             return dispatcher;
         }
         let position = server.store().durable();
-        let watch = server.store().watch(KeyRange::prefix(prefix.clone().into_bytes()), position);
+        let range = KeyRange::prefix(prefix.clone().into_bytes());
+        let watch = server.store().watch(range.clone(), position);
         let state =
-            Arc::new(Mutex::new(State { position, tracked_after: position, ..State::default() }));
+            Arc::new(Mutex::new(State { position, indexed_after: position, ..State::default() }));
         let task = tokio::spawn(dispatch(server.clone(), watch, Ending(state.clone())));
-        let dispatcher = Arc::new(Dispatcher { state, task: task.abort_handle() });
+        let (task, backfilling) = (task.abort_handle(), tokio::sync::Mutex::default());
+        let dispatcher = Arc::new(Dispatcher { state, task, range, backfilling });
         all.insert(prefix, Arc::downgrade(&dispatcher));
         dispatcher
     }
@@ -103,6 +110,36 @@ async fn dispatch(server: Arc<Server>, mut watch: Watch, state: Ending) {
     }
 }
 
+/// Extends the index back to `after`. Runs in its own task, so that a watch whose client stalls
+/// does not delay the others.
+async fn backfill(
+    server: Arc<Server>,
+    dispatcher: Arc<Dispatcher>,
+    after: Revision,
+) -> Result<(), WatchError> {
+    let _turn = dispatcher.backfilling.lock().await;
+    let end = lock(&dispatcher.state).indexed_after;
+    let (mut cursor, mut found) = (after, Vec::new());
+    while cursor < end {
+        let mut batch = server.store().events(&dispatcher.range, cursor, end).await?;
+        server.decrypt(&mut batch.events);
+        for event in &batch.events {
+            found.extend(nodes_of(event).into_iter().flatten().map(|node| (node, event.revision)));
+        }
+        cursor = batch.next;
+        tokio::task::yield_now().await;
+    }
+    let mut state = lock(&dispatcher.state);
+    // The index may have been trimmed meanwhile.
+    if state.indexed_after == end {
+        state.indexed_after = after.min(end);
+        for (node, revision) in found.into_iter().rev() {
+            state.index.entry(node).or_default().push_front(revision);
+        }
+    }
+    Ok(())
+}
+
 /// The distinct nodes of an object before and after a change.
 fn nodes_of(event: &Event) -> [Option<String>; 2] {
     let [old, new] = [&event.old, &event.new].map(|kv| node_name(&kv.as_ref()?.value));
@@ -122,18 +159,30 @@ impl State {
                     .into_iter()
                     .flatten()
                     .for_each(|queue| queue.push(event));
-                self.last_change.insert(node, event.revision);
+                self.index.entry(node).or_default().push_back(event.revision);
             }
         }
         self.position = position;
-        if self.last_change.len() > MAX_NODES {
-            (self.last_change, self.tracked_after) = (HashMap::new(), position);
+        if position.0.saturating_sub(self.indexed_after.0) > 2 * INDEX_SPAN {
+            let after = Revision(position.0 - INDEX_SPAN);
+            self.indexed_after = after;
+            self.index.retain(|_, revisions| {
+                revisions.drain(..revisions.partition_point(|revision| *revision <= after));
+                !revisions.is_empty()
+            });
         }
     }
 
-    /// Whether a node may have had an event after `revision`.
-    fn may_have_changed(&self, node: &str, revision: Revision) -> bool {
-        self.last_change.get(node).copied().unwrap_or(self.tracked_after) > revision
+    /// The revisions of a node's events with `after < revision <= upto`; `None` if the index
+    /// begins later.
+    fn revisions(&self, node: &str, after: Revision, upto: Revision) -> Option<VecDeque<Revision>> {
+        let all = self.index.get(node).into_iter().flatten().rev().copied();
+        let found = all.skip_while(|it| *it > upto).take_while(|it| *it > after);
+        (after >= self.indexed_after).then(|| {
+            let mut found: Vec<Revision> = found.collect();
+            found.dedup();
+            found.into_iter().rev().collect()
+        })
     }
 
     fn queue(&mut self, node: &str, notify: &Arc<Notify>) -> &mut Queue {
@@ -165,8 +214,18 @@ pub(crate) struct NodeWatch {
     notify: Arc<Notify>,
     /// All changes up to this revision have been returned.
     cursor: Revision,
-    /// Reads the changes up to the revision at which the queue began.
-    backlog: Option<(Watch, Revision)>,
+    /// The changes up to the revision at which the queue began.
+    backlog: Option<(Backlog, Revision)>,
+}
+
+/// How a watch reads the changes before its queue.
+enum Backlog {
+    /// It waits for the index to reach its cursor.
+    Backfill(JoinHandle<Result<(), WatchError>>),
+    /// It reads these revisions.
+    Revisions(VecDeque<Revision>),
+    /// It reads the changes of all nodes, since the index cannot tell.
+    Scan(Watch),
 }
 
 impl NodeWatch {
@@ -184,21 +243,63 @@ impl NodeWatch {
         let queue =
             Queue { events: Vec::new(), bytes: 0, has_overflowed: false, notify: notify.clone() };
         state.queues.entry(node.clone()).or_default().push(queue);
-        let gap_end = state.may_have_changed(&node, after).then_some(state.position);
+        let end = state.position;
+        let revisions = state.revisions(&node, after, end);
         drop(state);
-        let backlog = gap_end.map(|end| (store.watch(range.clone(), after), end));
+        let backlog = match revisions {
+            Some(revisions) if revisions.is_empty() => None,
+            Some(revisions) => Some(Backlog::Revisions(revisions)),
+            None if end.0 - after.0 > INDEX_SPAN => {
+                Some(Backlog::Scan(store.watch(range.clone(), after)))
+            }
+            None => {
+                let task = backfill(server.clone(), dispatcher.clone(), after);
+                Some(Backlog::Backfill(tokio::spawn(task)))
+            }
+        };
+        let backlog = backlog.map(|backlog| (backlog, end));
         Some(Self { dispatcher, node, range, notify, cursor: after, backlog })
+    }
+
+    /// Takes one step through the backlog. After a failure it scans, which reports the error that
+    /// applies to this watch. Cancel safe.
+    async fn read_backlog(&mut self, server: &Server) -> Result<Vec<Event>, WatchError> {
+        let Some((backlog, end)) = &mut self.backlog else { return Ok(Vec::new()) };
+        let scan = |cursor| Backlog::Scan(server.store().watch(self.range.clone(), cursor));
+        match backlog {
+            Backlog::Backfill(task) => {
+                let _ = task.await;
+                let found = lock(&self.dispatcher.state).revisions(&self.node, self.cursor, *end);
+                *backlog = found.map_or_else(|| scan(self.cursor), Backlog::Revisions);
+            }
+            Backlog::Revisions(revisions) => match revisions.front().copied() {
+                None => self.backlog = None,
+                Some(next) => match server.store().events(&self.range, next.previous(), next).await
+                {
+                    Ok(batch) if batch.next == next => {
+                        revisions.pop_front();
+                        self.cursor = next;
+                        return Ok(batch.events);
+                    }
+                    _ => *backlog = scan(self.cursor),
+                },
+            },
+            Backlog::Scan(watch) => {
+                let batch = watch.try_next().await?;
+                self.cursor = watch.progress();
+                if batch.is_none() || self.cursor >= *end {
+                    self.backlog = None;
+                }
+                return Ok(batch.map(|batch| batch.events).unwrap_or_default());
+            }
+        }
+        Ok(Vec::new())
     }
 
     /// Waits for the next changes, decrypted. Cancel safe.
     pub(crate) async fn next(&mut self, server: &Server) -> Result<Vec<Event>, WatchError> {
-        if let Some((watch, end)) = &mut self.backlog {
-            let batch = watch.try_next().await?;
-            self.cursor = watch.progress();
-            if batch.is_none() || self.cursor >= *end {
-                self.backlog = None;
-            }
-            let mut events = batch.map(|batch| batch.events).unwrap_or_default();
+        if self.backlog.is_some() {
+            let mut events = self.read_backlog(server).await?;
             server.decrypt(&mut events);
             return Ok(events);
         }

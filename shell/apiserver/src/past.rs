@@ -5,15 +5,16 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use knarr_apiserver_core::{Moment, PastRange, PastRefusal};
 use knarr_mvcc_core::KeyRange;
-use knarr_store::{Past, PastError, Store};
+use knarr_store::{ExpiredRenewals, Past, PastError, Store};
 
 use crate::encryption::Encryption;
 
-/// Reads a range as it was; what was compacted away too, if `compacted` says so.
+/// Reads the first `limit` keys of a range as it was; at a compacted revision only if `compacted`.
 pub(crate) async fn read(
     (store, encryption): (&Store, Option<&Arc<Encryption>>),
     range: KeyRange,
     at: Moment,
+    limit: usize,
     compacted: bool,
 ) -> Result<PastRange, PastRefusal> {
     let oldest = store.read(|keyspace, _| keyspace.compacted());
@@ -25,14 +26,16 @@ pub(crate) async fn read(
         if at < oldest && !compacted {
             return Err(PastError::Compacted(oldest));
         }
-        state(past, &range, at)
+        state(past, &range, at, limit)
     });
     let mut found = found.await;
     if let (Ok(found), Some(encryption)) = (&mut found, encryption) {
         found.kvs.iter_mut().for_each(|kv| encryption.open(kv));
     }
     found.map_err(|error| match error {
-        PastError::Gone { .. } | PastError::Compacted(_) => PastRefusal::Gone(error.to_string()),
+        PastError::Gone { .. } | PastError::RenewalsExpired { .. } | PastError::Compacted(_) => {
+            PastRefusal::Gone(error.to_string())
+        }
         PastError::Future(newest) => PastRefusal::Future(newest),
         error => PastRefusal::Failed(error.to_string()),
     })
@@ -42,8 +45,9 @@ fn state(
     past: &Past,
     range: &KeyRange,
     at: knarr_mvcc_core::Revision,
+    limit: usize,
 ) -> Result<PastRange, PastError> {
-    let state = past.state(range, at)?;
+    let state = past.page(range, at, limit, ExpiredRenewals::Refuse)?;
     let time = state.wall_ms.and_then(|ms| i64::try_from(ms).ok());
     let time = time.and_then(|ms| Timestamp::from_millisecond(ms).ok());
     Ok(PastRange { revision: state.revision, time, kvs: state.kvs })

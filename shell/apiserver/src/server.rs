@@ -490,9 +490,10 @@ impl Server {
                 Step::Ask(Ask::ResourceMetrics(nodes)) => {
                     Answer::ResourceMetrics(self.meter.measure(self, nodes).await)
                 }
-                Step::Ask(Ask::Past { range, at, compacted }) => Answer::Past(
-                    past::read((&self.store, self.encryption.as_ref()), range, at, compacted).await,
-                ),
+                Step::Ask(Ask::Past { range, at, limit, compacted }) => {
+                    let from = (&self.store, self.encryption.as_ref());
+                    Answer::Past(past::read(from, range, at, limit, compacted).await)
+                }
             });
         }
     }

@@ -10,6 +10,9 @@ use knarr_store::Store;
 
 use crate::encryption::Encryption;
 
+/// How many keys are counted under one lock.
+const COUNT_STEP: usize = 2048;
+
 /// The objects as of a durable revision.
 pub(crate) fn snapshot(
     store: &Store,
@@ -41,7 +44,16 @@ impl Storage for Keys {
     }
 
     fn count(&self, range: &KeyRange, at: Revision, limit: usize) -> Result<usize, ReadError> {
-        self.store.read(|keyspace, _| Storage::count(keyspace, range, at, limit))
+        let limit = if limit == 0 { usize::MAX } else { limit };
+        let (mut rest, mut count) = (range.clone(), 0);
+        loop {
+            let step = COUNT_STEP.min(limit - count);
+            let (more, next) =
+                self.store.read(|keyspace, _| keyspace.count_some(&rest, at, step))?;
+            count += more;
+            let Some(next) = next.filter(|_| count < limit) else { return Ok(count) };
+            rest.start = next;
+        }
     }
 
     fn events(

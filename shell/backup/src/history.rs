@@ -13,13 +13,15 @@ use bytes::Bytes;
 use jiff::Timestamp;
 use knarr_apiserver_core::{Moment, pieces};
 use knarr_store::mvcc::{Event, Item, KeyRange, KeyValue, Revision};
-use knarr_store::{Past, PastError, ReadDisk};
+use knarr_store::{ExpiredRenewals, Past, PastError, ReadDisk};
 use serde_json::Value;
 
 use crate::Error;
 
 /// Keys of objects begin with this; a key that does not begin with `/` is below it.
 const REGISTRY: &str = "/registry/";
+/// The key prefix of Leases, whose renewals have a retention of their own.
+pub const LEASES: &str = "/registry/leases/";
 /// How many bytes of changes are read at a time.
 const BATCH: usize = 1 << 20;
 
@@ -99,9 +101,12 @@ pub fn log(data: &Path, keys: &[String], at: &str, out: &mut impl Write) -> Resu
     let (from, to) = resolve_range(&past, at)?;
     let ranges = ranges(keys);
     let all = KeyRange::prefix("");
+    // Without `at`, the range is whatever is retained.
+    let is_exact = !at.is_empty() && ranges.iter().any(is_of_leases);
+    let expired = if is_exact { ExpiredRenewals::Refuse } else { ExpiredRenewals::Skip };
     let mut cursor = from;
     while cursor < to {
-        let batch = past.events(&all, cursor, to, BATCH)?;
+        let batch = past.events_with(&all, cursor, to, BATCH, expired)?;
         let wanted = |event: &&Event| ranges.iter().any(|range| range.contains(&event.key));
         for event in batch.events.iter().filter(wanted) {
             let time = past.time_of(event.revision)?;
@@ -138,6 +143,12 @@ fn wall(ms: Option<u64>) -> String {
     time.map_or("-".to_owned(), |time| time.to_string())
 }
 
+fn is_of_leases(range: &KeyRange) -> bool {
+    range.start.starts_with(LEASES.as_bytes())
+}
+
+/// Fails for a range of Leases whose versions are unknown. In a wider range, such a Lease has a
+/// `mod_revision` above `at`.
 fn state(
     past: &Past,
     ranges: &[KeyRange],
@@ -145,7 +156,14 @@ fn state(
 ) -> Result<BTreeMap<Bytes, KeyValue>, Error> {
     let mut state = BTreeMap::new();
     for range in ranges {
-        state.extend(past.state(range, at)?.kvs.into_iter().map(|kv| (kv.key.clone(), kv)));
+        let expired =
+            if is_of_leases(range) { ExpiredRenewals::Refuse } else { ExpiredRenewals::Skip };
+        let kvs = past.page(range, at, usize::MAX, expired)?.kvs;
+        state.extend(kvs.into_iter().map(|kv| (kv.key.clone(), kv)));
+    }
+    let leases = state.values().filter(|kv| kv.mod_revision > at).count();
+    if leases > 0 {
+        tracing::warn!(revision = at.0, leases, "skipping Leases whose renewals have expired");
     }
     Ok(state)
 }
@@ -164,7 +182,7 @@ pub fn show(
     if found.is_empty() {
         return Err(Error::History(format!("no matching objects at revision {}", at.0)));
     }
-    for kv in found.values() {
+    for kv in found.values().filter(|kv| kv.mod_revision <= at) {
         let text = match (object(kv), form) {
             (Some(tree), Encoding::Json) => tree.to_string() + "\n",
             (Some(tree), Encoding::Yaml) => format!("---\n{}", yaml(&tree)),
@@ -200,6 +218,7 @@ pub fn diff(data: &Path, keys: &[String], at: &str, out: &mut impl Write) -> Res
         match before.remove(key) {
             None => writeln!(out, "+ {}", lossy(key))?,
             Some(old) if old.mod_revision == new.mod_revision => {}
+            Some(old) if old.mod_revision > from || new.mod_revision > to => {}
             Some(old) => {
                 writeln!(out, "~ {}", lossy(key))?;
                 changes(&old, new, out)?;

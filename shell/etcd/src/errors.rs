@@ -56,9 +56,9 @@ pub(crate) fn unreadable(error: ReadError) -> Status {
 /// A revision that cannot be read from disk either.
 pub(crate) fn untold(error: PastError) -> Status {
     match error {
-        PastError::Gone { oldest, .. } | PastError::Compacted(oldest) => {
-            refused(Refusal::Compacted(oldest))
-        }
+        PastError::Gone { oldest, .. }
+        | PastError::RenewalsExpired { oldest }
+        | PastError::Compacted(oldest) => refused(Refusal::Compacted(oldest)),
         PastError::Future(newest) => refused(Refusal::FutureRevision(newest)),
         error => Status::data_loss(format!("etcdserver: {error}")),
     }

@@ -243,14 +243,22 @@ impl Input {
 }
 
 /// Reads the items of a payload.
-pub(crate) fn read_items(
-    mut payload: &[u8],
+fn read_items(
+    payload: &[u8],
     mut take: impl FnMut(Item) -> Result<(), String>,
+) -> Result<(), String> {
+    split_items(payload, |item| take(Item::decode(item).map_err(|error| error.to_string())?))
+}
+
+/// Passes on the encoded items of a payload.
+pub(crate) fn split_items(
+    mut payload: &[u8],
+    mut take: impl FnMut(&[u8]) -> Result<(), String>,
 ) -> Result<(), String> {
     while let Some((len, rest)) = payload.split_first_chunk::<4>() {
         let len = u32::from_le_bytes(*len) as usize;
         let (item, rest) = rest.split_at_checked(len).ok_or("an item is truncated")?;
-        take(Item::decode(item).map_err(|error| error.to_string())?)?;
+        take(item)?;
         payload = rest;
     }
     if payload.is_empty() { Ok(()) } else { Err("an item is truncated".into()) }

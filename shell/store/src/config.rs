@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-pub use knarr_mvcc_core::AutoCompaction;
+use knarr_mvcc_core::HistoryLimits;
+pub use knarr_mvcc_core::{AutoCompaction, HistoryCache};
 
 use crate::memory;
 
@@ -30,6 +31,8 @@ pub struct StoreConfig {
     pub checkpoint_percent: u64,
     /// Recent history kept in memory for watchers and reads of older revisions.
     pub history_bytes: usize,
+    /// The history that a large store keeps in memory besides.
+    pub history_cache: HistoryCache,
     /// Writes waiting for the writer; beyond it callers wait.
     pub queue_bytes: usize,
     /// Whether the sending thread may commit a lone command itself, blocking on a disk that has
@@ -56,18 +59,36 @@ pub struct ArchiveConfig {
     pub bytes: u64,
     /// The minimum retention, if the size allows; zero disables the archive.
     pub age: Duration,
+    /// A shorter retention for keys that are rewritten all the time.
+    pub renewals: Option<Renewals>,
+}
+
+/// The retention of renewals: updates of existing keys under a prefix. They take at most a quarter
+/// of the archive. The creation and deletion of these keys is kept like other history.
+#[derive(Clone, Copy, Debug)]
+pub struct Renewals {
+    /// The prefix of the keys.
+    pub prefix: &'static str,
+    /// The minimum retention, if the size allows.
+    pub age: Duration,
 }
 
 impl Default for ArchiveConfig {
     /// A day: "what was it yesterday at this time" is what people ask after an incident.
     fn default() -> Self {
-        Self { bytes: 1 << 30, age: Duration::from_hours(24) }
+        Self { bytes: 1 << 30, age: Duration::from_hours(24), renewals: None }
     }
 }
 
 impl ArchiveConfig {
     /// Nothing is kept.
-    pub const OFF: Self = Self { bytes: 0, age: Duration::ZERO };
+    pub const OFF: Self = Self { bytes: 0, age: Duration::ZERO, renewals: None };
+
+    /// The limits of the files that hold renewals.
+    pub(crate) fn of_renewals(&self) -> Self {
+        let age = self.renewals.map_or(self.age, |renewals| renewals.age.min(self.age));
+        Self { bytes: self.bytes / 4, age, renewals: None }
+    }
 
     pub(crate) fn is_off(&self) -> bool {
         self.bytes == 0 || self.age.is_zero()
@@ -93,6 +114,11 @@ impl StoreConfig {
     pub(crate) fn fitted(self) -> Self {
         Self { history_bytes: self.history_bytes.min(self.memory_bytes / 4), ..self }
     }
+
+    pub(crate) fn history_limits(&self) -> HistoryLimits {
+        let (budget, cache) = (self.history_bytes, self.history_cache);
+        HistoryLimits { budget, cache, quota: self.memory_bytes }
+    }
 }
 
 impl Default for StoreConfig {
@@ -103,6 +129,7 @@ impl Default for StoreConfig {
             checkpoint_bytes: 64 << 20,
             checkpoint_percent: 25,
             history_bytes: 4 << 20,
+            history_cache: HistoryCache::OFF,
             queue_bytes: 32 << 20,
             senders_commit: false,
             corrupt_check_interval: 0,

@@ -156,7 +156,7 @@ impl Engine {
 
     /// Discards one batch of the history that is due for removal; returns whether more remains.
     pub fn forget(&mut self) -> bool {
-        write_lock(&self.keyspace).forget(self.config.history_bytes, FORGET_PIECE)
+        write_lock(&self.keyspace).forget_within(self.config.history_limits(), FORGET_PIECE)
     }
 
     /// Whether a command fits the budget after `pending` bytes queued before it; if so, adds its
@@ -295,7 +295,7 @@ impl Engine {
         let outcomes = commands.map(|(index, command)| keyspace.apply(index, command));
         let outcomes: Vec<Outcome> = outcomes.collect();
         let budget = self.config.history_bytes;
-        keyspace.forget(budget, FORGET_PIECE + 2 * outcomes.len());
+        keyspace.forget_within(self.config.history_limits(), FORGET_PIECE + 2 * outcomes.len());
         // What cannot be forgotten yet waits for the work in the background.
         let over = keyspace.history_bytes() > budget + budget / 2;
         self.pace.set(if over { Tempo::Hurried } else { Tempo::Calm });

@@ -132,6 +132,11 @@ pub enum PastError {
         /// When that revision was superseded, in milliseconds since 1970, if known.
         since: Option<u64>,
     },
+    /// The request needs [renewals](crate::Renewals) that are past their retention.
+    RenewalsExpired {
+        /// All renewals after this revision are available.
+        oldest: Revision,
+    },
     /// The revision was compacted, and the read honours compaction; holds the oldest remaining
     /// revision.
     Compacted(Revision),
@@ -275,6 +280,9 @@ impl fmt::Display for PastError {
             Self::Gone { oldest, since: None } => {
                 write!(f, "history begins at revision {}", oldest.0)
             }
+            Self::RenewalsExpired { oldest } => {
+                write!(f, "the history of Lease renewals begins at revision {}", oldest.0)
+            }
             Self::Compacted(at) => Refusal::Compacted(*at).fmt(f),
             Self::Future(now) => Refusal::FutureRevision(*now).fmt(f),
             Self::Damaged { file, offset } => write!(f, "{file} is damaged at offset {offset}"),
@@ -289,7 +297,9 @@ impl From<PastError> for WatchError {
     fn from(error: PastError) -> Self {
         match error {
             // Of the oldest state that is known the changes that led to it are not.
-            PastError::Gone { oldest, .. } => Self::Compacted(Compacted { oldest: oldest.next() }),
+            PastError::Gone { oldest, .. } | PastError::RenewalsExpired { oldest } => {
+                Self::Compacted(Compacted { oldest: oldest.next() })
+            }
             PastError::Compacted(oldest) => Self::Compacted(Compacted { oldest }),
             error => Self::Past(error),
         }

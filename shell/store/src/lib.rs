@@ -18,8 +18,9 @@
 //!   state; `checkpoint` – the state on disk; `recovery` – startup from these files; `archive` –
 //!   history evicted from memory; `past` – reads across memory and archive.
 //! * `engine` – the above as one deterministic machine; `queue`, `writer` – its driver; `store` –
-//!   its handle; `watch` – cursors; `backup` – snapshots in etcd's format, and restore; `usage` –
-//!   size accounting; `measure` – counters and disk latency.
+//!   its handle; `watch` – cursors; `catch_up` – their reads of the history; `backup` – snapshots
+//!   in etcd's format, and restore; `usage` – size accounting; `measure` – counters and disk
+//!   latency.
 //! * `group` – the replicated store, where Raft decides what is committed.
 //! * `external` – the other backend: an external etcd, mirrored behind the same handle.
 //!
@@ -28,6 +29,7 @@
 mod append;
 mod archive;
 mod backup;
+mod catch_up;
 mod checkpoint;
 mod clock;
 mod config;
@@ -54,11 +56,11 @@ mod usage;
 mod watch;
 mod writer;
 
-pub use archive::ArchiveJob;
+pub use archive::{ArchiveJob, ExpiredRenewals};
 pub use backup::{EtcdSnapshot, HashCheck, read_etcd_snapshot, restore};
 pub use checkpoint::CheckpointJob;
 pub use clock::{Clock, SystemClock};
-pub use config::{ArchiveConfig, AutoCompaction, Identity, StoreConfig};
+pub use config::{ArchiveConfig, AutoCompaction, HistoryCache, Identity, Renewals, StoreConfig};
 pub use disk::{Disk, DiskFile, ReadDisk, RealDisk};
 pub use engine::{Engine, Entry};
 pub use error::{BackupError, OpenError, PastError, RestoreError, StoreError, WatchError};

@@ -82,6 +82,8 @@ pub struct Measures {
     pub state_syncs: Histogram,
     /// Ranges read.
     pub ranges: Counter,
+    /// Revisions that were scanned or indexed for watches.
+    pub watch_scans: Counter,
     /// Keys put.
     pub puts: Counter,
     /// Ranges deleted.

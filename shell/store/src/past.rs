@@ -5,15 +5,14 @@
 //! Nothing is evicted before it is archived, so the two always meet.
 
 use std::io;
-use std::ops::ControlFlow;
 use std::sync::{Arc, RwLock};
 
 use knarr_mvcc_core::{
-    Event, EventBatch, Item, KeyRange, KeyValue, Keyspace, Mark, Meta, Restore, Revision, Undo,
+    EventBatch, Item, KeyRange, KeyValue, Keyspace, Mark, Meta, Restore, Revision, Segment, Undo,
     Version,
 };
 
-use crate::archive::{Access, Archive, BEGINNING, identity_of};
+use crate::archive::{Access, Archive, BEGINNING, ExpiredRenewals, identity_of};
 use crate::backup::EtcdSnapshot;
 use crate::config::{ArchiveConfig, StoreConfig};
 use crate::disk::Disk;
@@ -26,6 +25,8 @@ use crate::store::read_lock;
 
 /// How often files are read again that their owner was changing.
 const ATTEMPTS: usize = 5;
+/// How many bytes of changes are undone at a time.
+const BATCH: usize = 1 << 20;
 
 /// A store's full retained history. Its methods may block on file reads.
 #[derive(Clone, Debug)]
@@ -101,13 +102,15 @@ impl Past {
         let open = |identity| {
             let config = ArchiveConfig { bytes: u64::MAX, ..ArchiveConfig::default() };
             let floor = keyspace.floor();
-            Archive::open(Arc::new(disk), identity, config, floor, Access::Reader).map(Arc::new)
+            let disk: Arc<dyn Disk> = Arc::new(disk);
+            Archive::open(&disk, identity, config, floor, Access::Reader).map(Arc::new)
         };
         let archive = identity.map(open).transpose().map_err(RestoreError::Io)?;
         Ok(Self { keyspace: Arc::new(RwLock::new(keyspace)), archive })
     }
 
-    /// The names of the files of history that memory does not have, oldest first.
+    /// The names of the files of history that memory does not have, oldest first. Files of
+    /// renewals are left out.
     pub fn files(&self) -> Vec<String> {
         self.archive.iter().flat_map(|archive| archive.names()).collect()
     }
@@ -157,33 +160,77 @@ impl Past {
     /// # Errors
     /// [`PastError`].
     pub fn state(&self, range: &KeyRange, at: Revision) -> Result<PastState, PastError> {
-        let keyspace = read_lock(&self.keyspace);
-        if at > keyspace.revision() {
-            return Err(PastError::Future(keyspace.revision()));
-        }
-        let (floor, mut kvs) = match at >= keyspace.floor() {
-            true => (at, keyspace.held_at(range, at)),
-            false => (keyspace.floor(), keyspace.held_at(range, keyspace.floor())),
+        self.page(range, at, usize::MAX, ExpiredRenewals::Refuse)
+    }
+
+    /// The first `limit` key-values of [`Past::state`]. It costs about that many keys, plus the
+    /// changes since. With [`ExpiredRenewals::Skip`], a key whose version is unknown has a later
+    /// one, with a `mod_revision` above `at`.
+    ///
+    /// # Errors
+    /// [`PastError`].
+    pub fn page(
+        &self,
+        range: &KeyRange,
+        at: Revision,
+        limit: usize,
+        expired: ExpiredRenewals,
+    ) -> Result<PastState, PastError> {
+        let (mut undo, mut cursor, mut window) = (Undo::new(range.clone()), at, limit.max(1));
+        let mut kvs = loop {
+            let keyspace = read_lock(&self.keyspace);
+            if at > keyspace.revision() {
+                return Err(PastError::Future(keyspace.revision()));
+            }
+            let base = keyspace.floor().max(cursor);
+            let held = keyspace.held_at(range, base, window);
+            drop(keyspace);
+            if base == at {
+                break held;
+            }
+            self.collect_undo(&mut undo, range, cursor, base)?;
+            if held.len() < window {
+                break undo.finish(held);
+            }
+            let kvs = undo.page(held);
+            if kvs.len() >= limit {
+                break kvs;
+            }
+            // Some keys of the window were created later.
+            (cursor, window) = (base, window.saturating_mul(2));
         };
-        drop(keyspace);
-        if at < floor {
-            let mut undo = Undo::new(range.clone());
-            self.archived(at, floor, &mut |event| {
-                undo.push(event);
-                ControlFlow::Continue(())
-            })?;
-            kvs = undo.finish(kvs);
+        kvs.truncate(limit);
+        if expired == ExpiredRenewals::Refuse && kvs.iter().any(|kv| kv.mod_revision > at) {
+            return Err(self.archive()?.renewals_expired(at.next()));
         }
         Ok(PastState { revision: at, wall_ms: self.time_of(at)?, kvs })
     }
 
+    /// Adds the archived changes with `after < revision <= upto`.
+    fn collect_undo(
+        &self,
+        undo: &mut Undo,
+        range: &KeyRange,
+        mut after: Revision,
+        upto: Revision,
+    ) -> Result<(), PastError> {
+        while after < upto {
+            let batch = self.archive()?.events(range, after, upto, BATCH, ExpiredRenewals::Skip)?;
+            batch.events.into_iter().for_each(|event| undo.push(event));
+            after = batch.next;
+        }
+        Ok(())
+    }
+
     /// The whole state at a revision as a snapshot without history, to seed a new data directory.
-    /// Leases and settings are the current ones, as they have no history.
+    /// Leases and settings are the current ones, as they have no history. A key whose renewals have
+    /// expired gets the next version that is known.
     ///
     /// # Errors
     /// [`PastError`].
     pub fn items(&self, at: Revision) -> Result<Vec<Item>, PastError> {
-        let state = self.state(&KeyRange::prefix(""), at)?;
+        let mut state = self.page(&KeyRange::prefix(""), at, usize::MAX, ExpiredRenewals::Skip)?;
+        state.kvs.iter_mut().for_each(|kv| kv.mod_revision = kv.mod_revision.min(at));
         let meta = Meta { index: 0, revision: at, compacted: at, floor: at };
         let keyspace = read_lock(&self.keyspace);
         let beside = |item: &Item| {
@@ -196,25 +243,22 @@ impl Past {
         Ok([Item::Meta(meta)].into_iter().chain(beside).chain(mark).chain(base).collect())
     }
 
-    /// Shows every archived change with `after < revision <= upto`, oldest first.
-    fn archived(
-        &self,
-        after: Revision,
-        upto: Revision,
-        show: &mut dyn FnMut(Event) -> ControlFlow<()>,
-    ) -> Result<(), PastError> {
-        for chunk in self.archive()?.chunks(after)? {
-            let chunk = chunk?;
-            for event in chunk.events {
-                if event.revision > upto {
-                    return Ok(());
-                }
-                if event.revision > after && show(event).is_break() {
-                    return Ok(());
-                }
-            }
+    /// Indexes the segment that follows a cursor. The store must have reached its end.
+    pub(crate) fn segment(&self, cursor: Revision) -> Result<Segment, PastError> {
+        let ((after, upto), mut segment) = (Segment::bounds(cursor), Segment::new(cursor));
+        let keyspace = read_lock(&self.keyspace);
+        let floor = keyspace.floor();
+        if after < floor && self.archive.is_none() {
+            return Err(PastError::Gone { oldest: floor, since: None });
         }
-        Ok(())
+        let held = keyspace.touched(after.max(floor)).expect("it is not below the floor");
+        let held = held.take_while(|(revision, _)| *revision <= upto);
+        held.for_each(|(revision, key)| segment.push(revision, key));
+        drop(keyspace);
+        if after < floor {
+            self.archive()?.index(&mut segment, after, upto.min(floor))?;
+        }
+        Ok(segment.finish())
     }
 
     fn archive(&self) -> Result<&Archive, PastError> {
@@ -234,13 +278,28 @@ impl Past {
         upto: Revision,
         budget: usize,
     ) -> Result<EventBatch, PastError> {
+        self.events_with(range, after, upto, budget, ExpiredRenewals::Refuse)
+    }
+
+    /// As [`Past::events`], with a choice about expired renewals.
+    ///
+    /// # Errors
+    /// [`PastError`].
+    pub fn events_with(
+        &self,
+        range: &KeyRange,
+        after: Revision,
+        upto: Revision,
+        budget: usize,
+        expired: ExpiredRenewals,
+    ) -> Result<EventBatch, PastError> {
         let (held, floor) = {
             let keyspace = read_lock(&self.keyspace);
             (keyspace.held(range, after, upto, budget), keyspace.floor())
         };
         match held {
             Ok(batch) => Ok(batch),
-            Err(_) => self.archive()?.events(range, after, upto.min(floor), budget),
+            Err(_) => self.archive()?.events(range, after, upto.min(floor), budget, expired),
         }
     }
 
@@ -283,9 +342,9 @@ impl Past {
         let Some(archive) = self.archive.as_ref().filter(|_| revision < floor) else {
             return Ok(held);
         };
-        match archive.chunks(revision).map(|mut chunks| chunks.next()) {
-            Ok(Some(chunk)) => Ok(chunk?.marks.time_of(revision).or(held)),
-            Ok(None) | Err(PastError::Gone { .. }) => Ok(held),
+        match archive.time_of(revision) {
+            Ok(time) => Ok(time.or(held)),
+            Err(PastError::Gone { .. }) => Ok(held),
             Err(error) => Err(error),
         }
     }

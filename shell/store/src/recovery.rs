@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use knarr_mvcc_core::{Command, Keyspace, Revision};
 
-use crate::archive::{Access, Archive, parse_volume};
+use crate::archive::{Access, Archive, is_history_file};
 use crate::checkpoint::{Loaded, load, parse_checkpoint};
 use crate::config::{Identity, StoreConfig};
 use crate::disk::Disk;
@@ -98,12 +98,12 @@ pub(crate) fn read(
             let command = Command::decode(record.payload).map_err(|error| error.to_string())?;
             // What was refused then is refused again; nobody waits for the answer.
             let _ = keyspace.apply(record.index, &command);
-            keyspace.forget(config.history_bytes, REPLAY_PIECE);
+            keyspace.forget_within(config.history_limits(), REPLAY_PIECE);
         }
         Ok(())
     })?;
     let (newest, floor) = (keyspace.revision(), keyspace.floor());
-    if let Some(archive) = archive.as_ref().filter(|archive| archive.end() > newest) {
+    if let Some(archive) = archive.as_ref().filter(|archive| archive.is_ahead_of(newest)) {
         tracing::warn!("history archive is ahead of the log; discarding it");
         archive.reset(floor).map_err(io_error("the archive"))?;
     }
@@ -121,7 +121,7 @@ pub(crate) fn open_archive(
     if config.archive.is_off() {
         return Ok(None);
     }
-    let archive = Archive::open(disk.clone(), identity, config.archive, floor, access);
+    let archive = Archive::open(disk, identity, config.archive, floor, access);
     archive.map(|archive| Some(Arc::new(archive))).map_err(io_error("the archive"))
 }
 
@@ -129,7 +129,7 @@ pub(crate) fn open_archive(
 /// checkpoint or history file as damaged, and delete it later.
 pub(crate) fn refuse_newer(disk: &dyn Disk) -> Result<(), OpenError> {
     let is_ours = |name: &String| {
-        parse_segment(name).or(parse_checkpoint(name)).is_some() || parse_volume(name).is_some()
+        parse_segment(name).or(parse_checkpoint(name)).is_some() || is_history_file(name)
     };
     for name in disk.list().map_err(io_error("the data directory"))?.into_iter().filter(is_ours) {
         // Any other fault of a file is judged, and reported, by whoever needs that file.

@@ -7,8 +7,8 @@ use std::thread;
 use bytes::Bytes;
 use knarr_metrics_core::{Metric, replication};
 use knarr_mvcc_core::{
-    Answer, Command, Compacted, Compactor, EventBatch, KeyRange, Keyspace, Lease, LeaseId, Query,
-    RangeResult, ReadError, Revision, Txn, TxnResponse,
+    Answer, Command, Compactor, KeyRange, Keyspace, Lease, LeaseId, Query, RangeResult, ReadError,
+    Revision, Txn, TxnResponse,
 };
 use knarr_raft_core::{Alarm, CheckStatus, Member};
 use tokio::sync::{Semaphore, oneshot, watch};
@@ -19,7 +19,7 @@ use crate::clock::{Clock, SystemClock};
 use crate::config::{Identity, StoreConfig};
 use crate::disk::Disk;
 use crate::engine::{Engine, Failure};
-use crate::error::{OpenError, PastError, StoreError, WatchError};
+use crate::error::{OpenError, PastError, StoreError};
 use crate::external::{External, ExternalConfig};
 use crate::group::{self, Asker, ClusterStatus, GroupConfig, GroupStatus, Question, Told};
 use crate::items::Items;
@@ -186,7 +186,7 @@ impl Store {
         external: ExternalConfig,
         config: StoreConfig,
     ) -> Result<Self, StoreError> {
-        let (backend, mirror) = External::connect(external, config.history_bytes).await?;
+        let (backend, mirror) = External::connect(external, config.history_limits()).await?;
         let (keyspace, durable, hub) = (mirror.keyspace, mirror.durable, mirror.hub);
         let identity = Identity { cluster: mirror.cluster, ..config.identity };
         let (term, clock) = (mirror.term, Arc::new(SystemClock::default()));
@@ -571,30 +571,8 @@ impl Store {
         tokio::task::spawn_blocking(move || read(&past)).await.map_err(panicked)?
     }
 
-    /// One batch of changes, as [`Watch::next`] reads it: from memory, or what is older from disk.
-    pub(crate) async fn events(
-        &self,
-        range: &KeyRange,
-        after: Revision,
-        upto: Revision,
-    ) -> Result<EventBatch, WatchError> {
-        let budget = self.shared.config.watch_batch_bytes;
-        let (held, compacted) = self.read(|keyspace, _| {
-            (keyspace.events(range, after, upto, budget), keyspace.compacted())
-        });
-        match held {
-            Ok(batch) => Ok(batch),
-            Err(_) if after.0 + 1 < compacted.0 => {
-                // The disk may go back further than memory, from where a watch can go on.
-                let oldest = compacted.max(self.past().oldest().next());
-                Err(WatchError::Compacted(Compacted { oldest }))
-            }
-            Err(_) => {
-                let range = range.clone();
-                let read = self.aside(move |past| past.events(&range, after, upto, budget)).await;
-                read.map_err(WatchError::from)
-            }
-        }
+    pub(crate) fn config(&self) -> &StoreConfig {
+        &self.shared.config
     }
 
     /// Metrics since the store was opened.

@@ -46,7 +46,9 @@ pub struct Weights {
     pub live: usize,
     /// Recent history, in memory.
     pub history: usize,
-    /// The budget for these two together.
+    /// The history cache, in memory. It shrinks before a write is refused.
+    pub cached: usize,
+    /// The budget for these together.
     pub budget: usize,
     /// Archived history, on disk.
     pub archive: u64,
@@ -88,12 +90,13 @@ impl Store {
     pub fn weights(&self) -> Weights {
         let (budget, usage) = self.budget();
         let past = self.past();
-        let (live, history) =
-            self.read(|keyspace, _| (keyspace.live_bytes(), keyspace.history_bytes()));
+        let (live, history, cached) = self.read(|keyspace, _| {
+            (keyspace.live_bytes(), keyspace.history_bytes(), keyspace.cached_bytes())
+        });
         let archive = past.archive.as_ref().map_or(0, |archive| archive.bytes());
         let refused = usage.map_or(0, |usage| usage.refused.load(Ordering::Relaxed));
         let refused_at = usage.map_or(0, |usage| usage.refused_at.load(Ordering::Relaxed));
         let disk_full = usage.is_some_and(Usage::disk_full);
-        Weights { live, history, budget, archive, refused, refused_at, disk_full }
+        Weights { live, history, cached, budget, archive, refused, refused_at, disk_full }
     }
 }

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use knarr_mvcc_core::{EventBatch, KeyRange, Keyspace, RangeEnd, Revision};
 use tokio::sync::{Notify, watch};
 
+use crate::catch_up::CatchUp;
 use crate::error::WatchError;
 use crate::store::Store;
 
@@ -64,6 +65,7 @@ impl WatchNotifier {
 #[derive(Debug, Default)]
 pub(crate) struct Hub {
     watched: Mutex<Watched>,
+    pub(crate) catch_up: CatchUp,
     /// Everything up to this revision has rung.
     published: AtomicU64,
     /// The version of the settings that was published.

@@ -195,6 +195,7 @@ impl Writer {
         }
         self.untidy = true;
         self.probe();
+        self.hub.catch_up.expire(self.clock.now());
         if self.group.is_some() {
             self.step_raft();
             self.begin();

@@ -169,11 +169,11 @@ fn with_old_values(config: &StoreConfig) -> (SimDisk, Vec<knarr_store::mvcc::Key
 }
 
 fn current(engine: &Engine) -> Vec<knarr_store::mvcc::KeyValue> {
-    engine
-        .keyspace()
-        .read()
-        .unwrap()
-        .held_at(&knarr_store::mvcc::KeyRange::prefix(""), engine.revision())
+    engine.keyspace().read().unwrap().held_at(
+        &knarr_store::mvcc::KeyRange::prefix(""),
+        engine.revision(),
+        usize::MAX,
+    )
 }
 
 #[test]

@@ -6,6 +6,7 @@ mod contract;
 mod damage;
 mod external;
 mod group;
+mod history;
 mod items;
 mod linearizable;
 mod simulation;

@@ -188,7 +188,7 @@ impl Run {
         let some: Vec<u64> = some.chain([first]).collect();
         for at in some.into_iter().map(Revision) {
             let state = past.state(&all, at).unwrap();
-            assert_eq!(state.kvs, self.reference.held_at(&all, at), "at {at:?}");
+            assert_eq!(state.kvs, self.reference.held_at(&all, at, usize::MAX), "at {at:?}");
             assert_eq!(state.wall_ms, self.reference.marks().time_of(at), "at {at:?}");
             self.seen.read_from_disk += u64::from(at < floor);
         }

@@ -1,6 +1,7 @@
 //! A cluster without IO: the pipeline over a keyspace in memory, a clock that is turned by hand,
 //! randomness that is counted.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use base64::Engine as _;
@@ -83,9 +84,9 @@ impl Sent {
     }
 }
 
-/// The keyspace, which requests read while it goes on.
+/// The keyspace, which requests read while it goes on, and the number of keys that they counted.
 #[derive(Clone)]
-struct Shared(Arc<Mutex<Keyspace>>);
+struct Shared(Arc<Mutex<Keyspace>>, Arc<AtomicUsize>);
 
 impl Shared {
     fn get(&self) -> MutexGuard<'_, Keyspace> {
@@ -108,7 +109,9 @@ impl Storage for Shared {
     }
 
     fn count(&self, range: &KeyRange, at: Revision, limit: usize) -> Result<usize, ReadError> {
-        Storage::count(&*self.get(), range, at, limit)
+        let count = Storage::count(&*self.get(), range, at, limit)?;
+        self.1.fetch_add(count, Ordering::Relaxed);
+        Ok(count)
     }
 
     fn events(
@@ -138,6 +141,10 @@ pub struct Cluster {
     pub webhooks: Vec<(String, Value)>,
     /// How many bodies requests have asked for.
     pub bodies: usize,
+    /// What reads of the past see, if not the keyspace itself.
+    pub archive: Option<Keyspace>,
+    /// How many keys they have returned.
+    pub past_keys: usize,
     /// What is told of requests.
     pub audit: Option<Arc<knarr_audit_core::Policy>>,
 }
@@ -149,10 +156,14 @@ impl Cluster {
         self.keyspace.get()
     }
 
+    pub fn counted_keys(&self) -> usize {
+        self.keyspace.1.load(Ordering::Relaxed)
+    }
+
     /// A cluster with its bootstrap objects and the account that Pods run as.
     pub fn new() -> Cluster {
         let mut cluster = Cluster {
-            keyspace: Shared(Arc::new(Mutex::new(Keyspace::new()))),
+            keyspace: Shared(Arc::new(Mutex::new(Keyspace::new())), Arc::default()),
             views: Arc::new(Views::new(Schema::builtin())),
             config: Arc::new(Config {
                 version: "v1.36.0-knarr".into(),
@@ -172,6 +183,8 @@ impl Cluster {
             asked: Vec::new(),
             webhooks: Vec::new(),
             bodies: 0,
+            archive: None,
+            past_keys: 0,
             audit: None,
         };
         bootstrap::objects(&cluster.config).iter().for_each(|object| cluster.create(object));
@@ -414,7 +427,7 @@ impl Cluster {
             Ask::Seat(..) => Answer::Seat(Ok(())),
             Ask::Pause | Ask::Yield | Ask::QuotaTurn(_) => Answer::Paused,
             Ask::Authorize(asked) => Answer::Authorized(asked.iter().map(judged).collect()),
-            Ask::Past { range, at, .. } => Answer::Past(self.look_back(&range, at)),
+            Ask::Past { range, at, limit, .. } => Answer::Past(self.look_back(&range, at, limit)),
             Ask::ResourceMetrics(_) => Answer::ResourceMetrics(self.metrics().into()),
             Ask::Webhooks(requests) => {
                 Answer::Webhooks(requests.iter().map(|request| self.ask_webhook(request)).collect())
@@ -466,18 +479,28 @@ impl Cluster {
     }
 
     /// The past of this cluster: a moment is the revision that many seconds after 1970.
-    fn look_back(&self, range: &KeyRange, at: Moment) -> Result<PastRange, PastRefusal> {
+    fn look_back(
+        &mut self,
+        range: &KeyRange,
+        at: Moment,
+        limit: usize,
+    ) -> Result<PastRange, PastRefusal> {
         let (revision, time) = match at {
             Moment::Revision(revision) => (revision, None),
             Moment::Time(time) => (Revision(time.as_second() as u64), Some(time)),
         };
-        let keyspace = self.keyspace.get();
+        let memory = self.keyspace.get();
+        let keyspace = self.archive.as_ref().unwrap_or(&memory);
         match revision > keyspace.revision() {
             true => Err(PastRefusal::Future(keyspace.revision())),
             false if revision < keyspace.floor() => {
                 Err(PastRefusal::Gone("history begins later".into()))
             }
-            false => Ok(PastRange { revision, time, kvs: keyspace.held_at(range, revision) }),
+            false => {
+                let kvs = keyspace.held_at(range, revision, limit);
+                self.past_keys += kvs.len();
+                Ok(PastRange { revision, time, kvs })
+            }
         }
     }
 

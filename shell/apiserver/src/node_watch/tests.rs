@@ -178,3 +178,42 @@ async fn a_watch_from_a_compacted_revision_expires() {
     let end = watch(&server, "/api/v1/pods", &query).await.next().await;
     assert!(matches!(end, Err(WatcherEnd::Expired { .. })), "{end:?}");
 }
+
+/// As after a restart: the dispatcher is newer than the revisions that watches resume from.
+#[tokio::test]
+async fn watches_that_resume_before_the_dispatcher_share_one_scan() {
+    const NODES: u64 = 40;
+    let server = test_server::start(&["x"]).await;
+    let start = server.store().durable();
+    for name in ["p", "q", "zz-last"] {
+        for node in 0..NODES {
+            server.create(&pod("x", &format!("{name}-{node}"), &format!("n{node}"))).await;
+        }
+    }
+    let (scans, mut watchers) = (&server.store().measures().watch_scans, Vec::new());
+    let before = scans.get();
+    // Each starts further back than the one before.
+    for node in (0..NODES).rev() {
+        let query = format!("{}&resourceVersion={}", on(&format!("n{node}")), start.0 + node);
+        let mut watcher = watch(&server, "/api/v1/pods", &query).await;
+        let revisions: Vec<_> = until_last(&mut watcher).await.iter().map(|it| it.1.0).collect();
+        assert_eq!(revisions, [start.0 + node + 1, start.0 + NODES + node + 1]);
+        watchers.push(watcher);
+    }
+    // Every revision is read once for the index, and once by its watch.
+    assert_eq!(scans.get() - before, 2 * 3 * NODES);
+}
+
+#[test]
+fn a_trimmed_index_does_not_answer_for_older_revisions() {
+    let mut state = State::default();
+    let revisions = [1, INDEX_SPAN + 5, 2 * INDEX_SPAN + 1].map(Revision);
+    for revision in revisions {
+        let event = Event { revision, key: Bytes::new(), new: None, old: None };
+        state.add([(&event, [None, Some("a".to_owned())])].into_iter(), revision);
+    }
+    assert_eq!(state.index["a"], &revisions[1..]);
+    assert_eq!(state.revisions("a", Revision(0), revisions[2]), None);
+    let found = state.revisions("a", Revision(INDEX_SPAN + 1), revisions[1]);
+    assert_eq!(found.unwrap(), [revisions[1]]);
+}

@@ -57,7 +57,7 @@ fn add_item(sum: &mut Sha256, item: Item) {
             let numbers = [kv.create_revision.0, kv.mod_revision.0, kv.version, kv.lease.0 as u64];
             add(sum, 5, &[&kv.key, &kv.value], &numbers);
         }
-        Item::Change { .. } | Item::Mark(_) | Item::Past(_) => {}
+        Item::Change { .. } | Item::Mark(_) | Item::Past(_) | Item::Omitted(_) => {}
     }
 }
 

@@ -21,7 +21,7 @@ use knarr_etcdpb::etcdserverpb::watch_client::WatchClient;
 use knarr_etcdpb::etcdserverpb::watch_request::RequestUnion;
 use knarr_etcdpb::{etcdserverpb as pb, mvccpb};
 use knarr_mvcc_core::{
-    Item, KeyRange, KeyValue, Keyspace, Meta, Refusal, Restore, Revision, Version,
+    HistoryLimits, Item, KeyRange, KeyValue, Keyspace, Meta, Refusal, Restore, Revision, Version,
 };
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -51,7 +51,7 @@ pub(crate) struct Mirror {
     pub(crate) keyspace: Arc<RwLock<Keyspace>>,
     pub(crate) announce: watch::Sender<Revision>,
     pub(crate) hub: Arc<Hub>,
-    pub(crate) history_bytes: usize,
+    pub(crate) history: HistoryLimits,
 }
 
 /// However following ends, nobody waits for it any more.
@@ -236,7 +236,7 @@ impl Mirror {
         for (revision, changes) in steps {
             keyspace.mirror(revision, changes);
         }
-        keyspace.trim(self.history_bytes);
+        keyspace.forget_within(self.history, usize::MAX);
         drop(keyspace);
         self.publish();
     }

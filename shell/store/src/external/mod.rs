@@ -26,7 +26,9 @@ use futures_util::stream;
 use knarr_etcdpb::etcdserverpb as pb;
 use knarr_etcdpb::etcdserverpb::kv_client::KvClient;
 use knarr_etcdpb::etcdserverpb::lease_client::LeaseClient;
-use knarr_mvcc_core::{Answer, Command, Keyspace, LeaseId, Revision, Txn, TxnResponse};
+use knarr_mvcc_core::{
+    Answer, Command, HistoryLimits, Keyspace, LeaseId, Revision, Txn, TxnResponse,
+};
 use knarr_sync::lock;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
@@ -90,7 +92,7 @@ impl External {
     /// Loads the mirror and begins to follow.
     pub(crate) async fn connect(
         config: ExternalConfig,
-        history_bytes: usize,
+        history: HistoryLimits,
     ) -> Result<(Self, Connected), StoreError> {
         let peers = Peers::new(&config.endpoints, &config.tls);
         let peers = Arc::new(peers.map_err(|why| StoreError::Etcd(why.into()))?);
@@ -111,7 +113,7 @@ impl External {
             keyspace: keyspace.clone(),
             announce,
             hub: hub.clone(),
-            history_bytes,
+            history,
         };
         mirror.publish();
         let (fresh, inbox) = fresh::queue();

@@ -1,62 +1,43 @@
-//! The history archive: files with the history that has been evicted from memory.
+//! One series of history files: appending, retention and reading.
 //!
-//! `hist-<first revision>` is a header and records as in the log. Each payload is a run of items as
-//! in a checkpoint: the marks that timestamp the changes, then the changes with their previous
+//! `<prefix><first revision>` is a header and records as in the log. Each payload is a run of items
+//! as in a checkpoint: the marks that timestamp the changes, then the changes with their previous
 //! values. A record covers the revisions above its term, up to its index.
-//!
-//! The archive is derived from the log, off the write path, so nothing here may prevent startup:
-//! damage is reported and loses only history. Invariant: nothing is evicted before it is durable
-//! here, so the archive always reaches the history in memory (and that of every checkpoint).
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, RwLock};
-use std::time::Instant;
+use std::sync::{Arc, Mutex, MutexGuard};
 
-use knarr_mvcc_core::{Event, EventBatch, Item, KeyRange, Keyspace, Mark, Marks, Piece, Revision};
+use knarr_mvcc_core::{Event, Item, Marks, Omitted, Revision};
 use knarr_sync::lock;
 
+use super::{Access, BEGINNING};
 use crate::append::Appender;
-use crate::checkpoint::{read_items, write_item};
+use crate::checkpoint::split_items;
 use crate::config::{ArchiveConfig, Identity};
 use crate::disk::{Disk, DiskFile};
 use crate::error::PastError;
-use crate::io_throttle::{Pace, SYNC_EVERY};
+use crate::io_throttle::SYNC_EVERY;
 use crate::log::{TEMPORARY, parse_indexed};
 use crate::record::{FILE_HEADER, FileHeader, Magic, RECORD_HEADER, Record};
-use crate::store::read_lock;
 
-const VOLUME: &str = "hist-";
-/// How many chunks one call looks at before it hands the cursor back.
-const SCAN_LIMIT: usize = 64;
+/// The bytes between two entries of a file's offset table, at least.
+const OFFSET_EVERY: u64 = 128 << 10;
 
-/// The revision of an empty store.
-pub(crate) const BEGINNING: Revision = Revision(1);
-
-fn volume_name(first: Revision) -> String {
-    format!("{VOLUME}{:016x}", first.0)
-}
-
-pub(crate) fn parse_volume(name: &str) -> Option<Revision> {
-    parse_indexed(name, VOLUME).map(Revision)
-}
+/// Decides by revision and key whether a change is decoded.
+pub(super) type Wanted<'a> = &'a mut dyn FnMut(Revision, &[u8]) -> bool;
 
 /// Whose history a file of the past is, by its first bytes.
 pub(crate) fn identity_of(file: &[u8]) -> Option<Identity> {
     FileHeader::decode(file, Magic::History).ok().map(|header| header.identity)
 }
 
-/// Whether a directory's owner opens it, or somebody who must not write.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Access {
-    Owner,
-    Reader,
-}
-
-/// The files of the past, for one writer and any number of readers.
+/// Consecutive history files, for one writer and any number of readers.
 #[derive(Debug)]
-pub(crate) struct Archive {
+pub(super) struct Series {
     disk: Arc<dyn Disk>,
     identity: Identity,
+    /// The prefix of the file names.
+    prefix: &'static str,
     config: ArchiveConfig,
     shelf: Mutex<Shelf>,
 }
@@ -73,34 +54,41 @@ struct Shelf {
 /// One file.
 #[derive(Clone, Debug)]
 struct Volume {
+    prefix: &'static str,
     /// It begins after this revision.
     after: Revision,
     /// When its first change was made, if that is known.
     begins: Option<u64>,
     len: u64,
+    /// For some records, the revision after which each begins, and its offset.
+    offsets: Arc<Vec<(Revision, u64)>>,
 }
 
 /// Some consecutive changes.
 #[derive(Debug, Default)]
-pub(crate) struct Chunk {
-    pub(crate) upto: Revision,
-    pub(crate) marks: Marks,
-    pub(crate) events: Vec<Event>,
+pub(super) struct Chunk {
+    pub(super) upto: Revision,
+    pub(super) marks: Marks,
+    /// The changes that were wanted.
+    pub(super) events: Vec<Event>,
+    pub(super) omitted: Option<Omitted>,
+    /// The revision of its first change, wanted or not.
+    first: Option<Revision>,
 }
 
-impl Archive {
+impl Series {
     /// Opens the files of a directory whose history in memory begins after `floor`.
-    pub(crate) fn open(
+    pub(super) fn open(
         disk: Arc<dyn Disk>,
         identity: Identity,
-        config: ArchiveConfig,
+        (prefix, config): (&'static str, ArchiveConfig),
         floor: Revision,
         access: Access,
     ) -> io::Result<Self> {
         let shelf = Mutex::new(Shelf { volumes: Vec::new(), end: floor });
-        let archive = Self { disk, identity, config, shelf };
+        let archive = Self { disk, identity, prefix, config, shelf };
         let mut names: Vec<Revision> =
-            archive.disk.list()?.iter().filter_map(|name| parse_volume(name)).collect();
+            archive.disk.list()?.iter().filter_map(|name| archive.parse(name)).collect();
         names.sort_unstable();
         let last = names.last().copied();
         for first in names {
@@ -144,24 +132,27 @@ impl Archive {
         first: Revision,
         last: Option<Access>,
     ) -> Result<(Volume, Revision, u64), PastError> {
-        let after = Revision(first.0.saturating_sub(1));
-        let len = self.disk.open(&volume_name(first)).and_then(|file| file.len());
-        let len = len.map_err(|error| PastError::io(&volume_name(first), &error))?;
-        let mut reader = self.reader(Volume { after, begins: None, len })?;
+        let after = first.previous();
+        let mut volume = Volume::new(self.prefix, after, None, 0);
+        let len = self.disk.open(&volume.name()).and_then(|file| file.len());
+        let len = len.map_err(|error| PastError::io(&volume.name(), &error))?;
+        let mut reader = self.reader(Volume { len, ..volume.clone() })?;
         reader.check_header(self.identity)?;
-        let begins = reader.chunk().ok().flatten().and_then(|chunk| chunk.began(after));
+        let chunk = reader.chunk(&mut |_, _| false).ok().flatten();
+        let begins = chunk.and_then(|chunk| chunk.began(after));
         reader.offset = FILE_HEADER as u64;
         let mut end = after;
         while let Some((covers, size)) = reader.peek_header()? {
             if covers.0 != end || last.is_some() && reader.record()?.is_none() {
                 break;
             }
+            volume.note_record(end, reader.offset);
             end = covers.1;
             reader.offset += size;
         }
         let offset = reader.offset;
         let torn = if reader.is_zero_from(offset)? { 0 } else { len - offset };
-        Ok((Volume { after, begins, len: offset }, end, torn))
+        Ok((Volume { begins, len: offset, ..volume }, end, torn))
     }
 
     /// Zeroes a write that never ended, so that its remains never look valid behind later ones.
@@ -174,34 +165,39 @@ impl Archive {
         file.sync_data()
     }
 
+    /// The first revision of one of its files.
+    fn parse(&self, name: &str) -> Option<Revision> {
+        parse_indexed(name, self.prefix).map(Revision)
+    }
+
     fn lock(&self) -> MutexGuard<'_, Shelf> {
         lock(&self.shelf)
     }
 
     /// Everything up to this revision is durable here, or gone.
-    pub(crate) fn end(&self) -> Revision {
+    pub(super) fn end(&self) -> Revision {
         self.lock().end
     }
 
     /// The oldest revision whose state can be told, if memory's history begins at the end.
-    pub(crate) fn oldest(&self) -> Option<Revision> {
+    pub(super) fn oldest(&self) -> Option<Revision> {
         self.lock().volumes.first().map(|volume| volume.after)
     }
 
     /// Bytes of all files.
-    pub(crate) fn bytes(&self) -> u64 {
+    pub(super) fn bytes(&self) -> u64 {
         self.lock().volumes.iter().map(|volume| volume.len).sum()
     }
 
     /// Gives up what is there: history begins anew after `floor`.
-    pub(crate) fn reset(&self, floor: Revision) -> io::Result<()> {
+    pub(super) fn reset(&self, floor: Revision) -> io::Result<()> {
         *self.lock() = Shelf { volumes: Vec::new(), end: floor };
         self.remove_before(Revision(u64::MAX))
     }
 
     /// Makes the next changes durable with one sync: those that `next` adds to records, one after
     /// the other.
-    pub(crate) fn append(
+    pub(super) fn append(
         &self,
         mut next: impl FnMut(Revision, &mut Vec<u8>) -> Option<Added>,
     ) -> io::Result<()> {
@@ -221,6 +217,7 @@ impl Archive {
                     tail.insert((volume, file))
                 }
             };
+            volume.note_record(after, volume.len);
             file.put().extend_from_slice(&bytes);
             written += file.write()?;
             (volume.len, after) = (file.end(), added.upto);
@@ -250,32 +247,32 @@ impl Archive {
             }
             return Ok(last);
         }
-        self.create(after)?;
-        let volume = Volume { after, begins, len: FILE_HEADER as u64 };
+        let volume = Volume::new(self.prefix, after, begins, FILE_HEADER as u64);
+        self.create(&volume)?;
         self.lock().volumes.push(volume.clone());
-        self.retire(begins)?;
+        self.retire(begins, self.config.bytes)?;
         Ok(volume)
     }
 
-    fn create(&self, after: Revision) -> io::Result<()> {
+    fn create(&self, volume: &Volume) -> io::Result<()> {
         let temporary = format!("{TEMPORARY}hist");
-        let first = Revision(after.0 + 1);
+        let first = volume.after.next();
         let (magic, identity, index) = (Magic::History, self.identity, first.0);
         let mut file = Appender::open(self.disk.create(&temporary)?, 0)?;
         file.put().extend_from_slice(&FileHeader { magic, identity, index }.encode());
         file.write()?;
         file.sync()?;
-        self.disk.rename(&temporary, &volume_name(first))?;
+        self.disk.rename(&temporary, &volume.name())?;
         self.disk.sync_dir()
     }
 
-    /// Removes the files that are over the limits, and those before a gap.
-    fn retire(&self, now: Option<u64>) -> io::Result<()> {
+    /// Removes the files that are too old or beyond `max_bytes`, and those before a gap.
+    pub(super) fn retire(&self, now: Option<u64>, max_bytes: u64) -> io::Result<()> {
         let mut shelf = self.lock();
         let bytes = |shelf: &Shelf| shelf.volumes.iter().map(|v| v.len).sum::<u64>();
         while let [_, second, ..] = &shelf.volumes[..] {
             let age = now.unwrap_or(0).saturating_sub(second.begins.unwrap_or(u64::MAX));
-            if bytes(&shelf) <= self.config.bytes && age <= self.config.age_ms() {
+            if bytes(&shelf) <= max_bytes && age <= self.config.age_ms() {
                 break;
             }
             shelf.volumes.remove(0);
@@ -286,7 +283,7 @@ impl Archive {
     }
 
     /// A full disk: the oldest file goes, if it is not the only one; whether there was one.
-    pub(crate) fn shed(&self) -> io::Result<bool> {
+    pub(super) fn shed(&self) -> io::Result<bool> {
         let mut shelf = self.lock();
         if shelf.volumes.len() < 2 {
             return Ok(false);
@@ -299,7 +296,7 @@ impl Archive {
 
     fn remove_before(&self, keep: Revision) -> io::Result<()> {
         for name in self.disk.list()? {
-            if parse_volume(&name).is_some_and(|first| first <= keep) {
+            if self.parse(&name).is_some_and(|first| first <= keep) {
                 self.disk.remove(&name)?;
             }
         }
@@ -313,12 +310,12 @@ impl Archive {
     }
 
     /// The names of the files, oldest first.
-    pub(crate) fn names(&self) -> Vec<String> {
+    pub(super) fn names(&self) -> Vec<String> {
         self.lock().volumes.iter().map(Volume::name).collect()
     }
 
     /// As much of a file as is durable; `None` when it is gone.
-    pub(crate) fn bytes_of(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
+    pub(super) fn bytes_of(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
         let volume = self.lock().volumes.iter().find(|volume| volume.name() == name).cloned();
         let Some(volume) = volume else { return Ok(None) };
         let mut bytes = vec![0; usize::try_from(volume.len).map_err(io::Error::other)?];
@@ -333,7 +330,7 @@ impl Archive {
     ///
     /// # Errors
     /// [`PastError::Gone`] when they do not go back so far.
-    pub(crate) fn chunks(&self, after: Revision) -> Result<Chunks<'_>, PastError> {
+    pub(super) fn chunks(&self, after: Revision) -> Result<Chunks<'_>, PastError> {
         let shelf = self.lock();
         let at = shelf.volumes.partition_point(|volume| volume.after <= after);
         let Some(at) = at.checked_sub(1) else {
@@ -343,41 +340,11 @@ impl Archive {
         };
         let volumes = shelf.volumes[at..].to_vec();
         drop(shelf);
-        Ok(Chunks { archive: self, volumes: volumes.into_iter(), reader: None, after })
-    }
-
-    /// The changes of a range with `after < revision <= upto`, as [`Keyspace::events`] has them.
-    pub(crate) fn events(
-        &self,
-        range: &KeyRange,
-        after: Revision,
-        upto: Revision,
-        budget: usize,
-    ) -> Result<EventBatch, PastError> {
-        let mut batch = EventBatch { events: Vec::new(), next: after };
-        let mut bytes = 0;
-        for (scanned, chunk) in self.chunks(after)?.enumerate() {
-            if bytes >= budget || scanned >= SCAN_LIMIT {
-                break;
-            }
-            let chunk = chunk?;
-            batch.next = chunk.upto.min(upto);
-            let wanted = |event: &Event| {
-                event.revision > after && event.revision <= upto && range.contains(&event.key)
-            };
-            for event in chunk.events.into_iter().filter(wanted) {
-                bytes += event.weight();
-                batch.events.push(event);
-            }
-            if batch.next == upto {
-                break;
-            }
-        }
-        Ok(batch)
+        Ok(Chunks { series: self, volumes: volumes.into_iter(), reader: None, after })
     }
 
     /// The newest revision made before a moment, as far as the files know.
-    pub(crate) fn before(&self, wall_ms: u64) -> Result<Option<Revision>, PastError> {
+    pub(super) fn before(&self, wall_ms: u64) -> Result<Option<Revision>, PastError> {
         let volumes = self.lock().volumes.clone();
         let begun = |v: &Volume| v.begins.is_some_and(|begins| begins <= wall_ms);
         let Some(first) = volumes.first() else { return Ok(None) };
@@ -385,8 +352,8 @@ impl Archive {
         // Nobody knows what was before the first mark, unless nothing was.
         let mut known = volume.after <= BEGINNING;
         let mut found = None;
-        for chunk in self.chunks(volume.after)? {
-            let chunk = chunk?;
+        let mut chunks = self.chunks(volume.after)?;
+        while let Some(chunk) = chunks.read(&mut |_, _| false)? {
             known |= chunk.marks.iter().next().is_some_and(|mark| mark.wall_ms <= wall_ms);
             found = chunk.marks.before(wall_ms);
             if found.is_some() {
@@ -414,42 +381,53 @@ impl Shelf {
 }
 
 impl Volume {
+    fn new(prefix: &'static str, after: Revision, begins: Option<u64>, len: u64) -> Self {
+        Self { prefix, after, begins, len, offsets: Arc::default() }
+    }
+
     fn name(&self) -> String {
-        volume_name(Revision(self.after.0 + 1))
+        format!("{}{:016x}", self.prefix, self.after.0 + 1)
+    }
+
+    /// Notes that the record at `offset` begins after a revision.
+    fn note_record(&mut self, after: Revision, offset: u64) {
+        if offset >= self.offsets.last().map_or(0, |last| last.1) + OFFSET_EVERY {
+            Arc::make_mut(&mut self.offsets).push((after, offset));
+        }
+    }
+
+    /// The offset of a record that begins at or before the one after a revision.
+    fn seek(&self, after: Revision) -> u64 {
+        let later = self.offsets.partition_point(|(begins, _)| *begins <= after);
+        self.offsets[..later].last().map_or(FILE_HEADER as u64, |entry| entry.1)
     }
 }
 
 impl Chunk {
     /// When its first change was made.
     fn began(&self, after: Revision) -> Option<u64> {
-        let first = self.events.first().map_or(Revision(after.0 + 1), |event| event.revision);
-        self.marks.time_of(first)
+        let firsts = self.first.into_iter().chain(self.omitted.as_ref().map(|it| it.first));
+        self.marks.time_of(firsts.min().unwrap_or(after.next()))
     }
 }
 
 /// Reads chunks in order.
 #[derive(Debug)]
-pub(crate) struct Chunks<'a> {
-    archive: &'a Archive,
+pub(super) struct Chunks<'a> {
+    series: &'a Series,
     volumes: std::vec::IntoIter<Volume>,
     reader: Option<Reader>,
     after: Revision,
 }
 
-impl Iterator for Chunks<'_> {
-    type Item = Result<Chunk, PastError>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        self.step().transpose()
-    }
-}
-
 impl Chunks<'_> {
-    fn step(&mut self) -> Result<Option<Chunk>, PastError> {
+    /// The next chunk; `None` at the end.
+    pub(super) fn read(&mut self, wanted: Wanted<'_>) -> Result<Option<Chunk>, PastError> {
         loop {
             if self.reader.is_none() {
                 let Some(volume) = self.volumes.next() else { return Ok(None) };
-                self.reader = Some(self.archive.reader(volume)?);
+                let offset = volume.seek(self.after);
+                self.reader = Some(Reader { offset, ..self.series.reader(volume)? });
             }
             let Some(reader) = &mut self.reader else { return Ok(None) };
             // What ends before the cursor is passed over unread.
@@ -459,7 +437,7 @@ impl Chunks<'_> {
                 debug_assert!(covers.0 < covers.1, "a chunk covers something");
                 reader.offset += size;
             }
-            match reader.chunk()? {
+            match reader.chunk(wanted)? {
                 Some(chunk) => return Ok(Some(chunk)),
                 None => self.reader = None,
             }
@@ -522,7 +500,7 @@ impl Reader {
     }
 
     /// The next chunk; `None` at the end.
-    fn chunk(&mut self) -> Result<Option<Chunk>, PastError> {
+    fn chunk(&mut self, wanted: Wanted<'_>) -> Result<Option<Chunk>, PastError> {
         if self.offset >= self.volume.len {
             return Ok(None);
         }
@@ -531,8 +509,15 @@ impl Reader {
         let Some(record) = self.record()? else { return Err(damaged) };
         let size = Record::size(record.payload.len());
         let mut chunk = Chunk { upto: Revision(record.index), ..Chunk::default() };
-        let read = read_items(record.payload, |item| {
-            match item {
+        let read = split_items(record.payload, |bytes| {
+            if let Some((revision, key)) = Item::peek_past(bytes) {
+                chunk.first.get_or_insert(revision);
+                if !wanted(revision, key) {
+                    return Ok(());
+                }
+            }
+            match Item::decode(bytes).map_err(|error| error.to_string())? {
+                Item::Omitted(omitted) => chunk.omitted = Some(omitted),
                 Item::Mark(mark) => chunk.marks.push(mark),
                 Item::Past(event) => chunk.events.push(event),
                 _ => return Err("unexpected item in a history chunk".into()),
@@ -550,68 +535,10 @@ impl Reader {
     }
 }
 
-/// A job that archives history. It reads the keyspace in short steps, so any thread may
-/// [`ArchiveJob::run`] it while the store keeps serving.
-#[derive(Debug)]
-pub struct ArchiveJob {
-    pub(crate) archive: Arc<Archive>,
-    pub(crate) keyspace: Arc<RwLock<Keyspace>>,
-    /// How much of it stays in memory only.
-    pub(crate) budget: usize,
-    pub(crate) pace: Pace,
-}
-
-impl ArchiveJob {
-    /// Writes and syncs part of the history that is due for eviction.
-    ///
-    /// # Errors
-    /// A disk error; unwritten history stays in memory.
-    pub fn run(self) -> io::Result<()> {
-        let mut left = read_lock(&self.keyspace).history_bytes();
-        let mut start = Instant::now();
-        let next = |after: Revision, out: &mut Vec<u8>| {
-            self.pace.rest(start);
-            let keyspace = read_lock(&self.keyspace);
-            if left <= self.budget && after.0 + 1 >= keyspace.compacted().0 {
-                return None;
-            }
-            let piece = keyspace.piece(after, self.pace.piece())?;
-            let began = write_piece(&keyspace, after, &piece, out);
-            left = left.saturating_sub(piece.weight);
-            start = Instant::now();
-            Some(Added { upto: piece.upto, began })
-        };
-        self.archive.append(next)
-    }
-}
-
 /// Changes that were added to a record.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Added {
-    upto: Revision,
+pub(super) struct Added {
+    pub(super) upto: Revision,
     /// When the first of them was made, if that is known.
-    began: Option<u64>,
-}
-
-/// Adds the marks that date changes, and the changes; when the first was made.
-fn write_piece(
-    keyspace: &Keyspace,
-    after: Revision,
-    piece: &Piece<'_>,
-    out: &mut Vec<u8>,
-) -> Option<u64> {
-    let marks = keyspace.marks();
-    let mut mark = |mark: Mark| write_item(out, |out| Item::Mark(mark).encode_to(out));
-    let mut first = None::<Mark>;
-    for next in marks.iter().take_while(|mark| mark.revision < piece.upto) {
-        if next.revision < after {
-            first = Some(next);
-        } else {
-            first.take().into_iter().for_each(&mut mark);
-            mark(next);
-        }
-    }
-    first.into_iter().for_each(mark);
-    piece.changes().for_each(|change| write_item(out, |out| change.encode_to(out)));
-    marks.time_of(piece.first())
+    pub(super) began: Option<u64>,
 }

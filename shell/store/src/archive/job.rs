@@ -1,0 +1,91 @@
+//! The background job that writes history from memory to the archive.
+
+use std::io;
+use std::sync::{Arc, RwLock};
+use std::time::Instant;
+
+use knarr_mvcc_core::{Item, Keyspace, Mark, Piece, Revision, Selection};
+
+use super::Archive;
+use super::series::{Added, Series};
+use crate::checkpoint::write_item;
+use crate::io_throttle::Pace;
+use crate::store::read_lock;
+
+/// A job that archives history. It reads the keyspace in short steps, so any thread may
+/// [`ArchiveJob::run`] it while the store keeps serving.
+#[derive(Debug)]
+pub struct ArchiveJob {
+    pub(crate) archive: Arc<Archive>,
+    pub(crate) keyspace: Arc<RwLock<Keyspace>>,
+    /// How much of it stays in memory only.
+    pub(crate) budget: usize,
+    pub(crate) pace: Pace,
+}
+
+impl ArchiveJob {
+    /// Writes and syncs part of the history that is due for eviction.
+    ///
+    /// # Errors
+    /// A disk error; unwritten history stays in memory.
+    pub fn run(self) -> io::Result<()> {
+        let Archive { config, changes, renewals } = &*self.archive;
+        let Some(prefix) = config.renewals.map(|renewals| renewals.prefix.as_bytes()) else {
+            return self.append(changes, Selection::All);
+        };
+        // Eviction waits for the series that is behind. After a crash that may be either.
+        if changes.end() <= renewals.end() {
+            self.append(changes, Selection::WithoutRenewals(prefix))?;
+        }
+        if renewals.end() < changes.end() {
+            self.append(renewals, Selection::Renewals(prefix))?;
+        }
+        if self.archive.bytes() > config.bytes.saturating_add(config.volume_bytes()) {
+            changes.retire(None, config.bytes.saturating_sub(renewals.bytes()))?;
+        }
+        Ok(())
+    }
+
+    fn append(&self, series: &Series, select: Selection<'_>) -> io::Result<()> {
+        let mut left = read_lock(&self.keyspace).history_bytes();
+        let mut start = Instant::now();
+        series.append(|after, out| {
+            self.pace.rest(start);
+            let keyspace = read_lock(&self.keyspace);
+            if left <= self.budget && after.0 + 1 >= keyspace.compacted().0 {
+                return None;
+            }
+            let piece = keyspace.piece(after, self.pace.piece(), select)?;
+            let began = write_piece(&keyspace, after, &piece, out);
+            left = left.saturating_sub(piece.weight);
+            start = Instant::now();
+            Some(Added { upto: piece.upto, began })
+        })
+    }
+}
+
+/// Adds the marks that date changes, and the changes; when the first was made.
+fn write_piece(
+    keyspace: &Keyspace,
+    after: Revision,
+    piece: &Piece<'_>,
+    out: &mut Vec<u8>,
+) -> Option<u64> {
+    let marks = keyspace.marks();
+    let mut mark = |mark: Mark| write_item(out, |out| Item::Mark(mark).encode_to(out));
+    let mut first = None::<Mark>;
+    for next in marks.iter().take_while(|mark| mark.revision < piece.upto) {
+        if next.revision < after {
+            first = Some(next);
+        } else {
+            first.take().into_iter().for_each(&mut mark);
+            mark(next);
+        }
+    }
+    first.into_iter().for_each(mark);
+    if let Some(omitted) = piece.omitted.clone() {
+        write_item(out, |out| Item::Omitted(omitted).encode_to(out));
+    }
+    piece.changes.iter().for_each(|change| write_item(out, |out| change.encode_to(out)));
+    marks.time_of(piece.first)
+}

@@ -1,0 +1,223 @@
+//! The history archive: files with the history that has been evicted from memory.
+//!
+//! The `hist-` files have every change but the [renewals](crate::Renewals), and record where those
+//! were omitted. The `renewals-` files have these for a shorter time. A read that needs them merges
+//! the two series, or fails: it never has a silent gap.
+//!
+//! The archive is derived from the log, off the write path, so nothing here may prevent startup:
+//! damage is reported and loses only history. Invariant: nothing is evicted before it is durable
+//! here, so the archive always reaches the history in memory (and that of every checkpoint).
+
+mod job;
+mod series;
+
+use std::io;
+use std::sync::Arc;
+
+use knarr_mvcc_core::{Event, EventBatch, KeyRange, Revision, Segment};
+
+use crate::config::{ArchiveConfig, Identity};
+use crate::disk::Disk;
+use crate::error::PastError;
+use crate::log::parse_indexed;
+pub use job::ArchiveJob;
+use series::Series;
+pub(crate) use series::identity_of;
+
+const CHANGES: &str = "hist-";
+const RENEWALS: &str = "renewals-";
+/// How many chunks one call looks at before it hands the cursor back.
+const SCAN_LIMIT: usize = 64;
+
+/// The revision of an empty store.
+pub(crate) const BEGINNING: Revision = Revision(1);
+
+pub(crate) fn is_history_file(name: &str) -> bool {
+    [CHANGES, RENEWALS].into_iter().any(|prefix| parse_indexed(name, prefix).is_some())
+}
+
+/// Whether a directory's owner opens it, or somebody who must not write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Access {
+    Owner,
+    Reader,
+}
+
+/// What a read does about [renewals](crate::Renewals) that are past their retention.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ExpiredRenewals {
+    /// It fails with [`PastError::RenewalsExpired`].
+    Refuse,
+    /// It continues without them.
+    Skip,
+}
+
+/// The files of the past, for one writer and any number of readers.
+#[derive(Debug)]
+pub(crate) struct Archive {
+    config: ArchiveConfig,
+    changes: Series,
+    /// Always read, but written only if the configuration has renewals.
+    renewals: Series,
+}
+
+impl Archive {
+    /// Opens the files of a directory whose history in memory begins after `floor`.
+    pub(crate) fn open(
+        disk: &Arc<dyn Disk>,
+        identity: Identity,
+        config: ArchiveConfig,
+        floor: Revision,
+        access: Access,
+    ) -> io::Result<Self> {
+        let open = |kind| Series::open(disk.clone(), identity, kind, floor, access);
+        let changes = open((CHANGES, config))?;
+        Ok(Self { config, changes, renewals: open((RENEWALS, config.of_renewals()))? })
+    }
+
+    /// Everything up to this revision is durable here, or gone.
+    pub(crate) fn end(&self) -> Revision {
+        let end = self.changes.end();
+        self.config.renewals.map_or(end, |_| end.min(self.renewals.end()))
+    }
+
+    /// Whether it has changes after a revision.
+    pub(crate) fn is_ahead_of(&self, revision: Revision) -> bool {
+        self.changes.end().max(self.renewals.end()) > revision
+    }
+
+    /// The oldest revision whose state can be told, if memory's history begins at the end.
+    pub(crate) fn oldest(&self) -> Option<Revision> {
+        self.changes.oldest()
+    }
+
+    /// Bytes of all files.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.changes.bytes() + self.renewals.bytes()
+    }
+
+    /// Deletes all files: history begins anew after `floor`.
+    pub(crate) fn reset(&self, floor: Revision) -> io::Result<()> {
+        // Both are reset even if one fails.
+        self.renewals.reset(floor).and(self.changes.reset(floor))
+    }
+
+    /// Removes an old file from a full disk; whether there was one.
+    pub(crate) fn shed(&self) -> io::Result<bool> {
+        Ok(self.renewals.shed()? || self.changes.shed()?)
+    }
+
+    /// The names of the files without renewals, oldest first.
+    pub(crate) fn names(&self) -> Vec<String> {
+        self.changes.names()
+    }
+
+    /// As much of one of these files as is durable; `None` when it is gone.
+    pub(crate) fn bytes_of(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
+        self.changes.bytes_of(name)
+    }
+
+    /// The newest revision made before a moment, as far as the files know.
+    pub(crate) fn before(&self, wall_ms: u64) -> Result<Option<Revision>, PastError> {
+        self.changes.before(wall_ms)
+    }
+
+    /// When a revision was made, as far as the files know.
+    pub(crate) fn time_of(&self, revision: Revision) -> Result<Option<u64>, PastError> {
+        let chunk = self.changes.chunks(revision)?.read(&mut |_, _| false)?;
+        Ok(chunk.and_then(|chunk| chunk.marks.time_of(revision)))
+    }
+
+    /// The changes of a range with `after < revision <= upto`, as in memory. A batch always
+    /// advances the cursor, unless that is at `upto`.
+    pub(crate) fn events(
+        &self,
+        range: &KeyRange,
+        after: Revision,
+        upto: Revision,
+        budget: usize,
+        expired: ExpiredRenewals,
+    ) -> Result<EventBatch, PastError> {
+        let mut batch = EventBatch { events: Vec::new(), next: after };
+        let (mut chunks, mut bytes) = (self.changes.chunks(after)?, 0);
+        for scanned in 0..SCAN_LIMIT {
+            if batch.next >= upto || scanned > 0 && bytes >= budget {
+                break;
+            }
+            let chunk = chunks.read(&mut within(range, after, upto))?;
+            let mut chunk = chunk.ok_or_else(|| ends_before(upto))?;
+            let (from, to) = (batch.next, chunk.upto.min(upto));
+            if let Some(omitted) = chunk.omitted.filter(|it| it.affects(range, from, to)) {
+                let (from, to) = (from.max(omitted.first.previous()), to.min(omitted.last));
+                match self.read_renewals(range, from, to) {
+                    Ok(renewals) => chunk.events.extend(renewals),
+                    Err(_) if expired == ExpiredRenewals::Skip => {}
+                    Err(error @ PastError::Damaged { .. }) => return Err(error),
+                    // A file may also expire while it is read.
+                    Err(_) => return Err(self.renewals_expired(to)),
+                }
+                // A renewal is alone in its revision, so a stable sort restores the order.
+                chunk.events.sort_by_key(|event| event.revision);
+            }
+            bytes += chunk.events.iter().map(Event::weight).sum::<usize>();
+            batch.events.extend(chunk.events);
+            batch.next = to;
+        }
+        Ok(batch)
+    }
+
+    /// All renewals of a range with `after < revision <= upto`.
+    fn read_renewals(
+        &self,
+        range: &KeyRange,
+        after: Revision,
+        upto: Revision,
+    ) -> Result<Vec<Event>, PastError> {
+        let (mut chunks, mut events) = (self.renewals.chunks(after)?, Vec::new());
+        while let Some(chunk) = chunks.read(&mut within(range, after, upto))? {
+            events.extend(chunk.events);
+            if chunk.upto >= upto {
+                return Ok(events);
+            }
+        }
+        Err(ends_before(upto))
+    }
+
+    /// The error for a read that lacks a renewal up to revision `missing`.
+    pub(crate) fn renewals_expired(&self, missing: Revision) -> PastError {
+        let oldest = self.renewals.oldest().unwrap_or_else(|| self.renewals.end());
+        PastError::RenewalsExpired { oldest: oldest.max(missing) }
+    }
+
+    /// Adds the keys that changed with `after < revision <= upto` to a segment.
+    pub(crate) fn index(
+        &self,
+        segment: &mut Segment,
+        after: Revision,
+        upto: Revision,
+    ) -> Result<(), PastError> {
+        let mut chunks = self.changes.chunks(after)?;
+        loop {
+            let chunk = chunks.read(&mut |revision, key| {
+                segment.push(revision, key);
+                false
+            })?;
+            let chunk = chunk.ok_or_else(|| ends_before(upto))?;
+            if let Some(omitted) = chunk.omitted {
+                segment.mark_incomplete(omitted.prefix);
+            }
+            if chunk.upto >= upto {
+                return Ok(());
+            }
+        }
+    }
+}
+
+fn within(range: &KeyRange, after: Revision, upto: Revision) -> impl Fn(Revision, &[u8]) -> bool {
+    move |revision, key| revision > after && revision <= upto && range.contains(key)
+}
+
+/// The error for files that do not reach a revision.
+fn ends_before(revision: Revision) -> PastError {
+    PastError::Gone { oldest: revision, since: None }
+}

@@ -1,0 +1,311 @@
+//! History at scale: the retention of renewals, the history cache, pages of old states, and watches
+//! that start far behind. Results are compared with a keyspace that forgets nothing.
+
+use std::sync::Arc;
+use std::task::{Context, Waker};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use knarr_store::mvcc::{
+    Command, Event, KeyRange, Keyspace, LeaseId, Op, Restore, Revision, Segment, Txn,
+};
+use knarr_store::sim::{Pump, Rng, SimClock, SimDisk};
+use knarr_store::{
+    ArchiveConfig, Disk, ExpiredRenewals, HistoryCache, Past, PastError, Renewals, Store,
+    StoreConfig, WatchError, purge_history,
+};
+
+const LEASES: &str = "/registry/leases/";
+const PODS: &str = "/registry/pods/";
+const RETENTION_MS: u64 = 20_000;
+
+fn config() -> StoreConfig {
+    let renewals = Some(Renewals { prefix: LEASES, age: Duration::from_millis(RETENTION_MS) });
+    StoreConfig {
+        segment_bytes: 64 << 10,
+        checkpoint_bytes: 100 << 10,
+        history_bytes: 8000,
+        watch_batch_bytes: 4000,
+        archive: ArchiveConfig { renewals, ..ArchiveConfig::default() },
+        ..StoreConfig::default()
+    }
+}
+
+fn put(key: String, len: usize) -> Op {
+    Op::Put { key: key.into(), value: vec![7; len].into(), lease: LeaseId(0) }
+}
+
+fn delete(key: String) -> Op {
+    Op::Delete { range: KeyRange::single(key) }
+}
+
+/// A store and its model.
+struct Rig {
+    disk: SimDisk,
+    clock: Arc<SimClock>,
+    store: Store,
+    pump: Pump,
+    model: Keyspace,
+}
+
+impl Rig {
+    fn new(config: StoreConfig) -> Self {
+        let (disk, clock) = (SimDisk::default(), Arc::default());
+        let (store, pump) = Store::simulated(&disk, &clock, config).unwrap();
+        Self { disk, clock, store, pump, model: Keyspace::new() }
+    }
+
+    /// Commits a transaction, and leaves background jobs pending.
+    fn commit(&mut self, success: Vec<Op>) {
+        let txn = Txn { success, ..Txn::default() };
+        self.model.apply(0, &Command::Txn(txn.clone())).unwrap();
+        let mut write = Box::pin(tokio::task::unconstrained(self.store.txn(txn)));
+        assert!(write.poll_unpin(&mut Context::from_waker(Waker::noop())).is_pending());
+        while self.pump.step() {}
+        write.now_or_never().unwrap().unwrap();
+    }
+
+    fn write(&mut self, op: Op) {
+        self.commit(vec![op]);
+        self.settle();
+    }
+
+    fn settle(&mut self) {
+        while self.pump.work() || self.pump.step() {}
+    }
+
+    /// Cuts the power, somewhere in the pending background jobs, and starts again.
+    fn crash(&mut self, rng: &mut Rng, config: StoreConfig) {
+        self.disk.crash_after(rng.below(16));
+        while self.pump.work() {}
+        self.disk.crash(rng.draw());
+        (self.store, self.pump) = Store::simulated(&self.disk, &self.clock, config).unwrap();
+    }
+
+    fn bytes(&self, prefix: &str) -> u64 {
+        let files = self.disk.files().into_iter();
+        files.filter(|(name, _)| name.starts_with(prefix)).map(|(_, len)| len).sum()
+    }
+
+    fn expected(&self, range: &KeyRange, after: Revision) -> Vec<Event> {
+        self.model.events(range, after, self.model.revision(), usize::MAX).unwrap().events
+    }
+
+    /// Reads a watch up to the newest revision. Whatever it delivers must be right.
+    async fn watch(&self, range: &KeyRange, after: Revision) -> Result<usize, WatchError> {
+        let (mut watch, expected) =
+            (self.store.watch(range.clone(), after), self.expected(range, after));
+        let mut seen = 0;
+        while let Some(batch) = watch.try_next().await? {
+            assert_eq!(batch.events, expected[seen..][..batch.events.len()]);
+            seen += batch.events.len();
+        }
+        assert_eq!(seen, expected.len());
+        Ok(seen)
+    }
+}
+
+fn random_key(rng: &mut Rng) -> String {
+    match rng.one_in(2) {
+        true => format!("{LEASES}n/{}", rng.below(6)),
+        false => format!("{PODS}{}/{}", rng.below(3), rng.below(20)),
+    }
+}
+
+fn random_ops(rng: &mut Rng) -> Vec<Op> {
+    let mut keys = vec![random_key(rng)];
+    keys.extend(Some(random_key(rng)).filter(|key| *key != keys[0] && rng.one_in(8)));
+    let op = |key| if rng.one_in(6) { delete(key) } else { put(key, rng.below(200) as usize) };
+    keys.into_iter().map(op).collect()
+}
+
+fn random_range(rng: &mut Rng) -> KeyRange {
+    match rng.below(6) {
+        0 => KeyRange::prefix(""),
+        1 => KeyRange::prefix(LEASES),
+        2 => KeyRange::prefix(PODS),
+        3 => KeyRange::prefix(format!("{PODS}1/")),
+        4 => KeyRange { start: format!("{PODS}1/1").into(), ..KeyRange::prefix(PODS) },
+        _ => KeyRange::single(random_key(rng)),
+    }
+}
+
+/// Reads and watches at a revision; returns how many of the two were refused.
+async fn probe(rig: &Rig, rng: &mut Rng, at: Revision, is_recent: bool) -> usize {
+    let (range, past) = (random_range(rng), rig.store.past());
+    let limit = [1, 2, 7, usize::MAX][rng.below(4) as usize];
+    let mut refused = 0;
+    match past.page(&range, at, limit, ExpiredRenewals::Refuse) {
+        Ok(page) => assert_eq!(page.kvs, rig.model.held_at(&range, at, limit)),
+        Err(PastError::RenewalsExpired { .. }) => refused += 1,
+        Err(error) => panic!("{error}"),
+    }
+    match rig.watch(&range, at).await {
+        Ok(_) => {}
+        Err(WatchError::Compacted(gone)) => {
+            assert!(gone.oldest > at.next());
+            refused += 1;
+        }
+        Err(error) => panic!("{error}"),
+    }
+    assert!(refused == 0 || !is_recent && range.overlaps_prefix(LEASES.as_bytes()));
+    refused
+}
+
+/// A point-in-time restore has every key, and every version but those of Leases.
+fn check_restore(rig: &Rig, past: &Past, at: Revision) {
+    let mut restore = Restore::new();
+    past.items(at).unwrap().into_iter().for_each(|item| restore.push(item).unwrap());
+    let [found, expected] = [&restore.finish().unwrap(), &rig.model].map(|keyspace| {
+        let kvs = keyspace.held_at(&KeyRange::prefix(""), at, usize::MAX).into_iter();
+        let kvs = kvs.map(|kv| (kv.key.clone(), kv.key.starts_with(PODS.as_bytes()).then_some(kv)));
+        kvs.collect::<Vec<_>>()
+    });
+    assert_eq!(found, expected);
+}
+
+#[test]
+fn reads_and_watches_equal_the_model_or_lack_only_expired_renewals() {
+    const TICK_MS: u64 = 100;
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    knarr_test_runner::seeds::for_each(6, |seed| {
+        let mut rng = Rng::new(seed);
+        let history_cache = HistoryCache { percent: 5000 * (seed as usize % 3), age_ms: 150_000 };
+        let config = StoreConfig { history_cache, ..config() };
+        // It begins as an older release, which keeps renewals with all other history.
+        let archive = ArchiveConfig::default();
+        let mut rig = Rig::new(StoreConfig { archive, ..config.clone() });
+        let (mut revisions, mut refused) = (Vec::new(), 0);
+        for step in 0..3500 {
+            rig.clock.advance(TICK_MS);
+            rig.commit(random_ops(&mut rng));
+            revisions.push(rig.model.revision());
+            if step == 300 || step > 300 && rng.one_in(60) {
+                rig.crash(&mut rng, config.clone());
+            } else if rng.one_in(4) {
+                rig.settle();
+            }
+            if step % 25 == 0 {
+                let span = [200, 4000][rng.below(2) as usize].min(revisions.len() as u64);
+                let age = rng.below(span);
+                let at = revisions[step - age as usize];
+                let is_recent = age * TICK_MS < RETENTION_MS - 1000 || step <= 300;
+                refused += runtime.block_on(probe(&rig, &mut rng, at, is_recent));
+                check_restore(&rig, &rig.store.past(), at);
+            }
+        }
+        assert!(refused > 0, "no renewal expired");
+    });
+}
+
+/// Renews Leases for ten times their retention, with one other write in 100.
+fn renew(config: StoreConfig) -> Rig {
+    let mut rig = Rig::new(StoreConfig { history_bytes: 200_000, ..config });
+    for step in 0..10_000 {
+        rig.clock.advance(RETENTION_MS / 1000);
+        let prefix = if step % 100 == 0 { PODS } else { LEASES };
+        rig.write(put(format!("{prefix}n/{}", step % 7), 500));
+    }
+    rig
+}
+
+#[tokio::test]
+async fn renewals_do_not_displace_other_history() {
+    let archive = ArchiveConfig { bytes: 6 << 20, ..config().archive };
+    let rig = renew(StoreConfig { archive, ..config() });
+    assert_eq!(rig.watch(&KeyRange::prefix(PODS), Revision(1)).await, Ok(100));
+    // Of 11 MB of changes, 1 % are not renewals, and 10 % are within their retention.
+    assert!(rig.bytes("hist-") < 150_000, "{}", rig.bytes("hist-"));
+    assert!(rig.bytes("renewals-") < 1_600_000, "{}", rig.bytes("renewals-"));
+    let (leases, newest) = (KeyRange::prefix(LEASES), rig.model.revision());
+    assert_eq!(rig.watch(&leases, Revision(newest.0 - 1000)).await, Ok(990));
+    assert!(matches!(rig.watch(&leases, Revision(500)).await, Err(WatchError::Compacted(_))));
+
+    let archive = ArchiveConfig { renewals: None, ..archive };
+    let rig = renew(StoreConfig { archive, ..config() });
+    assert!(rig.watch(&KeyRange::prefix(PODS), Revision(1)).await.is_err());
+    assert_eq!(rig.watch(&leases, Revision(newest.0 - 4000)).await, Ok(3960));
+}
+
+#[test]
+fn renewals_count_towards_the_size_limit() {
+    let archive = ArchiveConfig { bytes: 1 << 20, ..config().archive };
+    let mut rig = Rig::new(StoreConfig { archive, ..config() });
+    for prefix in [PODS, LEASES] {
+        (0..1500).for_each(|_| rig.write(put(format!("{prefix}n/k"), 500)));
+    }
+    assert!(rig.bytes("renewals-") > archive.bytes / 5);
+    assert!(rig.store.weights().archive <= archive.bytes + archive.bytes / 16);
+}
+
+#[test]
+fn other_processes_read_and_purge_renewals_without_their_configuration() {
+    let rig = renew(config());
+    let disk: Arc<dyn Disk> = Arc::new(rig.disk.clone());
+    let (past, leases) = (Past::open(disk.clone()).unwrap(), KeyRange::prefix(LEASES));
+    let at = Revision(rig.model.revision().0 - 900);
+    assert_eq!(past.state(&leases, at).unwrap().kvs, rig.model.held_at(&leases, at, usize::MAX));
+    check_restore(&rig, &past, Revision(500));
+    purge_history(&disk, &StoreConfig::default()).unwrap();
+    assert_eq!(rig.bytes("hist-") + rig.bytes("renewals-"), 0);
+}
+
+#[test]
+fn the_history_cache_follows_the_size_of_the_store_and_the_time() {
+    let history_cache = HistoryCache { percent: 25, age_ms: 60_000 };
+    let memory_bytes = 2 << 20;
+    let mut rig = Rig::new(StoreConfig { history_cache, memory_bytes, ..config() });
+    let churn = |rig: &mut Rig, keys: std::ops::Range<usize>, tick_ms| {
+        keys.for_each(|key| rig.write(put(format!("{PODS}n/{key}"), 1000)));
+        for _ in 0..400 {
+            rig.clock.advance(tick_ms);
+            rig.write(put(format!("{PODS}n/0"), 1000));
+        }
+        rig.store.weights()
+    };
+    assert_eq!(churn(&mut rig, 0..20, 0).cached, 0, "a small store has no cache");
+    let large = churn(&mut rig, 20..1000, 0);
+    assert!((large.live / 5..large.live / 4).contains(&large.cached), "{large:?}");
+    churn(&mut rig, 0..0, 1000);
+    let held = rig.store.read(|keyspace, now| now.0 - keyspace.floor().0);
+    assert!((59..=61).contains(&held), "{held} revisions, one a second");
+    // Every write is accepted: the cache gives way.
+    let full = churn(&mut rig, 1000..1850, 0);
+    assert!(full.live + full.history + full.cached <= memory_bytes, "{full:?}");
+}
+
+#[tokio::test]
+async fn watches_that_resume_after_a_crash_share_the_catch_up() {
+    const REVISIONS: u64 = 30 * Segment::LEN;
+    const NODES: u64 = 200;
+    // All in memory, and nearly all on disk.
+    for history_bytes in [64 << 20, 100_000] {
+        let config = StoreConfig { history_bytes, checkpoint_bytes: 2 << 20, ..config() };
+        let (mut rig, mut rng) = (Rig::new(config.clone()), Rng::new(1));
+        // The last segment is not indexed until it is complete: here it has ten revisions.
+        for step in 1..REVISIONS + 10 {
+            rig.write(match step % 100 {
+                0 => put(format!("/registry/minions/{}", rng.below(NODES)), 10),
+                1 => put(format!("/registry/endpointslices/n/{step}"), 10),
+                _ => put(random_key(&mut rng), 10),
+            });
+        }
+        rig.crash(&mut rng, config);
+        let mut delivered = 0;
+        for node in 0..NODES {
+            let ranges = [
+                KeyRange::single(format!("/registry/minions/{node}")),
+                KeyRange::prefix("/registry/endpointslices/"),
+                KeyRange::prefix("/registry/services/"),
+            ];
+            for range in ranges {
+                delivered += rig.watch(&range, Revision(1 + rng.below(5000))).await.unwrap();
+            }
+        }
+        // A few shared passes, and a short scan at the end. Without the index, each of the 600
+        // watches scans nearly all revisions.
+        let limit = delivered as u64 + 3 * REVISIONS + NODES * Segment::LEN;
+        let scanned = rig.store.measures().watch_scans.get();
+        assert!(scanned < limit, "{scanned} for {delivered} events");
+    }
+}
