@@ -5,6 +5,7 @@ mod embedded_crds;
 mod golden;
 mod growth;
 mod operations;
+mod paging;
 mod stored_by_releases;
 mod takeover;
 mod world;
