@@ -255,7 +255,11 @@ impl Watcher {
     async fn gather(&mut self) -> Result<(), WatcherEnd> {
         let Some(watch) = self.watch.as_mut().filter(|_| self.is_remote) else { return Ok(()) };
         let _slot = self.server.run_queues.watches.enter().await;
-        if let Some(batch) = poll_immediate(watch.next(&self.server)).await {
+        // A read from disk would be started and abandoned.
+        let in_memory = self.server.store().read(|keyspace, _| keyspace.oldest_readable());
+        if watch.progress() >= in_memory
+            && let Some(batch) = poll_immediate(watch.next(&self.server)).await
+        {
             self.events.extend(batch.map_err(|error| over(error, watch.progress()))?);
         }
         Ok(())
