@@ -5,6 +5,8 @@
 //! the same requests through authorization, admission and audit. The client is untyped: it knows no
 //! kinds.
 
+mod backoff;
+mod connection;
 mod remote;
 mod retry;
 mod servers;
@@ -19,6 +21,7 @@ use knarr_api_core::{ApiRequest, ObjectKey, Resource};
 use knarr_pki::{Kubeconfig, PkiError};
 use serde_json::Value;
 
+pub use backoff::Backoff;
 pub use knarr_api_core::{ClientError, EventType, Method, PatchType};
 pub use retry::{is_transient, retry};
 pub use stream::{EventSource, StreamItem, WatchError, WatchStream};

@@ -1,35 +1,21 @@
 //! The TLS transport.
 
-use std::pin::Pin;
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use http::StatusCode;
 use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, USER_AGENT};
-use http::{StatusCode, Uri};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::Client as Pool;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::{TokioExecutor, TokioTimer};
 use knarr_api_core::Method;
 use knarr_pki::{Kubeconfig, PkiError, Trust};
 use knarr_sync::lock;
-use tower_service::Service;
 
+use crate::connection::{Connection, SendError, Timeouts};
 use crate::servers::{Current, Servers};
 use crate::stream::WatchStream;
 use crate::{AGENT, ClientError, JSON};
-
-/// When a server that says nothing counts as gone.
-struct Timeouts {
-    connect: Duration,
-    /// A connection that is quiet for so long is pinged.
-    read_idle: Duration,
-    ping: Duration,
-}
 
 /// For the only server: upstream's `HTTP2_READ_IDLE_TIMEOUT_SECONDS` and
 /// `HTTP2_PING_TIMEOUT_SECONDS`.
@@ -47,28 +33,6 @@ const SEVERAL: Timeouts = Timeouts {
 /// An answer takes no longer than a server may work on a request, and its way.
 const ANSWER: Duration = Duration::from_secs(65);
 
-type Connections = Pool<Connector, Full<Bytes>>;
-
-/// Connects within a time, the TLS handshake included: the kernel of a server that hangs still
-/// accepts connections.
-#[derive(Clone)]
-struct Connector(HttpsConnector<HttpConnector>, Duration);
-
-impl Service<Uri> for Connector {
-    type Response = <HttpsConnector<HttpConnector> as Service<Uri>>::Response;
-    type Error = Box<dyn std::error::Error + Send + Sync>;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Self::Error>> + Send>>;
-
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        self.0.poll_ready(cx)
-    }
-
-    fn call(&mut self, uri: Uri) -> Self::Future {
-        let connecting = tokio::time::timeout(self.1, self.0.call(uri));
-        Box::pin(async { connecting.await? })
-    }
-}
-
 /// Servers somewhere that share their state. One of them is asked at a time, as long as it can be
 /// reached.
 pub(crate) struct Remote {
@@ -79,8 +43,8 @@ pub(crate) struct Remote {
 /// Credentials, and the connections that were made with them.
 pub(crate) struct Session {
     token: Option<String>,
-    only: Connections,
-    several: Connections,
+    only: Connection,
+    several: Connection,
 }
 
 impl Session {
@@ -90,26 +54,8 @@ impl Session {
     }
 
     pub(crate) fn new(token: Option<String>, tls: &rustls::ClientConfig) -> Self {
-        Self { token, only: connections(tls, &ONLY), several: connections(tls, &SEVERAL) }
+        Self { token, only: Connection::new(tls, &ONLY), several: Connection::new(tls, &SEVERAL) }
     }
-}
-
-fn connections(tls: &rustls::ClientConfig, timeouts: &Timeouts) -> Connections {
-    let mut tcp = HttpConnector::new();
-    // Requests are small and somebody waits for each: never hold one back for the next.
-    tcp.set_nodelay(true);
-    tcp.enforce_http(false);
-    tcp.set_connect_timeout(Some(timeouts.connect));
-    let connector = HttpsConnectorBuilder::new()
-        .with_tls_config(tls.clone())
-        .https_only()
-        .enable_http2()
-        .wrap_connector(tcp);
-    Pool::builder(TokioExecutor::new())
-        .timer(TokioTimer::new())
-        .http2_keep_alive_interval(timeouts.read_idle)
-        .http2_keep_alive_timeout(timeouts.ping)
-        .build(Connector(connector, timeouts.connect + timeouts.ping))
 }
 
 impl Remote {
@@ -168,7 +114,7 @@ impl Remote {
     ) -> Result<http::Response<Incoming>, (ClientError, bool)> {
         let unknown = |why: &dyn std::fmt::Display| (ClientError::Unknown(why.to_string()), false);
         let session = lock(&self.session).clone();
-        let pool = if server.among > 1 { &session.several } else { &session.only };
+        let connection = if server.among > 1 { &session.several } else { &session.only };
         let mut request = http::Request::builder()
             .method(wire(method))
             .uri(format!("{}{target}", server.url))
@@ -179,15 +125,10 @@ impl Remote {
             request = request.header(AUTHORIZATION, format!("Bearer {token}"));
         }
         let request = request.body(Full::new(body)).map_err(|error| unknown(&error))?;
-        let answer = tokio::time::timeout(ANSWER, pool.request(request)).await;
-        answer.map_err(|_| unknown(&"request timed out"))?.map_err(|error| {
-            let mut text = error.to_string();
-            let mut cause = std::error::Error::source(&error);
-            while let Some(inner) = cause {
-                text = format!("{text}: {inner}");
-                cause = inner.source();
-            }
-            (ClientError::Unknown(text), error.is_connect() || method == Method::Get)
+        let answer = tokio::time::timeout(ANSWER, connection.send(&server.url, request)).await;
+        answer.map_err(|_| unknown(&"request timed out"))?.map_err(|error| match error {
+            SendError::NotSent(why) => (ClientError::Unknown(why), true),
+            SendError::Interrupted(why) => (ClientError::Unknown(why), method == Method::Get),
         })
     }
 

@@ -4,8 +4,10 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use knarr_api_core::{ClientError, Reason};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tracing::warn;
+
+use crate::Backoff;
 
 const FIRST_DELAY: Duration = Duration::from_millis(100);
 const MAX_DELAY: Duration = Duration::from_secs(7);
@@ -25,7 +27,7 @@ pub async fn retry<T, E: Display, F: Future<Output = Result<T, E>>>(
     request: impl Fn() -> F,
     is_transient: impl Fn(&E) -> bool,
 ) -> Result<T, E> {
-    let (start, mut delay) = (Instant::now(), FIRST_DELAY);
+    let (start, mut backoff) = (Instant::now(), Backoff::new(FIRST_DELAY, MAX_DELAY));
     loop {
         match request().await {
             Err(error) if is_transient(&error) && start.elapsed() < timeout => {
@@ -33,8 +35,7 @@ pub async fn retry<T, E: Display, F: Future<Output = Result<T, E>>>(
             }
             result => return result,
         }
-        sleep(delay).await;
-        delay = (delay * 2).min(MAX_DELAY);
+        backoff.sleep().await;
     }
 }
 

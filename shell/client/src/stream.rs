@@ -1,12 +1,14 @@
 //! The client side of a watch, identical for both transports.
 
 use std::fmt;
+use std::sync::LazyLock;
 
 use async_trait::async_trait;
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf, Bytes};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use knarr_api_core::EventType;
+use memchr::memmem::Finder;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
@@ -15,6 +17,15 @@ use crate::servers::Current;
 /// A line longer than this is not an object that a server sends.
 const MAX_LINE: usize = 32 << 20;
 
+/// How API servers begin the line of an event, up to its object.
+const EVENT_HEADS: [(&str, EventType); 3] = [
+    (r#"{"type":"MODIFIED","object":"#, EventType::Modified),
+    (r#"{"type":"ADDED","object":"#, EventType::Added),
+    (r#"{"type":"DELETED","object":"#, EventType::Deleted),
+];
+static RESOURCE_VERSION: LazyLock<Finder<'_>> =
+    LazyLock::new(|| Finder::new(r#""resourceVersion":""#));
+
 /// An item of a watch.
 #[derive(Clone, Debug)]
 pub enum StreamItem {
@@ -22,7 +33,8 @@ pub enum StreamItem {
     Event {
         /// The event type.
         event: EventType,
-        /// The object's JSON. Its resourceVersion may be missing from it; `revision` has it.
+        /// The object's JSON, not validated. Its resourceVersion may be missing from it; `revision`
+        /// has it.
         object: Bytes,
         /// The revision at which it happened.
         revision: u64,
@@ -71,7 +83,7 @@ pub struct WatchStream(Source);
 
 enum Source {
     InProcess(Box<dyn EventSource>),
-    Remote(Incoming, BytesMut, Current),
+    Remote(Incoming, Lines, Current),
 }
 
 impl WatchStream {
@@ -80,7 +92,7 @@ impl WatchStream {
     }
 
     pub(crate) fn remote(body: Incoming, server: Current) -> Self {
-        Self(Source::Remote(body, BytesMut::new(), server))
+        Self(Source::Remote(body, Lines::default(), server))
     }
 
     /// Waits for the next item. Cancel safe.
@@ -90,9 +102,9 @@ impl WatchStream {
     pub async fn next(&mut self) -> Result<StreamItem, WatchError> {
         match &mut self.0 {
             Source::InProcess(watcher) => watcher.next().await,
-            Source::Remote(body, buffer, server) => tokio::select! {
+            Source::Remote(body, lines, server) => tokio::select! {
                 biased;
-                line = next_line(body, buffer, server) => line,
+                item = next_item(body, lines, server) => item,
                 // Its connection would take too long to find out that the server is gone.
                 () = server.gets_alternatives() => Err(WatchError::Closed),
             },
@@ -100,25 +112,69 @@ impl WatchStream {
     }
 }
 
-async fn next_line(
+async fn next_item(
     body: &mut Incoming,
-    buffer: &mut BytesMut,
+    lines: &mut Lines,
     server: &Current,
 ) -> Result<StreamItem, WatchError> {
     loop {
-        if let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
-            let line = buffer.split_to(end + 1).freeze();
-            return parse(&line.slice(..end));
+        if let Some(line) = lines.next_line() {
+            return scan(&line).map_or_else(|| parse(&line), Ok);
         }
-        if buffer.len() > MAX_LINE {
+        if lines.partial.len() > MAX_LINE {
             return Err(WatchError::Garbled("line is too long".to_owned()));
         }
         let frame = body.frame().await.ok_or(WatchError::Closed)?;
         let frame = frame.inspect_err(|_| server.fail_over()).map_err(|_| WatchError::Closed)?;
-        if let Ok(data) = frame.into_data() {
-            buffer.extend_from_slice(&data);
-        }
+        lines.frame = frame.into_data().unwrap_or_default();
     }
+}
+
+/// Splits frames into lines. An idle watch holds no buffer, and each line has its own allocation,
+/// so a cached object does not keep its neighbours alive.
+#[derive(Default)]
+struct Lines {
+    /// The unread rest of the last frame.
+    frame: Bytes,
+    /// The start of a line from earlier frames.
+    partial: Vec<u8>,
+}
+
+impl Lines {
+    /// The next line without its newline; `None` once the frame is used up.
+    fn next_line(&mut self) -> Option<Bytes> {
+        let Some(end) = memchr::memchr(b'\n', &self.frame) else {
+            self.partial.extend_from_slice(&std::mem::take(&mut self.frame));
+            return None;
+        };
+        self.partial.reserve_exact(end);
+        self.partial.extend_from_slice(&self.frame[..end]);
+        self.frame.advance(end + 1);
+        Some(std::mem::take(&mut self.partial).into_boxed_slice().into())
+    }
+}
+
+/// Reads an event only as far as its resourceVersion. `None` if the line needs [`parse`].
+fn scan(line: &Bytes) -> Option<StreamItem> {
+    let (event, object) = EVENT_HEADS.iter().find_map(|(head, event)| {
+        Some((*event, line.strip_prefix(head.as_bytes())?.strip_suffix(b"}")?))
+    })?;
+    let (before, rest) = object.split_at(RESOURCE_VERSION.find(object)?);
+    if !ends_in_metadata(before) || !object.ends_with(b"}") {
+        return None;
+    }
+    let value = &rest[RESOURCE_VERSION.needle().len()..];
+    let revision = str::from_utf8(&value[..memchr::memchr(b'"', value)?]).ok()?.parse().ok()?;
+    Some(StreamItem::Event { event, object: line.slice_ref(object), revision })
+}
+
+/// Whether the start of an object certainly ends among the fields of its own `metadata`.
+fn ends_in_metadata(start: &[u8]) -> bool {
+    let mut marks = memchr::memchr3_iter(b'{', b'}', b'\\', start);
+    let (Some(0), Some(brace), None) = (marks.next(), marks.next(), marks.next()) else {
+        return false;
+    };
+    start[..=brace].ends_with(br#""metadata":{"#)
 }
 
 #[derive(Deserialize)]
@@ -164,4 +220,49 @@ fn parse(line: &Bytes) -> Result<StreamItem, WatchError> {
     };
     let object = line.slice_ref(text.as_bytes());
     Ok(StreamItem::Event { event, object, revision: revision.unwrap_or(0) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn event(object: &str) -> Bytes {
+        format!(r#"{{"type":"DELETED","object":{object}}}"#).into()
+    }
+
+    #[test]
+    fn scanning_and_parsing_agree() {
+        for object in [
+            r#"{"kind":"Pod","apiVersion":"v1","metadata":{"resourceVersion":"7","name":"a"}}"#,
+            r#"{"metadata":{"name":"a","resourceVersion":"7"},"spec":{"resourceVersion":"1"}}"#,
+        ] {
+            let line = event(object);
+            assert_eq!(format!("{:?}", scan(&line)), format!("{:?}", parse(&line).ok()));
+        }
+    }
+
+    #[test]
+    fn only_the_objects_own_resource_version_is_scanned() {
+        for object in [
+            r#"{"involvedObject":{"resourceVersion":"1"},"metadata":{"resourceVersion":"7"}}"#,
+            r#"{"a":{"metadata":{"resourceVersion":"1"}},"metadata":{"resourceVersion":"7"}}"#,
+            r#"{"metadata":{"labels":{"resourceVersion":"1"},"resourceVersion":"7"}}"#,
+            r#"{"metadata":{"a\"resourceVersion":"1","resourceVersion":"7"}}"#,
+            r#"{"resourceVersion":"1","metadata":{"resourceVersion":"7"}}"#,
+        ] {
+            let line = event(object);
+            assert!(scan(&line).is_none(), "{object}");
+            assert!(matches!(parse(&line), Ok(StreamItem::Event { revision: 7, .. })));
+        }
+    }
+
+    #[test]
+    fn lines_may_span_and_share_frames() {
+        let (mut lines, mut found) = (Lines::default(), Vec::new());
+        for frame in ["a", "b\nc\nd", "", "\n"] {
+            lines.frame = frame.into();
+            found.extend(std::iter::from_fn(|| lines.next_line()));
+        }
+        assert_eq!(found, ["ab", "c", "d"]);
+    }
 }
