@@ -1,6 +1,7 @@
 //! Hollow nodes against a control plane without a real node.
 
 use std::collections::BTreeSet;
+use std::fs;
 
 use knarr_e2e::{Machine, PATIENCE, Running, alone, eventually};
 use rustix::process::Signal;
@@ -23,7 +24,12 @@ spec:
 ";
 
 fn server(machine: &Machine) -> Running {
-    let server = machine.start("server @data @kubeconfig --bind-address 127.0.0.1");
+    server_with(machine, "")
+}
+
+fn server_with(machine: &Machine, flags: &str) -> Running {
+    let server =
+        machine.start(&format!("server @data @kubeconfig --bind-address 127.0.0.1 {flags}"));
     server.line("Ready", |line| line.starts_with("Ready"));
     server
 }
@@ -137,5 +143,150 @@ fn a_real_node_is_not_taken_over() {
         machine.apply("apiVersion: v1\nkind: Node\nmetadata: {name: hollow-1}");
         let error = machine.knarr(HOLLOW).failure();
         assert!(error.contains("hollow-1: a Node of that name exists"), "{error}");
+    });
+}
+
+const FULL: &str = "hollow --nodes 1 --report-interval 200ms @kubeconfig";
+
+const AUDIT_POLICY: &str = "
+apiVersion: audit.k8s.io/v1
+kind: Policy
+omitStages: [RequestReceived]
+rules: [{level: Metadata, users: ['system:node:hollow-0']}]
+";
+
+/// The Secret is missing at first.
+const POD_AND_SERVICE: &str = "
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: fixed}
+immutable: true
+---
+apiVersion: v1
+kind: Service
+metadata: {name: web}
+spec: {selector: {app: web}, ports: [{port: 80}]}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: web, labels: {app: web}}
+spec:
+  nodeName: hollow-0
+  initContainers: [{name: init, image: 'example.com/web:1'}]
+  containers:
+  - name: web
+    image: example.com/web:1
+    envFrom: [{configMapRef: {name: fixed}}]
+    readinessProbe: {tcpSocket: {port: 80}}
+    volumeMounts: [{name: secret, mountPath: /secret}]
+  volumes: [{name: secret, secret: {secretName: late}}]
+";
+
+/// The watches of an agent without Pods.
+const AGENT_WATCHES: [&str; 10] = [
+    "bgppeers",
+    "clusternetworkpolicies",
+    "endpointslices",
+    "ippools",
+    "namespaces",
+    "networkpolicies",
+    "nodes",
+    "nodes/hollow-0",
+    "pods",
+    "services",
+];
+
+/// The node's granted requests in an audit stage, as `VERB RESOURCE/NAME/SUBRESOURCE`.
+fn requests(machine: &Machine, stage: &str) -> Vec<String> {
+    let log = fs::read_to_string(machine.path("audit/audit.log")).unwrap_or_default();
+    let events = log.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+    let is_wanted = |event: &Value| {
+        event["stage"] == stage && event["responseStatus"]["code"].as_u64() < Some(300)
+    };
+    let describe = |event: Value| {
+        let parts = ["resource", "name", "subresource"].map(|it| event["objectRef"][it].as_str());
+        let path: Vec<&str> = parts.into_iter().flatten().collect();
+        format!("{} {}", event["verb"].as_str().unwrap(), path.join("/"))
+    };
+    events.filter(is_wanted).map(describe).collect()
+}
+
+#[track_caller]
+fn wait_for_watches(machine: &Machine, by_name: &[&str]) {
+    let all = AGENT_WATCHES.iter().chain(by_name);
+    let mut expected: Vec<String> = all.map(|watch| format!("watch {watch}")).collect();
+    expected.sort();
+    eventually(PATIENCE, &format!("the open watches are {expected:?}"), || {
+        let mut open = requests(machine, "ResponseStarted");
+        for ended in requests(machine, "ResponseComplete") {
+            open.iter().position(|watch| *watch == ended).map(|at| open.remove(at));
+        }
+        open.sort();
+        open == expected
+    });
+}
+
+#[test]
+fn a_full_node_sends_the_requests_of_an_agent() {
+    alone(|machine| {
+        fs::write(machine.path("policy.yaml"), AUDIT_POLICY).unwrap();
+        let audit = "--audit-policy-file @policy.yaml --audit-log-path @audit/audit.log";
+        let _server = server_with(machine, audit);
+        let hollow = machine.start(FULL);
+        wait_for_watches(machine, &[]);
+        let reasons =
+            || machine.values("events", ".items[?(@.involvedObject.name==\"web\")].reason");
+        let has_event = |reason: &str| reasons().iter().any(|it| it == reason);
+
+        machine.apply(POD_AND_SERVICE);
+        eventually(PATIENCE, "the Secret is missed", || has_event("FailedMount"));
+        machine.kubectl("create secret generic late");
+        machine.wait("pod/web", "condition=Ready");
+        let status = &machine.json("get pod web")["status"];
+        assert_eq!(status["initContainerStatuses"][0]["state"]["terminated"]["exitCode"], 0);
+        assert!(status["podIP"].is_string(), "{status}");
+        hollow.line("a Pod start", |line| line.contains(r#""podStart":{"count":1,"#));
+        // An immutable ConfigMap needs no watch once it has been read.
+        wait_for_watches(machine, &["configmaps/kube-root-ca.crt", "secrets/late"]);
+        report(&hollow, "services", machine.values("services -A", ".items[*].kind").len() as u64);
+        machine.kubectl(
+            "annotate endpointslices -l kubernetes.io/service-name=web knarr.io/sent-at=1",
+        );
+        hollow.line("a delivery", |line| line.contains(r#""endpointPropagation":{"count":1,"#));
+
+        machine.kubectl("delete pod web --timeout=60s");
+        wait_for_watches(machine, &[]);
+        for reason in ["Pulling", "Pulled", "Created", "Started", "Killing"] {
+            eventually(PATIENCE, reason, || has_event(reason));
+        }
+        let sent = requests(machine, "ResponseComplete");
+        let count = |request: &str| sent.iter().filter(|it| *it == request).count();
+        for once in
+            ["create serviceaccounts/default/token", "watch configmaps/fixed", "delete pods/web"]
+        {
+            assert_eq!(count(once), 1, "{once}: {sent:?}");
+        }
+        assert!(count("patch pods/web/status") >= 4, "{sent:?}");
+
+        let unknown = r#"{"status":{"conditions":[{"type":"Ready","status":"Unknown"}]}}"#;
+        machine.kubectl(&format!("patch node hollow-0 --subresource=status -p {unknown}"));
+        machine.wait("node/hollow-0", "condition=Ready");
+    });
+}
+
+#[test]
+fn a_full_node_resumes_its_watches_after_the_server_is_killed() {
+    alone(|machine| {
+        let mut first = server(machine);
+        let hollow = machine.start(FULL);
+        let watches = AGENT_WATCHES.len() as u64;
+        while report(&hollow, "watches", watches)["watchesPending"] != 0 {}
+        first.end(Signal::KILL);
+        report(&hollow, "watchesInterrupted", watches);
+
+        let _second = server(machine);
+        assert_eq!(report(&hollow, "watchResumes", watches)["watchRelists"], 0);
+        machine.apply(DEPLOYMENT);
+        report(&hollow, "podsRunning", 6);
     });
 }

@@ -21,6 +21,8 @@ const SPARE_FILES: u64 = 256;
 /// The value of `--mode`.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Mode {
+    /// The kubelet's logic over a fake runtime, with the requests and watches of a real agent.
+    Full,
     /// Only Leases and Pods: one watch per node, and one status patch per Pod.
     Light,
 }
@@ -35,9 +37,9 @@ pub(crate) struct HollowFlags {
     #[arg(long, value_name = "FILE")]
     kubeconfig: PathBuf,
     /// Simulation mode.
-    #[arg(long, value_enum)]
+    #[arg(long, value_enum, default_value = "full")]
     mode: Mode,
-    /// Prefix of the node names, which are PREFIX-0, PREFIX-1 and so on.
+    /// Prefix of the node and zone names, which are PREFIX-0, PREFIX-1 and so on.
     #[arg(long, default_value = "hollow", value_name = "PREFIX")]
     name_prefix: String,
     /// Number of zones to spread the nodes over.
@@ -77,7 +79,6 @@ pub(crate) struct HollowFlags {
 
 /// Runs the nodes until shutdown.
 pub(crate) async fn run(flags: HollowFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
-    let Mode::Light = flags.mode;
     check_open_files(flags.nodes)?;
     let ca = match (&flags.cluster_signing_cert_file, &flags.cluster_signing_key_file) {
         (Some(cert), Some(key)) => Some(Signed { certificate: read(cert)?, key: read(key)? }),
@@ -86,6 +87,10 @@ pub(crate) async fn run(flags: HollowFlags, shutdown: ShutdownSignal) -> Result<
     let config = HollowConfig {
         kubeconfig: Kubeconfig::read(&flags.kubeconfig)?,
         ca,
+        mode: match flags.mode {
+            Mode::Full => knarr_hollow::Mode::Full,
+            Mode::Light => knarr_hollow::Mode::Light,
+        },
         nodes: flags.nodes,
         name_prefix: flags.name_prefix,
         zones: flags.zones,

@@ -5,32 +5,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use knarr_api_core::{ObjectKey, Resource};
-use knarr_client::{Client, ClientError, Method, PatchType};
+use knarr_client::{Backoff, Client, ClientError, Method, PatchType};
 use serde_json::Value;
+use tokio::time::Instant;
 
 use crate::stats::Stats;
 
 const JSON: &str = "application/json";
-const FIRST_DELAY: Duration = Duration::from_millis(50);
-const MAX_DELAY: Duration = Duration::from_secs(5);
-
-/// Exponential back-off. The seed stretches each delay by up to 100 %, so that nodes which failed
-/// together do not retry together.
-pub(crate) struct Backoff {
-    delay: Duration,
-    jitter_percent: u32,
-}
-
-impl Backoff {
-    fn new(seed: u32) -> Self {
-        Self { delay: FIRST_DELAY, jitter_percent: seed % 100 }
-    }
-
-    pub(crate) async fn sleep(&mut self) {
-        tokio::time::sleep(self.delay * (100 + self.jitter_percent) / 100).await;
-        self.delay = (self.delay * 2).min(MAX_DELAY);
-    }
-}
+/// The delays between the attempts of a request or a watch.
+pub(crate) const BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(50), Duration::from_secs(10));
 
 /// An encoded request.
 pub(crate) struct Request {
@@ -72,31 +56,28 @@ impl Request {
 pub(crate) struct Api {
     pub(crate) client: Client,
     pub(crate) stats: Arc<Stats>,
-    seed: u32,
 }
 
 impl Api {
-    pub(crate) fn new(client: Client, stats: Arc<Stats>, seed: u32) -> Self {
-        Self { client, stats, seed }
-    }
-
-    pub(crate) fn backoff(&self) -> Backoff {
-        Backoff::new(self.seed)
-    }
-
     /// Checks that the server answers, and opens the connection.
     pub(crate) async fn ping(&self) -> Result<(), ClientError> {
         self.send_once(&Request::read("/version".to_owned())).await.map(drop)
     }
 
+    /// Sends a request, and records its latency if it succeeds.
     pub(crate) async fn send_once(&self, request: &Request) -> Result<Bytes, ClientError> {
+        let started = Instant::now();
+        self.send_untimed(request).await.inspect(|_| self.stats.requests.record(started.elapsed()))
+    }
+
+    pub(crate) async fn send_untimed(&self, request: &Request) -> Result<Bytes, ClientError> {
         let Request { method, target, content_type, body } = request;
         self.client.send(*method, target, content_type, body.clone()).await
     }
 
     /// Sends a request, and repeats it for as long as the server is unreachable or overloaded.
     pub(crate) async fn send(&self, request: &Request) -> Result<Bytes, ClientError> {
-        let mut backoff = self.backoff();
+        let mut backoff = BACKOFF;
         loop {
             match self.send_once(request).await {
                 Err(error) if is_retriable(&error) => self.stats.fail(&request.target, &error),
@@ -108,9 +89,17 @@ impl Api {
 
     /// As [`Self::send`], and parses the response.
     pub(crate) async fn json(&self, request: &Request) -> Result<Value, ClientError> {
-        let response = self.send(request).await?;
-        serde_json::from_slice(&response).map_err(|error| ClientError::Unknown(error.to_string()))
+        parse(&self.send(request).await?)
     }
+
+    /// As [`Self::send_once`], and parses the response.
+    pub(crate) async fn json_once(&self, request: &Request) -> Result<Value, ClientError> {
+        parse(&self.send_once(request).await?)
+    }
+}
+
+fn parse(response: &[u8]) -> Result<Value, ClientError> {
+    serde_json::from_slice(response).map_err(|error| ClientError::Unknown(error.to_string()))
 }
 
 fn is_retriable(error: &ClientError) -> bool {

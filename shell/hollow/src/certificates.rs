@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::StartError;
-use crate::api::{Api, Request};
+use crate::api::{Api, BACKOFF, Request};
 
 const CSRS: Resource = Resource::new("certificates.k8s.io/v1", "certificatesigningrequests");
 const NODES_GROUP: &str = "system:nodes";
@@ -86,7 +86,7 @@ async fn wait_for_certificate(
     name: &ObjectKey,
     mut csr: Value,
 ) -> Result<String, StartError> {
-    let (started, mut backoff) = (Instant::now(), admin.backoff());
+    let (started, mut backoff) = (Instant::now(), BACKOFF);
     while started.elapsed() < SIGNING_TIMEOUT {
         let encoded = csr["status"]["certificate"].as_str();
         if let Some(pem) = encoded.and_then(|encoded| STANDARD.decode(encoded).ok()) {

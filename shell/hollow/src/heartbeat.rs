@@ -1,6 +1,7 @@
 //! Lease renewals and Node status updates.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use knarr_api_core::{ObjectKey, Reason, Resource};
@@ -20,29 +21,55 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(10);
 /// Renewals between two periodic status updates: five minutes.
 const STATUS_PERIOD: u32 = 30;
 /// After this long without a renewal, the node lifecycle controller may have marked the node.
-const LATE: Duration = Duration::from_secs(25);
+const LATE: Duration = Duration::from_secs(15);
 
-/// Renews the Lease forever, and restores the Ready condition if the control plane changed it.
-pub(crate) async fn renew_lease(node: Arc<Node>) {
+/// Renews the Lease and keeps the Node's status current, forever.
+pub(crate) async fn run(node: Arc<Node>) {
     let (mut ticks, mut renewed) = (ticks(&node), Instant::now());
     // The offset spreads the nodes' status updates over the period.
-    for beat in node.index.. {
-        ticks.tick().await;
-        let started = Instant::now();
-        if let Err(error) = renew(&node).await {
-            node.api.stats.lease_failures.increment();
-            node.api.stats.fail("renew a Lease", &error);
-            continue;
-        }
-        node.api.stats.record_renewal(started.elapsed());
-        let was_late = std::mem::replace(&mut renewed, Instant::now()).elapsed() > LATE;
-        let is_due = beat % STATUS_PERIOD == 0;
-        if (was_late || is_due)
-            && let Err(error) = sync_status(&node).await
-        {
+    let mut beat = node.index;
+    loop {
+        let sync = tokio::select! {
+            _ = ticks.tick() => {
+                beat += 1;
+                if !Box::pin(renew_and_record(&node)).await {
+                    continue;
+                }
+                let was_late = std::mem::replace(&mut renewed, Instant::now()).elapsed() > LATE;
+                let is_in_doubt = was_late || node.kubelet.seems_not_ready.load(Relaxed);
+                match beat.is_multiple_of(STATUS_PERIOD) {
+                    true if node.is_full() => StatusSync::Always,
+                    false if !is_in_doubt => continue,
+                    _ => StatusSync::IfNotReady,
+                }
+            }
+            () = node.kubelet.status_changed.notified() => StatusSync::Always,
+        };
+        if let Err(error) = Box::pin(sync_status(&node, sync)).await {
             node.api.stats.fail("update a Node's status", &error);
         }
     }
+}
+
+/// When the status is written after the Node has been read.
+#[derive(PartialEq)]
+enum StatusSync {
+    Always,
+    IfNotReady,
+}
+
+/// Returns whether the Lease was renewed.
+async fn renew_and_record(node: &Node) -> bool {
+    let (started, stats) = (Instant::now(), &node.api.stats);
+    let renewed = renew(node).await;
+    match &renewed {
+        Ok(()) => stats.lease.record(started.elapsed()),
+        Err(error) => {
+            stats.lease_failures.increment();
+            stats.fail("renew a Lease", error);
+        }
+    }
+    renewed.is_ok()
 }
 
 /// Ticks in the node's own slot of the interval, so that the renewals of all nodes are even.
@@ -54,9 +81,9 @@ fn ticks(node: &Node) -> Interval {
     ticks
 }
 
-async fn sync_status(node: &Node) -> Result<(), ClientError> {
+async fn sync_status(node: &Node, sync: StatusSync) -> Result<(), ClientError> {
     let live = node.get().await?;
-    if find_condition(&live, "Ready", "True").is_none() {
+    if sync == StatusSync::Always || find_condition(&live, "Ready", "True").is_none() {
         node.update_status(&live).await?;
     }
     Ok(())
@@ -71,7 +98,7 @@ fn spec(node: &Node) -> Value {
 async fn renew(node: &Node) -> Result<(), ClientError> {
     let target = LEASES.object_path(&ObjectKey::new(NAMESPACE, &node.name), "");
     let request = Request::patch(target, PatchType::Merge, &json!({"spec": spec(node)}));
-    match node.api.send_once(&request).await {
+    match node.api.send_untimed(&request).await {
         Err(error) if error.is(Reason::NotFound) => create_lease(node).await,
         result => result.map(drop),
     }

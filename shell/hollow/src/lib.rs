@@ -4,16 +4,19 @@
 //! the Node authorizer, NodeRestriction and flow control treat it as they treat a kubelet. The
 //! admin credentials are used only to obtain those certificates.
 //!
-//! The process shares its machine with the server under test. It therefore keeps no Pod objects,
-//! and counts failures in a periodic [`Report`] instead of logging them once per node.
+//! The process shares its machine with the server under test. It therefore keeps only what a node
+//! needs for its own Pods, and counts failures in a periodic [`Report`] instead of logging them
+//! once per node.
 
 mod addresses;
 mod api;
 mod certificates;
+mod full;
 mod heartbeat;
 mod light;
 mod node;
 mod pods;
+mod propagation;
 mod stats;
 mod watcher;
 
@@ -25,13 +28,14 @@ use std::time::Duration;
 use jiff::Timestamp;
 use knarr_api_core::ip::Cidr;
 use knarr_client::{Client, ClientError};
+use knarr_kubelet_core::PodEndpoints;
 use knarr_pki::{Kubeconfig, PkiError, Signed};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
 use tracing::info;
 
-pub use stats::{LeaseLatency, Report};
+pub use stats::{Latency, Report};
 
 use crate::api::Api;
 use crate::certificates::Signer;
@@ -41,19 +45,35 @@ use crate::stats::Stats;
 /// The key of the label and the taint of hollow Nodes. Their value is `true`.
 pub const HOLLOW: &str = "knarr.io/hollow";
 
+/// An annotation for measurements: when the write of a Pod or an EndpointSlice was sent, in
+/// microseconds since the Unix epoch.
+pub const SENT_AT: &str = "knarr.io/sent-at";
+
 /// The time limit for one node's certificate and registration.
 const START_TIMEOUT: Duration = Duration::from_mins(5);
+
+/// How much of an agent a node simulates.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mode {
+    /// The kubelet's logic over a fake runtime, with an agent's requests and watches.
+    Full,
+    /// A Lease, a watch of its Pods, and one status patch per Pod.
+    Light,
+}
 
 /// The settings of all nodes of a process.
 #[derive(Clone, Debug)]
 pub struct HollowConfig {
-    /// The cluster, with credentials that may create and approve CertificateSigningRequests.
+    /// The cluster, with credentials that may create and approve CertificateSigningRequests. The
+    /// nodes are spread over its servers, if it lists several.
     pub kubeconfig: Kubeconfig,
     /// A client CA of the cluster. If set, it signs the certificates and no CSRs are created.
     pub ca: Option<Signed>,
+    /// How much of an agent a node simulates.
+    pub mode: Mode,
     /// The number of nodes.
     pub nodes: u32,
-    /// Nodes are named `PREFIX-INDEX`.
+    /// Nodes and zones are named `PREFIX-INDEX`.
     pub name_prefix: String,
     /// The number of zones; at least 1.
     pub zones: u32,
@@ -142,6 +162,8 @@ struct Fleet {
     signer: Signer,
     stats: Arc<Stats>,
     started: Instant,
+    /// The Pods that receive traffic. All nodes would compute the same, so they share it.
+    endpoints: watch::Sender<PodEndpoints>,
 }
 
 /// Runs the nodes until shutdown. Calls `report` at the configured interval, and once at the end.
@@ -155,11 +177,12 @@ pub async fn run(
     report: impl Fn(&Report),
 ) -> Result<(), HollowError> {
     addresses::check(&config)?;
-    let stats = Arc::<Stats>::default();
+    let stats = Arc::new(Stats::new(config.nodes));
     let admin = Client::connect(&config.kubeconfig).map_err(HollowError::Pki)?;
-    let admin = Api::new(admin, stats.clone(), 0);
+    let admin = Api { client: admin, stats: stats.clone() };
     let signer = Signer::new(config.ca.as_ref(), admin.clone()).map_err(HollowError::Pki)?;
-    let fleet = Arc::new(Fleet { config, signer, stats, started: Instant::now() });
+    let (started, endpoints) = (Instant::now(), watch::Sender::default());
+    let fleet = Arc::new(Fleet { config, signer, stats, started, endpoints });
     let nodes = async {
         admin.ping().await.map_err(|error| HollowError::Connect(error.into()))?;
         run_nodes(&fleet).await
@@ -191,7 +214,11 @@ async fn run_nodes(fleet: &Arc<Fleet>) -> Result<Infallible, HollowError> {
         }
         let Some(started) = starting.join_next().await else { break };
         let node = started.expect("starting a node does not panic")?;
-        running.spawn(heartbeat::renew_lease(node.clone()));
+        if fleet.config.mode == Mode::Full {
+            full::watches::spawn(&node, &mut running);
+            running.spawn(full::events::run(node.clone()));
+        }
+        running.spawn(heartbeat::run(node.clone()));
         running.spawn(pods::run(node));
         fleet.stats.nodes.increment();
     }
@@ -209,4 +236,9 @@ async fn start_node(fleet: Arc<Fleet>, index: u32) -> Result<Arc<Node>, HollowEr
 /// A time in the format of `metav1.Time`.
 fn rfc3339(time: Timestamp) -> String {
     time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
+}
+
+/// Parses the value of [`SENT_AT`].
+fn parse_sent_at(value: &str) -> Option<Timestamp> {
+    Timestamp::from_microsecond(value.parse().ok()?).ok()
 }

@@ -14,10 +14,14 @@ use knarr_pki::Kubeconfig;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::api::{Api, Request};
-use crate::{Fleet, HOLLOW, StartError, addresses, heartbeat, rfc3339};
+use crate::api::{Api, BACKOFF, Request};
+use crate::full::{Kubelet, events};
+use crate::{Fleet, HOLLOW, Mode, StartError, addresses, heartbeat, rfc3339};
 
-const NODES: Resource = Resource::new("v1", "nodes");
+pub(crate) const NODES: Resource = Resource::new("v1", "nodes");
+const CSI_NODES: Resource = Resource::new("storage.k8s.io/v1", "csinodes");
+pub(crate) const CPUS: i64 = 32;
+pub(crate) const MEMORY_BYTES: i64 = 128 << 30;
 /// The runtime's name in the Node's status and in container IDs.
 pub(crate) const RUNTIME: &str = "hollow";
 const POD_CIDR_TIMEOUT: Duration = Duration::from_mins(2);
@@ -30,6 +34,7 @@ pub(crate) struct Node {
     pub(crate) ip: IpAddr,
     pub(crate) pod_cidr: Cidr,
     pub(crate) api: Api,
+    pub(crate) kubelet: Kubelet,
 }
 
 impl Node {
@@ -41,9 +46,10 @@ impl Node {
     ) -> Result<Self, StartError> {
         let config = &fleet.config;
         let client = Some(fleet.signer.issue(name).await?);
-        let kubeconfig = Kubeconfig { client, token: None, ..config.kubeconfig.clone() };
+        let server = rotated(&config.kubeconfig.server, index);
+        let kubeconfig = Kubeconfig { server, client, token: None, ..config.kubeconfig.clone() };
         let client = Client::connect(&kubeconfig).map_err(StartError::Pki)?.named("kubelet");
-        let api = Api::new(client, fleet.stats.clone(), index);
+        let api = Api { client, stats: fleet.stats.clone() };
         let ip = addresses::node_ip(config.node_ip_range, index).expect("the range was checked");
         let object = register(&api, name, &node_object(fleet, index, name)).await?;
         let pod_cidr = match config.pod_ip_range {
@@ -52,12 +58,34 @@ impl Node {
             }
             None => wait_for_pod_cidr(&api, name, &object).await?,
         };
-        let node = Self { fleet: fleet.clone(), index, name: name.to_owned(), ip, pod_cidr, api };
+        let (name, kubelet) = (name.to_owned(), Kubelet::default());
+        let node = Self { fleet: fleet.clone(), index, name, ip, pod_cidr, api, kubelet };
         let updated = node.update_status(&object).await;
         updated.map_err(|error| StartError::Api("update its status", error.into()))?;
         let created = heartbeat::create_lease(&node).await;
         created.map_err(|error| StartError::Api("create its Lease", error.into()))?;
+        if node.is_full() {
+            let created = node.create_csi_node(&object).await;
+            created.map_err(|error| StartError::Api("create its CSINode", error.into()))?;
+        }
         Ok(node)
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.fleet.config.mode == Mode::Full
+    }
+
+    async fn create_csi_node(&self, live: &Value) -> Result<(), ClientError> {
+        let uid = live["metadata"]["uid"].as_str().unwrap_or_default();
+        let object = knarr_csi_core::csi_node(&self.name, uid);
+        match self.api.send(&Request::create(CSI_NODES, "", &object)).await {
+            Err(error) if !error.is(Reason::AlreadyExists) => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    pub(crate) fn get_request(&self) -> Request {
+        Request::get(NODES, &ObjectKey::new("", &self.name))
     }
 
     /// Reads the Node object.
@@ -68,14 +96,23 @@ impl Node {
     /// Posts the whole status. Conditions that are unchanged in `live` keep their transition time.
     pub(crate) async fn update_status(&self, live: &Value) -> Result<(), ClientError> {
         let target = NODES.object_path(&ObjectKey::new("", &self.name), "status");
-        let patch = json!({"status": self.status(live)});
+        let mut status = self.status(live);
+        if self.is_full() {
+            status["images"] = self.kubelet.reported_images();
+            let pressure = node_conditions(&BTreeSet::new());
+            let changed =
+                pressure.iter().filter(|it| find_condition(live, it.name, "False").is_none());
+            changed.for_each(|condition| events::record_transition(self, condition.reason));
+        }
+        let patch = json!({"status": status});
         self.api.send(&Request::patch(target, PatchType::Strategic, &patch)).await.map(drop)
     }
 
     fn status(&self, live: &Value) -> Value {
         let config = &self.fleet.config;
-        let resources = json!({"cpu": "32", "memory": "128Gi", "ephemeral-storage": "500Gi",
-            "pods": config.max_pods.to_string()});
+        let memory = format!("{}Gi", MEMORY_BYTES >> 30);
+        let resources = json!({"cpu": CPUS.to_string(), "memory": memory,
+            "ephemeral-storage": "500Gi", "pods": config.max_pods.to_string()});
         let id = format!("{:032x}", self.index);
         json!({
             "capacity": resources, "allocatable": resources,
@@ -96,7 +133,16 @@ impl Node {
     }
 }
 
+/// A comma-separated list of servers, starting with the one that a node uses first.
+fn rotated(servers: &str, index: u32) -> String {
+    let mut servers: Vec<&str> = servers.split(',').collect();
+    let first = index as usize % servers.len();
+    servers.rotate_left(first);
+    servers.join(",")
+}
+
 fn node_object(fleet: &Fleet, index: u32, name: &str) -> Value {
+    let zone = format!("{}-{}", fleet.config.name_prefix, index % fleet.config.zones);
     let labels = json!({
         HOLLOW: "true",
         "kubernetes.io/hostname": name,
@@ -105,7 +151,7 @@ fn node_object(fleet: &Fleet, index: u32, name: &str) -> Value {
         "node.kubernetes.io/instance-type": "hollow",
         "node.kubernetes.io/exclude-from-external-load-balancers": "",
         "topology.kubernetes.io/region": "hollow",
-        "topology.kubernetes.io/zone": format!("hollow-{}", index % fleet.config.zones),
+        "topology.kubernetes.io/zone": zone,
     });
     let taint = json!({"key": HOLLOW, "value": "true", "effect": "NoSchedule"});
     let spec = if fleet.config.is_tainted { json!({"taints": [taint]}) } else { json!({}) };
@@ -130,7 +176,7 @@ async fn register(api: &Api, name: &str, object: &Value) -> Result<Value, StartE
 
 async fn wait_for_pod_cidr(api: &Api, name: &str, object: &Value) -> Result<Cidr, StartError> {
     let pod_cidr = |node: &Value| node["spec"]["podCIDR"].as_str()?.parse().ok();
-    let (started, mut backoff) = (Instant::now(), api.backoff());
+    let (started, mut backoff) = (Instant::now(), BACKOFF);
     let mut found = pod_cidr(object);
     while found.is_none() && started.elapsed() < POD_CIDR_TIMEOUT {
         backoff.sleep().await;

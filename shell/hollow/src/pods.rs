@@ -5,18 +5,20 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use jiff::Timestamp;
 use knarr_api_core::{ObjectKey, Reason, Resource};
-use knarr_informer::Scope;
-use knarr_reconcile_core::Change;
+use knarr_client::EventType;
+use knarr_informer::{Scope, now};
 use serde::Deserialize;
 use serde_json::json;
 
 use crate::addresses::IpPool;
 use crate::api::Request;
-use crate::light;
+use crate::full::worker;
 use crate::node::Node;
 use crate::stats::GaugeGuard;
-use crate::watcher::Watcher;
+use crate::watcher::{Item, Watcher};
+use crate::{light, parse_sent_at};
 
 pub(crate) const PODS: Resource = Resource::new("v1", "pods");
 
@@ -37,6 +39,16 @@ pub(crate) struct Metadata {
     pub(crate) uid: String,
     /// Set together with `deletionTimestamp`.
     pub(crate) deletion_grace_period_seconds: Option<i64>,
+    creation_timestamp: Option<String>,
+    #[serde(default)]
+    annotations: Annotations,
+}
+
+#[derive(Default, Deserialize)]
+struct Annotations {
+    /// [`crate::SENT_AT`].
+    #[serde(rename = "knarr.io/sent-at")]
+    sent_at: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -80,6 +92,13 @@ impl PodSummary {
         self.status.phase == "Running" && self.status.conditions.iter().any(is_ready)
     }
 
+    /// When it was created. Without the annotation this is up to a second too early.
+    fn created(&self) -> Option<Timestamp> {
+        let Metadata { annotations, creation_timestamp, .. } = &self.metadata;
+        let sent = annotations.sent_at.as_deref().and_then(parse_sent_at);
+        sent.or_else(|| creation_timestamp.as_ref()?.parse().ok())
+    }
+
     /// Whether it is neither being deleted nor in a terminal phase.
     pub(crate) fn is_active(&self) -> bool {
         self.metadata.deletion_grace_period_seconds.is_none()
@@ -92,6 +111,10 @@ impl PodSummary {
 struct Entry {
     ip: Option<IpAddr>,
     running: Option<GaugeGuard>,
+    /// Whether it was last seen Pending.
+    is_pending: bool,
+    /// Only in full mode.
+    worker: Option<worker::Handle>,
 }
 
 struct Pods {
@@ -108,17 +131,17 @@ pub(crate) async fn run(node: Arc<Node>) {
     // No address is assigned during a list: a later Pod of the list may have it.
     let mut listing: Option<Vec<Bytes>> = None;
     loop {
-        let Ok(change) = watcher.next().await else { continue };
-        match (change, &mut listing) {
-            (Change::Restarted(_), _) => listing = Some(Vec::new()),
-            (Change::Put(json, _), Some(list)) => list.push(json),
-            (Change::Put(json, _), None) => {
+        let Ok(item) = watcher.next().await else { continue };
+        match (item, &mut listing) {
+            (Item::Listing, _) => listing = Some(Vec::new()),
+            (Item::Event(EventType::Deleted, json, _), _) => pods.remove(&json),
+            (Item::Event(_, json, _), Some(list)) => list.push(json),
+            (Item::Event(_, json, _), None) => {
                 if let Some(pod) = pods.parse(&json) {
-                    pods.update(&pod).await;
+                    pods.update(&pod, &json).await;
                 }
             }
-            (Change::Deleted(json, _), _) => pods.remove(&json),
-            (Change::Synced(_), _) => pods.replace(listing.take().unwrap_or_default()).await,
+            (Item::Synced(_), _) => pods.replace(listing.take().unwrap_or_default()).await,
         }
     }
 }
@@ -137,29 +160,42 @@ impl Pods {
 
     /// Applies a complete list. Pods keep the addresses that an earlier run gave them.
     async fn replace(&mut self, list: Vec<Bytes>) {
-        let pods: Vec<PodSummary> = list.iter().filter_map(|json| self.parse(json)).collect();
-        let uids: BTreeSet<&String> = pods.iter().map(|pod| &pod.metadata.uid).collect();
+        let pods: Vec<_> = list.iter().filter_map(|json| Some((self.parse(json)?, json))).collect();
+        let uids: BTreeSet<&String> = pods.iter().map(|(pod, _)| &pod.metadata.uid).collect();
         self.by_uid.retain(|uid, _| uids.contains(uid));
-        for pod in &pods {
+        for (pod, _) in &pods {
             let entry = self.by_uid.entry(pod.metadata.uid.clone()).or_default();
             entry.ip = entry.ip.or(pod.status.pod_ip.parse().ok());
         }
-        for pod in &pods {
-            self.update(pod).await;
+        for (pod, json) in &pods {
+            self.update(pod, json).await;
         }
     }
 
-    async fn update(&mut self, pod: &PodSummary) {
+    async fn update(&mut self, pod: &PodSummary, json: &[u8]) {
         let known = self.by_uid.get(&pod.metadata.uid).and_then(|entry| entry.ip);
         let ip = known.or_else(|| self.allocate(pod));
         let entry = self.by_uid.entry(pod.metadata.uid.clone()).or_default();
         entry.ip = ip;
         entry.running = pod.is_ready().then(|| self.node.api.stats.pods_running.track());
+        let was_pending = std::mem::replace(&mut entry.is_pending, pod.status.phase == "Pending");
+        if was_pending
+            && pod.status.phase == "Running"
+            && let Some(created) = pod.created()
+        {
+            self.node.api.stats.pod_start.record_between(created, now());
+        }
         if ip.is_none() && pod.is_active() {
             let error = format!("no free address in {}", self.node.pod_cidr);
             return self.node.api.stats.fail(&format!("start Pod {}", pod.key()), &error);
         }
-        Box::pin(light::sync(&self.node, pod, ip)).await;
+        match &entry.worker {
+            Some(worker) => worker.update(json),
+            None if self.node.is_full() => {
+                entry.worker = Some(worker::Handle::spawn(&self.node, ip, json));
+            }
+            None => Box::pin(light::sync(&self.node, pod, ip)).await,
+        }
     }
 
     fn allocate(&mut self, pod: &PodSummary) -> Option<IpAddr> {

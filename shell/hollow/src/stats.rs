@@ -1,14 +1,20 @@
 //! Counters of all nodes, and the periodic report that is made from them.
 
 use std::fmt::Display;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use jiff::Timestamp;
+use knarr_informer::now;
+use knarr_sync::lock;
 use serde::Serialize;
 use tracing::debug;
 
-/// The state of all nodes. Counters are totals since the start.
+use crate::propagation::{Delivery, Propagation};
+
+/// The state of all nodes. Counters are totals since the start; latencies are those since the
+/// previous report.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Report {
@@ -22,12 +28,32 @@ pub struct Report {
     pub watches: u64,
     /// Watches that have not received their initial objects yet.
     pub watches_pending: u64,
+    /// Watches that have ended and are not open again yet.
+    pub watches_interrupted: u64,
+    /// Watches that the cluster has never granted: it forbids them or lacks the resource.
+    pub watches_refused: u64,
     /// Watches that were resumed from their last resourceVersion.
     pub watch_resumes: u64,
-    /// Watches that had to list again.
+    /// Watches that could not resume and had to list again.
     pub watch_relists: u64,
-    /// Successful Lease renewals since the previous report.
-    pub lease: LeaseLatency,
+    /// Watches of one ConfigMap or Secret that were opened again. They always list.
+    pub volume_watch_relists: u64,
+    /// The Services of the node that has the fewest.
+    pub services: i64,
+    /// The EndpointSlices of the node that has the fewest.
+    pub endpoint_slices: i64,
+    /// Successful requests other than watches and Lease renewals.
+    pub requests: Latency,
+    /// From a Pod's creation until its node's watch shows it as Running.
+    pub pod_start: Latency,
+    /// From the time in an EndpointSlice's [`SENT_AT`](crate::SENT_AT) until every node has it.
+    pub endpoint_propagation: Latency,
+    /// From the arrival of any EndpointSlice change at the first node until every node has it.
+    pub endpoint_spread: Latency,
+    /// The age of the oldest EndpointSlice change that has not reached every node yet.
+    pub endpoint_lag_ms: Option<f64>,
+    /// Successful Lease renewals.
+    pub lease: Latency,
     /// Failed Lease renewals.
     pub lease_failures: u64,
     /// Failed requests and other errors, including `lease_failures`.
@@ -36,11 +62,11 @@ pub struct Report {
     pub last_error: Option<String>,
 }
 
-/// The latency of Lease renewals, in milliseconds. Percentiles are absent without renewals.
+/// Latencies in milliseconds. Percentiles are absent without samples.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-pub struct LeaseLatency {
-    /// The number of renewals.
+pub struct Latency {
+    /// The number of samples.
     pub count: usize,
     /// The median.
     pub p50_ms: Option<f64>,
@@ -51,7 +77,7 @@ pub struct LeaseLatency {
     pub histogram: Vec<(f64, usize)>,
 }
 
-impl LeaseLatency {
+impl Latency {
     fn of(mut micros: Vec<u64>) -> Self {
         micros.sort_unstable();
         let millis = |micros: u64| micros as f64 / 1e3;
@@ -101,6 +127,52 @@ impl Gauge {
     }
 }
 
+/// The latencies since the previous report, in microseconds.
+#[derive(Default)]
+pub(crate) struct Samples(Mutex<Vec<u64>>);
+
+impl Samples {
+    pub(crate) fn record(&self, latency: Duration) {
+        lock(&self.0).push(latency.as_micros() as u64);
+    }
+
+    pub(crate) fn record_between(&self, start: Timestamp, end: Timestamp) {
+        lock(&self.0).push(micros_between(start, end));
+    }
+
+    fn take(&self) -> Latency {
+        let micros = std::mem::take(&mut *lock(&self.0));
+        Latency::of(micros)
+    }
+}
+
+/// Zero if the clocks disagree so much that `end` is earlier.
+fn micros_between(start: Timestamp, end: Timestamp) -> u64 {
+    end.duration_since(start).as_micros().try_into().unwrap_or_default()
+}
+
+/// How many objects of a resource each node has, by the node's index.
+#[derive(Default)]
+pub(crate) struct ObjectCounts(Vec<AtomicI64>);
+
+impl ObjectCounts {
+    fn new(nodes: u32) -> Self {
+        Self((0..nodes).map(|_| AtomicI64::new(0)).collect())
+    }
+
+    pub(crate) fn reset(&self, node: u32) {
+        self.0[node as usize].store(0, Relaxed);
+    }
+
+    pub(crate) fn add(&self, node: u32, count: i64) {
+        self.0[node as usize].fetch_add(count, Relaxed);
+    }
+
+    fn min(&self) -> i64 {
+        self.0.iter().map(|count| count.load(Relaxed)).min().unwrap_or(0)
+    }
+}
+
 /// The sources of a [`Report`], which documents them.
 #[derive(Default)]
 pub(crate) struct Stats {
@@ -108,17 +180,26 @@ pub(crate) struct Stats {
     pub(crate) pods_running: Gauge,
     pub(crate) watches: Gauge,
     pub(crate) watches_pending: Gauge,
+    pub(crate) watches_interrupted: Gauge,
+    pub(crate) watches_refused: Gauge,
     pub(crate) watch_resumes: Counter,
     pub(crate) watch_relists: Counter,
+    pub(crate) volume_watch_relists: Counter,
+    pub(crate) services: ObjectCounts,
+    pub(crate) endpoint_slices: ObjectCounts,
+    pub(crate) slice_changes: Mutex<Propagation>,
+    pub(crate) requests: Samples,
+    pub(crate) pod_start: Samples,
+    pub(crate) lease: Samples,
     pub(crate) lease_failures: Counter,
-    lease_micros: Mutex<Vec<u64>>,
     errors: Counter,
     last_error: Mutex<Option<String>>,
 }
 
 impl Stats {
-    pub(crate) fn record_renewal(&self, latency: Duration) {
-        lock(&self.lease_micros).push(latency.as_micros() as u64);
+    pub(crate) fn new(nodes: u32) -> Self {
+        let (services, endpoint_slices) = (ObjectCounts::new(nodes), ObjectCounts::new(nodes));
+        Self { services, endpoint_slices, ..Self::default() }
     }
 
     /// Counts an error. `subject` names the operation or the object.
@@ -132,28 +213,38 @@ impl Stats {
         lock(&self.last_error).clone()
     }
 
-    /// Makes a report, and starts a new interval of Lease latencies.
+    /// Makes a report, and starts a new interval of latencies.
     pub(crate) fn report(&self, elapsed: Duration) -> Report {
-        let lease_micros = std::mem::take(&mut *lock(&self.lease_micros));
+        let (delivered, oldest): (Vec<Delivery>, _) = {
+            let mut changes = lock(&self.slice_changes);
+            (changes.take_complete().collect(), changes.oldest())
+        };
+        let since_sent = delivered.iter().filter_map(|it| Some(micros_between(it.sent?, it.last)));
+        let since_first = delivered.iter().map(|it| micros_between(it.first, it.last));
         Report {
             seconds: elapsed.as_secs(),
             nodes: self.nodes.get(),
             pods_running: self.pods_running.get(),
             watches: self.watches.get(),
             watches_pending: self.watches_pending.get(),
+            watches_interrupted: self.watches_interrupted.get(),
+            watches_refused: self.watches_refused.get(),
             watch_resumes: self.watch_resumes.get(),
             watch_relists: self.watch_relists.get(),
-            lease: LeaseLatency::of(lease_micros),
+            volume_watch_relists: self.volume_watch_relists.get(),
+            services: self.services.min(),
+            endpoint_slices: self.endpoint_slices.min(),
+            requests: self.requests.take(),
+            pod_start: self.pod_start.take(),
+            endpoint_propagation: Latency::of(since_sent.collect()),
+            endpoint_spread: Latency::of(since_first.collect()),
+            endpoint_lag_ms: oldest.map(|start| micros_between(start, now()) as f64 / 1e3),
+            lease: self.lease.take(),
             lease_failures: self.lease_failures.get(),
             errors: self.errors.get(),
             last_error: self.last_error(),
         }
     }
-}
-
-/// Locks a mutex whose value stays valid if a holder panics.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -162,9 +253,9 @@ mod tests {
 
     #[test]
     fn latencies_become_percentiles_and_a_histogram() {
-        let latency = LeaseLatency::of(vec![250_001, 1_210, 1_300, 7]);
+        let latency = Latency::of(vec![250_001, 1_210, 1_300, 7]);
         assert_eq!((latency.p50_ms, latency.p99_ms), (Some(1.21), Some(250.001)));
         assert_eq!(latency.histogram, [(0.007, 1), (1.3, 2), (260.0, 1)]);
-        assert_eq!(LeaseLatency::of(Vec::new()).p50_ms, None);
+        assert_eq!(Latency::of(Vec::new()).p50_ms, None);
     }
 }
