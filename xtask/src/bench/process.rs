@@ -48,6 +48,11 @@ impl Process {
         Ok(server)
     }
 
+    /// The process ID.
+    pub(super) fn id(&self) -> u32 {
+        self.0.id()
+    }
+
     /// Processor time so far, in ticks.
     pub(super) fn cpu(&self) -> Outcome<f64> {
         ticks(&Path::new("/proc").join(self.0.id().to_string()))

@@ -1,17 +1,17 @@
 //! The objects of the scale benchmark, in the shape of clusterloader2's load test.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::thread::{self, JoinHandle};
 
 use serde_json::{Value, json};
 
-use super::PORT;
+use super::control_plane::Admin;
 use crate::bench::Outcome;
-use crate::bench::api::Connection;
 
 const NODES_PER_NAMESPACE: usize = 10;
+const SERVICES_PER_NODE: usize = 2;
+const ENDPOINTS_PER_SLICE: usize = 100;
 const CONNECTIONS: usize = 4;
 
 /// A collection's path and the body to post to it.
@@ -61,14 +61,33 @@ impl Load {
         for (index, replicas) in self.replicas.iter().enumerate() {
             let name = name(index);
             if services(index + 1) > services(index) {
-                let service = json!({"metadata": {"name": name},
-                    "spec": {"selector": {"app": name}, "ports": [{"port": 80}]}});
-                objects.push(self.object(index, "api/v1", "services", &service));
+                objects.push(self.service(&name, index));
             }
             let deployment = deployment(&name, *replicas);
             objects.push(self.object(index, "apis/apps/v1", "deployments", &deployment));
         }
         objects
+    }
+
+    /// The Services of the services phase, spread evenly over the Deployments, and the least number
+    /// of EndpointSlices that they need. Their names are numbered from `first`.
+    pub(super) fn services(&self, nodes: usize, first: usize) -> (Vec<Object>, usize) {
+        let count = nodes * SERVICES_PER_NODE;
+        let deployment = |n: usize| n * self.replicas.len() / count;
+        let service = |n| self.service(&format!("service-{}", first + n), deployment(n));
+        let slices = |n| self.replicas[deployment(n)].div_ceil(ENDPOINTS_PER_SLICE);
+        ((0..count).map(service).collect(), (0..count).map(slices).sum())
+    }
+
+    fn service(&self, service: &str, deployment: usize) -> Object {
+        let service = json!({"metadata": {"name": service},
+            "spec": {"selector": {"app": name(deployment)}, "ports": [{"port": 80}]}});
+        self.object(deployment, "api/v1", "services", &service)
+    }
+
+    /// The names of at most `count` namespaces.
+    pub(super) fn sample_namespaces(&self, count: usize) -> impl Iterator<Item = String> {
+        (0..self.namespaces.min(count)).map(|index| self.namespace(index))
     }
 
     fn namespace(&self, index: usize) -> String {
@@ -119,7 +138,7 @@ fn deployment(name: &str, replicas: usize) -> Value {
     }})
 }
 
-/// Creates objects in the background, on several connections. Its threads end with the server.
+/// Creates objects in the background, on several connections. It stops when it is dropped.
 pub(super) struct Creator {
     queue: Arc<Queue>,
     threads: Vec<JoinHandle<Result<(), String>>>,
@@ -131,8 +150,8 @@ struct Queue {
 }
 
 impl Queue {
-    fn create(&self, pki: &Path) -> Outcome<()> {
-        let mut connection = Connection::open(pki, PORT)?;
+    fn create(&self, admin: &Admin) -> Outcome<()> {
+        let mut connection = admin.connect()?;
         while let Some((path, body)) = self.objects.get(self.next.fetch_add(1, Relaxed)) {
             connection.send_as("application/json", "POST", path, body)?;
         }
@@ -140,12 +159,18 @@ impl Queue {
     }
 }
 
+impl Drop for Creator {
+    fn drop(&mut self) {
+        self.queue.next.store(self.queue.objects.len(), Relaxed);
+    }
+}
+
 impl Creator {
-    pub(super) fn start(pki: &Path, objects: Vec<Object>) -> Self {
+    pub(super) fn start(admin: &Admin, objects: Vec<Object>) -> Self {
         let queue = Arc::new(Queue { objects, next: AtomicUsize::new(0) });
         let spawn = |_| {
-            let (queue, pki) = (queue.clone(), pki.to_owned());
-            thread::spawn(move || queue.create(&pki).map_err(|error| error.to_string()))
+            let (queue, admin) = (queue.clone(), admin.clone());
+            thread::spawn(move || queue.create(&admin).map_err(|error| error.to_string()))
         };
         let threads = (0..CONNECTIONS).map(spawn).collect();
         Self { queue, threads }
@@ -174,6 +199,7 @@ mod tests {
         let load = Load::new(5_000, 30, 0);
         let count = |size| load.replicas.iter().filter(|replicas| **replicas == size).count();
         assert_eq!((load.namespaces, [250, 30, 5].map(count)), (500, [150, 1_250, 15_000]));
+        assert_eq!(load.services(5_000, 0).0.len(), 10_000);
         assert_eq!(Load::new(7, 19, 0).pods(), 133);
     }
 }
