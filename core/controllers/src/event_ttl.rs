@@ -11,8 +11,9 @@ use knarr_reconcile_core::{
 
 const EVENTS: Resource = Resource::new("v1", "events");
 const TTL: Duration = Duration::from_secs(3600);
-/// Where an event says when it was told.
-const TOLD: [&[&str]; 3] = [&["lastTimestamp"], &["series", "lastObservedTime"], &["eventTime"]];
+/// The fields that record when an Event occurred.
+const TIMESTAMP_FIELDS: [&[&str]; 3] =
+    [&["lastTimestamp"], &["series", "lastObservedTime"], &["eventTime"]];
 
 /// The controller's definition. It runs as the user that may delete anything.
 pub fn controller() -> Controller {
@@ -35,6 +36,6 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
 }
 
 fn last_observed(row: &CachedObject) -> Option<Timestamp> {
-    let times = TOLD.iter().filter_map(|path| row.field(path).as_str()?.parse().ok());
+    let times = TIMESTAMP_FIELDS.iter().filter_map(|path| row.field(path).as_str()?.parse().ok());
     times.chain(row.meta.creation_timestamp).max()
 }

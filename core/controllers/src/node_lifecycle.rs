@@ -100,7 +100,12 @@ fn time_until_unreachable(
     let grace = grace.and_then(|grace| grace.try_into().ok()).unwrap_or(GRACE);
     let until = heard.and_then(|heard| heard.max(ctx.since).saturating_add(grace).ok());
     let left = until.map_or(grace, |until| until.duration_since(ctx.now));
-    if left.is_positive() { left } else { left.saturating_add(cache_lag(view, ctx)) }
+    if left.is_positive() {
+        return left;
+    }
+    // While the cache is stalled this does not shrink, so a short delay would repeat forever.
+    let left = left.saturating_add(cache_lag(view, ctx));
+    if left.is_positive() { left.max(SignedDuration::from_secs(1)) } else { left }
 }
 
 /// How far the cached Leases are behind, as shown by the controller manager's own Lease. Under

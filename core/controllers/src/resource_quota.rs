@@ -77,7 +77,7 @@ fn quotas_of(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let uses_less = match delta.resource {
         _ if quotas.is_empty() => false,
         _ if delta.new.is_none() => true,
-        // Without a new generation there was no resize, and only its end frees what a Pod uses.
+        // Generation 1 means no resize, so usage drops only when the Pod terminates.
         PODS if delta.rows().all(|pod| Pod::of(pod).generation == 1 && !pod.meta.deleting()) => {
             delta.old.is_some() && delta.differs(|pod| Pod::of(pod).finished())
         }

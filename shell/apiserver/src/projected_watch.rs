@@ -40,6 +40,10 @@ pub(crate) struct Projections {
 impl Projections {
     /// The projection of a decrypted Node. It is computed under the lock, and so only once.
     pub(crate) fn project(&self, kv: &KeyValue) -> Bytes {
+        // Decryption failed, and may succeed next time.
+        if !kv.value.starts_with(b"{") {
+            return kv.value.clone();
+        }
         let mut cache = lock(&self.cache);
         let versions = cache.entry(kv.key.clone()).or_default();
         let at = match versions.binary_search_by_key(&kv.mod_revision, |(revision, _)| *revision) {
@@ -151,10 +155,16 @@ pub(crate) struct ProjectedWatch {
 }
 
 impl ProjectedWatch {
-    pub(crate) fn start(server: &Arc<Server>, spec: &WatchSpec, after: Revision) -> Self {
+    /// `None` if the watch has no projection, or starts at a compacted revision, which the store
+    /// then refuses.
+    pub(crate) fn start(server: &Arc<Server>, spec: &WatchSpec, after: Revision) -> Option<Self> {
+        let compacted = || server.store().read(|keyspace, _| keyspace.compacted());
+        if !spec.is_projected || after.next() < compacted() {
+            return None;
+        }
         let _dispatcher = server.event_cache.projections.dispatcher(server, spec.kind().prefix());
         let (log, range) = (_dispatcher.log.clone(), spec.range.clone());
-        Self { _dispatcher, log, range, cursor: after, backlog: None }
+        Some(Self { _dispatcher, log, range, cursor: after, backlog: None })
     }
 
     /// Waits for the next changes, which may be none. Cancel safe.

@@ -42,7 +42,7 @@ impl RunQueue {
 }
 
 /// Awaits a future. If that has to wait, the slot is released meanwhile.
-pub(crate) async fn outside<T>(
+pub(crate) async fn await_without_slot<T>(
     queue: Option<&RunQueue>,
     slot: &mut Slot,
     future: impl Future<Output = T>,

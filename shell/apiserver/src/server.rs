@@ -39,7 +39,7 @@ use crate::openapi::Documents;
 use crate::past;
 use crate::quota_queues::QuotaQueues;
 use crate::resource_metrics::Meter;
-use crate::run_queues::{RunQueues, outside};
+use crate::run_queues::{RunQueues, await_without_slot};
 use crate::snapshot::snapshot;
 use crate::tokens::Tokens;
 use crate::watcher::Watcher;
@@ -444,7 +444,7 @@ impl Server {
         mut call: Call<T>,
         body: impl Future<Output = Result<Content, Status>>,
     ) -> Result<T, StoreError> {
-        let (mut body, mut answer, mut _seat) = (Some(body), None, None);
+        let (mut body, mut answer, mut seat) = (Some(body), None, None);
         let (mut turn, mut queue, mut slot) = (None, None, None);
         loop {
             let step = call.step(self.world(), answer);
@@ -455,13 +455,15 @@ impl Server {
                 Step::Reply(reply) => return Ok(reply),
                 Step::Ask(Ask::Body) => {
                     let body = body.take().expect("a body is asked for once");
-                    Answer::Body(outside(queue.as_ref(), &mut slot, body).await)
+                    Answer::Body(await_without_slot(queue.as_ref(), &mut slot, body).await)
                 }
                 Step::Ask(Ask::Seat(flow, cost)) => {
                     let classes = self.views().flow.clone();
-                    _seat = self.flow_control.seat(&classes, &flow, &cost).await.ok();
-                    slot = queue.insert(self.run_queues.level(&flow.level)).enter().await;
-                    Answer::Seat(_seat.as_ref().map(|_| ()).ok_or(()))
+                    seat = self.flow_control.seat(&classes, &flow, &cost).await.ok();
+                    if seat.is_some() {
+                        slot = queue.insert(self.run_queues.level(&flow.level)).enter().await;
+                    }
+                    Answer::Seat(seat.as_ref().map(|_| ()).ok_or(()))
                 }
                 Step::Ask(Ask::Commit(txn)) => {
                     let response = self.commit(txn).await?;
@@ -491,7 +493,7 @@ impl Server {
                     Answer::Paused
                 }
                 Step::Ask(Ask::Yield) => {
-                    outside(queue.as_ref(), &mut slot, tokio::task::yield_now()).await;
+                    await_without_slot(queue.as_ref(), &mut slot, tokio::task::yield_now()).await;
                     Answer::Paused
                 }
                 Step::Ask(Ask::ResourceMetrics(nodes)) => {

@@ -76,11 +76,11 @@ impl Tokens {
             return None;
         }
         let own = [self.issuer.clone()];
-        let is_for_us = audiences.is_empty();
-        if is_for_us && let Some(claims) = self.verified.get(token) {
+        let is_default_audience = audiences.is_empty();
+        if is_default_audience && let Some(claims) = self.verified.get(token) {
             return Some((claims, own.into()));
         }
-        let audiences = if is_for_us { &own } else { audiences };
+        let audiences = if is_default_audience { &own } else { audiences };
         let mut rules = Validation::new(Algorithm::ES256);
         rules.set_audience(audiences);
         rules.set_issuer(&[&self.issuer]);
@@ -104,7 +104,7 @@ impl Tokens {
         };
         let left =
             body["exp"].as_i64().unwrap_or(0).saturating_sub(crate::server::now().as_second());
-        if is_for_us && let Ok(seconds) = u64::try_from(left.min(CACHE_SECONDS)) {
+        if is_default_audience && let Ok(seconds) = u64::try_from(left.min(CACHE_SECONDS)) {
             self.verified.put(token, claims.clone(), Duration::from_secs(seconds));
         }
         Some((claims, audiences.iter().filter(is_for).cloned().collect()))

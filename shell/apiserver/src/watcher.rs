@@ -186,13 +186,11 @@ impl Watcher {
                 revision
             }
         };
-        self.watch = Some(match NodeWatch::start(&self.server, &self.spec, after) {
-            Some(watch) => Source::Node(watch),
-            None if self.spec.is_projected => {
-                Source::Projected(ProjectedWatch::start(&self.server, &self.spec, after))
-            }
-            None => Source::Store(self.server.store().watch(self.spec.range.clone(), after)),
-        });
+        let (server, spec) = (&self.server, &self.spec);
+        let shared = (NodeWatch::start(server, spec, after).map(Source::Node))
+            .or_else(|| ProjectedWatch::start(server, spec, after).map(Source::Projected));
+        let own = || Source::Store(server.store().watch(spec.range.clone(), after));
+        self.watch = Some(shared.unwrap_or_else(own));
         Ok(())
     }
 
@@ -237,7 +235,8 @@ impl Watcher {
             batch = watch.next(&self.server) => {
                 let after = watch.progress();
                 self.events = batch.map_err(|error| over(error, after))?;
-                self.gather().await
+                self.batch_events().await;
+                Ok(())
             }
             () = sleep_until(wake) => {
                 if Instant::now() >= self.end {
@@ -251,18 +250,17 @@ impl Watcher {
     }
 
     /// Waits in the run queue and adds the events that arrive meanwhile, so that the busier the
-    /// server is, the more events share one write.
-    async fn gather(&mut self) -> Result<(), WatcherEnd> {
-        let Some(watch) = self.watch.as_mut().filter(|_| self.is_remote) else { return Ok(()) };
+    /// server is, the more events share one write. An error recurs on the next read.
+    async fn batch_events(&mut self) {
+        let Some(watch) = self.watch.as_mut().filter(|_| self.is_remote) else { return };
         let _slot = self.server.run_queues.watches.enter().await;
         // A read from disk would be started and abandoned.
         let in_memory = self.server.store().read(|keyspace, _| keyspace.oldest_readable());
         if watch.progress() >= in_memory
-            && let Some(batch) = poll_immediate(watch.next(&self.server)).await
+            && let Some(Ok(batch)) = poll_immediate(watch.next(&self.server)).await
         {
-            self.events.extend(batch.map_err(|error| over(error, watch.progress()))?);
+            self.events.extend(batch);
         }
-        Ok(())
     }
 
     /// Encodes an item for the wire.

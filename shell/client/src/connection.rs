@@ -14,7 +14,8 @@ use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::Client as Pool;
+use hyper_util::client::legacy::connect::{Connection as _, HttpConnector};
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use knarr_sync::lock;
 use tokio::sync::watch;
@@ -36,7 +37,13 @@ pub(crate) enum SendError {
     Interrupted(String),
 }
 
-type Sender = SendRequest<Full<Bytes>>;
+#[derive(Clone)]
+enum Sender {
+    Http2(SendRequest<Full<Bytes>>),
+    /// For a proxy that does not negotiate HTTP/2: a connection per concurrent request.
+    Http1(Box<Pool<HttpsConnector<HttpConnector>, Full<Bytes>>>),
+}
+
 /// The outcome of a dial; `None` while it is in progress.
 type Dial = watch::Receiver<Option<Result<Sender, String>>>;
 
@@ -70,7 +77,15 @@ impl Connection {
     ) -> Result<Response<Incoming>, SendError> {
         let mut may_redial = true;
         loop {
-            let mut sender = self.sender(url).await.map_err(SendError::NotSent)?;
+            let mut sender = match self.sender(url).await.map_err(SendError::NotSent)? {
+                Sender::Http2(sender) => sender,
+                Sender::Http1(pool) => {
+                    return pool.request(request).await.map_err(|error| match error.is_connect() {
+                        true => SendError::NotSent(with_causes(&error)),
+                        false => SendError::Interrupted(with_causes(&error)),
+                    });
+                }
+            };
             let mut error = match sender.try_send_request(request).await {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
@@ -118,7 +133,8 @@ impl Connection {
 fn is_usable(dial: &Dial) -> bool {
     match &*dial.borrow() {
         None => dial.has_changed().is_ok(),
-        Some(outcome) => outcome.as_ref().is_ok_and(|sender| !sender.is_closed()),
+        Some(Ok(Sender::Http2(sender))) => !sender.is_closed(),
+        Some(outcome) => outcome.is_ok(),
     }
 }
 
@@ -130,6 +146,9 @@ async fn dial(
     let uri: Uri = url.parse()?;
     std::future::poll_fn(|cx| connector.poll_ready(cx)).await?;
     let stream = connector.call(uri).await?;
+    if !stream.connected().is_negotiated_h2() {
+        return Ok(Sender::Http1(Box::new(Pool::builder(TokioExecutor::new()).build(connector))));
+    }
     let mut builder = Builder::new(TokioExecutor::new());
     builder
         .timer(TokioTimer::new())
@@ -139,7 +158,7 @@ async fn dial(
     let (sender, connection) = builder.handshake(stream).await?;
     // Its error reaches the requests on it.
     tokio::spawn(connection);
-    Ok(sender)
+    Ok(Sender::Http2(sender))
 }
 
 fn with_causes(error: &(dyn Error + 'static)) -> String {
@@ -149,6 +168,9 @@ fn with_causes(error: &(dyn Error + 'static)) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::io::{BufRead, BufReader, Write};
+
+    use knarr_pki::{Authority, Clients, Trust, Usage};
     use tokio::net::TcpListener;
 
     use super::*;
@@ -157,6 +179,32 @@ mod tests {
         let minute = Duration::from_mins(1);
         Timeouts { connect: minute, read_idle: minute, ping: minute }
     };
+
+    #[tokio::test]
+    async fn a_server_without_alpn_is_reached_by_http1() {
+        let dir = tempfile::tempdir().unwrap();
+        let authority = Authority::load_or_create(dir.path()).unwrap();
+        let signed = authority.issue(&Default::default(), Usage::Server).unwrap();
+        let mut config = (*knarr_pki::server_config(&signed, Clients::Anyone).unwrap()).clone();
+        config.alpn_protocols.clear();
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("https://{}", listener.local_addr().unwrap());
+        std::thread::spawn(move || {
+            for socket in listener.incoming().flatten() {
+                let tls = rustls::ServerConnection::new(config.clone().into()).unwrap();
+                let mut stream = BufReader::new(rustls::StreamOwned::new(tls, socket));
+                if (&mut stream).lines().map_while(Result::ok).any(|line| line.is_empty()) {
+                    stream.get_mut().write_all(b"HTTP/1.1 204 No Content\r\n\r\n").unwrap();
+                }
+            }
+        });
+        let tls = knarr_pki::client_config(Trust::Anyone, None).unwrap();
+        let mut tls = (*tls).clone();
+        tls.alpn_protocols.clear();
+        let request = Request::get(&url).body(Full::default()).unwrap();
+        let response = Connection::new(&tls, &TIMEOUTS).send(&url, request).await;
+        assert!(response.is_ok_and(|response| response.status() == 204));
+    }
 
     #[tokio::test]
     async fn concurrent_requests_share_a_dial_and_its_failure() {

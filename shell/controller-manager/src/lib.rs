@@ -39,7 +39,7 @@ const MAX_JOBS: usize = 64;
 /// Watch items waiting for the engine.
 const MAX_ITEMS: usize = 1024;
 /// How long the engine takes in watch items before the tasks that share its thread run.
-const MAX_TURN: Duration = Duration::from_millis(5);
+const MAX_BATCH_TIME: Duration = Duration::from_millis(5);
 
 /// The inputs of a control loop.
 pub struct ControllerManager {
@@ -103,10 +103,10 @@ pub async fn run(ring: ControllerManager, mut drain: watch::Receiver<bool>) {
         let deadline = engine.deadline();
         tokio::select! {
             Some((resource, change)) = items.recv() => {
-                let turn = Instant::now();
+                let started = Instant::now();
                 engine.handle(resource, &change);
                 let mut defined = resource == DEFINITIONS;
-                while turn.elapsed() < MAX_TURN
+                while started.elapsed() < MAX_BATCH_TIME
                     && let Ok((resource, change)) = items.try_recv()
                 {
                     engine.handle(resource, &change);

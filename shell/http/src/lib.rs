@@ -84,11 +84,11 @@ impl Requests {
         let mut open = self.0.subscribe();
         let mut patience = first;
         loop {
-            let asked = open.wait_for(|open| *open > 0);
-            if tokio::time::timeout(patience, asked).await.is_err() {
+            open.wait_for(|open| *open == 0).await.ok();
+            // Any change counts: a request may open and close before this is polled again.
+            if tokio::time::timeout(patience, open.changed()).await.is_err() {
                 return;
             }
-            open.wait_for(|open| *open == 0).await.ok();
             patience = idle;
         }
     }
@@ -114,5 +114,14 @@ mod tests {
         assert!(rest.is_err(), "what takes long is no idleness");
         drop(open);
         requests.rest(soon, never).await;
+    }
+
+    #[tokio::test]
+    async fn a_request_that_ends_within_one_poll_is_activity() {
+        let (soon, never) = (Duration::from_millis(5), Duration::from_secs(3600));
+        let requests = Requests::default();
+        let rest = tokio::time::timeout(soon * 10, requests.rest(soon, never));
+        let (rest, ()) = tokio::join!(biased; rest, async { drop(requests.open()) });
+        assert!(rest.is_err(), "the connection was closed as unused");
     }
 }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use knarr_api_core::{Reason, Resource, encoded};
-use knarr_client::{Client, EventType, StreamItem, WatchError, WatchStream};
+use knarr_client::{Backoff, Client, EventType, StreamItem, WatchError, WatchStream};
 use knarr_reconcile_core::{Change, Cursor, WatchItem};
 use tokio::sync::{Notify, mpsc};
 use tracing::warn;
@@ -50,11 +50,6 @@ impl Scope {
         let selector = "knarr.io/projection=network".to_owned();
         Self { selector, ..Self::all(Resource::new("v1", "nodes")) }
     }
-
-    /// The objects that have this label.
-    pub fn labelled(resource: Resource, label: &str) -> Self {
-        Self { selector: format!("labelSelector={}", encoded(label)), ..Self::all(resource) }
-    }
 }
 
 /// Forces a reflector to relist.
@@ -86,12 +81,13 @@ pub async fn reflect(client: Client, scope: Scope, restart: Arc<Restart>, send: 
         selector => format!("&{selector}"),
     };
     let mut cursor = Cursor::default();
-    let mut wait = FIRST_RETRY;
+    let first = Backoff::new(FIRST_RETRY, LAST_RETRY);
+    let mut backoff = first.clone();
     while !send.is_closed() {
         let (query, begins) = cursor.begin(restart.asked());
         match client.watch(resource, "", &format!("{query}{selector}")).await {
             Ok(stream) => {
-                wait = FIRST_RETRY;
+                backoff = first.clone();
                 if let Some(change) = begins
                     && send.send((resource, change)).await.is_err()
                 {
@@ -109,8 +105,7 @@ pub async fn reflect(client: Client, scope: Scope, restart: Arc<Restart>, send: 
                 } else {
                     warn!(%resource, %error, "failed to start a watch");
                 }
-                tokio::time::sleep(wait).await;
-                wait = (wait * 2).min(LAST_RETRY);
+                backoff.sleep().await;
             }
         }
     }

@@ -18,6 +18,7 @@ use http_body_util::{BodyExt, Empty};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use knarr_api_core::encoded;
+use knarr_api_core::json::{items, text};
 use knarr_api_core::names::node_server_name;
 use knarr_client::{Client, ClientError};
 use knarr_kubelet_core::image_peers::{ImagePeer, ImagePeers as Nodes, proof};
@@ -76,27 +77,38 @@ impl ImagePeers {
     }
 
     /// The nodes to ask for an image's layers; none if the lookup fails.
-    async fn having(&self, image: &str) -> Vec<ImagePeer> {
-        let mut lookups = self.lookups.lock().await;
-        lookups.retain(|_, (at, _)| at.elapsed() < LOOKUP_TTL);
-        if let Some((_, peers)) = lookups.get(image) {
-            return peers.clone();
-        }
-        let found = tokio::time::timeout(LOOKUP_TIMEOUT, self.look_up(image)).await;
+    async fn peers_for(&self, image: &str) -> Vec<ImagePeer> {
+        let cached_or_listed = async {
+            let mut lookups = self.lookups.lock().await;
+            lookups.retain(|_, (at, _)| at.elapsed() < LOOKUP_TTL);
+            if let Some((_, peers)) = lookups.get(image) {
+                return Ok(peers.clone());
+            }
+            // A lookup that fails is not repeated for each layer.
+            let (_, peers) =
+                lookups.entry(image.to_owned()).or_insert((Instant::now(), Vec::new()));
+            *peers = self.look_up(image).await?;
+            Ok(peers.clone())
+        };
+        let found = tokio::time::timeout(LOOKUP_TIMEOUT, cached_or_listed).await;
         let found = found.unwrap_or_else(|_| Err(ClientError::Unknown("timed out".to_owned())));
-        let peers = found.unwrap_or_else(|error| {
+        found.unwrap_or_else(|error| {
             warn!(image, %error, "failed to list Nodes for image sharing; using the registry");
             Vec::new()
-        });
-        lookups.insert(image.to_owned(), (Instant::now(), peers.clone()));
-        peers
+        })
+    }
+
+    fn is_blamed(&self, node: &str) -> bool {
+        lock(&self.blamed).get(node).is_some_and(|at| at.elapsed() < BLAMED)
     }
 
     async fn look_up(&self, image: &str) -> Result<Vec<ImagePeer>, ClientError> {
         let (mut nodes, mut query) = (Nodes::default(), format!("limit={PAGE_SIZE}"));
         for _ in 0..MAX_PAGES {
             let page = self.client.list(NODES, "", &query).await?;
-            page["items"].as_array().into_iter().flatten().for_each(|node| nodes.put(node));
+            let usable =
+                items(&page, "/items").filter(|node| !self.is_blamed(text(node, "/metadata/name")));
+            usable.for_each(|node| nodes.put(node));
             let next = page["metadata"]["continue"].as_str().unwrap_or_default();
             if next.is_empty() || nodes.having(image, &self.name).len() >= ENOUGH_PEERS {
                 break;
@@ -113,8 +125,8 @@ impl ImagePeers {
         image: &str,
         digest: &str,
     ) -> Option<(String, UnsyncBoxBody<Bytes, hyper::Error>)> {
-        for peer in &self.having(image).await {
-            if lock(&self.blamed).get(&peer.name).is_some_and(|at| at.elapsed() < BLAMED) {
+        for peer in &self.peers_for(image).await {
+            if self.is_blamed(&peer.name) {
                 continue;
             }
             match tokio::time::timeout(PATIENCE, self.ask(peer, digest)).await {

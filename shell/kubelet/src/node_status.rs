@@ -35,7 +35,7 @@ const LEASE_SECONDS: u64 = 40;
 /// A quarter of the lease, as upstream's kubelet renews it.
 const RENEW_EVERY: Duration = Duration::from_secs(10);
 /// After this long without a renewal, the node may have been marked NotReady.
-const LATE: Duration = Duration::from_secs(15);
+const LATE_RENEWAL: Duration = Duration::from_secs(15);
 /// The status is told again this often even when nothing changed.
 const REPORT_EVERY: u32 = 30;
 
@@ -238,13 +238,18 @@ async fn update_pod_cidr(node: &Node, live: &Value) -> bool {
 
 /// Renews the node's lease and now and then its status, and does what the Node object asks for.
 pub(crate) async fn heartbeat(node: Arc<Node>) {
-    let seems_unready = AtomicBool::new(false);
-    let following = follow_node(&node, &seems_unready);
-    tokio::join!(following, report_status(&node, &seems_unready), local_volumes::grow(&node));
+    let is_cached_not_ready = AtomicBool::new(false);
+    let readiness = follow_readiness(&node, &is_cached_not_ready);
+    tokio::join!(
+        follow_node(&node),
+        readiness,
+        report_status(&node, &is_cached_not_ready),
+        local_volumes::grow(&node)
+    );
 }
 
 /// Takes up the Pod address range once there is one, and removes volumes that are released.
-async fn follow_node(node: &Node, seems_unready: &AtomicBool) {
+async fn follow_node(node: &Node) {
     let mut has_range = false;
     let (send, mut items) = mpsc::channel(1);
     let scope = Scope::with_field(NODES, "metadata.name", &node.config.name);
@@ -253,7 +258,6 @@ async fn follow_node(node: &Node, seems_unready: &AtomicBool) {
         while let Some((_, change)) = items.recv().await {
             let Change::Put(object, _) = change else { continue };
             let live = serde_json::from_slice(&object).unwrap_or_default();
-            seems_unready.store(is_unready(&live), Ordering::Relaxed);
             node.csi.node_changes.send_modify(|count| *count += 1);
             has_range = has_range || update_pod_cidr(node, &live).await;
             local_volumes::remove_released(node, &live).await;
@@ -266,7 +270,20 @@ async fn follow_node(node: &Node, seems_unready: &AtomicBool) {
     }
 }
 
-async fn report_status(node: &Arc<Node>, seems_unready: &AtomicBool) {
+/// Has its own subscription, so that slow volume operations do not delay it.
+async fn follow_readiness(node: &Node, is_cached_not_ready: &AtomicBool) {
+    let (send, mut items) = mpsc::channel(1);
+    let scope = Scope::with_field(NODES, "metadata.name", &node.config.name);
+    tokio::join!(node.informers.subscribe(scope, send), async {
+        while let Some((_, change)) = items.recv().await {
+            let Change::Put(object, _) = change else { continue };
+            let live = serde_json::from_slice(&object).unwrap_or_default();
+            is_cached_not_ready.store(is_not_ready(&live), Ordering::Relaxed);
+        }
+    });
+}
+
+async fn report_status(node: &Arc<Node>, is_cached_not_ready: &AtomicBool) {
     let mut images = watch_images(node).await;
     if let Err(error) = &images {
         warn!(%error, "failed to watch images; reporting them periodically");
@@ -282,9 +299,13 @@ async fn report_status(node: &Arc<Node>, seems_unready: &AtomicBool) {
             Err(error) => warn!(%error, "failed to renew the node lease"),
         }
         // After a late renewal the watch may be stale too.
-        let is_in_doubt = seems_unready.load(Ordering::Relaxed) || previous.elapsed() > LATE;
+        let must_recheck =
+            is_cached_not_ready.load(Ordering::Relaxed) || previous.elapsed() > LATE_RENEWAL;
         let trouble = trouble(node, &node.runtime.status().await);
-        if trouble != told || beat % REPORT_EVERY == 0 || is_in_doubt && reads_unready(node).await {
+        if trouble != told
+            || beat % REPORT_EVERY == 0
+            || must_recheck && fetch_is_not_ready(node).await
+        {
             trouble.iter().for_each(|why| warn!(why, "node is not ready"));
             try_update_node_status(node).await;
             told = trouble;
@@ -322,11 +343,11 @@ async fn news(folder: &mut io::Result<pipe::Receiver>) {
 }
 
 /// Whether the cluster believes that this node is not ready, as after it was not heard for long.
-async fn reads_unready(node: &Node) -> bool {
-    is_unready(&node.client.get(NODES, &own_key(node)).await.unwrap_or_default())
+async fn fetch_is_not_ready(node: &Node) -> bool {
+    is_not_ready(&node.client.get(NODES, &own_key(node)).await.unwrap_or_default())
 }
 
-fn is_unready(live: &Value) -> bool {
+fn is_not_ready(live: &Value) -> bool {
     let conditions = live.pointer("/status/conditions").and_then(Value::as_array);
     conditions.into_iter().flatten().any(|c| c["type"] == "Ready" && c["status"] != "True")
 }

@@ -21,11 +21,11 @@ use knarr_reconcile_core::Change;
 use knarr_scheduler_core::AdmissionFailure;
 use knarr_typed_core::k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use knarr_typed_core::{Pod, PodSpec, Typed};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 
 use crate::agent::{Node, blocking};
 use crate::container_manager::Admission;
@@ -33,7 +33,7 @@ use crate::node_status::own_key;
 use crate::secret_configmap_manager::let_go;
 use crate::static_pods::{self, MirrorPod};
 use crate::worker::{Worker, key};
-use crate::{NODES, csi, files, now};
+use crate::{NODES, PODS, csi, files, now};
 
 /// After the runtime did not answer.
 const RUNTIME_RETRY: Duration = Duration::from_secs(1);
@@ -611,4 +611,21 @@ pub(crate) async fn reserved_ports(node: &Node) -> Result<ReservedPorts, ClientE
     let mut ports = ReservedPorts::of_service(&service);
     ports.add_kubelet(node.config.port);
     Ok(ports)
+}
+
+/// Deletes a terminated Pod from the API.
+///
+/// # Errors
+/// The API server is unreachable or overloaded, so the caller must try again.
+pub(crate) async fn delete_pod(node: &Node, pod: &Pod) -> Result<(), ClientError> {
+    let options = json!({"gracePeriodSeconds": 0, "preconditions": {"uid": node.api_uid(pod)}});
+    let key = key(pod);
+    match node.client.delete(PODS, &key, &options).await {
+        Ok(_) => info!(pod = %key, "Pod deleted"),
+        Err(ClientError::Refused(status)) if !matches!(status.code, 401 | 429 | 500..) => {
+            debug!(pod = %key, error = status.message, "the Pod is already deleted");
+        }
+        Err(error) => return Err(error),
+    }
+    Ok(())
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures_util::future::select_all;
 use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::{ObjectKey, Resource};
-use knarr_client::{Client, ClientError, EventType, StreamItem, WatchStream};
+use knarr_client::{Backoff, Client, ClientError, EventType, StreamItem, WatchStream};
 use knarr_csi::CLAIMS_DIR;
 use knarr_csi_core::pod_volumes_dir;
 use knarr_kubelet_core::DriverMounts;
@@ -114,11 +114,12 @@ async fn watch_one(
         "sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true\
          &fieldSelector=metadata.name%3D{name}"
     );
-    let mut wait = FIRST_RETRY;
+    let first = Backoff::new(FIRST_RETRY, LAST_RETRY);
+    let mut backoff = first.clone();
     loop {
         match client.watch(resource, namespace, &query).await {
             Ok(stream) => {
-                wait = FIRST_RETRY;
+                backoff = first.clone();
                 follow_one(stream, send).await;
             }
             Err(error) => {
@@ -126,8 +127,7 @@ async fn watch_one(
                 publish(send, CachedObject::Refused(error.to_string()));
             }
         }
-        tokio::time::sleep(wait).await;
-        wait = (wait * 2).min(LAST_RETRY);
+        backoff.sleep().await;
     }
 }
 

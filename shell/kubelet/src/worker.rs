@@ -29,14 +29,14 @@ use knarr_typed_core::{Container, Pod};
 use serde_json::{Value, json};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
-use tracing::{debug, info, warn};
+use tracing::{debug, warn};
 
 use crate::agent::{Node, blocking};
 use crate::container_lifecycle::{self, ContainerLifecycle, End, Logs, Start, remove};
 use crate::device_allocation::DeviceAllocation;
 use crate::disk_usage::DiskUsage;
 use crate::pod_status::{self, PodStatus};
-use crate::pod_workers::{AdmittedPod, has_ended};
+use crate::pod_workers::{AdmittedPod, delete_pod, has_ended};
 use crate::pulls::{Pulls, may_use};
 use crate::runtime_class::runtime_handler;
 use crate::secret_configmap_manager::PodVolumes;
@@ -431,10 +431,10 @@ impl Worker {
                     Ok(()) if !self.prepared => break,
                     done => done,
                 },
-                Action::Forget => {
-                    self.forget(pod).await;
-                    return true;
-                }
+                Action::Forget => match delete_pod(&self.node, pod).await {
+                    Ok(()) => return true,
+                    Err(error) => Err(step(END_FAILED)(&error)),
+                },
                 other => self.other(pod, other).await,
             };
             match result {
@@ -779,16 +779,6 @@ impl Worker {
             ..options
         };
         config::container(pod, container, attempt, &options).map_err(|error| failed(&error))
-    }
-
-    /// The last step: the API server forgets the Pod.
-    async fn forget(&self, pod: &Pod) {
-        let options =
-            json!({"gracePeriodSeconds": 0, "preconditions": {"uid": self.node.api_uid(pod)}});
-        match self.node.client.delete(PODS, &key(pod), &options).await {
-            Ok(_) => info!(pod = %key(pod), "Pod deleted"),
-            Err(error) => debug!(pod = %key(pod), %error, "the Pod is already deleted"),
-        }
     }
 }
 

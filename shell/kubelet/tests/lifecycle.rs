@@ -631,3 +631,26 @@ fn certificates(
     let (client, serving) = (issue(Usage::Client), issue(Usage::Server));
     tokio::sync::watch::channel(knarr_kubelet::Certificates { client, serving }).1
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_final_deletion_of_a_pod_is_retried_after_a_server_error() {
+    const WEBHOOKS: Resource =
+        Resource::new("admissionregistration.k8s.io/v1", "validatingwebhookconfigurations");
+    let world = World::new().await;
+    world.create("a", "Always").await;
+    world.wait_for_phase("a", "Running").await;
+    // It accepts no TLS connection: the kubelet's request fails with 500.
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let webhook = json!({"metadata": {"name": "down"}, "webhooks": [{"name": "down.example.com",
+        "clientConfig": {"url": format!("https://{}", listener.local_addr().unwrap())},
+        "admissionReviewVersions": ["v1"], "sideEffects": "None",
+        "matchConditions": [{"name": "a", "expression": "has(oldObject.metadata.deletionTimestamp)"}],
+        "rules": [{"apiGroups": [""], "apiVersions": ["v1"], "operations": ["DELETE"],
+            "resources": ["pods"]}]}]});
+    world.client.create(WEBHOOKS, "", &webhook).await.unwrap();
+    world.client.delete(PODS, &ObjectKey::new("default", "a"), &json!({})).await.unwrap();
+    let call = tokio::time::timeout(PATIENCE, listener.accept()).await.unwrap();
+    world.client.delete(WEBHOOKS, &ObjectKey::new("", "down"), &json!({})).await.unwrap();
+    drop((call, listener));
+    world.wait("a", |pod| pod.is_none()).await;
+}

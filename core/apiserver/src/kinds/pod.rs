@@ -104,7 +104,7 @@ pub(super) const MIRROR: &str = "kubernetes.io/config.mirror";
 pub(super) fn validate(attributes: &Attributes<'_>, pod: &Value, out: &mut Vec<Cause>) {
     let root = Part::root(pod);
     let spec = root.get("spec");
-    // As upstream, these do not validate the spec: only a binding changes it, by the node name.
+    // As upstream, status and binding updates skip spec validation, except for `nodeName`.
     if let (Some(live), "binding" | "status") = (attributes.old, attributes.subresource) {
         spec.get("nodeName").if_set_follows(names::dns1123_subdomain, out);
         return mirror(&root.get("metadata").get("annotations"), live, out);

@@ -219,3 +219,15 @@ async fn other_uses_of_the_parameter_are_bad_requests() {
         assert!(response.code == 400 && body.contains(why), "{why}: {body}");
     }
 }
+
+#[tokio::test]
+async fn a_watch_from_a_compacted_revision_expires_although_the_log_covers_it() {
+    let server = start().await;
+    let (_running, before) = (watch(&server, "").await, server.store().durable());
+    for last in 2..5 {
+        set_status(&server, "addresses", addresses(last)).await;
+    }
+    server.store().compact(server.store().durable()).await.unwrap();
+    let mut resumed = watch(&server, &format!("resourceVersion={}", before.0)).await;
+    assert!(matches!(resumed.next().await, Err(WatcherEnd::Expired { .. })));
+}
