@@ -172,8 +172,9 @@ struct Lookup<'a> {
     purpose: Purpose,
 }
 
-/// How much more is read when too few objects match a page's selector.
-const WINDOW_GROWTH: usize = 8;
+/// How much more is read when too few objects match a page's selector. Each read scans the
+/// archive again, so the third one takes the whole rest of the range.
+const SCAN_GROWTH: usize = 8;
 
 impl Lookup<'_> {
     async fn run(&self, mut at: Moment) -> Result<Response, Status> {
@@ -183,17 +184,18 @@ impl Lookup<'_> {
             let (world, kind) = self.world(self.read(range, at, 1).await?).await?;
             return read::serve(exchange, &world, request, info, &kind).await;
         }
-        let (range, mut limit) = read::window(info, kind)?;
+        let (range, mut limit) = read::scan_bounds(info, kind)?;
+        let mut next_limit = limit.saturating_mul(SCAN_GROWTH);
         loop {
             let found = self.read(range.clone(), at, limit).await?;
-            let is_whole = found.kvs.len() < limit;
+            let reached_end = found.kvs.len() < limit;
             at = Moment::Revision(found.revision);
             let (world, kind) = self.world(found).await?;
-            let listed = read::list(exchange, &world, request, info, &kind).await?;
-            if is_whole || listed.has_more {
-                return Ok(listed.response);
+            let page = read::list(exchange, &world, request, info, &kind).await?;
+            if reached_end || page.has_more {
+                return Ok(page.response);
             }
-            limit = limit.saturating_mul(WINDOW_GROWTH);
+            (limit, next_limit) = (next_limit, usize::MAX);
         }
     }
 

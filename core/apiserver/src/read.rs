@@ -159,7 +159,7 @@ struct Page {
 }
 
 /// The answer to a list.
-pub(crate) struct Listed {
+pub(crate) struct ListPage {
     pub(crate) response: Response,
     /// Whether the snapshot has more matching objects.
     pub(crate) has_more: bool,
@@ -294,7 +294,7 @@ fn limit_of(query: &Query) -> Result<usize, Status> {
 
 /// The keys that a list reads, and how many of them it needs at least: `usize::MAX` if it has to
 /// count them all.
-pub(crate) fn window(info: &RequestInfo, kind: &Kind) -> Result<(KeyRange, usize), Status> {
+pub(crate) fn scan_bounds(info: &RequestInfo, kind: &Kind) -> Result<(KeyRange, usize), Status> {
     let filter = Filter::parse(info, kind)?;
     let (limit, range) = (limit_of(&info.query)?, filter.range(kind, &info.object.namespace));
     let (range, count) = match ContinueToken::of(&info.query)? {
@@ -373,7 +373,7 @@ pub(crate) async fn list(
     request: &Request,
     info: &RequestInfo,
     kind: &Arc<Kind>,
-) -> Result<Listed, Status> {
+) -> Result<ListPage, Status> {
     let filter = Filter::parse(info, kind)?;
     let page = page(world, info, filter.range(kind, &info.object.namespace))?;
     let limit = if page.limit == 0 { usize::MAX } else { page.limit };
@@ -412,7 +412,10 @@ pub(crate) async fn list(
         metadata["continue"] = token.encode().into();
     }
     let rendering = Rendering::of(&request.accept);
-    Ok(Listed { response: list_response(kind, rendering, &objects, metadata, world.now), has_more })
+    Ok(ListPage {
+        response: list_response(kind, rendering, &objects, metadata, world.now),
+        has_more,
+    })
 }
 
 fn list_response(

@@ -75,3 +75,15 @@ fn a_token_without_a_count_still_gets_one() {
         archive(&mut cluster);
     }
 }
+
+#[test]
+fn a_page_with_a_sparse_selector_reads_the_past_at_most_three_times() {
+    let (mut cluster, query) = (Cluster::new(), "limit=1&labelSelector=l%3D0");
+    (0..OBJECTS).for_each(|at| create(&mut cluster, &format!("c{at:03}"), usize::from(at > 1)));
+    let first = cluster.get(&format!("{PATH}?{query}"));
+    create(&mut cluster, "later", 1);
+    archive(&mut cluster);
+    assert_eq!(rest(&mut cluster, query, &first).len(), 1);
+    // 2 keys, 16 keys, and the rest. One more step would add 128.
+    assert!((OBJECTS..OBJECTS + 50).contains(&cluster.past_keys), "{}", cluster.past_keys);
+}

@@ -28,7 +28,7 @@ impl HistoryCache {
 pub struct HistoryLimits {
     /// The bytes of history that every store keeps.
     pub budget: usize,
-    /// What a large store keeps besides.
+    /// Additional history that a large store keeps.
     pub cache: HistoryCache,
     /// The store's memory quota. The cache takes at most half of what is free.
     pub quota: usize,

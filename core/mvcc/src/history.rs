@@ -13,8 +13,8 @@ use crate::model::{Event, KeyRange, Revision};
 use crate::past::Omitted;
 use crate::version::{Version, weight};
 
-/// How many events one call looks at before it hands the cursor back, matching or not: it bounds
-/// how long a reader of a quiet range holds the keyspace.
+/// How many events one call examines before it returns, matching or not: it bounds how long a
+/// reader of a quiet range holds the keyspace.
 const SCAN_LIMIT: usize = 65_536;
 /// How many changes a piece for the archive spans, selected or not.
 const PIECE_CHANGES: usize = 4096;
@@ -255,7 +255,7 @@ impl History {
         beyond.map_or(self.floor, |change| change.revision.min(self.hold).max(self.floor))
     }
 
-    /// Moves the next change to the cache if it is [due](Self::due); whether it was.
+    /// Moves the next change to the cache if it is [due](Self::due). Returns true if it moved.
     pub(crate) fn release(&mut self, wanted: Revision, budget: usize) -> bool {
         let is_due = self.due(wanted, budget);
         if is_due {

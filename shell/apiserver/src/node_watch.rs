@@ -224,7 +224,7 @@ enum Backlog {
     Backfill(JoinHandle<Result<(), WatchError>>),
     /// It reads these revisions.
     Revisions(VecDeque<Revision>),
-    /// It reads the changes of all nodes, since the index cannot tell.
+    /// It reads the changes of all nodes, because the index does not cover its cursor.
     Scan(Watch),
 }
 

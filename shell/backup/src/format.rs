@@ -8,6 +8,10 @@
 //!
 //! A backup gets the lowest version that can hold it, so that older releases restore it. Later
 //! versions must keep the container and the manifest's `version`, by which this one refuses them.
+//!
+//! The version does not cover `history/`, which is in the store's format. Release 59c5c15 restores
+//! the state of a newer backup, but reports damage for `--at` within history files that omit Lease
+//! renewals.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};

@@ -103,10 +103,18 @@ pub fn log(data: &Path, keys: &[String], at: &str, out: &mut impl Write) -> Resu
     let all = KeyRange::prefix("");
     // Without `at`, the range is whatever is retained.
     let is_exact = !at.is_empty() && ranges.iter().any(is_of_leases);
-    let expired = if is_exact { ExpiredRenewals::Refuse } else { ExpiredRenewals::Skip };
+    let has_leases = ranges.iter().any(|range| range.overlaps_prefix(LEASES.as_bytes()));
+    let mut expired = if has_leases { ExpiredRenewals::Refuse } else { ExpiredRenewals::Skip };
     let mut cursor = from;
     while cursor < to {
-        let batch = past.events_with(&all, cursor, to, BATCH, expired)?;
+        let batch = match past.events_with(&all, cursor, to, BATCH, expired) {
+            Err(error @ PastError::RenewalsExpired { .. }) if !is_exact => {
+                tracing::warn!(%error, "skipping Lease renewals that have expired");
+                expired = ExpiredRenewals::Skip;
+                continue;
+            }
+            batch => batch?,
+        };
         let wanted = |event: &&Event| ranges.iter().any(|range| range.contains(&event.key));
         for event in batch.events.iter().filter(wanted) {
             let time = past.time_of(event.revision)?;

@@ -2,8 +2,9 @@
 //! watch that is far behind does not scan: it looks up its revisions in a shared index.
 //!
 //! Segments of the index are built on first use, never on the write path. Changes that are read
-//! from the archive are cached for other watches of the same range. Both are bounded, and the
-//! log's writer drops them when no watch has been behind for a while.
+//! from the archive are cached for other watches of the same range. Both are bounded by a share
+//! of the memory quota, but not counted in it. The log's writer, or the mirror of an external etcd,
+//! drops them when no watch has been behind for a while.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -16,13 +17,15 @@ use crate::error::{PastError, WatchError};
 use crate::past::Past;
 use crate::store::Store;
 
-/// The memory of the index, enough for about half a million revisions.
+/// The maximum memory of the index, enough for about half a million revisions.
 const INDEX_BYTES: usize = 16 << 20;
-/// The memory of the cached changes from the archive.
+/// The maximum memory of the cached changes from the archive.
 const BATCH_BYTES: usize = 64 << 20;
+/// Under a memory quota smaller than this, both shrink in proportion.
+const FULL_SIZE_QUOTA: usize = 1 << 30;
 /// How long both are kept without use, in milliseconds.
 const IDLE_MS: u64 = 60_000;
-/// How many lookups one call makes before it hands the cursor back.
+/// How many lookups one call makes before it returns.
 const STEPS: usize = 128;
 /// How many threads read the archive for watches.
 const READERS: usize = 2;
@@ -43,6 +46,7 @@ struct Caches {
     /// By the first revision that each covers.
     batches: BTreeMap<(u64, KeyHash, Revision), Arc<(KeyRange, EventBatch)>>,
     batch_bytes: usize,
+    /// Set by the first [`CatchUp::expire`] after their last use.
     expires_at: Option<u64>,
 }
 
@@ -53,12 +57,15 @@ impl Default for CatchUp {
 }
 
 impl CatchUp {
-    /// Frees the caches if they are idle. Never waits.
+    /// Frees the caches if they are idle. Never waits for the lock. `now` is in milliseconds, on
+    /// the caller's clock.
     pub(crate) fn expire(&self, now: u64) {
-        if let Ok(mut caches) = self.caches.try_lock()
-            && caches.expires_at.is_some_and(|at| at <= now)
-        {
-            *caches = Caches::default();
+        let Ok(mut caches) = self.caches.try_lock() else { return };
+        if *caches.expires_at.get_or_insert(now.saturating_add(IDLE_MS)) <= now {
+            let idle = std::mem::take(&mut *caches);
+            // Watches do not wait while the memory is freed.
+            drop(caches);
+            drop(idle);
         }
     }
 }
@@ -146,15 +153,27 @@ impl<'a> Read<'a> {
         lock(&self.store.hub().catch_up.caches)
     }
 
+    /// The size limit of a cache under the store's memory quota.
+    fn limit(&self, max_bytes: usize) -> usize {
+        max_bytes.min(self.store.config().memory_bytes / (FULL_SIZE_QUOTA / max_bytes))
+    }
+
     fn events(&self, after: Revision) -> Result<EventBatch, PastError> {
         let Some(hash) = KeyHash::of_range(self.range) else { return self.scan(after, self.upto) };
-        self.caches().expires_at = Some(self.store.now().saturating_add(IDLE_MS));
+        self.caches().expires_at = None;
         let (mut batch, mut bytes) = (EventBatch { events: Vec::new(), next: after }, 0);
+        // Held across steps, because a full index may evict a segment as soon as it is built.
+        let mut segment: Option<Arc<Segment>> = None;
+        let mut segment_end = after;
         for _ in 0..STEPS {
             if batch.next >= self.upto || bytes > self.store.config().watch_batch_bytes {
                 break;
             }
-            let step = match self.step(hash, batch.next) {
+            if batch.next >= segment_end {
+                segment = self.segment(batch.next);
+                segment_end = Segment::bounds(batch.next).1;
+            }
+            let step = match self.step(segment.as_deref(), hash, batch.next) {
                 // The next call reports it.
                 Err(_) if batch.next > after => break,
                 step => step?,
@@ -167,10 +186,14 @@ impl<'a> Read<'a> {
     }
 
     /// The next changes after a cursor, within one segment.
-    fn step(&self, hash: KeyHash, cursor: Revision) -> Result<EventBatch, PastError> {
+    fn step(
+        &self,
+        segment: Option<&Segment>,
+        hash: KeyHash,
+        cursor: Revision,
+    ) -> Result<EventBatch, PastError> {
         let upto = Segment::bounds(cursor).1.min(self.upto);
-        let Some(segment) = self.segment(cursor).filter(|segment| segment.covers(self.range))
-        else {
+        let Some(segment) = segment.filter(|segment| segment.covers(self.range)) else {
             return self.scan(cursor, upto);
         };
         match segment.find(hash, cursor, upto) {
@@ -196,7 +219,7 @@ impl<'a> Read<'a> {
         if caches.segments.insert(key, segment.clone()).is_none() {
             caches.index_bytes += segment.weight();
         }
-        while caches.index_bytes > INDEX_BYTES
+        while caches.index_bytes > self.limit(INDEX_BYTES)
             && let Some((_, oldest)) = caches.segments.pop_first()
         {
             caches.index_bytes = caches.index_bytes.saturating_sub(oldest.weight());
@@ -226,7 +249,7 @@ impl<'a> Read<'a> {
         }
         let batch = self.scan(first.previous(), last)?;
         let mut caches = self.caches();
-        if caches.batch_bytes > BATCH_BYTES {
+        if caches.batch_bytes > self.limit(BATCH_BYTES) {
             (caches.batches, caches.batch_bytes) = (BTreeMap::new(), 0);
         }
         caches.batch_bytes += size_of::<(KeyRange, EventBatch)>() + weight(&batch.events);

@@ -31,7 +31,7 @@ pub struct StoreConfig {
     pub checkpoint_percent: u64,
     /// Recent history kept in memory for watchers and reads of older revisions.
     pub history_bytes: usize,
-    /// The history that a large store keeps in memory besides.
+    /// Additional history that a large store keeps in memory.
     pub history_cache: HistoryCache,
     /// Writes waiting for the writer; beyond it callers wait.
     pub queue_bytes: usize,
@@ -99,11 +99,11 @@ impl ArchiveConfig {
     }
 
     /// When a file is long enough: what is over the limits goes file by file.
-    pub(crate) fn volume_bytes(&self) -> u64 {
+    pub(crate) fn file_bytes(&self) -> u64 {
         (self.bytes / 16).min(64 << 20)
     }
 
-    pub(crate) fn volume_age_ms(&self) -> u64 {
+    pub(crate) fn file_age_ms(&self) -> u64 {
         self.age_ms() / 8
     }
 }

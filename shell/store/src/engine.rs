@@ -33,6 +33,9 @@ const HISTORY_LIMIT: usize = 2;
 const HISTORY_OVERHANG: usize = 4;
 /// On a full disk every so many refused batches ask for a checkpoint, the first one too.
 const STARVED_EVERY: u32 = 64;
+/// How often failing probes of a full disk delete old history, in milliseconds. Slowly, because
+/// something else may be filling the disk.
+const SHED_EVERY: u64 = 60_000;
 
 /// How many changes are forgotten with a batch beside twice its own number: compactions are
 /// worked off, and no batch waits for more than that.
@@ -61,6 +64,8 @@ pub struct Engine {
     pace: Pace,
     /// Batches refused for want of space since the last that was not.
     refused: u32,
+    /// When a probe of the full disk next deletes old history.
+    shed_at: Option<u64>,
     /// Whether a checkpoint should make space.
     starved: bool,
     failed: Failure,
@@ -126,6 +131,7 @@ impl Engine {
             log_bytes: recovered.log_bytes,
             checkpoint: Checkpoint::Idle,
             refused: 0,
+            shed_at: None,
             starved: false,
             failed: Failure::default(),
             saved: None,
@@ -228,15 +234,12 @@ impl Engine {
             return Err(StoreError::Failed(why.clone()));
         }
         match self.log.reserve(payloads.clone().map(<[u8]>::len)) {
-            Ok(()) => self.refused = 0,
+            Ok(()) => (self.refused, self.shed_at) = (0, None),
             Err(error) if error.kind() == io::ErrorKind::StorageFull => {
                 let starved = self.refused.is_multiple_of(STARVED_EVERY);
                 self.starved |= starved;
-                // Old history gives way to new writes.
-                if let Some(archive) = self.archive.as_ref().filter(|_| starved)
-                    && let Err(error) = archive.shed()
-                {
-                    tracing::warn!(%error, "failed to remove old history");
+                if starved {
+                    self.shed();
                 }
                 self.refused = self.refused.wrapping_add(1);
                 return Err(self.full());
@@ -245,6 +248,15 @@ impl Engine {
         }
         self.log_bytes += self.log.append(payloads).map_err(|error| self.fail(&error))?;
         Ok(())
+    }
+
+    /// Deletes old history to make room for new writes.
+    fn shed(&self) {
+        if let Some(archive) = &self.archive
+            && let Err(error) = archive.shed()
+        {
+            tracing::warn!(%error, "failed to remove old history");
+        }
     }
 
     /// The number of the next record.
@@ -327,9 +339,19 @@ impl Engine {
         }
     }
 
-    /// Checks whether a full disk has space for a batch again.
-    pub fn finds_room(&mut self) -> bool {
-        self.log.reserve([self.batch_bytes()].into_iter()).is_ok()
+    /// Checks whether a full disk has space for a batch again. While it has none, this deletes old
+    /// history once a minute, because a paused member attempts no writes. `now` is in milliseconds.
+    pub fn finds_room(&mut self, now: u64) -> bool {
+        let Err(error) = self.log.reserve([self.batch_bytes()].into_iter()) else {
+            self.shed_at = None;
+            return true;
+        };
+        let next = now.saturating_add(SHED_EVERY);
+        if error.kind() == io::ErrorKind::StorageFull && *self.shed_at.get_or_insert(next) <= now {
+            self.shed_at = Some(next);
+            self.shed();
+        }
+        false
     }
 
     /// Disables the throttling of background jobs, because something waits for them.

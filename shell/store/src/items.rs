@@ -24,6 +24,15 @@ impl Items {
         Self { keyspace, walk, read: vec::IntoIter::default() }
     }
 
+    /// With all history in memory except the history cache.
+    pub(crate) fn without_cache(keyspace: Arc<RwLock<Keyspace>>) -> Self {
+        let mut state = write_lock(&keyspace);
+        let history_bytes = state.history_bytes();
+        let walk = state.begin_walk(history_bytes);
+        drop(state);
+        Self { keyspace, walk, read: vec::IntoIter::default() }
+    }
+
     /// Of the newest revision only.
     pub(crate) fn without_history(keyspace: Arc<RwLock<Keyspace>>) -> Self {
         let walk = write_lock(&keyspace).begin_walk_without_history();

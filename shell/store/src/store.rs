@@ -456,7 +456,7 @@ impl Store {
 
     /// The current state, to be read in steps while writes continue.
     pub fn items(&self) -> Items {
-        Items::new(self.shared.keyspace.clone(), usize::MAX)
+        Items::without_cache(self.shared.keyspace.clone())
     }
 
     /// The current state as a snapshot in etcd's format. Slow for a large state.

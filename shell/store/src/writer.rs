@@ -398,7 +398,7 @@ impl Writer {
     /// Whether the disk has room: one that was full is asked again.
     pub(crate) fn has_room(&mut self) -> bool {
         if self.usage.disk_full() {
-            let found = self.engine.finds_room();
+            let found = self.engine.finds_room(self.clock.now());
             self.note_room(found);
         }
         !self.usage.disk_full()

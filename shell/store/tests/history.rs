@@ -11,8 +11,8 @@ use knarr_store::mvcc::{
 };
 use knarr_store::sim::{Pump, Rng, SimClock, SimDisk};
 use knarr_store::{
-    ArchiveConfig, Disk, ExpiredRenewals, HistoryCache, Past, PastError, Renewals, Store,
-    StoreConfig, WatchError, purge_history,
+    ArchiveConfig, Disk, Engine, Entry, ExpiredRenewals, HistoryCache, Past, PastError, Renewals,
+    Store, StoreConfig, WatchError, purge_history,
 };
 
 const LEASES: &str = "/registry/leases/";
@@ -85,6 +85,16 @@ impl Rig {
     fn bytes(&self, prefix: &str) -> u64 {
         let files = self.disk.files().into_iter();
         files.filter(|(name, _)| name.starts_with(prefix)).map(|(_, len)| len).sum()
+    }
+
+    fn names(&self, prefix: &str) -> Vec<String> {
+        let names = self.disk.files().into_iter().map(|(name, _)| name);
+        names.filter(|name| name.starts_with(prefix)).collect()
+    }
+
+    fn remove_renewals(&self) {
+        self.names("renewals-").iter().for_each(|name| self.disk.remove(name).unwrap());
+        self.disk.sync_dir().unwrap();
     }
 
     fn expected(&self, range: &KeyRange, after: Revision) -> Vec<Event> {
@@ -236,6 +246,64 @@ fn renewals_count_towards_the_size_limit() {
     }
     assert!(rig.bytes("renewals-") > archive.bytes / 5);
     assert!(rig.store.weights().archive <= archive.bytes + archive.bytes / 16);
+}
+
+#[test]
+fn a_full_disk_sheds_both_series_and_its_probes_shed_once_a_minute() {
+    let archive = ArchiveConfig { bytes: 1 << 20, ..config().archive };
+    let config = StoreConfig { archive, ..config() };
+    let mut rig = Rig::new(config.clone());
+    for prefix in [PODS, LEASES] {
+        (0..1500).for_each(|_| rig.write(put(format!("{prefix}n/k"), 500)));
+    }
+    // Without a writer no archive job runs, whose failure would shed too.
+    let mut engine = Engine::open(Arc::new(rig.disk.clone()), config).unwrap();
+    let counts = || ["hist-", "renewals-"].map(|prefix| rig.names(prefix).len());
+    let before = counts();
+    rig.disk.set_capacity(0);
+    let success = vec![put(format!("{PODS}n/k"), 1000)];
+    let entries = [Entry::new(Command::Txn(Txn { success, ..Txn::default() }))];
+    while engine.commit(&entries).is_ok() {}
+    for (now, shed) in [(0, 1), (59_999, 1), (60_000, 2), (60_001, 2)] {
+        assert!(!engine.finds_room(now));
+        assert_eq!(counts(), before.map(|count| count - shed), "at {now} ms");
+    }
+}
+
+#[test]
+fn damaged_renewals_are_an_error_and_missing_ones_have_expired() {
+    /// Within the payload of a file's first record.
+    const OFFSET: usize = 110;
+    let rig = renew(config());
+    for (name, len) in rig.disk.files() {
+        if name.starts_with("renewals-") && len > OFFSET as u64 {
+            rig.disk.flip(&name, OFFSET, 1);
+        }
+    }
+    let past = rig.store.past();
+    assert!(matches!(past.items(Revision(500)), Err(PastError::Damaged { .. })));
+    rig.remove_renewals();
+    check_restore(&rig, &past, Revision(500));
+}
+
+#[tokio::test]
+async fn the_first_renewals_file_begins_where_the_other_files_are_complete() {
+    // Without a checkpoint, every start replays the whole log.
+    let config = StoreConfig { checkpoint_bytes: 64 << 20, ..config() };
+    let mut rig = Rig::new(StoreConfig { archive: ArchiveConfig::default(), ..config.clone() });
+    let (mut rng, leases) = (Rng::new(1), KeyRange::prefix(LEASES));
+    (0..500).for_each(|_| rig.write(put(format!("{LEASES}n/k"), 500)));
+    rig.crash(&mut rng, config.clone());
+    let held = rig.store.read(|keyspace, _| keyspace.history_bytes());
+    assert!(held < 50_000, "{held} bytes after an upgrade");
+
+    // As after a crash between the appends to the two series.
+    (0..100).for_each(|_| rig.write(put(format!("{LEASES}n/k"), 500)));
+    rig.remove_renewals();
+    rig.crash(&mut rng, config);
+    rig.settle();
+    rig.write(put(format!("{LEASES}n/k"), 500));
+    assert_eq!(rig.watch(&leases, Revision(1)).await, Ok(601));
 }
 
 #[test]

@@ -40,7 +40,7 @@ impl ArchiveJob {
         if renewals.end() < changes.end() {
             self.append(renewals, Selection::Renewals(prefix))?;
         }
-        if self.archive.bytes() > config.bytes.saturating_add(config.volume_bytes()) {
+        if self.archive.bytes() > config.bytes.saturating_add(config.file_bytes()) {
             changes.retire(None, config.bytes.saturating_sub(renewals.bytes()))?;
         }
         Ok(())

@@ -26,7 +26,7 @@ pub(crate) use series::identity_of;
 
 const CHANGES: &str = "hist-";
 const RENEWALS: &str = "renewals-";
-/// How many chunks one call looks at before it hands the cursor back.
+/// How many chunks one call reads before it returns.
 const SCAN_LIMIT: usize = 64;
 
 /// The revision of an empty store.
@@ -36,7 +36,7 @@ pub(crate) fn is_history_file(name: &str) -> bool {
     [CHANGES, RENEWALS].into_iter().any(|prefix| parse_indexed(name, prefix).is_some())
 }
 
-/// Whether a directory's owner opens it, or somebody who must not write.
+/// Whether a directory is opened by its owner, or for read-only access.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Access {
     Owner,
@@ -52,7 +52,7 @@ pub enum ExpiredRenewals {
     Skip,
 }
 
-/// The files of the past, for one writer and any number of readers.
+/// The history files, for one writer and any number of readers.
 #[derive(Debug)]
 pub(crate) struct Archive {
     config: ArchiveConfig,
@@ -72,7 +72,12 @@ impl Archive {
     ) -> io::Result<Self> {
         let open = |kind| Series::open(disk.clone(), identity, kind, floor, access);
         let changes = open((CHANGES, config))?;
-        Ok(Self { config, changes, renewals: open((RENEWALS, config.of_renewals()))? })
+        let renewals = open((RENEWALS, config.of_renewals()))?;
+        if config.renewals.is_some() && renewals.oldest().is_none() {
+            // Otherwise all history after `floor` stays in memory until this series catches up.
+            renewals.skip_to(complete_until(&changes, floor));
+        }
+        Ok(Self { config, changes, renewals })
     }
 
     /// Everything up to this revision is durable here, or gone.
@@ -86,7 +91,7 @@ impl Archive {
         self.changes.end().max(self.renewals.end()) > revision
     }
 
-    /// The oldest revision whose state can be told, if memory's history begins at the end.
+    /// The oldest revision whose state can be reconstructed, if memory's history begins at the end.
     pub(crate) fn oldest(&self) -> Option<Revision> {
         self.changes.oldest()
     }
@@ -102,9 +107,10 @@ impl Archive {
         self.renewals.reset(floor).and(self.changes.reset(floor))
     }
 
-    /// Removes an old file from a full disk; whether there was one.
+    /// Removes the oldest file of each series from a full disk. Returns whether any was removed.
     pub(crate) fn shed(&self) -> io::Result<bool> {
-        Ok(self.renewals.shed()? || self.changes.shed()?)
+        let (renewals, changes) = (self.renewals.shed(), self.changes.shed());
+        Ok(renewals? | changes?)
     }
 
     /// The names of the files without renewals, oldest first.
@@ -151,9 +157,8 @@ impl Archive {
                 let (from, to) = (from.max(omitted.first.previous()), to.min(omitted.last));
                 match self.read_renewals(range, from, to) {
                     Ok(renewals) => chunk.events.extend(renewals),
+                    Err(error) if !self.is_expiry(&error) => return Err(error),
                     Err(_) if expired == ExpiredRenewals::Skip => {}
-                    Err(error @ PastError::Damaged { .. }) => return Err(error),
-                    // A file may also expire while it is read.
                     Err(_) => return Err(self.renewals_expired(to)),
                 }
                 // A renewal is alone in its revision, so a stable sort restores the order.
@@ -181,6 +186,16 @@ impl Archive {
             }
         }
         Err(ends_before(upto))
+    }
+
+    /// Whether a read of renewals failed only because they have expired.
+    fn is_expiry(&self, error: &PastError) -> bool {
+        match error {
+            PastError::Gone { .. } => true,
+            // A file may also expire while it is read.
+            PastError::Io { file, .. } => self.renewals.is_missing(file),
+            _ => false,
+        }
     }
 
     /// The error for a read that lacks a renewal up to revision `missing`.
@@ -211,6 +226,19 @@ impl Archive {
             }
         }
     }
+}
+
+/// The revision up to which a series omits nothing after `floor`. That is its end, unless a crash
+/// came between the appends to the two series: those renewals are then archived from the log.
+fn complete_until(changes: &Series, floor: Revision) -> Revision {
+    let Ok(mut chunks) = changes.chunks(floor) else { return floor };
+    let mut end = floor;
+    while let Ok(Some(chunk)) = chunks.read(&mut |_, _| false)
+        && chunk.omitted.is_none()
+    {
+        end = chunk.upto;
+    }
+    end
 }
 
 fn within(range: &KeyRange, after: Revision, upto: Revision) -> impl Fn(Revision, &[u8]) -> bool {

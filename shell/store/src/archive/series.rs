@@ -26,7 +26,7 @@ const OFFSET_EVERY: u64 = 128 << 10;
 /// Decides by revision and key whether a change is decoded.
 pub(super) type Wanted<'a> = &'a mut dyn FnMut(Revision, &[u8]) -> bool;
 
-/// Whose history a file of the past is, by its first bytes.
+/// The identity in a history file's header.
 pub(crate) fn identity_of(file: &[u8]) -> Option<Identity> {
     FileHeader::decode(file, Magic::History).ok().map(|header| header.identity)
 }
@@ -39,21 +39,21 @@ pub(super) struct Series {
     /// The prefix of the file names.
     prefix: &'static str,
     config: ArchiveConfig,
-    shelf: Mutex<Shelf>,
+    files: Mutex<Files>,
 }
 
-/// What is there and durable.
+/// The durable files of a series.
 #[derive(Debug)]
-struct Shelf {
+struct Files {
     /// Oldest first, without gaps between them.
-    volumes: Vec<Volume>,
+    entries: Vec<HistoryFile>,
     /// Everything up to here is in them, or gone.
     end: Revision,
 }
 
 /// One file.
 #[derive(Clone, Debug)]
-struct Volume {
+struct HistoryFile {
     prefix: &'static str,
     /// It begins after this revision.
     after: Revision,
@@ -85,33 +85,33 @@ impl Series {
         floor: Revision,
         access: Access,
     ) -> io::Result<Self> {
-        let shelf = Mutex::new(Shelf { volumes: Vec::new(), end: floor });
-        let archive = Self { disk, identity, prefix, config, shelf };
+        let files = Mutex::new(Files { entries: Vec::new(), end: floor });
+        let archive = Self { disk, identity, prefix, config, files };
         let mut names: Vec<Revision> =
             archive.disk.list()?.iter().filter_map(|name| archive.parse(name)).collect();
         names.sort_unstable();
         let last = names.last().copied();
         for first in names {
             let tail = if Some(first) == last { Some(access) } else { None };
-            match archive.survey(first, tail) {
-                Ok((volume, end, torn)) => {
+            match archive.scan(first, tail) {
+                Ok((entry, end, torn)) => {
                     if torn > 0 && tail == Some(Access::Owner) {
-                        archive.cut(&volume, torn)?;
+                        archive.cut(&entry, torn)?;
                     }
-                    archive.lock().join(volume, end);
+                    archive.lock().join(entry, end);
                 }
                 Err(error) => {
                     tracing::warn!(
                         %error,
                         "failed to read the history archive; older history is lost"
                     );
-                    archive.lock().volumes.clear();
+                    archive.lock().entries.clear();
                 }
             }
         }
-        let mut shelf = archive.lock();
-        if shelf.volumes.is_empty() || shelf.end < floor {
-            if let Some(last) = shelf.volumes.last() {
+        let mut files = archive.lock();
+        if files.entries.is_empty() || files.end < floor {
+            if let Some(last) = files.entries.last() {
                 let error = PastError::Damaged { file: last.name(), offset: last.len };
                 tracing::warn!(
                     %error,
@@ -119,24 +119,24 @@ impl Series {
                     "the history archive is damaged; older history is lost"
                 );
             }
-            *shelf = Shelf { volumes: Vec::new(), end: floor };
+            *files = Files { entries: Vec::new(), end: floor };
         }
-        drop(shelf);
+        drop(files);
         Ok(archive)
     }
 
     /// Reads how far a file goes, and how much of something else follows. Of the last one every
     /// byte is checked.
-    fn survey(
+    fn scan(
         &self,
         first: Revision,
         last: Option<Access>,
-    ) -> Result<(Volume, Revision, u64), PastError> {
+    ) -> Result<(HistoryFile, Revision, u64), PastError> {
         let after = first.previous();
-        let mut volume = Volume::new(self.prefix, after, None, 0);
-        let len = self.disk.open(&volume.name()).and_then(|file| file.len());
-        let len = len.map_err(|error| PastError::io(&volume.name(), &error))?;
-        let mut reader = self.reader(Volume { len, ..volume.clone() })?;
+        let mut entry = HistoryFile::new(self.prefix, after, None, 0);
+        let len = self.disk.open(&entry.name()).and_then(|file| file.len());
+        let len = len.map_err(|error| PastError::io(&entry.name(), &error))?;
+        let mut reader = self.reader(HistoryFile { len, ..entry.clone() })?;
         reader.check_header(self.identity)?;
         let chunk = reader.chunk(&mut |_, _| false).ok().flatten();
         let begins = chunk.and_then(|chunk| chunk.began(after));
@@ -146,18 +146,18 @@ impl Series {
             if covers.0 != end || last.is_some() && reader.record()?.is_none() {
                 break;
             }
-            volume.note_record(end, reader.offset);
+            entry.note_record(end, reader.offset);
             end = covers.1;
             reader.offset += size;
         }
         let offset = reader.offset;
         let torn = if reader.is_zero_from(offset)? { 0 } else { len - offset };
-        Ok((Volume { begins, len: offset, ..volume }, end, torn))
+        Ok((HistoryFile { begins, len: offset, ..entry }, end, torn))
     }
 
     /// Zeroes a write that never ended, so that its remains never look valid behind later ones.
-    fn cut(&self, volume: &Volume, torn: u64) -> io::Result<()> {
-        let (file, offset) = (volume.name(), volume.len);
+    fn cut(&self, entry: &HistoryFile, torn: u64) -> io::Result<()> {
+        let (file, offset) = (entry.name(), entry.len);
         tracing::warn!(file, offset, "truncating the history archive; the rest will be rewritten");
         let mut file = self.disk.open(&file)?;
         let torn = usize::try_from(torn).map_err(io::Error::other)?;
@@ -170,8 +170,8 @@ impl Series {
         parse_indexed(name, self.prefix).map(Revision)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Shelf> {
-        lock(&self.shelf)
+    fn lock(&self) -> MutexGuard<'_, Files> {
+        lock(&self.files)
     }
 
     /// Everything up to this revision is durable here, or gone.
@@ -179,19 +179,31 @@ impl Series {
         self.lock().end
     }
 
-    /// The oldest revision whose state can be told, if memory's history begins at the end.
+    /// The oldest revision whose state can be reconstructed, if memory's history begins at the end.
     pub(super) fn oldest(&self) -> Option<Revision> {
-        self.lock().volumes.first().map(|volume| volume.after)
+        self.lock().entries.first().map(|entry| entry.after)
     }
 
     /// Bytes of all files.
     pub(super) fn bytes(&self) -> u64 {
-        self.lock().volumes.iter().map(|volume| volume.len).sum()
+        self.lock().entries.iter().map(|entry| entry.len).sum()
+    }
+
+    /// Begins a series without files after a later revision. It changes nothing on disk.
+    pub(super) fn skip_to(&self, revision: Revision) {
+        let mut files = self.lock();
+        debug_assert!(files.entries.is_empty(), "a series has no gaps");
+        files.end = revision;
+    }
+
+    /// Whether one of its files has been deleted.
+    pub(super) fn is_missing(&self, name: &str) -> bool {
+        self.disk.open(name).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
     }
 
     /// Gives up what is there: history begins anew after `floor`.
     pub(super) fn reset(&self, floor: Revision) -> io::Result<()> {
-        *self.lock() = Shelf { volumes: Vec::new(), end: floor };
+        *self.lock() = Files { entries: Vec::new(), end: floor };
         self.remove_before(Revision(u64::MAX))
     }
 
@@ -202,95 +214,94 @@ impl Series {
         mut next: impl FnMut(Revision, &mut Vec<u8>) -> Option<Added>,
     ) -> io::Result<()> {
         let (mut after, mut bytes, mut written) = (self.end(), Vec::new(), 0);
-        let mut tail: Option<(Volume, Appender)> = None;
-        while written < SYNC_EVERY && tail.as_ref().is_none_or(|(volume, _)| !self.is_long(volume))
-        {
+        let mut tail: Option<(HistoryFile, Appender)> = None;
+        while written < SYNC_EVERY && tail.as_ref().is_none_or(|(entry, _)| !self.is_long(entry)) {
             bytes.clear();
             let start = Record::begin(&mut bytes);
             let Some(added) = next(after, &mut bytes) else { break };
             Record::seal(&mut bytes, start, added.upto.0, after.0, after.0);
-            let (volume, file) = match &mut tail {
+            let (entry, file) = match &mut tail {
                 Some(tail) => tail,
                 None => {
-                    let volume = self.current(added.began, after)?;
-                    let file = Appender::open(self.disk.open(&volume.name())?, volume.len)?;
-                    tail.insert((volume, file))
+                    let entry = self.current(added.began, after)?;
+                    let file = Appender::open(self.disk.open(&entry.name())?, entry.len)?;
+                    tail.insert((entry, file))
                 }
             };
-            volume.note_record(after, volume.len);
+            entry.note_record(after, entry.len);
             file.put().extend_from_slice(&bytes);
             written += file.write()?;
-            (volume.len, after) = (file.end(), added.upto);
+            (entry.len, after) = (file.end(), added.upto);
         }
-        let Some((volume, mut file)) = tail else { return Ok(()) };
+        let Some((entry, mut file)) = tail else { return Ok(()) };
         file.sync()?;
-        let mut shelf = self.lock();
-        if let Some(last) = shelf.volumes.last_mut() {
-            *last = volume;
+        let mut files = self.lock();
+        if let Some(last) = files.entries.last_mut() {
+            *last = entry;
         }
-        shelf.end = after;
+        files.end = after;
         Ok(())
     }
 
-    fn is_long(&self, volume: &Volume) -> bool {
-        volume.len > self.config.volume_bytes()
+    fn is_long(&self, entry: &HistoryFile) -> bool {
+        entry.len > self.config.file_bytes()
     }
 
     /// The file to go on in; a new one when the last is long or old enough.
-    fn current(&self, begins: Option<u64>, after: Revision) -> io::Result<Volume> {
-        let last = self.lock().volumes.last().cloned();
-        let age = |v: &Volume| begins.unwrap_or(0).saturating_sub(v.begins.unwrap_or(0));
-        let full = |v: &Volume| self.is_long(v) || age(v) > self.config.volume_age_ms();
+    fn current(&self, begins: Option<u64>, after: Revision) -> io::Result<HistoryFile> {
+        let last = self.lock().entries.last().cloned();
+        let age = |v: &HistoryFile| begins.unwrap_or(0).saturating_sub(v.begins.unwrap_or(0));
+        let full = |v: &HistoryFile| self.is_long(v) || age(v) > self.config.file_age_ms();
         if let Some(mut last) = last.filter(|last| !full(last)) {
             if last.len == FILE_HEADER as u64 {
                 last.begins = begins;
             }
             return Ok(last);
         }
-        let volume = Volume::new(self.prefix, after, begins, FILE_HEADER as u64);
-        self.create(&volume)?;
-        self.lock().volumes.push(volume.clone());
+        let entry = HistoryFile::new(self.prefix, after, begins, FILE_HEADER as u64);
+        self.create(&entry)?;
+        self.lock().entries.push(entry.clone());
         self.retire(begins, self.config.bytes)?;
-        Ok(volume)
+        Ok(entry)
     }
 
-    fn create(&self, volume: &Volume) -> io::Result<()> {
+    fn create(&self, entry: &HistoryFile) -> io::Result<()> {
         let temporary = format!("{TEMPORARY}hist");
-        let first = volume.after.next();
+        let first = entry.after.next();
         let (magic, identity, index) = (Magic::History, self.identity, first.0);
         let mut file = Appender::open(self.disk.create(&temporary)?, 0)?;
         file.put().extend_from_slice(&FileHeader { magic, identity, index }.encode());
         file.write()?;
         file.sync()?;
-        self.disk.rename(&temporary, &volume.name())?;
+        self.disk.rename(&temporary, &entry.name())?;
         self.disk.sync_dir()
     }
 
     /// Removes the files that are too old or beyond `max_bytes`, and those before a gap.
     pub(super) fn retire(&self, now: Option<u64>, max_bytes: u64) -> io::Result<()> {
-        let mut shelf = self.lock();
-        let bytes = |shelf: &Shelf| shelf.volumes.iter().map(|v| v.len).sum::<u64>();
-        while let [_, second, ..] = &shelf.volumes[..] {
+        let mut files = self.lock();
+        let bytes = |files: &Files| files.entries.iter().map(|v| v.len).sum::<u64>();
+        while let [_, second, ..] = &files.entries[..] {
             let age = now.unwrap_or(0).saturating_sub(second.begins.unwrap_or(u64::MAX));
-            if bytes(&shelf) <= max_bytes && age <= self.config.age_ms() {
+            if bytes(&files) <= max_bytes && age <= self.config.age_ms() {
                 break;
             }
-            shelf.volumes.remove(0);
+            files.entries.remove(0);
         }
-        let keep = shelf.volumes.first().map_or(shelf.end, |volume| volume.after);
-        drop(shelf);
+        let keep = files.entries.first().map_or(files.end, |entry| entry.after);
+        drop(files);
         self.remove_before(keep)
     }
 
     /// A full disk: the oldest file goes, if it is not the only one; whether there was one.
     pub(super) fn shed(&self) -> io::Result<bool> {
-        let mut shelf = self.lock();
-        if shelf.volumes.len() < 2 {
+        let mut files = self.lock();
+        if files.entries.len() < 2 {
             return Ok(false);
         }
-        shelf.volumes.remove(0);
-        let keep = shelf.volumes[0].after;
-        drop(shelf);
+        files.entries.remove(0);
+        let keep = files.entries[0].after;
+        drop(files);
         self.remove_before(keep).map(|()| true)
     }
 
@@ -303,22 +314,22 @@ impl Series {
         self.disk.sync_dir()
     }
 
-    fn reader(&self, volume: Volume) -> Result<Reader, PastError> {
-        let name = volume.name();
+    fn reader(&self, entry: HistoryFile) -> Result<Reader, PastError> {
+        let name = entry.name();
         let file = self.disk.open(&name).map_err(|error| PastError::io(&name, &error))?;
-        Ok(Reader { file, volume, offset: FILE_HEADER as u64, bytes: Vec::new() })
+        Ok(Reader { file, entry, offset: FILE_HEADER as u64, bytes: Vec::new() })
     }
 
     /// The names of the files, oldest first.
     pub(super) fn names(&self) -> Vec<String> {
-        self.lock().volumes.iter().map(Volume::name).collect()
+        self.lock().entries.iter().map(HistoryFile::name).collect()
     }
 
     /// As much of a file as is durable; `None` when it is gone.
     pub(super) fn bytes_of(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
-        let volume = self.lock().volumes.iter().find(|volume| volume.name() == name).cloned();
-        let Some(volume) = volume else { return Ok(None) };
-        let mut bytes = vec![0; usize::try_from(volume.len).map_err(io::Error::other)?];
+        let entry = self.lock().entries.iter().find(|entry| entry.name() == name).cloned();
+        let Some(entry) = entry else { return Ok(None) };
+        let mut bytes = vec![0; usize::try_from(entry.len).map_err(io::Error::other)?];
         let read = self.disk.open(name).and_then(|file| file.read_at(0, &mut bytes));
         match read {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -331,28 +342,28 @@ impl Series {
     /// # Errors
     /// [`PastError::Gone`] when they do not go back so far.
     pub(super) fn chunks(&self, after: Revision) -> Result<Chunks<'_>, PastError> {
-        let shelf = self.lock();
-        let at = shelf.volumes.partition_point(|volume| volume.after <= after);
+        let files = self.lock();
+        let at = files.entries.partition_point(|entry| entry.after <= after);
         let Some(at) = at.checked_sub(1) else {
-            let first = shelf.volumes.first();
-            let oldest = first.map_or(shelf.end, |volume| volume.after);
+            let first = files.entries.first();
+            let oldest = first.map_or(files.end, |entry| entry.after);
             return Err(PastError::Gone { oldest, since: first.and_then(|v| v.begins) });
         };
-        let volumes = shelf.volumes[at..].to_vec();
-        drop(shelf);
-        Ok(Chunks { series: self, volumes: volumes.into_iter(), reader: None, after })
+        let entries = files.entries[at..].to_vec();
+        drop(files);
+        Ok(Chunks { series: self, entries: entries.into_iter(), reader: None, after })
     }
 
     /// The newest revision made before a moment, as far as the files know.
     pub(super) fn before(&self, wall_ms: u64) -> Result<Option<Revision>, PastError> {
-        let volumes = self.lock().volumes.clone();
-        let begun = |v: &Volume| v.begins.is_some_and(|begins| begins <= wall_ms);
-        let Some(first) = volumes.first() else { return Ok(None) };
-        let volume = volumes.iter().rfind(|v| begun(v)).unwrap_or(first);
+        let entries = self.lock().entries.clone();
+        let begun = |v: &HistoryFile| v.begins.is_some_and(|begins| begins <= wall_ms);
+        let Some(first) = entries.first() else { return Ok(None) };
+        let entry = entries.iter().rfind(|v| begun(v)).unwrap_or(first);
         // Nobody knows what was before the first mark, unless nothing was.
-        let mut known = volume.after <= BEGINNING;
+        let mut known = entry.after <= BEGINNING;
         let mut found = None;
-        let mut chunks = self.chunks(volume.after)?;
+        let mut chunks = self.chunks(entry.after)?;
         while let Some(chunk) = chunks.read(&mut |_, _| false)? {
             known |= chunk.marks.iter().next().is_some_and(|mark| mark.wall_ms <= wall_ms);
             found = chunk.marks.before(wall_ms);
@@ -365,22 +376,22 @@ impl Series {
     }
 }
 
-impl Shelf {
+impl Files {
     /// Adds the next file; what lies before a gap is of no use.
-    fn join(&mut self, volume: Volume, end: Revision) {
-        if !self.volumes.is_empty() && volume.after != self.end {
-            if let Some(last) = self.volumes.last() {
+    fn join(&mut self, entry: HistoryFile, end: Revision) {
+        if !self.entries.is_empty() && entry.after != self.end {
+            if let Some(last) = self.entries.last() {
                 let error = PastError::Damaged { file: last.name(), offset: last.len };
                 tracing::warn!(%error, "the history archive is damaged; older history is lost");
             }
-            self.volumes.clear();
+            self.entries.clear();
         }
-        self.volumes.push(volume);
+        self.entries.push(entry);
         self.end = end;
     }
 }
 
-impl Volume {
+impl HistoryFile {
     fn new(prefix: &'static str, after: Revision, begins: Option<u64>, len: u64) -> Self {
         Self { prefix, after, begins, len, offsets: Arc::default() }
     }
@@ -415,7 +426,7 @@ impl Chunk {
 #[derive(Debug)]
 pub(super) struct Chunks<'a> {
     series: &'a Series,
-    volumes: std::vec::IntoIter<Volume>,
+    entries: std::vec::IntoIter<HistoryFile>,
     reader: Option<Reader>,
     after: Revision,
 }
@@ -425,9 +436,9 @@ impl Chunks<'_> {
     pub(super) fn read(&mut self, wanted: Wanted<'_>) -> Result<Option<Chunk>, PastError> {
         loop {
             if self.reader.is_none() {
-                let Some(volume) = self.volumes.next() else { return Ok(None) };
-                let offset = volume.seek(self.after);
-                self.reader = Some(Reader { offset, ..self.series.reader(volume)? });
+                let Some(entry) = self.entries.next() else { return Ok(None) };
+                let offset = entry.seek(self.after);
+                self.reader = Some(Reader { offset, ..self.series.reader(entry)? });
             }
             let Some(reader) = &mut self.reader else { return Ok(None) };
             // What ends before the cursor is passed over unread.
@@ -449,7 +460,7 @@ impl Chunks<'_> {
 #[derive(Debug)]
 struct Reader {
     file: Box<dyn DiskFile>,
-    volume: Volume,
+    entry: HistoryFile,
     offset: u64,
     bytes: Vec<u8>,
 }
@@ -459,11 +470,11 @@ type Covers = (Revision, Revision);
 
 impl Reader {
     fn io(&self, error: &io::Error) -> PastError {
-        PastError::io(&self.volume.name(), error)
+        PastError::io(&self.entry.name(), error)
     }
 
     fn damaged(&self, offset: u64) -> PastError {
-        PastError::Damaged { file: self.volume.name(), offset }
+        PastError::Damaged { file: self.entry.name(), offset }
     }
 
     fn fill(&mut self, offset: u64, len: u64) -> Result<(), PastError> {
@@ -473,15 +484,15 @@ impl Reader {
     }
 
     fn check_header(&mut self, identity: Identity) -> Result<(), PastError> {
-        self.fill(0, self.volume.len.min(FILE_HEADER as u64))?;
+        self.fill(0, self.entry.len.min(FILE_HEADER as u64))?;
         let header = FileHeader::decode(&self.bytes, Magic::History);
-        let fits = |h: &FileHeader| h.identity == identity && h.index == self.volume.after.0 + 1;
+        let fits = |h: &FileHeader| h.identity == identity && h.index == self.entry.after.0 + 1;
         header.ok().filter(fits).map(drop).ok_or_else(|| self.damaged(0))
     }
 
     /// What the next record covers and its size, from its first bytes alone; `None` at the end.
     fn peek_header(&mut self) -> Result<Option<(Covers, u64)>, PastError> {
-        let left = self.volume.len.saturating_sub(self.offset);
+        let left = self.entry.len.saturating_sub(self.offset);
         if left < RECORD_HEADER as u64 {
             return Ok(None);
         }
@@ -501,7 +512,7 @@ impl Reader {
 
     /// The next chunk; `None` at the end.
     fn chunk(&mut self, wanted: Wanted<'_>) -> Result<Option<Chunk>, PastError> {
-        if self.offset >= self.volume.len {
+        if self.offset >= self.entry.len {
             return Ok(None);
         }
         let offset = self.offset;
@@ -530,7 +541,7 @@ impl Reader {
     }
 
     fn is_zero_from(&mut self, offset: u64) -> Result<bool, PastError> {
-        self.fill(offset, self.volume.len - offset)?;
+        self.fill(offset, self.entry.len - offset)?;
         Ok(self.bytes.iter().all(|&byte| byte == 0))
     }
 }

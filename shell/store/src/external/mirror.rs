@@ -29,6 +29,7 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Request, Status, Streaming};
 
+use crate::clock::{Clock, SystemClock};
 use crate::error::StoreError;
 use crate::external::failure::{chain, refusal};
 use crate::external::peers::ANSWER;
@@ -52,6 +53,7 @@ pub(crate) struct Mirror {
     pub(crate) announce: watch::Sender<Revision>,
     pub(crate) hub: Arc<Hub>,
     pub(crate) history: HistoryLimits,
+    pub(crate) clock: SystemClock,
 }
 
 /// However following ends, nobody waits for it any more.
@@ -239,6 +241,7 @@ impl Mirror {
         keyspace.forget_within(self.history, usize::MAX);
         drop(keyspace);
         self.publish();
+        self.hub.catch_up.expire(self.clock.now());
     }
 
     /// Tells watchers and those who wait for a revision.

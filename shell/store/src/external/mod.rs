@@ -34,6 +34,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use crate::clock::SystemClock;
 use crate::error::StoreError;
 use crate::external::mirror::Mirror;
 use crate::external::peers::{PATIENCE, Peers, Repeat};
@@ -114,6 +115,7 @@ impl External {
             announce,
             hub: hub.clone(),
             history,
+            clock: SystemClock::default(),
         };
         mirror.publish();
         let (fresh, inbox) = fresh::queue();
