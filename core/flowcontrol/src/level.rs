@@ -41,6 +41,8 @@ impl Refusal {
 #[derive(Clone, Debug, Default)]
 struct Queue {
     waiting: VecDeque<(Ticket, u32)>,
+    /// The sum of their seats.
+    waiting_seats: u32,
     /// Requests that run, and their seats.
     running: u32,
     seats: u32,
@@ -97,8 +99,7 @@ impl Level {
     fn pass(&mut self, now: f64, limit: u32) {
         let busy = self.queues.iter().filter(|queue| !queue.is_idle());
         let (count, wanted) = busy.fold((0u32, 0u32), |(count, seats), queue| {
-            let waiting: u32 = queue.waiting.iter().map(|(_, seats)| seats).sum();
-            (count + 1, seats + queue.seats + waiting)
+            (count + 1, seats + queue.seats + queue.waiting_seats)
         });
         if count > 0 {
             let rate = f64::from(wanted.min(limit)) / f64::from(count);
@@ -129,6 +130,7 @@ impl Level {
                     queue.next = self.virtual_time;
                 }
                 queue.waiting.push_back((ticket, seats));
+                queue.waiting_seats += seats;
                 guest.queue = Some(at);
                 self.waiting += 1;
             }
@@ -142,10 +144,7 @@ impl Level {
     /// The shortest of the flow's queues that is not full.
     fn queue_of(&self, flow: &Flow, queuing: Queuing) -> Option<usize> {
         let hand = hand(flow, queuing.queues, queuing.hand_size);
-        let work = |at: &usize| {
-            let queue = &self.queues[*at];
-            queue.waiting.iter().map(|(_, seats)| seats).sum::<u32>() + queue.seats
-        };
+        let work = |at: &usize| self.queues[*at].waiting_seats + self.queues[*at].seats;
         let shortest = hand.into_iter().min_by_key(work)?;
         let has_place = self.queues[shortest].waiting.len() < queuing.queue_length_limit.max(1);
         has_place.then_some(shortest)
@@ -170,6 +169,7 @@ impl Level {
         self.pass(now, limit);
         let queue = &mut self.queues[at];
         queue.waiting.pop_front();
+        queue.waiting_seats -= seats;
         queue.running += 1;
         queue.seats += seats;
         self.taken += seats;
@@ -206,8 +206,10 @@ impl Level {
                 }
             }
             None => {
-                let queue = queue.into_iter();
-                queue.for_each(|queue| queue.waiting.retain(|(other, _)| *other != ticket));
+                if let Some(queue) = queue {
+                    queue.waiting.retain(|(other, _)| *other != ticket);
+                    queue.waiting_seats -= seats;
+                }
                 self.waiting -= 1;
             }
         }

@@ -286,7 +286,7 @@ async fn send(
             watcher.is_remote = true;
             Events { watcher, drain, is_cut_off, encoding, schema }.body()
         }
-        Body::Proxy(target) => return nodes::dispatch(server, target, arrived).await,
+        Body::Proxy(target) => return Box::pin(nodes::dispatch(server, target, arrived)).await,
         Body::Own(_) => whole(Vec::new()),
     };
     let mut out = http::Response::new(body);
@@ -363,6 +363,9 @@ impl Events {
                     && let Some(next) = self.watcher.ready()
                 {
                     size += self.encode(&next, &mut out);
+                }
+                if size >= FRAME {
+                    self.watcher.yield_to_others().await;
                 }
                 Some((Ok(Frame::data(out.concat().into())), Some(self)))
             }

@@ -13,16 +13,23 @@ use futures_util::future::poll_immediate;
 use knarr_sync::lock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Watch writes that cost about as much as one request.
-const WATCHES_PER_REQUEST: usize = 16;
+/// Slots per thread for the remote requests of a priority level; in-process requests have one.
+/// A Pod takes several times more requests from its node than from controllers, so with equal
+/// shares the controllers would create Pods faster than nodes can report them.
+const REMOTE_SLOTS: usize = 8;
+/// Slots per thread for watch writes, which are short.
+const WATCH_SLOTS: usize = 32;
 
 /// Permission to compute. Do not hold it while waiting for I/O.
 pub(crate) type Slot = Option<OwnedSemaphorePermit>;
 
 pub(crate) struct RunQueues {
     threads: usize,
-    levels: Mutex<HashMap<String, RunQueue>>,
+    /// The in-process and the remote queue of each priority level.
+    levels: Mutex<HashMap<String, [RunQueue; 2]>>,
     pub(crate) watches: RunQueue,
+    /// For the initial objects and the backlog of remote watches.
+    pub(crate) lists: RunQueue,
 }
 
 #[derive(Clone)]
@@ -63,18 +70,19 @@ impl RunQueues {
     /// Queues for the current runtime.
     pub(crate) fn new() -> Self {
         let threads = tokio::runtime::Handle::current().metrics().num_workers();
-        let watches = RunQueue::new(threads * WATCHES_PER_REQUEST);
-        Self { threads, levels: Mutex::default(), watches }
+        let [watches, lists] = [threads * WATCH_SLOTS, threads].map(RunQueue::new);
+        Self { threads, levels: Mutex::default(), watches, lists }
     }
 
     /// The queue of a priority level.
-    pub(crate) fn level(&self, name: &str) -> RunQueue {
+    pub(crate) fn level(&self, name: &str, is_remote: bool) -> RunQueue {
         let mut levels = lock(&self.levels);
-        if let Some(queue) = levels.get(name) {
-            return queue.clone();
+        if !levels.contains_key(name) {
+            levels.retain(|_, queues| queues.iter().any(|queue| Arc::strong_count(&queue.0) > 1));
+            let queues = [self.threads, self.threads * REMOTE_SLOTS].map(RunQueue::new);
+            levels.insert(name.to_owned(), queues);
         }
-        levels.retain(|_, queue| Arc::strong_count(&queue.0) > 1);
-        levels.entry(name.to_owned()).or_insert(RunQueue::new(self.threads)).clone()
+        levels[name][usize::from(is_remote)].clone()
     }
 }
 

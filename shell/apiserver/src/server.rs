@@ -418,7 +418,8 @@ impl Server {
         {
             return refused(&error);
         }
-        match self.pump(Call::new(request), body).await {
+        let is_remote = !matches!(request.credential, Credential::Component(_));
+        match self.pump(Call::new(request), body, is_remote).await {
             Ok(Response { body: Body::Watch(_), .. }) if *self.is_cut_off.borrow() => {
                 refused(&StoreError::NoLeader)
             }
@@ -434,7 +435,7 @@ impl Server {
         stored: Vec<KeyValue>,
     ) -> Result<Vec<KeyValue>, Status> {
         let no_body = async { Err(Status::internal("the request has no body")) };
-        let answer = self.pump(Call::served(kind, stored), no_body).await;
+        let answer = self.pump(Call::served(kind, stored), no_body, false).await;
         answer.unwrap_or_else(|error| Err(Status::internal(error)))
     }
 
@@ -443,8 +444,9 @@ impl Server {
         self: &Arc<Self>,
         mut call: Call<T>,
         body: impl Future<Output = Result<Content, Status>>,
+        is_remote: bool,
     ) -> Result<T, StoreError> {
-        let (mut body, mut answer, mut seat) = (Some(body), None, None);
+        let (mut body, mut answer, mut _seat) = (Some(body), None, None);
         let (mut turn, mut queue, mut slot) = (None, None, None);
         loop {
             let step = call.step(self.world(), answer);
@@ -459,11 +461,14 @@ impl Server {
                 }
                 Step::Ask(Ask::Seat(flow, cost)) => {
                     let classes = self.views().flow.clone();
-                    seat = self.flow_control.seat(&classes, &flow, &cost).await.ok();
-                    if seat.is_some() {
-                        slot = queue.insert(self.run_queues.level(&flow.level)).enter().await;
+                    _seat = self.flow_control.seat(&classes, &flow, &cost).await.ok();
+                    if _seat.is_some() {
+                        slot = queue
+                            .insert(self.run_queues.level(&flow.level, is_remote))
+                            .enter()
+                            .await;
                     }
-                    Answer::Seat(seat.as_ref().map(|_| ()).ok_or(()))
+                    Answer::Seat(_seat.as_ref().map(|_| ()).ok_or(()))
                 }
                 Step::Ask(Ask::Commit(txn)) => {
                     let response = self.commit(txn).await?;
@@ -474,36 +479,45 @@ impl Server {
                     turn = Some(self.quota_queues.turn(namespace).await);
                     Answer::Paused
                 }
-                Step::Ask(Ask::SignToken { claims, audiences, seconds }) => {
-                    Answer::Signed(self.tokens.sign(&claims, &audiences, seconds))
-                }
-                Step::Ask(Ask::VerifyToken { token, audiences }) => {
-                    Answer::Verified(self.verify(&token, &audiences).await)
-                }
-                Step::Ask(Ask::Authorize(questions)) => {
-                    let authorization = &self.access.load_full().authorization;
-                    let asked = questions.iter().map(|question| authorization.ask(question));
-                    Answer::Authorized(join_all(asked).await)
-                }
-                Step::Ask(Ask::Webhooks(requests)) => {
-                    Answer::Webhooks(self.webhooks.send(requests).await)
-                }
-                Step::Ask(Ask::Pause) => {
-                    tokio::time::sleep(PAUSE).await;
-                    Answer::Paused
-                }
                 Step::Ask(Ask::Yield) => {
                     await_without_slot(queue.as_ref(), &mut slot, tokio::task::yield_now()).await;
                     Answer::Paused
                 }
-                Step::Ask(Ask::ResourceMetrics(nodes)) => {
-                    Answer::ResourceMetrics(self.meter.measure(self, nodes).await)
-                }
-                Step::Ask(Ask::Past { range, at, limit, compacted }) => {
-                    let from = (&self.store, self.encryption.as_ref());
-                    Answer::Past(past::read(from, range, at, limit, compacted).await)
-                }
+                // Boxed, so that the future of every request does not have their size.
+                Step::Ask(ask) => Box::pin(self.answer(ask)).await,
             });
+        }
+    }
+
+    /// Answers an ask that needs no state of its request.
+    async fn answer(self: &Arc<Self>, ask: Ask) -> Answer {
+        match ask {
+            Ask::SignToken { claims, audiences, seconds } => {
+                Answer::Signed(self.tokens.sign(&claims, &audiences, seconds))
+            }
+            Ask::VerifyToken { token, audiences } => {
+                Answer::Verified(self.verify(&token, &audiences).await)
+            }
+            Ask::Authorize(questions) => {
+                let authorization = &self.access.load_full().authorization;
+                let asked = questions.iter().map(|question| authorization.ask(question));
+                Answer::Authorized(join_all(asked).await)
+            }
+            Ask::Webhooks(requests) => Answer::Webhooks(self.webhooks.send(requests).await),
+            Ask::Pause => {
+                tokio::time::sleep(PAUSE).await;
+                Answer::Paused
+            }
+            Ask::ResourceMetrics(nodes) => {
+                Answer::ResourceMetrics(self.meter.measure(self, nodes).await)
+            }
+            Ask::Past { range, at, limit, compacted } => {
+                let from = (&self.store, self.encryption.as_ref());
+                Answer::Past(past::read(from, range, at, limit, compacted).await)
+            }
+            Ask::Body | Ask::Seat(..) | Ask::Commit(_) | Ask::QuotaTurn(_) | Ask::Yield => {
+                unreachable!("the request's own loop answers it")
+            }
         }
     }
 

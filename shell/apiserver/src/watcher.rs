@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::future::poll_immediate;
 use knarr_api_core::Status;
 use knarr_apiserver_core::{Seen, WatchSpec, WatchStart};
-use knarr_mvcc_core::{Event, KeyValue, Revision};
+use knarr_mvcc_core::{Event, KeyValue, RangeEnd, Revision};
 use knarr_schema_core::Schema;
 use knarr_store::{Watch, WatchError};
 use tokio::time::{Instant, sleep_until};
@@ -135,6 +135,8 @@ impl Watcher {
             if let Some(next) = self.queue.pop_front() {
                 return Ok(next);
             }
+            // The initial objects may have made it large.
+            self.queue.shrink_to(0);
             if self.watch.is_none() {
                 self.begin().await?;
             } else if self.events.is_empty() {
@@ -161,6 +163,9 @@ impl Watcher {
                 after
             }
             WatchStart::Initial => {
+                if self.spec.node().is_none() && self.spec.range.end != RangeEnd::Single {
+                    self.yield_to_others().await;
+                }
                 let world = self.server.world();
                 let revision = world.snapshot.revision();
                 let stored = self.spec.stored(&world.snapshot, &world.views);
@@ -177,7 +182,7 @@ impl Watcher {
                     }
                     self.queue.extend(self.spec.select(piece).into_iter().map(Next::Seen));
                     if found.len() > 0 {
-                        tokio::task::yield_now().await;
+                        self.yield_to_others().await;
                     }
                 }
                 if self.spec.mark_initial {
@@ -249,10 +254,23 @@ impl Watcher {
         }
     }
 
+    /// Lets other work run between the parts of a list or backlog.
+    pub(crate) fn yield_to_others(&self) -> impl Future<Output = ()> + use<> {
+        let queue = self.is_remote.then(|| self.server.run_queues.lists.clone());
+        async move {
+            match queue {
+                Some(queue) => drop(queue.enter().await),
+                None => tokio::task::yield_now().await,
+            }
+        }
+    }
+
     /// Waits in the run queue and adds the events that arrive meanwhile, so that the busier the
     /// server is, the more events share one write. An error recurs on the next read.
     async fn batch_events(&mut self) {
-        let Some(watch) = self.watch.as_mut().filter(|_| self.is_remote) else { return };
+        // The events of one node have no fan-out, and must not wait behind one.
+        let is_batched = |watch: &&mut Source| self.is_remote && !matches!(watch, Source::Node(_));
+        let Some(watch) = self.watch.as_mut().filter(is_batched) else { return };
         let _slot = self.server.run_queues.watches.enter().await;
         // A read from disk would be started and abandoned.
         let in_memory = self.server.store().read(|keyspace, _| keyspace.oldest_readable());

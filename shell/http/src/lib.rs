@@ -38,7 +38,8 @@ where
     let requests = Requests::default();
     let quiet = requests.clone();
     let service = service_fn(move |request| {
-        let (open, response) = (requests.open(), handle(request));
+        // Boxed, or the task of a watch would keep the handler's size until it ends.
+        let (open, response) = (requests.open(), Box::pin(handle(request)));
         async move {
             // It is open until all of its answer is sent, or nobody wants the rest.
             let until_sent = move |frame| {

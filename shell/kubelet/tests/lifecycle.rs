@@ -644,7 +644,8 @@ async fn the_final_deletion_of_a_pod_is_retried_after_a_server_error() {
     let webhook = json!({"metadata": {"name": "down"}, "webhooks": [{"name": "down.example.com",
         "clientConfig": {"url": format!("https://{}", listener.local_addr().unwrap())},
         "admissionReviewVersions": ["v1"], "sideEffects": "None",
-        "matchConditions": [{"name": "a", "expression": "has(oldObject.metadata.deletionTimestamp)"}],
+        "matchConditions": [{"name": "a",
+            "expression": "has(oldObject.metadata.deletionTimestamp)"}],
         "rules": [{"apiGroups": [""], "apiVersions": ["v1"], "operations": ["DELETE"],
             "resources": ["pods"]}]}]});
     world.client.create(WEBHOOKS, "", &webhook).await.unwrap();

@@ -1,6 +1,6 @@
 //! NodeVolumeLimits: enforces each CSI driver's limit of attached volumes per node.
 
-use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::collections::BTreeSet;
 use alloc::string::{String, ToString};
 
 use knarr_api_core::ObjectKey;
@@ -25,10 +25,12 @@ fn volume(listers: &Listers, key: &ObjectKey) -> Option<(String, String)> {
 }
 
 fn filter(state: &CycleState<'_>, node: &NodeInfo) -> Result<(), Status> {
+    if state.pod.claims.is_empty() {
+        return Ok(());
+    }
     let listers = &state.cache.listers;
     let limits = listers.csi_nodes.get(&*node.node.name).map(|node| &node.volume_limits);
-    let is_needed = |limits: &&BTreeMap<_, _>| !limits.is_empty() && !state.pod.claims.is_empty();
-    let Some(limits) = limits.filter(is_needed) else { return Ok(()) };
+    let Some(limits) = limits.filter(|limits| !limits.is_empty()) else { return Ok(()) };
     let there: BTreeSet<_> = node.claims.iter().filter_map(|key| volume(listers, key)).collect();
     let new: BTreeSet<_> = state.pod.claim_keys().filter_map(|key| volume(listers, &key)).collect();
     let exceeds = |(driver, limit): (&String, &usize)| {
