@@ -8,6 +8,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
+use knarr_api_core::json::text;
 use knarr_api_core::reserved_ports::{self, ReservedPorts};
 use knarr_api_core::{ObjectKey, Resource};
 use knarr_informer::{Informers, Scope};
@@ -67,7 +68,7 @@ pub(crate) async fn run(
                     let wanted = services.targets();
                     // Reserved ports are reached by `--publish` only.
                     let mut free = wanted.clone();
-                    free.retain(|port, _| !services.reserved.contains("TCP", *port));
+                    free.retain(|port, _| !services.is_reserved(*port));
                     open_ports(&free, &mut open, &mut tasks, &targets).await;
                     publish.send_replace(Some(wanted));
                 }
@@ -138,7 +139,8 @@ async fn pass_on(mut from: TcpStream, target: Option<SocketAddr>) -> io::Result<
 #[derive(Default)]
 struct Services {
     synced: bool,
-    known: BTreeMap<ObjectKey, Targets>,
+    /// Each with its creation timestamp.
+    known: BTreeMap<ObjectKey, (String, Targets)>,
     reserved: ReservedPorts,
 }
 
@@ -153,7 +155,8 @@ impl Services {
                 if key(&service) == reserved_ports::key() {
                     self.reserved = ReservedPorts::of_service(&service);
                 }
-                self.known.insert(key(&service), targets(&service));
+                let created = text(&service, "/metadata/creationTimestamp").to_owned();
+                self.known.insert(key(&service), (created, targets(&service)));
             }
             Change::Deleted(object, _) => drop(self.known.remove(&key(&read(&object)))),
         }
@@ -161,14 +164,29 @@ impl Services {
 
     /// If two Services use the same port, the first by name wins.
     fn targets(&self) -> Targets {
-        let all = self.known.values().rev().flatten();
+        let all = self.known.values().rev().flat_map(|(_, targets)| targets);
         all.map(|(port, target)| (*port, *target)).collect()
+    }
+
+    /// Whether the cluster needs a port, or the gateway has the oldest claim to it. A listener on
+    /// 127.0.0.1 would keep the gateway from binding the port on any address.
+    fn is_reserved(&self, port: u16) -> bool {
+        let gateway = ObjectKey::new("kube-system", "gateway");
+        let has_port = |(_, targets): &(String, Targets)| targets.contains_key(&port);
+        let is_oldest = || {
+            let claims = self.known.iter().filter(|(_, service)| has_port(service));
+            claims
+                .map(|(key, (created, _))| (created, key))
+                .min()
+                .is_some_and(|(_, key)| *key == gateway)
+        };
+        self.reserved.contains("TCP", port)
+            || self.known.get(&gateway).is_some_and(has_port) && is_oldest()
     }
 }
 
 fn key(service: &Value) -> ObjectKey {
-    let text = |name: &str| service["metadata"][name].as_str().unwrap_or_default();
-    ObjectKey::new(text("namespace"), text("name"))
+    ObjectKey::new(text(service, "/metadata/namespace"), text(service, "/metadata/name"))
 }
 
 /// The node ports of a Service, plus its own ports if it is of type LoadBalancer.
@@ -204,6 +222,25 @@ mod tests {
         for bad in ["80", "x:80", "8080:x", "8080:80:x", "99999:80", ""] {
             assert!(read(bad).is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn the_gateway_keeps_its_ports_unless_another_service_is_older() {
+        let mut services = Services::default();
+        for (namespace, name, second, ports) in [
+            ("default", "older", 1, [80, 81]),
+            ("kube-system", "gateway", 2, [80, 443]),
+            ("default", "newer", 3, [443, 444]),
+        ] {
+            let created = format!("2026-01-01T00:00:0{second}Z");
+            let service = json!({
+                "metadata": {"namespace": namespace, "name": name, "creationTimestamp": created},
+                "spec": {"type": "LoadBalancer", "clusterIP": "10.43.0.9",
+                    "ports": ports.map(|port| json!({"port": port}))}});
+            services.apply(Change::Put(service.to_string().into(), 1));
+        }
+        let reserved = [80, 81, 443, 444].map(|port| services.is_reserved(port));
+        assert_eq!(reserved, [false, false, true, false]);
     }
 
     #[test]
