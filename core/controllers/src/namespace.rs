@@ -41,9 +41,9 @@ pub fn controller(resources: &[Resource]) -> Controller {
 fn of_leaving(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let key = namespace_of(delta.latest());
     let leaving = view.get(NAMESPACES, &key.object).is_some_and(|ns| ns.meta.deleting());
-    let left = view.in_namespace(delta.resource, &key.object.name).next().is_some();
-    let matters = delta.old.is_none() || delta.new.is_none() && !left;
-    if leaving && matters { Vec::from([key]) } else { Vec::new() }
+    let left = || view.in_namespace(delta.resource, &key.object.name).next().is_some();
+    let matters = || delta.old.is_none() || delta.new.is_none() && !left();
+    if leaving && matters() { Vec::from([key]) } else { Vec::new() }
 }
 
 fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {

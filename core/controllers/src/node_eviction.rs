@@ -79,14 +79,15 @@ pub(crate) fn eviction(view: &InformerCache, node: &CachedObject, ctx: &Ctx<'_>)
     // One at a time, the first by name: two that are judged at once keep the distance, too.
     let first = view.by_index(NODES, &BY_HEALTH, &format!("{zone} {WAITING}")).next();
     if first.is_some_and(|first| first.key < node.key) {
-        return Eviction::Wait(interval.unsigned_abs());
+        return Eviction::Wait(INTERVAL.unsigned_abs());
     }
     let [from, to] = ["", "~"].map(|end| format!("{zone} {EVICTED} {end}"));
     let last = view.by_index_range(NODES, &BY_HEALTH, &from..=&to).next_back();
     let last = last.and_then(|last| Node::of(last).eviction()?.added);
     let turn = last.map_or(ctx.now, |last| later(last, interval));
     match Duration::try_from(turn.duration_since(ctx.now)) {
-        Ok(wait) if !wait.is_zero() => Eviction::Wait(wait),
+        // The zone may lose its last Ready node meanwhile, and then has the faster rate again.
+        Ok(wait) if !wait.is_zero() => Eviction::Wait(wait.min(INTERVAL.unsigned_abs())),
         _ => Eviction::Now,
     }
 }

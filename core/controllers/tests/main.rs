@@ -10,3 +10,4 @@ mod rollout;
 #[path = "../../reconcile/tests/sim/mod.rs"]
 mod sim;
 mod simulation;
+mod zones;

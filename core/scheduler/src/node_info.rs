@@ -50,12 +50,18 @@ impl Taint {
     }
 }
 
+pub(crate) const HOSTNAME: &str = "kubernetes.io/hostname";
+pub(crate) const ZONE: &str = "topology.kubernetes.io/zone";
+
 /// What plugins know of a Node object.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Node {
     pub(crate) name: Arc<str>,
     /// In order of their keys.
     labels: Vec<(Arc<str>, Arc<str>)>,
+    /// The values of [`HOSTNAME`] and [`ZONE`]. The default spread constraints read them for every
+    /// node that is scored, and a search in `labels` misses the CPU cache.
+    topology: [Option<Arc<str>>; 2],
     pub(crate) taints: Vec<Taint>,
     pub(crate) unschedulable: bool,
     pub(crate) allocatable: Resources,
@@ -126,6 +132,7 @@ impl Node {
         let mut intern = |text: &String| strings.intern(text);
         let labels = metadata.labels.iter().map(|(key, value)| (intern(key), intern(value)));
         let labels = labels.collect();
+        let topology = [HOSTNAME, ZONE].map(|key| metadata.labels.get(key).map(&mut intern));
         let taints = spec.taints.iter().flatten().map(|taint| Taint {
             key: intern(&taint.key),
             value: intern(&taint.value),
@@ -141,6 +148,7 @@ impl Node {
             declared_features: status.declared_features.iter().flatten().map(&mut intern).collect(),
             name: intern(&metadata.name),
             labels,
+            topology,
             taints,
             unschedulable: spec.unschedulable,
             allocatable: names.resources(&amounts(&status.allocatable)),
@@ -153,6 +161,9 @@ impl Node {
     }
 
     pub(crate) fn label(&self, key: &str) -> Option<&str> {
+        if let Some(at) = [HOSTNAME, ZONE].iter().position(|known| *known == key) {
+            return self.topology[at].as_deref();
+        }
         let at = self.labels.binary_search_by(|(known, _)| (**known).cmp(key)).ok()?;
         Some(&self.labels[at].1)
     }
@@ -164,7 +175,7 @@ impl Node {
     /// Region and zone.
     pub(crate) fn zone(&self) -> (&str, &str) {
         let label = |key| self.label(key).unwrap_or_default();
-        (label("topology.kubernetes.io/region"), label("topology.kubernetes.io/zone"))
+        (label("topology.kubernetes.io/region"), label(ZONE))
     }
 }
 

@@ -5,6 +5,8 @@
 //! kept.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use knarr_api_core::{ObjectKey, Reason};
@@ -19,6 +21,8 @@ use crate::now;
 /// Events waiting to be written, as many as a large backlog of Pods has. More are lost, as
 /// upstream's are beyond a thousand.
 const MAX_EVENTS: usize = 1 << 16;
+/// Dropped Events per log line.
+const WARN_EVERY: u64 = 1000;
 /// Events written at the same time.
 const MAX_REQUESTS: usize = 16;
 /// How often an Event is tried to be written while nobody answers, and how long after another.
@@ -35,7 +39,10 @@ struct Told {
 
 /// Records Events; clones share the queue.
 #[derive(Clone)]
-pub struct Recorder(mpsc::Sender<Told>);
+pub struct Recorder {
+    queue: mpsc::Sender<Told>,
+    dropped: Arc<AtomicU64>,
+}
 
 /// The task that writes the Events of a [`Recorder`]; it stops when dropped.
 pub struct RecorderTask(JoinSet<()>);
@@ -46,14 +53,17 @@ impl Recorder {
         let (send, events) = mpsc::channel(MAX_EVENTS);
         let mut task = JoinSet::new();
         task.spawn(write_all(events));
-        (Self(send), RecorderTask(task))
+        (Self { queue: send, dropped: Arc::default() }, RecorderTask(task))
     }
 
     /// Queues an Event to be written with this client. Never blocks.
     pub fn record(&self, client: &Client, source: EventSource, event: Event) {
         let told = Told { client: client.clone(), source, event };
-        if let Err(error) = self.0.try_send(told) {
-            warn!(%error, "event queue is full; dropping an event");
+        if let Err(error) = self.queue.try_send(told) {
+            let total = self.dropped.fetch_add(1, Ordering::Relaxed) + 1;
+            if total % WARN_EVERY == 1 {
+                warn!(%error, total, "event queue is full; dropping events");
+            }
         }
     }
 }

@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use crate::cache::{Cache, NodeIndex};
 use crate::framework::{ClusterEvent, CycleState, MAX_NODE_SCORE, Plugin, QueueingHint, Status};
-use crate::node_info::{Node, NodeInfo};
+use crate::node_info::{HOSTNAME, Node, NodeInfo, ZONE};
 use crate::plugins::taint_toleration::tolerates_all;
 use crate::pod_index::{PodCount, PodsAlike};
 use crate::pod_info::{PodInfo, PodMeta};
@@ -26,11 +26,9 @@ pub(super) const PLUGIN: Plugin = Plugin {
     ..Plugin::new("PodTopologySpread")
 };
 
-const HOSTNAME: &str = "kubernetes.io/hostname";
-
 static DEFAULT_CONSTRAINTS: [TopologySpreadConstraint; 2] = [
     TopologySpreadConstraint::by_default(HOSTNAME, 3),
-    TopologySpreadConstraint::by_default("topology.kubernetes.io/zone", 5),
+    TopologySpreadConstraint::by_default(ZONE, 5),
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

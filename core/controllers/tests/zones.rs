@@ -1,0 +1,44 @@
+//! The eviction rate of a large zone follows the zone's health.
+
+use knarr_reconcile_core::Config;
+use serde_json::{Value, json};
+
+use crate::sim::Sim;
+
+fn node(name: &str, zone: &str, ready: &str) -> Value {
+    json!({"apiVersion": "v1", "kind": "Node",
+        "metadata": {"name": name, "labels": {"topology.kubernetes.io/zone": zone}},
+        "status": {"conditions": [{"type": "Ready", "status": ready,
+            "lastHeartbeatTime": "2026-01-01T09:00:00Z"}]}})
+}
+
+fn tainted(sim: &Sim) -> usize {
+    let nodes = sim.all("nodes");
+    nodes.iter().filter(|node| node["spec"]["taints"].to_string().contains("NoExecute")).count()
+}
+
+/// Upstream taints 0.01 nodes a second in a partly disrupted zone, and 0.1 in a fully
+/// disrupted one.
+#[test]
+fn a_zone_that_loses_its_last_node_gets_the_normal_rate_at_once() {
+    let controllers = knarr_controllers_core::all(&Config::default()).into_iter();
+    let lifecycle = controllers.filter(|it| it.name == "node-lifecycle-controller");
+    let mut sim = Sim::new(lifecycle.collect());
+    sim.put(node("other", "b", "True"));
+    sim.put(node("last", "a", "True"));
+    for at in 0..60 {
+        sim.put(node(&format!("a-{at}"), "a", "False"));
+    }
+    sim.settle();
+    let wait_and_count = |sim: &mut Sim| {
+        for _ in 0..30 {
+            sim.wait(1);
+            sim.settle();
+        }
+        tainted(sim)
+    };
+    assert_eq!(wait_and_count(&mut sim), 1);
+    sim.put(node("last", "a", "False"));
+    sim.settle();
+    assert_eq!(wait_and_count(&mut sim), 4);
+}
