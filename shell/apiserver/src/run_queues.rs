@@ -115,10 +115,13 @@ mod tests {
                 (is_lease, done.fetch_add(1, Ordering::Relaxed))
             });
         };
-        (0..BACKLOG).for_each(|_| get(test_server::NAMESPACES.to_owned()));
-        get(server.object_path(&lease));
+        // In the middle, so that neither FIFO nor LIFO order favours it.
+        for at in 0..=BACKLOG {
+            let is_lease = at == BACKLOG / 2;
+            get(if is_lease { server.object_path(&lease) } else { test_server::NAMESPACES.into() });
+        }
         let finished = requests.join_all().await;
         let (_, before) = finished.into_iter().find(|(is_lease, _)| *is_lease).unwrap();
-        assert!(before <= 3, "{before} of {BACKLOG} earlier requests ran first");
+        assert!(before <= 3, "{before} of {BACKLOG} other requests ran first");
     }
 }
