@@ -80,7 +80,7 @@ impl Server {
     fn cost(
         &self,
         pki: &Path,
-        count: usize,
+        (clients, count): (usize, usize),
         request: impl Fn(&mut Connection, usize) -> Outcome<()> + Sync,
         then: impl FnOnce() -> Outcome<()>,
     ) -> Outcome<f64> {
@@ -89,13 +89,14 @@ impl Server {
             connection.send("GET", "/version", "")?;
             Ok(connection)
         };
-        let mut clients = (0..CLIENTS).map(connect).collect::<Outcome<Vec<_>>>()?;
+        let (step, mut clients) =
+            (clients, (0..clients).map(connect).collect::<Outcome<Vec<_>>>()?);
         let cpu =
             || self.etcd.iter().chain([&self.process]).map(Process::cpu).sum::<Outcome<f64>>();
         let (before, request) = (cpu()?, &request);
         thread::scope(|scope| {
             let clients = clients.iter_mut().enumerate().map(|(first, client)| {
-                let mut share = (first..count).step_by(CLIENTS);
+                let mut share = (first..count).step_by(step);
                 scope.spawn(move || {
                     share.try_for_each(|n| request(client, n).map_err(|error| error.to_string()))
                 })
@@ -126,7 +127,7 @@ pub(super) fn requests(site: &Site) -> Outcome<Vec<Row>> {
     for (name, target, count, request) in KINDS {
         let work = |server: &Server, round: usize| {
             let request = |client: &mut Connection, n| request(client, round * count + n);
-            server.cost(&pki, *count, request, || Ok(()))
+            server.cost(&pki, (CLIENTS, *count), request, || Ok(()))
         };
         rows.extend(compare(name, *target, *count, &servers, work)?);
     }
@@ -227,9 +228,11 @@ fn tell_watchers(pki: &Path, server: &Server, accept: &'static str, round: usize
     let change =
         |client: &mut Connection, n| client.send_as(MERGE, "PATCH", &one(n), &patch).map(drop);
     let mut open = Vec::new();
-    server.cost(pki, EVENTS, change, || {
+    // One client: upstream closes watches that fall behind a burst.
+    server.cost(pki, (1, EVENTS), change, || {
         open.extend(readers.into_iter().filter_map(|reader| reader.join().ok().flatten()));
-        (open.len() == WATCHERS).then_some(()).ok_or("a watcher was cut off".into())
+        let why = format!("port {}: only {} watches of {accept} lasted", server.port, open.len());
+        (open.len() == WATCHERS).then_some(()).ok_or(why.into())
     })
 }
 
