@@ -658,7 +658,7 @@ impl Server {
     }
 }
 
-/// 128 bits that nobody can guess. They are read from the kernel in batches.
+/// 128 random bits, read from the kernel's CSPRNG in batches.
 pub(crate) fn random() -> u128 {
     thread_local!(static UNUSED: RefCell<Vec<u128>> = const { RefCell::new(Vec::new()) });
     UNUSED.with_borrow_mut(|unused| {

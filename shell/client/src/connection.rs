@@ -57,7 +57,7 @@ pub(crate) struct Connection {
 impl Connection {
     pub(crate) fn new(tls: &rustls::ClientConfig, timeouts: &'static Timeouts) -> Self {
         let mut tcp = HttpConnector::new();
-        // Requests are small and somebody waits for each: never hold one back for the next.
+        // Requests are small, so Nagle's algorithm would only add latency.
         tcp.set_nodelay(true);
         tcp.enforce_http(false);
         tcp.set_connect_timeout(Some(timeouts.connect));

@@ -228,7 +228,7 @@ fn tell_watchers(pki: &Path, server: &Server, accept: &'static str, round: usize
     let change =
         |client: &mut Connection, n| client.send_as(MERGE, "PATCH", &one(n), &patch).map(drop);
     let mut open = Vec::new();
-    // One client: upstream closes watches that fall behind a burst.
+    // One client, since a server may close watches that fall behind a burst.
     server.cost(pki, (1, EVENTS), change, || {
         open.extend(readers.into_iter().filter_map(|reader| reader.join().ok().flatten()));
         let why = format!("port {}: only {} watches of {accept} lasted", server.port, open.len());

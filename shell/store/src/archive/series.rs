@@ -201,7 +201,7 @@ impl Series {
         self.disk.open(name).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
     }
 
-    /// Gives up what is there: history begins anew after `floor`.
+    /// Discards the existing history; the series restarts after `floor`.
     pub(super) fn reset(&self, floor: Revision) -> io::Result<()> {
         *self.lock() = Files { entries: Vec::new(), end: floor };
         self.remove_before(Revision(u64::MAX))
