@@ -24,6 +24,8 @@ const GRACE: SignedDuration = SignedDuration::from_secs(50);
 const LEADER_LEASE_AGE: SignedDuration = SignedDuration::from_secs(4);
 /// The longest that a lagging cache postpones the detection of a failed node.
 const MAX_LAG: SignedDuration = SignedDuration::from_mins(5);
+/// The resolution of the timestamps in `managedFields`: a smaller clock skew is not measurable.
+const MIN_SKEW: SignedDuration = SignedDuration::from_secs(1);
 
 /// When a node that is not ready is looked at again: how many others are decides, too.
 const LOOK_AGAIN: Duration = Duration::from_secs(10);
@@ -95,7 +97,9 @@ fn time_until_unreachable(
     let renewed = renew_time(view, LEASE_NAMESPACE, &row.key.name);
     let beats = items(tree, "/status/conditions");
     let beat = beats.filter_map(|condition| time(text(condition, "/lastHeartbeatTime"))).max();
-    let heard = renewed.max(beat).or(row.meta.creation_timestamp);
+    let skew = clock_skew(view, &row.key.name).unwrap_or_default();
+    let heard = renewed.max(beat).and_then(|heard| heard.saturating_add(skew).ok());
+    let heard = heard.or(row.meta.creation_timestamp);
     let grace = ctx.config.node_monitor_grace_period;
     let grace = grace.and_then(|grace| grace.try_into().ok()).unwrap_or(GRACE);
     let until = heard.and_then(|heard| heard.max(ctx.since).saturating_add(grace).ok());
@@ -106,6 +110,18 @@ fn time_until_unreachable(
     // While the cache is stalled this does not shrink, so a short delay would repeat forever.
     let left = left.saturating_add(cache_lag(view, ctx));
     if left.is_positive() { left.max(SignedDuration::from_secs(1)) } else { left }
+}
+
+/// How far a node's clock was behind the API server's at its last Lease renewal; negative if it was
+/// ahead. The API server records the time of that write in the Lease's `managedFields`.
+fn clock_skew(view: &InformerCache, node: &str) -> Option<SignedDuration> {
+    let lease = view.get(LEASES, &ObjectKey::new(LEASE_NAMESPACE, node))?;
+    let renewed = time(lease.field(&["spec", "renewTime"]).as_str()?)?;
+    let managers = lease.field(&["metadata", "managedFields"]);
+    let owners = managers.as_array()?.iter();
+    let owners = owners.filter(|entry| entry["fieldsV1"]["f:spec"]["f:renewTime"].is_object());
+    let written = owners.filter_map(|entry| time(text(entry, "/time"))).max()?;
+    Some(written.duration_since(renewed)).filter(|skew| skew.abs() > MIN_SKEW)
 }
 
 /// How far the cached Leases are behind, as shown by the controller manager's own Lease. Under

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod attachments;
+mod clock_skew;
 mod golden;
 mod growth;
 mod network_policy;
