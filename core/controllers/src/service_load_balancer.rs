@@ -318,9 +318,12 @@ fn addresses(view: &InformerCache, row: &CachedObject) -> Vec<String> {
             ready.map(|endpoint| text(endpoint, "/nodeName").to_string()).collect::<Vec<_>>()
         })
         .collect();
-    let nodes = view.all(NODES).filter(|node| {
-        is_entry(node) && (!service.balances_locally() || with_endpoints.contains(&*node.key.name))
-    });
+    let by_name = |name: &String| view.get(NODES, &ObjectKey::new("", name.as_str()));
+    let candidates: Vec<&CachedObject> = match service.balances_locally() {
+        true => with_endpoints.iter().filter_map(by_name).collect(),
+        false => view.all(NODES).collect(),
+    };
+    let nodes = candidates.into_iter().filter(|node| is_entry(node));
     let is_v6 = |address: &str| address.contains(':');
     let families: BTreeSet<bool> = service.cluster_ips.iter().map(|ip| is_v6(ip)).collect();
     let all = nodes.flat_map(|node| Node::of(node).entry_addresses.iter());

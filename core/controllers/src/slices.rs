@@ -14,7 +14,7 @@ use knarr_api_core::ip::Family;
 use knarr_reconcile_core::{CachedObject, Plan, Write};
 use serde_json::{Value, json};
 
-use crate::fields::{ENDPOINT_SLICES, items, suffix, text};
+use crate::fields::{ENDPOINT_SLICES, suffix, text};
 
 /// So many endpoints a slice holds (`--max-endpoints-per-slice`).
 const MAX_ENDPOINTS: usize = 100;
@@ -89,14 +89,16 @@ pub(crate) fn reconcile(
 }
 
 fn draft(row: &CachedObject) -> Draft<'_> {
-    let tree = row.tree();
+    let mut tree = row.tree();
+    let endpoints = tree.get_mut("endpoints").and_then(Value::as_array_mut);
+    let endpoints = endpoints.map(core::mem::take).unwrap_or_default();
     Draft {
         family: text(&tree, "/addressType").to_string(),
         ports: match &tree["ports"] {
             Value::Null => json!([]),
             ports => ports.clone(),
         },
-        endpoints: items(&tree, "/endpoints").cloned().collect(),
+        endpoints,
         row: Some(row),
         changed: false,
     }
@@ -168,9 +170,8 @@ fn writes(owned: &Owned<'_>, kept: Vec<Draft<'_>>, free: &[Draft<'_>]) -> Plan {
                 puts.push(Write::create(ENDPOINT_SLICES, owned.namespace, object));
             }
             Some(row) => {
-                let mut tree = row.tree();
-                let labelled = tree["metadata"]["labels"] == owned.labels;
-                if draft.changed || !labelled {
+                if draft.changed || row.field(&["metadata", "labels"]) != owned.labels {
+                    let mut tree = row.tree();
                     tree["metadata"]["labels"] = owned.labels.clone();
                     tree["ports"] = draft.ports;
                     tree["endpoints"] = draft.endpoints.into();

@@ -205,3 +205,40 @@ fn cost_of_a_charge(pods: usize) -> u64 {
 fn a_quota_charge_costs_the_same_in_a_larger_namespace() {
     assert_eq!(cost_of_a_charge(200), cost_of_a_charge(10));
 }
+
+/// The objects visited for one new Pod of a Service, among `size` nodes and other Pods. All Pods
+/// have the first label of its selector, and it is a load balancer with the Local traffic policy.
+fn cost_of_an_endpoint(size: usize) -> u64 {
+    let config = Config { kinds: sim::kinds(), ..Config::default() };
+    let mut sim = Sim::new(knarr_controllers_core::all(&config));
+    let backend = |name: &str, on: &str| {
+        let mut backend = pod(name, on);
+        backend["metadata"]["labels"] = json!({"app": "shop", "component": name});
+        backend["status"] = json!({"phase": "Running", "podIPs": [{"ip": "10.244.0.9"}],
+            "conditions": [{"type": "Ready", "status": "True"}]});
+        backend
+    };
+    sim.put(namespace("team"));
+    for at in 0..size {
+        let name = format!("node-{at}");
+        sim.put(node(&name, true));
+        sim.put(backend(&format!("web-{at}"), &name));
+    }
+    let mut balancer = service("new", "10.96.9.9");
+    balancer["spec"]["selector"] = json!({"app": "shop", "component": "new"});
+    balancer["spec"]["type"] = "LoadBalancer".into();
+    balancer["spec"]["externalTrafficPolicy"] = "Local".into();
+    sim.put(balancer);
+    sim.settle();
+    let before = sim.engine.view().visited();
+    sim.put(backend("new", "node-0"));
+    sim.settle();
+    assert_eq!(sim.all("endpointslices")[0]["endpoints"][0]["nodeName"], "node-0");
+    sim.engine.view().visited() - before
+}
+
+#[test]
+fn an_endpoint_costs_the_same_in_a_larger_cluster() {
+    let [small, large] = [10, 200].map(cost_of_an_endpoint);
+    assert!(large <= small + SLACK, "{small} {large}");
+}

@@ -1,7 +1,7 @@
 //! Label selector indexes, which avoid scanning a namespace.
 //!
 //! Objects are indexed by each label, selectors by their first required label. A lookup in either
-//! direction yields only candidates that share that label; the full selector is checked on those.
+//! direction yields only candidates that share one label; the full selector is checked on those.
 
 use alloc::format;
 use alloc::string::String;
@@ -53,7 +53,8 @@ pub(crate) fn selecting<T: Selects>(
     keys
 }
 
-/// The objects of a namespace that a selector selects, by [`BY_LABEL`] or [`ORPHANS`].
+/// The objects of a namespace that a selector selects, by [`BY_LABEL`] or [`ORPHANS`]. The
+/// candidates are those with the selector's rarest required label.
 pub(crate) fn selected<'a>(
     view: &'a InformerCache,
     resource: Resource,
@@ -61,7 +62,10 @@ pub(crate) fn selected<'a>(
     namespace: &str,
     selector: &LabelSelector,
 ) -> impl Iterator<Item = &'a CachedObject> {
-    let found = view.by_index(resource, index, &selector_word(namespace, selector));
+    let words = selector.exact().map(|(key, value)| label_word(namespace, key, value));
+    let rarest = words.min_by_key(|word| view.count(resource, index, word));
+    let word = rarest.unwrap_or_else(|| selector_word(namespace, selector));
+    let found = view.by_index(resource, index, &word);
     found.filter(|row| !selector.is_empty() && selector.matches_map(&row.meta.labels))
 }
 
