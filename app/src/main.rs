@@ -34,9 +34,6 @@ fn main() -> ExitCode {
     }
     end_with_the_reader();
     ALLOCATOR.give_back_soon();
-    // Disable transparent huge pages to save memory, here and in the shims, which inherit it;
-    // containers do not. A kernel without this call has no huge pages either.
-    let _ = rustix::thread::disable_transparent_huge_pages(true);
     match cli::run(args) {
         Ok(code) => code,
         Err(why) => {

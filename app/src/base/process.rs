@@ -120,6 +120,7 @@ pub(crate) fn run<F: Future<Output = Result<(), Fatal>>>(
             loop {
                 tokio::time::sleep(TIDY_EVERY).await;
                 ALLOCATOR.give_back();
+                ALLOCATOR.use_huge_pages_if_large();
                 children.retain(|pid| matches!(waitpid(Some(*pid), WaitOptions::NOHANG), Ok(None)));
             }
         };

@@ -4,6 +4,9 @@
 //! costs libc. A shim is single-threaded and lives as long as its Pod, so mimalloc's initial 0.6 MB
 //! would be most of its memory. The role never changes during a process's life, so memory is always
 //! freed by the allocator that allocated it.
+//!
+//! Transparent huge pages are off until the heap is large. They would add tens of megabytes to a
+//! small process, but in a heap of gigabytes most accesses miss the TLB without them.
 #![allow(unsafe_code, reason = "an allocator hands out raw memory")]
 
 use std::alloc::{GlobalAlloc, Layout, System};
@@ -11,10 +14,11 @@ use std::ffi::c_long;
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use libmimalloc_sys::{
-    mi_collect, mi_free, mi_malloc, mi_malloc_aligned, mi_option_set, mi_option_t, mi_realloc,
-    mi_realloc_aligned, mi_zalloc, mi_zalloc_aligned,
+    mi_collect, mi_free, mi_malloc, mi_malloc_aligned, mi_option_get, mi_option_set, mi_option_t,
+    mi_realloc, mi_realloc_aligned, mi_zalloc, mi_zalloc_aligned,
 };
 use rustix::fs::{Mode, OFlags, open};
+use rustix::thread::disable_transparent_huge_pages;
 
 /// The global allocator. The process is a shim if its first argument is this string.
 #[derive(Debug)]
@@ -41,11 +45,37 @@ impl ByRole {
             unsafe { mi_collect(false) };
         }
     }
+
+    /// Enables transparent huge pages for good once the heap is large, unless
+    /// `MIMALLOC_ALLOW_THP=0` is set. Call it periodically.
+    pub fn use_huge_pages_if_large(&self) {
+        // SAFETY: as in `give_back_soon`.
+        unsafe {
+            if mi_option_get(ALLOW_THP) == 1 && anonymous_memory() > Some(LARGE_HEAP) {
+                mi_option_set(ALLOW_THP, PURGE_WHOLE_HUGE_PAGES);
+                mi_option_set(PURGE_DELAY, LARGE_GIVE_BACK_MS);
+                let _ = disable_transparent_huge_pages(false);
+            }
+        }
+    }
+}
+
+/// The resident anonymous memory of this process, in bytes.
+fn anonymous_memory() -> Option<usize> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?;
+    Some(line.split_whitespace().next()?.parse::<usize>().ok()? << 10)
 }
 
 /// `mi_option_purge_delay` of mimalloc 3, in milliseconds.
 const PURGE_DELAY: mi_option_t = 15;
 const GIVE_BACK_MS: c_long = 100;
+/// Reusing a purged huge page means zeroing 2 MB.
+const LARGE_GIVE_BACK_MS: c_long = 1000;
+/// `mi_option_allow_thp` of mimalloc 3.
+const ALLOW_THP: mi_option_t = 43;
+const PURGE_WHOLE_HUGE_PAGES: c_long = 2;
+const LARGE_HEAP: usize = 256 << 20;
 
 const SERVER: u8 = 1;
 const SHIM: u8 = 2;
@@ -67,6 +97,9 @@ impl ByRole {
     #[inline(never)]
     fn find_role(&self) -> u8 {
         let role = if first_argument_is(self.0) { SHIM } else { SERVER };
+        // Before mimalloc touches its first arena. Children inherit it; the shim resets it for
+        // containers. A kernel without this call has no huge pages either.
+        let _ = disable_transparent_huge_pages(true);
         ROLE.store(role, Ordering::Relaxed);
         role
     }
@@ -147,7 +180,7 @@ mod tests {
     #[test]
     fn the_delay_is_the_option_that_is_meant() {
         // SAFETY: only read.
-        let delay = || unsafe { libmimalloc_sys::mi_option_get(PURGE_DELAY) };
+        let delay = || unsafe { mi_option_get(PURGE_DELAY) };
         assert_eq!(delay(), 1000);
         ByRole("pod-shim").give_back_soon();
         assert_eq!(delay(), GIVE_BACK_MS);
@@ -182,10 +215,7 @@ mod tests {
     #[test]
     fn what_is_free_goes_back() {
         let (server, layout) = (ByRole("pod-shim"), Layout::new::<[u64; 40]>());
-        let resident = || {
-            let text = std::fs::read_to_string("/proc/self/statm").unwrap();
-            text.split(' ').nth(1).unwrap().parse::<usize>().unwrap() * 4096
-        };
+        let resident = || anonymous_memory().unwrap();
         server.give_back_soon();
         // SAFETY: what is taken is given back.
         unsafe {
@@ -198,6 +228,20 @@ mod tests {
                 server.give_back();
             }
         }
+    }
+
+    #[test]
+    fn huge_pages_are_used_only_for_a_large_heap() {
+        let server = ByRole("pod-shim");
+        let are_disabled = |after_allocating| {
+            let layout = Layout::array::<u8>(after_allocating).unwrap();
+            // SAFETY: only the block is written; it is leaked.
+            unsafe { std::hint::black_box(server.alloc(layout)).write_bytes(1, layout.size()) };
+            server.use_huge_pages_if_large();
+            rustix::thread::transparent_huge_pages_are_disabled().unwrap()
+        };
+        assert!(are_disabled(LARGE_HEAP / 2));
+        assert!(!are_disabled(LARGE_HEAP / 2 + (8 << 20)));
     }
 
     /// A test is run with arguments.
