@@ -226,7 +226,7 @@ impl SchedulingAlgorithm {
             }
             None => state.cache.order(),
         };
-        let mut search = Search { state, shared, rejected: BTreeMap::new() };
+        let mut search = Search::new(state, shared);
         // Room is being made there, so it is the only one to fit, most likely.
         let nominated = state.cache.nominated_node(state.key);
         if let Some(at) = nominated.filter(|at| nodes.contains(at) && search.feasible(*at))
@@ -387,16 +387,23 @@ fn run_scores(
 struct Search<'a> {
     state: &'a CycleState<'a>,
     shared: &'a mut SharedResults,
+    has_cluster_filters: bool,
     /// Nodes that would do, but for Pods elsewhere or to come.
     rejected: BTreeMap<NodeIndex, Rejection>,
 }
 
-impl Search<'_> {
+impl<'a> Search<'a> {
+    fn new(state: &'a CycleState<'a>, shared: &'a mut SharedResults) -> Self {
+        let has_cluster_filters =
+            PLUGINS.iter().any(|row| row.cluster_filter.is_some() && !(row.skips)(state));
+        Self { state, shared, has_cluster_filters, rejected: BTreeMap::new() }
+    }
+
     fn feasible(&mut self, at: NodeIndex) -> bool {
         let (cache, feasible) = (self.state.cache, self.shared.feasible(self.state, at));
         let verdict = match cache.nominator.on_node(at).next() {
             Some(_) => DryRun::new(self.state, at).filter(),
-            None if !feasible => return false,
+            None if !feasible || !self.has_cluster_filters => return feasible,
             None => run_filters(self.state, cache.node(at), |row| row.cluster_filter),
         };
         verdict.map_err(|rejection| self.rejected.insert(at, rejection)).is_ok()

@@ -198,6 +198,8 @@ pub(crate) struct Plugin {
     /// Whether the Pod may run on the node.
     pub(crate) filter: Option<Filter>,
     pub(crate) cluster_filter: Option<Filter>,
+    /// Whether `cluster_filter` passes every node for this Pod, like upstream's `Skip` status.
+    pub(crate) skips: fn(&CycleState<'_>) -> bool,
     pub(crate) post_filter: Option<PostFilter>,
     /// How good the node is.
     pub(crate) score: Option<fn(&CycleState<'_>, &NodeInfo) -> i64>,
@@ -218,6 +220,7 @@ impl Plugin {
             pre_filter: None,
             filter: None,
             cluster_filter: None,
+            skips: |_| false,
             post_filter: None,
             score: None,
             normalize_score: None,

@@ -107,8 +107,7 @@ fn judge(scheduler: &mut Scheduler, pod: &Value, words: &Words<'_>) -> String {
         Err(_) => line.push("-".to_string()),
         Ok(named) => {
             let mut shared = algorithm.take_shared(&pod.info, cache);
-            let mut search =
-                Search { state: &state, shared: &mut shared, rejected: BTreeMap::new() };
+            let mut search = Search::new(&state, &mut shared);
             let (mut reasons, mut feasible) = (Vec::new(), Vec::new());
             for at in cache.node_names().map(|name| cache.find(name).unwrap()) {
                 let name = &*cache.node(at).node.name;

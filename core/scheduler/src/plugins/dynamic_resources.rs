@@ -21,6 +21,7 @@ use crate::resources::ResourceNames;
 pub(super) const PLUGIN: Plugin = Plugin {
     pre_filter: Some(|state| check(state).map(|()| None)),
     cluster_filter: Some(filter),
+    skips: |state| state.pod.resource_claims.is_empty() && state.pod.extended_requests.is_empty(),
     cluster_score: Some(score),
     queueing_hint,
     ..Plugin::new("DynamicResources")

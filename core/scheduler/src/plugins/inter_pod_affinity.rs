@@ -19,6 +19,7 @@ use crate::pod_info::{Affinity, PodInfo, PodMeta};
 
 pub(super) const PLUGIN: Plugin = Plugin {
     cluster_filter: Some(filter),
+    skips: |state| state.affinity.0.is_empty() && state.pod.affinity.required.is_empty(),
     cluster_score: Some(score),
     queueing_hint,
     ..Plugin::new("InterPodAffinity")

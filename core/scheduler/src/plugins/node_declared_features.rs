@@ -7,6 +7,7 @@ use crate::pod_info::PodInfo;
 pub(super) const PLUGIN: Plugin = Plugin {
     // After the others, as upstream has it.
     cluster_filter: Some(filter),
+    skips: |state| !state.pod.restarts_all_containers,
     queueing_hint,
     ..Plugin::new("NodeDeclaredFeatures")
 };

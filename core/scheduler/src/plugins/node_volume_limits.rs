@@ -10,8 +10,12 @@ use crate::listers::Listers;
 use crate::node_info::NodeInfo;
 use crate::pod_info::PodInfo;
 
-pub(super) const PLUGIN: Plugin =
-    Plugin { cluster_filter: Some(filter), queueing_hint, ..Plugin::new("NodeVolumeLimits") };
+pub(super) const PLUGIN: Plugin = Plugin {
+    cluster_filter: Some(filter),
+    skips: |state| state.pod.claims.is_empty(),
+    queueing_hint,
+    ..Plugin::new("NodeVolumeLimits")
+};
 
 /// The driver of a claim's volume, and the volume; a claim without one counts as one to come.
 fn volume(listers: &Listers, key: &ObjectKey) -> Option<(String, String)> {

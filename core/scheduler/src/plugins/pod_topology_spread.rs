@@ -21,6 +21,7 @@ use crate::pod_info::{PodInfo, PodMeta};
 
 pub(super) const PLUGIN: Plugin = Plugin {
     cluster_filter: Some(filter),
+    skips: |state| state.spread.domains.is_empty(),
     cluster_score: Some(score),
     queueing_hint,
     ..Plugin::new("PodTopologySpread")

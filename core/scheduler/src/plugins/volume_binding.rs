@@ -24,6 +24,7 @@ use crate::pre_bind::{PreBindRequest, Progress, Verb};
 pub(super) const PLUGIN: Plugin = Plugin {
     pre_filter: Some(|state| check(state).map(|()| None)),
     cluster_filter: Some(filter),
+    skips: |state| state.pod.claims.is_empty(),
     queueing_hint,
     ..Plugin::new("VolumeBinding")
 };

@@ -16,6 +16,7 @@ use crate::pod_info::PodInfo;
 pub(super) const PLUGIN: Plugin = Plugin {
     pre_filter: Some(|state| check(state).map(|()| None)),
     cluster_filter: Some(filter),
+    skips: |state| state.volumes.conflicts == 0,
     queueing_hint,
     ..Plugin::new("VolumeRestrictions")
 };

@@ -12,6 +12,7 @@ use crate::pod_info::PodInfo;
 pub(super) const PLUGIN: Plugin = Plugin {
     pre_filter: Some(|state| check(state).map(|()| None)),
     cluster_filter: Some(filter),
+    skips: |state| state.pod.claims.is_empty(),
     queueing_hint,
     ..Plugin::new("VolumeZone")
 };
