@@ -77,8 +77,7 @@ fn quotas_of(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let uses_less = match delta.resource {
         _ if quotas.is_empty() => false,
         _ if delta.new.is_none() => true,
-        // Generation 1 means no resize, so usage drops only when the Pod terminates.
-        PODS if delta.rows().all(|pod| Pod::of(pod).generation == 1 && !pod.meta.deleting()) => {
+        PODS if delta.rows().all(has_initial_resources) => {
             delta.old.is_some() && delta.differs(|pod| Pod::of(pod).finished())
         }
         PODS => delta.old.is_some() && delta.differs(pod_usage),
@@ -105,6 +104,22 @@ fn pod_usage(pod: &CachedObject) -> impl PartialEq + use<> {
     (has_ended, pod.meta.deleting(), usage, tree["spec"]["activeDeadlineSeconds"].take())
 }
 
+/// The part of an object that decides its usage. Parsing is most of the cost of a recount.
+fn counted_fields(resource: GroupResource<'_>, object: &CachedObject) -> Value {
+    if resource == group_resource(PODS) && has_initial_resources(object) {
+        let raw = json::raw(&object.bytes, &["status"]).unwrap_or_default();
+        let field = |name| json::raw(raw, &[name]).and_then(|raw| json::parse::<Value>(raw).ok());
+        let status = Value::from_iter(["phase", "qosClass"].map(|name| (name, field(name))));
+        return Value::from_iter([("spec", object.field(&["spec"])), ("status", status)]);
+    }
+    if Evaluator::of(resource).only_counts() { Value::Null } else { object.tree() }
+}
+
+/// Whether a Pod uses what its spec requests until it terminates. Generation 1 means no resize.
+fn has_initial_resources(pod: &CachedObject) -> bool {
+    Pod::of(pod).generation == 1 && !pod.meta.deleting()
+}
+
 fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(RESOURCE_QUOTAS, &key.object) else { return Plan::none() };
     if row.meta.deleting() {
@@ -115,7 +130,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let objects = |wanted: GroupResource<'_>| {
         let resource = resources.iter().find(|one| group_resource(**one) == wanted);
         let rows = resource.into_iter().flat_map(|one| view.in_namespace(*one, &row.key.namespace));
-        rows.map(|row| row.tree()).collect::<Vec<_>>().into_iter()
+        rows.map(|row| counted_fields(wanted, row)).collect::<Vec<_>>().into_iter()
     };
     let tree = row.tree();
     let mut status = recount(&tree, &groups, objects, ctx.now);

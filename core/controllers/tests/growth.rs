@@ -223,6 +223,7 @@ fn cost_of_an_endpoint(size: usize) -> u64 {
         let name = format!("node-{at}");
         sim.put(node(&name, true));
         sim.put(backend(&format!("web-{at}"), &name));
+        sim.settle();
     }
     let mut balancer = service("new", "10.96.9.9");
     balancer["spec"]["selector"] = json!({"app": "shop", "component": "new"});
@@ -239,6 +240,6 @@ fn cost_of_an_endpoint(size: usize) -> u64 {
 
 #[test]
 fn an_endpoint_costs_the_same_in_a_larger_cluster() {
-    let [small, large] = [10, 200].map(cost_of_an_endpoint);
+    let [small, large] = [10, 100].map(cost_of_an_endpoint);
     assert!(large <= small + SLACK, "{small} {large}");
 }

@@ -81,6 +81,11 @@ impl<'a> Evaluator<'a> {
         }
     }
 
+    /// Whether an object's usage is independent of its content.
+    pub fn only_counts(&self) -> bool {
+        matches!(self.kind, Kind::Count(_))
+    }
+
     /// An object's quota usage.
     pub fn usage(&self, object: &Value, now: Timestamp) -> ResourceList {
         let mut usage = match self.kind {
