@@ -11,6 +11,7 @@ mod remote;
 mod retry;
 mod servers;
 mod stream;
+mod watch_pacer;
 
 use std::pin::Pin;
 use std::sync::Arc;

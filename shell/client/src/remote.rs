@@ -15,6 +15,7 @@ use knarr_sync::lock;
 use crate::connection::{Connection, SendError, Timeouts};
 use crate::servers::{Current, Servers};
 use crate::stream::WatchStream;
+use crate::watch_pacer::WatchPacer;
 use crate::{AGENT, ClientError, JSON};
 
 /// For the only server: upstream's `HTTP2_READ_IDLE_TIMEOUT_SECONDS` and
@@ -38,6 +39,7 @@ const ANSWER: Duration = Duration::from_secs(65);
 pub(crate) struct Remote {
     pub(crate) servers: Servers,
     session: Mutex<Arc<Session>>,
+    pacer: WatchPacer,
 }
 
 /// Credentials, and the connections that were made with them.
@@ -60,7 +62,7 @@ impl Session {
 
 impl Remote {
     pub(crate) fn new(servers: Servers, session: Session) -> Self {
-        Self { servers, session: Mutex::new(Arc::new(session)) }
+        Self { servers, session: Mutex::new(Arc::new(session)), pacer: WatchPacer::default() }
     }
 
     /// Has further requests use other credentials; those under way go on.
@@ -151,6 +153,10 @@ impl Remote {
 
     /// Opens a watch.
     pub(crate) async fn watch(&self, target: &str) -> Result<WatchStream, ClientError> {
+        self.pacer.open(Box::pin(self.try_watch(target))).await
+    }
+
+    async fn try_watch(&self, target: &str) -> Result<WatchStream, ClientError> {
         let (response, server) =
             self.request(Method::Get, target, (JSON, AGENT), Bytes::new()).await?;
         let code = response.status().as_u16();
