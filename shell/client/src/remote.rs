@@ -62,7 +62,7 @@ impl Session {
 
 impl Remote {
     pub(crate) fn new(servers: Servers, session: Session) -> Self {
-        Self { servers, session: Mutex::new(Arc::new(session)), pacer: WatchPacer::default() }
+        Self { servers, session: Mutex::new(Arc::new(session)), pacer: WatchPacer::new() }
     }
 
     /// Has further requests use other credentials; those under way go on.

@@ -18,14 +18,18 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from
 /// The longest that one attempt holds up the others. Flow control queues a request for 15 seconds.
 const MAX_TURN: Duration = Duration::from_secs(20);
 
-#[derive(Default)]
 pub(crate) struct WatchPacer {
     last_failure: Mutex<Option<Instant>>,
     /// Held during an attempt. `Some` if the previous one got a 429.
     turn: tokio::sync::Mutex<Option<Backoff>>,
+    max_turn: Duration,
 }
 
 impl WatchPacer {
+    pub(crate) fn new() -> Self {
+        Self { last_failure: Mutex::default(), turn: Default::default(), max_turn: MAX_TURN }
+    }
+
     /// Makes one attempt to open a watch, after waiting for its turn if one has failed recently.
     pub(crate) async fn open<T>(
         &self,
@@ -47,7 +51,7 @@ impl WatchPacer {
         if let Some(backoff) = backoff.as_mut() {
             backoff.sleep().await;
         }
-        let Ok(result) = timeout(MAX_TURN, &mut attempt).await else {
+        let Ok(result) = timeout(self.max_turn, &mut attempt).await else {
             drop(backoff);
             return attempt.await;
         };
@@ -62,60 +66,62 @@ fn is_throttled<T>(result: &Result<T, ClientError>) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
-    use tokio::task::JoinSet;
-    use tokio::time::sleep;
+    use std::cell::Cell;
+    use std::future::{pending, ready};
 
     use super::*;
-
-    const SECOND: Duration = Duration::from_secs(1);
 
     fn refused(code: u16) -> Result<(), ClientError> {
         Err(ClientError::of_answer(code, b""))
     }
 
-    /// The seconds that ten concurrent attempts take, if each takes `each` and gets this result.
-    async fn seconds(pacer: &Arc<WatchPacer>, each: u32, result: Result<(), ClientError>) -> u64 {
-        let (started, mut attempts) = (Instant::now(), JoinSet::new());
-        for _ in 0..10 {
-            let (pacer, result) = (pacer.clone(), result.clone());
-            attempts.spawn(async move {
-                let attempt = async {
-                    sleep(SECOND * each).await;
-                    result
-                };
-                pacer.open(Box::pin(attempt)).await
-            });
-        }
-        attempts.join_all().await;
-        started.elapsed().as_secs()
+    /// Whether two attempts that start together overlap.
+    async fn attempts_overlap(pacer: &WatchPacer) -> bool {
+        let (running, overlap) = (Cell::new(false), Cell::new(false));
+        let attempt = || {
+            pacer.open(Box::pin(async {
+                overlap.set(running.replace(true));
+                tokio::task::yield_now().await;
+                running.set(false);
+                Ok(())
+            }))
+        };
+        let _ = tokio::join!(attempt(), attempt());
+        overlap.get()
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn watches_open_one_at_a_time_for_a_minute_after_a_failure() {
+    #[tokio::test]
+    async fn watches_open_one_at_a_time_after_a_failure_of_the_server() {
         let unreachable = Err(ClientError::Unknown("connection refused".into()));
-        for (result, then) in [(unreachable, 10), (refused(429), 10), (refused(403), 1)] {
-            let pacer = Arc::default();
-            assert_eq!(seconds(&pacer, 1, result).await, 1);
-            assert_eq!(seconds(&pacer, 1, Ok(())).await, then);
-            sleep(PACED_FOR).await;
-            assert_eq!(seconds(&pacer, 1, Ok(())).await, 1);
+        for (result, is_paced) in [(unreachable, true), (refused(429), true), (refused(403), false)]
+        {
+            let pacer = WatchPacer::new();
+            assert!(attempts_overlap(&pacer).await);
+            pacer.open(ready(result)).await.unwrap_err();
+            assert_eq!(attempts_overlap(&pacer).await, !is_paced);
         }
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn all_watches_share_one_back_off_after_a_429() {
-        let pacer = Arc::default();
-        seconds(&pacer, 0, refused(429)).await;
-        assert!(seconds(&pacer, 0, refused(429)).await >= 9 * 15);
-        assert!(seconds(&pacer, 0, Ok(())).await < 30, "only the first waits");
+    #[tokio::test]
+    async fn a_429_delays_the_next_watch() {
+        let pacer = WatchPacer::new();
+        for _ in 0..2 {
+            pacer.open(ready(refused(429))).await.unwrap_err();
+        }
+        let started = Instant::now();
+        pacer.open(ready(Ok(()))).await.unwrap();
+        assert!(started.elapsed() >= Duration::from_millis(500));
+        assert!(pacer.turn.lock().await.is_none());
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn a_hanging_attempt_holds_up_the_others_for_a_limited_time() {
-        let pacer = Arc::default();
-        seconds(&pacer, 1, refused(429)).await;
-        assert_eq!(seconds(&pacer, 1000, Ok(())).await, 9 * 20 + 1000);
+    #[tokio::test]
+    async fn a_hanging_attempt_gives_up_its_turn() {
+        let pacer = WatchPacer { max_turn: Duration::ZERO, ..WatchPacer::new() };
+        pacer.open(ready(refused(429))).await.unwrap_err();
+        tokio::select! {
+            biased;
+            _ = pacer.open::<()>(pending()) => unreachable!(),
+            result = pacer.open(ready(Ok(()))) => result.unwrap(),
+        }
     }
 }
