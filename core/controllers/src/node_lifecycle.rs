@@ -112,8 +112,8 @@ fn time_until_unreachable(
     if left.is_positive() { left.max(SignedDuration::from_secs(1)) } else { left }
 }
 
-/// How far a node's clock was behind the API server's at its last Lease renewal; negative if it was
-/// ahead. The API server records the time of that write in the Lease's `managedFields`.
+/// A node's clock skew at its last Lease renewal; positive if it is behind the API server, which
+/// records the time of that write in the Lease's `managedFields`.
 fn clock_skew(view: &InformerCache, node: &str) -> Option<SignedDuration> {
     let lease = view.get(LEASES, &ObjectKey::new(LEASE_NAMESPACE, node))?;
     let renewed = time(lease.field(&["spec", "renewTime"]).as_str()?)?;

@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::{Backoff, ClientError};
 
-/// How long after a failure watches are opened one at a time.
+/// The pacing period after a failure.
 const PACED_FOR: Duration = Duration::from_secs(60);
 /// The pause of all watches after a 429.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(30));
