@@ -1,0 +1,42 @@
+//! Errors of loading and using a client configuration.
+
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::fmt;
+
+/// Why there is no usable configuration. The texts are upstream's, and never quote a secret.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Error {
+    /// No file, flag or Pod environment names a server.
+    Empty,
+    /// The selected cluster, user or context breaks these rules. kubectl prints them as a list.
+    Invalid(Vec<String>),
+    /// A file cannot be read or parsed, or a name or value is wrong.
+    Other(String),
+}
+
+impl From<String> for Error {
+    fn from(text: String) -> Self {
+        Self::Other(text)
+    }
+}
+
+impl core::error::Error for Error {}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Empty => f.write_str("invalid configuration: no configuration has been provided"),
+            Self::Invalid(problems) => write!(f, "invalid configuration: {}", aggregate(problems)),
+            Self::Other(text) => f.write_str(text),
+        }
+    }
+}
+
+/// Joins messages as upstream's aggregate error does.
+pub(crate) fn aggregate(messages: &[String]) -> String {
+    match messages {
+        [only] => only.clone(),
+        _ => alloc::format!("[{}]", messages.join(", ")),
+    }
+}

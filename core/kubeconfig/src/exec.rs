@@ -1,0 +1,181 @@
+//! The exec credential protocol: what a plugin is given, and what it must print.
+
+use alloc::format;
+use alloc::string::{String, ToString};
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use jiff::Timestamp;
+use serde_json::{Map, Value, json};
+
+use crate::codec::Node;
+use crate::host::{Host, find_program};
+use crate::model::{Cluster, Exec};
+use crate::path;
+use crate::policy::PluginPolicy;
+
+/// The environment variable that carries the request to a plugin.
+pub const EXEC_INFO: &str = "KUBERNETES_EXEC_INFO";
+
+const VERSIONS: [&str; 2] =
+    ["client.authentication.k8s.io/v1", "client.authentication.k8s.io/v1beta1"];
+/// The cluster's extension that is passed to the plugin.
+const EXTENSION: &str = "client.authentication.k8s.io/exec";
+const NOT_INSTALLED: &str = "
+
+It looks like you are trying to use a client-go credential plugin that is not installed.
+
+To learn more about this feature, consult the documentation available at:
+      https://kubernetes.io/docs/reference/access-authn-authz/authentication/\
+#client-go-credential-plugins";
+
+/// A credential plugin of the selected user.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Plugin {
+    /// Its command, arguments and environment.
+    pub exec: Exec,
+    /// Which programs may run. The caller sets it from kuberc.
+    pub policy: PluginPolicy,
+    /// Why the plugin may not read standard input, if the command itself does.
+    pub stdin_in_use: Option<String>,
+    /// `spec.cluster` of the request.
+    cluster: Option<Value>,
+}
+
+/// What standard input is connected to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stdin {
+    /// A terminal.
+    Terminal,
+    /// A file, a pipe or nothing.
+    Other,
+}
+
+/// What a plugin has returned: a token, a certificate, or both.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Credential {
+    /// A bearer token.
+    pub token: Option<String>,
+    /// A client certificate and its key, PEM.
+    pub certificate: Option<(String, String)>,
+    /// When to run the plugin again; `None` to wait for a 401 response.
+    pub expires: Option<Timestamp>,
+}
+
+impl Plugin {
+    pub(crate) fn new(exec: &Exec, cluster: &Cluster, ca: &str) -> Result<Self, String> {
+        if !VERSIONS.contains(&exec.api_version.as_str()) {
+            return Err(format!("exec plugin: invalid apiVersion {:?}", exec.api_version));
+        }
+        Ok(Self {
+            exec: Exec { command: path::clean(&exec.command), ..exec.clone() },
+            policy: PluginPolicy::AllowAll,
+            stdin_in_use: None,
+            cluster: exec.provide_cluster_info.then(|| cluster_info(cluster, ca)),
+        })
+    }
+
+    /// The path of the program, if the policy allows it. The caller must run exactly this path.
+    pub fn program(&self, host: &dyn Host) -> Result<String, String> {
+        let command = &self.exec.command;
+        let found = find_program(host, command);
+        self.policy.check(host, command, found.as_deref())?;
+        // Running a path that is not executable reports the reason.
+        let program = found.or_else(|| command.contains('/').then(|| command.clone()));
+        program.ok_or_else(|| {
+            let hint = match self.exec.install_hint.as_str() {
+                "" => String::new(),
+                hint => format!("\n\n{}", without_escapes(hint)),
+            };
+            format!("exec: executable {command} not found{NOT_INSTALLED}{hint}")
+        })
+    }
+
+    /// Whether the plugin gets standard input.
+    pub fn is_interactive(&self, stdin: Stdin) -> Result<bool, String> {
+        let why = match (self.exec.interactive_mode.as_str(), stdin, &self.stdin_in_use) {
+            ("Never", ..) => return Ok(false),
+            (_, Stdin::Terminal, None) => return Ok(true),
+            ("Always", Stdin::Other, _) => "standard input is not a terminal".to_string(),
+            ("Always", _, Some(why)) => format!("standard input is unavailable: {why}"),
+            _ => return Ok(false),
+        };
+        Err(format!("exec plugin cannot support interactive mode: {why}"))
+    }
+
+    /// The value of [`EXEC_INFO`].
+    pub fn request(&self, stdin: Stdin) -> Result<String, String> {
+        let mut spec = json!({"interactive": self.is_interactive(stdin)?});
+        if let Some(cluster) = &self.cluster {
+            spec["cluster"] = cluster.clone();
+        }
+        let version = &self.exec.api_version;
+        Ok(format!(r#"{{"kind":"ExecCredential","apiVersion":"{version}","spec":{spec}}}"#))
+    }
+
+    /// The error for an exit code other than 0; `None` stands for a signal.
+    pub fn failure(&self, code: Option<i32>) -> String {
+        let (command, code) = (&self.exec.command, code.unwrap_or(-1));
+        format!("exec: executable {command} failed with exit code {code}")
+    }
+
+    /// Parses the plugin's standard output.
+    pub fn response(&self, host: &dyn Host, stdout: &[u8]) -> Result<Credential, String> {
+        let decoding = |why: String| format!("decoding stdout: {why}");
+        let tree = host.parse_yaml(&String::from_utf8_lossy(stdout)).map_err(decoding)?;
+        let configured = self.exec.api_version.as_str();
+        let returned = tree["apiVersion"].as_str().unwrap_or(configured);
+        if returned != configured {
+            return Err(format!(
+                "exec plugin is configured to use API version {configured}, plugin returned \
+                 version {returned}"
+            ));
+        }
+        if let Some(kind) = tree["kind"].as_str().filter(|kind| *kind != "ExecCredential") {
+            return Err(decoding(format!(
+                "no kind {kind:?} is registered for version {returned:?}"
+            )));
+        }
+        let status = Node::root(&tree).field("ExecCredential", "status").map_err(decoding)?;
+        if status.value.is_null() {
+            return Err("exec plugin didn't return a status field".to_string());
+        }
+        let text = |name: &str| -> Result<Option<String>, String> {
+            let text = status.field("ExecCredentialStatus", name).and_then(|field| field.text());
+            Ok(Some(text.map_err(decoding)?).filter(|text| !text.is_empty()))
+        };
+        let token = text("token")?;
+        let certificate = match (text("clientCertificateData")?, text("clientKeyData")?) {
+            (Some(certificate), Some(key)) => Some((certificate, key)),
+            (None, None) if token.is_some() => None,
+            (None, None) => return Err("exec plugin didn't return a token or cert/key pair".into()),
+            _ => return Err("exec plugin returned only certificate or key, not both".into()),
+        };
+        let expires = text("expirationTimestamp")?.map(|time| time.parse::<Timestamp>());
+        let expires = expires.transpose().map_err(|error| decoding(error.to_string()))?;
+        Ok(Credential { token, certificate, expires })
+    }
+}
+
+fn cluster_info(cluster: &Cluster, ca: &str) -> Value {
+    let fields = [
+        ("server", json!(cluster.server)),
+        ("tls-server-name", json!(cluster.tls_server_name)),
+        ("insecure-skip-tls-verify", json!(cluster.insecure_skip_tls_verify)),
+        ("certificate-authority-data", json!(STANDARD.encode(ca))),
+        ("proxy-url", json!(cluster.proxy_url)),
+        ("disable-compression", json!(cluster.disable_compression)),
+        ("config", json!(cluster.extensions.get(EXTENSION))),
+    ];
+    let set = fields.into_iter().filter(|(_, value)| *value != "" && *value != false);
+    Value::Object(set.map(|(name, value)| (name.to_string(), value)).collect::<Map<_, _>>())
+}
+
+/// Spells out control characters, so that a kubeconfig cannot send escapes to the terminal.
+fn without_escapes(text: &str) -> String {
+    let shown = |c: char| match c.is_control() && !('\t'..='\r').contains(&c) {
+        true => format!("U+{:04X}", u32::from(c)),
+        false => c.to_string(),
+    };
+    text.chars().map(shown).collect()
+}

@@ -1,0 +1,134 @@
+//! Loading for knarr's own commands and components.
+//!
+//! Their releases have accepted kubeconfigs that upstream refuses, and an upgrade must not stop a
+//! server over one. Each such defect is repaired here and reported as a warning. kubectl does not
+//! use this module.
+
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+
+use serde_json::{Value, json};
+
+use crate::client_config::{ClientConfig, has_static_credentials};
+use crate::error::Error;
+use crate::host::Host;
+use crate::loader::Sources;
+use crate::model::{Cluster, Config, User};
+use crate::selection::{Overrides, Selection};
+
+const SECTIONS: [&str; 3] = ["clusters", "users", "contexts"];
+
+/// The connection of the current context. It does not fall back to the Pod's ServiceAccount, so a
+/// file that is being rewritten cannot change a component's identity.
+pub fn load_leniently(host: &dyn Host, sources: &Sources) -> Result<ClientConfig, Error> {
+    let mut unreadable = Vec::new();
+    let config = sources.load_with(host, &mut |tree| decode(tree, &mut unreadable))?;
+    let mut selection = Selection::new(&config, &Overrides::default())?;
+    let in_use = [&selection.context.cluster, &selection.context.user, &config.current_context];
+    for entry in unreadable {
+        if SECTIONS.into_iter().zip(in_use).any(|it| it == (entry.section, &entry.name)) {
+            return Err(entry.error.into());
+        }
+    }
+    let mut warnings = repair_cluster(&mut selection.cluster);
+    warnings.extend(repair_user(&mut selection.user));
+    let mut resolved = ClientConfig::new(host, &selection, "")?;
+    resolved.warnings.extend(warnings);
+    Ok(resolved)
+}
+
+/// An entry that was skipped. That is an error only if the current context uses it.
+struct Unreadable {
+    section: &'static str,
+    name: String,
+    error: String,
+}
+
+/// Reads each entry by itself. Of entries with the same name, the first counts.
+fn decode(tree: &Value, unreadable: &mut Vec<Unreadable>) -> Result<Config, String> {
+    if !tree.is_object() {
+        return Config::from_tree(tree);
+    }
+    let mut kept = json!({"current-context": as_name(&tree["current-context"])});
+    for section in SECTIONS {
+        let (mut names, mut entries) = (Vec::new(), Vec::new());
+        for entry in tree[section].as_array().into_iter().flatten().filter(|it| it.is_object()) {
+            let (entry, name) = (with_string_names(entry.clone()), as_name(&entry["name"]));
+            if names.contains(&name) {
+                continue;
+            }
+            names.push(name.clone());
+            match Config::from_tree(&json!({section: [entry]})) {
+                Ok(_) => entries.push(entry),
+                Err(error) => unreadable.push(Unreadable { section, name, error }),
+            }
+        }
+        kept[section] = entries.into();
+    }
+    Config::from_tree(&kept)
+}
+
+/// YAML reads an unquoted name such as `1` or `no` as another type.
+fn as_name(value: &Value) -> String {
+    match value {
+        Value::Null => String::new(),
+        Value::String(name) => name.clone(),
+        other => other.to_string(),
+    }
+}
+
+fn with_string_names(mut entry: Value) -> Value {
+    for pointer in ["/name", "/context/cluster", "/context/user", "/context/namespace"] {
+        if let Some(name) = entry.pointer_mut(pointer) {
+            *name = as_name(name).into();
+        }
+    }
+    entry
+}
+
+/// Drops a path that embedded data overrides.
+fn prefer_data(field: &str, file: &mut String, data: &[u8]) -> Option<String> {
+    (!file.is_empty() && !data.is_empty()).then(|| {
+        file.clear();
+        format!("{field} is ignored because {field}-data is set")
+    })
+}
+
+fn repair_cluster(cluster: &mut Cluster) -> Vec<String> {
+    let (file, data) = (&mut cluster.certificate_authority, &cluster.certificate_authority_data);
+    let mut warnings = Vec::from_iter(prefer_data("certificate-authority", file, data));
+    if (!file.is_empty() || !data.is_empty()) && cluster.insecure_skip_tls_verify {
+        cluster.insecure_skip_tls_verify = false;
+        warnings.push("insecure-skip-tls-verify is ignored because a CA is set".into());
+    }
+    warnings
+}
+
+fn repair_user(user: &mut User) -> Vec<String> {
+    let certificate = (&mut user.client_certificate, &user.client_certificate_data);
+    let mut warnings =
+        Vec::from_iter(prefer_data("client-certificate", certificate.0, certificate.1));
+    warnings.extend(prefer_data("client-key", &mut user.client_key, &user.client_key_data));
+    if user.has_certificate() && !user.has_key() {
+        user.client_certificate.clear();
+        user.client_certificate_data.clear();
+        warnings.push("client-certificate is ignored because client-key is missing".into());
+    }
+    if user.has_basic_auth() && !user.token.is_empty() {
+        user.username.clear();
+        user.password.clear();
+        warnings.push("username and password are ignored because token is set".into());
+    }
+    if has_static_credentials(user) && (user.exec.is_some() || user.auth_provider.is_some()) {
+        (user.exec, user.auth_provider) = (None, None);
+        warnings.push("exec and auth-provider are ignored because credentials are set".into());
+    }
+    if user.impersonates_nobody() {
+        user.impersonate_uid.clear();
+        user.impersonate_groups.clear();
+        user.impersonate_extra.clear();
+        warnings.push("as-uid, as-groups and as-user-extra are ignored without as".into());
+    }
+    warnings
+}

@@ -1,0 +1,139 @@
+//! Checks the selected cluster and user, with upstream's messages in upstream's order.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use crate::error::Error;
+use crate::host::Host;
+use crate::model::{Cluster, Exec, User};
+use crate::selection::Selection;
+
+pub(crate) fn validate(host: &dyn Host, selection: &Selection) -> Result<(), Error> {
+    let Selection { missing_context, context, cluster, user } = selection;
+    let mut check = Check { host, name: &context.user, problems: Vec::new() };
+    if let Some(name) = missing_context {
+        check.problems.push(format!("context was not found for specified context: {name}"));
+    }
+    check.user(user);
+    check.name = &context.cluster;
+    if *cluster != Cluster::default() {
+        check.cluster(cluster);
+    } else if check.problems.is_empty() {
+        return Err(Error::Empty);
+    } else {
+        check.problems.push("cluster has no server defined".into());
+    }
+    if check.problems.is_empty() { Ok(()) } else { Err(Error::Invalid(check.problems)) }
+}
+
+struct Check<'a> {
+    host: &'a dyn Host,
+    /// The name of the entry that is being checked.
+    name: &'a str,
+    problems: Vec<String>,
+}
+
+impl Check<'_> {
+    /// Records `problem` if `is_broken`. `{}` in it stands for the entry's name.
+    fn refuse(&mut self, is_broken: bool, problem: &str) {
+        if is_broken {
+            self.problems.push(problem.replace("{}", self.name));
+        }
+    }
+
+    /// Does not read the file: it may be a pipe, which can be read only once.
+    fn exists(&mut self, what: &str, file: &str) {
+        if !file.is_empty()
+            && let Err(error) = self.host.kind(file)
+        {
+            let (name, why) = (self.name, error.reading(file));
+            self.problems.push(format!("unable to read {what} {file} for {name} due to {why}"));
+        }
+    }
+
+    fn cluster(&mut self, cluster: &Cluster) {
+        let no_server = match self.name {
+            "" => "default cluster has no server defined",
+            _ => "no server found for cluster \"{}\"",
+        };
+        self.refuse(cluster.server.is_empty(), no_server);
+        let (url, name) = (&cluster.proxy_url, self.name);
+        let scheme = url.split_once(':').map_or("", |(scheme, _)| scheme).to_lowercase();
+        if !url.is_empty() && !matches!(scheme.as_str(), "http" | "https" | "socks5") {
+            self.problems.push(format!(
+                "invalid 'proxy-url' {url:?} for cluster {name:?}: unsupported scheme \
+                 {scheme:?}, must be http, https, or socks5"
+            ));
+        }
+        self.refuse(
+            both(&cluster.certificate_authority, &cluster.certificate_authority_data),
+            "certificate-authority-data and certificate-authority are both specified for {}. \
+             certificate-authority-data will override.",
+        );
+        self.exists("certificate-authority", &cluster.certificate_authority);
+    }
+
+    fn user(&mut self, user: &User) {
+        if user.has_certificate() {
+            self.certificate(user);
+        }
+        if let Some(exec) = &user.exec {
+            self.refuse(
+                user.auth_provider.is_some(),
+                "authProvider cannot be provided in combination with an exec plugin for {}",
+            );
+            self.exec(exec);
+        }
+        self.refuse(
+            !user.token.is_empty() && user.has_basic_auth(),
+            "more than one authentication method found for {}; found [token basicAuth], only one \
+             is allowed",
+        );
+        self.refuse(
+            user.impersonates_nobody(),
+            "requesting uid, groups or user-extra for {} without impersonating a user",
+        );
+    }
+
+    fn certificate(&mut self, user: &User) {
+        self.refuse(
+            both(&user.client_certificate, &user.client_certificate_data),
+            "client-cert-data and client-cert are both specified for {}. client-cert-data will \
+             override.",
+        );
+        self.refuse(
+            both(&user.client_key, &user.client_key_data),
+            "client-key-data and client-key are both specified for {}; client-key-data will \
+             override",
+        );
+        self.refuse(
+            !user.has_key(),
+            "client-key-data or client-key must be specified for {} to use the clientCert \
+             authentication method.",
+        );
+        self.exists("client-cert", &user.client_certificate);
+        self.exists("client-key", &user.client_key);
+    }
+
+    fn exec(&mut self, exec: &Exec) {
+        let has_unnamed_variable = exec.env.iter().flatten().any(|(name, _)| name.is_empty());
+        for (is_missing, what) in [
+            (exec.command.is_empty(), "command"),
+            (exec.api_version.is_empty(), "apiVersion"),
+            (has_unnamed_variable, "env variable name"),
+            (exec.interactive_mode.is_empty(), "interactiveMode"),
+        ] {
+            let problem = "must be specified for {} to use exec authentication plugin";
+            self.refuse(is_missing, &format!("{what} {problem}"));
+        }
+        let mode = exec.interactive_mode.as_str();
+        if !matches!(mode, "" | "Never" | "IfAvailable" | "Always") {
+            self.problems.push(format!("invalid interactiveMode for {}: {mode:?}", self.name));
+        }
+    }
+}
+
+fn both(file: &str, data: &[u8]) -> bool {
+    !file.is_empty() && !data.is_empty()
+}
