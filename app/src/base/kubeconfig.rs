@@ -3,50 +3,20 @@
 //! Entries of other clusters are untouched, and files are replaced atomically. The data directory
 //! lists the files, so that certificate rotation and `knarr reset` find them again.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, fchown};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
+use knarr_kubeconfig::{Error, Kubeconfig, Lock, Mode, Sources, System, replace};
 use nix::unistd::{Gid, Uid, setfsgid, setfsuid};
 use serde_json::{Value, json};
 
 use crate::base::fatal::Fatal;
-use crate::base::pid_file;
 
 /// The kubeconfig lists whose entries are keyed by name.
 const NAMED: [&str; 3] = ["clusters", "contexts", "users"];
 
 pub(crate) fn passwd() -> String {
     fs::read_to_string("/etc/passwd").unwrap_or_default()
-}
-
-/// The lock file that kubectl also takes, removed on drop. Ours holds the pid, so that a stale lock
-/// of a killed process can be recognized.
-struct Lock(PathBuf);
-
-impl Lock {
-    fn take(file: &Path) -> io::Result<Self> {
-        let lock = with_suffix(file, ".lock");
-        let owner = fs::read_to_string(&lock).unwrap_or_default();
-        if owner.strip_prefix("knarr ").is_some_and(|pid| !pid_file::is_alive(pid.trim())) {
-            fs::remove_file(&lock)?;
-        }
-        writeln!(File::create_new(&lock)?, "knarr {}", std::process::id())?;
-        Ok(Self(lock))
-    }
-}
-
-impl Drop for Lock {
-    fn drop(&mut self) {
-        let _ = fs::remove_file(&self.0);
-    }
-}
-
-fn with_suffix(file: &Path, end: &str) -> PathBuf {
-    let mut name = file.as_os_str().to_owned();
-    name.push(end);
-    name.into()
 }
 
 /// A kubeconfig file that receives the admin credentials, and the user who owns it.
@@ -104,11 +74,46 @@ impl KubeconfigOwner {
     }
 }
 
-/// The kubeconfig that kubectl would use if it exists, else the admin kubeconfig.
-pub(crate) fn in_use() -> PathBuf {
-    let own =
-        KubeconfigOwner::of_this_process().map(|owner| owner.file).filter(|file| file.exists());
-    own.unwrap_or_else(|| knarr_paths::kubeconfig(Path::new("/var/lib/knarr")))
+/// The configuration that kubectl would use, else the admin kubeconfig, else the Pod's
+/// ServiceAccount; `None` if there is none.
+pub(crate) fn in_use() -> Result<Option<Kubeconfig>, Fatal> {
+    let sudo_file = KubeconfigOwner::of_this_process().filter(|it| it.user.is_some());
+    let sources = Sources::find(&System, "");
+    let admin = knarr_paths::kubeconfig(Path::new("/var/lib/knarr"));
+    let config = match sudo_file.map(|owner| owner.file) {
+        Some(file) if file.exists() => read_for_sudo_user(&file)?,
+        None if sources.files().iter().any(|file| Path::new(file).exists()) => {
+            Kubeconfig::load(&sources)?
+        }
+        _ if admin.exists() => Kubeconfig::read(&admin)?,
+        _ => match Kubeconfig::in_cluster() {
+            Err(Error::Empty) => return Ok(None),
+            config => config?,
+        },
+    };
+    Ok(Some(config))
+}
+
+/// Another user's file must not make root run a program or send a file to a server.
+fn read_for_sudo_user(file: &Path) -> Result<Kubeconfig, Fatal> {
+    let config = Kubeconfig::read(file)?;
+    if config.auth.plugin.is_some() || config.auth.token_file.is_some() {
+        return Err(Fatal(format!(
+            "{} uses a credential plugin or a token file; run this without sudo, or set \
+             --kubeconfig",
+            file.display()
+        )));
+    }
+    Ok(config)
+}
+
+/// The file of `--kubeconfig`, else [`in_use`].
+pub(crate) fn load(flag: Option<&Path>) -> Result<Kubeconfig, Fatal> {
+    let missing = "found no kubeconfig that this user can read; set --kubeconfig, or use sudo";
+    match flag {
+        Some(file) => Ok(Kubeconfig::read(file)?),
+        None => in_use()?.ok_or_else(|| Fatal(missing.to_owned())),
+    }
 }
 
 /// Merges the admin entries into the owner's file, records that, and returns the file's path.
@@ -206,7 +211,7 @@ fn change(
     let failed = |error: io::Error| Fatal(format!("--kubeconfig {}: {error}", file.display()));
     fs::create_dir_all(file.parent().unwrap_or(Path::new("/"))).map_err(failed)?;
     let _lock = Lock::take(&file).map_err(|error| {
-        let lock = with_suffix(&file, ".lock");
+        let lock = Lock::path(&file);
         let (file, lock) = (file.display(), lock.display());
         Fatal(format!(
             "kubeconfig {file} is locked by another program ({lock}: {error}); if none is \
@@ -227,7 +232,7 @@ fn change(
         true => format!("{merged:#}\n"),
         false => serde_saphyr::to_string(&merged).map_err(|error| bad(&error))?,
     };
-    replace(&file, text.as_bytes()).map_err(failed)
+    replace(&file, text.as_bytes(), Mode::Private).map_err(failed)
 }
 
 /// A kubeconfig keeps its format. A new one is JSON, which YAML parsers read too, unless its name
@@ -284,21 +289,6 @@ fn without(mut old: Value, own: &Value) -> Option<Value> {
         old["current-context"] = "".into();
     }
     Some(old)
-}
-
-/// Replaces a file atomically and keeps its owner. A new file gets the directory's owner.
-fn replace(file: &Path, bytes: &[u8]) -> io::Result<()> {
-    let next = with_suffix(file, ".new");
-    let _ = fs::remove_file(&next);
-    let mut written = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&next)?;
-    let owner = fs::metadata(file).or_else(|_| fs::metadata(file.parent().unwrap_or(file)))?;
-    let new = written.metadata()?;
-    if (new.uid(), new.gid()) != (owner.uid(), owner.gid()) {
-        fchown(&written, Some(owner.uid()), Some(owner.gid()))?;
-    }
-    written.write_all(bytes)?;
-    written.sync_all()?;
-    fs::rename(&next, file)
 }
 
 #[cfg(test)]

@@ -149,11 +149,6 @@ fn is_older(pid: u32, age: Duration) -> bool {
     times.is_some_and(|(uptime, started)| uptime - started / 100.0 + 1.0 >= age.as_secs_f64())
 }
 
-/// Whether a process with this pid runs.
-pub(crate) fn is_alive(pid: &str) -> bool {
-    name_of(pid).is_some()
-}
-
 /// The name of a process, unless it is a zombie.
 fn name_of(pid: &str) -> Option<String> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
@@ -186,12 +181,12 @@ mod tests {
         let mut child =
             Command::new("cat").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("cat");
         let pid = child.id().to_string();
-        assert!(is_alive(&pid));
+        assert!(name_of(&pid).is_some());
         assert!(is_older(child.id(), Duration::ZERO) && !is_older(child.id(), Duration::MAX));
         drop(child.stdin.take());
         let process = pidfd_open(Pid::from_child(&child), PidfdFlags::empty()).expect("a handle");
         poll(&mut [PollFd::new(&process, PollFlags::IN)], None).expect("its end");
-        assert!(!is_alive(&pid));
+        assert!(name_of(&pid).is_none());
         child.wait().expect("reaped");
     }
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use knarr_api_core::ip::Cidr;
 use knarr_apiserver_core::Method;
 use knarr_client::Client;
-use knarr_pki::Kubeconfig;
+use knarr_kubeconfig::Kubeconfig;
 use serde_json::{Value, json};
 
 use crate::base::fatal::Fatal;
@@ -85,8 +85,7 @@ fn follows(before: &str, now: &str) -> Result<(), String> {
 
 /// Rejects a node version that the API server does not support.
 pub(crate) async fn check_node(server: &str, ca: &str) -> Result<(), Fatal> {
-    let (server, ca) = (server.to_owned(), ca.to_owned());
-    let config = Kubeconfig { server, ca, client: None, token: None, namespace: String::new() };
+    let config = Kubeconfig::new(server, ca);
     // `/version` is public by default. If it is denied, the check is skipped.
     let asked = Client::connect(&config)?;
     let answer = asked.send(Method::Get, "/version", "application/json", Bytes::new()).await;

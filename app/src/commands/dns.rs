@@ -17,9 +17,9 @@ use crate::config::dns::DnsFlags;
 /// Flags of `knarr dns`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct DnsRoleFlags {
-    /// Path to the kubeconfig file.
+    /// Path to the kubeconfig file [default: the Pod's ServiceAccount].
     #[arg(long, value_name = "FILE")]
-    pub(crate) kubeconfig: PathBuf,
+    pub(crate) kubeconfig: Option<PathBuf>,
     /// Enable autopath for the Pods of this node.
     #[arg(long, value_name = "NAME")]
     pub(crate) node_name: Option<String>,
@@ -37,7 +37,7 @@ pub(crate) struct DnsRoleFlags {
 }
 
 pub(crate) async fn run(flags: DnsRoleFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
-    let client = connect(&flags.kubeconfig)?;
+    let client = connect(flags.kubeconfig.as_deref())?;
     let dns = flags.dns.settings();
     let addresses = addresses(&dns, &client).await?;
     let instance = NodePaths::new(&flags.root_dir).instance;

@@ -12,15 +12,15 @@ use crate::config::gateway::GatewayFlags;
 /// Flags of `knarr gateway`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct GatewayRoleFlags {
-    /// Path to the kubeconfig file.
+    /// Path to the kubeconfig file [default: the Pod's ServiceAccount].
     #[arg(long, value_name = "FILE")]
-    pub(crate) kubeconfig: PathBuf,
+    pub(crate) kubeconfig: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) gateway: GatewayFlags,
 }
 
 pub(crate) async fn run(flags: GatewayRoleFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
-    let client = connect(&flags.kubeconfig)?.named("knarr-gateway");
+    let client = connect(flags.kubeconfig.as_deref())?.named("knarr-gateway");
     let balancers = flags.gateway.gateway_proxy_protocol.clone();
     knarr_gateway::run(flags.gateway.config(&[]), balancers, client, shutdown).await;
     Ok(())

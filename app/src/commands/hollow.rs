@@ -6,7 +6,8 @@ use std::time::Duration;
 use clap::{Args, ValueEnum, value_parser};
 use knarr_api_core::ip::Cidr;
 use knarr_hollow::HollowConfig;
-use knarr_pki::{Kubeconfig, Signed};
+use knarr_kubeconfig::Kubeconfig;
+use knarr_pki::Signed;
 use rustix::process::{Resource, getrlimit};
 
 use crate::base::fatal::Fatal;

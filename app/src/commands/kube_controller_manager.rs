@@ -12,13 +12,14 @@ use knarr_api_core::{ObjectKey, Resource};
 use knarr_client::Client;
 use knarr_clock::{now, sleep_until};
 use knarr_controller_manager::{ControllerManager, Gauges, Lease};
-use knarr_pki::{Authority, Kubeconfig};
+use knarr_kubeconfig::Kubeconfig;
+use knarr_pki::Authority;
 use serde_json::json;
 use tracing::warn;
 
 use crate::base::fatal::Fatal;
 use crate::base::process::ShutdownSignal;
-use crate::components::connection::{connect, lease_holder};
+use crate::components::connection::{connect, lease_holder, load};
 use crate::components::controller_manager::{LEASE, config, run_leading};
 use crate::components::health::{Health, Subject};
 use crate::config::component::ComponentFlags;
@@ -65,8 +66,8 @@ async fn manage(
     shutdown: ShutdownSignal,
     gauges: Arc<Gauges>,
 ) -> Result<(), Fatal> {
-    let kubeconfig = Kubeconfig::read(&flags.component.kubeconfig)?;
-    let client = connect(&flags.component.kubeconfig)?.named(LEASE);
+    let kubeconfig = load(flags.component.kubeconfig.as_deref())?;
+    let client = connect(flags.component.kubeconfig.as_deref())?.named(LEASE);
     let authority = Arc::new(Authority::load_or_create(&flags.pki_dir)?);
     let config =
         config(&authority, &ranges::pods(&flags.cluster_cidr)?, flags.controllers.config());
@@ -139,7 +140,6 @@ async fn token(
     let end = status["expirationTimestamp"].as_str().and_then(|end| end.parse().ok());
     let end: Timestamp =
         end.ok_or_else(|| Fatal("the TokenRequest response has no expirationTimestamp".into()))?;
-    let token = status["token"].as_str().map(str::to_owned);
-    let config = Kubeconfig { client: None, token, ..kubeconfig.clone() };
+    let config = kubeconfig.with_token(status["token"].as_str().unwrap_or_default());
     Ok((config, end - end.duration_since(now()) / 2))
 }

@@ -17,9 +17,9 @@ use crate::components::connection::connect;
 /// Flags of `knarr kube-proxy`.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct ProxyFlags {
-    /// Path to the kubeconfig file.
+    /// Path to the kubeconfig file [default: the Pod's ServiceAccount].
     #[arg(long, value_name = "FILE")]
-    pub(crate) kubeconfig: PathBuf,
+    pub(crate) kubeconfig: Option<PathBuf>,
     /// Name of the node [default: the host name].
     #[arg(long, visible_alias = "node-name", value_name = "NAME")]
     pub(crate) hostname_override: Option<String>,
@@ -53,7 +53,7 @@ fn listen(flag: &str, text: &str, port: u16) -> Result<Option<SocketAddr>, Fatal
 }
 
 pub(crate) async fn run(flags: ProxyFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
-    let client = connect(&flags.kubeconfig)?;
+    let client = connect(flags.kubeconfig.as_deref())?;
     let config = ProxyConfig {
         node_name: flags.hostname_override.unwrap_or_else(host_name),
         instance: NodePaths::new(&flags.root_dir).instance,

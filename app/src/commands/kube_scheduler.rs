@@ -26,7 +26,7 @@ pub(crate) struct SchedulerRoleFlags {
 
 /// Runs the scheduler against an API server.
 pub(crate) async fn run(flags: SchedulerRoleFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
-    let client = connect(&flags.component.kubeconfig)?.named("kube-scheduler");
+    let client = connect(flags.component.kubeconfig.as_deref())?.named("kube-scheduler");
     let lease = Lease { name: "kube-scheduler", holder: lease_holder() };
     let gauges = Arc::<Gauges>::default();
     let subject = Subject { lease: lease.name, gauges: gauges.clone() };

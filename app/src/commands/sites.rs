@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use knarr_client::{Client, Method};
+use knarr_kubeconfig::Kubeconfig;
 use knarr_membership::socket::Request;
 use knarr_membership::status::report;
-use knarr_pki::Kubeconfig;
 use serde_json::Value;
 
 use crate::base::fatal::Fatal;
@@ -61,22 +61,22 @@ pub(crate) async fn run(flags: SitesFlags) -> Result<(), Fatal> {
         None => {}
     }
     let tree = match &flags.kubeconfig {
-        Some(file) => ask_api(file).await?,
-        None => match (ask(&flags.data_dir, Request::Sites, "").await, kubeconfig::in_use()) {
-            (Err(_), file) if flags.data_dir == Path::new(DATA_DIR) && file.exists() => {
-                let server = Kubeconfig::read(&file)?.server;
-                eprintln!("No member is running on this machine; querying {server}");
-                ask_api(&file).await?
+        Some(file) => ask_api(&Kubeconfig::read(file)?).await?,
+        None => match ask(&flags.data_dir, Request::Sites, "").await {
+            Err(error) if flags.data_dir == Path::new(DATA_DIR) => {
+                let config = kubeconfig::in_use()?.ok_or(error)?;
+                eprintln!("No member is running on this machine; querying {}", config.server);
+                ask_api(&config).await?
             }
-            (answer, _) => answer?,
+            answer => answer?,
         },
     };
     check_refusal(&tree)?;
     flags.output.print(&tree, &report::text(&tree))
 }
 
-async fn ask_api(kubeconfig: &Path) -> Result<Value, Fatal> {
-    let client = Client::connect(&Kubeconfig::read(kubeconfig)?)?;
+async fn ask_api(config: &Kubeconfig) -> Result<Value, Fatal> {
+    let client = Client::connect(config)?;
     let page = client.send(Method::Get, "/sites", "application/json", Bytes::new()).await?;
     Ok(serde_json::from_slice(&page)?)
 }

@@ -6,7 +6,7 @@ use std::{fs, io};
 
 use clap::Args;
 use knarr_client::Client;
-use knarr_pki::Kubeconfig;
+use knarr_kubeconfig::Kubeconfig;
 use serde_json::{Value, json};
 
 use crate::base::fatal::Fatal;

@@ -15,8 +15,8 @@ use flate2::write::GzEncoder;
 use jiff::Timestamp;
 use knarr_api_core::Resource;
 use knarr_client::Client;
+use knarr_kubeconfig::Kubeconfig;
 use knarr_paths::NodePaths;
-use knarr_pki::Kubeconfig;
 use serde_json::{Value, json};
 use tar::{Builder, Header};
 

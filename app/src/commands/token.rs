@@ -7,11 +7,11 @@ use clap::{Args, Subcommand, ValueEnum};
 use jiff::Timestamp;
 use knarr_client::Client;
 use knarr_clock::now;
+use knarr_kubeconfig::Kubeconfig;
 use knarr_membership::server_token::{ServerToken, revoke};
 use knarr_membership::token::{
     self, JoinToken, NAMESPACE, Role, SECRET_TYPE, SECRETS, TokenDetails, field, load,
 };
-use knarr_pki::Kubeconfig;
 use serde_json::{Value, json};
 
 use crate::base::address;

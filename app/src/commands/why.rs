@@ -12,7 +12,6 @@ use knarr_client::Client;
 use knarr_diagnosis_core::{
     Answer, Finding, LOOKUP, Snapshot, Target, TargetError, connection, denied, why,
 };
-use knarr_pki::Kubeconfig;
 use serde_json::Value;
 
 use crate::base::fatal::Fatal;
@@ -64,8 +63,7 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     pub(crate) fn connect(flags: &DiagnosisFlags) -> Result<Self, Fatal> {
-        let file: PathBuf = flags.kubeconfig.clone().unwrap_or_else(kubeconfig::in_use);
-        let config = Kubeconfig::read(&file)?;
+        let config = kubeconfig::load(flags.kubeconfig.as_deref())?;
         let client = Client::connect(&config)?;
         let namespaces = [flags.namespace.clone().unwrap_or_default(), config.namespace];
         let namespace = namespaces.into_iter().find(|it| !it.is_empty());

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use knarr_apiserver::Server;
 use knarr_clock::until_next_check;
-use knarr_pki::{Authority, Clients, Identity, Kubeconfig, Signed, Usage};
+use knarr_kubeconfig::Kubeconfig;
+use knarr_pki::{Authority, Clients, Identity, Signed, Usage};
 use rustls::ServerConfig;
 use tokio::sync::watch;
 use tracing::{info, warn};
@@ -85,13 +86,7 @@ impl Certificates {
     /// Writes the kubeconfigs of the admin, the controller manager and the scheduler.
     pub(crate) fn write_kubeconfigs(&self) -> Result<(), Fatal> {
         let write = |path: &Path, url: &str, name: &str, client: Signed| {
-            let config = Kubeconfig {
-                server: url.to_owned(),
-                ca: self.authority.certificate().to_owned(),
-                client: Some(client),
-                token: None,
-                namespace: String::new(),
-            };
+            let config = Kubeconfig::new(url, self.authority.certificate()).with_client(client);
             knarr_pki::write_private(path, config.render(name).as_bytes())
         };
         let parts =

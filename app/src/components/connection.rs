@@ -12,7 +12,7 @@ use knarr_apiserver_core::User;
 use knarr_client::{Client, ClientError, is_transient, retry};
 use knarr_clock::POLL;
 use knarr_informer::{Informers, Scope, Subset, reflect};
-use knarr_pki::Kubeconfig;
+use knarr_kubeconfig::{Error, Kubeconfig};
 use knarr_reconcile_core::Change;
 use serde_json::Value;
 use tokio::sync::mpsc;
@@ -29,12 +29,22 @@ const MAX_SERVERS: usize = 16;
 pub(crate) const START_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// The client of a standalone component. It discovers API servers and reloads its credentials.
-pub(crate) fn connect(kubeconfig: &Path) -> Result<Client, Fatal> {
-    let config = Kubeconfig::read(kubeconfig)?;
+pub(crate) fn connect(kubeconfig: Option<&Path>) -> Result<Client, Fatal> {
+    let config = load(kubeconfig)?;
     let client = Client::connect(&config)?;
     tokio::spawn(KnownServers::new(&config.server, None).follow(client.clone()));
-    tokio::spawn(reload(client.clone(), kubeconfig.to_owned(), config));
+    if let Some(file) = kubeconfig {
+        tokio::spawn(reload(client.clone(), file.to_owned(), config));
+    }
     Ok(client)
+}
+
+/// A component's `--kubeconfig`, else the ServiceAccount of the Pod that it runs in.
+pub(crate) fn load(kubeconfig: Option<&Path>) -> Result<Kubeconfig, Fatal> {
+    match kubeconfig.map_or_else(Kubeconfig::in_cluster, Kubeconfig::read) {
+        Err(Error::Empty) => Err(Fatal("--kubeconfig is required outside a Pod".to_owned())),
+        config => Ok(config?),
+    }
 }
 
 /// Gets an object, retrying transient errors for up to [`START_TIMEOUT`].

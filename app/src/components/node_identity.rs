@@ -11,9 +11,10 @@ use std::time::Duration;
 use knarr_api_core::{ObjectKey, Reason, Resource, node_key};
 use knarr_client::{Client, PatchType, is_transient, retry};
 use knarr_clock::{now, until_next_check};
+use knarr_kubeconfig::Kubeconfig;
 use knarr_kubelet::{Certificates, JoinError};
 use knarr_membership::token::{JoinToken, TokenSource};
-use knarr_pki::{Clients, Kubeconfig, Signed, Validity};
+use knarr_pki::{Clients, Signed, Validity};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tracing::{info, warn};
@@ -67,13 +68,8 @@ impl Identity {
 
     /// A kubeconfig for all known API servers.
     fn kubeconfig(&self, client: Option<&Signed>) -> Kubeconfig {
-        Kubeconfig {
-            server: self.known_servers().urls(),
-            ca: self.ca.clone(),
-            client: client.cloned(),
-            token: None,
-            namespace: String::new(),
-        }
+        let anonymous = Kubeconfig::new(self.known_servers().urls(), self.ca.clone());
+        Kubeconfig { client: client.cloned(), ..anonymous }
     }
 
     pub(super) fn known_servers(&self) -> KnownServers {
@@ -132,7 +128,7 @@ impl Identity {
     async fn join(&self) -> Result<Certificates, Fatal> {
         let token = self.token.read()?.ok_or_else(|| Fatal(NO_TOKEN.to_owned()))?;
         let token = JoinToken::parse(&token)?;
-        let config = Kubeconfig { token: Some(token.bootstrap.clone()), ..self.kubeconfig(None) };
+        let config = self.kubeconfig(None).with_token(token.bootstrap.clone());
         let key = self.load_or_create_key()?;
         let join = || knarr_kubelet::join(&config, &self.name, &key);
         let is_transient = |it: &JoinError| matches!(it, JoinError::Api(it) if is_transient(it));

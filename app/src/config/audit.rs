@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use knarr_apiserver::{AuditConfig, AuditFormat, AuditLog, AuditWebhook};
 use knarr_audit_core::Policy;
-use knarr_pki::Kubeconfig;
+use knarr_kubeconfig::Kubeconfig;
 
 use crate::base::fatal::Fatal;
 use crate::base::parse::duration;

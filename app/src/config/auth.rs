@@ -11,7 +11,7 @@ use jsonwebtoken::Algorithm;
 use knarr_apiserver::{AuthenticationConfig, Server};
 use knarr_apiserver_core::Access;
 use knarr_auth_core::{Anonymous, Authorizer, Configuration};
-use knarr_pki::Kubeconfig;
+use knarr_kubeconfig::Kubeconfig;
 use serde_json::{Value, json};
 use tracing::{info, warn};
 

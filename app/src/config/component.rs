@@ -8,9 +8,9 @@ use clap::Args;
 /// Flags shared by the standalone controller manager and scheduler.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct ComponentFlags {
-    /// Path to the kubeconfig file.
+    /// Path to the kubeconfig file [default: the Pod's ServiceAccount].
     #[arg(long, value_name = "FILE")]
-    pub(crate) kubeconfig: PathBuf,
+    pub(crate) kubeconfig: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) health: HealthFlags,
 }

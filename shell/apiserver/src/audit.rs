@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use knarr_audit_core::{Event, Origin, Policy, Trail};
+use knarr_kubeconfig::Kubeconfig;
 use knarr_metrics_core::apiserver;
-use knarr_pki::{Kubeconfig, PkiError};
+use knarr_pki::PkiError;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};

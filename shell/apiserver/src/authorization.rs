@@ -4,7 +4,8 @@ use std::collections::HashMap;
 
 use knarr_apiserver_core::{Question, Verdict};
 use knarr_auth_core::{Authorizer, Webhook};
-use knarr_pki::{Kubeconfig, PkiError};
+use knarr_kubeconfig::Kubeconfig;
+use knarr_pki::PkiError;
 use serde_json::Value;
 
 use crate::ttl_cache::Remembered;
@@ -20,7 +21,9 @@ impl Authorization {
             _ => None,
         });
         let webhooks = webhooks.map(|webhook| {
-            let client = ConfiguredWebhook::new(&Kubeconfig::read(webhook.config.as_ref())?)?;
+            let config = Kubeconfig::read(webhook.config.as_ref())
+                .map_err(|error| PkiError::Material(error.to_string()))?;
+            let client = ConfiguredWebhook::new(&config)?;
             Ok::<_, PkiError>((webhook.name.clone(), (webhook.clone(), client)))
         });
         Ok(Self(webhooks.collect::<Result<_, _>>()?, Remembered::default()))

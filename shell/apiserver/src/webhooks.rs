@@ -18,7 +18,9 @@ use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use knarr_apiserver_core::{WebhookRequest, WebhookResponse};
-use knarr_pki::{Kubeconfig, PkiError, Trust};
+use knarr_client::{Dialer, Session};
+use knarr_kubeconfig::Kubeconfig;
+use knarr_pki::{PkiError, Trust};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 
@@ -123,29 +125,38 @@ fn connect(config: ClientConfig, name: ServerName<'static>) -> WebhookClient {
 /// A webhook that the administrator named in a kubeconfig.
 pub(crate) struct ConfiguredWebhook {
     url: Uri,
-    token: Option<String>,
-    client: WebhookClient,
+    session: Session<ConfiguredClient>,
+}
+
+type ConfiguredClient = Client<HttpsConnector<Dialer>, Full<Bytes>>;
+
+fn connect_configured(config: &Kubeconfig) -> Result<ConfiguredClient, PkiError> {
+    let tls = knarr_pki::client_config(config.trust(), config.client.as_ref())?;
+    let connector = Dialer::connector((*tls).clone(), &config.transport, None)?;
+    Ok(Client::builder(TokioExecutor::new()).build(connector))
 }
 
 impl ConfiguredWebhook {
     pub(crate) fn new(config: &Kubeconfig) -> Result<Self, PkiError> {
         let bad = |why: &dyn Display| PkiError::Material(format!("{}: {why}", config.server));
         let url: Uri = config.server.parse().map_err(|error| bad(&error))?;
-        let host = url.host().unwrap_or_default().trim_matches(['[', ']']).to_owned();
-        let name = ServerName::try_from(host).map_err(|error| bad(&error))?;
-        let tls = knarr_pki::client_config(Trust::Bundle(&config.ca), config.client.as_ref())?;
-        let client = connect((*tls).clone(), name);
-        Ok(Self { url, token: config.token.clone(), client })
+        Ok(Self { url, session: Session::new(config, connect_configured)? })
+    }
+
+    async fn exchange(&self, mut request: Request<Full<Bytes>>) -> Result<Bytes, Failure> {
+        let (client, credentials) = self.session.authorize(request.headers_mut()).await?;
+        let response = client.request(request).await?;
+        if response.status() == http::StatusCode::UNAUTHORIZED {
+            credentials.reject();
+        }
+        read(response).await
     }
 
     /// Posts JSON and gives what comes back.
     pub(crate) async fn post(&self, body: Bytes, timeout: Duration) -> Result<Bytes, String> {
-        let mut request = Request::post(&self.url).header(CONTENT_TYPE, "application/json");
-        if let Some(token) = &self.token {
-            request = request.header(AUTHORIZATION, format!("Bearer {token}"));
-        }
+        let request = Request::post(&self.url).header(CONTENT_TYPE, "application/json");
         let request = request.body(Full::new(body)).map_err(|error| error.to_string())?;
-        let exchange = async { read(self.client.request(request).await?).await };
+        let exchange = self.exchange(request);
         let authority = self.url.authority().map_or("", |authority| authority.as_str());
         match tokio::time::timeout(timeout, exchange).await {
             Ok(answer) => answer.map_err(|error: Failure| reason(&*error, authority)),

@@ -13,13 +13,17 @@ use http::{Request, Response, Uri};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::client::conn::http2::{Builder, SendRequest};
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
+use hyper_rustls::HttpsConnector;
 use hyper_util::client::legacy::Client as Pool;
-use hyper_util::client::legacy::connect::{Connection as _, HttpConnector};
+use hyper_util::client::legacy::connect::Connection as _;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
+use knarr_kubeconfig::TransportOptions;
+use knarr_pki::PkiError;
 use knarr_sync::lock;
 use tokio::sync::watch;
 use tower_service::Service;
+
+use crate::dialer::{Dialer, with_causes};
 
 /// When a silent server counts as gone.
 pub(crate) struct Timeouts {
@@ -41,7 +45,7 @@ pub(crate) enum SendError {
 enum Sender {
     Http2(SendRequest<Full<Bytes>>),
     /// For a proxy that does not negotiate HTTP/2: a connection per concurrent request.
-    Http1(Box<Pool<HttpsConnector<HttpConnector>, Full<Bytes>>>),
+    Http1(Box<Pool<HttpsConnector<Dialer>, Full<Bytes>>>),
 }
 
 /// The outcome of a dial; `None` while it is in progress.
@@ -49,24 +53,21 @@ type Dial = watch::Receiver<Option<Result<Sender, String>>>;
 
 /// The connection to the server that was used last. It is dialled on demand.
 pub(crate) struct Connection {
-    connector: HttpsConnector<HttpConnector>,
+    connector: HttpsConnector<Dialer>,
     timeouts: &'static Timeouts,
     current: Mutex<Option<(String, Dial)>>,
 }
 
 impl Connection {
-    pub(crate) fn new(tls: &rustls::ClientConfig, timeouts: &'static Timeouts) -> Self {
-        let mut tcp = HttpConnector::new();
-        // Requests are small, so Nagle's algorithm would only add latency.
-        tcp.set_nodelay(true);
-        tcp.enforce_http(false);
-        tcp.set_connect_timeout(Some(timeouts.connect));
-        let connector = HttpsConnectorBuilder::new()
-            .with_tls_config(tls.clone())
-            .https_only()
-            .enable_http2()
-            .wrap_connector(tcp);
-        Self { connector, timeouts, current: Mutex::new(None) }
+    pub(crate) fn new(
+        tls: &rustls::ClientConfig,
+        options: &TransportOptions,
+        timeouts: &'static Timeouts,
+    ) -> Result<Self, PkiError> {
+        let mut tls = tls.clone();
+        tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        let connector = Dialer::connector(tls, options, Some(timeouts.connect))?;
+        Ok(Self { connector, timeouts, current: Mutex::new(None) })
     }
 
     /// Sends a request to the server at `url`, and waits for the head of the response.
@@ -139,7 +140,7 @@ fn is_usable(dial: &Dial) -> bool {
 }
 
 async fn dial(
-    mut connector: HttpsConnector<HttpConnector>,
+    mut connector: HttpsConnector<Dialer>,
     url: String,
     timeouts: &Timeouts,
 ) -> Result<Sender, Box<dyn Error + Send + Sync>> {
@@ -159,11 +160,6 @@ async fn dial(
     // Its error reaches the requests on it.
     tokio::spawn(connection);
     Ok(Sender::Http2(sender))
-}
-
-fn with_causes(error: &(dyn Error + 'static)) -> String {
-    let chain = std::iter::successors(Some(error), |error| (*error).source());
-    chain.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
 #[cfg(test)]
@@ -202,7 +198,8 @@ mod tests {
         let mut tls = (*tls).clone();
         tls.alpn_protocols.clear();
         let request = Request::get(&url).body(Full::default()).unwrap();
-        let response = Connection::new(&tls, &TIMEOUTS).send(&url, request).await;
+        let connection = Connection::new(&tls, &Default::default(), &TIMEOUTS).unwrap();
+        let response = connection.send(&url, request).await;
         assert!(response.is_ok_and(|response| response.status() == 204));
     }
 
@@ -211,7 +208,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("https://{}", listener.local_addr().unwrap());
         let (tls, _) = knarr_pki::pinned_config("").unwrap();
-        let connection = Connection::new(&tls, &TIMEOUTS);
+        let connection = Connection::new(&tls, &Default::default(), &TIMEOUTS).unwrap();
         // A second dial in a round would not be accepted, and would wait for its timeout.
         for _ in 0..2 {
             let send = || connection.send(&url, Request::default());

@@ -7,9 +7,11 @@
 
 mod backoff;
 mod connection;
+mod dialer;
 mod remote;
 mod retry;
 mod servers;
+mod session;
 mod stream;
 mod watch_pacer;
 
@@ -19,15 +21,18 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 use knarr_api_core::{ApiRequest, ObjectKey, Resource};
-use knarr_pki::{Kubeconfig, PkiError};
+use knarr_kubeconfig::Kubeconfig;
+use knarr_pki::PkiError;
 use serde_json::Value;
 
 pub use backoff::Backoff;
+pub use dialer::Dialer;
 pub use knarr_api_core::{ClientError, EventType, Method, PatchType};
 pub use retry::{is_transient, retry};
+pub use session::Session;
 pub use stream::{EventSource, StreamItem, WatchError, WatchStream};
 
-use remote::{Remote, Session};
+use remote::{Connections, Remote};
 use servers::Servers;
 
 /// A client of the API; clones share their connections.
@@ -79,7 +84,8 @@ impl Client {
     /// # Errors
     /// The kubeconfig's key material is invalid.
     pub fn connect(config: &Kubeconfig) -> Result<Self, PkiError> {
-        let remote = Remote::new(Servers::new(&config.server), Session::of(config)?);
+        let remote =
+            Remote::new(Servers::new(&config.server), Session::new(config, Connections::of)?);
         Ok(Self { transport: Transport::Tls(Arc::new(remote)), agent: AGENT })
     }
 
@@ -89,7 +95,7 @@ impl Client {
     /// As [`Client::connect`].
     pub fn with_credentials(&self, config: &Kubeconfig) -> Result<Self, PkiError> {
         let Transport::Tls(remote) = &self.transport else { return Self::connect(config) };
-        let remote = Remote::new(remote.servers.clone(), Session::of(config)?);
+        let remote = Remote::new(remote.servers.clone(), Session::new(config, Connections::of)?);
         Ok(Self { transport: Transport::Tls(Arc::new(remote)), agent: self.agent })
     }
 
@@ -99,7 +105,7 @@ impl Client {
     /// As [`Client::connect`]; nothing changes then.
     pub fn set_credentials(&self, config: &Kubeconfig) -> Result<(), PkiError> {
         if let Transport::Tls(remote) = &self.transport {
-            remote.set_session(Session::of(config)?);
+            remote.set_session(Session::new(config, Connections::of)?);
         }
         Ok(())
     }
@@ -300,9 +306,10 @@ const AGENT: &str = "knarr";
 /// # Errors
 /// The server is unreachable, or its CA does not match.
 pub async fn fetch_ca(server: &str, hash: &str) -> Result<String, ClientError> {
-    let (tls, ca) =
-        knarr_pki::pinned_config(hash).map_err(|error| ClientError::Unknown(error.to_string()))?;
-    let remote = Remote::new(Servers::new(server), Session::new(None, &tls));
+    let unknown = |error: PkiError| ClientError::Unknown(error.to_string());
+    let (tls, ca) = knarr_pki::pinned_config(hash).map_err(unknown)?;
+    let connections = Connections::new(&tls, &Default::default()).map_err(unknown)?;
+    let remote = Remote::new(Servers::new(server), Session::anonymous(connections));
     remote.send(Method::Get, "/version", (JSON, AGENT), Bytes::new()).await?;
     ca.get().cloned().ok_or_else(|| ClientError::Unknown("TLS handshake timed out".to_owned()))
 }

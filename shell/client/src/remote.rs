@@ -5,15 +5,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::StatusCode;
-use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, USER_AGENT};
+use http::header::{ACCEPT, CONTENT_TYPE, USER_AGENT};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use knarr_api_core::Method;
-use knarr_pki::{Kubeconfig, PkiError, Trust};
+use knarr_kubeconfig::{Kubeconfig, TransportOptions};
+use knarr_pki::PkiError;
 use knarr_sync::lock;
 
 use crate::connection::{Connection, SendError, Timeouts};
 use crate::servers::{Current, Servers};
+use crate::session::Session;
 use crate::stream::WatchStream;
 use crate::watch_pacer::WatchPacer;
 use crate::{AGENT, ClientError, JSON};
@@ -38,35 +40,43 @@ const ANSWER: Duration = Duration::from_secs(65);
 /// reached.
 pub(crate) struct Remote {
     pub(crate) servers: Servers,
-    session: Mutex<Arc<Session>>,
+    session: Mutex<Arc<Session<Connections>>>,
     pacer: WatchPacer,
 }
 
-/// Credentials, and the connections that were made with them.
-pub(crate) struct Session {
-    token: Option<String>,
+/// The connections of one TLS identity.
+pub(crate) struct Connections {
     only: Connection,
     several: Connection,
+    /// The time limit of a response's head.
+    timeout: Duration,
 }
 
-impl Session {
+impl Connections {
     pub(crate) fn of(config: &Kubeconfig) -> Result<Self, PkiError> {
-        let tls = knarr_pki::client_config(Trust::Authority(&config.ca), config.client.as_ref())?;
-        Ok(Self::new(config.token.clone(), &tls))
+        let tls = knarr_pki::client_config(config.trust(), config.client.as_ref())?;
+        Self::new(&tls, &config.transport)
     }
 
-    pub(crate) fn new(token: Option<String>, tls: &rustls::ClientConfig) -> Self {
-        Self { token, only: Connection::new(tls, &ONLY), several: Connection::new(tls, &SEVERAL) }
+    pub(crate) fn new(
+        tls: &rustls::ClientConfig,
+        options: &TransportOptions,
+    ) -> Result<Self, PkiError> {
+        Ok(Self {
+            only: Connection::new(tls, options, &ONLY)?,
+            several: Connection::new(tls, options, &SEVERAL)?,
+            timeout: options.timeout.unwrap_or(ANSWER),
+        })
     }
 }
 
 impl Remote {
-    pub(crate) fn new(servers: Servers, session: Session) -> Self {
+    pub(crate) fn new(servers: Servers, session: Session<Connections>) -> Self {
         Self { servers, session: Mutex::new(Arc::new(session)), pacer: WatchPacer::new() }
     }
 
     /// Has further requests use other credentials; those under way go on.
-    pub(crate) fn set_session(&self, session: Session) {
+    pub(crate) fn set_session(&self, session: Session<Connections>) {
         *lock(&self.session) = Arc::new(session);
     }
 
@@ -116,19 +126,23 @@ impl Remote {
     ) -> Result<http::Response<Incoming>, (ClientError, bool)> {
         let unknown = |why: &dyn std::fmt::Display| (ClientError::Unknown(why.to_string()), false);
         let session = lock(&self.session).clone();
-        let connection = if server.among > 1 { &session.several } else { &session.only };
         let mut request = http::Request::builder()
             .method(wire(method))
             .uri(format!("{}{target}", server.url))
             .header(ACCEPT, JSON)
             .header(USER_AGENT, agent)
-            .header(CONTENT_TYPE, content_type);
-        if let Some(token) = &session.token {
-            request = request.header(AUTHORIZATION, format!("Bearer {token}"));
+            .header(CONTENT_TYPE, content_type)
+            .body(Full::new(body))
+            .map_err(|error| unknown(&error))?;
+        let (connections, credentials) =
+            session.authorize(request.headers_mut()).await.map_err(|why| unknown(&why))?;
+        let connection = if server.among > 1 { &connections.several } else { &connections.only };
+        let sent = tokio::time::timeout(connections.timeout, connection.send(&server.url, request));
+        let answer = sent.await.map_err(|_| unknown(&"request timed out"))?;
+        if answer.as_ref().is_ok_and(|answer| answer.status() == StatusCode::UNAUTHORIZED) {
+            credentials.reject();
         }
-        let request = request.body(Full::new(body)).map_err(|error| unknown(&error))?;
-        let answer = tokio::time::timeout(ANSWER, connection.send(&server.url, request)).await;
-        answer.map_err(|_| unknown(&"request timed out"))?.map_err(|error| match error {
+        answer.map_err(|error| match error {
             SendError::NotSent(why) => (ClientError::Unknown(why), true),
             SendError::Interrupted(why) => (ClientError::Unknown(why), method == Method::Get),
         })

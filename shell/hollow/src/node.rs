@@ -9,8 +9,8 @@ use knarr_api_core::ip::Cidr;
 use knarr_api_core::{ObjectKey, Reason, Resource};
 use knarr_client::{Client, ClientError, PatchType};
 use knarr_informer::now;
+use knarr_kubeconfig::Kubeconfig;
 use knarr_kubelet_core::eviction::node_conditions;
-use knarr_pki::Kubeconfig;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -45,9 +45,9 @@ impl Node {
         name: &str,
     ) -> Result<Self, StartError> {
         let config = &fleet.config;
-        let client = Some(fleet.signer.issue(name).await?);
+        let client = fleet.signer.issue(name).await?;
         let server = rotated(&config.kubeconfig.server, index);
-        let kubeconfig = Kubeconfig { server, client, token: None, ..config.kubeconfig.clone() };
+        let kubeconfig = Kubeconfig { server, ..config.kubeconfig.with_client(client) };
         let client = Client::connect(&kubeconfig).map_err(StartError::Pki)?.named("kubelet");
         let api = Api { client, stats: fleet.stats.clone() };
         let ip = addresses::node_ip(config.node_ip_range, index).expect("the range was checked");

@@ -8,7 +8,8 @@ use base64::engine::general_purpose::STANDARD;
 use knarr_api_core::names::node_server_name;
 use knarr_api_core::{ObjectKey, Reason, Status, node_key};
 use knarr_client::{Client, ClientError, PatchType, StreamItem};
-use knarr_pki::{Identity, Kubeconfig, PkiError, Signed};
+use knarr_kubeconfig::Kubeconfig;
+use knarr_pki::{Identity, PkiError, Signed};
 use serde_json::{Value, json};
 use tracing::info;
 
@@ -85,7 +86,7 @@ async fn request_both(
     let first = Client::connect(config).map_err(JoinError::Pki)?.named("kubelet");
     let client = signed(&first, &identity, client_key, CLIENT_SIGNER, "client auth").await?;
     info!(node = name, "obtained the node's client certificate");
-    let config = Kubeconfig { client: Some(client.clone()), token: None, ..config.clone() };
+    let config = config.with_client(client.clone());
     let own = first.with_credentials(&config).map_err(JoinError::Pki)?;
     // API servers know a node by its name; for that alone nobody has to be asked.
     let identity = match name.parse() {

@@ -7,9 +7,10 @@ use std::process::{Child, Command};
 
 use knarr_api_core::bgp_peer::BGP_PEERS;
 use knarr_api_core::ip_pool::IP_POOLS;
+use knarr_kubeconfig::Kubeconfig;
 use knarr_lb_speaker_core::bgp::Routes;
 use knarr_net::Namespace;
-use knarr_pki::{Authority, Kubeconfig};
+use knarr_pki::Authority;
 use knarr_reconcile_core::Change;
 
 use super::*;
@@ -172,9 +173,7 @@ fn cluster() -> Cluster {
 /// A client of nobody: there is no password to ask for.
 fn client(dir: &Path) -> Client {
     let ca = Authority::load_or_create(dir).unwrap().certificate().to_owned();
-    let server = "https://127.0.0.1:1".to_owned();
-    let namespace = String::new();
-    Client::connect(&Kubeconfig { server, ca, client: None, token: None, namespace }).unwrap()
+    Client::connect(&Kubeconfig::new("https://127.0.0.1:1", ca)).unwrap()
 }
 
 #[test]

@@ -14,7 +14,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use knarr_api_core::{ObjectKey, Reason, Resource};
 use knarr_client::Client;
-use knarr_pki::Kubeconfig;
+use knarr_kubeconfig::Kubeconfig;
 use serde_json::{Value, json};
 
 use crate::Error;
@@ -216,13 +216,7 @@ pub async fn join(
 /// Fetches and decrypts the keys, and fetches each member's peer URLs.
 async fn fetch(server: &str, token: &ServerToken) -> Result<(Files, Vec<Vec<String>>), Error> {
     let ca = knarr_client::fetch_ca(server, &token.join.ca_hash).await?;
-    let config = Kubeconfig {
-        server: server.to_owned(),
-        ca,
-        client: None,
-        token: Some(token.join.bootstrap.clone()),
-        namespace: NAMESPACE.to_owned(),
-    };
+    let config = Kubeconfig::new(server, ca).with_token(token.join.bootstrap.clone());
     let client = Client::connect(&config)?;
     let read = async |name: &str, entry: &str| {
         let secret = client.get(SECRETS, &ObjectKey::new(NAMESPACE, name)).await;

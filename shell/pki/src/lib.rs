@@ -1,4 +1,4 @@
-//! Certificate authority, leaf certificates, keys and kubeconfigs on disk.
+//! Certificate authority, leaf certificates and keys on disk.
 //!
 //! Keys are written with mode 0600 in a directory with mode 0700, through a temporary file, `fsync`
 //! and a rename, so that a crash or a power cut leaves a whole file or none.
@@ -7,7 +7,6 @@ mod authority;
 mod authority_files;
 mod certificate;
 mod chain;
-mod kubeconfig;
 mod pinned;
 mod tls;
 mod validity;
@@ -16,7 +15,6 @@ mod verifier;
 pub use authority::{
     Authority, Identity, PkiError, Signed, Usage, new_key, new_request, public_key, request_for_key,
 };
-pub use kubeconfig::Kubeconfig;
 pub use pinned::{ca_hash, pinned_config};
 pub use tls::{Clients, Trust, certified_key, client_config, peer_identity, server_config};
 pub use validity::{Validity, ends_at, is_fresh};

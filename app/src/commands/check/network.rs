@@ -17,8 +17,8 @@ use knarr_api_core::{ObjectKey, Reason, Resource};
 use knarr_apiserver_core::Method;
 use knarr_client::{Client, EventType, StreamItem};
 use knarr_images::OWN_IMAGE;
+use knarr_kubeconfig::Kubeconfig;
 use knarr_oci_core::cri::EMBEDDED_RUNTIME;
-use knarr_pki::Kubeconfig;
 use serde_json::{Value, json};
 
 use crate::base::fatal::Fatal;

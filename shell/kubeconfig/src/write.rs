@@ -1,0 +1,139 @@
+//! Changes kubeconfig files: under kubectl's lock, and each file atomically.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, fchown};
+use std::path::{Path, PathBuf};
+
+use knarr_kubeconfig_core::{Config, Error, Paths, Sources, plan_writes};
+use serde_json::Value;
+
+use crate::System;
+use crate::system::file_error;
+
+/// The lock file that upstream's kubectl also takes, removed on drop. Ours holds the pid, so that a
+/// stale lock of a killed process can be recognized.
+#[derive(Debug)]
+pub struct Lock(PathBuf);
+
+impl Lock {
+    /// The lock file of a kubeconfig.
+    pub fn path(file: &Path) -> PathBuf {
+        with_suffix(file, ".lock")
+    }
+
+    /// Locks a kubeconfig, without waiting.
+    ///
+    /// # Errors
+    /// It is locked, or its directory is not writable.
+    pub fn take(file: &Path) -> io::Result<Self> {
+        let lock = Self::path(file);
+        let owner = fs::read_to_string(&lock).unwrap_or_default();
+        if owner.strip_prefix("knarr ").is_some_and(|pid| !is_alive(pid.trim())) {
+            fs::remove_file(&lock)?;
+        }
+        let mut created = File::create_new(&lock)?;
+        let lock = Self(lock);
+        writeln!(created, "knarr {}", std::process::id())?;
+        Ok(lock)
+    }
+}
+
+impl Drop for Lock {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.0);
+    }
+}
+
+/// Whether a process exists and is not a zombie.
+fn is_alive(pid: &str) -> bool {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    stat.rsplit_once(')').is_some_and(|(_, rest)| !rest.trim_start().starts_with(['Z', 'X']))
+}
+
+fn with_suffix(file: &Path, end: &str) -> PathBuf {
+    let mut name = file.as_os_str().to_owned();
+    name.push(end);
+    name.into()
+}
+
+/// The permissions of a replaced file. A new file always has mode 0600.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mode {
+    /// 0600.
+    Private,
+    /// Those of the old file.
+    Keep,
+}
+
+/// Replaces a file, or the target of a symlink, atomically and keeps its owner. A new file gets the
+/// directory's owner. The caller holds the [`Lock`].
+///
+/// # Errors
+/// File system errors. The file is then unchanged.
+pub fn replace(file: &Path, bytes: &[u8], mode: Mode) -> io::Result<()> {
+    let file = fs::canonicalize(file).or_else(|_| std::path::absolute(file))?;
+    if is_special(&file) {
+        return fs::write(&file, bytes);
+    }
+    let next = with_suffix(&file, ".new");
+    let _ = fs::remove_file(&next);
+    let outcome = write_next(&file, &next, bytes, mode).and_then(|()| fs::rename(&next, &file));
+    outcome.inspect_err(|_| drop(fs::remove_file(&next)))
+}
+
+/// A device such as `/dev/null` must not be replaced or locked.
+fn is_special(file: &Path) -> bool {
+    fs::metadata(file).is_ok_and(|metadata| !metadata.is_file())
+}
+
+fn write_next(file: &Path, next: &Path, bytes: &[u8], mode: Mode) -> io::Result<()> {
+    let mut written = OpenOptions::new().write(true).create_new(true).mode(0o600).open(next)?;
+    let old = fs::metadata(file).or_else(|_| fs::metadata(file.parent().unwrap_or(file)))?;
+    let new = written.metadata()?;
+    if (new.uid(), new.gid()) != (old.uid(), old.gid()) {
+        let changed = fchown(&written, Some(old.uid()), Some(old.gid()));
+        // An ordinary user cannot give away a new file, such as one in /tmp.
+        if old.is_file() {
+            changed?;
+        }
+    }
+    if mode == Mode::Keep && old.is_file() {
+        written.set_permissions(old.permissions())?;
+    }
+    written.write_all(bytes)?;
+    written.sync_all()
+}
+
+/// Locks the files, lets `edit` change their merged configuration, and writes the affected ones in
+/// the format of `render`.
+///
+/// # Errors
+/// A file is locked, invalid or not writable, or `edit` fails.
+pub fn modify<T>(
+    sources: &Sources,
+    paths: Paths,
+    render: impl Fn(&Value) -> String,
+    edit: impl FnOnce(&mut Config) -> Result<T, Error>,
+) -> Result<T, Error> {
+    let failed = |file: &Path, error: io::Error| {
+        Error::Other(file_error(error).reading(&file.to_string_lossy()))
+    };
+    let mut locks = Vec::new();
+    for file in BTreeSet::from_iter(sources.files().iter().map(Path::new)) {
+        if !is_special(file) {
+            let dir = file.parent().unwrap_or(Path::new(""));
+            fs::create_dir_all(dir).map_err(|error| failed(dir, error))?;
+            locks.push(Lock::take(file).map_err(|error| failed(&Lock::path(file), error))?);
+        }
+    }
+    let mut config = sources.load_for_editing(&System)?;
+    let outcome = edit(&mut config)?;
+    for (file, config) in plan_writes(&System, sources, &config, paths)? {
+        let (file, text) = (Path::new(&file), render(&config.to_tree()));
+        replace(file, text.as_bytes(), Mode::Keep).map_err(|error| failed(file, error))?;
+    }
+    drop(locks);
+    Ok(outcome)
+}

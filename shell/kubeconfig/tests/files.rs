@@ -1,0 +1,66 @@
+//! Reading and writing kubeconfig files.
+
+use std::fs;
+use std::os::unix::fs::{PermissionsExt, symlink};
+
+use knarr_kubeconfig::{Error, Kubeconfig, Sources, modify};
+use knarr_kubeconfig_core::Paths;
+use knarr_pki::Signed;
+use serde_json::Value;
+
+#[test]
+fn the_current_context_counts_and_files_are_found_beside_it() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("ca.crt"), "CA").unwrap();
+    let text = "current-context: b\ncontexts:\n- {name: a, context: {cluster: a, user: a}}\n\
+        - {name: b, context: {cluster: c, user: u, namespace: ns}}\nclusters:\n\
+        - {name: a, cluster: {server: https://a}}\n\
+        - {name: c, cluster: {server: https://c, certificate-authority: ca.crt}}\n\
+        users:\n- {name: u, user: {token: t, as: ada}}\n";
+    let file = dir.path().join("config");
+    fs::write(&file, text).unwrap();
+    let read = Kubeconfig::read(&file).unwrap();
+    assert_eq!(
+        (&*read.server, &*read.ca, read.token.as_deref(), &*read.namespace),
+        ("https://c", "CA", Some("t"), "ns")
+    );
+    assert!(read.client.is_none());
+    assert!(read.auth.impersonation.is_some());
+    assert!(read.with_token("other").auth.impersonation.is_none());
+}
+
+#[test]
+fn a_rendered_kubeconfig_is_read_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let client = Signed { certificate: "certificate".into(), key: "key".into() };
+    let config = Kubeconfig::new("https://a:1,https://b:1", "CA").with_client(client);
+    let file = dir.path().join("config");
+    fs::write(&file, config.render("knarr")).unwrap();
+    let read = Kubeconfig::read(&file).unwrap();
+    assert_eq!(Kubeconfig { namespace: String::new(), ..read }, config);
+}
+
+fn use_context(sources: &Sources, name: &str) -> Result<(), Error> {
+    modify(sources, Paths::Relative, Value::to_string, |config| {
+        config.current_context = name.to_owned();
+        Ok(())
+    })
+}
+
+#[test]
+fn a_write_keeps_the_symlink_and_the_mode_and_respects_the_lock() {
+    let dir = tempfile::tempdir().unwrap();
+    let (target, link) = (dir.path().join("target"), dir.path().join("link"));
+    fs::write(&target, "current-context: a\n").unwrap();
+    fs::set_permissions(&target, fs::Permissions::from_mode(0o640)).unwrap();
+    symlink(&target, &link).unwrap();
+    let sources = Sources::Explicit(link.to_str().unwrap().to_owned());
+    use_context(&sources, "b").unwrap();
+    assert!(link.is_symlink());
+    assert_eq!(fs::metadata(&target).unwrap().permissions().mode() & 0o777, 0o640);
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2, "no lock or temporary file is left");
+    fs::write(dir.path().join("link.lock"), "").unwrap();
+    let error = use_context(&sources, "c").unwrap_err().to_string();
+    assert!(error.ends_with("link.lock: file exists"), "{error}");
+    assert!(fs::read_to_string(&target).unwrap().contains(r#""current-context":"b""#));
+}
