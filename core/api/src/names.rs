@@ -94,6 +94,41 @@ pub fn label_value(value: &str) -> Verdict {
     rule(value.is_empty() || is_word(value), LABEL_VALUE)
 }
 
+/// A key of a ConfigMap or Secret.
+pub fn config_key(key: &str) -> Verdict {
+    let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+    match key {
+        key if key.len() > 253 => Err("must be no more than 253 characters".into()),
+        key if key.is_empty() || !key.chars().all(fits) => Err("a valid config key must consist \
+            of alphanumeric characters, '-', '_' or '.' (e.g. 'key.name',  or 'KEY_NAME',  or \
+            'key-name', regex used for validation is '[-._a-zA-Z0-9]+')"
+            .into()),
+        "." => Err("must not be '.'".into()),
+        ".." => Err("must not be '..'".into()),
+        key if key.starts_with("..") => Err("must not start with '..'".into()),
+        _ => Ok(()),
+    }
+}
+
+/// The rules of RFC 6335 that the name of a port breaks.
+pub fn port_name_problems(name: &str) -> impl Iterator<Item = &'static str> {
+    let fits = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+    let rules = [
+        (name.len() > 15, "must be no more than 15 characters"),
+        (
+            name.is_empty() || !name.chars().all(fits),
+            "must contain only alpha-numeric characters (a-z, 0-9), and hyphens (-)",
+        ),
+        (
+            !name.contains(|c: char| c.is_ascii_lowercase()),
+            "must contain at least one letter (a-z)",
+        ),
+        (name.contains("--"), "must not contain consecutive hyphens"),
+        (name.starts_with('-') || name.ends_with('-'), "must not begin or end with a hyphen"),
+    ];
+    rules.into_iter().filter_map(|(is_broken, why)| is_broken.then_some(why))
+}
+
 fn within(name: &str, max: usize) -> Verdict {
     if name.len() > max { Err(format!("must be no more than {max} bytes")) } else { Ok(()) }
 }

@@ -5,8 +5,8 @@ use alloc::vec::Vec;
 
 use serde_json::Value;
 
-/// `map[a:1 b:[x y]]`
-pub(crate) fn go_fmt(value: &Value) -> String {
+/// A value as Go's `%v` prints it: `map[a:1 b:[x y]]`.
+pub fn go_fmt(value: &Value) -> String {
     match value {
         Value::Null => "<nil>".to_string(),
         Value::Bool(value) => value.to_string(),

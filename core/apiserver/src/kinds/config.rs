@@ -4,9 +4,9 @@ use alloc::format;
 use alloc::vec::Vec;
 
 use knarr_api_core::Cause;
+use knarr_api_core::names::config_key;
 use serde_json::Value;
 
-use super::formats::config_key;
 use super::part::Part;
 
 /// One mebibyte.

@@ -242,7 +242,7 @@ pub(super) fn field_ref(part: &Part<'_>, allowed: &[&str], out: &mut Vec<Cause>)
 fn key_ref(part: &Part<'_>, out: &mut Vec<Cause>) {
     if part.is_set() {
         part.get("name").follows(names::dns1123_subdomain, out);
-        part.get("key").must_follow(formats::config_key, out);
+        part.get("key").must_follow(names::config_key, out);
     }
 }
 

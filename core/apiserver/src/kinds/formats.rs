@@ -10,22 +10,6 @@ use serde_json::Value;
 
 use super::part::Part;
 
-/// A key of a ConfigMap or Secret.
-pub(super) fn config_key(key: &str) -> Verdict {
-    let fits = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-    match key {
-        key if key.len() > 253 => Err("must be no more than 253 characters".into()),
-        key if key.is_empty() || !key.chars().all(fits) => Err("a valid config key must consist \
-            of alphanumeric characters, '-', '_' or '.' (e.g. 'key.name',  or 'KEY_NAME',  or \
-            'key-name', regex used for validation is '[-._a-zA-Z0-9]+')"
-            .into()),
-        "." => Err("must not be '.'".into()),
-        ".." => Err("must not be '..'".into()),
-        key if key.starts_with("..") => Err("must not start with '..'".into()),
-        _ => Ok(()),
-    }
-}
-
 /// The name of an environment variable.
 pub(super) fn variable(name: &str) -> Verdict {
     let fits = |c: char| matches!(c, ' '..='~') && c != '=';
@@ -69,25 +53,9 @@ pub(super) fn port(part: &Part<'_>, out: &mut Vec<Cause>) {
 
 /// The name of a port (RFC 6335); true if it is right.
 pub(super) fn port_name(part: &Part<'_>, out: &mut Vec<Cause>) -> bool {
-    let name = part.text();
-    let fits = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     let before = out.len();
-    for (wrong, why) in [
-        (name.len() > 15, "must be no more than 15 characters"),
-        (
-            name.is_empty() || !name.chars().all(fits),
-            "must contain only alpha-numeric characters (a-z, 0-9), and hyphens (-)",
-        ),
-        (
-            !name.contains(|c: char| c.is_ascii_lowercase()),
-            "must contain at least one letter (a-z)",
-        ),
-        (name.contains("--"), "must not contain consecutive hyphens"),
-        (name.starts_with('-') || name.ends_with('-'), "must not begin or end with a hyphen"),
-    ] {
-        if wrong {
-            part.invalid(why, out);
-        }
+    for why in names::port_name_problems(part.text()) {
+        part.invalid(why, out);
     }
     out.len() == before
 }
