@@ -1,0 +1,165 @@
+//! `kubectl set env`.
+
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+
+use knarr_api_core::json::{items, text};
+use serde_json::{Value, json};
+
+use super::set::containers;
+use super::{Change, Edit, NO_OBJECTS, Report};
+use crate::cli::Invocation;
+use crate::syntax::{env_name, is_change, split_changes};
+use crate::tree::{group_kind, name};
+use crate::{Error, Result};
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Env {
+    /// `EnvVar` objects, whose names have the prefix.
+    set: Vec<Value>,
+    remove: Vec<String>,
+}
+
+pub(super) fn parse<'a>(flags: &'a Invocation<'_>, stdin: &str) -> Result<(&'a [String], Change)> {
+    let split = split_changes(&flags.args, "environment", |arg| is_change(arg) || arg == "-");
+    let problem = "all resources must be specified before environment changes";
+    let (objects, specs) = split.map_err(|_| format!("{problem}: [{}]", flags.args.join(" ")))?;
+    Error::when(objects.is_empty() && !flags.has_files(), NO_OBJECTS)?;
+    let problem = "--list and --output may not be specified together";
+    Error::when(flags.is_on("list") && flags.has("output"), problem)?;
+    let problem = "when specifying --keys, a configmap or secret must be provided with --from";
+    Error::when(!flags.list("keys").is_empty() && !flags.has("from"), problem)?;
+    let (mut pairs, mut remove) = (Vec::new(), Vec::new());
+    for spec in flags.list("env").iter().chain(specs) {
+        match (spec.split_once('='), spec.strip_suffix('-')) {
+            (_, Some("")) => {
+                pairs.extend(stdin.lines().filter_map(|it| it.split('#').next()?.split_once('=')));
+            }
+            (Some(pair), _) => env_name(pair.0).map(|()| pairs.push(pair))?,
+            (None, Some(name)) => remove.push(name.to_string()),
+            (None, None) => return Err(format!("unknown environment variable: {spec}").into()),
+        }
+    }
+    let problem =
+        "can not both modify and remove the same environment variable in the same command";
+    Error::when(pairs.iter().any(|pair| remove.iter().any(|name| name == pair.0)), problem)?;
+    let prefix = flags.text("prefix");
+    let set = pairs
+        .iter()
+        .map(|(name, value)| json!({"name": format!("{prefix}{name}"), "value": value}));
+    Ok((objects, Change::Env(Env { set: set.collect(), remove })))
+}
+
+impl Env {
+    pub(super) fn apply(
+        &self,
+        flags: &Invocation<'_>,
+        object: &mut Value,
+        report: &mut Report,
+    ) -> Result<&'static str> {
+        let pattern = flags.text("containers");
+        let subject = format!("{}/{}", group_kind(object).1, name(object));
+        let found = containers(object, pattern)?;
+        if found.is_empty() {
+            let problem = "does not have any containers matching";
+            report.warnings.push(format!("Warning: {subject} {problem} {pattern:?}"));
+        }
+        for container in found {
+            container["env"] = self.updated(flags, container)?.into();
+        }
+        Ok("env updated")
+    }
+
+    /// Variables keep their places, and new ones are appended.
+    fn updated(&self, flags: &Invocation<'_>, container: &Value) -> Result<Vec<Value>> {
+        let (mut env, mut covered) =
+            (Vec::new(), Vec::from_iter(self.remove.iter().map(|it| &**it)));
+        for old in items(container, "/env") {
+            let (name, value) = (text(old, "/name"), text(old, "/value"));
+            let new = self.set.iter().find(|new| new["name"] == name);
+            if !flags.is_on("overwrite") && new.is_some_and(|new| text(new, "/value") != value) {
+                let problem =
+                    format!("'{name}' already has a value ({value}), and --overwrite is false");
+                return Err(problem.into());
+            }
+            if !covered.contains(&name) {
+                covered.extend(new.map(|_| name));
+                env.push(new.unwrap_or(old).clone());
+            }
+        }
+        for new in &self.set {
+            if !covered.contains(&text(new, "/name")) {
+                covered.push(text(new, "/name"));
+                env.push(new.clone());
+            }
+        }
+        Ok(env)
+    }
+}
+
+impl Edit<'_> {
+    /// For `set env --from`: adds a reference to each key of the object that the flag names.
+    pub fn add_env_from(&mut self, source: &Value, warnings: &mut Vec<String>) -> Result<()> {
+        let (field, Change::Env(env)) = (group_kind(source), &mut self.change) else {
+            return Ok(());
+        };
+        let field = match field {
+            ("", "Secret") => "secretKeyRef",
+            ("", "ConfigMap") => "configMapKeyRef",
+            _ => return Err("unsupported resource specified in --from".into()),
+        };
+        let (wanted, prefix) = (self.flags.list("keys"), self.flags.text("prefix"));
+        let keys = source["data"].as_object().into_iter().flat_map(|data| data.keys());
+        for key in keys.filter(|key| wanted.is_empty() || wanted.contains(key)) {
+            let variable = key.replace(|c: char| !c.is_ascii_alphanumeric(), "_").to_uppercase();
+            if variable != *key {
+                warnings.push(format!("Warning: key {key} transferred to {variable}"));
+            }
+            let from = json!({field: {"name": name(source), "key": key}});
+            env.set.push(json!({"name": format!("{prefix}{variable}"), "valueFrom": from}));
+        }
+        Ok(())
+    }
+
+    /// The output of `set env --list` for an edited object. `resolve` is given a container and a
+    /// `valueFrom`, and returns the value if `--resolve` could look it up.
+    pub fn list_env(
+        &self,
+        object: &Value,
+        resolve: &mut dyn FnMut(&Value, &Value) -> Option<String>,
+    ) -> Result<String> {
+        let (mut copy, mut lines) = (object.clone(), String::new());
+        for container in containers(&mut copy, self.flags.text("containers"))? {
+            let (kind, own) = (group_kind(object).1, text(container, "/name"));
+            lines += &format!("# {kind} {}, container {own}\n", name(object));
+            for variable in items(container, "/env") {
+                let (name, from) = (text(variable, "/name"), &variable["valueFrom"]);
+                let value = match from {
+                    Value::Null => Some(text(variable, "/value").to_string()),
+                    from => resolve(container, from),
+                };
+                lines += &match value {
+                    Some(value) => format!("{name}={value}\n"),
+                    None => format!("# {name} from {}\n", describe_reference(from)),
+                };
+            }
+        }
+        Ok(lines)
+    }
+}
+
+fn describe_reference(from: &Value) -> String {
+    let Some((kind, it)) = from.as_object().and_then(|from| from.iter().next()) else {
+        return "invalid valueFrom".to_string();
+    };
+    let (name, key) = (text(it, "/name"), text(it, "/key"));
+    match (kind.as_str(), text(it, "/containerName")) {
+        ("configMapKeyRef", _) => format!("configmap {name}, key {key}"),
+        ("secretKeyRef", _) => format!("secret {name}, key {key}"),
+        ("fieldRef", _) => format!("field path {}", text(it, "/fieldPath")),
+        ("resourceFieldRef", "") => format!("resource field {}", text(it, "/resource")),
+        ("resourceFieldRef", owner) => format!("resource field {owner}/{}", text(it, "/resource")),
+        _ => "invalid valueFrom".to_string(),
+    }
+}

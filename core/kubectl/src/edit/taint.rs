@@ -1,0 +1,139 @@
+//! `kubectl taint`.
+
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+
+use knarr_api_core::json::items;
+use knarr_api_core::names;
+use serde_json::{Value, json};
+
+use super::Change;
+use crate::cli::Invocation;
+use crate::syntax::split_changes;
+use crate::tree::{group_kind, map_at, name};
+use crate::{Error, Result};
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Taints {
+    add: Vec<Taint>,
+    remove: Vec<Taint>,
+}
+
+/// An empty effect matches every effect.
+#[derive(Clone, Debug)]
+struct Taint {
+    key: String,
+    value: String,
+    effect: String,
+}
+
+impl Taint {
+    /// `KEY[=VALUE]:EFFECT` or `KEY`.
+    fn parse(spec: &str) -> core::result::Result<Self, String> {
+        let invalid = format!("invalid taint spec: {spec}");
+        let (key, value, effect) = match spec.split(':').collect::<Vec<_>>()[..] {
+            [key] => (key, "", ""),
+            [pair, effect @ ("NoSchedule" | "PreferNoSchedule" | "NoExecute")] => {
+                let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
+                (key, value, effect)
+            }
+            [_, effect] => {
+                return Err(format!("invalid taint effect: {effect}, unsupported taint effect"));
+            }
+            _ => return Err(invalid),
+        };
+        if value.contains('=') {
+            return Err(invalid);
+        }
+        let verdict = names::label_value(value).and_then(|()| names::qualified_name(key));
+        verdict.map_err(|why| format!("{invalid}, {}", why.replace('\n', "; ")))?;
+        Ok(Self { key: key.to_string(), value: value.to_string(), effect: effect.to_string() })
+    }
+
+    fn matches(&self, taint: &Value) -> bool {
+        taint["key"] == self.key && (self.effect.is_empty() || taint["effect"] == self.effect)
+    }
+
+    fn to_json(&self) -> Value {
+        json!({"key": self.key, "value": self.value, "effect": self.effect})
+    }
+}
+
+pub(super) fn parse<'a>(flags: &'a Invocation<'_>) -> Result<(&'a [String], Change)> {
+    let is_taint = |arg: &str| arg.contains(['=', ':']) || arg.ends_with('-');
+    let (objects, specs) = split_changes(&flags.args, "taint", is_taint)?;
+    Error::when(
+        objects.is_empty(),
+        "one or more resources must be specified as <resource> <name>",
+    )?;
+    Error::when(specs.is_empty(), "at least one taint update is required")?;
+    let mut taints = Taints::default();
+    specs
+        .iter()
+        .try_for_each(|spec| taints.add_spec(spec))
+        .map_err(|why| flags.usage_error(why))?;
+    let is_added = |taint: &&Taint| taints.add.iter().any(|added| taint.matches(&added.to_json()));
+    let both = taints.remove.iter().filter(is_added).map(|it| format!("{}={}", it.key, it.effect));
+    let both = both.collect::<Vec<_>>().join(", ");
+    let problem = "can not both modify and remove the following taint(s) in the same command";
+    Error::when(!both.is_empty(), &format!("{problem}: {both}"))?;
+    let problem = match (flags.is_on("all"), flags.has("selector")) {
+        (true, true) => "setting 'all' parameter with a non empty selector is prohibited",
+        (false, false) if objects.len() < 2 => {
+            "at least one resource name must be specified since 'all' parameter is not set"
+        }
+        _ => return Ok((objects, Change::Taints(taints))),
+    };
+    Err(problem.into())
+}
+
+impl Taints {
+    fn add_spec(&mut self, spec: &str) -> core::result::Result<(), String> {
+        if let Some(removed) = spec.strip_suffix('-') {
+            self.remove.push(Taint::parse(removed)?);
+            return Ok(());
+        }
+        let taint = Taint::parse(spec)?;
+        let Taint { key, value, effect } = &taint;
+        if effect.is_empty() {
+            return Err(format!("invalid taint spec: {spec}"));
+        } else if self.add.iter().any(|other| other.matches(&taint.to_json())) {
+            let problem = "duplicated taints with the same key and effect";
+            return Err(format!("{problem}: {{{key} {value} {effect} <nil>}}"));
+        }
+        self.add.push(taint);
+        Ok(())
+    }
+
+    pub(super) fn apply(&self, flags: &Invocation<'_>, node: &mut Value) -> Result<&'static str> {
+        let (kind, overwrite) = (group_kind(node).1.to_lowercase(), flags.is_on("overwrite"));
+        let problem = format!("invalid resource type {kind}, only node types are supported");
+        Error::when(kind != "node", &problem)?;
+        let old = || items(node, "/spec/taints");
+        let existing = self.add.iter().filter(|taint| old().any(|it| taint.matches(it)));
+        let existing = existing.map(|taint| taint.key.as_str()).collect::<Vec<_>>().join(",");
+        let problem = "taint(s) with same effect(s) and --overwrite is false";
+        let problem = format!("node {} already has {existing} {problem}", name(node));
+        Error::when(!existing.is_empty() && !overwrite, &problem)?;
+        let kept = old().filter(|it| !self.add.iter().any(|taint| taint.matches(it)));
+        let mut taints: Vec<Value> =
+            self.add.iter().map(Taint::to_json).chain(kept.cloned()).collect();
+        let has_added = taints.len() != old().len();
+        let mut missing = Vec::new();
+        for taint in &self.remove {
+            if !taints.iter().any(|it| taint.matches(it)) {
+                let shown = format!("{}:{}", taint.key, taint.effect);
+                missing.push(format!("taint {:?} not found", shown.trim_end_matches(':')));
+            }
+            taints.retain(|it| !taint.matches(it));
+        }
+        Error::any(missing)?;
+        map_at(node, "/spec").insert("taints".to_string(), taints.into());
+        Ok(match has_added {
+            _ if overwrite || has_added && !self.remove.is_empty() => "modified",
+            true => "tainted",
+            false => "untainted",
+        })
+    }
+}

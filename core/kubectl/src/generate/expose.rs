@@ -1,0 +1,138 @@
+//! `kubectl expose`: a Service with the selector and the ports of another object.
+
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+
+use knarr_api_core::json::{elements, items};
+use serde_json::{Value, json};
+
+use super::{Generator, object};
+use crate::syntax::{int_or_string, labels, port};
+use crate::tree::{group_kind, name, pod_spec_path, qualified};
+use crate::{Error, Result};
+
+impl Generator<'_> {
+    /// The Service for a Pod, Service, ReplicationController, Deployment or ReplicaSet.
+    pub fn expose(&self, source: &Value) -> Result<Value> {
+        let flags = self.flags;
+        match group_kind(source) {
+            ("", "Pod" | "Service" | "ReplicationController") => {}
+            ("apps", "Deployment" | "ReplicaSet") => {}
+            (group, kind) => {
+                return Err(format!("cannot expose a {}", qualified(kind, group)).into());
+            }
+        }
+        let selector = match flags.text("selector") {
+            "" => selector_of(source).map_err(|why| {
+                format!("couldn't retrieve selectors via --selector flag or introspection: {why}")
+            })?,
+            spec => labels(spec)?,
+        };
+        let ports = self.exposed_ports(source)?;
+        Error::when(is_empty(&selector), "selector must be specified")?;
+        let own_labels = match flags.text("labels") {
+            "" => source["metadata"]["labels"].clone(),
+            spec => labels(spec)?,
+        };
+        let affinity = flags.text("session-affinity");
+        let problem = format!("unknown session affinity: {affinity}");
+        Error::when(!matches!(affinity, "" | "None" | "ClientIP"), &problem)?;
+        let is_balanced = flags.text("type") == "LoadBalancer";
+        let spec = json!({
+            "selector": selector, "ports": ports, "type": flags.text("type"),
+            "externalIPs": flags.has("external-ip").then(|| [flags.text("external-ip")]),
+            "loadBalancerIP": is_balanced.then(|| flags.text("load-balancer-ip")),
+            "sessionAffinity": affinity, "clusterIP": flags.text("cluster-ip"),
+        });
+        let default_name: String = name(source).chars().take(63).collect();
+        let name = if flags.has("name") { flags.text("name") } else { &default_name };
+        let fields = json!({"metadata": {"labels": own_labels}, "spec": spec});
+        self.finish(self.overridden(object("v1", "Service", name, fields))?)
+    }
+
+    fn exposed_ports(&self, source: &Value) -> Result<Vec<Value>> {
+        let (flags, declared) = (self.flags, declared_ports(source));
+        let mut numbers: Vec<i64> = Vec::new();
+        if flags.has("port") {
+            for text in flags.text("port").split(',') {
+                numbers.push(port(text)?.into());
+            }
+        } else {
+            for (number, _) in &declared {
+                numbers.extend((!numbers.contains(number)).then_some(number));
+            }
+        }
+        let problem = "couldn't find port via --port flag or introspection";
+        Error::when(numbers.is_empty() && flags.text("cluster-ip") != "None", problem)?;
+        let mut ports = Vec::new();
+        for (position, number) in (1..).zip(&numbers) {
+            let own = declared.iter().filter(|port| port.0 == *number).map(|port| port.1);
+            let mut protocols: Vec<&str> = own.collect();
+            if flags.has("protocol") || protocols.is_empty() {
+                protocols =
+                    alloc::vec![if flags.has("protocol") { flags.text("protocol") } else { "TCP" }];
+            }
+            let target = match flags.text("target-port") {
+                "" => Value::from(*number),
+                target => int_or_string(target),
+            };
+            for protocol in &protocols {
+                let name = match (numbers.len(), protocols.len()) {
+                    (1, 1) => String::new(),
+                    (_, 1) => format!("port-{position}"),
+                    _ => format!("port-{position}-{}", protocol.to_lowercase()),
+                };
+                ports.push(json!({
+                    "name": name, "port": number, "protocol": protocol, "targetPort": target,
+                }));
+            }
+        }
+        Ok(ports)
+    }
+}
+
+fn is_empty(labels: &Value) -> bool {
+    labels.as_object().is_none_or(|labels| labels.is_empty())
+}
+
+fn selector_of(source: &Value) -> core::result::Result<Value, String> {
+    let (kind, selector) = (group_kind(source).1, &source["spec"]["selector"]);
+    let labels = match kind {
+        "Pod" => &source["metadata"]["labels"],
+        "Service" | "ReplicationController" => selector,
+        _ => &selector["matchLabels"],
+    };
+    let expressions = elements(&selector["matchExpressions"]).map(|it| {
+        let values: Vec<_> = elements(&it["values"]).filter_map(Value::as_str).collect();
+        let [key, operator] = ["key", "operator"].map(|name| it[name].as_str().unwrap_or_default());
+        format!("{{Key:{key} Operator:{operator} Values:[{}]}}", values.join(" "))
+    });
+    let expressions = expressions.collect::<Vec<_>>().join(" ");
+    Err(match (kind, is_empty(labels)) {
+        ("Pod", true) => "the pod has no labels and cannot be exposed".to_string(),
+        ("Service", true) => "the service has no pod selector set".to_string(),
+        ("Deployment" | "ReplicaSet", true) => {
+            format!("invalid {}: no selectors, therefore cannot be exposed", kind.to_lowercase())
+        }
+        _ if expressions.is_empty() => return Ok(labels.clone()),
+        _ => format!(
+            "couldn't convert expressions - \"[{expressions}]\" to map-based selector format"
+        ),
+    })
+}
+
+/// The numbers and protocols of a Service's or its containers' ports.
+fn declared_ports(source: &Value) -> Vec<(i64, &str)> {
+    let (ports, field): (Vec<&Value>, _) = match pod_spec_path(source) {
+        Ok(path) => {
+            let containers = items(source, &format!("{path}/containers"));
+            (containers.flat_map(|container| items(container, "/ports")).collect(), "containerPort")
+        }
+        Err(_) => (items(source, "/spec/ports").collect(), "port"),
+    };
+    let declared = ports.into_iter();
+    declared
+        .filter_map(|it| Some((it[field].as_i64()?, it["protocol"].as_str().unwrap_or("TCP"))))
+        .collect()
+}

@@ -1,0 +1,306 @@
+//! Creates strategic merge patches, with the same directives in the same order as upstream.
+//!
+//! A three-way patch joins two diffs: the deletions from the last applied configuration to the
+//! wanted one, and the additions and changes from the live object to the wanted one.
+
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use core::cmp::Ordering;
+
+use knarr_schema_core::go_fmt;
+use serde_json::{Map, Value, json};
+
+use super::DiffError;
+use super::metadata::{FieldRules, MergeRules};
+
+type Object = Map<String, Value>;
+type Result<T> = core::result::Result<T, DiffError>;
+
+/// What a three-way patch does about fields that others have changed since the last `apply`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Conflicts {
+    /// It overwrites them.
+    Overwrite,
+    /// It fails.
+    Refuse,
+}
+
+/// The patch that turns `old` into `new`.
+pub fn strategic_two_way(rules: MergeRules<'_>, old: &Value, new: &Value) -> Result<Value> {
+    Ok(Diff::new(Scope::Everything).maps(rules, object(old)?, object(new)?)?.into())
+}
+
+/// The patch that gives `live` the values of `wanted`, and removes what `applied` has and `wanted`
+/// no longer has. Fields and list elements that only `live` has are kept.
+pub fn strategic_three_way(
+    rules: MergeRules<'_>,
+    [applied, wanted, live]: [&Value; 3],
+    conflicts: Conflicts,
+) -> Result<Value> {
+    let (applied, wanted, live) = (object(applied)?, object(wanted)?, object(live)?);
+    let changes = Diff::new(Scope::Changes).maps(rules, live, wanted)?;
+    let mut patch = Diff::new(Scope::Deletions).maps(rules, applied, wanted)?;
+    join(rules, &mut patch, changes);
+    if conflicts == Conflicts::Refuse {
+        let changes = Diff::new(Scope::Everything).maps(rules, applied, live)?;
+        if maps_conflict(rules, &patch, &changes) {
+            return Err(DiffError::Conflict { patch: patch.into(), changes: changes.into() });
+        }
+    }
+    Ok(patch.into())
+}
+
+fn object(value: &Value) -> Result<&Object> {
+    value.as_object().ok_or_else(|| DiffError::Invalid("invalid JSON document".to_string()))
+}
+
+/// Which differences a diff reports.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    Everything,
+    /// Additions and changes.
+    Changes,
+    Deletions,
+}
+
+#[derive(Clone, Copy)]
+struct Diff {
+    has_changes: bool,
+    has_deletions: bool,
+    /// The map is a union: `$retainKeys` clears the members that are no longer chosen.
+    retains_keys: bool,
+}
+
+/// The parts of a patch for one merged list.
+#[derive(Default)]
+struct ListPatch {
+    elements: Vec<Value>,
+    deleted_scalars: Vec<Value>,
+    order: Vec<Value>,
+}
+
+impl Diff {
+    fn new(scope: Scope) -> Self {
+        let (has_changes, has_deletions) = (scope != Scope::Deletions, scope != Scope::Changes);
+        Self { has_changes, has_deletions, retains_keys: false }
+    }
+
+    fn maps(self, rules: MergeRules<'_>, old: &Object, new: &Object) -> Result<Object> {
+        let mut patch = Object::new();
+        for (key, value) in new {
+            self.field(rules.field(key), key, (old.get(key), value), &mut patch)?;
+        }
+        let removed = || old.iter().filter(|(key, _)| !new.contains_key(*key));
+        if self.has_deletions {
+            patch.extend(removed().map(|(key, _)| (key.clone(), Value::Null)));
+        }
+        if self.retains_keys && (!patch.is_empty() || removed().any(|(_, it)| !it.is_null())) {
+            let kept =
+                new.iter().filter(|(_, value)| !value.is_null()).map(|(key, _)| key.as_str());
+            insert_list(&mut patch, "$retainKeys".to_string(), kept.map(Value::from).collect());
+        }
+        Ok(patch)
+    }
+
+    fn field(
+        self,
+        rules: FieldRules<'_>,
+        key: &str,
+        (old, new): (Option<&Value>, &Value),
+        patch: &mut Object,
+    ) -> Result<()> {
+        let inner = Self { retains_keys: rules.has("retainKeys"), ..self };
+        match (old, new) {
+            (Some(Value::Object(old)), Value::Object(new)) if !rules.has("replace") => {
+                let nested = inner.maps(rules.inner, old, new)?;
+                patch.extend((!nested.is_empty()).then(|| (key.to_string(), nested.into())));
+            }
+            (Some(Value::Array(old)), Value::Array(new)) if rules.has("merge") => {
+                let ListPatch { elements, deleted_scalars, order } =
+                    inner.lists(rules, old, new)?;
+                insert_list(patch, key.to_string(), elements);
+                insert_list(patch, format!("$deleteFromPrimitiveList/{key}"), deleted_scalars);
+                insert_list(patch, format!("$setElementOrder/{key}"), order);
+            }
+            // Upstream sends a map with the strategy `replace` even if it is unchanged.
+            _ if self.has_changes && (old != Some(new) || new.is_object()) => {
+                patch.insert(key.to_string(), new.clone());
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn lists(self, rules: FieldRules<'_>, old: &[Value], new: &[Value]) -> Result<ListPatch> {
+        let all = || old.iter().chain(new);
+        if old.is_empty() {
+            let elements = if self.has_changes { new.to_vec() } else { Vec::new() };
+            Ok(ListPatch { elements, ..ListPatch::default() })
+        } else if all().all(Value::is_object) {
+            self.lists_of_maps(rules, old, new)
+        } else if all().all(|element| !element.is_object() && !element.is_array()) {
+            Ok(self.lists_of_scalars(old, new))
+        } else {
+            let lists = go_fmt(&json!([old, new]));
+            Err(DiffError::Invalid(format!("list element types are not identical: {lists}")))
+        }
+    }
+
+    fn lists_of_scalars(self, old: &[Value], new: &[Value]) -> ListPatch {
+        let mut patch = ListPatch::default();
+        for pair in pair_up(old, new, go_fmt) {
+            match pair {
+                (None, Some(added)) if self.has_changes => patch.elements.push(added.clone()),
+                (Some(gone), None) if self.has_deletions => {
+                    patch.deleted_scalars.push(gone.clone())
+                }
+                _ => {}
+            }
+        }
+        patch.deleted_scalars.dedup();
+        patch.elements.sort_by_key(|element| new.iter().position(|it| it == element));
+        // Upstream compares the wanted order with the sorted old list.
+        let mut sorted = old.to_vec();
+        sorted.sort_by_cached_key(go_fmt);
+        if !patch.deleted_scalars.is_empty() || self.has_changes && sorted != new {
+            patch.order = new.to_vec();
+        }
+        patch
+    }
+
+    fn lists_of_maps(
+        self,
+        rules: FieldRules<'_>,
+        old: &[Value],
+        new: &[Value],
+    ) -> Result<ListPatch> {
+        let key = rules.merge_key;
+        if let Some(keyless) = old.iter().chain(new).find(|element| element.get(key).is_none()) {
+            let problem =
+                format!("map: {} does not contain declared merge key: {key}", go_fmt(keyless));
+            return Err(DiffError::Invalid(problem));
+        }
+        let (mut patch, mut deleted) = (ListPatch::default(), Vec::new());
+        for pair in pair_up(old, new, |element| go_fmt(&element[key])) {
+            match pair {
+                (Some(old), Some(new)) => {
+                    let mut nested = self.maps(rules.inner, object(old)?, object(new)?)?;
+                    if !nested.is_empty() {
+                        nested.insert(key.to_string(), new[key].clone());
+                        patch.elements.push(nested.into());
+                    }
+                }
+                (None, Some(added)) if self.has_changes => patch.elements.push(added.clone()),
+                (Some(gone), None) if self.has_deletions => {
+                    deleted.push(json!({key: gone[key], "$patch": "delete"}));
+                }
+                _ => {}
+            }
+        }
+        patch.elements.sort_by_key(|element| new.iter().position(|it| it[key] == element[key]));
+        patch.elements.extend(deleted);
+        let is_reordered = !old.iter().map(|it| &it[key]).eq(new.iter().map(|it| &it[key]));
+        if !patch.elements.is_empty() || self.has_changes && is_reordered {
+            patch.order = new.iter().map(|element| json!({key: element[key]})).collect();
+        }
+        Ok(patch)
+    }
+}
+
+fn insert_list(patch: &mut Object, key: String, list: Vec<Value>) {
+    if !list.is_empty() {
+        patch.insert(key, list.into());
+    }
+}
+
+/// Pairs the elements with equal keys, in the order of the keys. Elements that share a key are
+/// paired from the end, as upstream's sort does in short lists.
+fn pair_up<'v>(
+    old: &'v [Value],
+    new: &'v [Value],
+    key: impl Fn(&Value) -> String,
+) -> Vec<(Option<&'v Value>, Option<&'v Value>)> {
+    let sorted = |list: &'v [Value]| {
+        let mut keyed: Vec<_> = list.iter().rev().map(|element| (key(element), element)).collect();
+        keyed.sort_by(|a, b| a.0.cmp(&b.0));
+        keyed.into_iter().peekable()
+    };
+    let (mut old, mut new, mut pairs) = (sorted(old), sorted(new), Vec::new());
+    loop {
+        let order = match (old.peek(), new.peek()) {
+            (Some(a), Some(b)) => a.0.cmp(&b.0),
+            (Some(_), None) => Ordering::Less,
+            (None, Some(_)) => Ordering::Greater,
+            (None, None) => return pairs,
+        };
+        let left = old.next_if(|_| order.is_le()).map(|it| it.1);
+        pairs.push((left, new.next_if(|_| order.is_ge()).map(|it| it.1)));
+    }
+}
+
+/// Adds the changes to a patch of deletions.
+fn join(rules: MergeRules<'_>, patch: &mut Object, changes: Object) {
+    let mut lists = Vec::new();
+    for (key, change) in changes {
+        let field = rules.field(&key);
+        match (patch.get_mut(&key), change) {
+            (Some(Value::Object(own)), Value::Object(change)) => join(field.inner, own, change),
+            (Some(Value::Array(own)), Value::Array(change)) if field.has("merge") => {
+                join_lists(field, own, change);
+                lists.push((key, field.merge_key));
+            }
+            (_, change) => drop(patch.insert(key, change)),
+        }
+    }
+    // A server refuses elements that contradict the order directive.
+    for (key, merge_key) in lists {
+        let order =
+            patch.get(&format!("$setElementOrder/{key}")).and_then(Value::as_array).cloned();
+        if let (Some(order), Some(Value::Array(list))) = (order, patch.get_mut(&key)) {
+            let place = |it: &Value| order.iter().position(|own| own[merge_key] == it[merge_key]);
+            list.sort_by_key(|it| place(it).filter(|_| !is_deletion(it)).unwrap_or(usize::MAX));
+        }
+    }
+}
+
+fn is_deletion(element: &Value) -> bool {
+    element["$patch"] == "delete"
+}
+
+fn join_lists(rules: FieldRules<'_>, own: &mut Vec<Value>, changes: Vec<Value>) {
+    let key = rules.merge_key;
+    let mut deletions = core::mem::take(own);
+    for change in changes {
+        let same = deletions.iter().position(|it| it[key] == change[key] && !is_deletion(it));
+        own.push(match (same.map(|at| deletions.remove(at)), change) {
+            (Some(Value::Object(mut joined)), Value::Object(change)) => {
+                join(rules.inner, &mut joined, change);
+                joined.into()
+            }
+            (_, change) => change,
+        });
+    }
+    own.extend(deletions);
+}
+
+/// Whether two patches give a field different values. Directives for order never conflict.
+fn maps_conflict(rules: MergeRules<'_>, a: &Object, b: &Object) -> bool {
+    let fields = a.iter().filter(|(key, _)| !key.starts_with('$'));
+    let mut shared = fields.filter_map(|(key, value)| Some((key, value, b.get(key)?)));
+    a.get("$patch") != b.get("$patch") || shared.any(|(key, a, b)| conflict(rules.field(key), a, b))
+}
+
+fn conflict(rules: FieldRules<'_>, a: &Value, b: &Value) -> bool {
+    match (a, b) {
+        (Value::Object(a), Value::Object(b)) => {
+            !rules.has("replace") && maps_conflict(rules.inner, a, b)
+        }
+        (Value::Array(a), Value::Array(b)) if rules.has("merge") => {
+            let key = rules.merge_key;
+            let clash = |x: &Value, y: &Value| x[key] == y[key] && conflict(rules, x, y);
+            a.iter().filter(|x| x.is_object()).any(|x| b.iter().any(|y| clash(x, y)))
+        }
+        _ => a != b,
+    }
+}

@@ -1,0 +1,109 @@
+//! The table against upstream's flags, and properties of the parser.
+
+use knarr_kubeconfig_core::{MemoryHost, PluginPolicy};
+use knarr_kubectl_core::cli::{Action, FlagType, FlagValue, Invocation, Lookup, Table, dispatch};
+use knarr_test_runner::seeds;
+
+use crate::random::Random;
+
+fn action<'t>(table: &'t Table, args: &[&str]) -> knarr_kubectl_core::Result<Action<'t>> {
+    let args: Vec<String> = args.iter().map(|arg| arg.to_string()).collect();
+    dispatch(table, &MemoryHost::default(), &args, &mut Vec::new())
+}
+
+fn invocation<'t>(table: &'t Table, args: &[&str]) -> Invocation<'t> {
+    let Ok(Action::Run(invocation)) = action(table, args) else { panic!("{args:?}") };
+    invocation
+}
+
+#[test]
+fn help_lists_the_commands_flags_and_defaults_of_upstream() {
+    let table = Table::new(&MemoryHost::default());
+    let commands = include_str!("flags.txt").lines().skip(1);
+    // The root, `options` and `help`.
+    assert_eq!(commands.clone().count() + 3, table.commands().len());
+    for (command, expected) in commands.filter_map(|line| line.split_once(':')) {
+        let args: Vec<&str> = command.split(' ').chain(["--help"]).collect();
+        let Ok(Action::Help(text)) = action(&table, &args) else { panic!("{command}") };
+        let flags = text.lines().filter_map(|line| line.strip_prefix("    -")?.strip_suffix(':'));
+        let shown = |flag: &str| format!(" {}", flag.trim_start_matches('-').replace(", --", ","));
+        assert_eq!(flags.map(shown).collect::<String>(), expected, "{command}");
+    }
+}
+
+#[test]
+fn a_flag_of_the_command_hides_the_global_one() {
+    let table = Table::new(&MemoryHost::default());
+    let flags = invocation(&table, &["config", "set-context", "a", "--user=u", "--as=ada"]);
+    let overrides = flags.overrides(&MemoryHost::default()).unwrap();
+    assert_eq!((&*overrides.context.user, &*overrides.user.impersonate), ("", "ada"));
+    assert_eq!(flags.plugin_policy, PluginPolicy::AllowAll);
+}
+
+#[test]
+fn a_recorded_command_line_has_no_credentials() {
+    let table = Table::new(&MemoryHost::default());
+    let flags = invocation(&table, &["label", "pod/a", "k=v", "--record", "--token", "t"]);
+    assert_eq!(flags.change_cause(), "kubectl label pod/a k=v --record=true --token=CLASSIFIED");
+}
+
+#[test]
+fn completion_asks_for_the_names_of_objects() {
+    let table = Table::new(&MemoryHost::default());
+    let Ok(Action::Complete(mut it)) = action(&table, &["__complete", "get", "po/a", "po/"]) else {
+        panic!("no completion")
+    };
+    assert_eq!(it.lookup, Some(Lookup::Names("po".into())));
+    it.add(["a", "b"]);
+    assert_eq!(it.render(), "po/b\n:4\n");
+}
+
+#[test]
+fn every_spelling_and_position_of_a_flag_means_the_same() {
+    let table = Table::new(&MemoryHost::default());
+    seeds::for_each(200, |seed| {
+        let mut random = Random(seed);
+        let value = random.pick(&["a", "get", "-x", "a=b", "é"]);
+        let joined = [format!("--namespace={value}"), format!("-n={value}"), format!("-n{value}")];
+        let spellings = [vec!["--namespace", value], vec!["-n", value]];
+        let spellings =
+            Vec::from_iter(spellings.into_iter().chain(joined.iter().map(|it| vec![&**it])));
+        let mut args = vec!["rollout", "status", "deploy", "web"];
+        let at = random.below(args.len() + 1);
+        args.splice(at..at, spellings[random.below(spellings.len())].clone());
+        let flags = invocation(&table, &args);
+        assert_eq!((flags.command.path, flags.text("namespace")), ("rollout status", value));
+        assert_eq!(flags.args, ["deploy", "web"]);
+    });
+}
+
+#[test]
+fn quoted_list_elements_are_read_back() {
+    seeds::for_each(500, |seed| {
+        let mut random = Random(seed);
+        let fields: Vec<String> =
+            (0..3).map(|_| random.sample(&["a", ",", "\"", "\"", " ", "é"]).concat()).collect();
+        let quoted: Vec<_> =
+            fields.iter().map(|it| format!("\"{}\"", it.replace('"', "\"\""))).collect();
+        assert_eq!(FlagType::List.parse(&quoted.join(",")), Ok(FlagValue::List(fields)));
+    });
+}
+
+#[test]
+fn no_command_line_panics() {
+    let table = Table::new(&MemoryHost::default());
+    let pieces =
+        ["", "-", "--", "=", "\"", ",", "é", "0x", "_", "1", "L", "v", "timeout", "/", "n"];
+    seeds::for_each(1000, |seed| {
+        let mut random = Random(seed);
+        let mut args =
+            vec![random.pick(&["get", "delete", "__complete", "help", "-", ""]).to_owned()];
+        for _ in 0..random.below(4) {
+            args.push((0..random.below(5)).map(|_| random.pick(&pieces)).collect());
+        }
+        let _ = action(&table, &args.iter().map(String::as_str).collect::<Vec<_>>());
+        for kind in [FlagType::Int, FlagType::Duration, FlagType::List, FlagType::Map] {
+            let _ = kind.parse(&args[1..].concat());
+        }
+    });
+}

@@ -1,0 +1,132 @@
+//! Properties of created patches, checked with the server's own code for applying them.
+
+use knarr_kubectl_core::patch::{
+    Conflicts, DiffError, MergeRules, merge_three_way, merge_two_way, strategic_three_way,
+    strategic_two_way,
+};
+use knarr_schema_core::{Schema, merge_patch};
+use knarr_test_runner::seeds;
+use serde_json::{Value, json};
+
+use crate::random::Random;
+
+fn pod(random: &mut Random) -> Value {
+    let mut containers = Vec::new();
+    for name in random.sample(&["a", "b", "c"]) {
+        let mut container = json!({"name": name});
+        for field in random.sample(&["image", "workingDir"]) {
+            container[field] = random.pick(&["x", "y"]).into();
+        }
+        let names = random.sample(&["A", "B", "C"]).into_iter();
+        container["env"] =
+            names.map(|it| json!({"name": it, "value": random.pick(&["1", "2"])})).collect();
+        containers.push(container);
+    }
+    let labels = random.sample(&["k", "l"]).into_iter().map(|key| (key.to_owned(), json!("v")));
+    let metadata = json!({"labels": labels.collect::<serde_json::Map<_, _>>()});
+    let spec = json!({"containers": containers});
+    json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec})
+}
+
+/// Every leaf, by a path that names list elements by their `name`.
+fn leaves(path: String, value: &Value) -> Vec<(String, Value)> {
+    match value {
+        Value::Object(fields) => {
+            fields.iter().flat_map(|(key, it)| leaves(format!("{path}/{key}"), it)).collect()
+        }
+        Value::Array(items) => {
+            items.iter().flat_map(|it| leaves(format!("{path}/{}", it["name"]), it)).collect()
+        }
+        leaf => vec![(path, leaf.clone())],
+    }
+}
+
+#[test]
+fn a_two_way_patch_turns_the_old_object_into_the_new_one() {
+    let schema = Schema::builtin();
+    let id = schema.kind_type("", "v1", "Pod").unwrap();
+    seeds::for_each(500, |seed| {
+        let mut random = Random(seed);
+        let (mut old, new) = (pod(&mut random), pod(&mut random));
+        let rules = MergeRules::builtin(&schema, &old).unwrap();
+        assert_eq!(strategic_two_way(rules, &old, &old), Ok(json!({})));
+        let patch = strategic_two_way(rules, &old, &new).unwrap();
+        assert_eq!(schema.strategic_merge(id, old.clone(), patch).as_ref(), Ok(&new));
+        let patch = merge_two_way(&old, &new);
+        merge_patch(&mut old, patch).unwrap();
+        assert_eq!(old, new);
+    });
+}
+
+#[test]
+fn a_three_way_patch_sets_what_is_wanted_and_removes_only_what_was_applied() {
+    let schema = Schema::builtin();
+    let id = schema.kind_type("", "v1", "Pod").unwrap();
+    seeds::for_each(500, |seed| {
+        let mut random = Random(seed);
+        let (applied, wanted) = (pod(&mut random), pod(&mut random));
+        // Others have added to the applied object.
+        let mut live = applied.clone();
+        live["metadata"]["labels"]["other"] = "v".into();
+        live["spec"]["containers"].as_array_mut().unwrap().push(json!({"name": "injected"}));
+        let [old, mut expected, all] =
+            [&applied, &wanted, &live].map(|it| leaves(String::new(), it));
+        expected.extend(all.into_iter().filter(|leaf| !old.contains(leaf)));
+        let rules = MergeRules::builtin(&schema, &live).unwrap();
+        let patch = strategic_three_way(rules, [&applied, &wanted, &live], Conflicts::Overwrite);
+        let patched = schema.strategic_merge(id, live.clone(), patch.unwrap()).unwrap();
+        let mut found = leaves(String::new(), &patched);
+        for list in [&mut found, &mut expected] {
+            list.sort_by(|a, b| a.0.cmp(&b.0));
+        }
+        assert_eq!(found, expected);
+        let patch = merge_three_way(&applied, &wanted, &live);
+        merge_patch(&mut live, patch).unwrap();
+        assert_eq!(
+            (&live["spec"], &live["metadata"]["labels"]["other"]),
+            (&wanted["spec"], &json!("v"))
+        );
+        assert_eq!(merge_three_way(&wanted, &wanted, &live), json!({}));
+    });
+}
+
+#[test]
+fn only_a_field_that_both_sides_changed_conflicts() {
+    let schema = Schema::builtin();
+    let pod = |image: &str, dir: &str| {
+        let container = json!({"name": "a", "image": image, "workingDir": dir});
+        json!({"apiVersion": "v1", "kind": "Pod", "spec": {"containers": [container]}})
+    };
+    let (applied, wanted) = (pod("1", "/"), pod("2", "/"));
+    let rules = MergeRules::builtin(&schema, &applied).unwrap();
+    let patch =
+        |live: Value| strategic_three_way(rules, [&applied, &wanted, &live], Conflicts::Refuse);
+    assert!(patch(pod("1", "/")).is_ok());
+    assert!(matches!(patch(pod("1", "/other")), Err(DiffError::Conflict { .. })));
+}
+
+#[test]
+fn merge_keys_come_from_the_openapi_of_a_kind_that_accepts_strategic_patches() {
+    let gvk = json!({"group": "example.org", "version": "v1", "kind": "Boat"});
+    let crew = json!({
+        "x-kubernetes-patch-merge-key": "id", "x-kubernetes-patch-strategy": "merge", "items": {},
+    });
+    let mut document = json!({
+        "paths": {"/boats/{name}": {"patch": {"x-kubernetes-group-version-kind": gvk}}},
+        "components": {"schemas": {
+            "Boat": {
+                "x-kubernetes-group-version-kind": [gvk],
+                "properties": {"spec": {"allOf": [{"$ref": "#/components/schemas/Spec"}]}},
+            },
+            "Spec": {"properties": {"crew": crew}},
+        }},
+    });
+    let version = "example.org/v1";
+    let boat = |crew: Value| json!({"apiVersion": version, "kind": "Boat", "spec": {"crew": crew}});
+    let (old, new) = (boat(json!([{"id": 1}])), boat(json!([])));
+    assert!(MergeRules::from_openapi(&document, &old).is_none());
+    document["paths"]["/boats/{name}"]["patch"]["requestBody"] =
+        json!({"content": {"application/strategic-merge-patch+json": {}}});
+    let patch = strategic_two_way(MergeRules::from_openapi(&document, &old).unwrap(), &old, &new);
+    assert_eq!(patch, Ok(json!({"spec": {"crew": [{"id": 1, "$patch": "delete"}]}})));
+}
