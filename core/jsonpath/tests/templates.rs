@@ -1,0 +1,60 @@
+//! Templates with known results. Those in `recorded.json` are kubectl 1.36.4's.
+
+use knarr_jsonpath_core::{Error, JsonPath, MAX_DEPTH, MissingKeys, complete};
+use serde_json::{Value, json};
+
+fn run(case: &Value, object: &Value) -> Result<String, Error> {
+    let missing = if case["strict"] == true { MissingKeys::Error } else { MissingKeys::Allow };
+    let path = JsonPath::parse(case["template"].as_str().unwrap())?.with_missing_keys(missing);
+    if case["json"] == true { path.render_json(object) } else { path.render(object) }
+}
+
+#[test]
+fn results_and_errors_are_those_of_kubectl() {
+    let recorded: Value = serde_json::from_str(include_str!("recorded.json")).unwrap();
+    for case in recorded["cases"].as_array().unwrap() {
+        let (key, text) = match run(case, &recorded["object"]) {
+            Ok(output) => ("output", output),
+            Err(error) => ("error", error.to_string()),
+        };
+        assert_eq!(case[key].as_str(), Some(text.as_str()), "{case}");
+    }
+}
+
+#[test]
+fn a_range_can_be_evaluated_again() {
+    let path = JsonPath::parse("<{range [*]}{@},{end}>").unwrap();
+    assert_eq!(path.render(&json!([1, 2])).unwrap(), "<1,2,>");
+    assert_eq!(path.render(&json!([3])).unwrap(), "<3,>");
+}
+
+#[test]
+fn nesting_is_limited() {
+    let render = |depth: usize| {
+        let template = format!("{}x{}", "{range @}".repeat(depth), "{end}".repeat(depth));
+        JsonPath::parse(&template).unwrap().render(&json!({}))
+    };
+    assert_eq!(render(MAX_DEPTH).unwrap(), "x");
+    assert_eq!(render(MAX_DEPTH + 1), Err(Error::TooDeep));
+}
+
+#[test]
+fn exponential_templates_stop_at_the_limit() {
+    let nested = (0..60).fold(json!(1), |inner, _| json!([inner]));
+    for template in [format!("{{{}}}", "[0,0]".repeat(60)), "{range @}".repeat(MAX_DEPTH)] {
+        let path = JsonPath::parse(&template).unwrap().with_limit(10_000);
+        assert_eq!(path.render(&nested), Err(Error::TooManyValues), "{template}");
+    }
+}
+
+#[test]
+fn short_paths_are_completed() {
+    for path in ["a.b", ".a.b", "{a.b}", "{.a.b}"] {
+        assert_eq!(complete(path).unwrap(), "{.a.b}");
+    }
+    assert_eq!(complete("..a").unwrap(), "{..a}");
+    assert_eq!(complete("").unwrap(), "");
+    for path in ["{}", "{a", "a}", "{a}{b}"] {
+        assert!(complete(path).is_err(), "{path}");
+    }
+}
