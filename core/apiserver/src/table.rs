@@ -16,7 +16,6 @@ use crate::object::text;
 
 mod cells;
 mod custom;
-mod json_path;
 
 const COLUMNS: &str = include_str!("../data/columns.txt");
 const FALLBACK: &str = "Name=.metadata.name Created_At=.metadata.creationTimestamp";

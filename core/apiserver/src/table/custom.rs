@@ -1,16 +1,17 @@
 //! Tables for custom resources, from `additionalPrinterColumns`.
 
-use alloc::borrow::ToOwned;
 use alloc::format;
-use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use jiff::Timestamp;
 use knarr_api_core::{Kind, PrinterColumn};
+use knarr_jsonpath_core::{JsonPath, to_text};
 use serde_json::{Value, json};
 
-use super::json_path::JsonPath;
 use super::since;
+
+/// How many values the path of a column may visit in one object.
+const MAX_VALUES: usize = 1 << 20;
 
 /// The definitions of columns, and the cells of each object.
 pub(super) fn columns_and_cells(
@@ -23,7 +24,7 @@ pub(super) fn columns_and_cells(
     let columns = &kind.definition.columns;
     // With one that cannot be read, upstream ends.
     let columns: Vec<(&PrinterColumn, JsonPath)> =
-        columns.iter().map_while(|one| Some((one, JsonPath::parse(&one.json_path)?))).collect();
+        columns.iter().map_while(|one| Some((one, parse_path(one)?))).collect();
     let definitions = columns.iter().map(|(column, _)| definition(column));
     let definitions = core::iter::once(name).chain(definitions).collect();
     let cells = objects.iter().map(|object| {
@@ -31,6 +32,11 @@ pub(super) fn columns_and_cells(
         core::iter::once(object["metadata"]["name"].clone()).chain(own).collect()
     });
     (definitions, cells.collect())
+}
+
+fn parse_path(column: &PrinterColumn) -> Option<JsonPath> {
+    let path = JsonPath::parse(&format!("{{{}}}", column.json_path)).ok()?;
+    Some(path.with_limit(MAX_VALUES))
 }
 
 fn definition(column: &PrinterColumn) -> Value {
@@ -42,11 +48,12 @@ fn definition(column: &PrinterColumn) -> Value {
 }
 
 fn cell(column: &PrinterColumn, path: &JsonPath, object: &Value, now: Timestamp) -> Value {
-    let Some(value) = path.find(object).and_then(|found| found.first().copied()) else {
+    let Ok(Some(value)) = path.first(object) else {
         return Value::Null;
     };
     match (column.column_type.as_str(), value) {
-        ("string", value) => printed(value).into(),
+        ("string", Value::Null) => "<no value>".into(),
+        ("string", value) => to_text(value).into(),
         ("integer", Value::Number(number)) => {
             number.as_i64().or_else(|| number.as_f64().map(|number| number as i64)).into()
         }
@@ -57,18 +64,5 @@ fn cell(column: &PrinterColumn, path: &JsonPath, object: &Value, now: Timestamp)
             Err(_) => "<invalid>".into(),
         },
         _ => Value::Null,
-    }
-}
-
-/// A value as client-go prints it: JSON of what has something inside.
-fn printed(value: &Value) -> String {
-    match value {
-        Value::Null => "<no value>".to_owned(),
-        Value::String(text) => text.clone(),
-        Value::Array(_) | Value::Object(_) => {
-            let text = value.to_string().replace('<', "\\u003c").replace('>', "\\u003e");
-            text.replace('&', "\\u0026")
-        }
-        other => other.to_string(),
     }
 }
