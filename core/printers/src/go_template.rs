@@ -1,0 +1,147 @@
+//! `-o go-template`: the gotmpl crate with kubectl's two functions, `exists` and `base64decode`.
+//!
+//! gotmpl limits the nesting of actions, the depth of calls and the number of iterations. Its
+//! errors during execution have no position, and some have other words than Go's.
+//!
+//! Go's strings are bytes, and `base64decode` must be able to print a binary Secret. gotmpl's are
+//! UTF-8, so an invalid byte travels through the template as a private-use character.
+
+use alloc::borrow::ToOwned;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+
+use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
+use base64::{DecodeError, Engine as _};
+use gotmpl::{MissingKey, Template, TemplateError, Value as Data};
+use knarr_jsonpath_core::{MissingKeys, go_format};
+use serde_json::Value;
+
+use crate::Error;
+
+/// A byte from 0x80 on is carried as this code point plus the byte.
+const RAW_BYTE_BASE: u32 = 0x10_fe00;
+
+const BASE64: GeneralPurpose = GeneralPurpose::new(
+    &base64::alphabet::STANDARD,
+    GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true),
+);
+
+pub(crate) struct GoTemplate {
+    source: String,
+    template: Template,
+}
+
+impl GoTemplate {
+    pub(crate) fn parse(source: &str, missing_keys: MissingKeys) -> Result<Self, Error> {
+        let mut template =
+            Template::new("output").func("exists", exists).func("base64decode", base64_decode);
+        if missing_keys == MissingKeys::Error {
+            template = template.missing_key(MissingKey::Error);
+        }
+        match template.parse(source) {
+            Ok(template) => Ok(Self { source: source.to_owned(), template }),
+            Err(error) => Err(Error::Usage(format!("error parsing template {source}, {error}"))),
+        }
+    }
+
+    /// A failure leaves the output so far, followed by the template and the object.
+    pub(crate) fn print(&self, object: &Value, out: &mut Vec<u8>) -> Result<(), Error> {
+        let mut text = String::new();
+        let result = self.template.execute_fmt(&mut text, &data(object));
+        write_bytes(out, &text);
+        let Err(error) = result else { return Ok(()) };
+        let (source, cause) = (&self.source, cause(&error));
+        let details = format!(
+            "Error executing template: {cause}. Printing more information for debugging the \
+             template:\n\ttemplate was:\n\t\t{source}\n\traw data was:\n\t\t{}\n\
+             \tobject given to template engine was:\n\t\t{}\n\n",
+            go_format::json(object),
+            go_format::display(object),
+        );
+        out.extend_from_slice(details.as_bytes());
+        Err(Error::Print(format!("error executing template {}: {cause}", go_format::quote(source))))
+    }
+}
+
+fn cause(error: &TemplateError) -> String {
+    let text = error.to_string();
+    let text = match text.strip_prefix("map has no entry for key: ") {
+        Some(key) => format!("map has no entry for key {}", go_format::quote(key)),
+        None => text.trim_start_matches("execution error: ").to_owned(),
+    };
+    format!("template: output: {text}")
+}
+
+fn data(value: &Value) -> Data {
+    match value {
+        Value::Null => Data::Nil,
+        Value::Bool(flag) => Data::Bool(*flag),
+        // Upstream encodes and decodes the object first, so a whole float is an integer.
+        Value::Number(number) => match go_format::json(value).parse::<i64>() {
+            Ok(integer) => Data::Int(integer),
+            Err(_) => Data::Float(number.as_f64().unwrap_or_default()),
+        },
+        Value::String(text) => string(text.as_bytes()),
+        Value::Array(elements) => Data::List(elements.iter().map(data).collect()),
+        Value::Object(members) => {
+            let members = members.iter().map(|(key, value)| (key.as_str().into(), data(value)));
+            Data::Map(Arc::new(members.collect()))
+        }
+    }
+}
+
+fn raw_byte(c: char) -> Option<u8> {
+    u8::try_from(u32::from(c).checked_sub(RAW_BYTE_BASE)?).ok().filter(|byte| !byte.is_ascii())
+}
+
+/// A string from which [`write_bytes`] restores exactly these bytes.
+fn string(bytes: &[u8]) -> Data {
+    let carrier = |byte: u8| char::from_u32(RAW_BYTE_BASE + u32::from(byte));
+    let mut text = String::with_capacity(bytes.len());
+    for chunk in bytes.utf8_chunks() {
+        for c in chunk.valid().chars() {
+            match raw_byte(c) {
+                Some(_) => text.extend(c.encode_utf8(&mut [0; 4]).bytes().filter_map(carrier)),
+                None => text.push(c),
+            }
+        }
+        text.extend(chunk.invalid().iter().copied().filter_map(carrier));
+    }
+    Data::String(text.into())
+}
+
+fn write_bytes(out: &mut Vec<u8>, text: &str) {
+    for c in text.chars() {
+        match raw_byte(c) {
+            Some(byte) => out.push(byte),
+            None => out.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes()),
+        }
+    }
+}
+
+/// `exists ITEM KEY…`: whether `index` with the same arguments finds something other than null.
+fn exists(arguments: &[Data]) -> Result<Data, TemplateError> {
+    let Some((item, keys)) = arguments.split_first() else {
+        let message = "wrong number of args for exists: want at least 1 got 0";
+        return Err(TemplateError::Exec(message.into()));
+    };
+    let found = keys.iter().try_fold(item.clone(), |item, key| item.index(key).ok());
+    Ok(Data::Bool(!matches!(found, None | Some(Data::Nil))))
+}
+
+fn base64_decode(arguments: &[Data]) -> Result<Data, TemplateError> {
+    let [Data::String(text)] = arguments else {
+        return Err(TemplateError::Exec("invalid value; expected string".into()));
+    };
+    let text = text.replace(['\r', '\n'], "");
+    let at = match BASE64.decode(&text) {
+        Ok(bytes) => return Ok(string(&bytes)),
+        Err(DecodeError::InvalidByte(at, _)) => at,
+        Err(_) => text.len() / 4 * 4,
+    };
+    Err(TemplateError::Exec(format!(
+        "error calling base64decode: base64 decode failed: illegal base64 data at input byte {at}"
+    )))
+}

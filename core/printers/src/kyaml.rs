@@ -1,0 +1,100 @@
+//! `-o kyaml`: the subset of YAML with braces, brackets, trailing commas and quoted strings.
+
+use alloc::string::String;
+
+use knarr_jsonpath_core::go_format::{self, Layout};
+use serde_json::Value;
+
+use crate::{yaml, yaml_scalars};
+
+/// Appends a value that starts on a line of this indentation level.
+pub(crate) fn write(out: &mut String, value: &Value, level: usize) {
+    match value {
+        Value::String(text) if text.contains('\n') => multiline_string(out, text, level + 1),
+        Value::String(text) => {
+            out.push('"');
+            text.chars().for_each(|c| value_character(out, c));
+            out.push('"');
+        }
+        Value::Array(elements) => sequence(out, elements, level),
+        Value::Object(members) if !members.is_empty() => {
+            mapping(out, members.iter().map(|(key, value)| (key.as_str(), value)), level);
+        }
+        _ => go_format::write_json(out, value, Layout::Compact),
+    }
+}
+
+/// Appends a mapping that has at least one member.
+pub(crate) fn mapping<'a>(
+    out: &mut String,
+    members: impl IntoIterator<Item = (&'a str, &'a Value)>,
+    level: usize,
+) {
+    out.push('{');
+    for (key, value) in members {
+        break_line(out, level + 1);
+        if yaml_scalars::is_plain_kyaml_key(key) {
+            out.push_str(key);
+        } else {
+            out.push('"');
+            key.chars().for_each(|c| character(out, c));
+            out.push('"');
+        }
+        out.push_str(": ");
+        write(out, value, level + 1);
+        out.push(',');
+    }
+    break_line(out, level);
+    out.push('}');
+}
+
+/// Elements share the lines of their brackets if all of them are collections.
+fn sequence(out: &mut String, elements: &[Value], level: usize) {
+    out.push('[');
+    if elements.iter().all(|element| element.is_array() || element.is_object()) {
+        for (at, element) in elements.iter().enumerate() {
+            out.push_str(if at == 0 { "" } else { ", " });
+            write(out, element, level);
+        }
+    } else {
+        for element in elements {
+            break_line(out, level + 1);
+            write(out, element, level + 1);
+            out.push(',');
+        }
+        break_line(out, level);
+    }
+    out.push(']');
+}
+
+fn break_line(out: &mut String, level: usize) {
+    out.push('\n');
+    (0..level).for_each(|_| out.push_str("  "));
+}
+
+/// One line for each line of the text, joined by escaped line breaks.
+fn multiline_string(out: &mut String, text: &str, level: usize) {
+    out.push_str("\"\\");
+    for line in text.split_inclusive('\n') {
+        break_line(out, level);
+        // A parser drops leading blanks unless the first is escaped. Upstream also puts a backslash
+        // before white space that has an escape of its own, which changes the string.
+        out.push(if line.starts_with([' ', '\t']) { '\\' } else { ' ' });
+        line.chars().for_each(|c| value_character(out, c));
+        out.push('\\');
+    }
+    break_line(out, level);
+    out.push('"');
+}
+
+fn value_character(out: &mut String, c: char) {
+    if c == '\t' { out.push(c) } else { character(out, c) }
+}
+
+fn character(out: &mut String, c: char) {
+    match yaml::escape_letter(c) {
+        Some(letter) => out.extend(['\\', letter]),
+        None if go_format::is_print(c) => out.push(c),
+        None => go_format::write_escape(out, c),
+    }
+}
