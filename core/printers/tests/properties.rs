@@ -1,0 +1,105 @@
+//! Properties of the encoders, the flag parser and the sort, on seeded random input.
+
+use knarr_printers_core::{OutputFlags, TabWriter, go_sort};
+use proptest::collection::{btree_map, vec};
+use proptest::prelude::*;
+use proptest::sample::select;
+use proptest::test_runner::RngSeed;
+use serde_json::{Value, json};
+
+const FORMATS: &[&str] = &["custom-columns=", "jsonpath=", "go-template={{", "json", ""];
+
+fn tree() -> impl Strategy<Value = Value> {
+    let leaf = prop_oneof![
+        Just(Value::Null),
+        any::<i32>().prop_map(Value::from),
+        r#"[a1 :#'"\\\[\té-]{0,6}"#.prop_map(Value::from),
+        r"a[a \n]{0,6}".prop_map(Value::from),
+        r"\t?([a-z]{1,9} {1,2}){10,20}".prop_map(Value::from),
+    ];
+    leaf.prop_recursive(3, 20, 3, |inner| {
+        prop_oneof![
+            vec(inner.clone(), 0..3).prop_map(Value::from),
+            btree_map("k[a0-2 :]{0,3}", inner, 0..3).prop_map(Value::from_iter),
+        ]
+    })
+}
+
+fn no_files(path: &str) -> Result<String, String> {
+    Err(path.to_owned())
+}
+
+fn flags(format: &str) -> OutputFlags<'_> {
+    OutputFlags { output: Some(format), ..OutputFlags::default() }
+}
+
+fn list(items: &[Value]) -> Value {
+    json!({"apiVersion": "v1", "kind": "List", "metadata": {"resourceVersion": ""}, "items": items})
+}
+
+fn print(format: &str, object: Value) -> String {
+    let mut out = Vec::new();
+    flags(format).for_command("", &no_files).unwrap().print(object, &mut out).unwrap();
+    String::from_utf8(out).unwrap()
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig {
+        rng_seed: RngSeed::Fixed(1), cases: 300, ..ProptestConfig::default()
+    })]
+
+    #[test]
+    fn yaml_and_kyaml_parse_back(tree in tree()) {
+        let object = list(&[tree]);
+        for format in ["yaml", "kyaml"] {
+            let text = print(format, object.clone());
+            let parsed: Value = serde_saphyr::from_str(&text).unwrap();
+            prop_assert_eq!(&parsed, &object, "{}", text);
+        }
+    }
+
+    #[test]
+    fn a_streamed_list_equals_the_whole_list(specs in vec(tree(), 0..3)) {
+        let items: Vec<Value> = specs.iter().map(|spec| json!({"spec": spec})).collect();
+        for format in ["json", "yaml", "kyaml", "jsonpath={@}"] {
+            let mut printer = flags(format).for_command("", &no_files).unwrap();
+            let mut out = Vec::new();
+            for item in &items {
+                printer.print_item(item.clone(), &mut out).unwrap();
+            }
+            printer.end_list(&mut out).unwrap();
+            prop_assert_eq!(String::from_utf8(out).unwrap(), print(format, list(&items)));
+        }
+    }
+
+    #[test]
+    fn no_format_causes_a_panic(name in select(FORMATS), rest in r#"[A:,.{}\[\]"|é ]{0,9}"#) {
+        if let Err(error) = flags(&format!("{name}{rest}")).for_get(&no_files) {
+            prop_assert!(!error.to_string().is_empty());
+        }
+    }
+
+    #[test]
+    fn aligning_only_turns_tabs_into_spaces(text in r"[aé\t\n]{0,30}") {
+        let mut writer = TabWriter::for_tables();
+        writer.write(&text);
+        prop_assert_eq!(writer.flush().replace(' ', ""), text.replace('\t', ""));
+    }
+
+    #[test]
+    fn the_sort_sorts(numbers in vec(0_u8..20, 0..200)) {
+        let (mut actual, mut expected) = (numbers.clone(), numbers);
+        go_sort::sort(&mut actual, |left, right| left < right);
+        expected.sort_unstable();
+        prop_assert_eq!(actual, expected);
+    }
+
+    #[test]
+    fn the_sort_survives_any_comparison(answers in vec(any::<bool>(), 1..9), length in 0_u8..200) {
+        let mut numbers: Vec<u8> = (0..length).collect();
+        let mut answers = answers.into_iter().cycle();
+        go_sort::sort(&mut numbers, |_, _| answers.next().unwrap());
+        numbers.sort_unstable();
+        prop_assert!(numbers.into_iter().eq(0..length));
+    }
+}
