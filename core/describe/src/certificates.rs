@@ -1,0 +1,169 @@
+//! CertificateSigningRequests, with the names that their PKCS #10 request asks for.
+//!
+//! The request is untrusted: every length is checked and nothing recurses. Its signature is not
+//! verified.
+
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use core::net::IpAddr;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::Value;
+
+use crate::fields::{bytes, column, is_set};
+use crate::page::{ANNOTATIONS, CREATED, NAME, Page};
+use crate::{Error, Outcome};
+
+const BMP_STRING: u8 = 0x1e;
+const IP_ADDRESS: u8 = 0x87;
+/// 2.5.4, under which the attributes of a name are.
+const ATTRIBUTE_TYPES: [u8; 2] = [0x55, 0x04];
+const EXTENSION_REQUEST: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x09, 0x0e];
+const SUBJECT_ALT_NAME: &[u8] = &[0x55, 0x1d, 0x11];
+
+/// Titles by the last arc of the attribute's type. Only the last value of these is shown.
+const SINGLE_ATTRIBUTES: [(u8, &str); 2] = [(3, "Common Name"), (5, "Serial Number")];
+const LIST_ATTRIBUTES: [(u8, &str); 7] = [
+    (10, "Organization"),
+    (11, "Organizational Unit"),
+    (6, "Country"),
+    (7, "Locality"),
+    (8, "Province"),
+    (9, "StreetAddress"),
+    (17, "PostalCode"),
+];
+/// Titles by the tag of the GeneralName.
+const ALTERNATIVE_NAMES: [(u8, &str); 4] =
+    [(0x82, "DNS Names"), (0x81, "Email Addresses"), (0x86, "URIs"), (IP_ADDRESS, "IP Addresses")];
+
+/// A DER element: its tag and its content.
+type Element<'a> = (u8, &'a [u8]);
+/// Values with the number that selects their title.
+type Names = Vec<(u8, String)>;
+
+pub(crate) fn request(page: &mut Page<'_>, csr: &Value) -> Outcome {
+    let der = decode_pem(&bytes(&csr["spec"]["request"]))
+        .ok_or(Error::InvalidCsr("PEM block type must be CERTIFICATE REQUEST"))?;
+    let (subject, alternatives) = parse(&der).ok_or(Error::InvalidCsr("malformed request"))?;
+    page.lines(
+        csr,
+        &[
+            NAME,
+            "Labels:\t{metadata.labels:labels}",
+            ANNOTATIONS,
+            CREATED,
+            "Requesting User:\t{spec.username}",
+            "?Signer:\t{spec.signerName}",
+            "?Requested Duration:\t{spec.expirationSeconds:duration}",
+        ],
+    );
+    page.line(format!("Status:\t{}\nSubject:", state(&csr["status"])));
+    for (number, title) in SINGLE_ATTRIBUTES {
+        page.line(format!("\t{title}:\t{}", values(&subject, number).pop().unwrap_or_default()));
+    }
+    lists(page, &subject, &LIST_ATTRIBUTES);
+    if ALTERNATIVE_NAMES.into_iter().any(|(tag, _)| !values(&alternatives, tag).is_empty()) {
+        page.line("Subject Alternative Names:");
+    }
+    lists(page, &alternatives, &ALTERNATIVE_NAMES);
+    Ok(())
+}
+
+fn state(status: &Value) -> String {
+    let conditions = column(&status["conditions"], "type");
+    let decision = ["Denied", "Approved"].into_iter().find(|name| conditions.contains(name));
+    let failed = if conditions.contains(&"Failed") { ",Failed" } else { "" };
+    let issued = if is_set(&status["certificate"]) { ",Issued" } else { "" };
+    format!("{}{failed}{issued}", decision.unwrap_or("Pending"))
+}
+
+fn values(names: &[(u8, String)], number: u8) -> Vec<&str> {
+    names.iter().filter(|name| name.0 == number).map(|name| name.1.as_str()).collect()
+}
+
+fn lists(page: &mut Page<'_>, names: &[(u8, String)], titles: &[(u8, &str)]) {
+    for &(number, title) in titles {
+        let values = values(names, number);
+        if !values.is_empty() {
+            page.line(format!("\t{title}:\t{}", values.join("\n\t\t")));
+        }
+    }
+}
+
+fn decode_pem(pem: &[u8]) -> Option<Vec<u8>> {
+    let (_, rest) = str::from_utf8(pem).ok()?.split_once("-----BEGIN CERTIFICATE REQUEST-----")?;
+    let (body, _) = rest.split_once("-----END CERTIFICATE REQUEST-----")?;
+    STANDARD.decode(body.split_ascii_whitespace().collect::<String>()).ok()
+}
+
+/// Splits the content of a constructed value.
+fn children(mut content: &[u8]) -> Option<Vec<Element<'_>>> {
+    let mut elements = Vec::new();
+    while let [tag, first, rest @ ..] = content {
+        let (length, rest) = match *first {
+            0..=0x7f => (usize::from(*first), rest),
+            0x81..=0x84 => {
+                let (digits, rest) = rest.split_at_checked(usize::from(first & 0x7f))?;
+                (digits.iter().fold(0, |length, digit| (length << 8) | usize::from(*digit)), rest)
+            }
+            _ => return None,
+        };
+        let (own, rest) = rest.split_at_checked(length)?;
+        elements.push((*tag, own));
+        content = rest;
+    }
+    content.is_empty().then_some(elements)
+}
+
+/// The children of the first element.
+fn unwrap_first(content: &[u8]) -> Option<Vec<Element<'_>>> {
+    children(children(content)?.first()?.1)
+}
+
+/// For a list of sequences that start with an OID: each OID, and the last element beside it.
+fn pairs(content: &[u8]) -> Option<Vec<(&[u8], Element<'_>)>> {
+    let mut pairs = Vec::new();
+    for (_, sequence) in children(content)? {
+        let members = children(sequence)?;
+        pairs.push((members.first()?.1, *members.last()?));
+    }
+    Some(pairs)
+}
+
+/// The attributes of the subject, and the alternative names.
+fn parse(der: &[u8]) -> Option<(Names, Names)> {
+    // The request's first member has the version, the subject, the key and the attributes.
+    let info = children(unwrap_first(der)?.first()?.1)?;
+    let (mut subject, mut alternatives) = (Names::new(), Names::new());
+    for (_, set) in children(info.get(1)?.1)? {
+        for (oid, value) in pairs(set)? {
+            if let Some(&[number]) = oid.strip_prefix(ATTRIBUTE_TYPES.as_slice()) {
+                subject.push((number, text(value)));
+            }
+        }
+    }
+    let attributes = pairs(info.get(3).map(|element| element.1).unwrap_or_default())?;
+    for (_, (_, set)) in attributes.into_iter().filter(|pair| pair.0 == EXTENSION_REQUEST) {
+        for (oid, (_, value)) in pairs(children(set)?.first()?.1)? {
+            if oid == SUBJECT_ALT_NAME {
+                alternatives.extend(unwrap_first(value)?.into_iter().map(|n| (n.0, text(n))));
+            }
+        }
+    }
+    Some((subject, alternatives))
+}
+
+fn text((tag, content): Element<'_>) -> String {
+    let v4 = <[u8; 4]>::try_from(content).map(IpAddr::from);
+    let address = v4.or_else(|_| <[u8; 16]>::try_from(content).map(IpAddr::from));
+    match (tag, address) {
+        (IP_ADDRESS, Ok(address)) => address.to_canonical().to_string(),
+        (BMP_STRING, _) => {
+            let units = content.as_chunks::<2>().0.iter().map(|unit| u16::from_be_bytes(*unit));
+            String::from_utf16_lossy(&units.collect::<Vec<_>>())
+        }
+        _ => String::from_utf8_lossy(content).into_owned(),
+    }
+}
