@@ -1,0 +1,126 @@
+//! Compares descriptions with those that kubectl 1.36.4 printed for the same objects.
+//!
+//! `recorded/NAME.yaml` has the objects to describe, related ones, and paths that the server
+//! forbids. `NAME.txt` is the output of `kubectl describe --show-events -f` against a mock server.
+
+use std::fs;
+
+use jiff::tz::TimeZone;
+use jiff::{Timestamp, Zoned};
+use knarr_api_core::json::{items, text};
+use knarr_api_core::{ClientError, LabelSelector, Reason, Status};
+use knarr_describe_core::{Answers, Error, Events, Request, describe, requests};
+use knarr_test_runner::{golden, test_path};
+use serde_json::{Value, json};
+
+pub const RECORDINGS: [&str; 5] = ["cluster", "network", "pods", "storage", "workloads"];
+
+/// The time and the zone of the recordings.
+pub fn now() -> Zoned {
+    let zone = TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
+    "2026-12-26T21:33:00Z".parse::<Timestamp>().unwrap().to_zoned(zone)
+}
+
+pub fn cluster(name: &str) -> Value {
+    let yaml = fs::read_to_string(test_path!(format!("recorded/{name}.yaml"))).unwrap();
+    serde_saphyr::from_str(&yaml).unwrap()
+}
+
+/// The paths of the object's collection: in its namespace, and in all.
+fn collections(object: &Value) -> [String; 2] {
+    let (version, namespace) = (text(object, "/apiVersion"), text(object, "/metadata/namespace"));
+    let root = if version.contains('/') { "apis" } else { "api" };
+    let resource = text(object, "/kind").to_lowercase() + "s";
+    [
+        format!("/{root}/{version}/namespaces/{namespace}/{resource}"),
+        format!("/{root}/{version}/{resource}"),
+    ]
+}
+
+fn has_fields(object: &Value, selector: &str) -> bool {
+    selector.split_terminator(',').all(|term| {
+        let (field, value) = term.split_once('=').unwrap();
+        let pointer = format!("/{}", field.trim_end_matches('!').replace('.', "/"));
+        (text(object, &pointer) == value) != field.ends_with('!')
+    })
+}
+
+fn has_labels(object: &Value, selector: &str) -> bool {
+    let labels = &object["metadata"]["labels"];
+    selector.is_empty() || LabelSelector::parse(selector).unwrap().matches(labels)
+}
+
+fn refusal(reason: Reason, message: &str) -> ClientError {
+    ClientError::Refused(Status::new(reason, message))
+}
+
+fn answer(cluster: &Value, request: &Request) -> Result<Value, ClientError> {
+    let mut objects = items(cluster, "/describe").chain(items(cluster, "/related"));
+    match request {
+        Request::Object { path } => {
+            let (collection, name) = path.rsplit_once('/').unwrap();
+            let found = objects
+                .find(|one| collections(one)[0] == collection && one["metadata"]["name"] == name);
+            found.cloned().ok_or_else(|| refusal(Reason::NotFound, "no such object"))
+        }
+        Request::List { path, .. } if items(cluster, "/forbidden").any(|one| one == path) => {
+            Err(refusal(Reason::Forbidden, "access denied"))
+        }
+        Request::List { path, label_selector, field_selector } => {
+            let all = objects.filter(|one| collections(one).contains(path));
+            let all = all.filter(|one| has_labels(one, label_selector));
+            let all: Vec<&Value> = all.filter(|one| has_fields(one, field_selector)).collect();
+            Ok(json!({"items": all}))
+        }
+    }
+}
+
+pub fn describe_in(cluster: &Value, object: &Value) -> Result<String, Error> {
+    let answers: Answers = requests(object, Events::Show)
+        .into_iter()
+        .map(|request| (request.clone(), answer(cluster, &request)))
+        .collect();
+    describe(object, Events::Show, &answers, &now())
+}
+
+#[test]
+fn descriptions_are_those_of_kubectl() {
+    for name in RECORDINGS {
+        let cluster = cluster(name);
+        let all = items(&cluster, "/describe").map(|one| describe_in(&cluster, one).unwrap());
+        let actual = all.collect::<Vec<_>>().join("\n\n");
+        golden::check_recorded_script(&test_path!(format!("recorded/{name}.txt")), |_| actual);
+    }
+}
+
+fn object(kind: &str) -> Value {
+    json!({"apiVersion": "v1", "kind": kind, "metadata": {"name": "a,b", "namespace": "shop"}})
+}
+
+#[test]
+fn requests_are_encoded_and_events_are_optional() {
+    let targets = |events| -> Vec<String> {
+        requests(&object("Service"), events).iter().map(Request::target).collect()
+    };
+    let slices = "/apis/discovery.k8s.io/v1/namespaces/shop/endpointslices\
+                  ?labelSelector=kubernetes.io%2Fservice-name%3Da%2Cb";
+    let events = "/api/v1/namespaces/shop/events?fieldSelector=involvedObject.kind%3DService%2C\
+                  involvedObject.name%3Da%5C%2Cb%2CinvolvedObject.namespace%3Dshop";
+    assert_eq!(targets(Events::Hide), [slices]);
+    assert_eq!(targets(Events::Show), [slices, events]);
+}
+
+#[test]
+fn only_essential_requests_are_errors() {
+    let forbidden = |kind: &str| {
+        let object = object(kind);
+        let refused = |request: Request| (request, Err(refusal(Reason::Forbidden, "denied")));
+        let answers: Answers = requests(&object, Events::Show).into_iter().map(refused).collect();
+        describe(&object, Events::Show, &answers, &now())
+    };
+    for kind in ["ConfigMap", "Namespace", "PersistentVolumeClaim", "ReplicationController"] {
+        assert_eq!(forbidden(kind).unwrap_err().to_string(), "denied", "{kind}");
+    }
+    assert!(forbidden("Node").unwrap().contains(" not authorized\n"));
+    assert!(forbidden("Pod").unwrap().ends_with(" <none>\n"));
+}
