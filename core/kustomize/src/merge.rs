@@ -1,0 +1,268 @@
+//! kustomize's strategic merge.
+//!
+//! It differs from the API server's: patched list items move to the front, `$patch` is the only
+//! directive, and a field without a value is dropped from the object even if the patch does not
+//! mention it. Items that lack a merge key are handled as upstream does, however surprising.
+
+use alloc::collections::BTreeSet;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use crate::error::{Result, fail};
+use crate::openapi::{OpenApi, Type};
+use crate::yaml::{Kind, Node};
+
+/// Applies a patch. The object becomes null if the patch deletes it.
+pub(crate) fn merge(openapi: &OpenApi, object: &mut Node, mut patch: Node) -> Result<()> {
+    let walk = Walk { openapi, schema: None, is_new: false };
+    match walk.node(Some(&mut *object), Some(&mut patch))? {
+        Outcome::InPlace => {}
+        Outcome::Replace(node) => *object = node,
+        Outcome::Remove => *object = Node::null(),
+    }
+    Ok(())
+}
+
+enum Outcome {
+    InPlace,
+    Replace(Node),
+    Remove,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Directive {
+    Merge,
+    Replace,
+    Delete,
+}
+
+#[derive(Clone, Copy)]
+struct Walk<'a> {
+    openapi: &'a OpenApi,
+    schema: Option<Type<'a>>,
+    /// The target is a copy of the patch, which is walked to remove its nulls and directives.
+    is_new: bool,
+}
+
+impl Walk<'_> {
+    fn node(mut self, target: Option<&mut Node>, mut patch: Option<&mut Node>) -> Result<Outcome> {
+        let sources = [target.as_deref(), patch.as_deref()];
+        let sources = Vec::from_iter(sources.into_iter().flatten().filter(|node| !node.is_null()));
+        let Some(kind) = sources.first().map(|node| node.kind()) else {
+            let is_written_null = target.is_some_and(|node| !node.text().is_empty());
+            let is_kept = is_written_null && patch.is_none();
+            return Ok(if is_kept { Outcome::InPlace } else { Outcome::Remove });
+        };
+        sources.iter().try_for_each(|node| node.expect_kind(kind))?;
+        self.schema = self.schema.or_else(|| {
+            let mut typed = sources.iter().filter(|node| !node.field("kind").is_empty());
+            typed
+                .find_map(|node| self.openapi.type_of(node.field("apiVersion"), node.field("kind")))
+        });
+        if patch.as_deref().is_some_and(Node::is_null) {
+            return Ok(Outcome::Remove);
+        }
+        let is_merged_list = kind == Kind::List && self.schema.and_then(Type::merge_keys).is_some();
+        if kind != Kind::Map && !is_merged_list {
+            return Ok(patch.map_or(Outcome::InPlace, |patch| Outcome::Replace(patch.clone())));
+        }
+        let target = target.filter(|node| !node.is_null());
+        let directive = match patch.as_deref_mut() {
+            Some(patch) if kind == Kind::Map || target.is_some() => take_directive(patch)?,
+            _ => Directive::Merge,
+        };
+        match (target, patch) {
+            _ if directive == Directive::Delete => Ok(Outcome::Remove),
+            (Some(target), None) => self.children(target, None),
+            (Some(target), Some(patch)) if self.is_new => {
+                target.clone_from(patch);
+                self.children(target, Some(patch))
+            }
+            (Some(target), patch) if directive == Directive::Merge => self.children(target, patch),
+            (_, Some(patch)) => {
+                let mut new = patch.clone();
+                Ok(match (Self { is_new: true, ..self }).children(&mut new, Some(patch))? {
+                    Outcome::InPlace => Outcome::Replace(new),
+                    other => other,
+                })
+            }
+            (None, None) => Ok(Outcome::Remove),
+        }
+    }
+
+    fn children(self, target: &mut Node, patch: Option<&mut Node>) -> Result<Outcome> {
+        let Node::List(items, layout) = target else { return self.fields(target, patch) };
+        let mut no_items = Vec::new();
+        let patch = if let Some(Node::List(items, _)) = patch { items } else { &mut no_items };
+        let merged = match self.schema.and_then(Type::merge_keys).unwrap_or_default() {
+            [] => merge_scalars(items, patch)?,
+            keys => self.items(items, patch, keys)?,
+        };
+        Ok(Outcome::Replace(Node::List(merged, *layout)))
+    }
+
+    fn fields(self, target: &mut Node, mut patch: Option<&mut Node>) -> Result<Outcome> {
+        let entries = target.entries().iter().chain(patch.iter().flat_map(|node| node.entries()));
+        for key in BTreeSet::from_iter(entries.map(|entry| entry.0.text.clone())) {
+            let walk = Self { schema: self.schema.and_then(|schema| schema.field(&key)), ..self };
+            let patch_field = patch.as_deref_mut().and_then(|patch| patch.get_mut(&key));
+            match walk.node(target.get_mut(&key), patch_field)? {
+                Outcome::Remove => _ = target.remove(&key),
+                Outcome::Replace(node) => target.set(&key, node),
+                Outcome::InPlace => {
+                    if let Some(Node::Scalar(scalar)) = target.get_mut(&key) {
+                        scalar.quote_if_ambiguous();
+                    }
+                }
+            }
+        }
+        Ok(Outcome::InPlace)
+    }
+
+    /// Merges a list whose items are identified by the values of some keys.
+    fn items(
+        self,
+        target: &mut Vec<Node>,
+        patch: &mut Vec<Node>,
+        keys: &[String],
+    ) -> Result<Vec<Node>> {
+        let (keys, identities) = identities(patch.iter().chain(target.iter()), keys);
+        let walk = Self { schema: self.schema.and_then(Type::item), ..self };
+        let mut merged = Vec::new();
+        for values in &identities {
+            let identity = Vec::from_iter(keys.iter().copied().zip(values.iter().cloned()));
+            let at = position(target, &identity);
+            let patch_item = position(patch, &identity).map(|at| &mut patch[at]);
+            let item = match walk.node(at.map(|at| &mut target[at]), patch_item)? {
+                Outcome::InPlace => at.map(|at| target[at].clone()),
+                Outcome::Replace(item) => Some(item),
+                Outcome::Remove => None,
+            };
+            let item = item.filter(|item| !item.is_empty());
+            if item.is_some() {
+                set_item(&mut merged, &identity, item)?;
+                continue;
+            }
+            set_item(target, &identity, None)?;
+            if self.is_new {
+                set_item(patch, &identity, None)?;
+            }
+        }
+        for item in target.drain(..) {
+            restore_item(&mut merged, item, &keys)?;
+        }
+        Ok(merged)
+    }
+}
+
+/// Removes `$patch` from a map, or the item that has nothing else from a list.
+fn take_directive(patch: &mut Node) -> Result<Directive> {
+    let name = match patch {
+        Node::List(items, _) => {
+            let at = items.iter().position(|item| item.get("$patch").is_some());
+            let at = at.filter(|at| items[*at].entries().len() == 1);
+            at.and_then(|at| items.remove(at).remove("$patch"))
+        }
+        _ => patch.remove("$patch"),
+    };
+    match name.as_ref().map(Node::text) {
+        None | Some("merge") => Ok(Directive::Merge),
+        Some("replace") => Ok(Directive::Replace),
+        Some("delete") => Ok(Directive::Delete),
+        Some(other) => fail!("unknown patch strategy '{other}'"),
+    }
+}
+
+/// The union of two lists of scalars, those of the patch first.
+fn merge_scalars(target: &[Node], patch: &[Node]) -> Result<Vec<Node>> {
+    let mut seen = BTreeSet::new();
+    let items = Vec::from_iter(patch.iter().chain(target).filter(|item| !item.is_null()));
+    items.iter().try_for_each(|item| item.expect_kind(Kind::Scalar))?;
+    Ok(items.into_iter().filter(|item| seen.insert(item.text())).cloned().collect())
+}
+
+/// The keys that some item has, and their distinct values in order. Values that differ only in
+/// missing keys, such as a port with and without its protocol, complete each other.
+fn identities<'a, 'k>(
+    items: impl Iterator<Item = &'a Node>,
+    keys: &'k [String],
+) -> (Vec<&'k str>, Vec<Vec<String>>) {
+    let mut rows: Vec<Vec<String>> = Vec::new();
+    for item in items {
+        let row = keys.iter().map(|key| item.field(key).into()).collect();
+        if !rows.contains(&row) {
+            rows.push(row);
+        }
+    }
+    for a in 0..rows.len() {
+        let first = rows[a].clone();
+        for b in 0..rows.len() {
+            if let Some(completed) = complete(&first, &rows[b]) {
+                rows[a].clone_from(&completed);
+                rows[b] = completed;
+            }
+        }
+    }
+    let is_used = |column: &usize| rows.iter().any(|row| !row[*column].is_empty());
+    let mut columns = Vec::from_iter((0..keys.len()).filter(is_used));
+    if columns.is_empty() {
+        columns.extend(0..keys.len());
+    }
+    let rows = rows.iter().map(|row| columns.iter().map(|at| row[*at].clone()).collect());
+    (columns.iter().map(|at| keys[*at].as_str()).collect(), rows.collect())
+}
+
+fn complete(a: &[String], b: &[String]) -> Option<Vec<String>> {
+    let pairs = || a.iter().zip(b);
+    let is_compatible = pairs().all(|(a, b)| a == b || a.is_empty() || b.is_empty());
+    let is_related = is_compatible && pairs().any(|(a, b)| a == b);
+    is_related.then(|| pairs().map(|(a, b)| a.max(b).clone()).collect())
+}
+
+/// The first item with the identity. Keys without a value are ignored unless all lack one.
+fn position(items: &[Node], identity: &[(&str, String)]) -> Option<usize> {
+    let has_value = identity.iter().any(|(_, value)| !value.is_empty());
+    items.iter().position(|item| {
+        let mut required = identity.iter().filter(|(_, value)| !has_value || !value.is_empty());
+        required.all(|(key, value)| item.get(key).is_some_and(|field| field.text() == value))
+    })
+}
+
+/// Replaces or removes the items with the identity, or appends the new one. A key without a value
+/// matches any item that has the key.
+fn set_item(items: &mut Vec<Node>, identity: &[(&str, String)], new: Option<Node>) -> Result<()> {
+    items.retain(|item| !item.is_empty());
+    if identity.first().is_some_and(|(_, value)| value.is_empty()) {
+        items.iter().try_for_each(|item| item.expect_kind(Kind::Map))?;
+    }
+    let is_match = |item: &Node| {
+        identity.iter().all(|(key, value)| {
+            item.get(key).is_some_and(|field| value.is_empty() || field.text() == value)
+        })
+    };
+    match new {
+        None => items.retain(|item| !is_match(item)),
+        Some(new) if items.iter().any(is_match) => {
+            items.iter_mut().filter(|item| is_match(item)).for_each(|item| item.clone_from(&new));
+        }
+        Some(new) => items.push(new),
+    }
+    Ok(())
+}
+
+/// Puts an item of the target into the merged list: in its place for a single key, and at the end
+/// for several. So `$patch: replace` on an item has no effect.
+fn restore_item(merged: &mut Vec<Node>, item: Node, keys: &[&str]) -> Result<()> {
+    item.expect_kind(Kind::Map)?;
+    let values =
+        keys.iter().filter_map(|key| item.get(key)).map(|field| String::from(field.text()));
+    let identity = Vec::from_iter(keys.iter().copied().zip(values));
+    if identity.is_empty() {
+        *merged = Vec::from_iter((!item.is_null()).then_some(item));
+        return Ok(());
+    }
+    if keys.len() > 1 {
+        set_item(merged, &identity, None)?;
+    }
+    set_item(merged, &identity, Some(item))
+}

@@ -1,0 +1,215 @@
+//! Updates the fields that refer to an object by a name that it no longer has.
+
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+
+use crate::error::{Error, Result, fail};
+use crate::field_config::NameReference;
+use crate::id::{Gvk, Id, NO_NAMESPACE};
+use crate::openapi::OpenApi;
+use crate::resource::{PREFIXES, Resource, SUFFIXES};
+use crate::resources::Resources;
+use crate::yaml::{Kind, Node, Tag, to_yaml};
+
+pub(crate) fn update_references(
+    openapi: &OpenApi,
+    references: &[NameReference],
+    resources: &mut Resources,
+) -> Result<()> {
+    let objects = resources.items.iter().enumerate();
+    let objects = Vec::from_iter(objects.map(|(at, resource)| Object::new(openapi, at, resource)));
+    let mut by_old_name: BTreeMap<&str, Vec<&Object>> = BTreeMap::new();
+    for object in &objects {
+        for id in &object.previous {
+            let renamed = by_old_name.entry(id.name.as_str()).or_default();
+            if renamed.last().is_none_or(|last| last.position != object.position) {
+                renamed.push(object);
+            }
+        }
+    }
+    for object in &objects {
+        let resource = &mut resources.items[object.position];
+        let mut referrer = Referrer {
+            object,
+            objects: &objects,
+            by_old_name: &by_old_name,
+            subject_namespaces: subject_namespaces(resource),
+            ambiguous: Vec::new(),
+        };
+        if let Err(error) = referrer.update(resource, references) {
+            return Err(with_details(error, resources, object.position, &referrer.ambiguous));
+        }
+    }
+    Ok(())
+}
+
+/// The names that an object has had.
+struct Object {
+    position: usize,
+    id: Id,
+    previous: Vec<Id>,
+    /// The prefixes and the suffixes, the innermost first.
+    affixes: [Vec<String>; 2],
+}
+
+impl Object {
+    fn new(openapi: &OpenApi, position: usize, resource: &Resource) -> Self {
+        let affixes = [PREFIXES, SUFFIXES].map(|k| resource.history(k).map(String::from).collect());
+        Self { position, id: resource.id(openapi), previous: resource.previous_ids(), affixes }
+    }
+
+    fn original(&self) -> &Id {
+        self.previous.first().unwrap_or(&self.id)
+    }
+
+    fn was(&self, gvk: &Gvk) -> bool {
+        self.previous.iter().any(|id| id.gvk.matches(gvk))
+    }
+
+    /// Whether the outer prefixes and suffixes agree, as far as both objects have them.
+    fn has_compatible_affixes(&self, other: &Object) -> bool {
+        let mut pairs = self.affixes.iter().zip(&other.affixes);
+        pairs.all(|(a, b)| a.ends_with(b) || b.ends_with(a))
+    }
+
+    fn has_same_affix_kinds(&self, other: &Object) -> bool {
+        self.affixes.iter().zip(&other.affixes).all(|(a, b)| a.is_empty() == b.is_empty())
+    }
+}
+
+/// The namespaces of the service accounts that a RoleBinding names.
+fn subject_namespaces(resource: &Resource) -> Vec<String> {
+    let subjects = resource.node.get("subjects").filter(|_| resource.kind() == "RoleBinding");
+    let accounts = subjects.into_iter().flat_map(Node::items);
+    let accounts = accounts.filter(|subject| subject.field("kind") == "ServiceAccount");
+    accounts.filter_map(|subject| Some(subject.get("namespace")?.value().into())).collect()
+}
+
+struct Referrer<'a> {
+    object: &'a Object,
+    objects: &'a [Object],
+    by_old_name: &'a BTreeMap<&'a str, Vec<&'a Object>>,
+    subject_namespaces: Vec<String>,
+    /// The positions of the candidates between which the last reference could not decide.
+    ambiguous: Vec<usize>,
+}
+
+impl<'a> Referrer<'a> {
+    fn update(&mut self, resource: &mut Resource, references: &[NameReference]) -> Result<()> {
+        let object = self.object;
+        for reference in references {
+            for spec in reference.referrers.iter().filter(|s| s.applies_to(&object.original().gvk))
+            {
+                let mut kinds = Vec::from([reference.gvk()]);
+                if spec.path.ends_with("roleRef/name") {
+                    kinds.extend(role_kind(&resource.node));
+                }
+                let result = spec.visit_any_kind(resource, None, &mut |node| match node {
+                    Node::List(items, _) => items.iter_mut().try_for_each(|i| self.set(i, &kinds)),
+                    _ => self.set(node, &kinds),
+                });
+                result.map_err(|error| {
+                    let (path, id) = (&spec.path, &object.id);
+                    error.prefixed(format!("updating name reference in '{path}' field of '{id}'"))
+                })?;
+            }
+        }
+        resource.sync_links();
+        Ok(())
+    }
+
+    fn set(&mut self, node: &mut Node, kinds: &[Gvk]) -> Result<()> {
+        match node.kind() {
+            _ if node.is_null() => Ok(()),
+            Kind::Map => self.set_name_and_namespace(node, kinds),
+            Kind::List => fail!("a reference is expected to be either a string or a map of string"),
+            Kind::Scalar => {
+                let candidates = self.candidates(node.text(), kinds);
+                match self.select(candidates, |a, b| a.name == b.name)? {
+                    Some(id) if id.name != node.text() => node.set_scalar(&id.name, Tag::Untagged),
+                    _ => Ok(()),
+                }
+            }
+        }
+    }
+
+    fn set_name_and_namespace(&mut self, node: &mut Node, kinds: &[Gvk]) -> Result<()> {
+        let Some(name) = node.get("name").map(Node::text) else {
+            fail!("path config error; no 'name' field in node");
+        };
+        let mut candidates = self.candidates(name, kinds);
+        if let Some(namespace) = node.get("namespace").map(Node::text) {
+            // The field holds an original namespace if any object started in it.
+            let is_in =
+                |id: &Id| id.effective_namespace() == namespace && namespace != NO_NAMESPACE;
+            let is_original = self.objects.iter().any(|o| self.can_see(o) && is_in(o.original()));
+            candidates.retain(|o| is_in(if is_original { o.original() } else { &o.id }));
+        }
+        let found =
+            self.select(candidates, |a, b| a.name == b.name && a.namespace == b.namespace)?;
+        if let Some(id) = found {
+            node.set("name", Node::untagged(&id.name));
+            if !id.namespace.is_empty() {
+                node.set("namespace", Node::untagged(&id.namespace));
+            }
+        }
+        Ok(())
+    }
+
+    fn shares_scope(&self, other: &Object) -> bool {
+        let own = &self.object.id;
+        own.is_cluster_scoped || other.id.is_cluster_scoped || own.is_same_namespace(&other.id)
+    }
+
+    fn can_see(&self, other: &Object) -> bool {
+        self.shares_scope(other) || self.subject_namespaces.contains(&other.id.namespace)
+    }
+
+    fn candidates(&self, old_name: &str, kinds: &[Gvk]) -> Vec<&'a Object> {
+        let mut candidates = self.by_old_name.get(old_name).cloned().unwrap_or_default();
+        candidates.retain(|other| {
+            let is_subject = other.id.gvk.kind == "ServiceAccount" && self.can_see(other);
+            kinds.iter().all(|gvk| other.was(gvk)) && (self.shares_scope(other) || is_subject)
+        });
+        candidates
+    }
+
+    /// Among several candidates, prefers those from the same overlays as the referrer.
+    fn select(
+        &mut self,
+        mut candidates: Vec<&'a Object>,
+        is_equivalent: fn(&Id, &Id) -> bool,
+    ) -> Result<Option<&'a Id>> {
+        for condition in [Object::has_compatible_affixes, Object::has_same_affix_kinds] {
+            if candidates.len() > 1 {
+                candidates.retain(|other| condition(other, self.object));
+            }
+        }
+        let Some(first) = candidates.first().copied() else { return Ok(None) };
+        if candidates.iter().all(|other| is_equivalent(&first.id, &other.id)) {
+            return Ok(Some(&first.id));
+        }
+        self.ambiguous = candidates.iter().map(|other| other.position).collect();
+        let ids = Vec::from_iter(candidates.iter().map(|other| other.id.to_string()));
+        fail!("found multiple possible referrals: {}\n", ids.join(", "))
+    }
+}
+
+fn role_kind(binding: &Node) -> Option<Gvk> {
+    let role = binding.get("roleRef")?;
+    Some(Gvk::new(role.get("apiGroup")?.text(), "", role.get("kind")?.text()))
+}
+
+fn with_details(mut error: Error, all: &Resources, referrer: usize, ambiguous: &[usize]) -> Error {
+    let yaml = |at: usize| to_yaml(&all.items[at].node.to_json().unwrap_or_default());
+    if !ambiguous.is_empty() {
+        error.message += "\n**** Too many possible referral targets to referrer:\n";
+        error.message += &(yaml(referrer) + "\n");
+    }
+    for (number, at) in ambiguous.iter().enumerate() {
+        error.message += &format!("--- possible referral {number}:\n{}\n", yaml(*at));
+    }
+    error
+}

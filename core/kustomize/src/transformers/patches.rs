@@ -1,0 +1,224 @@
+//! `patches`, `patchesStrategicMerge` and `patchesJson6902`.
+
+use alloc::boxed::Box;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+
+use knarr_schema_core::json_patch;
+use serde_json::Value;
+
+use super::{Config, Transformer};
+use crate::context::Context;
+use crate::error::{Cause, Error, Result, fail};
+use crate::go;
+use crate::loader::Loader;
+use crate::merge::merge;
+use crate::openapi::OpenApi;
+use crate::record::Field;
+use crate::resource::{ALLOW_KIND_CHANGE, ALLOW_NAME_CHANGE, Resource};
+use crate::resources::Resources;
+use crate::selector::Selector;
+use crate::yaml::{Node, Source, config_to_json, to_yaml};
+
+/// An entry of `patches`, which is a strategic merge patch if it parses as objects.
+pub(super) fn configure(cx: &Context, loader: &Loader, config: Config) -> Result<Transformer> {
+    let (text, source) = match (config.patch.trim(), config.path.as_str()) {
+        ("", "") => fail!("must specify one of patch and path in\n{}", to_yaml(&config.encode())),
+        (patch, "") => (String::from(patch), format!("[patch: {}]", go::quote(patch))),
+        ("", path) => {
+            let failure = format!("failed to get the patch file from path({path})");
+            let text = loader.read_text(cx, path).map_err(|error| error.prefixed(failure))?;
+            (text, format!("[path: {}]", go::quote(path)))
+        }
+        _ => fail!("patch and path can't be set at the same time\n{}", to_yaml(&config.encode())),
+    };
+    let Config { target, options, .. } = config;
+    if let Ok(mut patches) = Resource::parse_all(&text) {
+        let allowed = [
+            (options.allow_name_change, ALLOW_NAME_CHANGE),
+            (options.allow_kind_change, ALLOW_KIND_CHANGE),
+        ];
+        for (_, key) in allowed.into_iter().filter(|option| option.0) {
+            for patch in &mut patches {
+                patch.edit_annotations(|map| _ = map.insert(key.into(), "enabled".into()));
+            }
+        }
+        return Ok(Box::new(move |cx, resources| {
+            apply_strategic(&cx.openapi, patches, target, &source, resources)
+        }));
+    }
+    let Ok(operations) = parse_operations(&text) else {
+        fail!("unable to parse SM or JSON patch from {source}");
+    };
+    Ok(Box::new(move |cx, resources| {
+        let Some(target) = target else { fail!("must specify a target for JSON patch {source}") };
+        for at in target.select(&cx.openapi, resources)? {
+            resources.items[at].remember_id(&cx.openapi)?;
+            apply_operations(&operations, &mut resources.items[at])?;
+        }
+        Ok(())
+    }))
+}
+
+fn apply_strategic(
+    openapi: &OpenApi,
+    patches: Vec<Resource>,
+    target: Option<Selector>,
+    source: &str,
+    resources: &mut Resources,
+) -> Result<()> {
+    match (target, patches.len()) {
+        (Some(_), 2..) => fail!(
+            "Multiple Strategic-Merge Patches in one `patches` entry is not allowed to set \
+             `patches.target` field: {source}"
+        ),
+        (Some(target), 1) => {
+            let selected = target.select(openapi, resources).map_err(|error| {
+                let text = format!("{}:a={}:l={}", target.id(), target.annotations, target.labels);
+                let text = go::quote(&text);
+                error.prefixed(format!("unable to find patch target {text} in `resources`"))
+            })?;
+            merge_into_selected(openapi, &patches[0], &selected, resources)
+        }
+        _ => patches.into_iter().try_for_each(|patch| {
+            let id = patch.original_id(openapi);
+            let at = resources.find_patch_target(openapi, &id).map_err(|error| {
+                let id = go::quote(&id.to_string());
+                error.prefixed(format!("no resource matches strategic merge patch {id}"))
+            })?;
+            merge_into(openapi, patch, &mut resources.items[at])
+        }),
+    }
+}
+
+/// An entry of `paths` is a patch itself if it parses as objects.
+pub(super) fn configure_strategic(
+    cx: &Context,
+    loader: &Loader,
+    config: Config,
+) -> Result<Transformer> {
+    if config.paths.is_empty() && config.patches.is_empty() {
+        fail!("empty file path and empty patch content");
+    }
+    let mut patches = Vec::new();
+    for path in &config.paths {
+        let parsed = Resource::parse_all(path)
+            .or_else(|_| Resource::parse_all(&loader.read_text(cx, path)?));
+        patches.extend(parsed.map_err(|mut error| {
+            if error.cause == Cause::MalformedYaml {
+                error.message += &format!(" in File: {path}");
+            }
+            error
+        })?);
+    }
+    patches.extend(Resource::parse_all(&config.patches)?);
+    if patches.is_empty() {
+        let files = go::list(&config.paths);
+        fail!("patch appears to be empty; files={files}, Patch={}", config.patches);
+    }
+    Ok(Box::new(move |cx, resources| {
+        patches.iter().try_for_each(|patch| {
+            let at = resources.find_patch_target(&cx.openapi, &patch.original_id(&cx.openapi))?;
+            merge_into_selected(&cx.openapi, patch, &[at], resources)
+        })
+    }))
+}
+
+/// On this route upstream rewrites the patch's labels and annotations, so that a null in them sets
+/// the text `null` and deletes nothing.
+fn merge_into_selected(
+    openapi: &OpenApi,
+    patch: &Resource,
+    selected: &[usize],
+    resources: &mut Resources,
+) -> Result<()> {
+    for at in selected {
+        let resource = &mut resources.items[*at];
+        let mut copy = patch.clone();
+        copy.inherit_metadata(patch);
+        copy.node.set("apiVersion", Node::untagged(resource.api_version()));
+        merge_into(openapi, copy, resource)?;
+    }
+    resources.drop_deleted();
+    resources.check_distinct(openapi)
+}
+
+/// The namespace never changes, and the name and the kind only if the patch's options allow it.
+fn merge_into(openapi: &OpenApi, patch: Resource, resource: &mut Resource) -> Result<()> {
+    let old = resource.unscoped_id();
+    let [renames, retypes] =
+        [ALLOW_NAME_CHANGE, ALLOW_KIND_CHANGE].map(|key| patch.is_enabled(key));
+    if renames || retypes {
+        resource.remember_id(openapi)?;
+    }
+    merge(openapi, &mut resource.node, patch.node)?;
+    if resource.node.is_empty() {
+        return Ok(());
+    }
+    if !retypes {
+        resource.node.set("kind", Node::untagged(old.gvk.kind));
+    }
+    if !renames {
+        resource.set_name(&old.name);
+    }
+    resource.set_namespace(&old.namespace);
+    resource.sync_links();
+    Ok(())
+}
+
+/// An entry of `patchesJson6902`. References do not follow a name that it changes.
+pub(super) fn configure_json(cx: &Context, loader: &Loader, config: Config) -> Result<Transformer> {
+    let Config { target, path, json_op, .. } = config;
+    let Some(target) = target.filter(|target| !target.name.is_empty()) else {
+        fail!("must specify the target name");
+    };
+    let text = match (path.is_empty(), json_op.is_empty()) {
+        (true, true) => fail!("empty file path and empty jsonOp"),
+        (false, false) => fail!("must specify a file path or jsonOp, not both"),
+        (true, false) => json_op,
+        (false, true) => loader.read_text(cx, &path)?,
+    };
+    if text.is_empty() {
+        fail!("patch file '{path}' empty seems to be empty");
+    }
+    let operations = parse_operations(&text)?;
+    if operations.as_array().is_none_or(Vec::is_empty) {
+        fail!("patch appears to be empty; file={path}, JsonOp={operations}");
+    }
+    Ok(Box::new(move |cx, resources| {
+        let selected = target.select(&cx.openapi, resources)?;
+        selected
+            .into_iter()
+            .try_for_each(|at| apply_operations(&operations, &mut resources.items[at]))
+    }))
+}
+
+/// A text that starts with `[` must be JSON.
+fn parse_operations(text: &str) -> Result<Value> {
+    let operations: Value = match text.starts_with('[') {
+        true => {
+            serde_json::from_str(text).map_err(|e| Error::new(format!("decoding {text}: {e}")))?
+        }
+        false => config_to_json(text)?,
+    };
+    let is_list = operations.as_array().is_some_and(|list| list.iter().all(Value::is_object));
+    if !is_list && !operations.is_null() {
+        fail!("decoding {operations}: expected a list of JSON patch operations");
+    }
+    Ok(operations)
+}
+
+/// The object's history survives a patch that replaces its annotations.
+fn apply_operations(operations: &Value, resource: &mut Resource) -> Result<()> {
+    let mut internal = resource.annotations();
+    internal.retain(|key, _| key.starts_with("internal.config.kubernetes.io/"));
+    let patched = json_patch(&resource.node.to_json()?, operations);
+    let patched = patched.map_err(|error| Error::new(error.to_string()))?;
+    if !patched.is_object() {
+        fail!("the JSON patch replaces the object with {patched}");
+    }
+    resource.node = Node::from_json(&patched, Source::FloatYaml);
+    resource.edit_annotations(|annotations| annotations.extend(internal));
+    resource.node.check_depth()
+}

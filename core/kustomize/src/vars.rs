@@ -1,0 +1,218 @@
+//! `vars`: `$(NAME)` in some fields is replaced with the value of a field of an object.
+
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use core::fmt;
+
+use crate::context::Context;
+use crate::error::{Result, fail};
+use crate::field_path::{lookup, split_dotted};
+use crate::field_spec::FieldSpec;
+use crate::go;
+use crate::host::Warning;
+use crate::id::{Gvk, Id, or};
+use crate::openapi::OpenApi;
+use crate::record::records;
+use crate::resources::Resources;
+use crate::yaml::{Node, Scalar, Style, Tag};
+
+records! {
+    struct Var {
+        name: String = "name",
+        object: Target = "objref",
+        field: FieldSelector = "fieldref",
+    }
+
+    struct Target {
+        api_version: String = "apiVersion",
+        group: String = "group",
+        version: String = "version",
+        kind: String = "kind",
+        name: String = "name",
+        namespace: String = "namespace",
+    }
+
+    struct FieldSelector {
+        path: String = "fieldPath",
+    }
+}
+
+impl fmt::Display for Var {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{{{} {} {{{}}}}}", self.name, self.gvk(), self.field.path)
+    }
+}
+
+impl Var {
+    fn gvk(&self) -> Gvk {
+        Gvk::new(&self.object.group, &self.object.version, &self.object.kind)
+    }
+
+    fn apply_api_version(&mut self) {
+        let Gvk { group, version, .. } = Gvk::from_api_version(&self.object.api_version, "");
+        self.object.group = or(&group, &self.object.group).into();
+        self.object.version = or(&version, &self.object.version).into();
+    }
+}
+
+/// The vars of a kustomization and its bases, by name.
+#[derive(Default)]
+pub(crate) struct Vars(BTreeMap<String, Var>);
+
+impl Vars {
+    /// Binds each var to its object now, because later overlays may rename that.
+    pub fn declare(&mut self, openapi: &OpenApi, vars: &[Var], all: &mut Resources) -> Result<()> {
+        for mut var in vars.iter().cloned() {
+            var.apply_api_version();
+            let id = Id::new(var.gvk(), &var.object.name, &var.object.namespace);
+            let matches = all.find(openapi, |other| {
+                let in_namespace = id.namespace.is_empty() || id.is_same_namespace(other);
+                id.name == other.name && id.gvk == other.gvk && in_namespace
+            });
+            match matches.as_slice() {
+                [] => {}
+                [at] => all.items[*at].var_names.push(var.name.clone()),
+                _ => fail!(
+                    "found {} resId matches for var {var} (unable to disambiguate)",
+                    matches.len()
+                ),
+            }
+            var.field.path = or(&var.field.path, "metadata.name").into();
+            self.insert(var)?;
+        }
+        Ok(())
+    }
+
+    pub fn merge(&mut self, other: Vars) -> Result<()> {
+        other.0.into_values().try_for_each(|var| self.insert(var))
+    }
+
+    fn insert(&mut self, var: Var) -> Result<()> {
+        if let Some(old) = self.0.insert(var.name.clone(), var) {
+            fail!("var '{}' already encountered", old.name);
+        }
+        Ok(())
+    }
+
+    /// Without any var, `$$` is not unescaped either.
+    pub fn expand(&self, cx: &Context, specs: &[FieldSpec], all: &mut Resources) -> Result<()> {
+        if self.0.is_empty() {
+            return Ok(());
+        }
+        let mut values = BTreeMap::new();
+        for (name, var) in &self.0 {
+            values.insert(name.as_str(), value_of(var, all)?);
+        }
+        let unused = self.0.keys().map(String::as_str).collect();
+        let mut expander = Expander { cx, values, unused };
+        for resource in &mut all.items {
+            let gvk = resource.gvk();
+            for spec in specs.iter().filter(|spec| spec.applies_to(&gvk)) {
+                spec.visit(resource, None, &mut |node| expander.field(node))?;
+                resource.sync_links();
+            }
+        }
+        if !expander.unused.is_empty() {
+            let names = expander.unused.join(",");
+            let text = format!("well-defined vars that were never replaced: {names}");
+            cx.host.warn(Warning::Log(text));
+        }
+        Ok(())
+    }
+}
+
+/// `None` for a list or map, whose references stay as they are.
+fn value_of(var: &Var, all: &mut Resources) -> Result<Option<Scalar>> {
+    let Some(resource) = all.items.iter_mut().find(|r| r.var_names.contains(&var.name)) else {
+        fail!("var '{var}' cannot be mapped to a field in the set of known resources");
+    };
+    let steps = Vec::from_iter(split_dotted(&var.field.path)?.iter().flat_map(|s| split_index(s)));
+    let Ok(Some(node)) = lookup(&mut resource.node, &steps, None) else {
+        fail!("field specified in var '{var}' not found in corresponding resource");
+    };
+    let Node::Scalar(Scalar { text, tag, .. }) = node else { return Ok(None) };
+    let canonical = match *tag {
+        Tag::Int => text.parse::<i64>().ok().map(|number| number.to_string()),
+        Tag::Float => text.parse::<f64>().ok().map(go::float),
+        Tag::Bool => text.to_lowercase().parse::<bool>().ok().map(|value| value.to_string()),
+        _ => return Ok(Some(Scalar::new(text.as_str(), Tag::Str))),
+    };
+    let Some(text) = canonical else {
+        fail!("field specified in var '{var}' not found in corresponding resource");
+    };
+    let tag = if text.parse::<i64>().is_ok() { Tag::Int } else { *tag };
+    Ok(Some(Scalar::new(text, tag)))
+}
+
+/// `ports[0]` is `ports` and `0`.
+fn split_index(step: &str) -> Vec<String> {
+    match step.strip_suffix(']').and_then(|step| step.rsplit_once('[')) {
+        Some((field, index)) if index.parse::<usize>().is_ok() => {
+            Vec::from([field, index].map(String::from))
+        }
+        _ => Vec::from([String::from(step)]),
+    }
+}
+
+struct Expander<'a> {
+    cx: &'a Context<'a>,
+    values: BTreeMap<&'a str, Option<Scalar>>,
+    unused: Vec<&'a str>,
+}
+
+impl Expander<'_> {
+    fn field(&mut self, node: &mut Node) -> Result<()> {
+        match node {
+            Node::Scalar(scalar) => self.scalar(scalar),
+            Node::List(items, _) => items.iter_mut().try_for_each(|item| match item {
+                Node::Scalar(scalar) if scalar.is_string() => self.scalar(scalar),
+                _ => fail!("invalid value type expect a string"),
+            }),
+            Node::Map(entries, _) => entries.iter_mut().try_for_each(|(key, value)| match value {
+                _ if !key.is_string() => {
+                    fail!("invalid map key: value='{}', tag='{}'", key.text, key.tag.name())
+                }
+                Node::Scalar(scalar) => self.scalar(scalar),
+                _ => Ok(()),
+            }),
+        }
+    }
+
+    /// A text that is a single reference takes the type of the var's value.
+    fn scalar(&mut self, scalar: &mut Scalar) -> Result<()> {
+        if !scalar.is_string() {
+            return Ok(());
+        }
+        let (mut out, mut tag) = (String::new(), Tag::Str);
+        let mut rest = scalar.text.as_str();
+        while let Some((before, after)) = rest.split_once('$') {
+            out += before;
+            let Some((name, after)) = after.strip_prefix('(').and_then(|r| r.split_once(')'))
+            else {
+                out.push('$');
+                rest = after.strip_prefix('$').unwrap_or(after);
+                continue;
+            };
+            match self.values.get(name) {
+                Some(Some(value)) => {
+                    self.cx.count_copy(value.text.len())?;
+                    self.unused.retain(|unused| *unused != name);
+                    out += &value.text;
+                    if scalar.text.len() == name.len() + "$()".len() {
+                        tag = value.tag;
+                    }
+                }
+                _ => out += &format!("$({name})"),
+            }
+            rest = after;
+        }
+        out += rest;
+        (scalar.tag, scalar.style) = (tag, Style::Plain);
+        if out != scalar.text {
+            scalar.set_text(out);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,194 @@
+//! Conversions between nodes and JSON.
+//!
+//! Upstream converts an object by writing it as YAML and reading that text again. The effects of
+//! that round trip are visible in the output, and are reproduced here without the text.
+
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+
+use serde_json::{Map, Value};
+
+use super::emit::allows_block;
+use super::resolve::{Resolved, needs_quotes, resolve, resolve_v2};
+use super::{Layout, Node, Scalar, Style, Tag, parse};
+use crate::error::{Result, fail};
+use crate::go;
+
+/// The text that upstream would parse to get a node from a JSON value.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Source {
+    /// JSON itself.
+    Json,
+    /// YAML, as in the output.
+    Yaml,
+    /// YAML in which all numbers were floats, as after a JSON patch.
+    FloatYaml,
+}
+
+impl Node {
+    pub fn to_json(&self) -> Result<Value> {
+        to_json(self, Layout::Block)
+    }
+
+    pub fn from_json(value: &Value, source: Source) -> Node {
+        let layout = if source == Source::Json { Layout::Flow } else { Layout::Block };
+        let plain = |text: String| {
+            let tag = resolve(&text).tag();
+            Node::scalar(text, tag)
+        };
+        match value {
+            Value::String(text) => Node::Scalar(string(text, source)),
+            Value::Array(items) => {
+                Node::List(items.iter().map(|item| Node::from_json(item, source)).collect(), layout)
+            }
+            Value::Object(fields) => {
+                let fields = go::sorted(fields, |a, b| is_key_less(a.0, b.0)).into_iter();
+                let entries = fields.map(|(k, v)| (string(k, source), Node::from_json(v, source)));
+                Node::Map(entries.collect(), layout)
+            }
+            Value::Number(number)
+                if source == Source::FloatYaml || (source == Source::Yaml && number.is_f64()) =>
+            {
+                plain(go::float(number.as_f64().unwrap_or_default()))
+            }
+            other => plain(go::json(other)),
+        }
+    }
+}
+
+fn string(text: &str, source: Source) -> Scalar {
+    let style = if source == Source::Json || needs_quotes(text) {
+        Style::DoubleQuoted
+    } else if text.contains('\n') {
+        Style::Literal
+    } else {
+        Style::Plain
+    };
+    Scalar { style, ..Scalar::new(text, Tag::Str) }
+}
+
+/// go-yaml's order of keys: letters after other characters, and runs of digits by their value.
+fn is_key_less(a: &str, b: &str) -> bool {
+    let Some(((at, x), y)) = a.char_indices().zip(b.chars()).find(|((_, x), y)| x != y) else {
+        return a.len() < b.len();
+    };
+    if x.is_alphabetic() || y.is_alphabetic() {
+        return (x.is_alphabetic(), x) < (y.is_alphabetic(), y);
+    }
+    let mut preceding = a[..at].bytes().rev().take_while(u8::is_ascii_digit);
+    let start = i64::from((x == '0' || y == '0') && preceding.any(|digit| digit != b'0'));
+    let run = |text: &str| {
+        text[at..].bytes().take_while(u8::is_ascii_digit).fold((start, 0), |(sum, count), digit| {
+            (sum.wrapping_mul(10).wrapping_add(i64::from(digit - b'0')), count + 1)
+        })
+    };
+    (run(a), x) < (run(b), y)
+}
+
+/// `outer` is `Flow` anywhere inside a flow collection.
+fn to_json(node: &Node, outer: Layout) -> Result<Value> {
+    let inner = |own: Layout| if outer == Layout::Flow { outer } else { own };
+    match node {
+        Node::Scalar(scalar) => scalar_to_json(scalar, outer),
+        Node::List(items, layout) => items.iter().map(|v| to_json(v, inner(*layout))).collect(),
+        Node::Map(entries, layout) => {
+            let mut fields = Map::new();
+            for (key, value) in entries {
+                let name = match scalar_to_json(key, inner(*layout))? {
+                    Value::String(name) => name,
+                    Value::Number(number) if !number.is_f64() => number.to_string(),
+                    _ => fail!("json: object member name must be a string, not {}", key.text),
+                };
+                if fields.insert(name, to_json(value, inner(*layout))?).is_some() {
+                    let key = go::quote(&key.text);
+                    fail!("yaml: unmarshal errors:\n  mapping key {key} already defined");
+                }
+            }
+            Ok(Value::Object(fields))
+        }
+    }
+}
+
+fn scalar_to_json(scalar: &Scalar, layout: Layout) -> Result<Value> {
+    let Scalar { text, tag, style, .. } = scalar;
+    let resolved = if *tag == Tag::Str { Resolved::Str } else { resolve(text) };
+    let actual = resolved.tag();
+    if *tag != Tag::Untagged && *tag != actual && (*tag, actual) != (Tag::Float, Tag::Int) {
+        fail!("yaml: cannot decode {} `{text}` as a {}", actual.name(), tag.name());
+    }
+    if *style == Style::Folded && layout == Layout::Block && allows_block(text) {
+        return Ok(refold(text).into());
+    }
+    let is_quoted_in_flow = layout == Layout::Flow && (text.is_empty() || text.contains(':'));
+    if *style != Style::Plain || is_quoted_in_flow {
+        return Ok(text.as_str().into());
+    }
+    resolved_to_json(resolved, text)
+}
+
+fn resolved_to_json(resolved: Resolved, text: &str) -> Result<Value> {
+    let integer = |digits: String| {
+        let signed = digits.parse::<i64>().map(Value::from);
+        signed.or_else(|_| digits.parse::<u64>().map(Value::from)).ok()
+    };
+    Ok(match resolved {
+        Resolved::Null => Value::Null,
+        Resolved::Bool(value) => value.into(),
+        Resolved::Int(number) => integer(number.to_string()).unwrap_or_default(),
+        Resolved::Float(number) if number.is_nan() => fail!("json: unsupported value: NaN"),
+        Resolved::Float(number) if number.is_infinite() => {
+            fail!("json: unsupported value: {}Inf", if number > 0.0 { '+' } else { '-' })
+        }
+        Resolved::Float(number) => integer(number.to_string()).unwrap_or_else(|| number.into()),
+        Resolved::Timestamp(time) => time.into(),
+        Resolved::Str => text.into(),
+    })
+}
+
+/// A folded scalar after go-yaml wrote and read it. The writer doubles the line break after an
+/// unindented line depending on the scalar's first line, where it should look at the next one.
+fn refold(text: &str) -> String {
+    let is_doubled = !text.trim_start_matches('\n').starts_with(' ');
+    let mut out = String::new();
+    let mut rest = text;
+    while let Some(at) = rest.find('\n') {
+        let (line, next) = (&rest[..at], rest[at..].trim_start_matches('\n'));
+        let mut breaks = rest.len() - at - next.len();
+        if !line.is_empty() && !line.starts_with(' ') {
+            let is_clipped = next.is_empty() && breaks == 1;
+            breaks += usize::from(is_doubled && !is_clipped);
+            breaks -= usize::from(!next.is_empty() && !next.starts_with(' '));
+        }
+        out += line;
+        out.extend((breaks == 0).then_some(' '));
+        out += &"\n".repeat(breaks);
+        rest = next;
+    }
+    out + rest
+}
+
+/// Reads a kustomization or another configuration file as YAML 1.1. The last duplicate key wins.
+pub(crate) fn config_to_json(text: &str) -> Result<Value> {
+    config_node(&parse(text)?)
+}
+
+fn config_node(node: &Node) -> Result<Value> {
+    match node {
+        Node::Scalar(scalar) => config_scalar(scalar),
+        Node::List(items, _) => items.iter().map(config_node).collect(),
+        Node::Map(entries, _) => {
+            let fields = entries.iter().map(|(key, value)| {
+                let key = match config_scalar(key)? {
+                    Value::String(key) => key,
+                    other => other.to_string(),
+                };
+                Ok((key, config_node(value)?))
+            });
+            Ok(Value::from_iter(fields.collect::<Result<Vec<(String, Value)>>>()?))
+        }
+    }
+}
+
+fn config_scalar(Scalar { text, style, .. }: &Scalar) -> Result<Value> {
+    resolved_to_json(if *style == Style::Plain { resolve_v2(text) } else { Resolved::Str }, text)
+}

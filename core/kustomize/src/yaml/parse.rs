@@ -1,0 +1,205 @@
+//! Builds nodes from the events of the YAML parser, and expands aliases and merge keys.
+
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use granit_parser::{Event, Options, Parser, ScalarStyle, StructureStyle};
+
+use super::resolve::resolve;
+use super::{Kind, Layout, Node, Scalar, Style, Tag};
+use crate::error::{Cause, Error, Result, fail};
+use crate::limits::{MAX_ALIAS_BYTES, MAX_DEPTH};
+
+/// The first document of a text; null if there is none.
+pub(crate) fn parse(text: &str) -> Result<Node> {
+    parse_first(text, &mut 0)
+}
+
+/// One node for each part between `---` lines, also for empty parts. Line numbers in errors count
+/// from the start of the part.
+pub(crate) fn parse_documents(text: &str) -> Result<Vec<Node>> {
+    let text = text.replace("\r\n", "\n");
+    let mut parts = Vec::new();
+    let mut rest = text.as_str();
+    while let Some(at) = rest.find("\n---")
+        && let Some((separator, after)) = rest[at + 1..].split_once('\n')
+    {
+        let trailer = separator[3..].trim();
+        if !trailer.is_empty() && !trailer.starts_with('#') {
+            fail!("invalid document separator: {}", separator.trim());
+        }
+        parts.push(&rest[..=at]);
+        rest = after;
+    }
+    parts.push(rest);
+    let mut alias_bytes = 0;
+    let nodes = parts.into_iter().map(|part| parse_first(part, &mut alias_bytes));
+    nodes.collect::<Result<_>>().map_err(|error| match error.cause {
+        Cause::MalformedYaml => error.prefixed("MalformedYAMLError"),
+        _ => error,
+    })
+}
+
+/// Whether a text has comments, anchors, tags or folded scalars, which nodes do not reproduce.
+pub(crate) fn has_presentation(text: &str) -> bool {
+    Parser::new_from_str(text).any(|event| match event {
+        Ok((Event::Comment(..) | Event::Scalar(_, ScalarStyle::Folded, ..), _)) | Err(_) => true,
+        Ok((event, _)) => event.anchor_id().is_some() || event.tag().is_some(),
+    })
+}
+
+fn parse_first(text: &str, alias_bytes: &mut usize) -> Result<Node> {
+    let mut options = Options::default();
+    options.emit_comments = false;
+    options.block_scalar_eof_without_line_feed = true;
+    options.bom_inside_document_as_content = true;
+    let mut tree =
+        Tree { open: Vec::new(), anchors: BTreeMap::new(), root: Node::null(), alias_bytes };
+    for event in Parser::new_from_str_with_options(text, options) {
+        let (event, span) = event.map_err(|error| {
+            let message = format!("yaml: line {}: {}", error.marker().line(), error.info());
+            Error::with_cause(Cause::MalformedYaml, message)
+        })?;
+        match event {
+            Event::DocumentEnd => break,
+            Event::Alias(anchor) => tree.add_alias(anchor)?,
+            Event::Scalar(value, style, anchor, tag) => {
+                // The parser reports an omitted value as `~`.
+                let is_omitted =
+                    style == ScalarStyle::Plain && value == "~" && span.slice(text) != Some("~");
+                let value = if is_omitted { String::new() } else { value.into_owned() };
+                tree.add(Node::Scalar(scalar(value, style, tag.as_deref())?), anchor)?;
+            }
+            Event::SequenceStart(style, anchor, _) => tree.open(Kind::List, style, anchor)?,
+            Event::MappingStart(style, anchor, _) => tree.open(Kind::Map, style, anchor)?,
+            Event::SequenceEnd | Event::MappingEnd => tree.close()?,
+            _ => {}
+        }
+    }
+    tree.root.check_depth()?;
+    Ok(tree.root)
+}
+
+fn scalar(text: String, style: ScalarStyle, tag: Option<&granit_parser::Tag>) -> Result<Scalar> {
+    let style = match style {
+        ScalarStyle::Plain => Style::Plain,
+        ScalarStyle::SingleQuoted => Style::SingleQuoted,
+        ScalarStyle::DoubleQuoted => Style::DoubleQuoted,
+        ScalarStyle::Literal => Style::Literal,
+        ScalarStyle::Folded => Style::Folded,
+    };
+    let Some(tag) = tag else {
+        let tag = if style == Style::Plain { resolve(&text).tag() } else { Tag::Str };
+        return Ok(Scalar { text, tag, style, link: None });
+    };
+    let quoted =
+        |text: String| Scalar { style: Style::DoubleQuoted, ..Scalar::new(text, Tag::Str) };
+    Ok(match tag.suffix_in_namespace("tag:yaml.org,2002:").as_deref() {
+        Some("null") => Scalar::new(text, Tag::Null),
+        Some("bool") => Scalar::new(text, Tag::Bool),
+        Some("int") => Scalar::new(text, Tag::Int),
+        Some("float") => Scalar::new(text, Tag::Float),
+        Some("timestamp") => Scalar::new(text, Tag::Timestamp),
+        Some("merge") => Scalar::new(text, Tag::Str),
+        Some("binary") => match STANDARD.decode(text.replace(['\r', '\n'], "")) {
+            Ok(bytes) => quoted(String::from_utf8_lossy(&bytes).into_owned()),
+            Err(_) => fail!("yaml: !!binary value contains invalid base64 data"),
+        },
+        _ => quoted(text),
+    })
+}
+
+/// A collection whose end has not been read. The children of a map alternate keys and values.
+struct Open {
+    kind: Kind,
+    layout: Layout,
+    anchor: usize,
+    children: Vec<Node>,
+}
+
+struct Tree<'a> {
+    open: Vec<Open>,
+    anchors: BTreeMap<usize, Node>,
+    root: Node,
+    alias_bytes: &'a mut usize,
+}
+
+impl Tree<'_> {
+    fn open(&mut self, kind: Kind, style: StructureStyle, anchor: usize) -> Result<()> {
+        if self.open.len() >= MAX_DEPTH {
+            fail!("yaml: exceeded max depth of {MAX_DEPTH}");
+        }
+        let layout = if style == StructureStyle::Flow { Layout::Flow } else { Layout::Block };
+        self.open.push(Open { kind, layout, anchor, children: Vec::new() });
+        Ok(())
+    }
+
+    fn close(&mut self) -> Result<()> {
+        let Some(Open { kind, layout, anchor, children }) = self.open.pop() else { return Ok(()) };
+        match kind {
+            Kind::Map => self.add(Node::Map(entries(children)?, layout), anchor),
+            _ => self.add(Node::List(children, layout), anchor),
+        }
+    }
+
+    fn add_alias(&mut self, anchor: usize) -> Result<()> {
+        let Some(node) = self.anchors.get(&anchor).cloned() else {
+            fail!("yaml: an anchor's value contains itself");
+        };
+        self.count_copy(&node)?;
+        self.add(node, 0)
+    }
+
+    /// The anchor 0 means none.
+    fn add(&mut self, node: Node, anchor: usize) -> Result<()> {
+        if anchor != 0 {
+            node.check_depth()?;
+            self.count_copy(&node)?;
+            self.anchors.insert(anchor, node.clone());
+        }
+        match self.open.last_mut() {
+            Some(parent) => parent.children.push(node),
+            None => self.root = node,
+        }
+        Ok(())
+    }
+
+    fn count_copy(&mut self, node: &Node) -> Result<()> {
+        *self.alias_bytes += node.size();
+        if *self.alias_bytes > MAX_ALIAS_BYTES {
+            fail!("yaml: document contains excessive aliasing");
+        }
+        Ok(())
+    }
+}
+
+/// A map's own keys win over merged ones, and an earlier merged map over a later one.
+fn entries(children: Vec<Node>) -> Result<Vec<(Scalar, Node)>> {
+    let (mut entries, mut merged) = (Vec::new(), None);
+    let mut children = children.into_iter();
+    while let (Some(key), Some(value)) = (children.next(), children.next()) {
+        let Node::Scalar(key) = key else { fail!("yaml: invalid map key: not a scalar") };
+        if key.text != "<<" || key.style != Style::Plain {
+            entries.push((key, value));
+        } else if merged.replace(value).is_some() {
+            fail!("duplicate merge key");
+        }
+    }
+    let maps = match merged {
+        None => return Ok(entries),
+        Some(Node::List(maps, _)) => maps,
+        Some(map) => Vec::from([map]),
+    };
+    let mut keys = BTreeSet::from_iter(entries.iter().map(|entry| entry.0.text.clone()));
+    for map in maps {
+        let Node::Map(more, _) = map else {
+            fail!("map merge requires map or sequence of maps as the value");
+        };
+        entries.extend(more.into_iter().filter(|entry| keys.insert(entry.0.text.clone())));
+    }
+    Ok(entries)
+}

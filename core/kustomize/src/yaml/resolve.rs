@@ -1,0 +1,150 @@
+//! The type of a plain scalar, by the rules of go-yaml.
+//!
+//! Objects are read with version 3. Kustomizations and the output use version 2, in which `yes`,
+//! `on` and their like are booleans.
+
+use alloc::format;
+use alloc::string::String;
+
+use super::Tag;
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum Resolved {
+    Null,
+    Bool(bool),
+    Int(i128),
+    Float(f64),
+    /// In the format of RFC 3339.
+    Timestamp(String),
+    Str,
+}
+
+impl Resolved {
+    pub fn tag(&self) -> Tag {
+        match self {
+            Self::Null => Tag::Null,
+            Self::Bool(_) => Tag::Bool,
+            Self::Int(_) => Tag::Int,
+            Self::Float(_) => Tag::Float,
+            Self::Timestamp(_) => Tag::Timestamp,
+            Self::Str => Tag::Str,
+        }
+    }
+}
+
+pub(super) fn resolve(text: &str) -> Resolved {
+    match text {
+        "" | "~" | "null" | "Null" | "NULL" => Resolved::Null,
+        "true" | "True" | "TRUE" => Resolved::Bool(true),
+        "false" | "False" | "FALSE" => Resolved::Bool(false),
+        ".nan" | ".NaN" | ".NAN" => Resolved::Float(f64::NAN),
+        ".inf" | ".Inf" | ".INF" | "+.inf" | "+.Inf" | "+.INF" => Resolved::Float(f64::INFINITY),
+        "-.inf" | "-.Inf" | "-.INF" => Resolved::Float(f64::NEG_INFINITY),
+        _ if text.starts_with('.') => float(text).unwrap_or(Resolved::Str),
+        _ if text.starts_with(|c: char| c.is_ascii_digit() || c == '+' || c == '-') => {
+            let number = text.replace('_', "");
+            let resolved = timestamp(text).or_else(|| integer(&number));
+            resolved.or_else(|| float(&number)).unwrap_or(Resolved::Str)
+        }
+        _ => Resolved::Str,
+    }
+}
+
+/// As version 2 decodes: with the booleans of YAML 1.1, and timestamps as strings.
+pub(super) fn resolve_v2(text: &str) -> Resolved {
+    match text {
+        "y" | "Y" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" => Resolved::Bool(true),
+        "n" | "N" | "no" | "No" | "NO" | "off" | "Off" | "OFF" => Resolved::Bool(false),
+        _ => match resolve(text) {
+            Resolved::Timestamp(_) => Resolved::Str,
+            other => other,
+        },
+    }
+}
+
+/// Whether version 2 decodes the text as something other than a string.
+pub(super) fn is_ambiguous(text: &str) -> bool {
+    resolve_v2(text) != Resolved::Str
+}
+
+/// Whether go-yaml writes the string in double quotes to keep it a string.
+pub(super) fn needs_quotes(text: &str) -> bool {
+    is_ambiguous(text) || timestamp(text).is_some() || is_sexagesimal(text)
+}
+
+fn is_sexagesimal(text: &str) -> bool {
+    let text = text.strip_prefix(['+', '-']).unwrap_or(text);
+    let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
+    let Some((first, rest)) = whole.split_once(':') else { return false };
+    let is_number = |part: &str| part.bytes().all(|byte| byte.is_ascii_digit() || byte == b'_');
+    let is_base_60 =
+        |part: &str| matches!(part.as_bytes(), [b'0'..=b'9'] | [b'0'..=b'5', b'0'..=b'9']);
+    first.starts_with(|c: char| c.is_ascii_digit())
+        && is_number(first)
+        && is_number(fraction)
+        && rest.split(':').all(is_base_60)
+}
+
+fn integer(text: &str) -> Option<Resolved> {
+    let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
+    let (radix, digits) = match unsigned.as_bytes() {
+        [b'0', b'x' | b'X', ..] => (16, &unsigned[2..]),
+        [b'0', b'o' | b'O', ..] => (8, &unsigned[2..]),
+        [b'0', b'b' | b'B', ..] => (2, &unsigned[2..]),
+        [b'0', ..] => (8, unsigned),
+        _ => (10, unsigned),
+    };
+    if digits.starts_with('+') {
+        return None;
+    }
+    let magnitude = i128::from(u64::from_str_radix(digits, radix).ok()?);
+    let number = if text.starts_with('-') { -magnitude } else { magnitude };
+    (unsigned == text || i64::try_from(number).is_ok()).then_some(Resolved::Int(number))
+}
+
+fn float(text: &str) -> Option<Resolved> {
+    text.parse::<f64>().ok().filter(|number| number.is_finite()).map(Resolved::Float)
+}
+
+fn timestamp(text: &str) -> Option<Resolved> {
+    let (date, time) = text.split_once(['T', 't', ' ']).unwrap_or((text, "0:0:0Z"));
+    let [year, month, day] = three_numbers(date, '-', 4)?;
+    let is_leap = year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
+    let days = [31, 28 + u32::from(is_leap), 31, 30, 31, 30, 31, 31, 30, 31, 30, 31];
+    let last_day = *days.get(usize::try_from(month).ok()?.checked_sub(1)?)?;
+    let (time, zone) = match text.contains(' ') {
+        true => (time.trim_start_matches(' '), "Z"),
+        false => time.split_at(time.find(['Z', '+', '-'])?),
+    };
+    let (time, fraction) = time.split_once(['.', ',']).unwrap_or((time, "0"));
+    let [hour, minute, second] = three_numbers(time, ':', 2)?;
+    let is_in_range = (1..=last_day).contains(&day) && hour < 24 && minute < 60 && second < 60;
+    if !is_in_range || !is_digits(fraction) {
+        return None;
+    }
+    let fraction = fraction[..fraction.len().min(9)].trim_end_matches('0');
+    let point = if fraction.is_empty() { "" } else { "." };
+    let zone = match zone.as_bytes() {
+        b"Z" | b"+00:00" | b"-00:00" => "Z",
+        [b'+' | b'-', b'0'..=b'2', b'0'..=b'9', b':', b'0'..=b'5', b'0'..=b'9'] => zone,
+        _ => return None,
+    };
+    Some(Resolved::Timestamp(format!(
+        "{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}{point}{fraction}{zone}"
+    )))
+}
+
+/// The first number has `width` digits. A number of two digits may omit its leading zero.
+fn three_numbers(text: &str, separator: char, width: usize) -> Option<[u32; 3]> {
+    let mut parts = text.splitn(3, separator);
+    let mut next = |width: usize| -> Option<u32> {
+        let part = parts.next()?;
+        let fits = part.len() == width || (width == 2 && part.len() == 1);
+        part.parse().ok().filter(|_| fits && is_digits(part))
+    };
+    Some([next(width)?, next(2)?, next(2)?])
+}
+
+fn is_digits(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
+}
