@@ -5,7 +5,7 @@ use alloc::string::{String, ToString};
 use serde_json::Value;
 
 /// Compact JSON with sorted keys.
-pub(crate) fn encode(value: &Value) -> String {
+pub fn encode(value: &Value) -> String {
     let mut value = value.clone();
     drop_zero_fractions(&mut value);
     // These characters occur only inside strings.

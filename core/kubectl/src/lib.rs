@@ -18,13 +18,23 @@
 extern crate alloc;
 
 pub mod cli;
+pub mod copy;
+pub mod detach;
+pub mod drain;
 pub mod edit;
 mod error;
 pub mod generate;
-mod go_json;
+pub mod go_json;
 pub mod patch;
+pub mod pods;
+pub mod proxy;
+pub mod prune;
+pub mod report;
 pub mod resource;
+mod server_error;
 mod syntax;
-mod tree;
+pub mod tree;
+pub mod wait;
 
 pub use error::{Error, Result};
+pub use server_error::ServerError;

@@ -15,21 +15,28 @@ pub(crate) fn split_api_version(api_version: &str) -> (&str, &str) {
 }
 
 /// The group and kind of an object.
-pub(crate) fn group_kind(object: &Value) -> (&str, &str) {
+pub fn group_kind(object: &Value) -> (&str, &str) {
     (split_api_version(text(object, "/apiVersion")).0, text(object, "/kind"))
 }
 
 /// `Deployment.apps`, or `Pod` in the core group.
-pub(crate) fn qualified(name: &str, group: &str) -> String {
+pub fn qualified(name: &str, group: &str) -> String {
     if group.is_empty() { name.to_string() } else { format!("{name}.{group}") }
 }
 
 /// The Go type that upstream's messages name, such as `*v1.Service`.
-pub(crate) fn go_type(object: &Value) -> String {
+pub fn go_type(object: &Value) -> String {
     format!("*{}.{}", split_api_version(text(object, "/apiVersion")).1, text(object, "/kind"))
 }
 
-pub(crate) fn name(object: &Value) -> &str {
+/// `apps/v1, Kind=Deployment`.
+pub fn group_version_kind(object: &Value) -> String {
+    let (group, version) = split_api_version(text(object, "/apiVersion"));
+    format!("{group}/{version}, Kind={}", text(object, "/kind"))
+}
+
+/// `metadata.name`.
+pub fn name(object: &Value) -> &str {
     text(object, "/metadata/name")
 }
 
@@ -40,7 +47,7 @@ pub(crate) fn type_of(schema: &Schema, object: &Value) -> Option<TypeId> {
 }
 
 /// The object as it comes out of upstream's Go structs, without unknown and empty fields.
-pub(crate) fn typed(schema: &Schema, object: &Value) -> Result<Value> {
+pub fn typed(schema: &Schema, object: &Value) -> Result<Value> {
     let (version, kind) = (text(object, "/apiVersion"), text(object, "/kind"));
     let id = type_of(schema, object).ok_or_else(|| {
         format!(
@@ -56,7 +63,7 @@ pub(crate) fn typed(schema: &Schema, object: &Value) -> Result<Value> {
 }
 
 /// The map at a path such as `/metadata/labels`. Whatever is missing or not a map is replaced.
-pub(crate) fn map_at<'a>(mut tree: &'a mut Value, path: &str) -> &'a mut Map<String, Value> {
+pub fn map_at<'a>(mut tree: &'a mut Value, path: &str) -> &'a mut Map<String, Value> {
     for key in path.split('/').skip(1) {
         tree = as_map(tree).entry(key).or_insert(Value::Null);
     }

@@ -1,5 +1,7 @@
 //! WebSockets (RFC 6455) for streaming endpoints: subprotocol negotiation and frame forwarding.
 
+pub mod spdy;
+
 use std::io;
 use std::time::Duration;
 

@@ -137,13 +137,23 @@ impl Invocation<'_> {
         }
     }
 
+    /// The arguments before `--`.
+    pub fn before_dash(&self) -> &[String] {
+        &self.args[..self.dash.unwrap_or(self.args.len())]
+    }
+
+    /// The arguments after `--`.
+    pub fn after_dash(&self) -> &[String] {
+        &self.args[self.dash.unwrap_or(self.args.len())..]
+    }
+
     /// Whether `-f` or `-k` names files.
     pub fn has_files(&self) -> bool {
         !self.list("filename").is_empty() || self.has("kustomize")
     }
 
     /// Refuses contradictions among `--all`, the selectors, `--local` and `--dry-run`.
-    pub(crate) fn check_selection(&self) -> Result<()> {
+    pub fn check_selection(&self) -> Result<()> {
         for selector in ["selector", "field-selector"] {
             let message = format!("cannot set --all and --{selector} at the same time");
             Error::when(self.is_on("all") && self.has(selector), &message)?;

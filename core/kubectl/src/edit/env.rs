@@ -5,6 +5,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::json::{items, text};
+use knarr_api_core::quantity::Quantity;
 use serde_json::{Value, json};
 
 use super::set::containers;
@@ -147,6 +148,24 @@ impl Edit<'_> {
         }
         Ok(lines)
     }
+}
+
+/// The value of a `fieldRef` to an object's metadata, or of a container's `resourceFieldRef`.
+pub fn downward_value(object: &Value, container: &Value, from: &Value) -> Option<String> {
+    if let Some(path) = from["fieldRef"]["fieldPath"].as_str() {
+        let field = path.strip_prefix("metadata.")?;
+        let value = match field.strip_suffix("']").and_then(|it| it.split_once("['")) {
+            Some((map, key)) => &object["metadata"][map][key],
+            None => &object["metadata"][field],
+        };
+        return value.as_str().map(String::from);
+    }
+    let reference = &from["resourceFieldRef"];
+    let (list, resource) = text(reference, "/resource").split_once('.')?;
+    let milli = |value: &Value| Some(value.as_str()?.parse::<Quantity>().ok()?.milli_value());
+    let divisor = milli(&reference["divisor"]).filter(|it| *it > 0).unwrap_or(1000);
+    let amount = milli(&container["resources"][list][resource]).unwrap_or_default();
+    Some(amount.unsigned_abs().div_ceil(divisor.unsigned_abs()).to_string())
 }
 
 fn describe_reference(from: &Value) -> String {

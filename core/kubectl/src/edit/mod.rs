@@ -10,6 +10,7 @@ mod config_property;
 mod env;
 pub mod kuberc;
 mod metadata;
+pub mod rbac;
 pub mod rollout;
 mod set;
 mod taint;
@@ -29,6 +30,8 @@ use crate::resource::ApiResource;
 use crate::syntax::Changes;
 use crate::tree::{group_kind, map_at, name, qualified, typed};
 use crate::{Error, Result};
+
+pub use env::downward_value;
 
 /// The annotation that `rollout history` shows.
 pub const CHANGE_CAUSE: &str = "kubernetes.io/change-cause";

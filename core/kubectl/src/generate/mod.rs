@@ -5,6 +5,7 @@
 
 mod autoscale;
 mod data;
+mod debug;
 mod expose;
 mod network;
 mod policy;
@@ -27,6 +28,7 @@ use crate::resource::Mapper;
 use crate::tree::{map_at, type_of, typed};
 use crate::{Error, Result};
 
+pub use debug::{DebugPlan, DebugRequest};
 pub(crate) use rbac::subjects;
 
 /// The kinds among the generated ones that have no namespace.

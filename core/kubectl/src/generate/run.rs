@@ -106,7 +106,7 @@ impl Generator<'_> {
 }
 
 /// The grammar of an image reference: `[HOST[:PORT]/]PATH[:TAG][@DIGEST]`.
-fn is_image_reference(image: &str) -> bool {
+pub(super) fn is_image_reference(image: &str) -> bool {
     let label = "[a-zA-Z0-9](?:[a-zA-Z0-9-]*[a-zA-Z0-9])?";
     let host = format!(r"(?:{label}(?:\.{label})*|\[[a-fA-F0-9:]+\])(?::[0-9]+)?");
     let part = "[a-z0-9]+(?:(?:[._]|__|-+)[a-z0-9]+)*";

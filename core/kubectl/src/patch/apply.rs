@@ -27,6 +27,16 @@ pub fn with_last_applied(object: &Value) -> Value {
     object
 }
 
+/// Gives `to` the last applied configuration of `from`, or none.
+pub fn copy_last_applied(from: &Value, to: &mut Value) {
+    let annotations = map_at(to, "/metadata/annotations");
+    annotations.remove(LAST_APPLIED);
+    annotations.extend(last_applied(from).map(|text| (LAST_APPLIED.to_string(), text.into())));
+    if annotations.is_empty() {
+        map_at(to, "/metadata").remove("annotations");
+    }
+}
+
 /// The patch that applies a manifest to the live object. Without `rules` it is a merge patch, for
 /// which conflicts are not detected.
 pub fn apply_patch(

@@ -37,7 +37,7 @@ fn keep_leaves(value: Value, keep: &dyn Fn(&Value) -> bool) -> Option<Value> {
     }
 }
 
-fn overlay(base: &mut Value, over: Value) {
+pub(super) fn overlay(base: &mut Value, over: Value) {
     match (base, over) {
         (Value::Object(base), Value::Object(over)) => {
             for (key, value) in over {

@@ -1,8 +1,10 @@
 //! Computes patches: two-way for `edit` and `set`, three-way for client-side `apply`.
 //!
-//! `knarr-schema-core` applies patches; this module only creates them.
+//! `knarr-schema-core` applies them.
 
 mod apply;
+mod local;
+mod managers;
 mod merge;
 mod metadata;
 mod strategic;
@@ -12,7 +14,9 @@ use alloc::string::String;
 use knarr_api_core::PatchType;
 use serde_json::Value;
 
-pub use apply::{LAST_APPLIED, apply_patch, last_applied, with_last_applied};
+pub use apply::{LAST_APPLIED, apply_patch, copy_last_applied, last_applied, with_last_applied};
+pub use local::{mask_secrets, remove_nulls};
+pub use managers::{annotation_to_keep, upgrade_managers};
 pub use merge::{merge_three_way, merge_two_way};
 pub use metadata::MergeRules;
 pub use strategic::{Conflicts, strategic_three_way, strategic_two_way};

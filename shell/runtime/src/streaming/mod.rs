@@ -4,7 +4,6 @@
 mod channels;
 mod port_forward;
 pub(crate) mod remote_command;
-mod spdy;
 mod spdy_clients;
 
 use std::collections::BTreeMap;

@@ -11,6 +11,7 @@ use futures_util::stream::{SplitSink, SplitStream};
 use futures_util::{SinkExt, StreamExt};
 use hyper::body::Incoming;
 use knarr_oci_core::cri::PortForwardRequest;
+use knarr_wsstream::spdy::{self, Frame, Reader, Writer};
 use knarr_wsstream::{Socket, pair, upgrade};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -21,7 +22,6 @@ use tracing::debug;
 
 use super::channels;
 use super::remote_command::stalled;
-use super::spdy::{self, Frame, Reader, Writer};
 use super::spdy_clients;
 use crate::{Inner, blocking};
 
@@ -298,7 +298,7 @@ impl Tunnel {
                 Some(())
             }
             Frame::Ping(id) => forwards.send_message(spdy::pong(id)).await,
-            Frame::GoAway | Frame::Other => Some(()),
+            Frame::Reply(_) | Frame::GoAway | Frame::Other => Some(()),
         }
     }
 

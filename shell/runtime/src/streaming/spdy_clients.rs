@@ -14,13 +14,13 @@ use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use knarr_sandbox::StreamOptions;
 use knarr_wsstream::Socket;
+use knarr_wsstream::spdy::{self, Frame, Reader, Writer};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf, split};
 use tokio::sync::Mutex;
 use tokio_tungstenite::tungstenite::Message;
 use tracing::debug;
 
 use super::channels::{CLOSE, ERROR, RESIZE, STDERR, STDIN, STDOUT, Version, framed, last_message};
-use super::spdy::{self, Frame, Reader, Writer};
 
 const SPDY: &str = "SPDY/3.1";
 /// What a client offers, and what is agreed on.
@@ -244,7 +244,7 @@ impl Listener<'_> {
                 }
             }
             Frame::Ping(id) => send_frame(self.to_client, spdy::pong(id)).await,
-            Frame::Reset(_) | Frame::GoAway | Frame::Other => Some(()),
+            Frame::Reset(_) | Frame::Reply(_) | Frame::GoAway | Frame::Other => Some(()),
         }
     }
 

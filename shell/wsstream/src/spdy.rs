@@ -1,8 +1,7 @@
 //! A sans-IO SPDY/3.1 frame codec for Pod streaming sessions.
 //!
-//! It implements only the server side: the client opens streams, there is no flow control
-//! (Kubernetes clients and servers have none either), and header blocks are compressed with one
-//! dictionary per direction.
+//! Only the client opens streams, there is no flow control (Kubernetes clients and servers have
+//! none either), and header blocks are compressed with one dictionary per direction.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -112,9 +111,9 @@ static DICTIONARY: LazyLock<Vec<u8>> = LazyLock::new(|| {
     bytes
 });
 
-/// What a client says.
+/// A received frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Frame {
+pub enum Frame {
     /// It opens a stream; names are lower-case.
     Open {
         /// The stream.
@@ -124,6 +123,8 @@ pub(crate) enum Frame {
         /// It will not write to it.
         last: bool,
     },
+    /// The server accepts a stream. Its headers are not decoded.
+    Reply(u32),
     /// Bytes of a stream.
     Data {
         /// The stream.
@@ -143,9 +144,9 @@ pub(crate) enum Frame {
     Other,
 }
 
-/// Why a client is not understood.
+/// Why a frame cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum SpdyError {
+pub enum SpdyError {
     /// Not SPDY/3.
     Version,
     /// A frame or header block is too long.
@@ -167,7 +168,7 @@ impl fmt::Display for SpdyError {
 }
 
 /// Reads frames out of bytes that come in pieces of any size.
-pub(crate) struct Reader {
+pub struct Reader {
     buffer: BytesMut,
     inflate: Decompress,
 }
@@ -180,7 +181,7 @@ impl Default for Reader {
 
 impl Reader {
     /// Takes what came.
-    pub(crate) fn push(&mut self, bytes: &[u8]) {
+    pub fn push(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
     }
 
@@ -188,7 +189,8 @@ impl Reader {
     ///
     /// # Errors
     /// After one the connection is of no use.
-    pub(crate) fn next(&mut self) -> Result<Option<Frame>, SpdyError> {
+    #[expect(clippy::should_implement_trait, reason = "more frames follow a `None`")]
+    pub fn next(&mut self) -> Result<Option<Frame>, SpdyError> {
         let Some(head) = self.buffer.first_chunk::<HEAD>() else { return Ok(None) };
         let [first @ .., flags, long, middle, short] = *head;
         let length = u32::from_be_bytes([0, long, middle, short]) as usize;
@@ -220,6 +222,7 @@ impl Reader {
                 body.try_get_u16().map_err(|_| SpdyError::Broken)?;
                 Frame::Open { stream, headers: self.headers(&body)?, last }
             }
+            SYN_REPLY => Frame::Reply(number()? & 0x7fff_ffff),
             RST_STREAM => Frame::Reset(number()? & 0x7fff_ffff),
             PING => Frame::Ping(number()?),
             GOAWAY => Frame::GoAway,
@@ -270,7 +273,7 @@ impl Reader {
 }
 
 /// Writes frames.
-pub(crate) struct Writer {
+pub struct Writer {
     deflate: Compress,
 }
 
@@ -283,8 +286,22 @@ impl Default for Writer {
 }
 
 impl Writer {
+    /// Opens a stream. Header names are lower-case.
+    pub fn open(&mut self, stream: u32, headers: &[(&str, &str)]) -> Bytes {
+        let length = |count: usize| u32::try_from(count).expect("headers are short").to_be_bytes();
+        let mut plain = length(headers.len()).to_vec();
+        for word in headers.iter().flat_map(|(name, value)| [name, value]) {
+            plain.extend(length(word.len()));
+            plain.extend(word.as_bytes());
+        }
+        let mut block = Vec::with_capacity(2 * plain.len() + 256);
+        let packed = self.deflate.compress_vec(&plain, &mut block, FlushCompress::Sync);
+        packed.expect("a compressor takes anything");
+        control(SYN_STREAM, &[&stream.to_be_bytes(), &[0; 6], &block])
+    }
+
     /// Accepts a stream.
-    pub(crate) fn reply(&mut self, stream: u32) -> Bytes {
+    pub fn reply(&mut self, stream: u32) -> Bytes {
         let mut block = Vec::with_capacity(64);
         // No headers.
         let packed = self.deflate.compress_vec(&[0; 4], &mut block, FlushCompress::Sync);
@@ -307,19 +324,19 @@ fn flags_and_length(flags: u8, length: usize) -> [u8; 4] {
 }
 
 /// Bytes of a stream; an empty last frame ends it.
-pub(crate) fn data(stream: u32, bytes: &[u8], last: bool) -> Bytes {
+pub fn data(stream: u32, bytes: &[u8], last: bool) -> Bytes {
     let flags = if last { LAST } else { 0 };
     [&stream.to_be_bytes()[..], &flags_and_length(flags, bytes.len()), bytes].concat().into()
 }
 
 /// Gives a stream up.
-pub(crate) fn reset(stream: u32) -> Bytes {
+pub fn reset(stream: u32) -> Bytes {
     const CANCEL: u32 = 5;
     control(RST_STREAM, &[&stream.to_be_bytes(), &CANCEL.to_be_bytes()])
 }
 
 /// Sends a ping back.
-pub(crate) fn pong(id: u32) -> Bytes {
+pub fn pong(id: u32) -> Bytes {
     control(PING, &[&id.to_be_bytes()])
 }
 
@@ -327,27 +344,6 @@ pub(crate) fn pong(id: u32) -> Bytes {
 mod tests {
     use super::*;
     use proptest::prelude::*;
-
-    /// A client's compressor, and frames as a client writes them.
-    struct Client(Compress);
-
-    impl Client {
-        fn new() -> Self {
-            Self(Writer::default().deflate)
-        }
-
-        fn open(&mut self, stream: u32, headers: &[(&str, &str)]) -> Bytes {
-            let count = u32::try_from(headers.len()).expect("few");
-            let mut plain = count.to_be_bytes().to_vec();
-            for word in headers.iter().flat_map(|(name, value)| [name, value]) {
-                plain.extend(u32::try_from(word.len()).expect("short").to_be_bytes());
-                plain.extend(word.as_bytes());
-            }
-            let mut block = Vec::with_capacity(plain.len() + 256);
-            self.0.compress_vec(&plain, &mut block, FlushCompress::Sync).expect("packed");
-            control(SYN_STREAM, &[&stream.to_be_bytes(), &[0; 6], &block])
-        }
-    }
 
     fn all(reader: &mut Reader) -> Vec<Frame> {
         std::iter::from_fn(|| reader.next().expect("understood")).collect()
@@ -365,7 +361,7 @@ mod tests {
 
     #[test]
     fn header_blocks_unpack_one_after_the_other() {
-        let mut client = Client::new();
+        let mut client = Writer::default();
         let mut reader = Reader::default();
         for stream in [1, 3, 5] {
             let id = stream.to_string();

@@ -1,0 +1,360 @@
+//! `kubectl debug`: an ephemeral container, a copy of a Pod, or a Pod on a node.
+
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+
+use knarr_api_core::PatchType;
+use knarr_api_core::json::{elements, items, text};
+use serde_json::{Value, json};
+
+use super::run::is_image_reference;
+use super::{Generator, object};
+use crate::patch::Patch;
+use crate::pods::containers;
+use crate::tree::{group_kind, group_version_kind, map_at, name, typed};
+use crate::{Error, Result};
+
+const PROFILES: [&str; 6] = ["general", "baseline", "restricted", "netadmin", "sysadmin", "legacy"];
+
+/// What to send for one target.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DebugRequest {
+    /// A patch for the target's `ephemeralcontainers`.
+    Ephemeral(Patch),
+    /// A new Pod.
+    Create(Value),
+}
+
+/// A debugging session.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DebugPlan {
+    /// What to send.
+    pub request: DebugRequest,
+    /// The container to attach to; empty if only images change.
+    pub container: String,
+    /// Lines for standard output.
+    pub notes: Vec<String>,
+    /// Lines for standard error.
+    pub warnings: Vec<String>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Style {
+    Ephemeral,
+    Copy,
+    Node,
+}
+
+impl Generator<'_> {
+    /// Checks the command line of `debug`.
+    pub fn check_debug(&self) -> Result<()> {
+        let flags = self.flags;
+        let profile = flags.text("profile");
+        Error::when(!PROFILES.contains(&profile), &format!("unknown profile: {profile}"))?;
+        let (has_image, has_args) = (flags.has("image"), !flags.after_dash().is_empty());
+        let (is_copy, sets_images) = (flags.has("copy-to"), !flags.map("set-image").is_empty());
+        let has_container = has_image || flags.has("container");
+        let policy = flags.text("image-pull-policy");
+        let rules: [(bool, &str); 12] = [
+            (
+                flags.is_on("attach") && !has_container,
+                "you must specify --container or create a new container using --image in order to attach.",
+            ),
+            (
+                is_copy && !has_image && !sets_images && !has_args,
+                "you must specify --image, --set-image or command arguments.",
+            ),
+            (
+                is_copy && has_args && !has_container,
+                "you must specify an existing container or a new image when specifying args.",
+            ),
+            (!is_copy && flags.is_on("replace"), "--replace may only be used with --copy-to."),
+            (!is_copy && flags.is_on("same-node"), "--same-node may only be used with --copy-to."),
+            (!is_copy && sets_images, "--set-image may only be used with --copy-to."),
+            (!is_copy && !has_image, "you must specify --image when not using --copy-to."),
+            (
+                has_image && !is_image_reference(flags.text("image")),
+                &format!("invalid image name {:?}: invalid reference format", flags.text("image")),
+            ),
+            (
+                flags.before_dash().is_empty() && !flags.has_files(),
+                "NAME or filename is required for debug",
+            ),
+            (
+                !matches!(policy, "" | "Always" | "IfNotPresent" | "Never"),
+                &format!("invalid image pull policy: {policy}"),
+            ),
+            (
+                is_copy && flags.has("target"),
+                "--target is incompatible with --copy-to. Use --share-processes instead.",
+            ),
+            (
+                flags.is_on("tty") && !flags.is_on("stdin"),
+                "-i/--stdin is required for containers with -t/--tty=true",
+            ),
+        ];
+        Error::first(&rules)?;
+        for (name, image) in flags.map("set-image") {
+            let problem = format!(
+                "invalid image name {image:?} for container {name:?}: invalid reference format"
+            );
+            Error::when(!is_image_reference(image), &problem)?;
+        }
+        self.custom_profile().map(drop)
+    }
+
+    /// The plan for a Pod or a Node.
+    pub fn debug(&self, target: &Value) -> Result<DebugPlan> {
+        let mut notes = Vec::new();
+        let (style, mut pod) = match group_kind(target) {
+            ("", "Node") => (Style::Node, self.node_pod(name(target))),
+            ("", "Pod") if self.flags.has("copy-to") => (Style::Copy, self.pod_copy(target)),
+            ("", "Pod") => (Style::Ephemeral, target.clone()),
+            _ => {
+                return Err(
+                    format!("{:?} not supported by debug", group_version_kind(target)).into()
+                );
+            }
+        };
+        let container = self.debug_container_name(style, &pod, &mut notes)?;
+        let mut warnings = Vec::new();
+        if !container.is_empty() {
+            let runs_as = pod["spec"]["securityContext"]["runAsUser"].as_i64().unwrap_or_default();
+            let slot = container_slot(&mut pod, style, &container);
+            self.configure(slot, style)?;
+            let context = &slot["securityContext"];
+            let is_powerful =
+                context["privileged"] == true || items(context, "/capabilities/add").len() > 0;
+            if runs_as != 0 && is_powerful && context["runAsUser"] != 0 {
+                warnings.push(NOT_ROOT.to_string());
+            }
+        }
+        self.apply_pod_profile(&mut pod, style, &container);
+        let pod = typed(self.schema, &pod)?;
+        let request = match style {
+            Style::Ephemeral => {
+                let added = items(&pod, "/spec/ephemeralContainers").next_back();
+                let order =
+                    items(&pod, "/spec/ephemeralContainers").map(|it| json!({"name": it["name"]}));
+                let spec = json!({"$setElementOrder/ephemeralContainers": order.collect::<Vec<_>>(), "ephemeralContainers": [added]});
+                DebugRequest::Ephemeral(Patch {
+                    kind: PatchType::Strategic,
+                    body: json!({"spec": spec}),
+                })
+            }
+            _ => DebugRequest::Create(pod),
+        };
+        notes.retain(|_| !self.flags.is_on("quiet"));
+        Ok(DebugPlan { request, container, notes, warnings })
+    }
+
+    fn suffix(&self) -> String {
+        const LETTERS: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
+        (0..5)
+            .map(|place| char::from(LETTERS[(self.seed / 27u64.pow(place) % 27) as usize]))
+            .collect()
+    }
+
+    fn debug_container_name(
+        &self,
+        style: Style,
+        pod: &Value,
+        notes: &mut Vec<String>,
+    ) -> Result<String> {
+        let (flags, given) = (self.flags, self.flags.text("container"));
+        if style == Style::Node {
+            let container = if given.is_empty() { "debugger" } else { given };
+            let (pod, node) = (name(pod), text(pod, "/spec/nodeName"));
+            notes.push(format!(
+                "Creating debugging pod {pod} with container {container} on node {node}."
+            ));
+            return Ok(container.to_string());
+        }
+        if !flags.has("image") && !containers(pod).any(|it| it["name"] == given) {
+            let problem = "you must specify image when creating new container";
+            return Error::when(flags.map("set-image").is_empty(), problem).map(|()| String::new());
+        }
+        if !given.is_empty() {
+            return Ok(given.to_string());
+        }
+        let container = format!("debugger-{}", self.suffix());
+        notes.push(format!("Defaulting debug container name to {container}."));
+        Ok(container)
+    }
+
+    fn node_pod(&self, node: &str) -> Value {
+        let metadata = json!({"labels": {"app.kubernetes.io/managed-by": "kubectl-debug"}});
+        let spec = json!({"nodeName": node, "restartPolicy": "Never", "tolerations": [{"operator": "Exists"}]});
+        let name = format!("node-debugger-{node}-{}", self.suffix());
+        object("v1", "Pod", &name, json!({"metadata": metadata, "spec": spec}))
+    }
+
+    fn pod_copy(&self, pod: &Value) -> Value {
+        let (flags, old) = (self.flags, &pod["metadata"]);
+        let metadata = json!({"namespace": old["namespace"], "labels": old["labels"], "annotations": old["annotations"]});
+        let mut copy = object(
+            "v1",
+            "Pod",
+            flags.text("copy-to"),
+            json!({"metadata": metadata, "spec": pod["spec"]}),
+        );
+        let spec = map_at(&mut copy, "/spec");
+        spec.remove("ephemeralContainers");
+        if flags.is_set("share-processes") {
+            spec.insert("shareProcessNamespace".into(), flags.is_on("share-processes").into());
+        }
+        if !flags.is_on("same-node") {
+            spec.remove("nodeName");
+        }
+        let images = flags.map("set-image");
+        for container in
+            spec.get_mut("containers").and_then(Value::as_array_mut).into_iter().flatten()
+        {
+            if let Some(image) = images.get(text(container, "/name")).or(images.get("*")) {
+                map_at(container, "").insert("image".into(), image.as_str().into());
+            }
+        }
+        copy
+    }
+
+    /// Sets what the flags and the profile say about the container.
+    fn configure(&self, container: &mut Value, style: Style) -> Result<()> {
+        let (flags, args) = (self.flags, self.flags.after_dash());
+        if !args.is_empty() {
+            container["args"] = Value::Null;
+            container[if flags.is_on("arguments-only") { "args" } else { "command" }] = json!(args);
+        }
+        if !flags.map("env").is_empty() {
+            let env =
+                flags.map("env").iter().map(|(name, value)| json!({"name": name, "value": value}));
+            container["env"] = env.collect();
+        }
+        for (flag, field) in [
+            ("image", "image"),
+            ("image-pull-policy", "imagePullPolicy"),
+            ("target", "targetContainerName"),
+        ] {
+            if flags.has(flag) {
+                container[field] = flags.text(flag).into();
+            }
+        }
+        (container["stdin"], container["tty"]) =
+            (flags.is_on("stdin").into(), flags.is_on("tty").into());
+        let profile = flags.text("profile");
+        if style == Style::Node && matches!(profile, "legacy" | "general" | "sysadmin") {
+            container["volumeMounts"] = json!([{"name": "host-root", "mountPath": "/host"}]);
+        }
+        secure(&mut container["securityContext"], profile, style);
+        if let Some(custom) = self.custom_profile()? {
+            let id =
+                self.schema.type_id("io.k8s.api.core.v1.Container").ok_or("no Container type")?;
+            crate::patch::remove_nulls(container);
+            let merged = self.schema.strategic_merge(id, container.take(), custom);
+            *container = merged.map_err(|error| format!("failed to apply --custom: {error}"))?;
+        }
+        Ok(())
+    }
+
+    /// A copy in which only images change is left as it is.
+    fn apply_pod_profile(&self, pod: &mut Value, style: Style, container: &str) {
+        let (flags, profile) = (self.flags, self.flags.text("profile"));
+        if style == Style::Node && !matches!(profile, "baseline" | "restricted") {
+            for field in ["hostNetwork", "hostPID", "hostIPC"] {
+                pod["spec"][field] = true.into();
+            }
+            if profile != "netadmin" {
+                pod["spec"]["volumes"] = json!([{"name": "host-root", "hostPath": {"path": "/"}}]);
+            }
+        }
+        if style != Style::Copy || container.is_empty() {
+            return;
+        }
+        if profile == "legacy" || !flags.is_on("keep-labels") {
+            map_at(pod, "/metadata").remove("labels");
+        }
+        if profile == "legacy" {
+            return;
+        }
+        map_at(pod, "/metadata")
+            .retain(|key, _| key != "annotations" || flags.is_on("keep-annotations"));
+        let spec = map_at(pod, "/spec");
+        spec.retain(|key, _| key != "initContainers" || flags.is_on("keep-init-containers"));
+        spec.entry("shareProcessNamespace").or_insert(true.into());
+        for container in
+            spec.get_mut("containers").and_then(Value::as_array_mut).into_iter().flatten()
+        {
+            for probe in ["liveness", "readiness", "startup"] {
+                if !flags.is_on(&format!("keep-{probe}")) {
+                    map_at(container, "").remove(&format!("{probe}Probe"));
+                }
+            }
+        }
+    }
+
+    fn custom_profile(&self) -> Result<Option<Value>> {
+        let Some(file) = self.flags.given("custom").filter(|it| !it.is_empty()) else {
+            return Ok(None);
+        };
+        let bytes = self.host.read(file).map_err(|error| {
+            format!(
+                "must pass a container spec json file for custom profile: {}",
+                error.reading(file)
+            )
+        })?;
+        let custom = self.host.parse_yaml(&String::from_utf8_lossy(&bytes));
+        let custom =
+            custom.and_then(|it| if it.is_object() { Ok(it) } else { Err("not a map".into()) });
+        let custom = custom
+            .map_err(|why| format!("{file} does not contain a valid container spec: {why}"))?;
+        let fixed = ["name", "command", "image", "lifecycle", "volumeDevices"];
+        Error::when(
+            fixed.iter().any(|field| !custom[field].is_null()),
+            "name, command, image, lifecycle and volume devices are not modifiable via custom profile",
+        )?;
+        Ok(Some(custom))
+    }
+}
+
+const NOT_ROOT: &str = "Warning: Non-root user is configured for the entire target Pod, and some \
+capabilities granted by debug profile may not work. Please consider using \"--custom\" with a \
+custom profile that specifies \"securityContext.runAsUser: 0\".";
+
+/// The container of this name in a copy, or else a new one.
+fn container_slot<'a>(pod: &'a mut Value, style: Style, name: &str) -> &'a mut Value {
+    let is_init = elements(&pod["spec"]["initContainers"]).any(|it| it["name"] == name);
+    let field = match style {
+        Style::Ephemeral => "ephemeralContainers",
+        _ if is_init => "initContainers",
+        _ => "containers",
+    };
+    let mut list: Vec<Value> = elements(&pod["spec"][field]).cloned().collect();
+    let at = list.iter().position(|it| it["name"] == name).filter(|_| style == Style::Copy);
+    let at = at.unwrap_or_else(|| {
+        list.push(json!({"name": name, "terminationMessagePolicy": "File"}));
+        list.len() - 1
+    });
+    map_at(pod, "/spec").insert(field.to_string(), list.into());
+    &mut pod["spec"][field][at]
+}
+
+fn secure(context: &mut Value, profile: &str, style: Style) {
+    let mut add = |capabilities: &[&str]| {
+        let own = items(context, "/capabilities/add").cloned();
+        let all = own.chain(capabilities.iter().map(|it| Value::from(*it))).collect();
+        map_at(context, "/capabilities").insert("add".to_string(), all);
+    };
+    match profile {
+        "general" if style != Style::Node => add(&["SYS_PTRACE"]),
+        "netadmin" => add(&["NET_ADMIN", "NET_RAW"]),
+        "sysadmin" => drop(map_at(context, "").insert("privileged".to_string(), true.into())),
+        "baseline" => *context = Value::Null,
+        "restricted" => {
+            *context = json!({
+                "runAsNonRoot": true, "capabilities": {"drop": ["ALL"]},
+                "allowPrivilegeEscalation": false, "seccompProfile": {"type": "RuntimeDefault"},
+            });
+        }
+        _ => {}
+    }
+}

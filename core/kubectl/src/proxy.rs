@@ -1,0 +1,119 @@
+//! Where `kubectl proxy` sends a request, and which requests it refuses.
+
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+
+use knarr_gostd_core::percent;
+use knarr_kubeconfig_core::path;
+use regex::Regex;
+
+use crate::Result;
+use crate::cli::Invocation;
+
+/// What to do with a request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Route {
+    /// Forward it to this URL, with its query.
+    Api(String),
+    /// Serve this file or directory.
+    File(String),
+    /// The filter refuses it.
+    Forbidden,
+    /// It is under neither prefix.
+    NotFound,
+}
+
+/// The routing flags.
+#[derive(Clone, Debug)]
+pub struct Router {
+    server: String,
+    api_prefix: String,
+    /// The prefix and the directory of static files.
+    files: Option<(String, String)>,
+    /// Accepted hosts and paths, and refused methods and paths.
+    filter: Option<[Vec<Regex>; 4]>,
+}
+
+impl Router {
+    /// The routes to a server, whose URL has no trailing slash.
+    pub fn new(flags: &Invocation<'_>, server: &str) -> Result<Self> {
+        let patterns = |flag: &str| {
+            let compile = |it| Regex::new(it).map_err(|why| format!("invalid --{flag}: {why}"));
+            flags.text(flag).split(',').map(compile).collect::<core::result::Result<Vec<_>, _>>()
+        };
+        let filter = [
+            patterns("accept-hosts")?,
+            patterns("accept-paths")?,
+            patterns("reject-methods")?,
+            patterns("reject-paths")?,
+        ];
+        let prefix = |flag| format!("{}/", flags.text(flag).trim_end_matches('/'));
+        let origin_end = server.match_indices('/').nth(2).map_or(server.len(), |it| it.0);
+        Ok(Self {
+            server: if flags.is_on("append-server-path") { server } else { &server[..origin_end] }
+                .to_string(),
+            api_prefix: prefix("api-prefix"),
+            files: flags.has("www").then(|| (prefix("www-prefix"), flags.text("www").to_string())),
+            filter: (!flags.is_on("disable-filter")).then_some(filter),
+        })
+    }
+
+    /// Routes a request by its method, its `Host` header and its encoded path.
+    pub fn route(&self, method: &str, host: &str, encoded: &str) -> Route {
+        // The filter sees the path as the server will, whatever its escapes and dot segments.
+        let decoded = percent::decode(encoded);
+        let mut plain = path::clean(&format!("/{decoded}"));
+        if decoded.ends_with('/') && plain != "/" {
+            plain.push('/');
+        }
+        if let Some((prefix, dir)) = self.files.as_ref().filter(|it| {
+            it.0.len() >= self.api_prefix.len() || !plain.starts_with(&self.api_prefix)
+        }) && let Some(rest) = plain.strip_prefix(prefix)
+        {
+            return Route::File(path::join(dir, rest));
+        }
+        let Some(rest) = encoded.strip_prefix(&self.api_prefix) else { return Route::NotFound };
+        let is_stripped = !self.api_prefix.starts_with("/api");
+        let plain = if is_stripped {
+            plain.strip_prefix(self.api_prefix.trim_end_matches('/'))
+        } else {
+            Some(&*plain)
+        };
+        match plain {
+            Some(plain) if self.allows(method, host, plain) => Route::Api(format!(
+                "{}{}{rest}",
+                self.server,
+                if is_stripped { "/" } else { &self.api_prefix }
+            )),
+            _ => Route::Forbidden,
+        }
+    }
+
+    fn allows(&self, method: &str, host: &str, path: &str) -> bool {
+        let host = host.rsplit_once(':').filter(|it| !it.1.contains(']')).map_or(host, |it| it.0);
+        let matches = |patterns: &[Regex], text| patterns.iter().any(|it| it.is_match(text));
+        self.filter.as_ref().is_none_or(|[hosts, paths, refused_methods, refused_paths]| {
+            matches(hosts, host)
+                && matches(paths, path)
+                && !matches(refused_methods, method)
+                && !matches(refused_paths, path)
+        })
+    }
+}
+
+/// The media type of a static file.
+pub fn media_type(file: &str) -> &'static str {
+    match file.rsplit('.').next().unwrap_or_default() {
+        "html" | "htm" => "text/html; charset=utf-8",
+        "css" => "text/css; charset=utf-8",
+        "js" | "mjs" => "text/javascript; charset=utf-8",
+        "txt" | "md" | "yaml" => "text/plain; charset=utf-8",
+        "json" => "application/json",
+        "wasm" => "application/wasm",
+        "svg" => "image/svg+xml",
+        "png" => "image/png",
+        "jpg" | "jpeg" => "image/jpeg",
+        _ => "application/octet-stream",
+    }
+}

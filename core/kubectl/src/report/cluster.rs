@@ -1,0 +1,76 @@
+//! `kubectl version` and `kubectl cluster-info`.
+
+use alloc::format;
+use alloc::string::{String, ToString};
+
+use knarr_api_core::json::text;
+use knarr_printers_core::yaml;
+use serde_json::{Value, json};
+
+/// The release whose output `knarr-kustomize-core` reproduces.
+const KUSTOMIZE: &str = "v5.8.1";
+
+/// The major and minor number of a version such as `v1.36.2+knarr0.2.0`.
+fn numbers(version: &str) -> Option<(u32, u32)> {
+    let mut parts = version.trim_start_matches('v').split('.');
+    Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
+}
+
+/// The output of `version`. `server` is the answer of `/version`.
+pub fn versions(format: &str, client: &str, platform: &str, server: Option<&Value>) -> String {
+    let (major, minor) = numbers(client).unwrap_or_default();
+    let own = json!({
+        "major": major.to_string(), "minor": minor.to_string(), "gitVersion": client,
+        "gitCommit": "", "gitTreeState": "", "buildDate": "", "goVersion": "", "compiler": "rustc",
+        "platform": platform,
+    });
+    let mut all = json!({"clientVersion": own, "kustomizeVersion": KUSTOMIZE});
+    let mut lines = format!("Client Version: {client}\nKustomize Version: {KUSTOMIZE}\n");
+    if let Some(server) = server {
+        all["serverVersion"] = server.clone();
+        lines += &format!("Server Version: {}\n", text(server, "/gitVersion"));
+    }
+    match format {
+        "json" => format!("{all:#}\n"),
+        "yaml" => format!("{}\n", yaml::to_string(&all)),
+        _ => lines,
+    }
+}
+
+/// The warning for a server that is more than one minor version away.
+pub fn skew_warning(client: &str, server: &Value) -> Option<String> {
+    let (own, other) = (numbers(client)?, numbers(text(server, "/gitVersion"))?);
+    (own.0 != other.0 || own.1.abs_diff(other.1) > 1).then(|| {
+        format!(
+            "Warning: version difference between client ({}.{}) and server ({}.{}) exceeds the \
+             supported minor version skew of +/-1",
+            own.0, own.1, other.0, other.1
+        )
+    })
+}
+
+/// Where a Service can be reached: at its load balancer, or through the API server's proxy.
+pub fn service_line(server: &str, service: &Value) -> String {
+    let (name, namespace) = (text(service, "/metadata/name"), text(service, "/metadata/namespace"));
+    let (ingress, ports) =
+        (&service["status"]["loadBalancer"]["ingress"][0], &service["spec"]["ports"]);
+    let link =
+        match (ingress["ip"].as_str().or(ingress["hostname"].as_str()), text(&ports[0], "/name")) {
+            (Some(host), _) => {
+                let ports = knarr_api_core::json::elements(ports);
+                ports.map(|port| format!("http://{host}:{} ", port["port"])).collect()
+            }
+            (None, port) => {
+                let address = match port {
+                    _ if port == "https" || ports[0]["port"] == 443 => {
+                        format!("https:{name}:{port}")
+                    }
+                    "" => name.to_string(),
+                    _ => format!("{name}:{port}"),
+                };
+                format!("{server}/api/v1/namespaces/{namespace}/services/{address}/proxy")
+            }
+        };
+    let title = service["metadata"]["labels"]["kubernetes.io/name"].as_str().unwrap_or(name);
+    format!("{title} is running at {link}")
+}

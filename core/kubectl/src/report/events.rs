@@ -1,0 +1,39 @@
+//! The table of `kubectl events`.
+
+use alloc::format;
+use alloc::string::String;
+
+use jiff::Timestamp;
+use knarr_api_core::json::text;
+use knarr_printers_core::cells::{age, timestamp};
+use knarr_printers_core::terminal::escape;
+use serde_json::Value;
+
+/// The columns after the optional `NAMESPACE`.
+pub const HEADER: &str = "LAST SEEN\tTYPE\tREASON\tOBJECT\tMESSAGE\n";
+
+/// When an Event was last seen.
+pub fn last_seen(event: &Value) -> Option<Timestamp> {
+    let times =
+        [&event["series"]["lastObservedTime"], &event["lastTimestamp"], &event["eventTime"]];
+    times.into_iter().find_map(timestamp)
+}
+
+/// The cells under [`HEADER`].
+pub fn row(event: &Value, now: Timestamp) -> String {
+    let first = if event["eventTime"].is_string() { "eventTime" } else { "firstTimestamp" };
+    let (first, series) = (age(&event[first], now), &event["series"]);
+    let seen = match event["count"].as_i64() {
+        _ if series.is_object() => {
+            format!("{} (x{} over {first})", age(&series["lastObservedTime"], now), series["count"])
+        }
+        Some(count @ 2..) => {
+            format!("{} (x{count} over {first})", age(&event["lastTimestamp"], now))
+        }
+        _ => first,
+    };
+    let fields = ["/type", "/reason", "/involvedObject/kind", "/involvedObject/name", "/message"];
+    let [level, reason, kind, name, message] =
+        fields.map(|field| escape(text(event, field).trim()));
+    format!("{seen}\t{level}\t{reason}\t{kind}/{name}\t{message}\n")
+}

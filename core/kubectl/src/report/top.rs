@@ -1,0 +1,134 @@
+//! The tables of `kubectl top`.
+
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use core::cmp::Reverse;
+
+use knarr_api_core::json::{items, text};
+use knarr_api_core::quantity::Quantity;
+use serde_json::Value;
+
+use super::align;
+use crate::cli::Invocation;
+use crate::tree::name;
+
+const MEBIBYTE: i64 = 1 << 20;
+const UNKNOWN: &str = "<unknown>\t<unknown>\t";
+
+/// Millicores, and bytes of memory and swap.
+#[derive(Clone, Copy, Default)]
+struct Usage([i64; 3]);
+
+impl Usage {
+    fn sum<'a>(lists: impl IntoIterator<Item = &'a Value>) -> Self {
+        let mut total = [(); 3].map(|()| Quantity::from_units(0));
+        for list in lists {
+            for (total, field) in total.iter_mut().zip(["/cpu", "/memory", "/swap"]) {
+                if let Ok(amount) = text(list, field).parse::<Quantity>() {
+                    *total = &*total + &amount;
+                }
+            }
+        }
+        Self([total[0].milli_value(), total[1].value(), total[2].value()])
+    }
+
+    fn of_pods<'a>(pods: impl IntoIterator<Item = &'a Value>) -> Self {
+        Self::sum(pods.into_iter().flat_map(|pod| items(pod, "/containers")).map(|it| &it["usage"]))
+    }
+
+    fn cell(self, column: usize) -> String {
+        if column == 0 {
+            format!("{}m\t", self.0[0])
+        } else {
+            format!("{}Mi\t", self.0[column] / MEBIBYTE)
+        }
+    }
+
+    fn cells(self, flags: &Invocation<'_>) -> String {
+        (0..columns(flags)).map(|column| self.cell(column)).collect()
+    }
+
+    fn rank(self, flags: &Invocation<'_>) -> Reverse<i64> {
+        Reverse(match flags.text("sort-by") {
+            "cpu" => self.0[0],
+            "memory" => self.0[1],
+            _ => 0,
+        })
+    }
+}
+
+fn columns(flags: &Invocation<'_>) -> usize {
+    2 + usize::from(flags.is_on("show-swap"))
+}
+
+fn header(flags: &Invocation<'_>, first: &str, amounts: [&str; 3]) -> String {
+    let line = format!("{first}NAME\t{}\t\n", amounts[..columns(flags)].join("\t"));
+    if flags.is_on("no-headers") { String::new() } else { line }
+}
+
+/// The table of `top node`, from NodeMetrics and Nodes.
+pub fn nodes(flags: &Invocation<'_>, metrics: &mut [Value], nodes: &[Value]) -> String {
+    metrics.sort_by_cached_key(|it| (Usage::sum([&it["usage"]]).rank(flags), name(it).to_string()));
+    let amounts = ["CPU(cores)\tCPU(%)", "MEMORY(bytes)\tMEMORY(%)", "SWAP(bytes)\tSWAP(%)"];
+    let mut table = header(flags, "", amounts);
+    for entry in metrics.iter() {
+        let status = nodes
+            .iter()
+            .find(|it| name(it) == name(entry))
+            .map_or(&Value::Null, |it| &it["status"]);
+        let field = if flags.is_on("show-capacity") { "capacity" } else { "allocatable" };
+        let (used, Usage([cpu, memory, _])) =
+            (Usage::sum([&entry["usage"]]), Usage::sum([&status[field]]));
+        let available = [Some(cpu), Some(memory), status["nodeInfo"]["swap"]["capacity"].as_i64()];
+        table += &format!("{}\t", name(entry));
+        for (column, available) in available.into_iter().enumerate().take(columns(flags)) {
+            let share =
+                |all: i64| (i128::from(used.0[column]) * 100).checked_div(all.into()).unwrap_or(0);
+            table += &available.map_or(UNKNOWN.to_string(), |all| {
+                format!("{}{}%\t", used.cell(column), share(all))
+            });
+        }
+        table += "\n";
+    }
+    for node in nodes.iter().filter(|node| metrics.iter().all(|it| name(it) != name(node))) {
+        table += &format!("{}\t{}\n", name(node), UNKNOWN.repeat(columns(flags)));
+    }
+    align(&table)
+}
+
+/// The table of `top pod`, from PodMetrics.
+pub fn pods(flags: &Invocation<'_>, metrics: &mut [Value]) -> String {
+    let namespace = |pod: &Value| match flags.is_on("all-namespaces") {
+        true => format!("{}\t", text(pod, "/metadata/namespace")),
+        false => String::new(),
+    };
+    metrics.sort_by_cached_key(|it| {
+        (Usage::of_pods([it]).rank(flags), namespace(it), name(it).to_string())
+    });
+    let first = [("all-namespaces", "NAMESPACE\t"), ("containers", "POD\t")];
+    let first: String = first.iter().filter(|it| flags.is_on(it.0)).map(|it| it.1).collect();
+    let mut table = header(flags, &first, ["CPU(cores)", "MEMORY(bytes)", "SWAP(bytes)"]);
+    for pod in metrics.iter() {
+        let start = format!("{}{}\t", namespace(pod), name(pod));
+        if !flags.is_on("containers") {
+            table += &format!("{start}{}\n", Usage::of_pods([pod]).cells(flags));
+            continue;
+        }
+        let mut containers: Vec<_> = items(pod, "/containers")
+            .map(|it| (text(it, "/name"), Usage::sum([&it["usage"]])))
+            .collect();
+        containers.sort_by_key(|(name, usage)| (usage.rank(flags), *name));
+        table.extend(
+            containers
+                .iter()
+                .map(|(name, usage)| format!("{start}{name}\t{}\n", usage.cells(flags))),
+        );
+    }
+    if flags.is_on("sum") {
+        let indent = "\t".repeat(1 + first.matches('\t').count());
+        let (rule, total) = ("________\t".repeat(columns(flags)), Usage::of_pods(metrics.iter()));
+        table += &format!("{indent}{rule}\n{indent}{}\n", total.cells(flags));
+    }
+    align(&table)
+}

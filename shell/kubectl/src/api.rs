@@ -1,0 +1,394 @@
+//! Requests to the API server, over HTTP/1.1, which streams need for their upgrade anyway.
+
+use std::collections::BTreeSet;
+use std::io::Read;
+use std::sync::{Arc, LazyLock, Mutex, Once};
+use std::time::{Duration, Instant};
+
+use bytes::{Bytes, BytesMut};
+use http::header::{self, HeaderName};
+use http::{Method, StatusCode, Uri};
+use http_body_util::{BodyExt, Full};
+use hyper::body::Incoming;
+use hyper_rustls::HttpsConnector;
+use hyper_util::client::legacy::Client;
+use hyper_util::rt::TokioExecutor;
+use knarr_api_core::encoded;
+use knarr_client::{Dialer, Session};
+use knarr_kubeconfig::Kubeconfig;
+use knarr_kubectl_core::{Error, Result, ServerError, go_json};
+use knarr_pki::PkiError;
+use knarr_sync::lock;
+use serde_json::Value;
+use tokio::runtime::Runtime;
+
+use crate::{console, files};
+
+pub(crate) const JSON: &str = "application/json";
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Upstream's limit for `Retry-After`, and Go's for redirects.
+const MAX_ATTEMPTS: usize = 10;
+
+/// Nothing watches an idle connection between requests, so it is reused only for a short time.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Runs on the threads that wait for it. It is never dropped, because threads that read standard
+/// input outlive the command.
+pub(crate) static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    builder.enable_all().build().expect("the process can open an epoll instance")
+});
+
+/// Starts a task that runs even while no request is awaited.
+pub(crate) fn spawn(task: impl Future<Output = ()> + Send + 'static) {
+    static DRIVER: Once = Once::new();
+    DRIVER
+        .call_once(|| drop(std::thread::spawn(|| RUNTIME.block_on(std::future::pending::<()>()))));
+    RUNTIME.spawn(task);
+}
+
+type Pool = Client<HttpsConnector<Dialer>, Full<Bytes>>;
+type Response = http::Response<Incoming>;
+
+/// One request.
+#[derive(Clone, Debug)]
+pub(crate) struct Request {
+    method: Method,
+    /// The path and the query.
+    target: String,
+    headers: Vec<(HeaderName, String)>,
+    body: Bytes,
+    deadline: Option<Instant>,
+    attempts: usize,
+}
+
+impl Request {
+    pub(crate) fn new(method: Method, target: impl Into<String>) -> Self {
+        let (target, headers) = (target.into(), vec![(header::ACCEPT, format!("{JSON}, */*"))]);
+        Self { method, target, headers, body: Bytes::new(), deadline: None, attempts: MAX_ATTEMPTS }
+    }
+
+    pub(crate) fn get(target: impl Into<String>) -> Self {
+        Self::new(Method::GET, target)
+    }
+
+    pub(crate) fn post(target: impl Into<String>, body: &Value) -> Self {
+        Self::new(Method::POST, target).json(JSON, body)
+    }
+
+    /// Adds a query parameter, unless its value is empty.
+    pub(crate) fn param(self, name: &str, value: &str) -> Self {
+        if value.is_empty() { self } else { self.empty_or_param(name, value) }
+    }
+
+    /// Adds a query parameter, even if its value is empty.
+    pub(crate) fn empty_or_param(mut self, name: &str, value: &str) -> Self {
+        let separator = if self.target.contains('?') { '&' } else { '?' };
+        self.target += &format!("{separator}{name}={}", encoded(value));
+        self
+    }
+
+    /// Adds `NAME=true` if `is_on`.
+    pub(crate) fn switch(self, name: &str, is_on: bool) -> Self {
+        self.param(name, if is_on { "true" } else { "" })
+    }
+
+    pub(crate) fn method(self, method: Method) -> Self {
+        Self { method, ..self }
+    }
+
+    pub(crate) fn header(mut self, name: HeaderName, value: impl Into<String>) -> Self {
+        self.headers.retain(|header| header.0 != name);
+        self.headers.push((name, value.into()));
+        self
+    }
+
+    pub(crate) fn json(self, media_type: &str, body: &Value) -> Self {
+        self.header(header::CONTENT_TYPE, media_type).body(go_json::encode(body))
+    }
+
+    pub(crate) fn body(self, body: impl Into<Bytes>) -> Self {
+        Self { body: body.into(), ..self }
+    }
+
+    /// Limits the time until the end of the response.
+    pub(crate) fn until(self, deadline: Option<Instant>) -> Self {
+        Self { deadline: deadline.into_iter().chain(self.deadline).min(), ..self }
+    }
+
+    /// Leaves `Retry-After` to the caller.
+    pub(crate) fn once(self) -> Self {
+        Self { attempts: 1, ..self }
+    }
+}
+
+/// The connection to one server.
+pub(crate) struct Api {
+    /// The server's URL, without a trailing slash.
+    pub(crate) server: String,
+    host: String,
+    session: Session<Pool>,
+    agent: String,
+    timeout: Option<Duration>,
+    wants_gzip: bool,
+    verbosity: i64,
+    warnings: Mutex<BTreeSet<String>>,
+}
+
+impl Api {
+    pub(crate) fn new(mut config: Kubeconfig, agent: String, verbosity: i64) -> Result<Arc<Self>> {
+        let server = config.server.trim_end_matches('/').to_owned();
+        let uri: Uri = server.parse().map_err(|why| format!("invalid URL {server:?}: {why}"))?;
+        let name = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+        let is_local =
+            name == "localhost" || name.parse().is_ok_and(|it| std::net::IpAddr::is_loopback(&it));
+        if !is_local {
+            let default = if config.transport.plaintext { 80 } else { 443 };
+            config.use_environment_proxy(name, uri.port_u16().unwrap_or(default));
+        }
+        Ok(Arc::new(Self {
+            host: uri.authority().map(ToString::to_string).unwrap_or_default(),
+            session: Session::new(&config, pool).map_err(|error| error.to_string())?,
+            timeout: config.transport.timeout,
+            wants_gzip: !is_local && !config.transport.disable_compression,
+            warnings: Mutex::default(),
+            server,
+            agent,
+            verbosity,
+        }))
+    }
+
+    /// How many different warnings the server has sent.
+    pub(crate) fn warning_count(&self) -> usize {
+        lock(&self.warnings).len()
+    }
+
+    pub(crate) fn get(&self, target: impl Into<String>) -> Result<Value> {
+        self.json(Request::get(target))
+    }
+
+    /// The JSON of a successful response.
+    pub(crate) fn json(&self, request: Request) -> Result<Value> {
+        parse(&self.bytes(request)?)
+    }
+
+    /// The body of a successful response.
+    pub(crate) fn bytes(&self, request: Request) -> Result<Vec<u8>> {
+        let encoding = if self.wants_gzip { "gzip" } else { "identity" };
+        let bytes = self.open(request.header(header::ACCEPT_ENCODING, encoding))?.all()?;
+        self.log(8, || format!("\"Response Body\" body={:?}", String::from_utf8_lossy(&bytes)));
+        Ok(bytes)
+    }
+
+    /// The body of a successful response, as it arrives.
+    pub(crate) fn open(&self, mut request: Request) -> Result<Body> {
+        if let Some(timeout) = self.timeout {
+            let text = format!("{}ms", timeout.as_millis());
+            request = request.param("timeout", &text).until(Some(Instant::now() + timeout));
+        }
+        let response = self.send(&mut request)?;
+        let status = response.status();
+        let body = Body::new(response, request.deadline);
+        if status.is_success() {
+            return Ok(body);
+        }
+        Err(ServerError::from_response(status.as_u16(), &body.all()?).into())
+    }
+
+    /// The head of any response, after retries and redirects within the server.
+    pub(crate) fn send(&self, request: &mut Request) -> Result<Response> {
+        loop {
+            let response = self.attempt(request)?;
+            let (status, headers) = (response.status(), response.headers());
+            headers.get_all(header::WARNING).iter().for_each(|it| self.warn(it.as_bytes()));
+            let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
+            let is_busy = status == StatusCode::TOO_MANY_REQUESTS || status.is_server_error();
+            let delay =
+                text(header::RETRY_AFTER).and_then(|it| it.parse().ok()).filter(|_| is_busy);
+            let is_moved = status.is_redirection() && request.method == Method::GET;
+            let location = text(header::LOCATION).filter(|it| is_moved && it.starts_with('/'));
+            request.attempts -= 1;
+            match (delay, location) {
+                _ if request.attempts == 0 => return Ok(response),
+                (Some(seconds), _) => std::thread::sleep(Duration::from_secs(seconds)),
+                (None, Some(location)) => location.clone_into(&mut request.target),
+                (None, None) => return Ok(response),
+            }
+        }
+    }
+
+    fn attempt(&self, request: &Request) -> Result<Response> {
+        let (method, url) = (&request.method, format!("{}{}", self.server, request.target));
+        let mut builder = http::Request::builder().method(method).uri(&url);
+        for (name, value) in &request.headers {
+            builder = builder.header(name, value);
+        }
+        let built = builder.body(Full::new(request.body.clone()));
+        let built = built.map_err(|why| format!("invalid request for {url:?}: {why}"))?;
+        if !request.body.is_empty() {
+            self.log(8, || {
+                format!("\"Request Body\" body={:?}", String::from_utf8_lossy(&request.body))
+            });
+        }
+        let start = Instant::now();
+        let response = block_until(request.deadline, self.forward(built));
+        let response = response
+            .flatten()
+            .map_err(|cause| Error::Connection { host: self.host.clone(), cause })?;
+        self.log(6, || {
+            let (status, time) = (response.status(), start.elapsed().as_millis());
+            format!(
+                "\"Response\" verb=\"{method}\" url={url:?} status=\"{status}\" milliseconds={time}"
+            )
+        });
+        Ok(response)
+    }
+
+    /// Sends a request with an absolute URL once, with the credentials.
+    pub(crate) async fn forward(
+        &self,
+        mut request: http::Request<Full<Bytes>>,
+    ) -> std::result::Result<Response, String> {
+        if let Ok(agent) = self.agent.parse() {
+            request.headers_mut().entry(header::USER_AGENT).or_insert(agent);
+        }
+        let (pool, credentials) = self.session.authorize(request.headers_mut()).await?;
+        let response = pool.request(request).await.map_err(|error| root_cause(&error))?;
+        if response.status() == StatusCode::UNAUTHORIZED {
+            credentials.reject();
+        }
+        Ok(response)
+    }
+
+    /// Shows a `Warning` header of the form `299 AGENT "TEXT"` once.
+    fn warn(&self, header: &[u8]) {
+        let header = String::from_utf8_lossy(header);
+        let quoted = header.strip_prefix("299 ").and_then(|rest| rest.split_once(" \""));
+        let Some((_, quoted)) = quoted else { return };
+        let (mut text, mut rest) = (String::new(), quoted.chars());
+        while let Some(c) = rest.next().filter(|c| *c != '"') {
+            text.extend(if c == '\\' { rest.next() } else { Some(c) });
+        }
+        if lock(&self.warnings).insert(text.clone()) {
+            console::note(format!("Warning: {text}"));
+        }
+    }
+
+    fn log(&self, level: i64, line: impl FnOnce() -> String) {
+        if self.verbosity >= level {
+            let time = knarr_clock::now().strftime("%m%d %H:%M:%S%.6f");
+            console::note(format!("I{time} {:7} api.rs] {}", std::process::id(), line()));
+        }
+    }
+}
+
+fn pool(config: &Kubeconfig) -> std::result::Result<Pool, PkiError> {
+    // Without TLS, there is no reason to load the system's CAs.
+    let trust = if config.transport.plaintext { knarr_pki::Trust::Anyone } else { config.trust() };
+    let mut tls = Arc::unwrap_or_clone(knarr_pki::client_config(trust, config.client.as_ref())?);
+    tls.alpn_protocols = vec![b"http/1.1".to_vec()];
+    let connector = Dialer::connector(tls, &config.transport, Some(CONNECT_TIMEOUT))?;
+    Ok(Client::builder(TokioExecutor::new()).pool_idle_timeout(IDLE_TIMEOUT).build(connector))
+}
+
+fn block_until<T>(
+    deadline: Option<Instant>,
+    work: impl Future<Output = T>,
+) -> std::result::Result<T, String> {
+    let Some(deadline) = deadline else { return Ok(RUNTIME.block_on(work)) };
+    let limited = RUNTIME.block_on(async { tokio::time::timeout_at(deadline.into(), work).await });
+    limited.map_err(|_| "context deadline exceeded".to_owned())
+}
+
+fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
+    let chain = std::iter::successors(Some(error), |error| (*error).source());
+    files::cause(chain.last().unwrap_or(error))
+}
+
+pub(crate) fn parse(bytes: &[u8]) -> Result<Value> {
+    Ok(serde_json::from_slice(bytes)
+        .map_err(|why| format!("the server's response is not JSON: {why}"))?)
+}
+
+/// The body of a response.
+pub(crate) struct Body {
+    incoming: Incoming,
+    is_gzip: bool,
+    deadline: Option<Instant>,
+    /// What [`Body::line`] has read ahead.
+    buffer: BytesMut,
+}
+
+impl Body {
+    pub(crate) fn new(response: Response, deadline: Option<Instant>) -> Self {
+        let is_gzip =
+            response.headers().get(header::CONTENT_ENCODING).is_some_and(|it| it == "gzip");
+        Self { incoming: response.into_body(), is_gzip, deadline, buffer: BytesMut::new() }
+    }
+
+    /// The next bytes; `None` at the end.
+    pub(crate) fn chunk(&mut self) -> Result<Option<Bytes>> {
+        let frame = block_until(self.deadline, self.incoming.frame())?.transpose();
+        let frame = frame
+            .map_err(|error| format!("failed to read the response: {}", root_cause(&error)))?;
+        Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
+    }
+
+    /// The next line with its newline, if it has one; `None` at the end.
+    pub(crate) fn line(&mut self) -> Result<Option<Bytes>> {
+        let mut searched = 0;
+        loop {
+            if let Some(at) = self.buffer[searched..].iter().position(|byte| *byte == b'\n') {
+                return Ok(Some(self.buffer.split_to(searched + at + 1).freeze()));
+            }
+            searched = self.buffer.len();
+            match self.chunk()? {
+                Some(chunk) => self.buffer.extend_from_slice(&chunk),
+                None => return Ok(Some(self.buffer.split().freeze()).filter(|it| !it.is_empty())),
+            }
+        }
+    }
+
+    /// Copies the body to standard output.
+    pub(crate) fn copy_out(mut self) -> Result<()> {
+        while let Some(chunk) = self.chunk()? {
+            console::write(&chunk);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn all(mut self) -> Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        while let Some(chunk) = self.chunk()? {
+            bytes.extend_from_slice(&chunk);
+        }
+        if !self.is_gzip {
+            return Ok(bytes);
+        }
+        let mut plain = Vec::new();
+        let read = flate2::read::GzDecoder::new(&bytes[..]).read_to_end(&mut plain);
+        read.map_err(|why| format!("failed to decompress the response: {why}"))?;
+        Ok(plain)
+    }
+}
+
+/// Gets a URL of any server, without credentials.
+pub(crate) fn download(url: &str) -> Result<(StatusCode, Vec<u8>)> {
+    let mut next = url.to_owned();
+    for _ in 0..MAX_ATTEMPTS {
+        let uri: Uri =
+            next.parse().map_err(|why| format!("the URL {next:?} is not valid: {why}"))?;
+        let (scheme, authority) = (uri.scheme_str().unwrap_or_default(), uri.authority());
+        let authority = authority.ok_or_else(|| format!("the URL {next:?} has no host"))?;
+        let mut config = Kubeconfig::new(format!("{scheme}://{authority}"), "");
+        config.transport.plaintext = scheme == "http";
+        let mut request = Request::get(uri.path_and_query().map_or("/", |it| it.as_str()));
+        let response = Api::new(config, "kubectl".to_owned(), 0)?.send(&mut request)?;
+        let location = response.headers().get(header::LOCATION).and_then(|it| it.to_str().ok());
+        match location.filter(|_| response.status().is_redirection()) {
+            Some(location) => location.clone_into(&mut next),
+            None => return Ok((response.status(), Body::new(response, None).all()?)),
+        }
+    }
+    Err(format!("Get {url:?}: stopped after {MAX_ATTEMPTS} redirects").into())
+}

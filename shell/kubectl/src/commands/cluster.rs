@@ -1,0 +1,203 @@
+//! What a server is and has: `version`, `api-resources`, `api-versions`, `explain`, `cluster-info`.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use knarr_api_core::Resource;
+use knarr_api_core::json::{items, text};
+use knarr_kubectl_core::report::explain::{self, Depth};
+use knarr_kubectl_core::report::{cluster, resources};
+use knarr_kubectl_core::resource::ApiResource;
+use knarr_kubectl_core::tree::name;
+use knarr_kubectl_core::{Error, Result};
+use serde_json::{Value, json};
+
+use crate::api::Request;
+use crate::context::{Context, platform};
+use crate::output::Output;
+use crate::{console, files};
+
+/// The API version, resource and file name of what `cluster-info dump` saves of a namespace.
+const DUMPED: [(&str, &str, &str); 7] = [
+    ("v1", "events", "events"),
+    ("v1", "replicationcontrollers", "replication-controllers"),
+    ("v1", "services", "services"),
+    ("apps/v1", "daemonsets", "daemonsets"),
+    ("apps/v1", "deployments", "deployments"),
+    ("apps/v1", "replicasets", "replicasets"),
+    ("v1", "pods", "pods"),
+];
+
+pub(super) fn version(cx: &Context<'_>) -> Result<()> {
+    let (flags, format) = (cx.flags, cx.flags.text("output"));
+    Error::when(!flags.args.is_empty(), &format!("extra arguments: [{}]", flags.args.join(" ")))?;
+    Error::when(!matches!(format, "" | "yaml" | "json"), "--output must be 'yaml' or 'json'")?;
+    let server = (!flags.is_on("client")).then(|| cx.api()?.get("/version")).transpose();
+    let known = server.as_ref().ok().and_then(Option::as_ref);
+    console::print(&cluster::versions(format, cx.version, &platform(), known));
+    console::notes(Vec::from_iter(
+        known.and_then(|server| cluster::skew_warning(cx.version, server)),
+    ));
+    server.map(drop)
+}
+
+pub(super) fn api_versions(cx: &Context<'_>) -> Result<()> {
+    super::refuse_arguments(cx, "unexpected arguments")?;
+    let mapper = cx.fresh_mapper()?;
+    let versions = mapper.resources().iter().map(ApiResource::api_version);
+    BTreeSet::from_iter(versions.chain(mapper.stale_versions().to_vec()))
+        .iter()
+        .for_each(console::line);
+    Ok(())
+}
+
+pub(super) fn api_resources(cx: &Context<'_>) -> Result<()> {
+    let flags = cx.flags;
+    super::refuse_arguments(cx, "unexpected arguments")?;
+    Error::when(
+        !matches!(flags.text("sort-by"), "" | "name" | "kind"),
+        "--sort-by accepts only name or kind",
+    )?;
+    let mapper = if flags.is_on("cached") { cx.mapper() } else { cx.fresh_mapper() }?;
+    let selected = resources::select(flags, mapper);
+    match flags.text("output") {
+        "" | "wide" | "name" => console::print(&resources::table(flags, &selected)),
+        "json" | "yaml" | "kyaml" => Output::new(flags)?.print(resources::list(&selected), "")?,
+        other => {
+            let allowed = "allowed formats are: json,kyaml,name,wide,yaml";
+            return Err(format!(
+                "unable to match a printer suitable for the output format {other:?}, {allowed}"
+            )
+            .into());
+        }
+    }
+    let stale = mapper
+        .stale_versions()
+        .iter()
+        .map(|it| format!("{it}: stale GroupVersion discovery: {it}"));
+    let stale = stale.collect::<Vec<_>>().join(", ");
+    Error::when(
+        !stale.is_empty(),
+        &format!("unable to retrieve the complete list of server APIs: {stale}"),
+    )
+}
+
+pub(super) fn explain(cx: &Context<'_>) -> Result<()> {
+    let (flags, format) = (cx.flags, cx.flags.text("output"));
+    Error::first(&[
+        (flags.args.is_empty(), &super::missing_type("explain")),
+        (flags.args.len() > 1, "We accept only this format: explain RESOURCE"),
+        (format == "plaintext-openapiv2", "-o plaintext-openapiv2 is not supported; use plaintext"),
+        (format != "plaintext", &format!("unrecognized format: {format}")),
+    ])?;
+    let argument = flags.args[0].trim_end_matches('.');
+    let (resource, fields) = cx.resolve(|mapper, warnings| {
+        let (kind, rest) = argument.split_once('.').unwrap_or((argument, ""));
+        let resource = mapper.by_argument(kind, warnings)?;
+        let versions = || mapper.resources().iter().filter(|it| it.plural == resource.plural);
+        if let Some(wanted) = flags.given("api-version").filter(|it| !it.is_empty()) {
+            let problem =
+                || format!("couldn't find resource for \"{wanted}, Resource={}\"", resource.plural);
+            return Ok((
+                versions()
+                    .find(|it| it.api_version() == wanted)
+                    .ok_or_else(|| Error::NoMatch(problem()))?,
+                rest,
+            ));
+        }
+        // The name may continue with its group.
+        let grouped = versions().filter(|it| !it.group.is_empty()).find_map(|it| {
+            let fields =
+                rest.strip_prefix(&it.group).filter(|it| it.is_empty() || it.starts_with('.'))?;
+            Some((it, fields))
+        });
+        Ok(grouped.unwrap_or((resource, rest)))
+    })?;
+    let path: Vec<_> = fields.split('.').filter(|field| !field.is_empty()).collect();
+    let depth = if flags.is_on("recursive") { Depth::Recursive } else { Depth::Children };
+    console::print(&explain::explain(&*cx.openapi(resource)?, resource, &path, depth)?);
+    Ok(())
+}
+
+pub(super) fn info(cx: &Context<'_>) -> Result<()> {
+    let (api, namespace) = (cx.api()?, cx.flags.given("namespace").unwrap_or("kube-system"));
+    let request = Request::get(Resource::new("v1", "services").path(namespace));
+    let services = cx.list(&request.param("labelSelector", "kubernetes.io/cluster-service=true"));
+    if let Ok(services) = &services {
+        console::line(format!("Kubernetes control plane is running at {}", api.server));
+        services
+            .iter()
+            .for_each(|service| console::line(cluster::service_line(&api.server, service)));
+    }
+    console::line(
+        "\nTo further debug and diagnose cluster problems, use 'kubectl cluster-info dump'.",
+    );
+    services.map(drop)
+}
+
+pub(super) fn dump(cx: &Context<'_>) -> Result<()> {
+    let (flags, api, mut output) = (cx.flags, cx.api()?, Output::new(cx.flags)?);
+    let dir = Some(flags.text("output-directory")).filter(|dir| !matches!(*dir, "" | "-"));
+    let save = |file: &str, bytes: &[u8]| match dir {
+        // The names come from the server.
+        Some(_) if file.split('/').any(|part| matches!(part, "" | "..")) => {
+            Err(format!("invalid name {file:?}").into())
+        }
+        Some(dir) => files::write(&Path::new(dir).join(file), bytes),
+        None => Ok(console::write(bytes)),
+    };
+    let extension =
+        Some(flags.text("output")).filter(|it| matches!(*it, "json" | "yaml")).unwrap_or("txt");
+    let mut dump_list = |path: String, file: &str| -> Result<Value> {
+        let list = api.get(path)?;
+        let (bytes, printed) = output.render(list.clone(), "");
+        printed.and_then(|()| save(&format!("{file}.{extension}"), &bytes)).map(|()| list)
+    };
+    dump_list("/api/v1/nodes".to_owned(), "nodes")?;
+    for namespace in dumped_namespaces(cx)? {
+        let mut pods = json!({});
+        for (version, plural, file) in DUMPED {
+            pods = dump_list(
+                Resource::new(version, plural).path(&namespace),
+                &format!("{namespace}/{file}"),
+            )?;
+        }
+        for pod in items(&pods, "/items") {
+            save(&format!("{namespace}/{}/logs.txt", name(pod)), &dumped_logs(cx, pod)?)?;
+        }
+    }
+    dir.into_iter().for_each(|dir| console::line(format!("Cluster info dumped to {dir}")));
+    Ok(())
+}
+
+fn dumped_namespaces(cx: &Context<'_>) -> Result<Vec<String>> {
+    Ok(match cx.flags.list("namespaces") {
+        _ if cx.flags.is_on("all-namespaces") => cx
+            .list(&Request::get("/api/v1/namespaces"))?
+            .iter()
+            .map(|it| name(it).to_owned())
+            .collect(),
+        [] => vec!["kube-system".to_owned(), cx.namespace()?.name.clone()],
+        given => given.to_vec(),
+    })
+}
+
+fn dumped_logs(cx: &Context<'_>, pod: &Value) -> Result<Vec<u8>> {
+    let mut all = Vec::new();
+    for container in items(pod, "/spec/initContainers").chain(items(pod, "/spec/containers")) {
+        let container = text(container, "/name");
+        let subject = format!(
+            "logs for container {container} of pod {}/{}",
+            text(pod, "/metadata/namespace"),
+            name(pod)
+        );
+        let log =
+            cx.api()?.bytes(super::pods::request(cx, pod, "log")?.param("container", container));
+        all.extend(format!("==== START {subject} ====\n").bytes());
+        all.extend(
+            log.unwrap_or_else(|error| format!("Request log error: {}\n", error.text()).into()),
+        );
+        all.extend(format!("==== END {subject} ====\n").bytes());
+    }
+    Ok(all)
+}

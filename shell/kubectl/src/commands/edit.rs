@@ -1,0 +1,128 @@
+//! `label`, `annotate`, `taint`, `set` and `rollout pause|resume|restart`: each object is read,
+//! changed by the core's `Edit`, and patched.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use knarr_api_core::json::text;
+use knarr_kubectl_core::cli::Invocation;
+use knarr_kubectl_core::edit::{Circumstances, Edit, Edited, downward_value};
+use knarr_kubectl_core::resource::NoName;
+use knarr_kubectl_core::tree::qualified;
+use knarr_kubectl_core::{Error, Result};
+use serde_json::Value;
+
+use crate::console;
+use crate::context::{Context, SCHEMA};
+use crate::output::Output;
+use crate::selection::{Fetch, Info};
+use crate::writer::Writer;
+
+pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
+    let flags = cx.flags;
+    let (writer, mut output) = (Writer::new(cx)?, Output::new(flags)?);
+    let edit = parse(cx)?;
+    let selection = cx.select(edit.objects, NoName::NeedsAllFlag)?;
+    let problem = "--resource-version may only be used with a single resource";
+    Error::when(flags.has("resource-version") && !selection.is_single(), problem)?;
+    let is_set = flags.command.path.starts_with("set");
+    selection.visit(Fetch::All, &mut |info| {
+        let resource = Some(info.target.resource).filter(|_| !flags.is_on("local"));
+        let Edited { mut object, patch, report } = edit.apply(&SCHEMA, resource, &info.object)?;
+        report.notes.iter().for_each(console::line);
+        console::notes(report.warnings);
+        let is_listing = flags.is_on("list");
+        if !(writer.is_local() || patch.is_empty() || is_listing && is_set) {
+            object =
+                writer.patch(&info.target, &patch).map_err(|error| patch_error(flags, error))?;
+        }
+        if is_listing && is_set {
+            console::print(
+                &edit.list_env(&object, &mut |container, from| {
+                    resolve(cx, &info, container, from)
+                })?,
+            );
+        } else if is_listing {
+            list_metadata(flags, &object, selection.is_single());
+        } else if !patch.is_empty() || !is_set || flags.command.name() == "selector" {
+            output.print(object, report.outcome)?;
+        }
+        Error::any(report.errors)
+    })
+}
+
+fn parse<'a>(cx: &'a Context<'a>) -> Result<Edit<'a>> {
+    let flags = cx.flags;
+    let is_env = flags.command.path == "set env";
+    let reads_stdin = is_env && flags.args.iter().chain(flags.list("env")).any(|arg| arg == "-");
+    let problem = "standard input cannot be used for multiple arguments";
+    Error::when(reads_stdin && flags.list("filename").iter().any(|file| file == "-"), problem)?;
+    let stdin = if reads_stdin { console::read_stdin()? } else { Vec::new() };
+    let (namespace, now) = (&cx.namespace()?.name, knarr_clock::now());
+    let mut edit = Edit::parse(
+        flags,
+        Circumstances { namespace, now, stdin: &String::from_utf8_lossy(&stdin) },
+    )?;
+    if is_env && flags.has("from") {
+        let mut warnings = Vec::new();
+        edit.add_env_from(&cx.get(&cx.target(flags.text("from"))?)?, &mut warnings)?;
+        console::notes(warnings);
+    }
+    Ok(edit)
+}
+
+fn patch_error(flags: &Invocation<'_>, error: Error) -> Error {
+    error.clone().context(match flags.command.name() {
+        "env" => "failed to patch env update to pod template",
+        "image" => "failed to patch image update to pod template",
+        "resources" => "failed to patch resources update to pod template",
+        "serviceaccount" => "failed to patch ServiceAccountName",
+        "subject" => "failed to patch subjects to rolebinding",
+        "pause" | "resume" | "restart" => "failed to patch",
+        _ => return error,
+    })
+}
+
+fn list_metadata(flags: &Invocation<'_>, object: &Value, is_single: bool) {
+    let field = if flags.command.path == "label" { "labels" } else { "annotations" };
+    if !is_single {
+        let (group, version) = text(object, "/apiVersion")
+            .split_once('/')
+            .unwrap_or(("", text(object, "/apiVersion")));
+        let kind = qualified(text(object, "/kind"), group);
+        console::note(format!(
+            "Listing {field} for {kind}{}.{version}/{}:",
+            if group.is_empty() { "." } else { "" },
+            text(object, "/metadata/name")
+        ));
+    }
+    for (key, value) in object["metadata"][field].as_object().into_iter().flatten() {
+        console::line(format!(
+            "{}{key}={}",
+            if is_single { "" } else { " " },
+            value.as_str().unwrap_or_default()
+        ));
+    }
+}
+
+/// The value of a `valueFrom`, with `--resolve`.
+fn resolve(cx: &Context<'_>, info: &Info<'_>, container: &Value, from: &Value) -> Option<String> {
+    if !cx.flags.is_on("resolve") {
+        return None;
+    }
+    let read = |kind: &str, reference: &Value| {
+        let mut target = cx.target(&format!("{kind}/{}", reference["name"].as_str()?)).ok()?;
+        if !info.target.namespace.is_empty() {
+            target.namespace.clone_from(&info.target.namespace);
+        }
+        let object = cx
+            .get(&target)
+            .inspect_err(|error| console::note(format!("error: {}", error.text())))
+            .ok()?;
+        object["data"][text(reference, "/key")].as_str().map(String::from)
+    };
+    let secret = || STANDARD.decode(read("secrets", &from["secretKeyRef"])?).ok();
+    let secret = secret().map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+    secret
+        .or_else(|| read("configmaps", &from["configMapKeyRef"]))
+        .or_else(|| downward_value(&info.object, container, from))
+}

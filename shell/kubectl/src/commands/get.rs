@@ -1,0 +1,282 @@
+//! `kubectl get`.
+
+use http::Method;
+use http::header::ACCEPT;
+use knarr_kubectl_core::resource::{ApiResource, NoName, Targets};
+use knarr_kubectl_core::tree::qualified;
+use knarr_kubectl_core::{Error, Result};
+use knarr_printers_core::{GetOutput, Printer, SortBy, TableOptions, TablePrinter};
+use serde_json::Value;
+
+use crate::api::Request;
+use crate::context::Context;
+use crate::output::{drain, output_flags, read_template};
+use crate::selection::{Fetch, Selection, ignore_not_found, into_items};
+use crate::watch::{self, Watch};
+use crate::{console, writer};
+
+const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
+/// How much output is collected for one write.
+const BATCH: usize = 64 << 10;
+
+struct Get<'a> {
+    cx: &'a Context<'a>,
+    selection: Selection<'a>,
+    sort_by: Option<SortBy>,
+}
+
+pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
+    let flags = cx.flags;
+    let is_watch = flags.is_on("watch") || flags.is_on("watch-only");
+    if flags.has("raw") {
+        Error::when(!flags.args.is_empty(), "arguments may not be passed when --raw is specified")?;
+        let problem = "--raw may not be specified with other flags that filter the server request \
+                       or alter the output";
+        Error::when(is_watch || flags.has("selector"), problem)?;
+        return writer::raw(cx, Method::GET);
+    }
+    if flags.args.is_empty() && !flags.has_files() && !is_watch {
+        console::note(super::missing_type("get"));
+        return Err(flags.usage_error(
+            "Required resource not specified.\nUse \"kubectl explain <resource>\" for a detailed \
+             description of that resource (e.g. kubectl explain pods).",
+        ));
+    }
+    let format = flags.text("output");
+    Error::first(&[
+        (
+            flags.is_on("show-labels") && !matches!(format, "" | "wide"),
+            &format!("--show-labels option cannot be used with {format} printer"),
+        ),
+        (
+            flags.is_on("output-watch-events") && !is_watch,
+            "--output-watch-events option can only be used with --watch or --watch-only",
+        ),
+        (
+            is_watch && flags.has("subresource"),
+            "--subresource cannot be used with --watch or --watch-only",
+        ),
+    ])?;
+    let sort_by = flags.has("sort-by").then(|| SortBy::parse(flags.text("sort-by"))).transpose()?;
+    let get = Get { cx, selection: cx.select(&flags.args, NoName::SelectsAll)?, sort_by };
+    match output_flags(flags).for_get(&read_template)? {
+        output if is_watch => get.ignoring(get.watch(output)),
+        GetOutput::Table { .. } => get.tables(),
+        GetOutput::Objects(printer) => get.objects(printer),
+    }
+}
+
+impl<'a> Get<'a> {
+    fn ignoring(&self, outcome: Result<()>) -> Result<()> {
+        if self.cx.flags.is_on("ignore-not-found") { ignore_not_found(outcome) } else { outcome }
+    }
+
+    /// Unless they are sorted, objects are printed as they arrive, and not kept.
+    fn objects(&self, mut printer: Printer) -> Result<()> {
+        let (mut out, mut held, mut count) = (Vec::new(), Vec::new(), 0);
+        let is_single = self.selection.is_single();
+        let outcome = self.ignoring(self.selection.visit(Fetch::All, &mut |info| {
+            count += 1;
+            if is_single || self.sort_by.is_some() {
+                held.push(info.object);
+                return Ok(());
+            }
+            printer.print_item(info.object, &mut out)?;
+            if out.len() > BATCH {
+                drain(&mut out);
+            }
+            Ok(())
+        }));
+        if is_single && outcome.is_err() || count == 0 && self.cx.flags.is_on("ignore-not-found") {
+            return outcome;
+        }
+        if let Some(sort_by) = self.sort_by.as_ref().filter(|_| count > 1) {
+            sort_by.sort_objects(&mut held)?;
+        }
+        let printed = match is_single && count == 1 {
+            true => printer.print(held.remove(0), &mut out),
+            false => (held.into_iter().try_for_each(|it| printer.print_item(it, &mut out)))
+                .and_then(|()| printer.end_list(&mut out)),
+        };
+        printer.flush(&mut out);
+        drain(&mut out);
+        Error::all(outcome.err().into_iter().chain(printed.err().map(Error::from)))
+    }
+
+    fn as_table(&self, request: Request) -> Request {
+        if !self.cx.flags.is_on("server-print") {
+            return request;
+        }
+        request
+            .header(ACCEPT, TABLE)
+            .param("includeObject", if self.sort_by.is_some() { "Object" } else { "" })
+    }
+
+    fn table_options(&self, resource: &ApiResource) -> TableOptions {
+        let flags = self.cx.flags;
+        TableOptions {
+            wide: flags.text("output") == "wide",
+            no_headers: flags.is_on("no-headers"),
+            with_namespace: flags.is_on("all-namespaces") && resource.is_namespaced,
+            kind: flags.is_on("show-kind").then(|| qualified(&resource.kind, &resource.group)),
+            show_labels: flags.is_on("show-labels"),
+            label_columns: flags.list("label-columns").to_vec(),
+        }
+    }
+
+    /// Sorts the rows of a Table, or the items of a list.
+    fn sort(&self, response: &mut Value) -> Result<()> {
+        let Some(sort_by) = &self.sort_by else { return Ok(()) };
+        Ok(match response.get_mut("items").and_then(Value::as_array_mut) {
+            Some(items) if items.len() < 2 => Ok(()),
+            Some(items) => sort_by.sort_objects(items),
+            None => sort_by.sort_table(response),
+        }?)
+    }
+
+    /// Passes on the Tables of the selection.
+    fn read_tables(
+        &self,
+        receive: &mut dyn FnMut(&'a ApiResource, Value) -> Result<()>,
+    ) -> Result<()> {
+        let Self { cx, selection, .. } = self;
+        let Targets::Lists(resources) = &selection.targets else {
+            return selection.visit(Fetch::Nothing, &mut |info| {
+                let request = self.as_table(Request::get(cx.path(&info.target)?));
+                receive(info.target.resource, cx.api()?.json(request)?)
+            });
+        };
+        Error::all(resources.iter().filter_map(|resource| {
+            let request = self.as_table(selection.list_request(resource));
+            let listed = cx.chunks(&request, &mut |chunk| receive(resource, chunk));
+            listed.err().map(|error| selection.list_error(resource, error))
+        }))
+    }
+
+    fn tables(&self) -> Result<()> {
+        let (flags, now) = (self.cx.flags, knarr_clock::now());
+        // Only lists can be long, and it is known in advance whether they are of several kinds.
+        let is_one_list = matches!(&self.selection.targets, Targets::Lists(all) if all.len() == 1);
+        let (mut printers, mut held) = (Vec::<(&ApiResource, TablePrinter)>::new(), Vec::new());
+        let mut add = |resource: &'a ApiResource, table: &Value, has_several_kinds: bool| {
+            if printers.last().is_none_or(|last| last.0 != resource) {
+                let mut options = self.table_options(resource);
+                options.kind = options
+                    .kind
+                    .or(has_several_kinds.then(|| qualified(&resource.kind, &resource.group)));
+                printers.push((resource, TablePrinter::new(options)));
+            }
+            printers.last_mut().into_iter().for_each(|last| last.1.print(table, None, now));
+        };
+        let outcome = self.ignoring(self.read_tables(&mut |resource, mut table| {
+            self.sort(&mut table)?;
+            if is_one_list {
+                add(resource, &table, false)
+            } else {
+                held.push((resource, table))
+            }
+            Ok(())
+        }));
+        let has_several_kinds = held.iter().any(|it| it.0 != held[0].0);
+        held.iter().for_each(|(resource, table)| add(resource, table, has_several_kinds));
+        let texts: Vec<_> =
+            printers.iter_mut().map(|it| it.1.flush()).filter(|it| !it.is_empty()).collect();
+        console::print(&texts.join(if flags.is_on("no-headers") { "" } else { "\n" }));
+        if texts.is_empty() && outcome.is_ok() && !flags.is_on("ignore-not-found") {
+            let is_namespaced = printers.iter().all(|it| it.0.is_namespaced);
+            self.cx.note_nothing_found(if is_namespaced { &self.selection.namespace } else { "" });
+        }
+        outcome
+    }
+
+    /// The one collection to watch. A named object must exist.
+    fn watched(&self) -> Result<(&'a ApiResource, Request)> {
+        let problem = "you may only specify a single resource type";
+        if let Targets::Lists(resources) = &self.selection.targets {
+            let [resource] = resources[..] else { return Err(problem.into()) };
+            return Ok((resource, self.selection.list_request(resource)));
+        }
+        let infos = self.selection.all(Fetch::All)?;
+        Error::when(
+            infos.iter().any(|it| it.target.resource != infos[0].target.resource),
+            problem,
+        )?;
+        match infos.as_slice() {
+            [info] => Ok((info.target.resource, watch::only(&info.target))),
+            all => Err(format!(
+                "watch is only supported on individual resources and resource collections - {} \
+                 resources were found",
+                all.len()
+            )
+            .into()),
+        }
+    }
+
+    fn watch(&self, output: GetOutput) -> Result<()> {
+        let flags = self.cx.flags;
+        match (&self.sort_by, flags.is_on("watch")) {
+            (None, _) => {}
+            (_, true) => console::note(
+                "warning: --watch requested, --sort-by will be ignored for watch events received",
+            ),
+            (_, false) => {
+                console::note("warning: --watch-only requested, --sort-by will be ignored")
+            }
+        }
+        let (resource, request) = self.watched()?;
+        let (mut printer, request) = match output {
+            GetOutput::Objects(printer) => (WatchPrinter::Objects(printer), request),
+            GetOutput::Table { .. } => (
+                WatchPrinter::Table(TablePrinter::new(self.table_options(resource))),
+                self.as_table(request),
+            ),
+        };
+        let label = |kind| flags.is_on("output-watch-events").then_some(kind);
+        let version = self.cx.chunks(&request, &mut |mut chunk| match &mut printer {
+            WatchPrinter::Table(table) if flags.is_on("watch-only") => {
+                Ok(table.learn_columns(&chunk))
+            }
+            _ if flags.is_on("watch-only") => Ok(()),
+            WatchPrinter::Table(_) => {
+                self.sort(&mut chunk).and_then(|()| printer.print(chunk, label("ADDED")))
+            }
+            WatchPrinter::Objects(_) => {
+                into_items(chunk).into_iter().try_for_each(|it| printer.print(it, label("ADDED")))
+            }
+        })?;
+        printer.flush();
+        let mut watch = Watch::start(self.cx.api()?, request, &version)?;
+        while let Some((kind, object)) = watch.next()? {
+            printer.print(object, flags.is_on("output-watch-events").then_some(&kind))?;
+            printer.flush();
+        }
+        Ok(())
+    }
+}
+
+enum WatchPrinter {
+    Table(TablePrinter),
+    Objects(Printer),
+}
+
+impl WatchPrinter {
+    fn print(&mut self, object: Value, event: Option<&str>) -> Result<()> {
+        let mut out = Vec::new();
+        let printed = match (self, event) {
+            (Self::Table(table), _) => return Ok(table.print(&object, event, knarr_clock::now())),
+            (Self::Objects(printer), Some(event)) => printer.print_event(event, object, &mut out),
+            (Self::Objects(printer), None) => printer.print(object, &mut out),
+        };
+        drain(&mut out);
+        Ok(printed?)
+    }
+
+    fn flush(&mut self) {
+        let mut out = Vec::new();
+        match self {
+            Self::Table(table) => out = table.flush().into_bytes(),
+            Self::Objects(printer) => printer.flush(&mut out),
+        }
+        drain(&mut out);
+    }
+}

@@ -1,0 +1,63 @@
+//! `kubectl top`.
+
+use knarr_api_core::json::text;
+use knarr_kubectl_core::report::top;
+use knarr_kubectl_core::resource::{ApiResource, Target};
+use knarr_kubectl_core::{Error, Result};
+use serde_json::Value;
+
+use crate::api::Request;
+use crate::console;
+use crate::context::Context;
+
+pub(super) fn run(cx: &Context<'_>) -> Result<()> {
+    let (flags, is_node) = (cx.flags, cx.flags.command.name() == "node");
+    if flags.args.len() > 1 {
+        return Err(flags.usage_error(format!("{} [NAME | -l label]", flags.command.name())));
+    }
+    let has_selector = flags.has("selector") || flags.has("field-selector");
+    Error::first(&[
+        (
+            !matches!(flags.text("sort-by"), "" | "cpu" | "memory"),
+            "--sort-by accepts only cpu or memory",
+        ),
+        (
+            has_selector && !flags.args.is_empty(),
+            &format!(
+                "only one of NAME or {}selector can be provided",
+                if is_node { "--" } else { "" }
+            ),
+        ),
+    ])?;
+    let resource = cx.resolve(|mapper, _| {
+        mapper.by_kind("metrics.k8s.io/v1beta1", if is_node { "NodeMetrics" } else { "PodMetrics" })
+    });
+    let resource = resource.map_err(|it| {
+        if matches!(it, Error::NoMatch(_)) { "Metrics API not available".into() } else { it }
+    })?;
+    let mut metrics = read(cx, resource)?;
+    let objects = || read(cx, cx.resource(if is_node { "nodes" } else { "pods" })?);
+    match (metrics.is_empty(), is_node) {
+        (false, true) => console::print(&top::nodes(flags, &mut metrics, &objects()?)),
+        (false, false) => console::print(&top::pods(flags, &mut metrics)),
+        (true, false) if objects()?.iter().all(|it| text(it, "/status/phase") != "Running") => {
+            cx.note_nothing_found(cx.scope()?)
+        }
+        (true, _) => return Err("metrics not available yet".into()),
+    }
+    Ok(())
+}
+
+fn read(cx: &Context<'_>, resource: &ApiResource) -> Result<Vec<Value>> {
+    let (flags, namespace) = (cx.flags, cx.scope()?);
+    if let Some(name) = flags.args.first() {
+        return Ok(vec![cx.get(&Target {
+            resource,
+            namespace: namespace.to_owned(),
+            name: name.clone(),
+        })?]);
+    }
+    let request =
+        Request::get(resource.path(namespace)).param("labelSelector", flags.text("selector"));
+    cx.list(&request.param("fieldSelector", flags.text("field-selector")))
+}

@@ -1,0 +1,231 @@
+//! `kubectl patch`, `replace` and `scale`.
+
+use std::time::Duration;
+
+use http::Method;
+use knarr_api_core::PatchType;
+use knarr_api_core::json::text;
+use knarr_kubectl_core::edit::record_change_cause;
+use knarr_kubectl_core::patch::Patch;
+use knarr_kubectl_core::resource::{NoName, Target};
+use knarr_kubectl_core::tree::map_at;
+use knarr_kubectl_core::{Error, Result};
+use serde_json::{Value, json};
+
+use super::create::annotated;
+use super::delete::Deleter;
+use crate::context::{Context, SCHEMA};
+use crate::output::Output;
+use crate::selection::{Fetch, Info, ignore_not_found};
+use crate::writer::{self, Writer};
+use crate::{files, watch};
+
+const POLL_PERIOD: Duration = Duration::from_millis(200);
+
+pub(super) fn patch<'a>(cx: &'a Context<'a>) -> Result<()> {
+    let (writer, mut output) = (Writer::new(cx)?, Output::new(cx.flags)?);
+    let patch = given_patch(cx)?;
+    cx.select(&cx.flags.args, NoName::NeedsAllFlag)?.visit_some(Fetch::Named, &mut |info| {
+        let patched = match writer.is_local() {
+            true => patch.apply(&SCHEMA, &info.object)?,
+            false => {
+                writer.patch(&info.target, &patch).map_err(|error| match error.status_code() {
+                    Some(415) => {
+                        let kind = knarr_kubectl_core::tree::group_version_kind(&info.object);
+                        error.context(format!(
+                            "{} is not supported by {kind}",
+                            patch.kind.media_type()
+                        ))
+                    }
+                    _ => error,
+                })?
+            }
+        };
+        let operation = if patched == info.object { "patched (no change)" } else { "patched" };
+        output.print(record(&writer, &info.target, patched)?, operation)
+    })
+}
+
+fn given_patch(cx: &Context<'_>) -> Result<Patch> {
+    let flags = cx.flags;
+    Error::first(&[
+        (
+            flags.has("patch") && flags.has("patch-file"),
+            "cannot specify --patch and --patch-file together",
+        ),
+        (
+            !flags.has("patch") && !flags.has("patch-file"),
+            "must specify --patch or --patch-file containing the contents of the patch",
+        ),
+        (
+            flags.is_on("local") && !flags.args.is_empty(),
+            "cannot specify --local and server resources",
+        ),
+    ])?;
+    flags.check_selection()?;
+    let kind = match flags.text("type").to_lowercase().as_str() {
+        "" | "strategic" => PatchType::Strategic,
+        "merge" => PatchType::Merge,
+        "json" => PatchType::Json,
+        _ => {
+            return Err(format!(
+                "--type must be one of [json merge strategic], not {:?}",
+                flags.text("type")
+            )
+            .into());
+        }
+    };
+    let bytes = match flags.text("patch-file") {
+        "" => flags.text("patch").into(),
+        file => files::read(file).map_err(|error| error.context("unable to read patch file"))?,
+    };
+    let body = serde_json::from_slice(&bytes)
+        .or_else(|_| files::parse_yaml(&String::from_utf8_lossy(&bytes)));
+    Ok(Patch {
+        kind,
+        body: body
+            .map_err(|why| format!("unable to parse {:?}: yaml: {why}", flags.text("patch")))?,
+    })
+}
+
+/// `--record`, for a change that has been made without it.
+fn record(writer: &Writer<'_>, target: &Target<'_>, object: Value) -> Result<Value> {
+    let mut body = json!({});
+    record_change_cause(writer.cx.flags, &mut body);
+    let patch = Patch { kind: PatchType::Merge, body };
+    if patch.is_empty() || writer.is_local() {
+        Ok(object)
+    } else {
+        writer.patch_at(target.path()?, &patch)
+    }
+}
+
+pub(super) fn replace<'a>(cx: &'a Context<'a>) -> Result<()> {
+    let (flags, is_forced) = (cx.flags, cx.flags.is_on("force"));
+    super::require_files(cx)?;
+    let (writer, mut output) = (Writer::new(cx)?, Output::new(flags)?);
+    Error::first(&[
+        (
+            flags.integer("grace-period") >= 0 && !is_forced,
+            "--grace-period must have --force specified",
+        ),
+        (
+            !flags.duration("timeout").is_zero() && !is_forced,
+            "--timeout must have --force specified",
+        ),
+        (
+            is_forced && !writer.dry_run.suffix().is_empty(),
+            "--dry-run can not be used when --force is set",
+        ),
+    ])?;
+    if flags.has("raw") {
+        return writer::raw(cx, Method::PUT);
+    }
+    let selection = cx.select(&[], NoName::NeedsAllFlag)?;
+    if is_forced {
+        return recreate(&writer, &mut output, selection.all(Fetch::Nothing)?);
+    }
+    selection.visit(Fetch::Nothing, &mut |Info { target, source, object }| {
+        let mut object = annotated(cx, object);
+        if !writer.is_local() {
+            object = overwrite(&writer, &target, object)
+                .map_err(|it| it.with_source("replacing", &source))?;
+        }
+        output.print(object, "replaced")
+    })
+}
+
+/// Some resources refuse an update without a resource version, so the current one is added.
+fn overwrite(writer: &Writer<'_>, target: &Target<'_>, mut object: Value) -> Result<Value> {
+    if text(&object, "/metadata/resourceVersion").is_empty()
+        && let Ok(live) = writer.cx.get(target)
+    {
+        map_at(&mut object, "/metadata")
+            .insert("resourceVersion".into(), live["metadata"]["resourceVersion"].clone());
+    }
+    writer.replace(writer.cx.path(target)?, &object)
+}
+
+fn recreate<'a>(writer: &Writer<'a>, output: &mut Output<'_>, infos: Vec<Info<'a>>) -> Result<()> {
+    Error::when(infos.is_empty(), "no objects passed to replace")?;
+    let mut deleter = Deleter::new(writer.cx)?;
+    ignore_not_found(Error::all(infos.iter().filter_map(|info| deleter.delete(info).err())))?;
+    deleter.wait()?;
+    Error::all(infos.into_iter().filter_map(|info| {
+        let created = writer.create(&info.target, &annotated(writer.cx, info.object));
+        created.and_then(|object| output.print(object, "replaced")).err()
+    }))
+}
+
+pub(super) fn scale<'a>(cx: &'a Context<'a>) -> Result<()> {
+    let (flags, replicas) = (cx.flags, cx.flags.integer("replicas"));
+    let (writer, mut output) = (Writer::new(cx)?, Output::new(flags)?);
+    Error::first(&[
+        (
+            replicas < 0,
+            "The --replicas=COUNT flag is required, and COUNT must be greater than or equal to 0",
+        ),
+        (
+            flags.integer("current-replicas") < -1,
+            "The --current-replicas must specify an integer of -1 or greater",
+        ),
+    ])?;
+    let (infos, read) = cx.select(&flags.args, NoName::NeedsAllFlag)?.collect(Fetch::Named);
+    Error::when(
+        flags.has("resource-version") && infos.len() > 1,
+        "cannot use --resource-version with multiple resources",
+    )?;
+    Error::when(infos.is_empty() && read.is_ok(), "no objects passed to scale")?;
+    for Info { target, mut object, .. } in infos {
+        if !writer.is_local() {
+            set_scale(&writer, &target)?;
+        }
+        if let Some(old) = object.pointer_mut("/spec/replicas") {
+            *old = replicas.into();
+        }
+        output.print(record(&writer, &target, object)?, "scaled")?;
+    }
+    read
+}
+
+fn set_scale(writer: &Writer<'_>, target: &Target<'_>) -> Result<()> {
+    let (cx, path) = (writer.cx, format!("{}/scale", target.path()?));
+    let (replicas, expected) = (cx.flags.integer("replicas"), cx.flags.integer("current-replicas"));
+    let count = |scale: &Value, part: &str| scale[part]["replicas"].as_i64().unwrap_or_default();
+    let mut body = json!({"spec": {"replicas": replicas}});
+    loop {
+        if expected != -1 || cx.flags.has("resource-version") {
+            let scale = cx.api()?.get(&path)?;
+            let (actual, version) =
+                (count(&scale, "spec"), text(&scale, "/metadata/resourceVersion"));
+            let wanted =
+                cx.flags.given("resource-version").filter(|it| !it.is_empty()).unwrap_or(version);
+            Error::when(
+                expected != -1 && actual != expected,
+                &format!("Expected replicas to be {expected}, was {actual}"),
+            )?;
+            Error::when(
+                wanted != version,
+                &format!("Expected resource version to be {wanted}, was {version}"),
+            )?;
+            body["metadata"] = json!({"resourceVersion": version});
+        }
+        match writer.patch_at(path.clone(), &Patch { kind: PatchType::Merge, body: body.clone() }) {
+            Err(error) if error.is_conflict() => std::thread::sleep(POLL_PERIOD),
+            patched => break patched,
+        }
+    }?;
+    let deadline = cx.deadline("timeout").filter(|_| writer.dry_run.suffix().is_empty());
+    while deadline.is_some() {
+        let scale = cx.api()?.get(&path)?;
+        if count(&scale, "spec") != replicas || count(&scale, "status") == replicas {
+            break;
+        }
+        Error::when(
+            watch::has_passed(deadline),
+            &format!("timed out waiting for {:?} to be synced", target.name),
+        )?;
+        std::thread::sleep(POLL_PERIOD);
+    }
+    Ok(())
+}

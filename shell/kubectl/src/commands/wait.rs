@@ -1,0 +1,75 @@
+//! `kubectl wait`.
+
+use std::time::{Duration, Instant};
+
+use knarr_api_core::json::text;
+use knarr_kubectl_core::resource::NoName;
+use knarr_kubectl_core::wait::Condition;
+use knarr_kubectl_core::{Error, Result};
+use serde_json::Value;
+
+use crate::context::Context;
+use crate::output::Output;
+use crate::selection::{Fetch, Info, ignore_not_found};
+use crate::watch;
+
+/// How often `--for=create` looks for the objects; upstream's period.
+const POLL_PERIOD: Duration = Duration::from_millis(500);
+
+pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
+    let (flags, mut output) = (cx.flags, Output::new(cx.flags)?);
+    let conditions = Condition::parse_all(flags.list("for"))?;
+    let (selection, deadline) =
+        (cx.select(&flags.args, NoName::NeedsAllFlag)?, cx.deadline("timeout"));
+    let (mut infos, mut read) = selection.collect(Fetch::All);
+    while conditions.iter().any(|it| matches!(it, Condition::Create))
+        && (infos.is_empty() || read.is_err())
+    {
+        ignore_not_found(read)?;
+        Error::when(
+            watch::has_passed(deadline) || flags.duration("timeout").is_zero(),
+            watch::TIMED_OUT,
+        )?;
+        std::thread::sleep(POLL_PERIOD);
+        (infos, read) = selection.collect(Fetch::All);
+    }
+    if conditions.iter().any(|it| matches!(it, Condition::Delete)) {
+        read = ignore_not_found(read);
+    } else {
+        Error::when(infos.is_empty() && read.is_ok(), "no matching resources found")?;
+    }
+    let failures = infos.iter().filter_map(|info| {
+        let mut wait =
+            |condition| output.print(wait(cx, info, condition, deadline)?, "condition met");
+        conditions.iter().try_for_each(&mut wait).err()
+    });
+    Error::all(read.err().into_iter().chain(failures))
+}
+
+/// The object in the state that meets the condition.
+fn wait(
+    cx: &Context<'_>,
+    info: &Info<'_>,
+    condition: &Condition,
+    deadline: Option<Instant>,
+) -> Result<Value> {
+    let Info { target, object, .. } = info;
+    if matches!(condition, Condition::Create) {
+        return Ok(object.clone());
+    }
+    if cx.flags.duration("timeout").is_zero() || cx.flags.is_on("local") {
+        let problem = format!("condition not met for {}/{}", target.resource.plural, target.name);
+        return Error::when(!condition.is_met(object)?, &problem).map(|()| object.clone());
+    }
+    if matches!(condition, Condition::Delete) {
+        let deleted =
+            watch::until_deleted(cx.api()?, target, text(object, "/metadata/uid"), deadline);
+        return deleted.map(|()| object.clone());
+    }
+    // A deleted object may be created again, and meet the condition then.
+    let met = watch::until(cx.api()?, watch::only(target), deadline, &mut |object| match object {
+        Some(object) if condition.is_met(&object)? => Ok(std::ops::ControlFlow::Break(object)),
+        _ => Ok(std::ops::ControlFlow::Continue(())),
+    });
+    met?.ok_or_else(|| watch::timed_out(target))
+}

@@ -1,0 +1,139 @@
+//! The server's resources and OpenAPI documents.
+//!
+//! Discovery is cached in one file per server, beside upstream's files. A name that the cache does
+//! not know makes the command ask the server once.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+
+use http::header::ACCEPT;
+use knarr_api_core::json::{items, text};
+use knarr_kubeconfig::System;
+use knarr_kubectl_core::resource::{ApiResource, Mapper};
+use knarr_kubectl_core::{Error, Result};
+use knarr_sync::lock;
+use serde_json::{Value, json};
+
+use crate::api::{Api, Request};
+use crate::console;
+use crate::context::{Context, once, parallel};
+
+const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList,\
+                          application/json";
+/// Upstream's lifetime of the cache.
+const MAX_AGE: Duration = Duration::from_hours(6);
+const CONCURRENCY: usize = 8;
+
+#[derive(Default)]
+pub(crate) struct Discovery {
+    cached: OnceLock<Option<Mapper>>,
+    fresh: OnceLock<Result<Mapper>>,
+    openapi: Mutex<BTreeMap<String, Result<Arc<Value>>>>,
+}
+
+impl Context<'_> {
+    /// Looks something up in discovery, and prints the warnings of that.
+    pub(crate) fn resolve<'s, T>(
+        &'s self,
+        mut find: impl FnMut(&'s Mapper, &mut Vec<String>) -> Result<T>,
+    ) -> Result<T> {
+        let mut warnings = Vec::new();
+        let found = match find(self.mapper()?, &mut warnings) {
+            Err(Error::NoMatch(_)) if self.discovery.fresh.get().is_none() => {
+                warnings.clear();
+                find(self.fresh_mapper()?, &mut warnings)
+            }
+            found => found,
+        };
+        console::notes(warnings);
+        found
+    }
+
+    pub(crate) fn resource(&self, argument: &str) -> Result<&ApiResource> {
+        self.resolve(|mapper, warnings| mapper.by_argument(argument, warnings))
+    }
+
+    /// The resources, from the cache if it is recent.
+    pub(crate) fn mapper(&self) -> Result<&Mapper> {
+        let file = self.cache_file()?;
+        match self.discovery.cached.get_or_init(|| read_cache(&file)) {
+            Some(cached) if self.discovery.fresh.get().is_none() => Ok(cached),
+            _ => self.fresh_mapper(),
+        }
+    }
+
+    /// The resources, from the server.
+    pub(crate) fn fresh_mapper(&self) -> Result<&Mapper> {
+        once(&self.discovery.fresh, || {
+            let api = self.api()?;
+            let documents = [discover(api, "/api")?, discover(api, "/apis")?].concat();
+            // A cache that cannot be written only costs time.
+            _ = write_cache(&self.cache_file()?, &documents);
+            Ok(mapper(&documents))
+        })
+    }
+
+    fn cache_file(&self) -> Result<PathBuf> {
+        let dir = self.flags.discovery_cache_dir(&System, &self.api()?.server);
+        Ok(Path::new(&dir).join("knarr-discovery.json"))
+    }
+
+    /// The OpenAPI v3 document of a resource's API version.
+    pub(crate) fn openapi(&self, resource: &ApiResource) -> Result<Arc<Value>> {
+        let root = if resource.group.is_empty() { "api" } else { "apis" };
+        let path = format!("/openapi/v3/{root}/{}", resource.api_version());
+        let mut documents = lock(&self.discovery.openapi);
+        documents.entry(path.clone()).or_insert_with(|| self.api()?.get(path).map(Arc::new)).clone()
+    }
+}
+
+/// The documents below `/api` or `/apis`: one, or one per version from an older server.
+fn discover(api: &Api, root: &str) -> Result<Vec<Value>> {
+    let index = match api.json(Request::get(root).header(ACCEPT, AGGREGATED)) {
+        Err(error) if error.is_not_found() && root == "/api" => return Ok(Vec::new()),
+        index => index?,
+    };
+    if index["kind"] == "APIGroupDiscoveryList" {
+        return Ok(vec![index]);
+    }
+    let mut versions: Vec<&str> = items(&index, "/versions").filter_map(Value::as_str).collect();
+    for group in items(&index, "/groups") {
+        let preferred = text(group, "/preferredVersion/groupVersion");
+        let mut own: Vec<_> =
+            items(group, "/versions").map(|it| text(it, "/groupVersion")).collect();
+        own.sort_by_key(|version| *version != preferred);
+        versions.extend(own);
+    }
+    Ok(parallel(&versions, CONCURRENCY, |version| {
+        api.get(format!("{root}/{version}")).unwrap_or_else(|_| {
+            let (group, version) = version.split_once('/').unwrap_or(("", version));
+            let versions = json!([{"version": version, "freshness": "Stale"}]);
+            json!({"items": [{"metadata": {"name": group}, "versions": versions}]})
+        })
+    }))
+}
+
+fn mapper(documents: &[Value]) -> Mapper {
+    let mut mapper = Mapper::default();
+    for document in documents {
+        mapper.add_aggregated(document);
+        mapper.add_list(document);
+    }
+    mapper
+}
+
+fn read_cache(file: &Path) -> Option<Mapper> {
+    file.metadata().ok()?.modified().ok()?.elapsed().ok().filter(|age| *age < MAX_AGE)?;
+    let documents: Value = serde_json::from_slice(&std::fs::read(file).ok()?).ok()?;
+    Some(mapper(documents.as_array()?))
+}
+
+fn write_cache(file: &Path, documents: &[Value]) -> std::io::Result<()> {
+    let dir = file.parent().unwrap_or(file);
+    std::fs::create_dir_all(dir)?;
+    let next = tempfile::NamedTempFile::new_in(dir)?;
+    std::fs::write(&next, serde_json::to_vec(documents).map_err(std::io::Error::other)?)?;
+    Ok(next.persist(file).map(drop)?)
+}

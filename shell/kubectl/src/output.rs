@@ -1,0 +1,79 @@
+//! Prints the objects that commands return, in the format of `-o`.
+
+use knarr_kubeconfig::{Host, System};
+use knarr_kubectl_core::Result;
+use knarr_kubectl_core::cli::Invocation;
+use knarr_printers_core::{MissingKeys, OutputFlags, Printer};
+use serde_json::{Value, json};
+
+use crate::{console, files};
+
+pub(crate) fn output_flags<'a>(flags: &'a Invocation<'_>) -> OutputFlags<'a> {
+    let is_strict =
+        flags.is_set("allow-missing-template-keys") && !flags.is_on("allow-missing-template-keys");
+    OutputFlags {
+        output: flags.given("output"),
+        default_output: flags.text("output"),
+        template: flags.text("template"),
+        missing_keys: if is_strict { MissingKeys::Error } else { MissingKeys::Allow },
+        show_managed_fields: flags.is_on("show-managed-fields"),
+        no_headers: flags.is_on("no-headers"),
+        no_kyaml: is_disabled("KUBECTL_KYAML"),
+    }
+}
+
+/// Whether the environment turns a feature gate off.
+pub(crate) fn is_disabled(gate: &str) -> bool {
+    System.variable(gate).is_some_and(|value| value.eq_ignore_ascii_case("false"))
+}
+
+pub(crate) fn read_template(file: &str) -> std::result::Result<String, String> {
+    let bytes = files::read(file).map_err(|error| error.text())?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// Prints what a printer has produced, which is partial after an error, and clears it.
+pub(crate) fn drain(bytes: &mut Vec<u8>) {
+    console::print(&String::from_utf8_lossy(bytes));
+    bytes.clear();
+}
+
+/// A `v1.List`.
+pub(crate) fn list_of(items: Vec<Value>) -> Value {
+    let mut list = json!({"apiVersion": "v1", "kind": "List", "metadata": {}});
+    list["items"] = items.into();
+    list
+}
+
+/// The printer of any command but `get`.
+pub(crate) struct Output<'a> {
+    flags: &'a Invocation<'a>,
+    printer: Printer,
+    suffix: &'static str,
+}
+
+impl<'a> Output<'a> {
+    pub(crate) fn new(flags: &'a Invocation<'a>) -> Result<Self> {
+        let printer = output_flags(flags).for_command("done", &read_template)?;
+        Ok(Self { flags, printer, suffix: flags.dry_run()?.suffix() })
+    }
+
+    /// Whether the format shows more than names.
+    pub(crate) fn shows_objects(&self) -> bool {
+        !matches!(self.flags.text("output"), "" | "name") || self.flags.has("template")
+    }
+
+    /// Prints an object or, by default, its name and the operation.
+    pub(crate) fn print(&mut self, object: Value, operation: &str) -> Result<()> {
+        let (mut bytes, outcome) = self.render(object, operation);
+        drain(&mut bytes);
+        outcome
+    }
+
+    pub(crate) fn render(&mut self, object: Value, operation: &str) -> (Vec<u8>, Result<()>) {
+        let mut bytes = Vec::new();
+        self.printer.set_operation(&format!("{operation}{}", self.suffix));
+        let outcome = self.printer.print(object, &mut bytes);
+        (bytes, outcome.map_err(Into::into))
+    }
+}

@@ -1,0 +1,101 @@
+//! Connects our standard streams and terminal to a process in a container.
+
+use std::io::{self, IsTerminal, Read, Write};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use knarr_kubectl_core::Result;
+use knarr_kubectl_core::cli::Invocation;
+use knarr_kubectl_core::detach::DetachKeys;
+use rustix::termios::{self, OptionalActions, Termios};
+use tokio::signal::unix::{SignalKind, signal};
+
+use super::link::CHUNK;
+use super::remote_command::{Input, Mode, Process};
+use crate::api::{self, RUNTIME};
+use crate::console;
+
+/// The mode for `--stdin`, if the container's side is or would be a terminal as `wants_tty` says.
+pub(crate) fn mode(flags: &Invocation<'_>, wants_tty: bool) -> Mode {
+    match (flags.is_on("stdin"), wants_tty) {
+        (false, _) => Mode::OutputOnly,
+        (true, true) if io::stdin().is_terminal() => Mode::Terminal,
+        (true, _) => {
+            if wants_tty && !flags.is_on("quiet") {
+                console::note(
+                    "Unable to use a TTY - input is not a terminal or the right kind of file",
+                );
+            }
+            Mode::Stdin
+        }
+    }
+}
+
+/// Runs a session until the process ends or, on a terminal, the user types `keys`.
+pub(crate) fn interact(mut process: Process, mode: Mode, mut keys: DetachKeys) -> Result<()> {
+    let _raw = if mode == Mode::Terminal { Some(RawMode::enter(&process.input)?) } else { None };
+    let has_detached = Arc::new(AtomicBool::new(false));
+    if mode != Mode::OutputOnly {
+        let (mut input, has_detached) = (process.input.clone(), has_detached.clone());
+        std::thread::spawn(move || {
+            let mut buffer = vec![0; CHUNK];
+            while let Ok(count @ 1..) = io::stdin().read(&mut buffer) {
+                let (bytes, is_complete) = keys.filter(&buffer[..count]);
+                has_detached.store(is_complete, Ordering::SeqCst);
+                if input.write_all(&bytes).is_err() || is_complete {
+                    return if is_complete {
+                        input.hang_up()
+                    };
+                }
+            }
+            input.finish();
+        });
+    }
+    let outcome = process.wait(console::write);
+    if has_detached.load(Ordering::SeqCst) { Ok(()) } else { outcome }
+}
+
+/// Restores the terminal on drop, and when a signal ends the process.
+struct RawMode(Termios);
+
+impl RawMode {
+    fn enter(input: &Input) -> Result<Self> {
+        let failed = |why: &dyn std::fmt::Display| format!("failed to set up the terminal: {why}");
+        let saved = termios::tcgetattr(io::stdin()).map_err(|why| failed(&why))?;
+        let _runtime = RUNTIME.enter();
+        for kind in [SignalKind::hangup(), SignalKind::interrupt(), SignalKind::terminate()] {
+            let (mut signals, saved) = (signal(kind).map_err(|why| failed(&why))?, saved.clone());
+            api::spawn(async move {
+                signals.recv().await;
+                drop(Self(saved));
+                std::process::exit(128 + kind.as_raw_value());
+            });
+        }
+        let mut changes = signal(SignalKind::window_change()).map_err(|why| failed(&why))?;
+        let input = input.clone();
+        std::thread::spawn(move || {
+            // A different size first makes a program that is already running redraw its screen.
+            send_size(&input, 1);
+            send_size(&input, 0);
+            while RUNTIME.block_on(changes.recv()).is_some() {
+                send_size(&input, 0);
+            }
+        });
+        let mut raw = saved.clone();
+        raw.make_raw();
+        termios::tcsetattr(io::stdin(), OptionalActions::Now, &raw).map_err(|why| failed(&why))?;
+        Ok(Self(saved))
+    }
+}
+
+impl Drop for RawMode {
+    fn drop(&mut self) {
+        _ = termios::tcsetattr(io::stdin(), OptionalActions::Now, &self.0);
+    }
+}
+
+fn send_size(input: &Input, extra: u16) {
+    if let Ok(size) = termios::tcgetwinsize(io::stdout()) {
+        input.resize(size.ws_col.saturating_add(extra), size.ws_row.saturating_add(extra));
+    }
+}

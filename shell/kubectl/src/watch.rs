@@ -1,0 +1,137 @@
+//! Watches, and waiting for objects to reach a state.
+
+use std::ops::ControlFlow;
+use std::time::{Duration, Instant};
+
+use knarr_api_core::json::text;
+use knarr_kubectl_core::resource::Target;
+use knarr_kubectl_core::{Error, Result, ServerError};
+use serde_json::Value;
+
+use crate::api::{self, Api, Body, Request};
+use crate::selection::into_items;
+
+pub(crate) const TIMED_OUT: &str = "timed out waiting for the condition";
+/// Keeps a server that ends each watch at once from being flooded.
+const RELIST_DELAY: Duration = Duration::from_millis(250);
+
+/// The events of a collection.
+pub(crate) struct Watch(Body);
+
+impl Watch {
+    pub(crate) fn start(api: &Api, list: Request, version: &str) -> Result<Self> {
+        api.open(list.param("resourceVersion", version).switch("watch", true)).map(Self)
+    }
+
+    /// The type and the object of the next event; `None` when the server ends the watch.
+    pub(crate) fn next(&mut self) -> Result<Option<(String, Value)>> {
+        let Some(line) = self.0.line()? else { return Ok(None) };
+        let mut event = api::parse(&line)?;
+        let object = event.get_mut("object").map(Value::take).unwrap_or_default();
+        match text(&event, "/type") {
+            "ERROR" => Err(ServerError::from_status(&object).into()),
+            kind => Ok(Some((kind.to_owned(), object))),
+        }
+    }
+}
+
+/// The request for a collection that holds only this object.
+pub(crate) fn only(target: &Target<'_>) -> Request {
+    let name = target.name.replace('\\', "\\\\").replace(',', "\\,").replace('=', "\\=");
+    let request = Request::get(target.resource.path(&target.namespace));
+    request.param("fieldSelector", &format!("metadata.name={name}"))
+}
+
+/// Is given an object, or `None` if the collection is empty or an object has been deleted.
+pub(crate) type Check<'c, T> = &'c mut dyn FnMut(Option<Value>) -> Result<ControlFlow<T>>;
+
+/// Shows `check` each state of a collection until it has a result; `None` at the deadline.
+pub(crate) fn until<T>(
+    api: &Api,
+    list: Request,
+    deadline: Option<Instant>,
+    check: Check<'_, T>,
+) -> Result<Option<T>> {
+    let list = list.until(deadline);
+    loop {
+        match follow(api, &list, check) {
+            Ok(Some(result)) => return Ok(Some(result)),
+            _ if has_passed(deadline) => return Ok(None),
+            Ok(None) => std::thread::sleep(RELIST_DELAY),
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+pub(crate) fn has_passed(deadline: Option<Instant>) -> bool {
+    deadline.is_some_and(|deadline| Instant::now() >= deadline)
+}
+
+/// One list and one watch. A watch that breaks or expires is no error.
+fn follow<T>(api: &Api, list: &Request, check: Check<'_, T>) -> Result<Option<T>> {
+    let listed = api.json(list.clone())?;
+    let version = text(&listed, "/metadata/resourceVersion").to_owned();
+    let mut states: Vec<_> = into_items(listed).into_iter().map(Some).collect();
+    states.resize(states.len().max(1), None);
+    for state in states {
+        if let ControlFlow::Break(result) = check(state)? {
+            return Ok(Some(result));
+        }
+    }
+    let mut watch = match Watch::start(api, list.clone(), &version) {
+        Err(error) if error.status_code() == Some(410) => return Ok(None),
+        watch => watch?,
+    };
+    while let Ok(Some((kind, object))) = watch.next() {
+        if let ControlFlow::Break(result) = check(Some(object).filter(|_| kind != "DELETED"))? {
+            return Ok(Some(result));
+        }
+    }
+    Ok(None)
+}
+
+/// Waits for an object to be in a state; `None` at the deadline. Its deletion is an error.
+pub(crate) fn until_state(
+    api: &Api,
+    target: &Target<'_>,
+    deadline: Option<Instant>,
+    is_reached: &mut dyn FnMut(&Value) -> Result<bool>,
+) -> Result<Option<Value>> {
+    until(api, only(target), deadline, &mut |object| {
+        let missing = || ServerError::not_found(&target.resource.qualified_name(), &target.name);
+        let object = object.ok_or_else(missing)?;
+        Ok(if is_reached(&object)? {
+            ControlFlow::Break(object)
+        } else {
+            ControlFlow::Continue(())
+        })
+    })
+}
+
+/// Waits until no object has this name and, unless it is empty, this UID.
+pub(crate) fn until_deleted(
+    api: &Api,
+    target: &Target<'_>,
+    uid: &str,
+    deadline: Option<Instant>,
+) -> Result<()> {
+    let is_gone = |object: &Value| !uid.is_empty() && object["metadata"]["uid"] != uid;
+    // Most objects are gone at once, and this needs no permission to list.
+    match api.get(target.path()?) {
+        Err(error) if error.is_not_found() => return Ok(()),
+        Ok(object) if is_gone(&object) => return Ok(()),
+        found => drop(found?),
+    }
+    let deleted = until(api, only(target), deadline, &mut |object| {
+        Ok(if object.as_ref().is_none_or(is_gone) {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
+        })
+    });
+    deleted?.ok_or_else(|| timed_out(target))
+}
+
+pub(crate) fn timed_out(target: &Target<'_>) -> Error {
+    format!("{TIMED_OUT} on {}/{}", target.resource.plural, target.name).into()
+}
