@@ -60,12 +60,20 @@ pub fn controller() -> Controller {
     }
 }
 
-/// A node concerns all DaemonSets when another choice may fall on it.
+/// The DaemonSets for which a node's eligibility has changed.
 fn keys_of_node(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     if !delta.differs(|node| (&node.meta.labels, &Node::of(node).taints)) {
         return Vec::new();
     }
-    view.all(DAEMON_SETS).map(|set| Key::new(DAEMON_SETS, set.key.clone())).collect()
+    let changes_fit = |set: &CachedObject| {
+        let mut spec = set.field(&["spec", "template", "spec"]);
+        tolerate(&mut spec);
+        let placement = Placement::new(&spec);
+        delta.differs(|node| placement.fit(node))
+    };
+    let is_update = delta.old.is_some() && delta.new.is_some();
+    let affected = view.all(DAEMON_SETS).filter(|set| !is_update || changes_fit(set));
+    affected.map(|set| Key::new(DAEMON_SETS, set.key.clone())).collect()
 }
 
 /// What becomes of the set's Pod on a node.

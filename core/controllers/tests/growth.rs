@@ -243,3 +243,29 @@ fn an_endpoint_costs_the_same_in_a_larger_cluster() {
     let [small, large] = [10, 100].map(cost_of_an_endpoint);
     assert!(large <= small + SLACK, "{small} {large}");
 }
+
+/// The objects visited when one of `size` nodes gets a label that no DaemonSet selects.
+fn cost_of_a_node_label(size: usize) -> u64 {
+    let config = Config { kinds: sim::kinds(), ..Config::default() };
+    let mut sim = Sim::new(knarr_controllers_core::all(&config));
+    sim.put(namespace("team"));
+    for at in 0..size {
+        sim.put(node(&format!("node-{at}"), true));
+    }
+    let mut daemon_set = deployment("agent");
+    daemon_set["kind"] = "DaemonSet".into();
+    sim.put(daemon_set);
+    sim.settle();
+    assert_eq!(sim.all("pods").len(), size);
+    let (mut node, before) = (sim.all("nodes").remove(0), sim.engine.view().visited());
+    node["metadata"]["labels"]["rack"] = "7".into();
+    sim.put(node);
+    sim.settle();
+    sim.engine.view().visited() - before
+}
+
+#[test]
+fn a_node_label_costs_the_same_with_more_daemon_pods() {
+    let [small, large] = [10, 100].map(cost_of_a_node_label);
+    assert!(large <= small + SLACK, "{small} {large}");
+}
