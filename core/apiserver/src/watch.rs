@@ -90,6 +90,11 @@ impl WatchSpec {
         self.filter.node(&self.kind).filter(|_| self.range.end != RangeEnd::Single)
     }
 
+    /// Whether it has a label or field selector.
+    pub fn has_selectors(&self) -> bool {
+        !self.filter.is_empty()
+    }
+
     /// The key prefix under which this watch is counted. `None` for a watch of one node's objects:
     /// those are found by an index. Also for a projected watch, which most writes do not wake.
     pub fn place(&self) -> Option<String> {

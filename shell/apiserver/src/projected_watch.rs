@@ -1,11 +1,14 @@
 //! Projected watches of Nodes. One dispatcher follows the store, projects each event once, and
 //! appends it to a log if the projection changed. Watches are cursors into that log, so a status
-//! update that changes no projected field wakes none of them.
+//! update that changes no projected field wakes none of them. A watch without selectors skips the
+//! superseded versions in the log.
 //!
-//! A watch that is behind the log reads the gap from the store. Those watches and initial lists
+//! If a watch starts before the log, as after a restart, the log is extended backwards for all
+//! watches. Beyond that, a watch reads the gap from the store. Those watches and initial lists
 //! share a cache of projections, because thousands of them start together.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::mem::replace;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -19,8 +22,16 @@ use tokio::task::JoinSet;
 
 use crate::server::Server;
 
-/// The most events in the log.
-const MAX_EVENTS: usize = 1024;
+/// Capacity of the log. A joining node adds three events.
+const MAX_EVENTS: usize = if cfg!(test) { 2 * PAGE } else { 16_384 };
+/// The most bytes of projections in the log. Nodes choose their size.
+const MAX_BYTES: usize = if cfg!(test) { 1 << 20 } else { 64 << 20 };
+/// The most events that a watch takes from the log at once.
+const PAGE: usize = 64;
+/// How many revisions back the log is extended at most.
+const BACKFILL_SPAN: u64 = 500_000;
+/// Revisions per backfill step. Live events are dispatched between steps.
+const BACKFILL_STEP: u64 = if cfg!(test) { 50 } else { 10_000 };
 /// The most versions of one Node whose projections are cached.
 const MAX_VERSIONS: usize = 8;
 /// The interval at which an idle dispatcher advances its revision, for bookmarks.
@@ -82,12 +93,12 @@ impl Projections {
         let is_running = |dispatcher: &Arc<Dispatcher>| dispatcher.log.has_changed().is_ok();
         current.upgrade().filter(is_running).unwrap_or_else(|| {
             let position = server.store().durable();
-            let watch = server.store().watch(KeyRange::prefix(prefix.into_bytes()), position);
-            let (send, log) =
-                watch::channel(Log { events: VecDeque::new(), start: position, position });
+            let range = KeyRange::prefix(prefix.into_bytes());
+            let (send, log) = watch::channel(Log { start: position, position, ..Log::default() });
+            let (wanted, requests) = watch::channel(position);
             let mut task = JoinSet::new();
-            task.spawn(dispatch(server.clone(), watch, send));
-            let dispatcher = Arc::new(Dispatcher { log, _task: task });
+            task.spawn(dispatch(server.clone(), range, send, requests));
+            let dispatcher = Arc::new(Dispatcher { log, wanted, _task: task });
             *current = Arc::downgrade(&dispatcher);
             dispatcher
         })
@@ -96,27 +107,66 @@ impl Projections {
 
 struct Dispatcher {
     log: watch::Receiver<Log>,
+    /// The earliest start of the log that a watch has asked for.
+    wanted: watch::Sender<Revision>,
     _task: JoinSet<()>,
 }
 
 /// Every change of a projection after `start`, up to `position`.
+#[derive(Default)]
 struct Log {
     events: VecDeque<Event>,
+    bytes: usize,
+    /// The revision of each key's last event.
+    newest: HashMap<Bytes, Revision>,
     start: Revision,
     position: Revision,
+    /// Whether it has dropped events, or a backfill has failed.
+    is_truncated: bool,
 }
 
 impl Log {
     /// Returns whether there are new events.
     fn append(&mut self, events: Vec<Event>, position: Revision) -> bool {
         let has_events = !events.is_empty();
+        self.newest.extend(events.iter().map(|event| (event.key.clone(), event.revision)));
+        self.bytes += size(&events);
         self.events.extend(events);
         self.position = position;
-        let excess = self.events.len().saturating_sub(MAX_EVENTS);
-        if let Some(dropped) = self.events.drain(..excess).next_back() {
-            self.start = dropped.revision;
-        }
+        self.truncate();
         has_events
+    }
+
+    /// Prepends the events in `(start, self.start]`.
+    fn prepend(&mut self, events: Vec<Event>, start: Revision) {
+        self.bytes += size(&events);
+        for event in events.into_iter().rev() {
+            self.newest.entry(event.key.clone()).or_insert(event.revision);
+            self.events.push_front(event);
+        }
+        self.start = start;
+        self.truncate();
+    }
+
+    fn can_reach(&self, start: Revision) -> bool {
+        !self.is_truncated && self.position.0.saturating_sub(start.0) <= BACKFILL_SPAN
+    }
+
+    fn truncate(&mut self) {
+        while (self.events.len() > MAX_EVENTS || self.bytes > MAX_BYTES)
+            && let Some(dropped) = self.events.pop_front()
+        {
+            self.bytes -= size([&dropped]);
+            (self.start, self.is_truncated) = (dropped.revision, true);
+            if self.newest.get(&dropped.key) == Some(&dropped.revision) {
+                self.newest.remove(&dropped.key);
+            }
+        }
+    }
+
+    /// Whether a later event replaces this one. Nothing replaces a deletion.
+    fn is_superseded(&self, event: &Event) -> bool {
+        event.new.is_some() && self.newest.get(&event.key) > Some(&event.revision)
     }
 
     /// The events after a revision; `None` if the log may lack some.
@@ -126,10 +176,31 @@ impl Log {
     }
 }
 
-async fn dispatch(server: Arc<Server>, mut watch: Watch, log: watch::Sender<Log>) {
+fn size<'a>(events: impl IntoIterator<Item = &'a Event>) -> usize {
+    let versions = events.into_iter().flat_map(|event| event.new.iter().chain(&event.old));
+    versions.map(|version| version.value.len()).sum()
+}
+
+async fn dispatch(
+    server: Arc<Server>,
+    range: KeyRange,
+    log: watch::Sender<Log>,
+    mut wanted: watch::Receiver<Revision>,
+) {
     let projections = &server.event_cache.projections;
+    let mut watch = server.store().watch(range.clone(), log.borrow().position);
     loop {
-        let events = match tokio::time::timeout(PROGRESS_INTERVAL, watch.next()).await {
+        let start = *wanted.borrow_and_update();
+        let needs_backfill = !log.borrow().is_truncated && start < log.borrow().start;
+        let next = tokio::select! {
+            next = tokio::time::timeout(PROGRESS_INTERVAL, watch.next()) => next,
+            Ok(()) = wanted.changed() => continue,
+            () = std::future::ready(()), if needs_backfill => {
+                backfill(&server, &range, &log, start).await;
+                continue;
+            }
+        };
+        let events = match next {
             Ok(Ok(batch)) => projections.project_events(&server, batch.events),
             // Clients resume their watches, and then get the error that applies to each.
             Ok(Err(_)) => return,
@@ -143,12 +214,31 @@ async fn dispatch(server: Arc<Server>, mut watch: Watch, log: watch::Sender<Log>
     }
 }
 
-/// The changes of Nodes' projections, in order and without gaps.
+/// Extends the log by one step towards `wanted`, or marks it truncated. Either wakes the watches.
+async fn backfill(server: &Server, range: &KeyRange, log: &watch::Sender<Log>, wanted: Revision) {
+    let end = log.borrow().start;
+    let start = wanted.max(Revision(end.0.saturating_sub(BACKFILL_STEP)));
+    let (mut cursor, mut events) = (start, Vec::new());
+    while cursor < end && size(&events) <= MAX_BYTES {
+        let Ok(batch) = server.store().events(range, cursor, end).await else { break };
+        events.extend(server.event_cache.projections.project_events(server, batch.events));
+        cursor = batch.next;
+        tokio::task::yield_now().await;
+    }
+    log.send_modify(|log| match cursor < end {
+        true => log.is_truncated = true,
+        false => log.prepend(events, start),
+    });
+}
+
+/// The changes of Nodes' projections, in order.
 pub(crate) struct ProjectedWatch {
-    _dispatcher: Arc<Dispatcher>,
+    dispatcher: Arc<Dispatcher>,
     log: watch::Receiver<Log>,
     range: KeyRange,
-    /// All changes up to this revision have been returned.
+    /// A selector needs every version to tell when a Node stops matching.
+    skips_superseded: bool,
+    /// All changes up to this revision have been returned or skipped.
     cursor: Revision,
     /// Reads the store while the cursor is behind the log.
     backlog: Option<Watch>,
@@ -162,16 +252,24 @@ impl ProjectedWatch {
         if !spec.is_projected || after.next() < compacted() {
             return None;
         }
-        let _dispatcher = server.event_cache.projections.dispatcher(server, spec.kind().prefix());
-        let (log, range) = (_dispatcher.log.clone(), spec.range.clone());
-        Some(Self { _dispatcher, log, range, cursor: after, backlog: None })
+        let dispatcher = server.event_cache.projections.dispatcher(server, spec.kind().prefix());
+        let (log, range) = (dispatcher.log.clone(), spec.range.clone());
+        let skips_superseded = !spec.has_selectors();
+        Some(Self { dispatcher, log, range, skips_superseded, cursor: after, backlog: None })
     }
 
     /// Waits for the next changes, which may be none. Cancel safe.
     pub(crate) async fn next(&mut self, server: &Server) -> Result<Vec<Event>, WatchError> {
-        while let Some(events) = self.read_log() {
-            if !events.is_empty() {
-                return Ok(events);
+        loop {
+            match self.read_log() {
+                Some(events) if !events.is_empty() => return Ok(events),
+                Some(_) => {}
+                None if self.log.borrow().can_reach(self.cursor) => {
+                    let lower =
+                        |wanted: &mut _| replace(wanted, self.cursor.min(*wanted)) != *wanted;
+                    self.dispatcher.wanted.send_if_modified(lower);
+                }
+                None => break,
             }
             self.log.changed().await.map_err(|_| WatchError::Closed)?;
         }
@@ -185,15 +283,26 @@ impl ProjectedWatch {
     /// `None` if the cursor is behind the log.
     fn read_log(&mut self) -> Option<Vec<Event>> {
         let log = self.log.borrow_and_update();
-        let events = log.after(self.cursor)?.filter(|event| self.range.contains(&event.key));
-        let events = events.cloned().collect();
-        self.cursor = self.cursor.max(log.position);
+        let wanted = log.after(self.cursor)?.filter(|event| {
+            self.range.contains(&event.key) && !(self.skips_superseded && log.is_superseded(event))
+        });
+        let (mut events, mut end) = (Vec::<Event>::new(), log.position);
+        for event in wanted {
+            // A revision is never split.
+            if events.len() >= PAGE && events.last().is_some_and(|it| it.revision < event.revision)
+            {
+                end = event.revision.previous();
+                break;
+            }
+            events.push(event.clone());
+        }
+        self.cursor = self.cursor.max(end);
         drop(log);
         self.backlog = None;
         Some(events)
     }
 
-    /// Every change up to this revision has been returned.
+    /// Every change up to this revision has been returned or skipped.
     pub(crate) fn progress(&self) -> Revision {
         let log = self.log.borrow();
         let is_current = log.after(self.cursor).is_some_and(|mut events| events.next().is_none());

@@ -13,6 +13,8 @@ use crate::{Next, Watcher, WatcherEnd, test_server};
 
 const NODES: &str = "/api/v1/nodes";
 const PROJECTED: &str = "knarr.io/projection=network";
+/// A selector that matches all Nodes of these tests.
+const EVERY_VERSION: &str = "labelSelector=zone";
 
 fn request(method: Method, path: &str, query: &str) -> Request {
     let user = Credential::Component(User::new("system:node:a", &["system:nodes"]));
@@ -77,6 +79,14 @@ async fn heartbeat(server: &Arc<Server>, second: usize) -> Revision {
     set_status(server, "conditions", ready("True", second)).await
 }
 
+/// Waits until the log has all writes, the last of which must be of a Node.
+async fn dispatched(server: &Server) {
+    let dispatcher = lock(&server.event_cache.projections.dispatcher).upgrade().unwrap();
+    while dispatcher.log.borrow().position < server.store().durable() {
+        tokio::task::yield_now().await;
+    }
+}
+
 #[tokio::test]
 async fn a_projected_node_has_only_the_network_fields() {
     let server = start().await;
@@ -95,7 +105,7 @@ async fn a_projected_node_has_only_the_network_fields() {
 async fn only_changes_of_the_projection_are_events_live_and_after_a_resume() {
     let server = start().await;
     let from = format!("resourceVersion={}", server.store().durable().0);
-    let mut live = watch(&server, &from).await;
+    let mut live = watch(&server, &format!("{from}&{EVERY_VERSION}")).await;
     heartbeat(&server, 1).await;
     let moved = set_status(&server, "addresses", addresses(2)).await;
     set_status(&server, "images", json!([{"names": ["i"], "sizeBytes": 1}])).await;
@@ -112,11 +122,11 @@ async fn only_changes_of_the_projection_are_events_live_and_after_a_resume() {
         }
     };
     check(&mut live, &expected).await;
-    let resumed = format!("resourceVersion={}", moved.0);
+    let resumed = format!("resourceVersion={}&{EVERY_VERSION}", moved.0);
     check(&mut watch(&server, &resumed).await, &expected[1..]).await;
-    // Without a running dispatcher, the gap is read from the store.
+    // A new dispatcher's log begins later.
     drop(live);
-    let mut behind = watch(&server, &from).await;
+    let mut behind = watch(&server, &format!("{from}&{EVERY_VERSION}")).await;
     check(&mut behind, &expected).await;
     server.create(&node("b")).await;
     assert_eq!(next(&mut behind).await.2["metadata"]["name"], "b");
@@ -159,30 +169,112 @@ async fn a_heartbeat_wakes_no_watcher_and_each_version_is_projected_once() {
     let mut waiting = Box::pin(tokio::task::unconstrained(watchers[0].next()));
     let waker = Waker::from(wakes.clone());
     assert!(waiting.poll_unpin(&mut Context::from_waker(&waker)).is_pending());
-    let beat = heartbeat(&server, 1).await;
-    let projections = &server.event_cache.projections;
-    let dispatcher = lock(&projections.dispatcher).upgrade().unwrap();
-    while dispatcher.log.borrow().position < beat {
-        tokio::task::yield_now().await;
-    }
+    heartbeat(&server, 1).await;
+    dispatched(&server).await;
     assert_eq!(wakes.0.load(Ordering::SeqCst), 0);
     drop(waiting);
     let moved = set_status(&server, "addresses", addresses(2)).await;
     for watcher in &mut watchers {
         assert_eq!(next(watcher).await.1, moved);
     }
-    assert_eq!(projections.computed.load(Ordering::Relaxed), 3);
+    assert_eq!(server.event_cache.projections.computed.load(Ordering::Relaxed), 3);
 }
 
 #[tokio::test]
 async fn a_watch_that_falls_behind_the_log_misses_nothing() {
     let server = start().await;
-    let [mut slow, mut fast] = [watch(&server, "").await, watch(&server, "").await];
+    let [mut slow, mut fast] = [watch(&server, EVERY_VERSION).await, watch(&server, "").await];
     let mut revisions = vec![next(&mut fast).await.1];
     for last in 2..MAX_EVENTS + 10 {
         set_status(&server, "addresses", addresses(last)).await;
         revisions.push(next(&mut fast).await.1);
     }
+    for revision in revisions {
+        assert_eq!(next(&mut slow).await.1, revision);
+    }
+}
+
+#[tokio::test]
+async fn a_slow_watch_gets_the_newest_version_of_each_node_and_every_deletion() {
+    let server = start().await;
+    let mut slow = watch(&server, "").await;
+    next(&mut slow).await;
+    let mut expected = Vec::new();
+    for last in 2..5 {
+        set_status(&server, "addresses", addresses(last)).await;
+    }
+    server.send(Method::Delete, format!("{NODES}/a"), &json!({})).await;
+    expected.push((Deleted, server.store().durable()));
+    server.create(&node("a")).await;
+    for other in 0..PAGE + 5 {
+        server.create(&node(&format!("n{other}"))).await;
+        expected.push((Added, server.store().durable()));
+    }
+    expected.push((Modified, set_status(&server, "addresses", addresses(5)).await));
+    dispatched(&server).await;
+    for expected in expected {
+        let (event, revision, _) = next(&mut slow).await;
+        assert_eq!((event, revision), expected);
+    }
+}
+
+#[tokio::test]
+async fn watches_that_resume_before_the_log_read_the_history_once() {
+    let server = start().await;
+    let from = format!("resourceVersion={}", server.store().durable().0);
+    set_status(&server, "addresses", addresses(2)).await;
+    let moved = set_status(&server, "addresses", addresses(3)).await;
+    let mut first = watch(&server, &from).await;
+    assert_eq!(next(&mut first).await.1, moved);
+    let scanned = server.store().measures().watch_scans.get();
+    assert_eq!(next(&mut watch(&server, &from).await).await.1, moved);
+    assert_eq!(server.store().measures().watch_scans.get(), scanned);
+}
+
+#[tokio::test]
+async fn a_watch_that_resumes_before_more_events_than_the_log_holds_misses_nothing() {
+    let server = start().await;
+    let from = format!("resourceVersion={}&{EVERY_VERSION}", server.store().durable().0);
+    let mut revisions = Vec::new();
+    for last in 2..MAX_EVENTS + 10 {
+        revisions.push(set_status(&server, "addresses", addresses(last)).await);
+    }
+    let mut resumed = watch(&server, &from).await;
+    for revision in revisions {
+        assert_eq!(next(&mut resumed).await.1, revision);
+    }
+}
+
+#[tokio::test]
+async fn a_stale_watch_does_not_prevent_the_backfill_for_a_recent_one() {
+    let server = start().await;
+    let mut revisions = Vec::new();
+    for last in 2..2 * MAX_EVENTS {
+        revisions.push(set_status(&server, "addresses", addresses(last)).await);
+    }
+    let from = |revision: Revision| format!("resourceVersion={}", revision.0);
+    let (newest, mut stale) = (revisions.pop().unwrap(), watch(&server, &from(revisions[0])).await);
+    while next(&mut stale).await.1 < newest {}
+    let scanned = server.store().measures().watch_scans.get();
+    let mut recent = watch(&server, &from(revisions[revisions.len() - 9])).await;
+    assert_eq!(next(&mut recent).await.1, newest);
+    assert_eq!(server.store().measures().watch_scans.get(), scanned);
+}
+
+#[tokio::test]
+async fn large_projections_are_limited_by_size_and_still_delivered() {
+    const LARGE: usize = 100_000;
+    let server = start().await;
+    let (mut slow, mut revisions) = (watch(&server, EVERY_VERSION).await, Vec::new());
+    next(&mut slow).await;
+    for at in 0..2 * MAX_BYTES / LARGE {
+        let address =
+            json!([{"type": "Hostname", "address": format!("{at}{}", "a".repeat(LARGE))}]);
+        revisions.push(set_status(&server, "addresses", address).await);
+    }
+    dispatched(&server).await;
+    let dispatcher = lock(&server.event_cache.projections.dispatcher).upgrade().unwrap();
+    assert!((1..=MAX_BYTES).contains(&size(&dispatcher.log.borrow().events)));
     for revision in revisions {
         assert_eq!(next(&mut slow).await.1, revision);
     }
