@@ -282,8 +282,7 @@ async fn send(
         Body::Watch(spec) => {
             let schema = server.views().schema.clone();
             let is_cut_off = server.is_cut_off.subscribe();
-            let mut watcher = server.watch(spec);
-            watcher.is_remote = true;
+            let watcher = server.watch(spec).remote(flow.as_ref());
             Events { watcher, drain, is_cut_off, encoding, schema }.body()
         }
         Body::Proxy(target) => return Box::pin(nodes::dispatch(server, target, arrived)).await,

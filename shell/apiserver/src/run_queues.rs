@@ -17,6 +17,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 /// A Pod takes several times more requests from its node than from controllers, so with equal
 /// shares the controllers would create Pods faster than nodes can report them.
 const REMOTE_SLOTS: usize = 8;
+/// Slots per thread for `NODE_LEASES`. A queue completes at most its slots in one pass over all
+/// queues, and 5,000 nodes need 500 renewals a second even when a pass takes 100 ms.
+const NODE_LEASE_SLOTS: usize = 64;
+/// Lease renewals have their own queue within `node-high`, which also has all requests for Nodes.
+/// No priority level can have this name.
+const NODE_LEASES: &str = "node-high/leases";
 /// Slots per thread for watch writes, which are short.
 const WATCH_SLOTS: usize = 32;
 
@@ -25,14 +31,24 @@ pub(crate) type Slot = Option<OwnedSemaphorePermit>;
 
 pub(crate) struct RunQueues {
     threads: usize,
-    /// The in-process and the remote queue of each priority level.
-    levels: Mutex<HashMap<String, [RunQueue; 2]>>,
+    levels: Mutex<HashMap<String, Arc<Level>>>,
+}
+
+/// The queues of one priority level.
+pub(crate) struct Level {
+    in_process: RunQueue,
+    remote: RunQueue,
     pub(crate) watches: RunQueue,
     /// For the initial objects and the backlog of remote watches.
     pub(crate) lists: RunQueue,
 }
 
-#[derive(Clone)]
+impl Level {
+    pub(crate) fn requests(&self, is_remote: bool) -> &RunQueue {
+        if is_remote { &self.remote } else { &self.in_process }
+    }
+}
+
 pub(crate) struct RunQueue(Arc<Semaphore>);
 
 impl RunQueue {
@@ -70,27 +86,34 @@ impl RunQueues {
     /// Queues for the current runtime.
     pub(crate) fn new() -> Self {
         let threads = tokio::runtime::Handle::current().metrics().num_workers();
-        let [watches, lists] = [threads * WATCH_SLOTS, threads].map(RunQueue::new);
-        Self { threads, levels: Mutex::default(), watches, lists }
+        Self { threads, levels: Mutex::default() }
     }
 
-    /// The queue of a priority level.
-    pub(crate) fn level(&self, name: &str, is_remote: bool) -> RunQueue {
+    /// The queues for a request of a priority level.
+    pub(crate) fn for_request(&self, level: &str, is_lease_write: bool) -> Arc<Level> {
+        self.level(if is_lease_write && level == "node-high" { NODE_LEASES } else { level })
+    }
+
+    /// The queues of a priority level.
+    pub(crate) fn level(&self, name: &str) -> Arc<Level> {
         let mut levels = lock(&self.levels);
         if !levels.contains_key(name) {
-            levels.retain(|_, queues| queues.iter().any(|queue| Arc::strong_count(&queue.0) > 1));
-            let queues = [self.threads, self.threads * REMOTE_SLOTS].map(RunQueue::new);
-            levels.insert(name.to_owned(), queues);
+            levels.retain(|_, level| Arc::strong_count(level) > 1);
+            let remote = if name == NODE_LEASES { NODE_LEASE_SLOTS } else { REMOTE_SLOTS };
+            let [in_process, remote, watches, lists] =
+                [1, remote, WATCH_SLOTS, 1].map(|slots| RunQueue::new(slots * self.threads));
+            levels.insert(name.to_owned(), Arc::new(Level { in_process, remote, watches, lists }));
         }
-        levels[name][usize::from(is_remote)].clone()
+        levels[name].clone()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::time::Duration;
 
-    use knarr_apiserver_core::{Credential, Method, Request, User};
+    use knarr_apiserver_core::{Body, Credential, Method, Request, User};
     use serde_json::json;
     use tokio::task::JoinSet;
 
@@ -123,5 +146,45 @@ mod tests {
         let finished = requests.join_all().await;
         let (_, before) = finished.into_iter().find(|(is_lease, _)| *is_lease).unwrap();
         assert!(before <= 3, "{before} of {BACKLOG} other requests ran first");
+    }
+
+    #[tokio::test]
+    async fn a_watch_does_not_wait_for_the_lists_of_another_level() {
+        let server = test_server::start(&[]).await;
+        let watch = async |name, group| {
+            let user = Credential::Component(User::new(name, &[group, "system:authenticated"]));
+            let mut request = Request::new(Method::Get, "/api/v1/services".to_owned(), user);
+            request.query = "watch=true".to_owned();
+            let response = server.call(request).await;
+            let Body::Watch(spec) = response.body else { panic!("status {}", response.code) };
+            server.watch(spec).remote(response.flow.as_ref())
+        };
+        let nodes = server.run_queues.level("system");
+        let _busy = nodes.lists.enter().await;
+        let mut of_node = watch("system:node:a", "system:nodes").await;
+        let mut of_admin = watch("admin", "system:masters").await;
+        tokio::select! {
+            biased;
+            _ = of_node.next() => panic!("the node's watch did not wait for its level"),
+            first = of_admin.next() => assert!(first.is_ok()),
+            () = tokio::time::sleep(Duration::from_secs(60)) => panic!("the admin's watch waits"),
+        }
+    }
+
+    #[tokio::test]
+    async fn the_renewals_of_a_second_at_5000_nodes_take_ten_passes_at_most() {
+        let (level, mut renewals) = (RunQueues::new().for_request("node-high", true), Vec::new());
+        renewals.resize_with(500, || Box::pin(level.requests(true).enter()));
+        // A slot takes two polls: one to be granted, and one after the yield.
+        for _ in 0..2 * 10 {
+            let mut slots = Vec::new();
+            for mut renewal in std::mem::take(&mut renewals) {
+                match poll_immediate(tokio::task::unconstrained(&mut renewal)).await {
+                    Some(slot) => slots.push(slot),
+                    None => renewals.push(renewal),
+                }
+            }
+        }
+        assert_eq!(renewals.len(), 0);
     }
 }

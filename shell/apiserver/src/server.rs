@@ -39,7 +39,7 @@ use crate::openapi::Documents;
 use crate::past;
 use crate::quota_queues::QuotaQueues;
 use crate::resource_metrics::Meter;
-use crate::run_queues::{RunQueues, await_without_slot};
+use crate::run_queues::{Level, RunQueues, await_without_slot};
 use crate::snapshot::snapshot;
 use crate::tokens::Tokens;
 use crate::watcher::Watcher;
@@ -48,6 +48,9 @@ use crate::yaml;
 
 /// Upstream's `--max-requests-inflight` and `--max-mutating-requests-inflight`.
 const MAX_REQUESTS_INFLIGHT: u32 = 400 + 200;
+
+/// The path prefix of node Leases.
+const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/";
 
 /// How often webhooks and policies that could not be decrypted are looked at again.
 const LOOK_AGAIN: Duration = Duration::from_secs(5);
@@ -419,7 +422,8 @@ impl Server {
             return refused(&error);
         }
         let is_remote = !matches!(request.credential, Credential::Component(_));
-        match self.pump(Call::new(request), body, is_remote).await {
+        let is_lease_write = request.method != Method::Get && request.path.starts_with(LEASES);
+        match self.pump(Call::new(request), body, (is_remote, is_lease_write)).await {
             Ok(Response { body: Body::Watch(_), .. }) if *self.is_cut_off.borrow() => {
                 refused(&StoreError::NoLeader)
             }
@@ -435,7 +439,7 @@ impl Server {
         stored: Vec<KeyValue>,
     ) -> Result<Vec<KeyValue>, Status> {
         let no_body = async { Err(Status::internal("the request has no body")) };
-        let answer = self.pump(Call::served(kind, stored), no_body, false).await;
+        let answer = self.pump(Call::served(kind, stored), no_body, (false, false)).await;
         answer.unwrap_or_else(|error| Err(Status::internal(error)))
     }
 
@@ -444,11 +448,12 @@ impl Server {
         self: &Arc<Self>,
         mut call: Call<T>,
         body: impl Future<Output = Result<Content, Status>>,
-        is_remote: bool,
+        (is_remote, is_lease_write): (bool, bool),
     ) -> Result<T, StoreError> {
         let (mut body, mut answer, mut _seat) = (Some(body), None, None);
-        let (mut turn, mut queue, mut slot) = (None, None, None);
+        let (mut turn, mut level, mut slot) = (None, None::<Arc<Level>>, None);
         loop {
+            let queue = level.as_ref().map(|level| level.requests(is_remote));
             let step = call.step(self.world(), answer);
             slot.take_if(|_| !matches!(step, Step::Ask(Ask::Body)));
             turn.take_if(|_| !matches!(step, Step::Ask(Ask::Commit(_))));
@@ -457,16 +462,15 @@ impl Server {
                 Step::Reply(reply) => return Ok(reply),
                 Step::Ask(Ask::Body) => {
                     let body = body.take().expect("a body is asked for once");
-                    Answer::Body(await_without_slot(queue.as_ref(), &mut slot, body).await)
+                    Answer::Body(await_without_slot(queue, &mut slot, body).await)
                 }
                 Step::Ask(Ask::Seat(flow, cost)) => {
                     let classes = self.views().flow.clone();
                     _seat = self.flow_control.seat(&classes, &flow, &cost).await.ok();
                     if _seat.is_some() {
-                        slot = queue
-                            .insert(self.run_queues.level(&flow.level, is_remote))
-                            .enter()
-                            .await;
+                        let level =
+                            level.insert(self.run_queues.for_request(&flow.level, is_lease_write));
+                        slot = level.requests(is_remote).enter().await;
                     }
                     Answer::Seat(_seat.as_ref().map(|_| ()).ok_or(()))
                 }
@@ -480,7 +484,7 @@ impl Server {
                     Answer::Paused
                 }
                 Step::Ask(Ask::Yield) => {
-                    await_without_slot(queue.as_ref(), &mut slot, tokio::task::yield_now()).await;
+                    await_without_slot(queue, &mut slot, tokio::task::yield_now()).await;
                     Answer::Paused
                 }
                 // Boxed, so that the future of every request does not have their size.

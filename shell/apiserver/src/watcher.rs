@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures_util::future::poll_immediate;
 use knarr_api_core::Status;
 use knarr_apiserver_core::{Seen, WatchSpec, WatchStart};
+use knarr_flowcontrol_core::Flow;
 use knarr_mvcc_core::{Event, KeyValue, RangeEnd, Revision};
 use knarr_schema_core::Schema;
 use knarr_store::{Watch, WatchError};
@@ -19,6 +20,7 @@ use crate::encoding::Encoding;
 use crate::flow_control::CountedWatch;
 use crate::node_watch::NodeWatch;
 use crate::projected_watch::ProjectedWatch;
+use crate::run_queues::Level;
 use crate::server::{Server, now};
 
 /// How often a quiet watcher hears how far it has come.
@@ -48,8 +50,8 @@ pub enum WatcherEnd {
 pub enum Next {
     /// A change to an object.
     Seen(Seen),
-    /// All events up to this revision have been sent; `initial` marks the end of the initial
-    /// objects.
+    /// All events up to this revision have been sent or superseded; `initial` marks the end of the
+    /// initial objects.
     Bookmark(Revision, bool),
 }
 
@@ -93,8 +95,8 @@ pub struct Watcher {
     queue: VecDeque<Next>,
     end: Instant,
     bookmark: Instant,
-    /// Whether it writes to a connection.
-    pub(crate) is_remote: bool,
+    /// The run queues of its priority level, if it writes to a connection.
+    level: Option<Arc<Level>>,
     _open: Open,
     _counted: Option<CountedWatch>,
 }
@@ -107,18 +109,13 @@ impl Watcher {
         let (end, bookmark) = (now + timeout, now + BOOKMARK_EVERY);
         let _open = Open(server.clone(), spec.audit.clone());
         let _counted = spec.place().map(|place| server.flow_control.count_watch(place));
-        Self {
-            spec,
-            server,
-            watch,
-            events,
-            queue,
-            end,
-            bookmark,
-            is_remote: false,
-            _open,
-            _counted,
-        }
+        Self { spec, server, watch, events, queue, end, bookmark, level: None, _open, _counted }
+    }
+
+    /// Assigns the watch to the run queues of its priority level.
+    pub(crate) fn remote(mut self, flow: Option<&Flow>) -> Self {
+        self.level = Some(self.server.run_queues.level(flow.map_or("", |flow| &flow.level)));
+        self
     }
 
     /// The watch as the pipeline granted it.
@@ -256,10 +253,10 @@ impl Watcher {
 
     /// Lets other work run between the parts of a list or backlog.
     pub(crate) fn yield_to_others(&self) -> impl Future<Output = ()> + use<> {
-        let queue = self.is_remote.then(|| self.server.run_queues.lists.clone());
+        let level = self.level.clone();
         async move {
-            match queue {
-                Some(queue) => drop(queue.enter().await),
+            match level {
+                Some(level) => drop(level.lists.enter().await),
                 None => tokio::task::yield_now().await,
             }
         }
@@ -269,9 +266,10 @@ impl Watcher {
     /// server is, the more events share one write. An error recurs on the next read.
     async fn batch_events(&mut self) {
         // The events of one node have no fan-out, and must not wait behind one.
-        let is_batched = |watch: &&mut Source| self.is_remote && !matches!(watch, Source::Node(_));
-        let Some(watch) = self.watch.as_mut().filter(is_batched) else { return };
-        let _slot = self.server.run_queues.watches.enter().await;
+        let is_batched = |watch: &&mut Source| !matches!(watch, Source::Node(_));
+        let batched = self.watch.as_mut().filter(is_batched).zip(self.level.as_ref());
+        let Some((watch, level)) = batched else { return };
+        let _slot = level.watches.enter().await;
         // A read from disk would be started and abandoned.
         let in_memory = self.server.store().read(|keyspace, _| keyspace.oldest_readable());
         if watch.progress() >= in_memory
