@@ -9,12 +9,14 @@
 //! after a deletion, or the periodic one, can undo a concurrent charge until the object is cached,
 //! as upstream's can.
 
+use alloc::collections::BTreeMap;
+use alloc::string::ToString;
 use alloc::vec::Vec;
 use core::time::Duration;
 
 use knarr_api_core::resources::resource_list;
 use knarr_api_core::{GroupResource, Resource, json};
-use knarr_quota_core::{Evaluator, recount};
+use knarr_quota_core::{Evaluator, counted_pod_fields, recount};
 use knarr_reconcile_core::{
     CUSTOM_KINDS, CachedObject, Controller, Ctx, Delta, InformerCache, Key, Plan, Wake, Watch,
     Write,
@@ -104,15 +106,25 @@ fn pod_usage(pod: &CachedObject) -> impl PartialEq + use<> {
     (has_ended, pod.meta.deleting(), usage, tree["spec"]["activeDeadlineSeconds"].take())
 }
 
-/// The part of an object that decides its usage. Parsing is most of the cost of a recount.
-fn counted_fields(resource: GroupResource<'_>, object: &CachedObject) -> Value {
-    if resource == group_resource(PODS) && has_initial_resources(object) {
-        let raw = json::raw(&object.bytes, &["status"]).unwrap_or_default();
-        let field = |name| json::raw(raw, &[name]).and_then(|raw| json::parse::<Value>(raw).ok());
-        let status = Value::from_iter(["phase", "qosClass"].map(|name| (name, field(name))));
-        return Value::from_iter([("spec", object.field(&["spec"])), ("status", status)]);
+/// The objects to count, and how often. Parsing is most of the cost of a recount, so Pods with
+/// equal counted fields are parsed once.
+fn counted_objects<'a>(
+    resource: GroupResource<'_>,
+    objects: impl Iterator<Item = &'a CachedObject>,
+) -> Vec<(Value, usize)> {
+    let (mut counted, mut replicas) = (Vec::new(), BTreeMap::<&str, usize>::new());
+    let only_counts = Evaluator::of(resource).only_counts();
+    for object in objects {
+        if resource == group_resource(PODS) && has_initial_resources(object) {
+            let fields = || counted_pod_fields(&object.tree()).to_string().into();
+            *replicas.entry(Pod::of(object).counted_fields.call_once(fields)).or_default() += 1;
+        } else {
+            counted.push((if only_counts { Value::Null } else { object.tree() }, 1));
+        }
     }
-    if Evaluator::of(resource).only_counts() { Value::Null } else { object.tree() }
+    let parse = |fields: &str| json::parse(fields.as_bytes()).unwrap_or_default();
+    counted.extend(replicas.into_iter().map(|(fields, times)| (parse(fields), times)));
+    counted
 }
 
 /// Whether a Pod uses what its spec requests until it terminates. Generation 1 means no resize.
@@ -130,7 +142,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let objects = |wanted: GroupResource<'_>| {
         let resource = resources.iter().find(|one| group_resource(**one) == wanted);
         let rows = resource.into_iter().flat_map(|one| view.in_namespace(*one, &row.key.namespace));
-        rows.map(|row| counted_fields(wanted, row)).collect::<Vec<_>>().into_iter()
+        counted_objects(wanted, rows)
     };
     let tree = row.tree();
     let mut status = recount(&tree, &groups, objects, ctx.now);

@@ -11,6 +11,8 @@ mod pods;
 mod resource_claims;
 mod services;
 
+pub use pods::counted_pod_fields;
+
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -214,8 +216,8 @@ fn selects(scope: &Value, name: Option<&str>) -> bool {
 }
 
 /// Recomputes a quota's `status`: its hard limits and the total usage. `objects` returns the
-/// namespace's objects of a resource.
-pub fn recount<'v, I: Iterator<Item = Value> + 'v>(
+/// namespace's objects of a resource, each with the number of times that it counts.
+pub fn recount<I: IntoIterator<Item = (Value, usize)>>(
     quota: &Value,
     resources: &[GroupResource<'_>],
     objects: impl Fn(GroupResource<'_>) -> I,
@@ -231,10 +233,11 @@ pub fn recount<'v, I: Iterator<Item = Value> + 'v>(
         if !hard.keys().any(|name| evaluator.counts(name)) {
             continue;
         }
-        for object in objects(*resource).filter(|object| evaluator.matches(&counted, object)) {
+        let objects = objects(*resource).into_iter();
+        for (object, times) in objects.filter(|(object, _)| evaluator.matches(&counted, object)) {
             let mut usage = evaluator.usage(&object, now);
             usage.retain(|name, _| hard.contains_key(name));
-            add(&mut used, &usage);
+            (0..times).for_each(|_| add(&mut used, &usage));
         }
     }
     json!({"hard": quota["spec"]["hard"], "used": shown(&used)})

@@ -10,7 +10,7 @@ use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::resources::{
     Requirement, ResourceList, add, has_pod_level, resized_pod_total, resource_list,
 };
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::{one, selects, text};
 
@@ -35,6 +35,21 @@ pub(crate) fn counts(name: &str) -> bool {
 /// Whether device plugins count it, not Kubernetes itself.
 fn is_extended(name: &str) -> bool {
     name.contains('/') && !name.contains("kubernetes.io/")
+}
+
+/// The fields that decide the scopes and the usage of a Pod that is neither resized nor deleted.
+/// They are equal among replicas.
+pub fn counted_pod_fields(pod: &Value) -> Value {
+    let pick = |object: &Value, names: &[&str]| -> Value {
+        names.iter().filter_map(|name| Some((*name, object.get(name)?.clone()))).collect()
+    };
+    let names = ["activeDeadlineSeconds", "affinity", "overhead", "priorityClassName", "resources"];
+    let mut spec = pick(&pod["spec"], &names);
+    for list in ["containers", "initContainers"] {
+        let containers = pod["spec"][list].as_array().into_iter().flatten();
+        spec[list] = containers.map(|one| pick(one, &["resources", "restartPolicy"])).collect();
+    }
+    json!({"spec": spec, "status": pick(&pod["status"], &["phase", "qosClass"])})
 }
 
 pub(crate) fn usage(pod: &Value, now: Timestamp) -> ResourceList {
@@ -139,4 +154,28 @@ pub(crate) fn missing(limited: &[&String], pod: &Value) -> Option<String> {
     });
     let parts: Vec<String> = parts.collect();
     (!parts.is_empty()).then(|| format!("must specify {}", parts.join("; ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_counted_fields_have_the_usage_and_the_scopes_of_the_pod() {
+        let cpu = |cpu: &str| json!({"requests": {"cpu": cpu}, "limits": {"cpu": cpu}});
+        let term = json!([{"namespaces": ["other"]}]);
+        let pod = json!({"status": {"phase": "Running", "qosClass": "BestEffort"}, "spec": {
+            "activeDeadlineSeconds": 5, "priorityClassName": "high", "overhead": {"cpu": "1"},
+            "affinity": {"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": term}},
+            "resources": {"requests": {"memory": "1Gi"}},
+            "containers": [{"name": "a", "resources": cpu("2")}],
+            "initContainers": [{"name": "b", "resources": cpu("4"), "restartPolicy": "Always"}]}});
+        let counted = counted_pod_fields(&pod);
+        let used = usage(&counted, Timestamp::UNIX_EPOCH);
+        assert_eq!(used, usage(&pod, Timestamp::UNIX_EPOCH));
+        assert_eq!(crate::shown(&used)["requests.cpu"], "7");
+        for scope in ["Terminating", "BestEffort", "PriorityClass", "CrossNamespacePodAffinity"] {
+            assert!(in_scope(&json!({"scopeName": scope, "operator": "Exists"}), &counted));
+        }
+    }
 }

@@ -11,6 +11,7 @@ use knarr_api_core::storage::ephemeral_claim;
 use knarr_reconcile_core::{CachedObject, or_default, timestamp};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
+use spin::Once;
 
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 
@@ -41,7 +42,7 @@ pub(crate) struct NamedPort {
 }
 
 /// What controllers read of a Pod.
-#[derive(Debug, Default, PartialEq, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 #[serde(from = "Object")]
 pub(crate) struct Pod {
     /// 1 until the spec changes or the Pod is deleted; 0 if it is not recorded.
@@ -65,6 +66,8 @@ pub(crate) struct Pod {
     pub(crate) claim_templates: Box<[Box<str>]>,
     /// The most restarts of a container, and of a sidecar.
     pub(crate) restarts: [i32; 2],
+    /// The JSON that quotas count, set by the first recount.
+    pub(crate) counted_fields: Once<Box<str>>,
 }
 
 impl Pod {
@@ -233,6 +236,7 @@ impl From<Object> for Pod {
             .filter_map(|entry| entry.resource_claim_template_name.clone());
         Self {
             generation: metadata.generation,
+            counted_fields: Once::new(),
             resource_claims: entries.filter_map(|one| one.resource_claim_name.clone()).collect(),
             claim_templates: templates.collect(),
             claims: claims.collect(),
