@@ -240,7 +240,8 @@ fn tell_watchers(pki: &Path, server: &Server, accept: &'static str, round: usize
 fn many(pki: &Path, server: &Server) -> Outcome<Vec<Row>> {
     let mut connection = Connection::open(pki, server.port)?;
     (ROUNDS * REQUESTS..MANY).try_for_each(|n| send(&mut connection, JSON, "POST", MAPS, n))?;
-    let memory = Row::new("memory with 50,000 ConfigMaps", "MB", vec![server.process.memory()?]);
+    let memory = vec![server.process.memory()?];
+    let memory = Row::new("memory with 50,000 ConfigMaps and 12,000 Pods", "MB", memory);
     let mut lists = Connection::open(pki, server.port)?;
     let lister = thread::spawn(move || {
         let path = format!("{MAPS}?labelSelector=app=nobody");
