@@ -396,10 +396,10 @@ fn dns(_: &Site) -> Outcome<Vec<Row>> {
     let output =
         Command::new(root().join("target/release/examples/questions")).arg("5").output()?;
     let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
-    let rate = |word: &str| -> Outcome<f64> {
-        let line = text.lines().find(|line| line.starts_with(word));
-        let figure = line.and_then(|line| line.split(" rate ").nth(1));
-        Ok(figure.ok_or(format!("no figures: {text}"))?.trim().parse()?)
+    let figure = |server: &str, name: &str| -> Outcome<f64> {
+        let line = text.lines().find(|line| line.starts_with(server));
+        let figure = line.and_then(|line| line.split(' ').skip_while(|word| *word != name).nth(1));
+        Ok(figure.ok_or(format!("no figures: {text}"))?.parse()?)
     };
     let row = |name: &str, unit, median, p90| Row {
         name: name.into(),
@@ -411,14 +411,12 @@ fn dns(_: &Site) -> Outcome<Vec<Row>> {
         target: None,
     };
     let mut rows = Vec::new();
-    for (word, rates, waits) in [
-        ("knarr", "DNS questions, knarr", "wait for DNS, knarr"),
-        ("unbound", "DNS questions, unbound", "wait for DNS, unbound"),
-    ] {
-        let rate = rate(word)? / 1e3;
-        rows.push(row(rates, "k/s", rate, rate));
-        let (p50, p90) = percentiles(&text, word).ok_or(format!("no figures: {text}"))?;
-        rows.push(row(waits, "µs", p50 * 1e3, p90 * 1e3));
+    for server in ["knarr", "unbound"] {
+        let (rate, cpu) = (figure(server, "rate")? / 1e3, figure(server, "cpu")?);
+        rows.push(row(&format!("DNS queries, {server}"), "k/s", rate, rate));
+        rows.push(row(&format!("CPU per query, {server}"), "µs", cpu, cpu));
+        let (p50, p90) = percentiles(&text, server).ok_or(format!("no figures: {text}"))?;
+        rows.push(row(&format!("DNS latency, {server}"), "µs", p50 * 1e3, p90 * 1e3));
     }
     Ok(rows)
 }

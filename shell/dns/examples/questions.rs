@@ -3,7 +3,9 @@
 #![allow(clippy::print_stdout, reason = "it reports to whoever runs it")]
 
 use std::fmt::Write;
+use std::io::{IoSlice, IoSliceMut};
 use std::net::{SocketAddr, UdpSocket};
+use std::os::fd::AsRawFd;
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant};
@@ -13,6 +15,8 @@ use knarr_dns_core::{Clients, Query, Zone, addresses_in, kind};
 use knarr_kube_proxy_core::Services;
 use knarr_pki::Trust;
 use knarr_reconcile_core::Change;
+use nix::sys::socket::{MsgFlags, MultiHeaders, recvmmsg};
+use rustix::net::{MMsgHdr, SendAncillaryBuffer, SendFlags, sendmmsg};
 
 /// As in the server.
 #[global_allocator]
@@ -21,6 +25,8 @@ static ALLOCATOR: knarr_allocator::ByRole = knarr_allocator::ByRole("pod-shim");
 const SERVICES: usize = 1_000;
 /// Questions on their way at a time.
 const WINDOW: usize = 64;
+/// The most queries per system call.
+const BATCH: usize = 16;
 const ROUND: Duration = Duration::from_secs(2);
 const OURS: ([u8; 4], u16) = ([127, 0, 0, 53], 5301);
 const THEIRS: ([u8; 4], u16) = ([127, 0, 0, 53], 5302);
@@ -103,36 +109,59 @@ fn ask_one(server: SocketAddr) -> Option<()> {
         .then_some(())
 }
 
-/// Questions a second, and how long each waited.
-fn round(server: SocketAddr) -> (f64, Vec<Duration>) {
-    let questions: Vec<Vec<u8>> =
+/// Sends `count` queries in one system call. `sent` has the send time of every query so far.
+fn send(socket: &UdpSocket, queries: &[Vec<u8>], sent: &mut Vec<Instant>, count: usize) {
+    let numbers = sent.len()..sent.len() + count;
+    let ids: Vec<_> = numbers.clone().map(|number| (number as u16).to_be_bytes()).collect();
+    let parts = numbers.zip(&ids).map(|(number, id)| {
+        let parts = [id, &queries[number % SERVICES][2..]].map(IoSlice::new);
+        (parts, SendAncillaryBuffer::default())
+    });
+    let mut parts: Vec<_> = parts.collect();
+    let mut messages: Vec<_> =
+        parts.iter_mut().map(|(parts, none)| MMsgHdr::new(parts, none)).collect();
+    sent.resize(sent.len() + count, Instant::now());
+    assert_eq!(sendmmsg(socket, &mut messages, SendFlags::empty()), Ok(count));
+}
+
+/// The latency of each query that was answered in one round. System calls are batched, or the
+/// client would be slower than either server.
+fn round(server: SocketAddr) -> Vec<Duration> {
+    let queries: Vec<Vec<u8>> =
         (0..SERVICES).map(|at| Query::new(0, &name(at), kind::A).bytes()).collect();
     let socket = UdpSocket::bind("127.0.0.1:0").expect("a socket");
     socket.set_read_timeout(Some(Duration::from_secs(1))).expect("a socket");
     socket.connect(server).expect("a socket");
-    let mut sent = vec![Instant::now(); 1 << 16];
-    let mut waited = Vec::new();
-    let mut id = 0_u16;
-    let mut ask = |sent: &mut Vec<Instant>| {
-        let mut question = questions[usize::from(id) % SERVICES].clone();
-        question[..2].copy_from_slice(&id.to_be_bytes());
-        sent[usize::from(id)] = Instant::now();
-        socket.send(&question).expect("a socket");
-        id = id.wrapping_add(1);
-    };
-    (0..WINDOW).for_each(|_| ask(&mut sent));
-    let began = Instant::now();
-    let mut buffer = [0; 1500];
-    while began.elapsed() < ROUND {
-        // A question that was lost is made up for by another.
-        if socket.recv(&mut buffer).is_ok() {
-            let id = u16::from_be_bytes([buffer[0], buffer[1]]);
-            waited.push(sent[usize::from(id)].elapsed());
-            assert_eq!(buffer[7], 1, "one address");
+    let (mut sent, mut latencies) = (Vec::new(), Vec::new());
+    (0..WINDOW / BATCH).for_each(|_| send(&socket, &queries, &mut sent, BATCH));
+    let (began, mut buffers) = (Instant::now(), [[0; 512]; BATCH]);
+    let mut headers = MultiHeaders::<()>::preallocate(BATCH, None);
+    while latencies.len() < sent.len() {
+        let mut slices = buffers.each_mut().map(|buffer| [IoSliceMut::new(buffer)]);
+        let flags = MsgFlags::MSG_WAITFORONE;
+        let replies = recvmmsg(socket.as_raw_fd(), &mut headers, &mut slices, flags, None);
+        let count = replies.expect("no query is lost").count();
+        for reply in &buffers[..count] {
+            let age = (sent.len() as u16).wrapping_sub(u16::from_be_bytes([reply[0], reply[1]]));
+            latencies.push(sent[sent.len() - usize::from(age)].elapsed());
+            assert_eq!(reply[7], 1, "one address");
         }
-        ask(&mut sent);
+        if began.elapsed() < ROUND {
+            send(&socket, &queries, &mut sent, count);
+        }
     }
-    (waited.len() as f64 / began.elapsed().as_secs_f64(), waited)
+    latencies
+}
+
+/// The CPU time of a process's threads, without the client's.
+fn server_cpu(pid: u32) -> Duration {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).expect("a process").flatten();
+    let client = std::process::id().to_string();
+    let nanoseconds = threads.filter(|thread| thread.file_name() != *client).filter_map(|thread| {
+        let statistics = std::fs::read_to_string(thread.path().join("schedstat")).ok()?;
+        statistics.split(' ').next()?.parse::<u64>().ok()
+    });
+    Duration::from_nanos(nanoseconds.sum())
 }
 
 fn main() {
@@ -142,26 +171,27 @@ fn main() {
     let threads = Threads::start().expect("threads");
     ours(&threads);
     let unbound = theirs(&dir);
-    let mut all = [("knarr", OURS), ("unbound", THEIRS)]
-        .map(|(name, at)| (name, SocketAddr::from(at), Vec::new(), Vec::new()));
+    let mut all = [("knarr", OURS, std::process::id()), ("unbound", THEIRS, unbound.0.id())]
+        .map(|(name, at, pid)| (name, SocketAddr::from(at), pid, Vec::new(), Vec::new()));
+    let before = all.each_ref().map(|(_, _, pid, ..)| server_cpu(*pid));
     for _ in 0..rounds {
-        for (_, server, rates, waits) in &mut all {
-            let (rate, waited) = round(*server);
-            rates.push(rate);
-            waits.extend(waited);
+        for (_, server, _, rates, waits) in &mut all {
+            let latencies = round(*server);
+            rates.push(latencies.len() as f64 / ROUND.as_secs_f64());
+            waits.extend(latencies);
         }
     }
-    drop(unbound);
     std::fs::remove_dir_all(&dir).ok();
-    for (name, _, mut rates, mut waits) in all {
+    for ((name, _, pid, mut rates, mut waits), before) in all.into_iter().zip(before) {
         rates.sort_by(f64::total_cmp);
         waits.sort();
         let part = |of: usize| waits[waits.len() * of / 1000];
         println!(
-            "{name}: p50 {:?} p90 {:?} p99 {:?} rate {:.0}",
+            "{name}: p50 {:?} p90 {:?} p99 {:?} cpu {:.2} rate {:.0}",
             part(500),
             part(900),
             part(990),
+            server_cpu(pid).saturating_sub(before).as_secs_f64() * 1e6 / waits.len() as f64,
             rates[rates.len() / 2]
         );
     }
