@@ -28,7 +28,7 @@ const MAX_EVENTS: usize = if cfg!(test) { 2 * PAGE } else { 16_384 };
 const MAX_BYTES: usize = if cfg!(test) { 1 << 20 } else { 64 << 20 };
 /// The most events that a watch takes from the log at once.
 const PAGE: usize = 64;
-/// How many revisions back the log is extended at most.
+/// Maximum backfill, in revisions.
 const BACKFILL_SPAN: u64 = 500_000;
 /// Revisions per backfill step. Live events are dispatched between steps.
 const BACKFILL_STEP: u64 = if cfg!(test) { 50 } else { 10_000 };

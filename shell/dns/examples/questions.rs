@@ -125,7 +125,7 @@ fn send(socket: &UdpSocket, queries: &[Vec<u8>], sent: &mut Vec<Instant>, count:
 }
 
 /// The latency of each query that was answered in one round. System calls are batched, or the
-/// client would be slower than either server.
+/// client would limit the rate.
 fn round(server: SocketAddr) -> Vec<Duration> {
     let queries: Vec<Vec<u8>> =
         (0..SERVICES).map(|at| Query::new(0, &name(at), kind::A).bytes()).collect();
