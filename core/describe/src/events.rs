@@ -5,7 +5,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::json::{elements, text};
-use knarr_printers_core::{cells, go_sort};
+use knarr_printers_core::cells;
 use serde_json::Value;
 
 use crate::fields::{name, namespace, or};
@@ -49,7 +49,7 @@ pub(crate) fn write(page: &mut Page<'_>, object: &Value, search: Search) -> Outc
         page.line("Events:\t<none>");
         return Ok(());
     }
-    go_sort::sort(&mut events, |left, right| left.0 < right.0);
+    events.sort_by_key(|(time, _)| *time);
     page.line("Events:\n  Type\tReason\tAge\tFrom\tMessage\n  ----\t------\t----\t----\t-------");
     for (_, event) in events {
         row(page, event);

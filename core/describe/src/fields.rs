@@ -11,7 +11,7 @@ use jiff::Zoned;
 use knarr_api_core::json::{elements, items, text};
 use knarr_api_core::quantity::Quantity;
 use knarr_jsonpath_core::go_format;
-use knarr_printers_core::{cells, go_sort};
+use knarr_printers_core::cells;
 use serde_json::Value;
 
 const ACCESS_MODES: [(&str, &str); 4] = [
@@ -108,10 +108,10 @@ pub(crate) fn bytes(value: &Value) -> Vec<u8> {
     STANDARD.decode(string(value)).unwrap_or_default()
 }
 
-/// The elements of an array, sorted by a key, with upstream's order of ties.
+/// The elements of an array, sorted by a key.
 pub(crate) fn sorted<'a, K: Ord>(array: &'a Value, key: impl Fn(&'a Value) -> K) -> Vec<&'a Value> {
     let mut sorted: Vec<&'a Value> = elements(array).collect();
-    go_sort::sort(&mut sorted, |left, right| key(left) < key(right));
+    sorted.sort_by_key(|element| key(element));
     sorted
 }
 
@@ -140,7 +140,7 @@ pub(crate) fn selector(selector: &Value) -> String {
         };
         terms.push((key, term));
     }
-    go_sort::sort(&mut terms, |left, right| left.0 < right.0);
+    terms.sort_by_key(|term| term.0);
     terms.into_iter().map(|term| term.1).collect::<Vec<_>>().join(",")
 }
 

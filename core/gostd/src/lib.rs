@@ -6,3 +6,4 @@ extern crate alloc;
 pub mod duration;
 pub mod fnv;
 pub mod percent;
+pub mod sort;

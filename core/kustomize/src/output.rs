@@ -5,12 +5,12 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use knarr_gostd_core::sort::sorted;
 use serde_json::Value;
 
 use crate::context::Context;
 use crate::error::{Result, fail};
 use crate::field_spec::FieldSpec;
-use crate::go;
 use crate::host::{Reorder, Warning};
 use crate::id::{FIRST_KINDS, Id, LAST_KINDS, or};
 use crate::kustomization::{Kustomization, StringMap};
@@ -151,7 +151,7 @@ fn sort_by_kind(all: &mut Resources, first: &[impl AsRef<str>], last: &[impl AsR
         let name = format!("{}|{}", or(resource.namespace(), "~X"), or(resource.name(), "~N"));
         (resource.gvk().sort_key(first, last), name, resource)
     });
-    let sorted = go::sorted(keyed, |(a_kind, a_name, a), (b_kind, b_name, b)| {
+    let sorted = sorted(keyed, |(a_kind, a_name, a), (b_kind, b_name, b)| {
         let are_namespaces = a.kind() == "Namespace" && b.kind() == "Namespace";
         if a_kind == b_kind {
             a_name < b_name

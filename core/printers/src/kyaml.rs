@@ -5,7 +5,13 @@ use alloc::string::String;
 use knarr_jsonpath_core::go_format::{self, Layout};
 use serde_json::Value;
 
-use crate::{yaml, yaml_scalars};
+use crate::yaml::escape_letter;
+use crate::yaml::resolve::{Resolved, resolve};
+
+/// Keys that are quoted, in any case.
+const KEYWORDS: [&str; 14] = [
+    "null", "true", "false", "yes", "no", "on", "off", "y", "n", "t", "f", "inf", "infinity", "nan",
+];
 
 /// Appends a value that starts on a line of this indentation level.
 pub(crate) fn write(out: &mut String, value: &Value, level: usize) {
@@ -33,7 +39,7 @@ pub(crate) fn mapping<'a>(
     out.push('{');
     for (key, value) in members {
         break_line(out, level + 1);
-        if yaml_scalars::is_plain_kyaml_key(key) {
+        if is_plain_key(key) {
             out.push_str(key);
         } else {
             out.push('"');
@@ -46,6 +52,16 @@ pub(crate) fn mapping<'a>(
     }
     break_line(out, level);
     out.push('}');
+}
+
+fn is_plain_key(key: &str) -> bool {
+    let is_word = |c: char| c == '_' || c.is_alphanumeric();
+    key.starts_with(is_word)
+        && key.ends_with(is_word)
+        && key.chars().all(|c| is_word(c) || matches!(c, '-' | '.' | '/'))
+        && !KEYWORDS.iter().any(|word| word.eq_ignore_ascii_case(key))
+        && resolve(key) == Resolved::Str
+        && !matches!(resolve(key.trim_start_matches('_')), Resolved::Int(_) | Resolved::Float(_))
 }
 
 /// Elements share the lines of their brackets if all of them are collections.
@@ -92,7 +108,7 @@ fn value_character(out: &mut String, c: char) {
 }
 
 fn character(out: &mut String, c: char) {
-    match yaml::escape_letter(c) {
+    match escape_letter(c) {
         Some(letter) => out.extend(['\\', letter]),
         None if go_format::is_print(c) => out.push(c),
         None => go_format::write_escape(out, c),

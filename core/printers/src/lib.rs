@@ -19,7 +19,6 @@ extern crate alloc;
 pub mod cells;
 mod custom_columns;
 mod flags;
-pub mod go_sort;
 mod go_template;
 mod kyaml;
 mod printer;
@@ -27,14 +26,13 @@ mod sort_by;
 mod table;
 mod tabwriter;
 pub mod terminal;
-pub mod yaml;
-mod yaml_scalars;
 
 use alloc::string::String;
 use core::fmt;
 
 pub use flags::{GetOutput, OutputFlags, ReadFile};
 pub use knarr_jsonpath_core::MissingKeys;
+pub use knarr_yaml_core as yaml;
 pub use printer::Printer;
 pub use sort_by::SortBy;
 pub use table::{TableOptions, TablePrinter};

@@ -85,7 +85,7 @@ impl Encoding {
         let mut out = String::new();
         match self {
             Self::Json => go_format::write_json(&mut out, item, Layout::Indented(2)),
-            Self::Yaml => return yaml::element(item),
+            Self::Yaml => return yaml::to_sequence_item(item),
             Self::Kyaml => kyaml::write(&mut out, item, 1),
         }
         out

@@ -1,4 +1,7 @@
 //! `--sort-by`: orders objects, or the rows of a Table, by the first value that a path selects.
+//!
+//! Ties keep their order, except that objects without the field are reversed. Upstream does the
+//! same for up to 12 objects, and mixes the ties of longer lists.
 
 use alloc::borrow::ToOwned;
 use alloc::format;
@@ -6,10 +9,11 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::quantity::Quantity;
+use knarr_gostd_core::sort::sorted;
 use knarr_jsonpath_core::{JsonPath, complete, go_format};
 use serde_json::Value;
 
-use crate::{Error, go_sort};
+use crate::Error;
 
 /// A parsed `--sort-by`.
 #[derive(Clone, Debug)]
@@ -77,7 +81,7 @@ impl SortBy {
             return Err(Error::Sort(message));
         }
         let mut failure: Option<String> = None;
-        go_sort::sort(&mut keys, |left, right| {
+        let keys = sorted(keys, |left, right| {
             let result = is_less(left, right);
             failure = failure.take().or_else(|| result.clone().err());
             result.unwrap_or_default()

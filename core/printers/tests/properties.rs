@@ -1,6 +1,6 @@
-//! Properties of the encoders, the flag parser and the sort, on seeded random input.
+//! Properties of the encoders and the template parsers, on seeded random input.
 
-use knarr_printers_core::{OutputFlags, TabWriter, go_sort};
+use knarr_printers_core::{OutputFlags, TabWriter};
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -84,22 +84,5 @@ proptest! {
         let mut writer = TabWriter::for_tables();
         writer.write(&text);
         prop_assert_eq!(writer.flush().replace(' ', ""), text.replace('\t', ""));
-    }
-
-    #[test]
-    fn the_sort_sorts(numbers in vec(0_u8..20, 0..200)) {
-        let (mut actual, mut expected) = (numbers.clone(), numbers);
-        go_sort::sort(&mut actual, |left, right| left < right);
-        expected.sort_unstable();
-        prop_assert_eq!(actual, expected);
-    }
-
-    #[test]
-    fn the_sort_survives_any_comparison(answers in vec(any::<bool>(), 1..9), length in 0_u8..200) {
-        let mut numbers: Vec<u8> = (0..length).collect();
-        let mut answers = answers.into_iter().cycle();
-        go_sort::sort(&mut numbers, |_, _| answers.next().unwrap());
-        numbers.sort_unstable();
-        prop_assert!(numbers.into_iter().eq(0..length));
     }
 }

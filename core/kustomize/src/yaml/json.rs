@@ -6,10 +6,10 @@
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use knarr_yaml_core::resolve::{Resolved, resolve, resolve_v2};
+use knarr_yaml_core::{allows_block, sorted_members, string_style};
 use serde_json::{Map, Value};
 
-use super::emit::allows_block;
-use super::resolve::{Resolved, needs_quotes, resolve, resolve_v2};
 use super::{Layout, Node, Scalar, Style, Tag, parse};
 use crate::error::{Result, fail};
 use crate::go;
@@ -33,7 +33,7 @@ impl Node {
     pub fn from_json(value: &Value, source: Source) -> Node {
         let layout = if source == Source::Json { Layout::Flow } else { Layout::Block };
         let plain = |text: String| {
-            let tag = resolve(&text).tag();
+            let tag = Tag::of(&text);
             Node::scalar(text, tag)
         };
         match value {
@@ -42,7 +42,7 @@ impl Node {
                 Node::List(items.iter().map(|item| Node::from_json(item, source)).collect(), layout)
             }
             Value::Object(fields) => {
-                let fields = go::sorted(fields, |a, b| is_key_less(a.0, b.0)).into_iter();
+                let fields = sorted_members(fields).into_iter();
                 let entries = fields.map(|(k, v)| (string(k, source), Node::from_json(v, source)));
                 Node::Map(entries.collect(), layout)
             }
@@ -57,32 +57,8 @@ impl Node {
 }
 
 fn string(text: &str, source: Source) -> Scalar {
-    let style = if source == Source::Json || needs_quotes(text) {
-        Style::DoubleQuoted
-    } else if text.contains('\n') {
-        Style::Literal
-    } else {
-        Style::Plain
-    };
+    let style = if source == Source::Json { Style::DoubleQuoted } else { string_style(text) };
     Scalar { style, ..Scalar::new(text, Tag::Str) }
-}
-
-/// go-yaml's order of keys: letters after other characters, and runs of digits by their value.
-fn is_key_less(a: &str, b: &str) -> bool {
-    let Some(((at, x), y)) = a.char_indices().zip(b.chars()).find(|((_, x), y)| x != y) else {
-        return a.len() < b.len();
-    };
-    if x.is_alphabetic() || y.is_alphabetic() {
-        return (x.is_alphabetic(), x) < (y.is_alphabetic(), y);
-    }
-    let mut preceding = a[..at].bytes().rev().take_while(u8::is_ascii_digit);
-    let start = i64::from((x == '0' || y == '0') && preceding.any(|digit| digit != b'0'));
-    let run = |text: &str| {
-        text[at..].bytes().take_while(u8::is_ascii_digit).fold((start, 0), |(sum, count), digit| {
-            (sum.wrapping_mul(10).wrapping_add(i64::from(digit - b'0')), count + 1)
-        })
-    };
-    (run(a), x) < (run(b), y)
 }
 
 /// `outer` is `Flow` anywhere inside a flow collection.
@@ -112,7 +88,7 @@ fn to_json(node: &Node, outer: Layout) -> Result<Value> {
 fn scalar_to_json(scalar: &Scalar, layout: Layout) -> Result<Value> {
     let Scalar { text, tag, style, .. } = scalar;
     let resolved = if *tag == Tag::Str { Resolved::Str } else { resolve(text) };
-    let actual = resolved.tag();
+    let actual = if resolved == Resolved::Str { Tag::Str } else { Tag::of(text) };
     if *tag != Tag::Untagged && *tag != actual && (*tag, actual) != (Tag::Float, Tag::Int) {
         fail!("yaml: cannot decode {} `{text}` as a {}", actual.name(), tag.name());
     }

@@ -1,17 +1,17 @@
 //! YAML nodes that keep the text, type and quoting of their scalars.
 
-mod emit;
 mod json;
 mod parse;
-mod resolve;
 
 use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-pub(crate) use emit::to_yaml;
 pub(crate) use json::{Source, config_to_json};
+use knarr_yaml_core::resolve::{self, Resolved};
+pub(crate) use knarr_yaml_core::{Layout, Style, to_string as to_yaml};
+use knarr_yaml_core::{Tree, View};
 pub(crate) use parse::{has_presentation, parse, parse_documents};
 
 use crate::error::{Cause, Error, Result, fail};
@@ -29,12 +29,6 @@ pub(crate) enum Kind {
     Scalar,
     List,
     Map,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Layout {
-    Block,
-    Flow,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -57,15 +51,6 @@ pub(crate) enum Tag {
     Str,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Style {
-    Plain,
-    SingleQuoted,
-    DoubleQuoted,
-    Literal,
-    Folded,
-}
-
 /// Joins the copies of a label or annotation that one transformer added to one object.
 ///
 /// Upstream inserts a single node in all places, so a later change of the label also changes the
@@ -77,6 +62,18 @@ pub(crate) struct Link {
 }
 
 impl Tag {
+    /// The type of a plain scalar.
+    pub fn of(text: &str) -> Self {
+        match resolve::resolve(text) {
+            Resolved::Null => Self::Null,
+            Resolved::Bool(_) => Self::Bool,
+            Resolved::Int(_) => Self::Int,
+            Resolved::Float(_) => Self::Float,
+            Resolved::Timestamp(_) => Self::Timestamp,
+            Resolved::Str => Self::Str,
+        }
+    }
+
     pub fn name(self) -> String {
         format!("!!{self:?}").to_lowercase()
     }
@@ -106,9 +103,37 @@ impl Scalar {
             self.style = Style::DoubleQuoted;
         }
     }
+
+    /// Quotes or a tag keep the type where the text alone would have another.
+    fn view(&self) -> knarr_yaml_core::Scalar<'_> {
+        let is_mistyped = self.tag != Tag::Untagged && self.tag != Tag::of(&self.text);
+        let needs_quotes = is_mistyped && self.is_string() && self.style == Style::Plain;
+        knarr_yaml_core::Scalar {
+            text: self.text.as_str().into(),
+            style: if needs_quotes { Style::DoubleQuoted } else { self.style },
+            tag: (is_mistyped && !self.is_string()).then(|| self.tag.name()),
+        }
+    }
+}
+
+impl Tree for Node {
+    fn view(&self) -> View<'_, Self> {
+        match self {
+            Self::Scalar(scalar) => View::Scalar(scalar.view()),
+            Self::List(items, layout) => View::List(items, *layout),
+            Self::Map(entries, layout) => {
+                View::Map(entries.iter().map(|(key, value)| (key.view(), value)).collect(), *layout)
+            }
+        }
+    }
 }
 
 impl Node {
+    /// The node in its own order and styles, without wrapping.
+    pub fn to_text(&self) -> String {
+        knarr_yaml_core::to_unwrapped_string(self)
+    }
+
     pub fn scalar(text: impl Into<String>, tag: Tag) -> Self {
         Self::Scalar(Scalar::new(text, tag))
     }

@@ -9,7 +9,6 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use granit_parser::{Event, Options, Parser, ScalarStyle, StructureStyle};
 
-use super::resolve::resolve;
 use super::{Kind, Layout, Node, Scalar, Style, Tag};
 use crate::error::{Cause, Error, Result, fail};
 use crate::limits::{MAX_ALIAS_BYTES, MAX_DEPTH};
@@ -93,7 +92,7 @@ fn scalar(text: String, style: ScalarStyle, tag: Option<&granit_parser::Tag>) ->
         ScalarStyle::Folded => Style::Folded,
     };
     let Some(tag) = tag else {
-        let tag = if style == Style::Plain { resolve(&text).tag() } else { Tag::Str };
+        let tag = if style == Style::Plain { Tag::of(&text) } else { Tag::Str };
         return Ok(Scalar { text, tag, style, link: None });
     };
     let quoted =

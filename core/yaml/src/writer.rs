@@ -3,34 +3,22 @@
 use alloc::format;
 use alloc::string::String;
 
-use serde_json::Value;
+use crate::{Layout, Scalar, Style, Tree, View};
 
-use super::resolve::resolve;
-use super::{Layout, Node, Scalar, Source, Style, Tag};
-
-/// The column after which the output wraps a scalar at its next space.
-const WIDTH: usize = 80;
 /// A longer key is written as `? key`.
 const MAX_SIMPLE_KEY: usize = 128;
-const ESCAPED: &str = "\0\x07\x08\t\n\x0b\x0c\r\x1b\"\\\u{85}\u{a0}\u{2028}\u{2029}";
-const ESCAPES: &str = "0abtnvfre\"\\N_LP";
+const ESCAPED: &str = "\0\x07\x08\t\n\x0b\x0c\r\x1b\u{85}\u{a0}\u{2028}\u{2029}";
+const ESCAPES: &str = "0abtnvfreN_LP";
 
-/// A value as `sigs.k8s.io/yaml` writes it: sorted keys and wrapped lines.
-pub(crate) fn to_yaml(value: &Value) -> String {
-    document(&Node::from_json(value, Source::Yaml), WIDTH)
+/// One document, in the tree's own order and styles, without wrapping.
+pub fn to_unwrapped_string(tree: &impl Tree) -> String {
+    document(tree.view(), usize::MAX)
 }
 
-impl Node {
-    /// The node in its own order and styles, without wrapping.
-    pub fn to_text(&self) -> String {
-        document(self, usize::MAX)
-    }
-}
-
-fn document(node: &Node, width: usize) -> String {
+pub(crate) fn document<T: Tree>(root: View<'_, T>, width: usize) -> String {
     let mut writer =
         Writer { out: String::new(), width, column: 0, after_space: true, in_indentation: true };
-    writer.node(node, None, Place::Item);
+    writer.node(root, None, Place::Item);
     writer.indent(0);
     writer.out
 }
@@ -65,27 +53,29 @@ struct Writer {
 
 impl Writer {
     /// `parent` is the indentation of the enclosing collection.
-    fn node(&mut self, node: &Node, parent: Option<usize>, place: Place) {
+    fn node<T: Tree>(&mut self, node: View<'_, T>, parent: Option<usize>, place: Place) {
         let indent = parent.map_or(0, |parent| parent + 2);
+        let is_flow = |layout, count| layout == Layout::Flow || place.is_flow() || count == 0;
         match node {
-            Node::Scalar(scalar) => self.scalar(scalar, indent.max(2), place),
-            Node::List(_, layout) | Node::Map(_, layout)
-                if *layout == Layout::Flow || place.is_flow() || node.is_empty() =>
-            {
-                self.flow(node, indent);
+            View::Scalar(scalar) => self.scalar(&scalar, indent.max(2), place),
+            View::List(items, layout) if is_flow(layout, items.len()) => {
+                self.flow(['[', ']'], items.iter().map(|item| (None, item)), indent);
             }
-            Node::List(items, _) => {
+            View::Map(entries, layout) if is_flow(layout, entries.len()) => {
+                self.flow(['{', '}'], entries.iter().map(|(k, v)| (Some(k), *v)), indent);
+            }
+            View::List(items, _) => {
                 let is_compact = place == Place::Value && !self.in_indentation;
                 let indent = parent.filter(|_| is_compact).unwrap_or(indent);
                 for item in items {
                     self.block_indicator('-', indent);
-                    self.node(item, Some(indent), Place::Item);
+                    self.node(item.view(), Some(indent), Place::Item);
                 }
             }
-            Node::Map(entries, _) => {
+            View::Map(entries, _) => {
                 for (key, value) in entries {
-                    self.key(key, indent);
-                    self.node(value, Some(indent), Place::Value);
+                    self.key(&key, indent);
+                    self.node(value.view(), Some(indent), Place::Value);
                 }
             }
         }
@@ -103,14 +93,16 @@ impl Writer {
         }
     }
 
-    fn flow(&mut self, node: &Node, indent: usize) {
-        let (open, close) = if matches!(node, Node::Map(..)) { ('{', '}') } else { ('[', ']') };
+    fn flow<'a, T: Tree + 'a>(
+        &mut self,
+        [open, close]: [char; 2],
+        entries: impl Iterator<Item = (Option<&'a Scalar<'a>>, &'a T)>,
+        indent: usize,
+    ) {
         self.separate();
         self.put(open);
         self.after_space = true;
-        let items = node.items().iter().map(|item| (None, item));
-        let entries = node.entries().iter().map(|(key, value)| (Some(key), value));
-        for (at, (key, value)) in items.chain(entries).enumerate() {
+        for (at, (key, value)) in entries.enumerate() {
             if at > 0 {
                 self.put(',');
             }
@@ -118,18 +110,18 @@ impl Writer {
                 self.scalar(key, indent, Place::FlowKey);
                 self.put(':');
             }
-            self.node(value, Some(indent), Place::FlowValue);
+            self.node(value.view(), Some(indent), Place::FlowValue);
         }
         self.put(close);
     }
 
     fn scalar(&mut self, scalar: &Scalar, indent: usize, place: Place) {
-        if !scalar.is_string() && resolve(&scalar.text).tag() != scalar.tag {
+        if let Some(tag) = &scalar.tag {
             self.separate();
-            self.write(&scalar.tag.name());
+            self.write(tag);
         }
         let width = if place.is_key() { usize::MAX } else { self.width };
-        let text = scalar.text.as_str();
+        let text = &*scalar.text;
         match select_style(scalar, place) {
             Style::Plain if text.is_empty() => {}
             Style::Plain => self.unescaped(text, "", indent, width),
@@ -251,9 +243,18 @@ fn can_wrap(text: &str, at: usize) -> bool {
     text[at..].starts_with(' ') && at > 0 && at + 1 < text.len() && !text[..at].ends_with(' ')
 }
 
+/// The letter of the short escape sequence for a character: `n` for a line feed.
+pub fn escape_letter(c: char) -> Option<char> {
+    match c {
+        '"' | '\\' => Some(c),
+        ' '..='~' => None,
+        _ => ESCAPED.chars().zip(ESCAPES.chars()).find(|pair| pair.0 == c).map(|pair| pair.1),
+    }
+}
+
 fn escape(c: char) -> String {
-    match (ESCAPED.chars().zip(ESCAPES.chars()).find(|(raw, _)| *raw == c), u32::from(c)) {
-        (Some((_, letter)), _) => format!("\\{letter}"),
+    match (escape_letter(c), u32::from(c)) {
+        (Some(letter), _) => format!("\\{letter}"),
         (None, code @ ..=0xff) => format!("\\x{code:02X}"),
         (None, code @ ..=0xffff) => format!("\\u{code:04X}"),
         (None, code) => format!("\\U{code:08X}"),
@@ -262,12 +263,9 @@ fn escape(c: char) -> String {
 
 /// The scalar's own style if it can express the text, and otherwise the next stronger one.
 fn select_style(scalar: &Scalar, place: Place) -> Style {
-    let text = scalar.text.as_str();
+    let text = &*scalar.text;
     let wanted = match scalar.style {
         Style::Plain if text.contains('\n') => Style::Literal,
-        Style::Plain if scalar.tag == Tag::Str && resolve(text).tag() != Tag::Str => {
-            Style::DoubleQuoted
-        }
         style => style,
     };
     match wanted {
@@ -301,7 +299,8 @@ fn allows_single_quotes(text: &str) -> bool {
     allows_unescaped(text) && !text.split(is_break).skip(1).any(|line| line.starts_with(' '))
 }
 
-pub(super) fn allows_block(text: &str) -> bool {
+/// Whether a literal or folded block can express the text.
+pub fn allows_block(text: &str) -> bool {
     !text.is_empty() && !text.ends_with(' ') && allows_unescaped(text)
 }
 

@@ -1,38 +1,30 @@
 //! The type of a plain scalar, by the rules of go-yaml.
 //!
-//! Objects are read with version 3. Kustomizations and the output use version 2, in which `yes`,
-//! `on` and their like are booleans.
+//! kustomize reads objects with version 3. Kustomizations and all output use version 2, in which
+//! `yes`, `on` and their like are booleans.
 
 use alloc::format;
 use alloc::string::String;
 
-use super::Tag;
-
+/// The value of a plain scalar.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) enum Resolved {
+pub enum Resolved {
+    /// Null.
     Null,
+    /// A boolean.
     Bool(bool),
+    /// An integer that fits `i64` or `u64`.
     Int(i128),
+    /// A float, which may be infinite or NaN.
     Float(f64),
-    /// In the format of RFC 3339.
+    /// A time, in the format of RFC 3339.
     Timestamp(String),
+    /// The text itself.
     Str,
 }
 
-impl Resolved {
-    pub fn tag(&self) -> Tag {
-        match self {
-            Self::Null => Tag::Null,
-            Self::Bool(_) => Tag::Bool,
-            Self::Int(_) => Tag::Int,
-            Self::Float(_) => Tag::Float,
-            Self::Timestamp(_) => Tag::Timestamp,
-            Self::Str => Tag::Str,
-        }
-    }
-}
-
-pub(super) fn resolve(text: &str) -> Resolved {
+/// As version 3 decodes.
+pub fn resolve(text: &str) -> Resolved {
     match text {
         "" | "~" | "null" | "Null" | "NULL" => Resolved::Null,
         "true" | "True" | "TRUE" => Resolved::Bool(true),
@@ -51,7 +43,7 @@ pub(super) fn resolve(text: &str) -> Resolved {
 }
 
 /// As version 2 decodes: with the booleans of YAML 1.1, and timestamps as strings.
-pub(super) fn resolve_v2(text: &str) -> Resolved {
+pub fn resolve_v2(text: &str) -> Resolved {
     match text {
         "y" | "Y" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" => Resolved::Bool(true),
         "n" | "N" | "no" | "No" | "NO" | "off" | "Off" | "OFF" => Resolved::Bool(false),
@@ -63,12 +55,12 @@ pub(super) fn resolve_v2(text: &str) -> Resolved {
 }
 
 /// Whether version 2 decodes the text as something other than a string.
-pub(super) fn is_ambiguous(text: &str) -> bool {
+pub fn is_ambiguous(text: &str) -> bool {
     resolve_v2(text) != Resolved::Str
 }
 
 /// Whether go-yaml writes the string in double quotes to keep it a string.
-pub(super) fn needs_quotes(text: &str) -> bool {
+pub(crate) fn needs_quotes(text: &str) -> bool {
     is_ambiguous(text) || timestamp(text).is_some() || is_sexagesimal(text)
 }
 

@@ -1,0 +1,97 @@
+//! JSON values as `sigs.k8s.io/yaml` writes them: block style, sorted keys and wrapped lines.
+
+use alloc::borrow::Cow;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+
+use knarr_gostd_core::sort::sorted;
+use knarr_jsonpath_core::go_format;
+use serde_json::{Map, Value};
+
+use crate::resolve::needs_quotes;
+use crate::writer::document;
+use crate::{Layout, Scalar, Style, Tree, View};
+
+/// A scalar is wrapped at its first space past this column.
+const WIDTH: usize = 80;
+
+/// One document, without `---`.
+pub fn to_string(value: &Value) -> String {
+    document(value.view(), WIDTH)
+}
+
+/// One item of a sequence that is the document, or a member of the document.
+pub fn to_sequence_item(value: &Value) -> String {
+    document(View::List(core::slice::from_ref(value), Layout::Block), WIDTH)
+}
+
+impl Tree for Value {
+    fn view(&self) -> View<'_, Self> {
+        let plain = |text: String| {
+            View::Scalar(Scalar { text: Cow::Owned(text), style: Style::Plain, tag: None })
+        };
+        match self {
+            Value::Array(items) => View::List(items, Layout::Block),
+            Value::Object(members) => {
+                let members = sorted_members(members).into_iter();
+                View::Map(members.map(|(key, value)| (string(key), value)).collect(), Layout::Block)
+            }
+            Value::String(text) => View::Scalar(string(text)),
+            Value::Number(number) if number.is_f64() => plain(float(self)),
+            _ => plain(self.to_string()),
+        }
+    }
+}
+
+fn string(text: &str) -> Scalar<'_> {
+    Scalar { text: Cow::Borrowed(text), style: string_style(text), tag: None }
+}
+
+/// The preferred style of a string.
+pub fn string_style(text: &str) -> Style {
+    if text.contains('\n') {
+        Style::Literal
+    } else if needs_quotes(text) {
+        Style::DoubleQuoted
+    } else {
+        Style::Plain
+    }
+}
+
+/// Upstream encodes JSON and parses it as YAML, so a whole float becomes an integer if it fits.
+fn float(value: &Value) -> String {
+    let json = go_format::json(value);
+    match json.as_str() {
+        "-0" => "0".into(),
+        _ if json.parse::<i64>().is_ok() || json.parse::<u64>().is_ok() => json,
+        _ => go_format::display(value),
+    }
+}
+
+/// The members in the order of output: letters after other characters, and numbers by value.
+pub fn sorted_members(members: &Map<String, Value>) -> Vec<(&String, &Value)> {
+    sorted(members, |left, right| is_key_less(left.0, right.0))
+}
+
+/// Not transitive.
+fn is_key_less(left: &str, right: &str) -> bool {
+    let mut pairs = left.char_indices().zip(right.chars());
+    let Some(((at, first), second)) = pairs.find(|((_, first), second)| first != second) else {
+        return left.len() < right.len();
+    };
+    match (first.is_alphabetic(), second.is_alphabetic()) {
+        (true, true) => return first < second,
+        (false, false) => {}
+        (_, is_second_letter) => return is_second_letter,
+    }
+    // After a digit other than zero, a zero is not a leading one.
+    let mut common_digits = left[..at].bytes().rev().take_while(u8::is_ascii_digit);
+    let is_significant = (first == '0' || second == '0') && common_digits.any(|c| c != b'0');
+    let run = |text: &str| {
+        let digits = text[at..].bytes().take_while(u8::is_ascii_digit);
+        digits.fold((i64::from(is_significant), 0_usize), |(value, length), digit| {
+            (value.wrapping_mul(10).wrapping_add(i64::from(digit - b'0')), length + 1)
+        })
+    };
+    (run(left), first) < (run(right), second)
+}
