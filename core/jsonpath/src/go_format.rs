@@ -6,7 +6,6 @@ use alloc::borrow::ToOwned;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
-use core::borrow::Borrow;
 use core::fmt::Write as _;
 
 use serde_json::{Number, Value};
@@ -172,7 +171,7 @@ pub fn write_json(out: &mut String, value: &Value, layout: Layout) {
     }
 }
 
-pub(crate) fn write_json_array<V: Borrow<Value>>(out: &mut String, elements: &[V], layout: Layout) {
+fn write_json_array(out: &mut String, elements: &[Value], layout: Layout) {
     if elements.is_empty() {
         out.push_str("[]");
         return;
@@ -180,7 +179,7 @@ pub(crate) fn write_json_array<V: Borrow<Value>>(out: &mut String, elements: &[V
     for (at, element) in elements.iter().enumerate() {
         out.push(if at == 0 { '[' } else { ',' });
         layout.deeper().break_line(out);
-        write_json(out, V::borrow(element), layout.deeper());
+        write_json(out, element, layout.deeper());
     }
     layout.break_line(out);
     out.push(']');

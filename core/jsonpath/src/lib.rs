@@ -6,7 +6,8 @@
 //!
 //! - Wildcards and `..` visit the members of an object by name. client-go's order is random.
 //! - A template with `range` can be evaluated more than once. client-go truncates it on first use.
-//! - Nesting is limited to [`MAX_DEPTH`], and one evaluation to [`DEFAULT_LIMIT`] values.
+//! - Nesting is limited to [`MAX_DEPTH`], and one evaluation to [`DEFAULT_LIMIT`] values and
+//!   [`MAX_OUTPUT_BYTES`] of text.
 //!
 //! Recursion over a document is as deep as the document, which serde_json limits to 128 levels.
 #![no_std]
@@ -33,6 +34,11 @@ pub const MAX_DEPTH: usize = 32;
 /// How many values one evaluation may visit, unless [`JsonPath::with_limit`] sets a limit.
 pub const DEFAULT_LIMIT: usize = 1 << 26;
 
+/// How much text one evaluation may render under the default limit: 1 GiB.
+pub const MAX_OUTPUT_BYTES: usize = DEFAULT_LIMIT * BYTES_PER_VALUE;
+
+const BYTES_PER_VALUE: usize = 16;
+
 /// Why a template cannot be parsed or evaluated. `Display` gives client-go's text.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {
@@ -46,6 +52,8 @@ pub enum Error {
     TooDeep,
     /// The evaluation exceeded its limit.
     TooManyValues,
+    /// The rendered text exceeded its limit.
+    TooMuchOutput,
 }
 
 impl fmt::Display for Error {
@@ -55,6 +63,7 @@ impl fmt::Display for Error {
             Self::NotFound(name) => write!(f, "{name} is not found"),
             Self::TooDeep => write!(f, "template nests deeper than {MAX_DEPTH} levels"),
             Self::TooManyValues => f.write_str("template selects too many values"),
+            Self::TooMuchOutput => f.write_str("template produces too much output"),
         }
     }
 }
@@ -102,7 +111,7 @@ impl JsonPath {
         Self { missing_keys, ..self }
     }
 
-    /// Sets how many values one evaluation may visit.
+    /// Sets how many values one evaluation may visit. The limit on its text changes in proportion.
     #[must_use]
     pub fn with_limit(self, limit: usize) -> Self {
         Self { limit, ..self }
@@ -131,7 +140,11 @@ impl JsonPath {
     pub fn render(&self, document: &Value) -> Result<String, Error> {
         let mut out = String::new();
         for values in self.find(document)? {
-            out += &values.into_iter().map(to_text).collect::<Vec<_>>().join(" ");
+            for (at, value) in values.into_iter().enumerate() {
+                out.extend((at > 0).then_some(' '));
+                out += &to_text(value);
+                self.check_size(&out)?;
+            }
         }
         Ok(out)
     }
@@ -143,10 +156,18 @@ impl JsonPath {
     pub fn render_json(&self, document: &Value) -> Result<String, Error> {
         let mut out = String::new();
         for values in self.find(document)? {
-            go_format::write_json_array(&mut out, &values, Layout::Indented(0));
-            out.push('\n');
+            for (at, value) in values.iter().enumerate() {
+                out += if at == 0 { "[\n    " } else { ",\n    " };
+                go_format::write_json(&mut out, value, Layout::Indented(1));
+                self.check_size(&out)?;
+            }
+            out += if values.is_empty() { "[]\n" } else { "\n]\n" };
         }
         Ok(out)
+    }
+
+    fn check_size(&self, text: &str) -> Result<(), Error> {
+        if text.len() / BYTES_PER_VALUE > self.limit { Err(Error::TooMuchOutput) } else { Ok(()) }
     }
 }
 

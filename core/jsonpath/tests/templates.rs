@@ -48,6 +48,15 @@ fn exponential_templates_stop_at_the_limit() {
 }
 
 #[test]
+fn a_repeated_large_value_stops_at_the_limit() {
+    let document = json!(["x".repeat(1000)]);
+    let path = |template| JsonPath::parse(template).unwrap().with_limit(100);
+    assert_eq!(path("{[0]}").render(&document).unwrap().len(), 1000);
+    assert_eq!(path("{[0,0]}").render(&document), Err(Error::TooMuchOutput));
+    assert_eq!(path("{[0,0]}").render_json(&document), Err(Error::TooMuchOutput));
+}
+
+#[test]
 fn short_paths_are_completed() {
     for path in ["a.b", ".a.b", "{a.b}", "{.a.b}"] {
         assert_eq!(complete(path).unwrap(), "{.a.b}");

@@ -1,7 +1,11 @@
 //! `-o go-template`: the gotmpl crate with kubectl's two functions, `exists` and `base64decode`.
 //!
-//! gotmpl limits the nesting of actions, the depth of calls and the number of iterations. Its
-//! errors during execution have no position, and some have other words than Go's.
+//! Limits: 100 levels of nested actions, 200 of calls, 10 million iterations, and
+//! [`MAX_OUTPUT_BYTES`] of output. The size of a variable has no limit.
+//!
+//! Differences from Go: errors during execution have no position, and some have other words; a
+//! field of null has no value instead of being an error; `printf` has no `%T` and does not apply
+//! `%s` to the elements of a list; large floats are printed without an exponent.
 //!
 //! Go's strings are bytes, and `base64decode` must be able to print a binary Secret. gotmpl's are
 //! UTF-8, so an invalid byte travels through the template as a private-use character.
@@ -11,14 +15,16 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
+use core::fmt;
 
 use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
 use base64::{DecodeError, Engine as _};
 use gotmpl::{MissingKey, Template, TemplateError, Value as Data};
-use knarr_jsonpath_core::{MissingKeys, go_format};
+use knarr_jsonpath_core::{MAX_OUTPUT_BYTES, MissingKeys, go_format};
 use serde_json::Value;
 
 use crate::Error;
+use crate::go_template_check::check;
 
 /// A byte from 0x80 on is carried as this code point plus the byte.
 const RAW_BYTE_BASE: u32 = 0x10_fe00;
@@ -31,6 +37,22 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 pub(crate) struct GoTemplate {
     source: String,
     template: Template,
+    limit: usize,
+}
+
+/// Refuses text beyond a number of bytes.
+struct Bounded {
+    text: String,
+    limit: usize,
+}
+
+impl fmt::Write for Bounded {
+    fn write_str(&mut self, more: &str) -> fmt::Result {
+        if self.text.len() + more.len() > self.limit {
+            return Err(fmt::Error);
+        }
+        self.text.write_str(more)
+    }
 }
 
 impl GoTemplate {
@@ -40,17 +62,20 @@ impl GoTemplate {
         if missing_keys == MissingKeys::Error {
             template = template.missing_key(MissingKey::Error);
         }
-        match template.parse(source) {
-            Ok(template) => Ok(Self { source: source.to_owned(), template }),
-            Err(error) => Err(Error::Usage(format!("error parsing template {source}, {error}"))),
-        }
+        let invalid = |(line, cause): (usize, String)| {
+            let cause = format!("template: output:{line}: {cause}");
+            Error::Usage(format!("error parsing template {source}, {cause}"))
+        };
+        let template = template.parse(source).map_err(|error| invalid(syntax_error(error)))?;
+        check(source).map_err(invalid)?;
+        Ok(Self { source: source.to_owned(), template, limit: MAX_OUTPUT_BYTES })
     }
 
     /// A failure leaves the output so far, followed by the template and the object.
     pub(crate) fn print(&self, object: &Value, out: &mut Vec<u8>) -> Result<(), Error> {
-        let mut text = String::new();
-        let result = self.template.execute_fmt(&mut text, &data(object));
-        write_bytes(out, &text);
+        let mut output = Bounded { text: String::new(), limit: self.limit };
+        let result = self.template.execute_fmt(&mut output, &data(object));
+        write_bytes(out, &output.text);
         let Err(error) = result else { return Ok(()) };
         let (source, cause) = (&self.source, cause(&error));
         let details = format!(
@@ -65,11 +90,29 @@ impl GoTemplate {
     }
 }
 
+/// The line and Go's text.
+fn syntax_error(error: TemplateError) -> (usize, String) {
+    match error {
+        TemplateError::Parse { line, message, .. } | TemplateError::Lex { line, message, .. } => {
+            let text = match message.as_str() {
+                "unterminated string" => "unterminated quoted string",
+                "empty command" => "missing value for command",
+                other => other,
+            };
+            (line, text.to_owned())
+        }
+        other => (1, other.to_string()),
+    }
+}
+
 fn cause(error: &TemplateError) -> String {
-    let text = error.to_string();
-    let text = match text.strip_prefix("map has no entry for key: ") {
-        Some(key) => format!("map has no entry for key {}", go_format::quote(key)),
-        None => text.trim_start_matches("execution error: ").to_owned(),
+    let text = match error {
+        TemplateError::MissingKey { key } => {
+            format!("map has no entry for key {}", go_format::quote(key))
+        }
+        TemplateError::Exec(message) => message.clone(),
+        TemplateError::Write => knarr_jsonpath_core::Error::TooMuchOutput.to_string(),
+        other => other.to_string(),
     };
     format!("template: output: {text}")
 }
@@ -144,4 +187,18 @@ fn base64_decode(arguments: &[Data]) -> Result<Data, TemplateError> {
     Err(TemplateError::Exec(format!(
         "error calling base64decode: base64 decode failed: illegal base64 data at input byte {at}"
     )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_output_is_limited() {
+        let template = GoTemplate::parse("{{range .}}{{.}}{{end}}", MissingKeys::Allow).unwrap();
+        let template = GoTemplate { limit: 10, ..template };
+        assert_eq!(template.print(&10.into(), &mut Vec::new()), Ok(()));
+        let error = template.print(&11.into(), &mut Vec::new()).unwrap_err();
+        assert!(error.to_string().ends_with("template produces too much output"), "{error}");
+    }
 }

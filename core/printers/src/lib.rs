@@ -20,6 +20,7 @@ pub mod cells;
 mod custom_columns;
 mod flags;
 mod go_template;
+mod go_template_check;
 mod kyaml;
 mod printer;
 mod sort_by;

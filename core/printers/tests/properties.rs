@@ -9,6 +9,17 @@ use serde_json::{Value, json};
 
 const FORMATS: &[&str] = &["custom-columns=", "jsonpath=", "go-template={{", "json", ""];
 
+/// Pieces of a Go template, and how each changes the depth of blocks.
+const STEPS: &[(&str, i8)] = &[
+    ("{{if .end}}", 1),
+    ("{{- range $i, $é := .a -}}", 1),
+    ("{{end}}", -1),
+    ("{{- end -}}", -1),
+    ("é end }} \"", 0),
+    (r#"{{print "\"}}{{end}}" `\` '"'}}"#, 0),
+    ("{{/* }}{{if */}}", 0),
+];
+
 fn tree() -> impl Strategy<Value = Value> {
     let leaf = prop_oneof![
         Just(Value::Null),
@@ -77,6 +88,14 @@ proptest! {
         if let Err(error) = flags(&format!("{name}{rest}")).for_get(&no_files) {
             prop_assert!(!error.to_string().is_empty());
         }
+    }
+
+    #[test]
+    fn a_go_template_parses_if_its_blocks_are_balanced(steps in vec(select(STEPS), 1..8)) {
+        let template: String = steps.iter().map(|step| step.0).collect();
+        let depth = steps.iter().try_fold(0_u8, |depth, step| depth.checked_add_signed(step.1));
+        let is_valid = flags(&format!("go-template={template}")).for_get(&no_files).is_ok();
+        prop_assert_eq!(is_valid, depth == Some(0), "{}", template);
     }
 
     #[test]
