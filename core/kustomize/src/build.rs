@@ -132,11 +132,8 @@ impl Target {
     fn add_file(&self, cx: &Context, resources: &mut Resources, path: &str) -> Result<()> {
         let text = self.loader.read_text(cx, path);
         let parsed = text.and_then(|text| Resources::parse(&cx.openapi, &text));
-        let mut parsed = parsed.map_err(|mut error| {
-            if error.cause == Cause::MalformedYaml {
-                error.message += &format!(" in File: {path}");
-            }
-            error.prefixed(format!("accumulating resources from '{path}'"))
+        let mut parsed = parsed.map_err(|error| {
+            error.in_file(path).prefixed(format!("accumulating resources from '{path}'"))
         })?;
         self.annotate_origin(&mut parsed, path)?;
         let appended = resources.append(&cx.openapi, parsed.items);

@@ -31,6 +31,14 @@ impl Error {
         Self { cause, message: message.into() }
     }
 
+    /// Names the file if the cause is its syntax.
+    pub(crate) fn in_file(mut self, path: &str) -> Self {
+        if self.cause == Cause::MalformedYaml {
+            self.message += &format!(" in File: {path}");
+        }
+        self
+    }
+
     pub(crate) fn prefixed(self, prefix: impl fmt::Display) -> Self {
         Self { cause: self.cause, message: format!("{prefix}: {}", self.message) }
     }

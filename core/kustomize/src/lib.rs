@@ -17,7 +17,12 @@
 //! - Input beyond the [`limits`].
 //!
 //! # Other differences
-//! - YAML syntax errors have the texts of another parser.
+//! - YAML syntax errors have the texts of another parser. It refuses `[-]`, and a comment without a
+//!   space after a quote or bracket. It accepts some tabs, anchors and escapes that go-yaml does
+//!   not.
+//! - A JSON patch that replaces a missing key adds it, as the `kustomize` program v5.8.1 does.
+//!   kubectl 1.36.4 fails.
+//! - Unused vars are listed by name. Upstream's order is random.
 //! - Error texts omit upstream's dumps of Go values and addresses.
 //! - Schemas in YAML comments (`# {"$ref": …}`) do not affect merging.
 

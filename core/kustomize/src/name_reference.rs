@@ -35,7 +35,7 @@ pub(crate) fn update_references(
             object,
             objects: &objects,
             by_old_name: &by_old_name,
-            subject_namespaces: subject_namespaces(resource),
+            subject_namespaces: subject_namespaces(resource, &object.id)?,
             ambiguous: Vec::new(),
         };
         if let Err(error) = referrer.update(resource, references) {
@@ -80,11 +80,15 @@ impl Object {
 }
 
 /// The namespaces of the service accounts that a RoleBinding names.
-fn subject_namespaces(resource: &Resource) -> Vec<String> {
+fn subject_namespaces(resource: &Resource, id: &Id) -> Result<Vec<String>> {
     let subjects = resource.node.get("subjects").filter(|_| resource.kind() == "RoleBinding");
     let accounts = subjects.into_iter().flat_map(Node::items);
     let accounts = accounts.filter(|subject| subject.field("kind") == "ServiceAccount");
-    accounts.filter_map(|subject| Some(subject.get("namespace")?.value().into())).collect()
+    let text = |namespace: &Node| match namespace {
+        Node::Scalar(scalar) if scalar.is_string() => Ok(scalar.text.clone()),
+        _ => fail!("Invalid Input: namespace is blank for resource \"{id}\"\n"),
+    };
+    accounts.filter_map(|subject| subject.get("namespace")).map(text).collect()
 }
 
 struct Referrer<'a> {

@@ -54,6 +54,8 @@ pub(crate) const TRANSFORMERS: &[(&str, Configure)] = &[
 records! {
     /// The fields of all transformers. Each reads its own.
     struct Config {
+        api_version: String = "apiVersion",
+        kind: String = "kind",
         metadata: ObjectMeta = "metadata",
         field_specs: Option<Vec<FieldSpec>> = "fieldSpecs",
         annotations: StringMap = "annotations",

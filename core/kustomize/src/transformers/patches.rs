@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::{Config, Transformer};
 use crate::context::Context;
-use crate::error::{Cause, Error, Result, fail};
+use crate::error::{Error, Result, fail};
 use crate::go;
 use crate::loader::Loader;
 use crate::merge::merge;
@@ -105,12 +105,7 @@ pub(super) fn configure_strategic(
     for path in &config.paths {
         let parsed = Resource::parse_all(path)
             .or_else(|_| Resource::parse_all(&loader.read_text(cx, path)?));
-        patches.extend(parsed.map_err(|mut error| {
-            if error.cause == Cause::MalformedYaml {
-                error.message += &format!(" in File: {path}");
-            }
-            error
-        })?);
+        patches.extend(parsed.map_err(|error| error.in_file(path))?);
     }
     patches.extend(Resource::parse_all(&config.patches)?);
     if patches.is_empty() {

@@ -26,8 +26,12 @@ pub(crate) enum Source {
 }
 
 impl Node {
+    /// The keys of the outermost map keep their text. Those below it are resolved like values.
     pub fn to_json(&self) -> Result<Value> {
-        to_json(self, Layout::Block)
+        match self {
+            Node::Map(entries, layout) => map_to_json(entries, *layout, |key| Ok(key.text.clone())),
+            _ => to_json(self, Layout::Block),
+        }
     }
 
     pub fn from_json(value: &Value, source: Source) -> Node {
@@ -68,21 +72,28 @@ fn to_json(node: &Node, outer: Layout) -> Result<Value> {
         Node::Scalar(scalar) => scalar_to_json(scalar, outer),
         Node::List(items, layout) => items.iter().map(|v| to_json(v, inner(*layout))).collect(),
         Node::Map(entries, layout) => {
-            let mut fields = Map::new();
-            for (key, value) in entries {
-                let name = match scalar_to_json(key, inner(*layout))? {
-                    Value::String(name) => name,
-                    Value::Number(number) if !number.is_f64() => number.to_string(),
-                    _ => fail!("json: object member name must be a string, not {}", key.text),
-                };
-                if fields.insert(name, to_json(value, inner(*layout))?).is_some() {
-                    let key = go::quote(&key.text);
-                    fail!("yaml: unmarshal errors:\n  mapping key {key} already defined");
-                }
-            }
-            Ok(Value::Object(fields))
+            map_to_json(entries, inner(*layout), |key| match scalar_to_json(key, inner(*layout))? {
+                Value::String(name) => Ok(name),
+                Value::Number(number) if !number.is_f64() => Ok(number.to_string()),
+                _ => fail!("json: object member name must be a string, not {}", key.text),
+            })
         }
     }
+}
+
+fn map_to_json(
+    entries: &[(Scalar, Node)],
+    layout: Layout,
+    name: impl Fn(&Scalar) -> Result<String>,
+) -> Result<Value> {
+    let mut fields = Map::new();
+    for (key, value) in entries {
+        if fields.insert(name(key)?, to_json(value, layout)?).is_some() {
+            let key = go::quote(&key.text);
+            fail!("yaml: unmarshal errors:\n  mapping key {key} already defined");
+        }
+    }
+    Ok(Value::Object(fields))
 }
 
 fn scalar_to_json(scalar: &Scalar, layout: Layout) -> Result<Value> {

@@ -253,7 +253,7 @@ impl Node {
     }
 
     /// Replaces the content and keeps the style: a number written over quotes becomes a string.
-    pub fn overwrite(&mut self, new: Node) {
+    fn overwrite(&mut self, new: Node) {
         match (self, new) {
             (Self::Scalar(old), Self::Scalar(new)) => {
                 old.tag = new.tag;
@@ -296,7 +296,7 @@ impl Node {
         size_of::<(Scalar, Node)>() + self.text().len() + children
     }
 
-    pub fn depth(&self) -> usize {
+    fn depth(&self) -> usize {
         let children = self.items().iter().chain(self.entries().iter().map(|entry| &entry.1));
         children.map(|child| child.depth() + 1).max().unwrap_or(0)
     }
