@@ -6,6 +6,7 @@
 //! Descriptions differ from upstream's only where that is random or broken: the rows of a
 //! LimitRange are sorted, a share of no allocatable resource is 0%, text is never cut inside a
 //! character, and a field that the server should have defaulted is empty instead of a panic.
+//! Events and other rows that tie keep their order, which upstream mixes in lists of more than 12.
 //!
 //! Recursion is as deep as the object, which serde_json limits to 128 levels.
 #![no_std]

@@ -8,38 +8,12 @@ use proptest::sample::select;
 use proptest::test_runner::RngSeed;
 use serde_json::{Value, json};
 
-const TOKENS: &[&str] = &[
-    "}{",
-    "{",
-    "}",
-    ".",
-    "..",
-    "a",
-    "b",
-    "é",
-    "*",
-    "[",
-    "]",
-    "[?(",
-    ")]",
-    "[*]",
-    "@",
-    "==",
-    "<",
-    "'",
-    "\"",
-    "\\",
-    "x",
-    ",",
-    ":",
-    "-",
-    "0",
-    "1",
-    "9223372036854775807",
-    " ",
-    "range ",
-    "end",
-];
+/// Pieces of a template, separated by `|`.
+const TOKENS: &str = r#"}{|{|}|.|..|a|b|é|*|[|]|[?(|)]|[*]|@|==|<|'|"|\|x|,|:|-|0|1| |range |end"#;
+
+fn token() -> impl Strategy<Value = &'static str> {
+    select(Vec::from_iter(TOKENS.split('|').chain(["9223372036854775807"])))
+}
 
 fn document() -> impl Strategy<Value = Value> {
     let leaf = prop_oneof![
@@ -63,7 +37,7 @@ proptest! {
 
     #[test]
     fn allowing_missing_keys_changes_no_result(
-        tokens in vec(select(TOKENS), 0..8),
+        tokens in vec(token(), 0..8),
         document in document(),
     ) {
         let template = format!("{{{}}}", tokens.concat());

@@ -2,7 +2,7 @@
 //! the choice of quotes, line wrapping and the order of keys.
 //!
 //! [`to_string`] writes a JSON value. A tree that remembers its own styles implements [`Tree`].
-//! Recursion is as deep as the tree, so the caller limits its depth.
+//! The callers parse documents, and limit their depth: recursion is as deep as the tree.
 #![no_std]
 
 extern crate alloc;
