@@ -29,6 +29,13 @@ fn aliases_are_limited() {
 }
 
 #[test]
+fn a_null_key_is_an_error() {
+    for field in ["~: a", "a: {~: b}"] {
+        Memory::with_resources(&format!("{CONFIG_MAP}{field}")).assert_fails("must be a string");
+    }
+}
+
+#[test]
 fn files_are_limited() {
     let mut host = Memory::with_resources("");
     host.add("r.yaml", &vec![b' '; MAX_FILE_BYTES + 1]);

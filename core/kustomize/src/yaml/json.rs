@@ -29,7 +29,10 @@ impl Node {
     /// The keys of the outermost map keep their text. Those below it are resolved like values.
     pub fn to_json(&self) -> Result<Value> {
         match self {
-            Node::Map(entries, layout) => map_to_json(entries, *layout, |key| Ok(key.text.clone())),
+            Node::Map(entries, layout) => map_to_json(entries, *layout, |key| match key.tag {
+                Tag::Null => fail!("json: object member name must be a string, not {}", key.text),
+                _ => Ok(key.text.clone()),
+            }),
             _ => to_json(self, Layout::Block),
         }
     }
