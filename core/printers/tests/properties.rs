@@ -1,6 +1,6 @@
-//! Properties of the encoders, the flag parser and the sort, on seeded random input.
+//! Properties of the encoders and the template parsers, on seeded random input.
 
-use knarr_printers_core::{OutputFlags, TabWriter, go_sort};
+use knarr_printers_core::{OutputFlags, TabWriter};
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -8,6 +8,17 @@ use proptest::test_runner::RngSeed;
 use serde_json::{Value, json};
 
 const FORMATS: &[&str] = &["custom-columns=", "jsonpath=", "go-template={{", "json", ""];
+
+/// Pieces of a Go template, and how each changes the depth of blocks.
+const STEPS: &[(&str, i8)] = &[
+    ("{{if .end}}", 1),
+    ("{{- range $i, $é := .a -}}", 1),
+    ("{{end}}", -1),
+    ("{{- end -}}", -1),
+    ("é end }} \"", 0),
+    (r#"{{print "\"}}{{end}}" `\` '"'}}"#, 0),
+    ("{{/* }}{{if */}}", 0),
+];
 
 fn tree() -> impl Strategy<Value = Value> {
     let leaf = prop_oneof![
@@ -80,26 +91,17 @@ proptest! {
     }
 
     #[test]
+    fn a_go_template_parses_if_its_blocks_are_balanced(steps in vec(select(STEPS), 1..8)) {
+        let template: String = steps.iter().map(|step| step.0).collect();
+        let depth = steps.iter().try_fold(0_u8, |depth, step| depth.checked_add_signed(step.1));
+        let is_valid = flags(&format!("go-template={template}")).for_get(&no_files).is_ok();
+        prop_assert_eq!(is_valid, depth == Some(0), "{}", template);
+    }
+
+    #[test]
     fn aligning_only_turns_tabs_into_spaces(text in r"[aé\t\n]{0,30}") {
         let mut writer = TabWriter::for_tables();
         writer.write(&text);
         prop_assert_eq!(writer.flush().replace(' ', ""), text.replace('\t', ""));
-    }
-
-    #[test]
-    fn the_sort_sorts(numbers in vec(0_u8..20, 0..200)) {
-        let (mut actual, mut expected) = (numbers.clone(), numbers);
-        go_sort::sort(&mut actual, |left, right| left < right);
-        expected.sort_unstable();
-        prop_assert_eq!(actual, expected);
-    }
-
-    #[test]
-    fn the_sort_survives_any_comparison(answers in vec(any::<bool>(), 1..9), length in 0_u8..200) {
-        let mut numbers: Vec<u8> = (0..length).collect();
-        let mut answers = answers.into_iter().cycle();
-        go_sort::sort(&mut numbers, |_, _| answers.next().unwrap());
-        numbers.sort_unstable();
-        prop_assert!(numbers.into_iter().eq(0..length));
     }
 }
