@@ -123,6 +123,10 @@ impl Plugin {
     pub fn response(&self, host: &dyn Host, stdout: &[u8]) -> Result<Credential, String> {
         let decoding = |why: String| format!("decoding stdout: {why}");
         let tree = host.parse_yaml(&String::from_utf8_lossy(stdout)).map_err(decoding)?;
+        if !tree.is_object() && !tree.is_null() {
+            let why = "couldn't get version/kind; json parse error: the output is not an object";
+            return Err(decoding(why.to_string()));
+        }
         let configured = self.exec.api_version.as_str();
         let returned = tree["apiVersion"].as_str().unwrap_or(configured);
         if returned != configured {

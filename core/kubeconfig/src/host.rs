@@ -89,7 +89,7 @@ impl fmt::Display for FileError {
 
 /// The path of a program. A name without a slash is searched in `PATH`; as in Go, a match in a
 /// relative directory is refused.
-pub fn find_program(host: &dyn Host, name: &str) -> Option<String> {
+pub(crate) fn find_program(host: &dyn Host, name: &str) -> Option<String> {
     let is_executable = |file: &String| host.kind(file) == Ok(FileKind::Executable);
     if name.contains('/') {
         return Some(name.to_string()).filter(is_executable);

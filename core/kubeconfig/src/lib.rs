@@ -34,7 +34,7 @@ pub use client_config::{
 pub use codec::{Record, Slot, decode_base64};
 pub use error::Error;
 pub use exec::{Credential, EXEC_INFO, Plugin, Stdin};
-pub use host::{FileError, FileKind, Host, MemoryHost, find_program};
+pub use host::{FileError, FileKind, Host, MemoryHost};
 pub use lenient::load_leniently;
 pub use loader::Sources;
 pub use model::{AuthProvider, Cluster, Config, Context, Exec, Preferences, User};

@@ -126,6 +126,10 @@ pub fn namespace(
     if !overrides.context.namespace.is_empty() {
         return Ok(Namespace { name: overrides.context.namespace.clone(), is_explicit: true });
     }
+    let cluster = &overrides.context.cluster;
+    if !cluster.is_empty() && !config.clusters.contains_key(cluster) {
+        return Err(Error::Other(format!("no server found for cluster {cluster:?}")));
+    }
     let selection = Selection::unchecked(config, overrides);
     match validate(host, &selection) {
         Err(Error::Empty) if is_in_cluster(host) => {}

@@ -18,6 +18,8 @@ pub enum Route {
     Api(String),
     /// Serve this file or directory.
     File(String),
+    /// Its path has empty or dot segments; this is the path without them.
+    Redirect(String),
     /// The filter refuses it.
     Forbidden,
     /// It is under neither prefix.
@@ -62,10 +64,9 @@ impl Router {
     /// Routes a request by its method, its `Host` header and its encoded path.
     pub fn route(&self, method: &str, host: &str, encoded: &str) -> Route {
         // The filter sees the path as the server will, whatever its escapes and dot segments.
-        let decoded = percent::decode(encoded);
-        let mut plain = path::clean(&format!("/{decoded}"));
-        if decoded.ends_with('/') && plain != "/" {
-            plain.push('/');
+        let plain = canonical(&percent::decode(encoded));
+        if canonical(encoded) != encoded {
+            return Route::Redirect(canonical(encoded));
         }
         if let Some((prefix, dir)) = self.files.as_ref().filter(|it| {
             it.0.len() >= self.api_prefix.len() || !plain.starts_with(&self.api_prefix)
@@ -100,6 +101,21 @@ impl Router {
                 && !matches(refused_paths, path)
         })
     }
+}
+
+/// An absolute path without empty and dot segments. A trailing slash is kept.
+fn canonical(path: &str) -> String {
+    let clean = path::clean(&format!("/{path}"));
+    if path.ends_with('/') && clean != "/" { clean + "/" } else { clean }
+}
+
+/// The page for a directory without `index.html`. The names of directories end with a slash.
+pub fn listing(names: &[String]) -> String {
+    let link = |name: &String| {
+        let text = name.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
+        format!("<a href=\"{}\">{text}</a>\n", percent::encode(name, "/"))
+    };
+    format!("<!doctype html>\n<pre>\n{}</pre>\n", names.iter().map(link).collect::<String>())
 }
 
 /// The media type of a static file.

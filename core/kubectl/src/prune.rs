@@ -161,7 +161,8 @@ impl<'m> ApplySet<'m> {
         let others = extent.namespaces.iter().filter(|it| *it != namespace);
         let others: Vec<_> = others.map(String::as_str).collect();
         let annotations = json!({
-            TOOLING: format!("kubectl/{version}"), KINDS: kinds.join(","), NAMESPACES: others.join(","),
+            TOOLING: format!("kubectl/{version}"), KINDS: kinds.join(","),
+            NAMESPACES: others.join(","),
         });
         let metadata = json!({"name": name, "labels": {ID: self.id}, "annotations": annotations});
         json!({"apiVersion": resource.api_version(), "kind": resource.kind, "metadata": metadata})

@@ -31,7 +31,8 @@ const GENERIC: [(u16, &str, &str); 11] = [
     (
         504,
         "Timeout",
-        "the server was unable to return a response in the time allotted, but may still be processing the request",
+        "the server was unable to return a response in the time allotted, but may still be \
+         processing the request",
     ),
 ];
 

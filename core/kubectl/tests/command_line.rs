@@ -25,7 +25,8 @@ fn help_lists_the_commands_flags_and_defaults_of_upstream() {
     for (command, expected) in commands.filter_map(|line| line.split_once(':')) {
         let args: Vec<&str> = command.split(' ').chain(["--help"]).collect();
         let Ok(Action::Help(text)) = action(&table, &args) else { panic!("{command}") };
-        let flags = text.lines().filter_map(|line| line.strip_prefix("    -")?.strip_suffix(':'));
+        let shared = text.lines().take_while(|line| !line.starts_with("Options of knarr"));
+        let flags = shared.filter_map(|line| line.strip_prefix("    -")?.strip_suffix(':'));
         let shown = |flag: &str| format!(" {}", flag.trim_start_matches('-').replace(", --", ","));
         assert_eq!(flags.map(shown).collect::<String>(), expected, "{command}");
     }

@@ -3,5 +3,6 @@
 
 mod command_line;
 mod patches;
+mod proxy;
 mod random;
 mod recorded;

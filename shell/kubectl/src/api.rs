@@ -22,7 +22,7 @@ use knarr_sync::lock;
 use serde_json::Value;
 use tokio::runtime::Runtime;
 
-use crate::{console, files};
+use crate::{console, files, watch};
 
 pub(crate) const JSON: &str = "application/json";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -83,8 +83,12 @@ impl Request {
 
     /// Adds a query parameter, even if its value is empty.
     pub(crate) fn empty_or_param(mut self, name: &str, value: &str) -> Self {
-        let separator = if self.target.contains('?') { '&' } else { '?' };
-        self.target += &format!("{separator}{name}={}", encoded(value));
+        let (path, query) = self.target.split_once('?').unwrap_or((&self.target, ""));
+        let mut pairs: Vec<&str> = query.split('&').filter(|pair| !pair.is_empty()).collect();
+        // Sorted by name as in Go, because scripts search the log of `-v` for URLs.
+        let pair = format!("{name}={}", encoded(value));
+        pairs.insert(pairs.partition_point(|it| it.split('=').next() <= Some(name)), &pair);
+        self.target = format!("{path}?{}", pairs.join("&"));
         self
     }
 
@@ -225,6 +229,9 @@ impl Api {
         }
         let built = builder.body(Full::new(request.body.clone()));
         let built = built.map_err(|why| format!("invalid request for {url:?}: {why}"))?;
+        self.log(7, || {
+            format!("\"Request\" verb=\"{method}\" url={url:?} headers={:?}", request.headers)
+        });
         if !request.body.is_empty() {
             self.log(8, || {
                 format!("\"Request Body\" body={:?}", String::from_utf8_lossy(&request.body))
@@ -274,7 +281,7 @@ impl Api {
         }
     }
 
-    fn log(&self, level: i64, line: impl FnOnce() -> String) {
+    pub(crate) fn log(&self, level: i64, line: impl FnOnce() -> String) {
         if self.verbosity >= level {
             let time = knarr_clock::now().strftime("%m%d %H:%M:%S%.6f");
             console::note(format!("I{time} {:7} api.rs] {}", std::process::id(), line()));
@@ -346,6 +353,14 @@ impl Body {
                 Some(chunk) => self.buffer.extend_from_slice(&chunk),
                 None => return Ok(Some(self.buffer.split().freeze()).filter(|it| !it.is_empty())),
             }
+        }
+    }
+
+    /// As [`Body::line`], for a stream that the deadline ends without an error.
+    pub(crate) fn line_before_deadline(&mut self) -> Result<Option<Bytes>> {
+        match self.line() {
+            Err(_) if watch::has_passed(self.deadline) => Ok(None),
+            line => line,
         }
     }
 

@@ -4,6 +4,7 @@ use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Instant;
 
 use knarr_api_core::json::text;
+use knarr_gostd_core::percent;
 use knarr_kubeconfig::System;
 use knarr_kubeconfig_core::{Config, Namespace};
 use knarr_kubectl_core::cli::Invocation;
@@ -17,6 +18,9 @@ use crate::discovery::Discovery;
 
 /// The built-in types.
 pub(crate) static SCHEMA: LazyLock<Schema> = LazyLock::new(Schema::builtin);
+
+/// Separates a knarr server's URL from the moment of `--at`.
+pub(crate) const PAST: &str = "/at/";
 
 /// One run of a command.
 pub(crate) struct Context<'a> {
@@ -79,6 +83,12 @@ impl<'a> Context<'a> {
         config.warnings.iter().for_each(|warning| console::note(format!("Warning: {warning}")));
         if let Some(plugin) = &mut config.auth.plugin {
             plugin.policy = self.flags.plugin_policy.clone();
+            let reader = "used by stdin resource manifest reader";
+            plugin.stdin_in_use = self.flags.reads_stdin().then(|| reader.to_owned());
+        }
+        if self.flags.has("at") {
+            let moment = percent::encode(self.flags.text("at"), ":+");
+            config.server = format!("{}{PAST}{moment}", config.server.trim_end_matches('/'));
         }
         let agent = format!("kubectl/{} ({}) knarr", self.version, platform());
         let api = Api::new(config.into(), agent, self.flags.integer("v"))?;

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 
 use crate::api::{Api, Request};
 use crate::console;
-use crate::context::{Context, once, parallel};
+use crate::context::{Context, PAST, once, parallel};
 
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList,\
                           application/json";
@@ -76,7 +76,12 @@ impl Context<'_> {
     }
 
     fn cache_file(&self) -> Result<PathBuf> {
-        let dir = self.flags.discovery_cache_dir(&System, &self.api()?.server);
+        let mut server = self.api()?.server.as_str();
+        if self.flags.has("at") {
+            // All moments have the present's resources.
+            server = server.rsplit_once(PAST).map_or(server, |it| it.0);
+        }
+        let dir = self.flags.discovery_cache_dir(&System, server);
         Ok(Path::new(&dir).join("knarr-discovery.json"))
     }
 

@@ -1,8 +1,8 @@
 //! kubectl: the requests, files, terminals and programs behind each command.
 //!
 //! `knarr-kubectl-core` parses the command line and makes the decisions. Here [`main`] gives a
-//! command a `Context`, which loads the kubeconfig, the connection and discovery when they are first
-//! needed, so that local commands touch none of them.
+//! command a `Context`, which loads the kubeconfig, the connection and discovery when they are
+//! first needed, so that local commands touch none of them.
 //!
 //! Commands are synchronous, and use threads where they do several things at once. The thread that
 //! waits for a response drives the connections; only streams get a thread for that.
@@ -20,6 +20,7 @@ mod streams;
 mod watch;
 mod writer;
 
+use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
 
@@ -31,7 +32,7 @@ use crate::context::Context;
 
 /// Runs kubectl with the arguments after the program's name. `version` is the client's, such as
 /// `v1.36.2`.
-pub fn main(args: &[String], version: &'static str) -> ExitCode {
+pub fn main(args: &[OsString], version: &'static str) -> ExitCode {
     let Err(error) = run(args, version) else { return ExitCode::SUCCESS };
     let text = error.to_string();
     if !text.is_empty() {
@@ -40,7 +41,11 @@ pub fn main(args: &[String], version: &'static str) -> ExitCode {
     ExitCode::from(error.exit_code())
 }
 
-fn run(args: &[String], version: &'static str) -> Result<()> {
+fn run(args: &[OsString], version: &'static str) -> Result<()> {
+    let text = |arg: &OsString| {
+        arg.clone().into_string().map_err(|arg| format!("argument {arg:?} is not valid UTF-8"))
+    };
+    let args = &args.iter().map(text).collect::<std::result::Result<Vec<_>, _>>()?;
     let (table, mut warnings) = (Table::new(&System), Vec::new());
     let action = dispatch(&table, &System, args, &mut warnings);
     console::notes(warnings);

@@ -50,6 +50,8 @@ pub(crate) enum Fetch {
     Named,
     /// No others.
     Nothing,
+    /// None, and the objects of files are not looked up in discovery either.
+    Offline,
 }
 
 pub(crate) type Visitor<'v, 'a> = &'v mut dyn FnMut(Info<'a>) -> Result<()>;
@@ -61,6 +63,8 @@ pub(crate) struct Selection<'a> {
     inputs: Vec<Input>,
     /// Empty for all namespaces.
     pub(crate) namespace: String,
+    /// The same, split for `get -n A,B`.
+    pub(crate) namespaces: Vec<String>,
     label_selector: String,
     field_selector: String,
 }
@@ -70,13 +74,23 @@ impl<'a> Context<'a> {
     pub(crate) fn select(&'a self, args: &[String], no_name: NoName) -> Result<Selection<'a>> {
         let query = Query::new(self.flags, args, &self.namespace()?.name, no_name);
         let inputs = inputs(&System, self.flags)?;
-        let targets = match args.is_empty() || self.flags.is_on("local") {
+        let namespaces = query.namespaces()?.into_iter().map(String::from).collect();
+        let has_types = !args.is_empty() || self.flags.is_on("all-kinds");
+        let targets = match !has_types || self.flags.is_on("local") {
             true => query.targets(&NO_MAPPER, &mut Vec::new()),
             false => self.resolve(|mapper, warnings| query.targets(mapper, warnings)),
         }?;
         let [namespace, label_selector, field_selector] =
             [query.namespace, query.label_selector, query.field_selector].map(String::from);
-        Ok(Selection { cx: self, targets, inputs, namespace, label_selector, field_selector })
+        Ok(Selection {
+            cx: self,
+            targets,
+            inputs,
+            namespace,
+            namespaces,
+            label_selector,
+            field_selector,
+        })
     }
 
     /// As [`Context::select`], for a command in which a name alone is one of `default_type`.
@@ -191,16 +205,36 @@ impl<'a> Selection<'a> {
         }
     }
 
-    /// The request for one of the selected collections.
-    pub(crate) fn list_request(&self, resource: &ApiResource) -> Request {
-        let request = Request::get(resource.path(&self.namespace));
-        request
-            .param("fieldSelector", &self.field_selector)
-            .param("labelSelector", &self.label_selector)
+    /// The requests for one of the selected resources, one per namespace.
+    pub(crate) fn list_requests(&self, resource: &ApiResource) -> Vec<Request> {
+        let count = if resource.is_namespaced { self.namespaces.len() } else { 1 };
+        let request = |namespace: &String| {
+            Request::get(resource.path(namespace))
+                .param("fieldSelector", &self.field_selector)
+                .param("labelSelector", &self.label_selector)
+        };
+        self.namespaces.iter().take(count).map(request).collect()
+    }
+
+    /// Passes on each chunk of the selected lists. `adapt` may change their requests.
+    pub(crate) fn read_lists(
+        &self,
+        resources: &[&'a ApiResource],
+        adapt: &dyn Fn(Request) -> Request,
+        receive: &mut dyn FnMut(&'a ApiResource, Value) -> Result<()>,
+    ) -> Result<()> {
+        let mut failures = Vec::new();
+        for resource in resources {
+            for request in self.list_requests(resource) {
+                let listed = self.cx.chunks(&adapt(request), &mut |chunk| receive(resource, chunk));
+                failures.extend(listed.err().map(|error| self.list_error(resource, error)));
+            }
+        }
+        Error::all(failures)
     }
 
     /// Adds the resource and the selectors to the server's refusal of a list.
-    pub(crate) fn list_error(&self, resource: &ApiResource, error: Error) -> Error {
+    fn list_error(&self, resource: &ApiResource, error: Error) -> Error {
         let Error::Server(mut refusal) = error else { return error };
         let subject =
             format!("{}/{}, Resource={}", resource.group, resource.version, resource.plural);
@@ -236,15 +270,13 @@ impl<'a> Selection<'a> {
                 }
             }
             Targets::Lists(resources) => {
-                for resource in resources.iter().copied() {
-                    let listed = cx.chunks(&self.list_request(resource), &mut |chunk| {
-                        into_items(chunk)
-                            .into_iter()
-                            .for_each(|it| offer(Ok(Info::listed(resource, it))));
-                        Ok(())
-                    });
-                    failures.extend(listed.err().map(|error| self.list_error(resource, error)));
-                }
+                let listed = self.read_lists(resources, &|it| it, &mut |resource, chunk| {
+                    into_items(chunk)
+                        .into_iter()
+                        .for_each(|it| offer(Ok(Info::listed(resource, it))));
+                    Ok(())
+                });
+                failures.extend(listed.err());
             }
         }
         Error::all(errors.into_iter().chain(failures))
@@ -293,7 +325,8 @@ impl<'a> Selection<'a> {
     /// The part of `--validate` that the server cannot do.
     fn check_type(&self, source: &str, document: &Value) -> Result<()> {
         let flags = self.cx.flags;
-        if !flags.has("validate") || flags.validation()? == Validation::Ignore {
+        let sends_files = matches!(flags.command.path, "apply" | "create" | "replace");
+        if !sends_files || flags.validation()? == Validation::Ignore {
             return Ok(());
         }
         let missing = ["apiVersion", "kind"].into_iter().filter(|field| document[field].is_null());
@@ -313,7 +346,7 @@ impl<'a> Selection<'a> {
     }
 
     fn complete(&self, manifest: Manifest, fetch: Fetch) -> Result<Info<'a>> {
-        if self.cx.flags.is_on("local") {
+        if self.cx.flags.is_on("local") || fetch == Fetch::Offline {
             return Ok(Info {
                 source: manifest.source,
                 ..Info::listed(&NO_RESOURCE, manifest.object)

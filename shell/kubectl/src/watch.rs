@@ -23,9 +23,9 @@ impl Watch {
         api.open(list.param("resourceVersion", version).switch("watch", true)).map(Self)
     }
 
-    /// The type and the object of the next event; `None` when the server ends the watch.
+    /// The type and the object of the next event; `None` at the end or the timeout.
     pub(crate) fn next(&mut self) -> Result<Option<(String, Value)>> {
-        let Some(line) = self.0.line()? else { return Ok(None) };
+        let Some(line) = self.0.line_before_deadline()? else { return Ok(None) };
         let mut event = api::parse(&line)?;
         let object = event.get_mut("object").map(Value::take).unwrap_or_default();
         match text(&event, "/type") {

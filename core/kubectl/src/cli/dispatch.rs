@@ -39,7 +39,8 @@ pub fn dispatch<'t>(
     args: &[String],
     warnings: &mut Vec<String>,
 ) -> Result<Action<'t>> {
-    let mut kuberc = Kuberc::load(host, kuberc_flag(args)?).map_err(preferences_error)?;
+    let kuberc_file = kuberc_flag(args)?;
+    let mut kuberc = Kuberc::load(host, kuberc_file).map_err(preferences_error)?;
     warnings.append(&mut kuberc.warnings);
     if let Some((first, words)) = args.split_first()
         && matches!(first.as_str(), "__complete" | "__completeNoDesc")
@@ -67,6 +68,9 @@ pub fn dispatch<'t>(
         None => apply_defaults(&mut invocation, &kuberc, warnings)?,
     }
     invocation.plugin_policy = kuberc.policy.clone();
+    if invocation.integer("v") >= 5 && !kuberc_file.is_empty() && kuberc == Kuberc::default() {
+        warnings.push(format!("kuberc: no preferences found in {kuberc_file}"));
+    }
     warnings.extend(invocation.warnings().chain(invocation.dry_run_warning()));
     run_or_help(invocation)
 }
@@ -82,9 +86,7 @@ fn run_or_help(invocation: Invocation<'_>) -> Result<Action<'_>> {
             (topic, rest) if rest.is_empty() => Ok(Action::Help(help::command(table, topic))),
             _ => Err(format!("unknown help topic {:?}", args.join(" ")).into()),
         },
-        _ if command.usage.is_some() => {
-            invocation.check_required().map(|()| Action::Run(invocation))
-        }
+        _ if command.usage.is_some() => invocation.check_flags().map(|()| Action::Run(invocation)),
         _ if args.is_empty() => Err(Error::Verbatim(text().trim_end().into())),
         _ => Err(invocation.usage_error(format!("unknown command {:?}", args.join(" ")))),
     }

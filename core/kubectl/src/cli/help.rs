@@ -19,8 +19,11 @@ pub(super) fn command(table: &Table, command: &Command) -> String {
         let lines: String = children.iter().map(line).collect();
         sections.push(format!("Available Commands:\n{lines}"));
     }
-    if !command.path.is_empty() && !command.flags.is_empty() {
-        sections.push(format!("Options:\n{}", flags(&command.flags)));
+    let own = command.flags.iter().copied().filter(|_| !command.path.is_empty());
+    let (extensions, options): (Vec<_>, Vec<_>) =
+        own.partition(|it| it.attribute("extension").is_some());
+    for (title, list) in [("Options", options), ("Options of knarr's kubectl only", extensions)] {
+        sections.extend((!list.is_empty()).then(|| format!("{title}:\n{}", flags(&list))));
     }
     let usage = [name.as_str(), command.usage.unwrap_or("COMMAND"), "[options]"];
     sections.push(format!("Usage:\n  {}\n", usage.join(" ").replace("  ", " ")));

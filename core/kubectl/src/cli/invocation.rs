@@ -115,7 +115,14 @@ impl<'t> Invocation<'t> {
         Ok(())
     }
 
-    pub(super) fn check_required(&self) -> Result<(), Error> {
+    /// Refuses missing required flags, and unsupported ones.
+    pub(super) fn check_flags(&self) -> Result<(), Error> {
+        for flag in self.table.flags(self.command) {
+            let is_changed = self.given(flag.name).is_some_and(|value| value != flag.default);
+            if is_changed && flag.attribute("unsupported").is_some() {
+                return Err(format!("--{} is not supported by this kubectl", flag.name).into());
+            }
+        }
         let required = self.command.flags.iter().filter(|it| it.attribute("required").is_some());
         let missing: Vec<_> = required.map(|it| it.name).filter(|it| !self.is_set(it)).collect();
         let message = format!("required flag(s) \"{}\" not set", missing.join("\", \""));

@@ -152,6 +152,17 @@ impl Invocation<'_> {
         !self.list("filename").is_empty() || self.has("kustomize")
     }
 
+    /// Whether standard input carries manifests or, for `set env`, variables.
+    pub fn reads_stdin(&self) -> bool {
+        self.list("filename").iter().any(|file| file == "-") || self.reads_variables()
+    }
+
+    /// Whether `set env` takes variables from standard input.
+    pub fn reads_variables(&self) -> bool {
+        let mut specs = self.args.iter().chain(self.list("env"));
+        self.command.path == "set env" && specs.any(|spec| spec == "-")
+    }
+
     /// Refuses contradictions among `--all`, the selectors, `--local` and `--dry-run`.
     pub fn check_selection(&self) -> Result<()> {
         for selector in ["selector", "field-selector"] {

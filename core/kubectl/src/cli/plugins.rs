@@ -4,7 +4,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use knarr_kubeconfig_core::{FileKind, Host, find_program, path};
+use knarr_kubeconfig_core::{FileKind, Host, path};
 
 use super::table::Table;
 use crate::syntax::distinct;
@@ -20,9 +20,16 @@ pub(super) fn find(
     let words = args.iter().take_while(|arg| !arg.starts_with('-') && !arg.contains('/'));
     let words: Vec<String> = words.map(|word| word.replace('-', "_")).collect();
     (min_words..=words.len()).rev().find_map(|count| {
-        let program = find_program(host, &format!("kubectl-{}", words[..count].join("-")))?;
+        let program = find_in_path(host, &format!("kubectl-{}", words[..count].join("-")))?;
         Some((program, args[count..].to_vec()))
     })
+}
+
+/// Unlike for credential plugins, upstream accepts a relative directory in `PATH`.
+fn find_in_path(host: &dyn Host, name: &str) -> Option<String> {
+    let file = |dir: &str| format!("{}/{name}", if dir.is_empty() { "." } else { dir });
+    let dirs = host.variable("PATH")?;
+    dirs.split(':').map(file).find(|file| host.kind(file) == Ok(FileKind::Executable))
 }
 
 /// A file that is named like a plugin.

@@ -91,7 +91,10 @@ fn set_policy(flags: &Invocation<'_>, file: &mut Value) -> Result<()> {
         ("AllowAll" | "DenyAll", _) => {
             format!("--allowlist-entry may only be used {WHEN} and --policy=Allowlist")
         }
-        _ => format!("--policy must be \"AllowAll\", \"DenyAll\", or \"Allowlist\", got: {policy}"),
+        _ => {
+            // Upstream's tests expect the two spaces.
+            format!("--policy must be  \"AllowAll\", \"DenyAll\", or \"Allowlist\", got: {policy}")
+        }
     };
     Error::when(!problem.is_empty(), &problem)?;
     let entries = entries.iter().flat_map(|entry| entry.split(','));

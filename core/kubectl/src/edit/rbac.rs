@@ -137,7 +137,10 @@ pub(crate) fn break_down(rule: &Value) -> Vec<Value> {
         for resource in items(rule, "/resources") {
             for verb in items(rule, "/verbs") {
                 parts.extend(names.iter().map(|name| {
-                    json!({"apiGroups": [group], "resources": [resource], "verbs": [verb], "resourceNames": name})
+                    json!({
+                        "apiGroups": [group], "resources": [resource], "verbs": [verb],
+                        "resourceNames": name,
+                    })
                 }));
             }
         }

@@ -59,7 +59,8 @@ impl Generator<'_> {
         let rules: [(bool, &str); 12] = [
             (
                 flags.is_on("attach") && !has_container,
-                "you must specify --container or create a new container using --image in order to attach.",
+                "you must specify --container or create a new container using --image in \
+                 order to attach.",
             ),
             (
                 is_copy && !has_image && !sets_images && !has_args,
@@ -137,7 +138,10 @@ impl Generator<'_> {
                 let added = items(&pod, "/spec/ephemeralContainers").next_back();
                 let order =
                     items(&pod, "/spec/ephemeralContainers").map(|it| json!({"name": it["name"]}));
-                let spec = json!({"$setElementOrder/ephemeralContainers": order.collect::<Vec<_>>(), "ephemeralContainers": [added]});
+                let spec = json!({
+                    "$setElementOrder/ephemeralContainers": order.collect::<Vec<_>>(),
+                    "ephemeralContainers": [added],
+                });
                 DebugRequest::Ephemeral(Patch {
                     kind: PatchType::Strategic,
                     body: json!({"spec": spec}),
@@ -185,14 +189,19 @@ impl Generator<'_> {
 
     fn node_pod(&self, node: &str) -> Value {
         let metadata = json!({"labels": {"app.kubernetes.io/managed-by": "kubectl-debug"}});
-        let spec = json!({"nodeName": node, "restartPolicy": "Never", "tolerations": [{"operator": "Exists"}]});
+        let spec = json!({
+            "nodeName": node, "restartPolicy": "Never", "tolerations": [{"operator": "Exists"}],
+        });
         let name = format!("node-debugger-{node}-{}", self.suffix());
         object("v1", "Pod", &name, json!({"metadata": metadata, "spec": spec}))
     }
 
     fn pod_copy(&self, pod: &Value) -> Value {
         let (flags, old) = (self.flags, &pod["metadata"]);
-        let metadata = json!({"namespace": old["namespace"], "labels": old["labels"], "annotations": old["annotations"]});
+        let metadata = json!({
+            "namespace": old["namespace"], "labels": old["labels"],
+            "annotations": old["annotations"],
+        });
         let mut copy = object(
             "v1",
             "Pod",
@@ -310,7 +319,8 @@ impl Generator<'_> {
         let fixed = ["name", "command", "image", "lifecycle", "volumeDevices"];
         Error::when(
             fixed.iter().any(|field| !custom[field].is_null()),
-            "name, command, image, lifecycle and volume devices are not modifiable via custom profile",
+            "name, command, image, lifecycle and volume devices are not modifiable via \
+             custom profile",
         )?;
         Ok(Some(custom))
     }

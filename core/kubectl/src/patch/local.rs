@@ -23,7 +23,10 @@ impl Patch {
                 let id = MergeRules::builtin(schema, object).and(type_of(schema, object));
                 let id = id.ok_or_else(|| {
                     let kind = group_version_kind(object);
-                    format!("strategic merge patch is not supported for {kind} locally, try --type merge")
+                    format!(
+                        "strategic merge patch is not supported for {kind} locally, try \
+                     --type merge"
+                    )
                 })?;
                 schema.strategic_merge(id, copy, body)
             }

@@ -5,6 +5,7 @@ pub mod cluster;
 pub mod events;
 pub mod explain;
 pub mod resources;
+pub mod secrets;
 pub mod top;
 
 use alloc::string::String;

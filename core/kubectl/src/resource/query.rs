@@ -1,5 +1,6 @@
 //! The rules of upstream's resource builder for `TYPE NAME`, `TYPE/NAME`, selectors and `--all`.
 
+use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -124,6 +125,11 @@ impl<'a> Query<'a> {
             let problem = "you must specify resources by --filename when --local is set.";
             return Err(format!("{problem}\n{EXAMPLES}").into());
         }
+        if flags.is_on("all-kinds") {
+            let problem = "--all-kinds cannot be combined with types, names or files";
+            Error::when(!self.args.is_empty() || flags.has_files(), problem)?;
+            return Ok(Targets::Lists(self.all_kinds(mapper)));
+        }
         let all = flags.is_on("all");
         Error::when(
             all && has_selector,
@@ -156,6 +162,27 @@ impl<'a> Query<'a> {
         words.named.iter().map(target).collect::<Result<_>>().map(Targets::Named)
     }
 
+    fn all_kinds<'m>(&self, mapper: &'m Mapper) -> Vec<&'m ApiResource> {
+        let mut seen = BTreeSet::new();
+        let is_wanted = |it: &&ApiResource| {
+            it.verbs.iter().any(|verb| verb == "list")
+                && (it.is_namespaced || self.namespace.is_empty())
+                && !matches!((&*it.group, &*it.plural), ("" | "events.k8s.io", "events"))
+                && seen.insert(it.qualified_name())
+        };
+        mapper.resources().iter().filter(is_wanted).collect()
+    }
+
+    /// The namespaces to list: several for `get -n A,B`, and an empty one for all.
+    pub fn namespaces(&self) -> Result<Vec<&'a str>> {
+        if self.invocation.command.path != "get" || !self.namespace.contains(',') {
+            return Ok(alloc::vec![self.namespace]);
+        }
+        let all = distinct(self.namespace.split(','));
+        Error::when(all.contains(&""), &format!("invalid namespaces {:?}", self.namespace))?;
+        Ok(all)
+    }
+
     fn lists<'m>(
         &self,
         mapper: &'m Mapper,
@@ -180,6 +207,10 @@ impl<'a> Query<'a> {
         Error::when(
             resource.is_namespaced && self.namespace.is_empty(),
             "a resource cannot be retrieved by name across all namespaces",
+        )?;
+        Error::when(
+            resource.is_namespaced && self.namespaces()?.len() > 1,
+            "a resource cannot be retrieved by name across several namespaces",
         )?;
         let namespace = if resource.is_namespaced { self.namespace } else { "" };
         Ok(Target { resource, namespace: namespace.to_string(), name: name.to_string() })

@@ -49,7 +49,8 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
                 if object["metadata"]["deletionTimestamp"].is_string() {
                     let name = &info.target.name;
                     console::note(format!(
-                        "Warning: Detected changes to resource {name} which is currently being deleted."
+                        "Warning: Detected changes to resource {name} which is currently \
+                         being deleted."
                     ));
                 }
                 pruner.keep(&info.target, &object);
@@ -89,7 +90,8 @@ fn check(writer: &Writer<'_>) -> Result<()> {
     Error::first(&[
         (
             server_side && writer.dry_run == DryRun::Client,
-            "--dry-run=client doesn't work with --server-side (did you mean --dry-run=server instead?)",
+            "--dry-run=client doesn't work with --server-side (did you mean \
+             --dry-run=server instead?)",
         ),
         (server_side && force, "--force cannot be used with --server-side"),
         (force && writer.dry_run == DryRun::Server, "--dry-run=server cannot be used with --force"),
@@ -104,11 +106,14 @@ fn check(writer: &Writer<'_>) -> Result<()> {
         ),
         (
             prune && !has_set && !all && !has_selector,
-            "all resources selected for prune without explicitly passing --all. To prune all resources, pass the --all flag. If you did not mean to prune all resources, specify a label selector",
+            "all resources selected for prune without explicitly passing --all. To prune \
+             all resources, pass the --all flag. If you did not mean to prune all \
+             resources, specify a label selector",
         ),
         (
             prune && !has_set && server_side,
-            "--prune is in alpha and doesn't currently work on objects created by server-side apply",
+            "--prune is in alpha and doesn't currently work on objects created by \
+             server-side apply",
         ),
         (
             flags.has("subresource") && !server_side,
@@ -220,7 +225,11 @@ fn three_way_patch(cx: &Context<'_>, info: &Info<'_>, live: &Value) -> Result<Pa
         DiffError::Invalid(why) => why.into(),
         DiffError::Conflict { patch, changes } => {
             let [patch, changes] = [patch, changes].map(|it| yaml::to_string(&it));
-            format!("patch:\n{patch}\nconflicts with changes made from original to current:\n{changes}\n").into()
+            format!(
+                "patch:\n{patch}\nconflicts with changes made from original to \
+             current:\n{changes}\n"
+            )
+            .into()
         }
     })
 }

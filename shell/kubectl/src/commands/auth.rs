@@ -4,20 +4,21 @@ use knarr_api_core::json::{items, text};
 use knarr_kubectl_core::cli::DryRun;
 use knarr_kubectl_core::edit::rbac::{self, Operation};
 use knarr_kubectl_core::report::access;
-use knarr_kubectl_core::resource::NoName;
-use knarr_kubectl_core::tree::{group_kind, map_at, qualified};
+use knarr_kubectl_core::resource::{Manifest, NoName};
+use knarr_kubectl_core::tree::{go_type, group_kind, map_at, qualified, typed};
 use knarr_kubectl_core::{Error, Result};
 use serde_json::{Value, json};
 
 use crate::api::Request;
 use crate::console;
-use crate::context::Context;
+use crate::context::{Context, SCHEMA};
 use crate::output::Output;
 use crate::selection::{Fetch, Info};
 use crate::writer::Writer;
 
 /// Upstream's limit for updates that meet a conflict.
 const MAX_RETRIES: usize = 10;
+const RBAC_VERSION: &str = "rbac.authorization.k8s.io/v1";
 
 fn review(cx: &Context<'_>, group: &str, kind: &str, spec: Option<Value>) -> Result<Value> {
     let mut object = json!({"apiVersion": format!("{group}.k8s.io/v1"), "kind": kind});
@@ -32,7 +33,8 @@ pub(super) fn can_i(cx: &Context<'_>) -> Result<()> {
         Error::when(!flags.args.is_empty(), "list option must be specified with no arguments")?;
         Error::when(
             flags.is_on("quiet") || flags.is_on("all-namespaces") || flags.has("subresource"),
-            "list option can't be specified with neither quiet, all-namespaces nor subresource options",
+            "list option can't be specified with neither quiet, all-namespaces nor \
+             subresource options",
         )?;
         let rules = review(
             cx,
@@ -46,9 +48,10 @@ pub(super) fn can_i(cx: &Context<'_>) -> Result<()> {
                 text(&rules, "/status/evaluationError")
             ));
         }
-        return Ok(console::print(&access::rules(flags, &rules["status"])));
+        console::print(&access::rules(flags, &rules["status"]));
+        return Ok(());
     }
-    // A type that the cache does not know is only a warning, so the lookup cannot trigger a refresh.
+    // An unknown type is only a warning below, which would not refresh the cache.
     let kind =
         flags.args.get(1).and_then(|it| it.split('/').next()).filter(|it| !matches!(*it, "" | "*"));
     _ = kind.map(|kind| cx.resolve(|mapper, _| mapper.by_argument(kind, &mut Vec::new())));
@@ -76,7 +79,7 @@ pub(super) fn whoami(cx: &Context<'_>) -> Result<()> {
         }
     })?;
     if cx.flags.has("output") || output.shows_objects() {
-        return output.print(answer, "");
+        return output.print(typed(&SCHEMA, &answer)?, "");
     }
     console::print(&access::user(&answer["status"]["userInfo"]));
     Ok(())
@@ -86,24 +89,30 @@ pub(super) fn reconcile<'a>(cx: &'a Context<'a>) -> Result<()> {
     Error::when(!cx.flags.args.is_empty(), "no arguments are allowed")?;
     super::require_files(cx)?;
     let (writer, mut output) = (Writer::new(cx)?, Output::new(cx.flags)?);
-    cx.select(&[], NoName::NeedsAllFlag)?.visit(Fetch::Nothing, &mut |info| {
-        if group_kind(&info.object).0 != "rbac.authorization.k8s.io" {
-            return Ok(());
-        }
-        let plan = retry(|| {
-            let plan = rbac::reconcile(cx.flags, &info.object, cx.find(&info.target)?.as_ref());
-            match plan.operation.filter(|_| !writer.is_local()) {
-                None => Ok(plan),
-                Some(operation) => Ok(rbac::Reconciled {
-                    object: carry_out(&writer, &info, operation, &plan.object)?,
-                    ..plan
-                }),
+    cx.select(&[], NoName::NeedsAllFlag)?.visit(
+        Fetch::Offline,
+        &mut |Info { source, object, .. }| {
+            if group_kind(&object).0 != "rbac.authorization.k8s.io" {
+                return Ok(());
             }
-        })?;
-        output.print(plan.object, "reconciled")?;
-        plan.details.lines().for_each(console::note);
-        Ok(())
-    })
+            let problem = format!("only {RBAC_VERSION} is supported: not {}", go_type(&object));
+            Error::when(object["apiVersion"] != RBAC_VERSION, &problem)?;
+            let info = cx.locate(Manifest { source, object })?;
+            let plan = retry(|| {
+                let plan = rbac::reconcile(cx.flags, &info.object, cx.find(&info.target)?.as_ref());
+                match plan.operation.filter(|_| !writer.is_local()) {
+                    None => Ok(plan),
+                    Some(operation) => Ok(rbac::Reconciled {
+                        object: carry_out(&writer, &info, operation, &plan.object)?,
+                        ..plan
+                    }),
+                }
+            })?;
+            output.print(plan.object, "reconciled")?;
+            plan.details.lines().for_each(console::note);
+            Ok(())
+        },
+    )
 }
 
 fn retry<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
@@ -126,7 +135,8 @@ fn carry_out(
         Operation::Create if target.namespace.is_empty() => {}
         Operation::Create => {
             // If this fails although the namespace is missing, so does the next request.
-            let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": target.namespace}});
+            let metadata = json!({"name": target.namespace});
+            let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata});
             _ = writer.send(Request::post("/api/v1/namespaces", &namespace));
         }
     }
@@ -149,12 +159,16 @@ pub(super) fn decide_certificate<'a>(cx: &'a Context<'a>) -> Result<()> {
         let request = retry(|| {
             let mut request = cx.get(&info.target)?;
             let mut conditions: Vec<_> = items(&request, "/status/conditions").cloned().collect();
-            let problem = format!("certificate signing request {:?} is already {opposite}", info.target.name);
+            let name = &info.target.name;
+            let problem = format!("certificate signing request {name:?} is already {opposite}");
             Error::when(conditions.iter().any(|it| it["type"] == opposite), &problem)?;
             if !conditions.iter().any(|it| it["type"] == decision) {
                 let message = format!("This CSR was {done} by kubectl certificate {verb}.");
                 let now = format!("{:.0}", knarr_clock::now());
-                conditions.push(json!({"type": decision, "status": "True", "reason": reason, "message": message, "lastUpdateTime": now}));
+                conditions.push(json!({
+                    "type": decision, "status": "True", "reason": reason, "message": message,
+                    "lastUpdateTime": now,
+                }));
             } else if !flags.is_on("force") {
                 return Ok(request);
             }

@@ -91,28 +91,35 @@ pub(super) fn explain(cx: &Context<'_>) -> Result<()> {
         (format != "plaintext", &format!("unrecognized format: {format}")),
     ])?;
     let argument = flags.args[0].trim_end_matches('.');
-    let (resource, fields) = cx.resolve(|mapper, warnings| {
-        let (kind, rest) = argument.split_once('.').unwrap_or((argument, ""));
-        let resource = mapper.by_argument(kind, warnings)?;
-        let versions = || mapper.resources().iter().filter(|it| it.plural == resource.plural);
-        if let Some(wanted) = flags.given("api-version").filter(|it| !it.is_empty()) {
-            let problem =
-                || format!("couldn't find resource for \"{wanted}, Resource={}\"", resource.plural);
-            return Ok((
-                versions()
-                    .find(|it| it.api_version() == wanted)
-                    .ok_or_else(|| Error::NoMatch(problem()))?,
-                rest,
-            ));
-        }
-        // The name may continue with its group.
-        let grouped = versions().filter(|it| !it.group.is_empty()).find_map(|it| {
-            let fields =
-                rest.strip_prefix(&it.group).filter(|it| it.is_empty() || it.starts_with('.'))?;
-            Some((it, fields))
-        });
-        Ok(grouped.unwrap_or((resource, rest)))
-    })?;
+    let (resource, fields) = cx
+        .resolve(|mapper, warnings| {
+            let (kind, rest) = argument.split_once('.').unwrap_or((argument, ""));
+            let resource = mapper.by_argument(kind, warnings)?;
+            let versions = || mapper.resources().iter().filter(|it| it.plural == resource.plural);
+            if let Some(wanted) = flags.given("api-version").filter(|it| !it.is_empty()) {
+                let problem = || {
+                    format!("couldn't find resource for \"{wanted}, Resource={}\"", resource.plural)
+                };
+                return Ok((
+                    versions()
+                        .find(|it| it.api_version() == wanted)
+                        .ok_or_else(|| Error::NoMatch(problem()))?,
+                    rest,
+                ));
+            }
+            // The name may continue with its group.
+            let grouped = versions().filter(|it| !it.group.is_empty()).find_map(|it| {
+                let fields = rest
+                    .strip_prefix(&it.group)
+                    .filter(|it| it.is_empty() || it.starts_with('.'))?;
+                Some((it, fields))
+            });
+            Ok(grouped.unwrap_or((resource, rest)))
+        })
+        .map_err(|error| match error {
+            Error::NoMatch(text) if text.starts_with("the server") => Error::Verbatim(text),
+            other => other,
+        })?;
     let path: Vec<_> = fields.split('.').filter(|field| !field.is_empty()).collect();
     let depth = if flags.is_on("recursive") { Depth::Recursive } else { Depth::Children };
     console::print(&explain::explain(&*cx.openapi(resource)?, resource, &path, depth)?);
@@ -144,7 +151,10 @@ pub(super) fn dump(cx: &Context<'_>) -> Result<()> {
             Err(format!("invalid name {file:?}").into())
         }
         Some(dir) => files::write(&Path::new(dir).join(file), bytes),
-        None => Ok(console::write(bytes)),
+        None => {
+            console::write(bytes);
+            Ok(())
+        }
     };
     let extension =
         Some(flags.text("output")).filter(|it| matches!(*it, "json" | "yaml")).unwrap_or("txt");

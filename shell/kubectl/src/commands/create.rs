@@ -1,5 +1,7 @@
 //! `kubectl create`, `expose` and `autoscale`.
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use http::Method;
 use knarr_api_core::json::text;
 use knarr_kubectl_core::edit::record_change_cause;
@@ -10,11 +12,11 @@ use knarr_pki::{Signed, Trust};
 use serde_json::Value;
 
 use crate::api::Request;
+use crate::console;
 use crate::context::Context;
 use crate::output::Output;
 use crate::selection::{Fetch, NO_MAPPER};
 use crate::writer::{self, Writer};
-use crate::{console, files};
 
 pub(super) fn from_files<'a>(cx: &'a Context<'a>) -> Result<()> {
     super::require_files(cx)?;
@@ -71,10 +73,12 @@ pub(super) fn generated<'a>(cx: &'a Context<'a>) -> Result<()> {
         }
     };
     if flags.command.name() == "tls" {
-        let read = |flag| {
-            files::read(flags.text(flag)).map(|it| String::from_utf8_lossy(&it).into_owned())
+        // The files may be pipes, which the generator has emptied.
+        let entry = |key: &str| {
+            let bytes = STANDARD.decode(object["data"][key].as_str().unwrap_or_default());
+            String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned()
         };
-        let pair = Signed { certificate: read("cert")?, key: read("key")? };
+        let pair = Signed { certificate: entry("tls.crt"), key: entry("tls.key") };
         knarr_pki::client_config(Trust::Anyone, Some(&pair))
             .map_err(|why| format!("tls: {why}"))?;
     }

@@ -35,8 +35,7 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
         }
     }
     if infos.is_empty() && errors.is_empty() {
-        let is_namespaced = matches!(&selection.targets, Targets::Lists(all) if all.iter().all(|it| it.is_namespaced));
-        cx.note_nothing_found(if is_namespaced { &selection.namespace } else { "" });
+        cx.note_nothing_found(&selection.namespace);
     }
     Error::all(errors)
 }
@@ -46,8 +45,7 @@ fn by_prefix(cx: &Context<'_>, target: &Target<'_>) -> Result<bool> {
     let mut objects = cx.list(&Request::get(target.resource.path(&target.namespace)))?;
     objects.retain(|object| tree::name(object).starts_with(&target.name));
     let flags = cx.flags;
-    let wants_events =
-        flags.is_on("show-events") && (objects.len() == 1 || flags.is_set("show-events"));
+    let wants_events = flags.is_on("show-events") && flags.is_set("show-events");
     for object in &objects {
         console::line(describe(
             cx,

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use knarr_kubeconfig::{Host, System};
 use knarr_kubectl_core::cli::DryRun;
-use knarr_kubectl_core::patch::mask_secrets;
+use knarr_kubectl_core::patch::{copy_last_applied, mask_secrets};
 use knarr_kubectl_core::resource::{NoName, Target};
 use knarr_kubectl_core::tree::map_at;
 use knarr_kubectl_core::{Error, Result};
@@ -58,9 +58,12 @@ fn versions<'a>(writer: &Writer<'a>, info: &Info<'a>) -> Result<[Value; 2]> {
         None => apply::create(writer, info)?,
         Some(live) => apply::update(writer, info, live)?.0,
     };
-    // The annotation repeats every change, and upstream leaves it as it is.
+
     let (live, mut merged) = (live.unwrap_or_default(), merged);
-    knarr_kubectl_core::patch::copy_last_applied(&live, &mut merged);
+    if !writer.cx.flags.is_on("server-side") {
+        // The annotation repeats every change, and upstream leaves it as it is.
+        copy_last_applied(&live, &mut merged);
+    }
     Ok([live, merged])
 }
 

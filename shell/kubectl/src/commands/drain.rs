@@ -24,9 +24,13 @@ const POLL_PERIOD: Duration = Duration::from_secs(1);
 pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     let (flags, command) = (cx.flags, cx.flags.command.path);
     match (flags.args.is_empty(), flags.has("selector")) {
-        (true, false) => return Err(flags.usage_error(format!("USAGE: {command} NODE [flags]"))),
+        (true, false) if !flags.is_set("selector") => {
+            return Err(flags.usage_error(format!("USAGE: {command} NODE [flags]")));
+        }
         (false, true) => {
-            return Err(flags.usage_error("cannot specify both a node name and a --selector option"));
+            return Err(
+                flags.usage_error("cannot specify both a node name and a --selector option")
+            );
         }
         _ => {}
     }
@@ -54,7 +58,10 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
                     error.text()
                 ));
                 pending += &format!("\n {name}");
-                errors.push(error);
+                errors.push(match error {
+                    Error::Message(text) => Error::Verbatim(text),
+                    other => other,
+                });
             }
         }
     }
@@ -138,9 +145,10 @@ impl Removal<'_> {
         {
             if drain::is_overdue(writer.cx.flags, &live, knarr_clock::now()) {
                 let limit = writer.cx.flags.integer("skip-wait-for-delete-timeout");
-                return Ok(console::line(format!(
+                console::line(format!(
                     "pod {name:?} has DeletionTimestamp older than {limit} seconds, skipping"
-                )));
+                ));
+                return Ok(());
             }
             Error::when(
                 watch::has_passed(self.deadline),

@@ -53,7 +53,7 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
 fn parse<'a>(cx: &'a Context<'a>) -> Result<Edit<'a>> {
     let flags = cx.flags;
     let is_env = flags.command.path == "set env";
-    let reads_stdin = is_env && flags.args.iter().chain(flags.list("env")).any(|arg| arg == "-");
+    let reads_stdin = flags.reads_variables();
     let problem = "standard input cannot be used for multiple arguments";
     Error::when(reads_stdin && flags.list("filename").iter().any(|file| file == "-"), problem)?;
     let stdin = if reads_stdin { console::read_stdin()? } else { Vec::new() };
@@ -71,15 +71,16 @@ fn parse<'a>(cx: &'a Context<'a>) -> Result<Edit<'a>> {
 }
 
 fn patch_error(flags: &Invocation<'_>, error: Error) -> Error {
-    error.clone().context(match flags.command.name() {
-        "env" => "failed to patch env update to pod template",
-        "image" => "failed to patch image update to pod template",
+    let start = match flags.command.name() {
+        "env" => "failed to patch env update to pod template:",
+        "image" => "failed to patch image update to pod template:",
         "resources" => "failed to patch resources update to pod template",
         "serviceaccount" => "failed to patch ServiceAccountName",
-        "subject" => "failed to patch subjects to rolebinding",
-        "pause" | "resume" | "restart" => "failed to patch",
+        "subject" => "failed to patch subjects to rolebinding:",
+        "pause" | "resume" | "restart" => "failed to patch:",
         _ => return error,
-    })
+    };
+    format!("{start} {}", error.text()).into()
 }
 
 fn list_metadata(flags: &Invocation<'_>, object: &Value, is_single: bool) {

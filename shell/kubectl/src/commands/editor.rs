@@ -38,6 +38,8 @@ struct Session<'a> {
     purpose: Purpose,
     originals: Vec<Info<'a>>,
     file: PathBuf,
+    /// Whether the file has anything that the user would lose with it.
+    has_changes: bool,
 }
 
 pub(super) fn edit<'a>(cx: &'a Context<'a>) -> Result<()> {
@@ -53,7 +55,8 @@ pub(super) fn edit_last_applied<'a>(cx: &'a Context<'a>) -> Result<()> {
             last_applied::configuration(&info.object)?.map(|object| Info { object, ..info }),
         );
     }
-    let remedy = "to create the annotation, use command `kubectl apply set-last-applied --create-annotation`";
+    let remedy = "to create the annotation, use command `kubectl apply set-last-applied \
+     --create-annotation`";
     Error::when(infos.is_empty(), &format!("{}s, {remedy}", last_applied::MISSING))?;
     Session::run(cx, Purpose::Annotate, infos)
 }
@@ -80,14 +83,12 @@ impl<'a> Session<'a> {
         let file = file
             .and_then(|file| Ok(file.keep()?.1))
             .map_err(failed("open", std::env::temp_dir()))?;
-        let mut session = Self { writer, output, purpose, originals, file };
+        let mut session = Self { writer, output, purpose, originals, file, has_changes: false };
         let outcome = session.repeat();
-        match outcome {
-            Ok(()) => drop(std::fs::remove_file(&session.file)),
-            Err(_) => console::note(format!(
-                "A copy of your changes has been stored to {:?}",
-                session.file
-            )),
+        if outcome.is_err() && session.has_changes {
+            console::note(format!("A copy of your changes has been stored to {:?}", session.file));
+        } else {
+            _ = std::fs::remove_file(&session.file);
         }
         outcome
     }
@@ -119,13 +120,19 @@ impl<'a> Session<'a> {
             };
             let newline = if flags.is_on("windows-line-endings") { "\r\n" } else { "\n" };
             files::write(&self.file, format!("{header}{text}").replace('\n', newline).as_bytes())?;
-            let edited = launch(&self.file)?;
+            let launched = launch(&self.file);
+            let saved = std::fs::read_to_string(&self.file).map_err(failed("open", &self.file))?;
+            let edited = saved.replace("\r\n", "\n");
+            self.has_changes = content(&edited) != content(&original);
+            launched?;
             let is_stuck = !reasons.is_empty() && content(&edited) == content(&text);
             Error::when(is_stuck, "Edit cancelled, no valid changes were saved.")?;
             if content(&edited).is_empty() {
-                return Ok(console::note("Edit cancelled, saved file was empty."));
-            } else if content(&edited) == content(&original) {
-                return Ok(console::note("Edit cancelled, no changes made."));
+                console::note("Edit cancelled, saved file was empty.");
+                return Ok(());
+            } else if !self.has_changes {
+                console::note("Edit cancelled, no changes made.");
+                return Ok(());
             }
             reasons = self.save(&edited)?;
             if reasons.is_empty() {
@@ -214,16 +221,13 @@ impl<'a> Session<'a> {
     }
 }
 
-/// Runs the editor, and returns the file's new text.
-fn launch(file: &Path) -> Result<String> {
+fn launch(file: &Path) -> Result<()> {
     let editor = System.variable("KUBE_EDITOR").or_else(|| System.variable("EDITOR"));
     let editor = editor.unwrap_or_else(|| "vi".to_owned());
     let status =
         Command::new("/bin/sh").args(["-c", &format!("{editor} \"$1\""), "sh"]).arg(file).status();
     match status.map(|status| status.code()) {
-        Ok(Some(0)) => {
-            Ok(std::fs::read_to_string(file).map_err(failed("open", file))?.replace("\r\n", "\n"))
-        }
+        Ok(Some(0)) => Ok(()),
         Ok(Some(127)) | Err(_) => Err(format!("unable to launch the editor {editor:?}").into()),
         Ok(_) => Err(format!("there was a problem with the editor {editor:?}").into()),
     }

@@ -2,6 +2,7 @@
 
 use http::Method;
 use http::header::ACCEPT;
+use knarr_kubectl_core::report::secrets;
 use knarr_kubectl_core::resource::{ApiResource, NoName, Targets};
 use knarr_kubectl_core::tree::qualified;
 use knarr_kubectl_core::{Error, Result};
@@ -32,10 +33,11 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
         Error::when(!flags.args.is_empty(), "arguments may not be passed when --raw is specified")?;
         let problem = "--raw may not be specified with other flags that filter the server request \
                        or alter the output";
-        Error::when(is_watch || flags.has("selector"), problem)?;
+        let is_filtered = ["all-kinds", "decode-secrets"].iter().any(|flag| flags.is_on(flag));
+        Error::when(is_watch || is_filtered || flags.has("selector"), problem)?;
         return writer::raw(cx, Method::GET);
     }
-    if flags.args.is_empty() && !flags.has_files() && !is_watch {
+    if flags.args.is_empty() && !flags.has_files() && !is_watch && !flags.is_on("all-kinds") {
         console::note(super::missing_type("get"));
         return Err(flags.usage_error(
             "Required resource not specified.\nUse \"kubectl explain <resource>\" for a detailed \
@@ -44,6 +46,13 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     }
     let format = flags.text("output");
     Error::first(&[
+        (is_watch && flags.is_on("decode-secrets"), "--decode-secrets cannot be used with --watch"),
+        (
+            flags.has("sort-by")
+                && flags.text("namespace").contains(',')
+                && matches!(format, "" | "wide"),
+            "--sort-by cannot sort a table of several namespaces",
+        ),
         (
             flags.is_on("show-labels") && !matches!(format, "" | "wide"),
             &format!("--show-labels option cannot be used with {format} printer"),
@@ -61,6 +70,9 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     let get = Get { cx, selection: cx.select(&flags.args, NoName::SelectsAll)?, sort_by };
     match output_flags(flags).for_get(&read_template)? {
         output if is_watch => get.ignoring(get.watch(output)),
+        GetOutput::Table { .. } if flags.is_on("decode-secrets") => {
+            Err("--decode-secrets needs an output format such as -o yaml".into())
+        }
         GetOutput::Table { .. } => get.tables(),
         GetOutput::Objects(printer) => get.objects(printer),
     }
@@ -75,8 +87,11 @@ impl<'a> Get<'a> {
     fn objects(&self, mut printer: Printer) -> Result<()> {
         let (mut out, mut held, mut count) = (Vec::new(), Vec::new(), 0);
         let is_single = self.selection.is_single();
-        let outcome = self.ignoring(self.selection.visit(Fetch::All, &mut |info| {
+        let outcome = self.ignoring(self.selection.visit(Fetch::All, &mut |mut info| {
             count += 1;
+            if self.cx.flags.is_on("decode-secrets") {
+                secrets::decode(&mut info.object);
+            }
             if is_single || self.sort_by.is_some() {
                 held.push(info.object);
                 return Ok(());
@@ -117,7 +132,8 @@ impl<'a> Get<'a> {
         TableOptions {
             wide: flags.text("output") == "wide",
             no_headers: flags.is_on("no-headers"),
-            with_namespace: flags.is_on("all-namespaces") && resource.is_namespaced,
+            with_namespace: resource.is_namespaced
+                && (flags.is_on("all-namespaces") || self.selection.namespaces.len() > 1),
             kind: flags.is_on("show-kind").then(|| qualified(&resource.kind, &resource.group)),
             show_labels: flags.is_on("show-labels"),
             label_columns: flags.list("label-columns").to_vec(),
@@ -146,11 +162,7 @@ impl<'a> Get<'a> {
                 receive(info.target.resource, cx.api()?.json(request)?)
             });
         };
-        Error::all(resources.iter().filter_map(|resource| {
-            let request = self.as_table(selection.list_request(resource));
-            let listed = cx.chunks(&request, &mut |chunk| receive(resource, chunk));
-            listed.err().map(|error| selection.list_error(resource, error))
-        }))
+        selection.read_lists(resources, &|request| self.as_table(request), receive)
     }
 
     fn tables(&self) -> Result<()> {
@@ -194,7 +206,9 @@ impl<'a> Get<'a> {
         let problem = "you may only specify a single resource type";
         if let Targets::Lists(resources) = &self.selection.targets {
             let [resource] = resources[..] else { return Err(problem.into()) };
-            return Ok((resource, self.selection.list_request(resource)));
+            let mut requests = self.selection.list_requests(resource);
+            Error::when(requests.len() > 1, "watch supports one namespace or all")?;
+            return Ok((resource, requests.remove(0)));
         }
         let infos = self.selection.all(Fetch::All)?;
         Error::when(
@@ -234,7 +248,8 @@ impl<'a> Get<'a> {
         let label = |kind| flags.is_on("output-watch-events").then_some(kind);
         let version = self.cx.chunks(&request, &mut |mut chunk| match &mut printer {
             WatchPrinter::Table(table) if flags.is_on("watch-only") => {
-                Ok(table.learn_columns(&chunk))
+                table.learn_columns(&chunk);
+                Ok(())
             }
             _ if flags.is_on("watch-only") => Ok(()),
             WatchPrinter::Table(_) => {
@@ -250,6 +265,7 @@ impl<'a> Get<'a> {
             printer.print(object, flags.is_on("output-watch-events").then_some(&kind))?;
             printer.flush();
         }
+        self.cx.api()?.log(4, || "Timeout or end of the watch".to_owned());
         Ok(())
     }
 }
@@ -263,7 +279,10 @@ impl WatchPrinter {
     fn print(&mut self, object: Value, event: Option<&str>) -> Result<()> {
         let mut out = Vec::new();
         let printed = match (self, event) {
-            (Self::Table(table), _) => return Ok(table.print(&object, event, knarr_clock::now())),
+            (Self::Table(table), _) => {
+                table.print(&object, event, knarr_clock::now());
+                Ok(())
+            }
             (Self::Objects(printer), Some(event)) => printer.print_event(event, object, &mut out),
             (Self::Objects(printer), None) => printer.print(object, &mut out),
         };

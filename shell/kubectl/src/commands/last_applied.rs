@@ -37,7 +37,7 @@ pub(super) fn view<'a>(cx: &'a Context<'a>) -> Result<()> {
         let applied = configuration(&info.object)?
             .ok_or_else(|| format!("{MISSING}: {}", info.target.name))?;
         console::print(&if format == "json" {
-            format!("{applied:#}\n\n")
+            format!("{applied:#}\n")
         } else {
             yaml::to_string(&applied)
         });

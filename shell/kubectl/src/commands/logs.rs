@@ -145,7 +145,8 @@ fn print(cx: &Context<'_>, log: &Log, streams: usize) -> Result<()> {
     loop {
         match copy(cx, log, streams) {
             Err(error) if cx.flags.is_on("ignore-errors") => {
-                return Ok(console::line(format!("error: {}", error.text())));
+                console::line(format!("error: {}", error.text()));
+                return Ok(());
             }
             Err(error @ Error::Server(_))
                 if cx.flags.is_on("follow") && !watch::has_passed(deadline) =>

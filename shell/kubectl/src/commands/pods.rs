@@ -17,12 +17,12 @@ use crate::{console, watch};
 pub(super) fn owner<'a>(cx: &'a Context<'a>, names: &[String]) -> Result<Value> {
     let problem = "--pod-running-timeout must be higher than zero";
     Error::when(!cx.flags.duration("pod-running-timeout").is_positive(), problem)?;
-    let mut infos = cx.select_names("pods", names)?.all(Fetch::All)?;
+    let infos = cx.select_names("pods", names)?.all(Fetch::Nothing)?;
     Error::when(
         infos.len() != 1,
         &format!("cannot {} into multiple objects at a time", cx.flags.command.name()),
     )?;
-    Ok(infos.remove(0).object)
+    cx.get(&infos[0].target)
 }
 
 /// A Pod itself, or the Pods of a workload or Service, the most active first. Waits for one.

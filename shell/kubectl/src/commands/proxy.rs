@@ -7,11 +7,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use http::header::{self, HeaderValue};
-use http::{Request, Response, StatusCode};
+use http::{Request, Response, StatusCode, Uri};
 use http_body_util::{BodyExt, Either, Full};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
-use knarr_kubectl_core::proxy::{Route, Router, media_type};
+use knarr_kubeconfig::{Host, System};
+use knarr_kubeconfig_core::FileKind;
+use knarr_kubectl_core::proxy::{Route, Router, listing, media_type};
 use knarr_kubectl_core::{Error, Result};
 use rustix::fs::Mode;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -38,7 +40,8 @@ pub(super) fn run(cx: &Context<'_>) -> Result<()> {
     )?;
     if flags.is_on("disable-filter") && socket.is_empty() {
         console::note(
-            "Warning: Request filter disabled, your proxy is vulnerable to XSRF attacks, please be cautious",
+            "Warning: Request filter disabled, your proxy is vulnerable to XSRF attacks, \
+             please be cautious",
         );
     }
     let proxy = Arc::new(Proxy { router: Router::new(flags, &api.server)?, api });
@@ -94,6 +97,32 @@ fn refusal(status: StatusCode, text: &str) -> Answer {
     plain(status, "text/plain; charset=utf-8", format!("{text}\n"))
 }
 
+fn redirect(path: &str, uri: &Uri) -> Answer {
+    let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
+    let mut response = refusal(StatusCode::TEMPORARY_REDIRECT, "Temporary Redirect");
+    let location = HeaderValue::try_from(format!("{path}{query}")).ok();
+    response.headers_mut().extend(location.map(|value| (header::LOCATION, value)));
+    response
+}
+
+async fn serve_file(mut file: String, uri: &Uri) -> Answer {
+    if let Ok(entries) = System.list(&file) {
+        if !uri.path().ends_with('/') {
+            return redirect(&format!("{}/", uri.path()), uri);
+        }
+        file += "/index.html";
+        if !Path::new(&file).exists() {
+            let name = |(name, kind)| if kind == FileKind::Directory { name + "/" } else { name };
+            let names: Vec<String> = entries.into_iter().map(name).collect();
+            return plain(StatusCode::OK, media_type(&file), listing(&names));
+        }
+    }
+    match tokio::fs::read(&file).await {
+        Ok(bytes) => plain(StatusCode::OK, media_type(&file), bytes),
+        Err(_) => refusal(StatusCode::NOT_FOUND, "404 page not found"),
+    }
+}
+
 impl Proxy {
     fn serve(self: Arc<Self>, connection: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) {
         let service = hyper::service::service_fn(move |request| {
@@ -114,15 +143,8 @@ impl Proxy {
                 let forwarded = self.forward(url, request).await;
                 forwarded.unwrap_or_else(|why| refusal(StatusCode::INTERNAL_SERVER_ERROR, &why))
             }
-            Route::File(mut file) => {
-                if Path::new(&file).is_dir() {
-                    file += "/index.html";
-                }
-                match tokio::fs::read(&file).await {
-                    Ok(bytes) => plain(StatusCode::OK, media_type(&file), bytes),
-                    Err(_) => refusal(StatusCode::NOT_FOUND, "404 page not found"),
-                }
-            }
+            Route::Redirect(path) => redirect(&path, request.uri()),
+            Route::File(file) => serve_file(file, request.uri()).await,
         }
     }
 

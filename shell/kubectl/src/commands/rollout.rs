@@ -76,7 +76,7 @@ pub(super) fn history<'a>(cx: &'a Context<'a>) -> Result<()> {
         let has_history = !revisions.is_empty();
         revisions.retain(|revision| wanted == 0 || revision.number == wanted);
         Error::when(has_history && revisions.is_empty(), "unable to find the specified revision")?;
-        if cx.flags.has("output") || output.shows_objects() {
+        if cx.flags.has("output") {
             return revisions.iter().try_for_each(|it| output.print(it.record.clone(), ""));
         }
         let text = match revisions.as_slice() {

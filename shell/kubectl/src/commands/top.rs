@@ -1,6 +1,5 @@
 //! `kubectl top`.
 
-use knarr_api_core::json::text;
 use knarr_kubectl_core::report::top;
 use knarr_kubectl_core::resource::{ApiResource, Target};
 use knarr_kubectl_core::{Error, Result};
@@ -40,9 +39,7 @@ pub(super) fn run(cx: &Context<'_>) -> Result<()> {
     match (metrics.is_empty(), is_node) {
         (false, true) => console::print(&top::nodes(flags, &mut metrics, &objects()?)),
         (false, false) => console::print(&top::pods(flags, &mut metrics)),
-        (true, false) if objects()?.iter().all(|it| text(it, "/status/phase") != "Running") => {
-            cx.note_nothing_found(cx.scope()?)
-        }
+        (true, false) if objects()?.is_empty() => cx.note_nothing_found(cx.scope()?),
         (true, _) => return Err("metrics not available yet".into()),
     }
     Ok(())
