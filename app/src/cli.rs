@@ -23,6 +23,7 @@ use crate::commands::kube_controller_manager::{self, ControllerManagerFlags};
 use crate::commands::kube_proxy::{self, ProxyFlags};
 use crate::commands::kube_scheduler::{self, SchedulerRoleFlags};
 use crate::commands::kubeconfig::{self, KubeconfigFlags};
+use crate::commands::kubectl::{self, KubectlFlags};
 use crate::commands::man::{self, ManFlags};
 use crate::commands::reset::{self, ResetFlags};
 use crate::commands::restore::{self, RestoreFlags};
@@ -101,6 +102,10 @@ pub(crate) enum Command {
     ///
     /// Hollow nodes report their Pods as Running but run no containers. Does not need root.
     Hollow(HollowFlags),
+    /// Run the built-in kubectl.
+    ///
+    /// A link named `kubectl` does the same. `knarr kubectl --help` lists its commands.
+    Kubectl(KubectlFlags),
     /// Show the knarr processes and nodes on this machine.
     Status(StatusFlags),
     /// Install admin credentials in a user's kubeconfig. Needs root.
@@ -199,6 +204,7 @@ fn dispatch(command: Command) -> Result<(), Fatal> {
         Command::Gateway(flags) => process::run(|shutdown| gateway::run(flags, shutdown)),
         Command::Etcd(flags) => process::run(|shutdown| etcd::run(flags, shutdown)),
         Command::Hollow(flags) => process::run(|shutdown| hollow::run(flags, shutdown)),
+        Command::Kubectl(flags) => kubectl::refuse(&flags),
         Command::Status(flags) => status::run(&flags),
         Command::Kubeconfig(flags) => kubeconfig::run(&flags),
         Command::Sites(flags) => process::run(|_| sites::run(flags)),

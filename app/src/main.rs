@@ -15,18 +15,22 @@ use std::process::ExitCode;
 
 use crate::base::process::{ALLOCATOR, POD_SHIM};
 use crate::base::{init, logging, sd_notify};
-use crate::commands::cni;
+use crate::commands::{cni, kubectl};
 
 fn main() -> ExitCode {
     // Before any thread exists: a shim is single-threaded and forks.
-    let args: Vec<String> = std::env::args().collect();
-    if args.get(1).is_some_and(|arg| arg == POD_SHIM) {
-        return knarr_sandbox::shim_main(&args[2..]);
+    let raw: Vec<_> = std::env::args_os().collect();
+    if raw.get(1).is_some_and(|arg| arg == POD_SHIM) {
+        return knarr_sandbox::shim_main(&std::env::args().skip(2).collect::<Vec<_>>());
     }
     if cfg!(target_feature = "crt-static") {
         knarr_net::use_builtin_nss();
     }
     init::unblock_signals();
+    if let Some(arguments) = kubectl::arguments(&raw) {
+        return kubectl::main(arguments);
+    }
+    let args: Vec<String> = std::env::args().collect();
     let args = cni::as_daemon(&args).unwrap_or(args);
     // A CNI plugin needs no threads either.
     if let Some(plugin) = args.first().and_then(|name| knarr_cni_plugins::find(name.as_ref())) {

@@ -1,0 +1,205 @@
+//! The built-in kubectl agrees with upstream's.
+//!
+//! Each line of a table in `kubectl/` is a shell command. It runs once with each kubectl, against
+//! one server but in different namespaces (`$NS`), and must give the same output, error text and
+//! exit code. A line that must fail starts with `! `.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::LazyLock;
+
+use knarr_e2e::{Machine, Outcome, Running, alone};
+use regex::Regex;
+
+/// Patterns for what differs between any two runs, and their replacements.
+const VOLATILE: [(&str, &str); 7] = [
+    (r"ns-(one|two)", "NS"),
+    (r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", "UID"),
+    (r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d[.\d]*", "TIME"),
+    (r"\w{3}, \d\d \w{3} \d{4} [\d:]{8}", "TIME"),
+    (r"(?i)(resource ?version\W+)\d+", "$1"),
+    (r"(?m)\b(\d+m)?\d+[sm]( +|$)", "AGE "),
+    (r"(LIVE|MERGED|kubectl-edit)-\w+", "$1"),
+];
+
+/// One kubectl, with its own home directory, kubeconfig and namespace.
+struct Side {
+    home: PathBuf,
+    namespace: &'static str,
+}
+
+impl Side {
+    fn new(machine: &Machine, namespace: &'static str, program: &Path) -> Self {
+        let home = machine.path(namespace);
+        let files = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/kubectl/files");
+        Outcome::of(Command::new("cp").arg("-r").args([&files, &home])).success();
+        fs::create_dir(home.join("bin")).unwrap();
+        symlink(program, home.join("bin/kubectl")).unwrap();
+        fs::copy(machine.kubeconfig(), home.join("config")).unwrap();
+        let side = Self { home, namespace };
+        side.run("kubectl create ns $NS && kubectl config set-context --current --namespace $NS");
+        // Without controllers, nothing else creates it.
+        side.run("kubectl create serviceaccount default || kubectl get serviceaccount default");
+        side.run(
+            "kubectl apply -f crd.yaml && kubectl wait -f crd.yaml --for condition=Established",
+        );
+        side
+    }
+
+    fn start(&self, line: &str) -> Child {
+        let mut command = Command::new("bash");
+        command.args(["-o", "pipefail", "-c", line]).current_dir(&self.home).env_clear();
+        command.env("PATH", format!("{}/bin:/usr/bin:/bin", self.home.display()));
+        command.env("HOME", &self.home).env("KUBECONFIG", self.home.join("config"));
+        command.env("NS", self.namespace).env("TMPDIR", &self.home).stdin(Stdio::null());
+        command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+    }
+
+    fn run(&self, line: &str) -> String {
+        finish(self.start(line)).success()
+    }
+}
+
+fn finish(child: Child) -> Outcome {
+    Outcome::from(child.wait_with_output().unwrap())
+}
+
+fn comparable(outcome: &Outcome) -> String {
+    static RULES: LazyLock<[(Regex, &str); VOLATILE.len()]> =
+        LazyLock::new(|| VOLATILE.map(|(pattern, to)| (Regex::new(pattern).unwrap(), to)));
+    let text = format!("{}-- stderr\n{}-- {}", outcome.out, outcome.err, outcome.status);
+    RULES.iter().fold(text, |text, (pattern, to)| pattern.replace_all(&text, *to).into_owned())
+}
+
+fn compare(machine: &Machine, table: &str) {
+    let upstream = Side::new(machine, "ns-one", machine.kubectl_binary());
+    let built_in = Side::new(machine, "ns-two", machine.binary());
+    let is_ours = |side: &Side| side.run("kubectl version --client").contains("+knarr");
+    assert_eq!([&upstream, &built_in].map(is_ours), [false, true]);
+    let mut differences = String::new();
+    for line in table.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+        let command = line.strip_prefix("! ").unwrap_or(line);
+        let outcomes = [&upstream, &built_in].map(|side| side.start(command)).map(finish);
+        let [theirs, ours] = outcomes.each_ref().map(comparable);
+        if theirs != ours || outcomes[0].status.success() != (command == line) {
+            differences += &format!("$ {line}\n== upstream\n{theirs}\n== built in\n{ours}\n\n");
+        }
+    }
+    assert!(differences.is_empty(), "{differences}");
+}
+
+/// An API server without controllers, so that objects change only when a command changes them.
+fn serve(machine: &Machine) -> Running {
+    let server = machine.start("kube-apiserver @data @kubeconfig --bind-address 127.0.0.1");
+    server.line("ready", |line| line.starts_with("Ready"));
+    machine.wait("namespace/default", "create");
+    server
+}
+
+#[test]
+fn reads_agree_with_upstream() {
+    alone(|machine| {
+        let _server = serve(machine);
+        compare(machine, include_str!("kubectl/reads.txt"));
+    });
+}
+
+#[test]
+fn writes_agree_with_upstream() {
+    alone(|machine| {
+        let _server = serve(machine);
+        compare(machine, include_str!("kubectl/writes.txt"));
+    });
+}
+
+#[test]
+fn apply_agrees_with_upstream() {
+    alone(|machine| {
+        let _server = serve(machine);
+        compare(machine, include_str!("kubectl/apply.txt"));
+    });
+}
+
+#[test]
+fn rollouts_and_streams_agree_with_upstream() {
+    alone(|machine| {
+        let _up = machine.up();
+        machine.import("busybox");
+        compare(machine, include_str!("kubectl/pods.txt"));
+    });
+}
+
+#[test]
+fn the_subcommand_takes_none_of_knarrs_settings() {
+    alone(|machine| {
+        let _server = serve(machine);
+        let mut command = machine.command("kubectl -v 6 get namespace default -o name");
+        command.env("KUBECONFIG", machine.kubeconfig()).env("KNARR_CONFIG", "/missing");
+        let outcome = Outcome::of(&mut command);
+        assert!(outcome.err.contains("/api/v1/namespaces/default"), "{outcome}");
+        assert_eq!(outcome.success(), "namespace/default\n");
+        let refusal = machine.knarr("-v 2 kubectl get pods").failure();
+        assert!(refusal.contains("run `knarr kubectl get pods`"), "{refusal}");
+    });
+}
+
+#[test]
+fn the_extensions_of_get_work() {
+    alone(|machine| {
+        let _server = serve(machine);
+        let one = Side::new(machine, "ns-one", machine.binary());
+        let two = Side::new(machine, "ns-two", machine.binary());
+        one.run("kubectl create -f dir/a.yaml -f widget.yaml");
+        two.run("kubectl create -f dir/sub");
+        let both = one.run("kubectl get cm -l set=dir -n ns-one,ns-two --no-headers | tr -s ' '");
+        let starts: Vec<_> = both.lines().map(|line| &line[..8]).collect();
+        assert_eq!(starts, ["ns-one a", "ns-two b"]);
+        assert_eq!(
+            one.run("kubectl get --all-kinds -o name"),
+            "configmap/a\nserviceaccount/default\nwidget.example.com/w\n"
+        );
+
+        let before = one.run("kubectl get cm a -o jsonpath={.metadata.resourceVersion}");
+        one.run("kubectl delete cm a");
+        assert_eq!(
+            one.run(&format!("kubectl get cm a --at {before} -o jsonpath={{.data.key}}")),
+            "one"
+        );
+
+        one.run(
+            r"printf text >a; printf '\377' >b; kubectl create secret generic s --from-file a,b",
+        );
+        let decoded =
+            one.run("kubectl get secret s --decode-secrets -o jsonpath={.stringData}{.data}");
+        assert_eq!(decoded, r#"{"a":"text"}{"b":"/w=="}"#);
+    });
+}
+
+#[test]
+fn a_flag_that_cannot_be_honoured_is_refused() {
+    alone(|machine| {
+        for line in ["version --client --profile cpu", "kustomize --enable-alpha-plugins"] {
+            let refusal = machine.knarr(&format!("kubectl {line}")).failure();
+            assert!(refusal.contains("is not supported"), "{refusal}");
+        }
+    });
+}
+
+#[test]
+fn control_characters_in_objects_do_not_reach_a_terminal() {
+    alone(|machine| {
+        let _server = serve(machine);
+        let side = Side::new(machine, "ns-one", machine.binary());
+        side.run(r"kubectl create cm odd --from-literal a=$'\e[31mred\a\xc2\x9b'");
+        for command in ["describe cm odd", "get cm odd -o jsonpath={.data.a}", "get cm odd -o json"]
+        {
+            let shown = side.run(&format!("script -qec 'kubectl {command}' /dev/null"));
+            assert!(shown.contains("31mred"), "{shown}");
+            assert!(!shown.contains(['\x1b', '\x07', '\u{9b}']), "{shown:?}");
+        }
+        let piped = side.run("kubectl get cm odd -o jsonpath={.data.a}");
+        assert_eq!(piped, "\x1b[31mred\x07\u{9b}");
+    });
+}

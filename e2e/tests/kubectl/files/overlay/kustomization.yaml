@@ -1,0 +1,2 @@
+namePrefix: dev-
+configMapGenerator: [{name: settings, literals: [mode=dev]}]
