@@ -1,31 +1,19 @@
 //! The packages install and run on a minimal root filesystem that has only a shell.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use knarr_e2e::{Machine, Outcome, alone};
 
-/// A root with busybox, and the libraries of `programs`.
-fn empty_root(machine: &Machine, programs: &[&Path]) -> PathBuf {
+/// A root with only busybox.
+fn empty_root(machine: &Machine) -> PathBuf {
     let root = machine.path("empty");
     for dir in ["bin", "usr/sbin", "proc", "sys", "dev", "tmp", "etc", "root", "var", "run", "old"]
     {
         fs::create_dir_all(root.join(dir)).unwrap();
     }
     fs::copy("/bin/busybox", root.join("bin/busybox")).unwrap();
-    let mut libraries = BTreeSet::new();
-    for program in programs {
-        let told = Outcome::of(Command::new("ldd").arg(program)).out;
-        let words = told.split_whitespace().filter(|word| word.starts_with('/'));
-        libraries.extend(words.map(str::to_owned));
-    }
-    for library in libraries {
-        let to = root.join(library.trim_start_matches('/'));
-        fs::create_dir_all(to.parent().unwrap()).unwrap();
-        fs::copy(&library, to).unwrap();
-    }
     fs::write(root.join("etc/passwd"), "root:x:0:0::/root:/bin/sh\n").unwrap();
     fs::write(root.join("etc/resolv.conf"), "").unwrap();
     root
@@ -48,14 +36,14 @@ fn inside(root: &Path, script: &str) -> Outcome {
 #[test]
 fn a_machine_without_a_compiler_gets_a_cluster_from_the_package() {
     alone(|machine| {
-        let kubectl = machine.kubectl_command("").get_program().to_owned();
-        let root = empty_root(machine, &[Path::new(&kubectl)]);
+        let root = empty_root(machine);
         fs::copy(machine.package(".tar.gz"), root.join("tmp/knarr.tar.gz")).unwrap();
-        fs::copy(&kubectl, root.join("bin/kubectl")).unwrap();
         fs::copy(machine.archive("busybox"), root.join("tmp/busybox.tar")).unwrap();
         let told = inside(
             &root,
-            "cd /tmp; tar xzf knarr.tar.gz; knarr-*/install.sh
+            "cd /tmp; tar xzf knarr.tar.gz
+             install /dev/null /bin/kubectl; knarr-*/install.sh; test ! -L /usr/local/bin/kubectl
+             rm /bin/kubectl; knarr-*/install.sh
              knarr version
              knarr up --detach --wait 60s --node-name n1 --bind-address 127.0.0.1
              cat /tmp/busybox.tar | knarr images import -
@@ -66,7 +54,8 @@ fn a_machine_without_a_compiler_gets_a_cluster_from_the_package() {
              test -s /etc/systemd/system/knarr.service
              knarr up --detach --wait 60s --name second --bind-address 127.0.0.1
              knarr-uninstall --purge
-             # kubectl keeps what it learnt of the group network.knarr.io.
+             test ! -L /usr/local/bin/kubectl
+             # kubectl's discovery cache has knarr in its name.
              rm -r /root/.kube/cache
              test -z \"$(find / -xdev -name '*knarr*' ! -path '/tmp/*')\"",
         );
@@ -93,6 +82,7 @@ fn the_debian_package_installs_and_goes_again() {
         };
         let dpkg = |args: &[&str]| try_dpkg(args).success();
         dpkg(&["--install", deb.to_str().unwrap()]);
+        assert_eq!(fs::read_link(root.join("usr/bin/kubectl")).unwrap(), Path::new("knarr"));
         let version = Outcome::of(Command::new(root.join("usr/bin/knarr")).arg("version"));
         assert!(version.success().contains("Kubernetes v1.36"));
         for (name, role) in [("knarr", "up"), ("knarr-server", "server"), ("knarr-agent", "agent")]

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Installs knarr from the folder that this script is in: binary, systemd units, completions, manual
-# pages. Needs root, and no more than a shell.
+# pages, and a link named kubectl if the machine has none. Needs root, and no more than a shell.
 #
 #   ./install.sh              install, or upgrade what is installed; a running service is restarted
 #   ./install.sh --start      the same, and start the service now and at each boot
@@ -44,6 +44,12 @@ each_cluster() {
     "$@"
 }
 
+# sudo's PATH may lack some of these directories.
+has_kubectl() {
+    [ -e "$to/bin/kubectl" ] || [ -L "$to/bin/kubectl" ] ||
+        (PATH=$PATH:/usr/local/bin:/usr/bin:/snap/bin && command -v kubectl >/dev/null)
+}
+
 install() {
     if [ -z "${DESTDIR:-}" ]; then
         "$here/knarr" version >/dev/null || fail "$here/knarr does not run on this machine"
@@ -51,6 +57,7 @@ install() {
         each_cluster "$here/knarr" check upgrade
     fi
     put 755 "$here/knarr" "$to/bin/knarr"
+    if [ -z "${DESTDIR:-}" ] && ! has_kubectl; then ln -s knarr "$to/bin/kubectl"; fi
     put 755 "$here/install.sh" "$to/bin/knarr-uninstall"
     put 644 "$here/completions/knarr.bash" "$to/share/bash-completion/completions/knarr"
     put 644 "$here/completions/_knarr" "$to/share/zsh/site-functions/_knarr"
@@ -89,6 +96,7 @@ uninstall() {
             each_cluster "$to/bin/knarr" down --drain
         fi
     fi
+    if [ "$(readlink "$to/bin/kubectl")" = knarr ]; then rm "$to/bin/kubectl"; fi
     rm -f "$to/bin/knarr" "$to/bin/knarr-uninstall" \
         "$to/share/bash-completion/completions/knarr" "$to/share/zsh/site-functions/_knarr" \
         "$to/share/fish/vendor_completions.d/knarr.fish" \
