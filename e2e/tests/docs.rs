@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use knarr_e2e::{Machine, Outcome, alone};
 
 /// The pages, each with a test of its own below.
-const PAGES: [&str; 23] = [
+const PAGES: [&str; 24] = [
     "../README",
     "backup",
     "certificates",
@@ -22,6 +22,7 @@ const PAGES: [&str; 23] = [
     "high-availability",
     "images",
     "install",
+    "kubectl",
     "monitoring",
     "networking",
     "nodes",
@@ -124,6 +125,11 @@ fn the_commands_of_images_work() {
 #[test]
 fn the_commands_of_install_work() {
     alone(|machine| follow(machine, "install"));
+}
+
+#[test]
+fn the_commands_of_kubectl_work() {
+    alone(|machine| follow(machine, "kubectl"));
 }
 
 #[test]
