@@ -20,9 +20,7 @@ use knarr_etcdpb::etcdserverpb::kv_client::KvClient;
 use knarr_etcdpb::etcdserverpb::watch_client::WatchClient;
 use knarr_etcdpb::etcdserverpb::watch_request::RequestUnion;
 use knarr_etcdpb::{etcdserverpb as pb, mvccpb};
-use knarr_mvcc_core::{
-    HistoryLimits, Item, KeyRange, KeyValue, Keyspace, Meta, Refusal, Restore, Revision, Version,
-};
+use knarr_mvcc_core::{HistoryLimits, KeyRange, KeyValue, Keyspace, Refusal, Revision};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tonic::metadata::MetadataValue;
@@ -31,15 +29,13 @@ use tonic::{Request, Status, Streaming};
 
 use crate::clock::{Clock, SystemClock};
 use crate::error::StoreError;
+use crate::external::Link;
 use crate::external::failure::{chain, refusal};
+use crate::external::load::load;
 use crate::external::peers::ANSWER;
 use crate::external::wire::{self, Scope, named, signed};
-use crate::external::{Link, fresh};
 use crate::store::{read_lock, write_lock};
 use crate::watch::Hub;
-
-/// How many keys one page of the loading has.
-const PAGE: i64 = 500;
 
 /// What keeps the keyspace as etcd is.
 pub(crate) struct Mirror {
@@ -285,57 +281,4 @@ fn steps(scope: &Scope, events: Vec<mvccpb::Event>) -> Vec<Step> {
         }
     }
     steps
-}
-
-/// Everything of ours, as of one revision.
-pub(crate) struct Loaded {
-    pub(crate) keyspace: Keyspace,
-    pub(crate) header: pb::ResponseHeader,
-    /// The newest of the keys, as etcd has it.
-    pub(crate) anchor: Option<mvccpb::KeyValue>,
-}
-
-pub(crate) async fn load(link: &Link) -> Result<Loaded, StoreError> {
-    // A small question finds out whether a member hangs, sooner than a large one.
-    fresh::ask(link, Revision(0)).await?;
-    loop {
-        match load_once(link).await {
-            // It was compacted between two pages.
-            Err(StoreError::Refused(Refusal::Compacted(_))) => {}
-            done => return done,
-        }
-    }
-}
-
-async fn load_once(link: &Link) -> Result<Loaded, StoreError> {
-    let scope = &link.scope;
-    let (key, range_end) = named(&scope.range());
-    let mut page = pb::RangeRequest { key, range_end, limit: PAGE, ..Default::default() };
-    let mut restore = Restore::new();
-    let (mut first, mut anchor) = (None, None);
-    loop {
-        let answer = link.range(page.clone()).await?;
-        anchor = answer.kvs.iter().chain(&anchor).max_by_key(|kv| kv.mod_revision).cloned();
-        let header = answer.header.unwrap_or_default();
-        if first.is_none() {
-            let revision = wire::revision(header.revision);
-            page.revision = header.revision;
-            first = Some(header);
-            push(&mut restore, Item::Meta(Meta { revision, floor: revision, ..Meta::default() }))?;
-        }
-        let last = answer.kvs.last().map(|kv| kv.key.clone());
-        for kv in answer.kvs.into_iter().filter_map(|kv| scope.key_value(kv)) {
-            push(&mut restore, Item::Base(Version::of(&kv)))?;
-        }
-        match last.filter(|_| answer.more) {
-            Some(last) => page.key = [&last[..], b"\0"].concat().into(),
-            None => break,
-        }
-    }
-    let keyspace = restore.finish().map_err(|error| StoreError::Etcd(error.to_string().into()))?;
-    Ok(Loaded { keyspace, header: first.unwrap_or_default(), anchor })
-}
-
-fn push(restore: &mut Restore, item: Item) -> Result<(), StoreError> {
-    restore.push(item).map_err(|error| StoreError::Etcd(error.to_string().into()))
 }

@@ -5,7 +5,8 @@
 //! write previously acknowledged to any client, so reads behave as on a single store.
 //!
 //! * `peers` – endpoint selection; `wire` – message conversion; `failure` – error classification.
-//! * `mirror` – loading and watching; `fresh` – the read barrier and compaction detection.
+//! * `load` – the initial read; `mirror` – the watch.
+//! * `fresh` – the read barrier and compaction detection.
 //! * `compact` – upstream's compaction protocol.
 //!
 //! Invariant: a write that may have been applied is never resent.
@@ -13,6 +14,7 @@
 mod compact;
 mod failure;
 mod fresh;
+mod load;
 mod mirror;
 mod peers;
 mod tls;
@@ -98,7 +100,7 @@ impl External {
         let peers = Peers::new(&config.endpoints, &config.tls);
         let peers = Arc::new(peers.map_err(|why| StoreError::Etcd(why.into()))?);
         let link = Link { peers, scope: config.scope };
-        let mirror::Loaded { keyspace, header, anchor } = mirror::load(&link).await?;
+        let load::Loaded { keyspace, header, anchor } = load::load(&link).await?;
         let is_limited = link.is_limited().await?;
         let (revision, keys) = (keyspace.revision(), keyspace.held_keys());
         tracing::info!(revision = revision.0, keys, "loaded keys from etcd");

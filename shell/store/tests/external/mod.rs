@@ -15,6 +15,7 @@ use knarr_store::{Store, StoreConfig, StoreError, WatchError};
 use tokio::task::JoinSet;
 
 mod compaction;
+mod loading;
 mod road;
 mod rotation;
 

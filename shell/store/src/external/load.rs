@@ -1,0 +1,84 @@
+//! Reads all of our keys from etcd at one revision, in pages.
+//!
+//! etcd counts the remaining keys for every page, so small pages take quadratic time. Large pages
+//! of large values may time out. The page size therefore follows the size of the values.
+
+use knarr_etcdpb::{etcdserverpb as pb, mvccpb};
+use knarr_mvcc_core::{Item, Keyspace, Meta, Refusal, Restore, Revision, Version};
+
+use crate::error::StoreError;
+use crate::external::wire::{self, named};
+use crate::external::{Link, fresh};
+
+/// The number of keys in the first page, and in the page after a failure.
+const MIN_PAGE: usize = 500;
+/// The same limit as upstream's watch cache.
+const MAX_PAGE: usize = 10_000;
+/// The size that a page aims for.
+const PAGE_BYTES: usize = 16 << 20;
+
+/// Everything of ours, as of one revision.
+pub(crate) struct Loaded {
+    pub(crate) keyspace: Keyspace,
+    pub(crate) header: pb::ResponseHeader,
+    /// The newest of the keys, as etcd has it.
+    pub(crate) anchor: Option<mvccpb::KeyValue>,
+}
+
+pub(crate) async fn load(link: &Link) -> Result<Loaded, StoreError> {
+    // A small question finds out whether a member hangs, sooner than a large one.
+    fresh::ask(link, Revision(0)).await?;
+    loop {
+        match load_once(link).await {
+            // It was compacted between two pages.
+            Err(StoreError::Refused(Refusal::Compacted(_))) => {}
+            done => return done,
+        }
+    }
+}
+
+async fn load_once(link: &Link) -> Result<Loaded, StoreError> {
+    let scope = &link.scope;
+    let (key, range_end) = named(&scope.range());
+    let mut page = pb::RangeRequest { key, range_end, ..Default::default() };
+    let mut restore = Restore::new();
+    let (mut first, mut anchor) = (None, None);
+    let (mut size, mut max_size) = (MIN_PAGE, MAX_PAGE);
+    loop {
+        page.limit = wire::signed(size as u64);
+        let answer = match link.range(page.clone()).await {
+            // Large values may follow small ones: the page timed out or was refused.
+            Err(StoreError::Unreachable(_) | StoreError::Etcd(_)) if size > MIN_PAGE => {
+                (size, max_size) = (MIN_PAGE, MIN_PAGE.max(size / 4));
+                continue;
+            }
+            answer => answer?,
+        };
+        let bytes: usize = answer.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
+        size = (PAGE_BYTES.saturating_mul(size) / bytes.max(1))
+            .min(size * 4)
+            .clamp(MIN_PAGE, max_size);
+        anchor = answer.kvs.iter().chain(&anchor).max_by_key(|kv| kv.mod_revision).cloned();
+        let header = answer.header.unwrap_or_default();
+        if first.is_none() {
+            let revision = wire::revision(header.revision);
+            page.revision = header.revision;
+            first = Some(header);
+            push(&mut restore, Item::Meta(Meta { revision, floor: revision, ..Meta::default() }))?;
+        }
+        let last = answer.kvs.last().map(|kv| kv.key.clone());
+        for kv in answer.kvs.into_iter().filter_map(|kv| scope.key_value(kv)) {
+            push(&mut restore, Item::Base(Version::of(&kv)))?;
+        }
+        match last.filter(|_| answer.more) {
+            Some(last) => page.key = [&last[..], b"\0"].concat().into(),
+            None => break,
+        }
+    }
+    let keyspace = restore.finish().map_err(|error| StoreError::Etcd(error.to_string().into()))?;
+    Ok(Loaded { keyspace, header: first.unwrap_or_default(), anchor })
+}
+
+fn push(restore: &mut Restore, item: Item) -> Result<(), StoreError> {
+    restore.push(item).map_err(|error| StoreError::Etcd(error.to_string().into()))
+}
