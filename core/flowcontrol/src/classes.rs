@@ -33,6 +33,8 @@ pub struct Flow {
     pub level_uid: String,
     /// The flow distinguisher within its FlowSchema.
     pub distinguisher: String,
+    /// Whether the request renews a node's Lease at the level `node-high`.
+    pub is_node_heartbeat: bool,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -205,10 +207,17 @@ impl Classes {
                     Some(Distinguisher::ByNamespace) => request.namespace.to_owned(),
                     None => String::new(),
                 },
+                is_node_heartbeat: level == "node-high" && writes_node_lease(request),
             })
         });
         found.unwrap_or_default()
     }
+}
+
+fn writes_node_lease(request: &RequestAttributes<'_>) -> bool {
+    (request.group, request.resource) == ("coordination.k8s.io", "leases")
+        && request.namespace == "kube-node-lease"
+        && matches!(request.verb, "create" | "update" | "patch")
 }
 
 /// Whether a list has a word, or nothing but a star.

@@ -351,16 +351,22 @@ mod tests {
         let account = user("system:serviceaccount:kube-system:x", &["system:serviceaccounts"]);
         let other = user("system:serviceaccount:a:x", &["system:serviceaccounts"]);
         let ann = user("ann", &[]);
+        const HEARTBEAT: &str = "update leases kube-node-lease";
         for (user, request, expected) in [
             (&root, "get /metrics", "exempt/exempt "),
             (&ann, "get /healthz/etcd", "probes/exempt "),
             (&ann, "get /metrics", "global-default/global-default ann"),
             (&node, "update nodes/status", "system-node-high/node-high system:node:n"),
+            (&node, "get leases kube-node-lease", "system-node-high/node-high system:node:n"),
+            (&node, "update leases a", "system-node-high/node-high system:node:n"),
+            (&node, HEARTBEAT, "system-node-high/node-high system:node:n"),
+            (&ann, HEARTBEAT, "global-default/global-default ann"),
             (&node, "get pods a", "system-nodes/system system:node:n"),
             (&account, "get pods a", "kube-system-service-accounts/workload-high a"),
             (&other, "get pods a", "service-accounts/workload-low system:serviceaccount:a:x"),
             (&ann, "get pods a", "global-default/global-default ann"),
         ] {
+            let is_heartbeat = request == HEARTBEAT && user.name == node.name;
             let words: Vec<&str> = request.split(' ').collect();
             let path = words[1].starts_with('/').then_some(words[1]);
             let (resource, subresource) = words[1].split_once('/').unwrap_or((words[1], ""));
@@ -368,14 +374,16 @@ mod tests {
                 user,
                 verb: words[0],
                 path,
-                group: "",
+                group: if resource == "leases" { "coordination.k8s.io" } else { "" },
                 version: "v1",
                 resource,
                 subresource,
                 namespace: words.get(2).unwrap_or(&""),
                 name: "",
             };
-            let Flow { schema, level, distinguisher, .. } = classes.flow(&request);
+            let Flow { schema, level, distinguisher, is_node_heartbeat, .. } =
+                classes.flow(&request);
+            assert_eq!(is_node_heartbeat, is_heartbeat, "{words:?}");
             assert_eq!(format!("{schema}/{level} {distinguisher}"), expected, "{words:?}");
         }
     }

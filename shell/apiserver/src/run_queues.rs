@@ -10,6 +10,7 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex};
 
 use futures_util::future::poll_immediate;
+use knarr_flowcontrol_core::Flow;
 use knarr_sync::lock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -89,9 +90,9 @@ impl RunQueues {
         Self { threads, levels: Mutex::default() }
     }
 
-    /// The queues for a request of a priority level.
-    pub(crate) fn for_request(&self, level: &str, is_lease_write: bool) -> Arc<Level> {
-        self.level(if is_lease_write && level == "node-high" { NODE_LEASES } else { level })
+    /// The queues for a request.
+    pub(crate) fn for_request(&self, flow: &Flow) -> Arc<Level> {
+        self.level(if flow.is_node_heartbeat { NODE_LEASES } else { &flow.level })
     }
 
     /// The queues of a priority level.
@@ -173,7 +174,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_renewals_of_a_second_at_5000_nodes_take_ten_passes_at_most() {
-        let (level, mut renewals) = (RunQueues::new().for_request("node-high", true), Vec::new());
+        let flow = Flow { is_node_heartbeat: true, ..Flow::default() };
+        let (level, mut renewals) = (RunQueues::new().for_request(&flow), Vec::new());
         renewals.resize_with(500, || Box::pin(level.requests(true).enter()));
         // A slot takes two polls: one to be granted, and one after the yield.
         for _ in 0..2 * 10 {

@@ -49,9 +49,6 @@ use crate::yaml;
 /// Upstream's `--max-requests-inflight` and `--max-mutating-requests-inflight`.
 const MAX_REQUESTS_INFLIGHT: u32 = 400 + 200;
 
-/// The path prefix of node Leases.
-const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/";
-
 /// How often webhooks and policies that could not be decrypted are looked at again.
 const LOOK_AGAIN: Duration = Duration::from_secs(5);
 
@@ -422,8 +419,7 @@ impl Server {
             return refused(&error);
         }
         let is_remote = !matches!(request.credential, Credential::Component(_));
-        let is_lease_write = request.method != Method::Get && request.path.starts_with(LEASES);
-        match self.pump(Call::new(request), body, (is_remote, is_lease_write)).await {
+        match self.pump(Call::new(request), body, is_remote).await {
             Ok(Response { body: Body::Watch(_), .. }) if *self.is_cut_off.borrow() => {
                 refused(&StoreError::NoLeader)
             }
@@ -439,7 +435,7 @@ impl Server {
         stored: Vec<KeyValue>,
     ) -> Result<Vec<KeyValue>, Status> {
         let no_body = async { Err(Status::internal("the request has no body")) };
-        let answer = self.pump(Call::served(kind, stored), no_body, (false, false)).await;
+        let answer = self.pump(Call::served(kind, stored), no_body, false).await;
         answer.unwrap_or_else(|error| Err(Status::internal(error)))
     }
 
@@ -448,7 +444,7 @@ impl Server {
         self: &Arc<Self>,
         mut call: Call<T>,
         body: impl Future<Output = Result<Content, Status>>,
-        (is_remote, is_lease_write): (bool, bool),
+        is_remote: bool,
     ) -> Result<T, StoreError> {
         let (mut body, mut answer, mut _seat) = (Some(body), None, None);
         let (mut turn, mut level, mut slot) = (None, None::<Arc<Level>>, None);
@@ -468,8 +464,7 @@ impl Server {
                     let classes = self.views().flow.clone();
                     _seat = self.flow_control.seat(&classes, &flow, &cost).await.ok();
                     if _seat.is_some() {
-                        let level =
-                            level.insert(self.run_queues.for_request(&flow.level, is_lease_write));
+                        let level = level.insert(self.run_queues.for_request(&flow));
                         slot = level.requests(is_remote).enter().await;
                     }
                     Answer::Seat(_seat.as_ref().map(|_| ()).ok_or(()))
