@@ -481,10 +481,22 @@ impl ContainerFilter {
     /// Whether a container is wanted.
     #[must_use]
     pub fn admits(&self, container: &Container) -> bool {
-        is_or_any(&self.id, &container.id)
-            && is_or_any(&self.pod_sandbox_id, &container.pod_sandbox_id)
-            && self.state.is_none_or(|state| state == container.state)
-            && has_all(&container.labels, &self.label_selector)
+        self.matches(&container.id, &container.pod_sandbox_id, container.state, &container.labels)
+    }
+
+    /// Whether a container with these properties is wanted.
+    #[must_use]
+    pub fn matches(
+        &self,
+        id: &str,
+        sandbox: &str,
+        state: ContainerState,
+        labels: &BTreeMap<String, String>,
+    ) -> bool {
+        is_or_any(&self.id, id)
+            && is_or_any(&self.pod_sandbox_id, sandbox)
+            && self.state.is_none_or(|wanted| wanted == state)
+            && has_all(labels, &self.label_selector)
     }
 }
 

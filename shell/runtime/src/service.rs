@@ -190,9 +190,7 @@ impl RuntimeService for Runtime {
     }
 
     async fn list_containers(&self, filter: &ContainerFilter) -> Result<Vec<Container>, CriError> {
-        let mut list = self.inner.sandboxes.list_containers();
-        list.retain(|container| filter.admits(container));
-        Ok(list)
+        Ok(self.inner.sandboxes.list_containers(filter))
     }
 
     async fn container_status(&self, id: &str) -> Result<ContainerStatus, CriError> {

@@ -524,12 +524,6 @@ impl Runtime {
         self.inner.container(id).map(|(_, status)| status)
     }
 
-    /// All containers, by id.
-    #[must_use]
-    pub fn list_containers(&self) -> Vec<cri::Container> {
-        self.inner.lock().containers.values().map(Container::listed).collect()
-    }
-
     /// The sandbox that a container lives in.
     ///
     /// # Errors

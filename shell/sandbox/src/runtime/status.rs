@@ -2,7 +2,7 @@
 
 use knarr_oci_core::cri;
 
-use super::{Container, Sandbox};
+use super::{Container, Runtime, Sandbox};
 use crate::state::ContainerRecord;
 
 /// The image by the name that the user gave it, if there was one.
@@ -10,6 +10,19 @@ fn asked_for(config: &cri::ContainerConfig) -> cri::ImageSpec {
     let cri::ImageSpec { image, user_specified_image, .. } = &config.image;
     let name = if user_specified_image.is_empty() { image } else { user_specified_image };
     cri::ImageSpec::from(name.as_str())
+}
+
+impl Runtime {
+    /// The containers that match a filter, by id.
+    #[must_use]
+    pub fn list_containers(&self, filter: &cri::ContainerFilter) -> Vec<cri::Container> {
+        let state = self.inner.lock();
+        // Each sync of a Pod lists its containers, so the others must not be copied.
+        let matching = state.containers.values().filter(|Container { sandbox, status, .. }| {
+            filter.matches(&status.id, sandbox, status.state, &status.labels)
+        });
+        matching.map(Container::listed).collect()
+    }
 }
 
 impl Container {
@@ -33,7 +46,7 @@ impl Container {
         Self { sandbox: sandbox.to_string(), record, status, pid: 0 }
     }
 
-    pub(super) fn listed(&self) -> cri::Container {
+    fn listed(&self) -> cri::Container {
         cri::Container {
             id: self.status.id.clone(),
             pod_sandbox_id: self.sandbox.clone(),
