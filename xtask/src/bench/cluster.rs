@@ -141,20 +141,23 @@ impl Cluster<'_> {
     /// Proportional set size of all processes of the binary, shims among them, and the part of it
     /// that is not pages of files; in MB.
     pub(super) fn memory(&self) -> Outcome<(f64, f64)> {
-        let binary = fs::canonicalize(&self.site.knarr)?;
         let (mut all, mut anonymous) = (0.0, 0.0);
-        for entry in fs::read_dir("/proc")?.flatten() {
-            if fs::read_link(entry.path().join("exe")).is_ok_and(|exe| exe == binary) {
-                // The shim of a deleted Pod may exit at any time.
-                let rollup = fs::read_to_string(entry.path().join("smaps_rollup"));
-                let Some(rollup) = rollup.ok().filter(|rollup| !rollup.is_empty()) else {
-                    continue;
-                };
-                all += megabytes(&rollup, "Pss:")?;
-                anonymous += megabytes(&rollup, "Pss_Anon:")?;
-            }
+        for process in self.processes()? {
+            // The shim of a deleted Pod may exit at any time.
+            let rollup = fs::read_to_string(process.join("smaps_rollup"));
+            let Some(rollup) = rollup.ok().filter(|rollup| !rollup.is_empty()) else { continue };
+            all += megabytes(&rollup, "Pss:")?;
+            anonymous += megabytes(&rollup, "Pss_Anon:")?;
         }
         Ok((all, anonymous))
+    }
+
+    /// The directories in `/proc` of all processes of the binary.
+    pub(super) fn processes(&self) -> Outcome<Vec<PathBuf>> {
+        let binary = fs::canonicalize(&self.site.knarr)?;
+        let is_knarr =
+            |dir: &PathBuf| fs::read_link(dir.join("exe")).is_ok_and(|exe| exe == binary);
+        Ok(fs::read_dir("/proc")?.flatten().map(|entry| entry.path()).filter(is_knarr).collect())
     }
 }
 

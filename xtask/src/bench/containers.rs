@@ -28,9 +28,13 @@ pub(super) fn containers(site: &Site, count: usize) -> Outcome<Vec<Row>> {
     cluster.connect()?.send("POST", path, &deployment(pods).to_string())?;
     watch.all_ready(pods)?;
     let time = started.elapsed();
-    let busy = process::machine_ticks()?;
+    let processes = cluster.processes()?;
+    let knarr_ticks = || processes.iter().filter_map(|dir| process::ticks(dir).ok()).sum::<f64>();
+    let (knarr_before, machine_before) = (knarr_ticks(), process::machine_ticks()?);
     std::thread::sleep(IDLE);
-    let idle_cores = (process::machine_ticks()? - busy) / process::TICKS / IDLE.as_secs_f64();
+    let (machine, knarr) =
+        (process::machine_ticks()? - machine_before, knarr_ticks() - knarr_before);
+    let percent = |ticks: f64| vec![ticks * 100.0 / process::TICKS / IDLE.as_secs_f64()];
     let kilobytes = |megabytes: f64| vec![megabytes * 1e3 / count];
     Ok(vec![
         Row::new(format!("containers running on {nodes} nodes"), "", vec![running(&cluster)?]),
@@ -38,7 +42,8 @@ pub(super) fn containers(site: &Site, count: usize) -> Outcome<Vec<Row>> {
         Row::new("time per container", "ms", vec![ms(time) / count]),
         Row::new("memory per container, with kernel", "kB", kilobytes(free - available_memory()?)),
         Row::new("memory per container, knarr", "kB", kilobytes(cluster.memory()?.0 - own)),
-        Row::new("machine CPU afterwards", "% of a core", vec![idle_cores * 100.0]),
+        Row::new("CPU afterwards, machine", "% of a core", percent(machine)),
+        Row::new("CPU afterwards, knarr", "% of a core", percent(knarr)),
     ])
 }
 
