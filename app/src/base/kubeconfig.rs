@@ -79,10 +79,12 @@ impl KubeconfigOwner {
 pub(crate) fn in_use() -> Result<Option<Kubeconfig>, Fatal> {
     let sudo_file = KubeconfigOwner::of_this_process().filter(|it| it.user.is_some());
     let sources = Sources::find(&System, "");
+    // Otherwise the default file would be relative to the working directory.
+    let is_located = KubeconfigOwner::of_this_process().is_some();
     let admin = knarr_paths::kubeconfig(Path::new("/var/lib/knarr"));
     let config = match sudo_file.map(|owner| owner.file) {
         Some(file) if file.exists() => read_for_sudo_user(&file)?,
-        None if sources.files().iter().any(|file| Path::new(file).exists()) => {
+        None if is_located && sources.files().iter().any(|file| Path::new(file).exists()) => {
             Kubeconfig::load(&sources)?
         }
         _ if admin.exists() => Kubeconfig::read(&admin)?,

@@ -10,7 +10,7 @@ use core::ops::Range;
 use serde_json::Value;
 
 use crate::parse::{Comparison, End, Slice, Step};
-use crate::{Error, JsonPath, MAX_DEPTH, MissingKeys, go_format};
+use crate::{BYTES_PER_VALUE, Error, JsonPath, MAX_DEPTH, MissingKeys, go_format};
 
 static NULL: Value = Value::Null;
 
@@ -199,6 +199,7 @@ impl<'v> Evaluator<'v> {
         for &value in input {
             let Value::Array(elements) = value else {
                 let shown = go_format::display(value);
+                self.spend(shown.len() / BYTES_PER_VALUE)?;
                 let message = format!("{shown} is not array or slice and cannot be filtered");
                 return Err(failure(message));
             };
@@ -224,6 +225,7 @@ impl<'v> Evaluator<'v> {
     fn holds(&mut self, comparison: &'v Comparison, element: &'v Value) -> Result<bool, Error> {
         let Some(left) = self.operand(&comparison.left, element)? else { return Ok(false) };
         let Some(right) = self.operand(&comparison.right, element)? else { return Ok(false) };
+        self.spend(left.as_str().map_or(0, str::len) / BYTES_PER_VALUE)?;
         let operator = comparison.operator.as_str();
         let accepts: fn(Ordering) -> bool = match operator {
             "==" => Ordering::is_eq,

@@ -78,7 +78,7 @@ impl Kuberc {
     /// Loads and validates the preferences; `flag` is the value of `--kuberc`.
     ///
     /// A default file that cannot be decoded is only a warning, as upstream. Unlike upstream, it
-    /// then denies all credential plugins if it mentions a policy.
+    /// then denies all credential plugins if it mentions them or cannot be read.
     pub fn load(host: &dyn Host, flag: &str) -> Result<Self, String> {
         let location = Location::find(host, flag).map_err(|why| format!("kuberc error {why}"))?;
         let (Location::Explicit(file) | Location::Default(file)) = &location else {
@@ -89,7 +89,7 @@ impl Kuberc {
             Err(FileError::NotFound) if !is_explicit => return Ok(Self::default()),
             read => read.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()),
         };
-        let has_policy = text.as_ref().is_ok_and(|text| text.contains("credentialPluginPolicy"));
+        let has_policy = text.as_ref().ok().is_none_or(|text| text.contains("credentialPlugin"));
         let text = text.map_err(|error| error.reading(file));
         match text.and_then(|text| first_document(host, file, &text)) {
             Ok(document) => document.validate(),

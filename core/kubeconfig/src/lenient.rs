@@ -23,7 +23,7 @@ const SECTIONS: [&str; 3] = ["clusters", "users", "contexts"];
 /// file that is being rewritten cannot change a component's identity.
 pub fn load_leniently(host: &dyn Host, sources: &Sources) -> Result<ClientConfig, Error> {
     let mut unreadable = Vec::new();
-    let config = sources.load_with(host, &mut |tree| decode(tree, &mut unreadable))?;
+    let config = sources.load_with(host, &mut |tree| decode(tree, &mut unreadable), join_path)?;
     let mut selection = Selection::new(&config, &Overrides::default())?;
     let in_use = [&selection.context.cluster, &selection.context.user, &config.current_context];
     for entry in unreadable {
@@ -59,7 +59,7 @@ fn decode(tree: &Value, unreadable: &mut Vec<Unreadable>) -> Result<Config, Stri
                 continue;
             }
             names.push(name.clone());
-            match Config::from_tree(&json!({section: [entry]})) {
+            match require_ca(&entry).and_then(|()| Config::from_tree(&json!({section: [entry]}))) {
                 Ok(_) => entries.push(entry),
                 Err(error) => unreadable.push(Unreadable { section, name, error }),
             }
@@ -67,6 +67,28 @@ fn decode(tree: &Value, unreadable: &mut Vec<Unreadable>) -> Result<Config, Stri
         kept[section] = entries.into();
     }
     Config::from_tree(&kept)
+}
+
+/// An empty CA is more likely a failed template than a wish to trust the system's CAs.
+fn require_ca(entry: &Value) -> Result<(), String> {
+    let cluster = &entry["cluster"];
+    let has_other = cluster["certificate-authority"].as_str().is_some_and(|file| !file.is_empty())
+        || cluster["insecure-skip-tls-verify"] == true;
+    if cluster["certificate-authority-data"] == "" && !has_other {
+        return Err(
+            "certificate-authority-data is empty; remove it to trust the system's CAs".into()
+        );
+    }
+    Ok(())
+}
+
+/// Leaves `..` to the kernel, which follows symlinks.
+fn join_path(dir: &str, file: &str) -> String {
+    if file.is_empty() || file.starts_with('/') {
+        file.to_string()
+    } else {
+        format!("{dir}/{file}")
+    }
 }
 
 /// YAML reads an unquoted name such as `1` or `no` as another type.
@@ -101,6 +123,14 @@ fn repair_cluster(cluster: &mut Cluster) -> Vec<String> {
     if (!file.is_empty() || !data.is_empty()) && cluster.insecure_skip_tls_verify {
         cluster.insecure_skip_tls_verify = false;
         warnings.push("insecure-skip-tls-verify is ignored because a CA is set".into());
+    }
+    // With `socks5`, the proxy resolves names too.
+    if let Some(rest) = cluster.proxy_url.strip_prefix("socks5h:") {
+        cluster.proxy_url = format!("socks5:{rest}");
+    }
+    if cluster.unsupported_proxy_scheme().is_some() {
+        cluster.proxy_url.clear();
+        warnings.push("proxy-url is ignored because it is not http, https or socks5".into());
     }
     warnings
 }

@@ -55,17 +55,22 @@ impl Sources {
 
     /// The merged configuration, with absolute paths.
     pub fn load(&self, host: &dyn Host) -> Result<Config, Error> {
-        self.load_with(host, &mut Config::from_tree)
+        self.load_with(host, &mut Config::from_tree, path::resolve)
     }
 
-    pub(crate) fn load_with(&self, host: &dyn Host, decode: Decode<'_>) -> Result<Config, Error> {
+    pub(crate) fn load_with(
+        &self,
+        host: &dyn Host,
+        decode: Decode<'_>,
+        join: Join,
+    ) -> Result<Config, Error> {
         if let Self::Explicit(file) = self
             && host.kind(file) == Err(FileError::NotFound)
         {
             return Err(format!("stat {file}: {}", FileError::NotFound).into());
         }
         let mut config = self.merge(host, decode)?;
-        config.resolve_paths(host);
+        config.resolve_paths(host, join);
         Ok(config)
     }
 
@@ -86,6 +91,9 @@ impl Sources {
         if errors.is_empty() { Ok(merged) } else { Err(aggregate(&errors).into()) }
     }
 }
+
+/// Resolves a path against a directory.
+type Join = fn(&str, &str) -> String;
 
 /// Converts the tree of one file.
 pub(crate) type Decode<'a> = &'a mut dyn FnMut(&Value) -> Result<Config, String>;
@@ -136,9 +144,9 @@ impl Config {
         add_missing(&mut self.extensions, later.extensions);
     }
 
-    fn resolve_paths(&mut self, host: &dyn Host) {
+    fn resolve_paths(&mut self, host: &dyn Host, join: Join) {
         let resolve = |dir: String, files: Vec<&mut String>| {
-            files.into_iter().for_each(|file| *file = path::resolve(&dir, file));
+            files.into_iter().for_each(|file| *file = join(&dir, file));
         };
         for cluster in self.clusters.values_mut() {
             resolve(base_dir(host, &cluster.origin), cluster.files());

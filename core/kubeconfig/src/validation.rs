@@ -59,8 +59,8 @@ impl Check<'_> {
         };
         self.refuse(cluster.server.is_empty(), no_server);
         let (url, name) = (&cluster.proxy_url, self.name);
-        let scheme = url.split_once(':').map_or("", |(scheme, _)| scheme).to_lowercase();
-        if !url.is_empty() && !matches!(scheme.as_str(), "http" | "https" | "socks5") {
+        if let Some(scheme) = cluster.unsupported_proxy_scheme() {
+            let url = url.rsplit_once('@').map_or(url.clone(), |(_, host)| format!("***@{host}"));
             self.problems.push(format!(
                 "invalid 'proxy-url' {url:?} for cluster {name:?}: unsupported scheme \
                  {scheme:?}, must be http, https, or socks5"
@@ -136,4 +136,13 @@ impl Check<'_> {
 
 fn both(file: &str, data: &[u8]) -> bool {
     !file.is_empty() && !data.is_empty()
+}
+
+impl Cluster {
+    /// The scheme of `proxy-url`, if that is set and cannot be used.
+    pub(crate) fn unsupported_proxy_scheme(&self) -> Option<String> {
+        let scheme = self.proxy_url.split_once(':').map_or("", |(scheme, _)| scheme).to_lowercase();
+        let is_supported = matches!(scheme.as_str(), "http" | "https" | "socks5");
+        (!self.proxy_url.is_empty() && !is_supported).then_some(scheme)
+    }
 }

@@ -78,6 +78,33 @@ fn a_broken_kuberc_with_a_policy_denies_all_plugins() {
 }
 
 #[test]
+fn a_kuberc_that_cannot_be_read_denies_all_plugins() {
+    let mut host = MemoryHost::default();
+    host.write(".kube/kuberc/file", "");
+    assert_eq!(Kuberc::load(&host, "").unwrap().policy, PluginPolicy::DenyAll);
+}
+
+#[test]
+fn an_unsupported_proxy_does_not_stop_a_component_or_show_its_password() {
+    let tree = |url| json!({"clusters": [{"cluster": {"server": "https://a", "proxy-url": url}}]});
+    let proxy = lenient(&tree("socks5h://b")).unwrap().transport.proxy_url;
+    assert_eq!(proxy.as_deref(), Some("socks5://b"));
+    let tree = tree("ftp://ada:hunter2@b");
+    let config = lenient(&tree).unwrap();
+    assert_eq!((config.transport.proxy_url, config.warnings.len()), (None, 1));
+    let error = resolve(&pod(), &Config::from_tree(&tree).unwrap(), &Overrides::default());
+    let text = format!("{} {}", error.unwrap_err(), config.warnings[0]);
+    assert!(text.contains("invalid 'proxy-url'") && !text.contains("hunter2"), "{text}");
+}
+
+#[test]
+fn an_empty_ca_does_not_make_a_component_trust_the_systems() {
+    let cluster = json!({"server": "https://a", "certificate-authority-data": ""});
+    let error = lenient(&json!({"clusters": [{"cluster": cluster}]})).unwrap_err().to_string();
+    assert!(error.contains("certificate-authority-data is empty"), "{error}");
+}
+
+#[test]
 fn paths_are_cleaned_as_in_go() {
     let cases = [("", "."), ("a/../..", ".."), ("/../a//b/./", "/a/b"), ("../../a", "../../a")];
     for (text, cleaned) in cases {

@@ -42,7 +42,8 @@ impl Router {
     pub fn new(flags: &Invocation<'_>, server: &str) -> Result<Self> {
         let patterns = |flag: &str| {
             let compile = |it| Regex::new(it).map_err(|why| format!("invalid --{flag}: {why}"));
-            flags.text(flag).split(',').map(compile).collect::<core::result::Result<Vec<_>, _>>()
+            let patterns = flags.text(flag).split(',').filter(|_| !flags.text(flag).is_empty());
+            patterns.map(compile).collect::<core::result::Result<Vec<_>, _>>()
         };
         let filter = [
             patterns("accept-hosts")?,
@@ -63,8 +64,8 @@ impl Router {
 
     /// Routes a request by its method, its `Host` header and its encoded path.
     pub fn route(&self, method: &str, host: &str, encoded: &str) -> Route {
-        // The filter sees the path as the server will, whatever its escapes and dot segments.
-        let plain = canonical(&percent::decode(encoded));
+        let decoded = percent::decode(encoded);
+        let plain = canonical(&decoded);
         if canonical(encoded) != encoded {
             return Route::Redirect(canonical(encoded));
         }
@@ -76,19 +77,16 @@ impl Router {
         }
         let Some(rest) = encoded.strip_prefix(&self.api_prefix) else { return Route::NotFound };
         let is_stripped = !self.api_prefix.starts_with("/api");
-        let plain = if is_stripped {
-            plain.strip_prefix(self.api_prefix.trim_end_matches('/'))
-        } else {
-            Some(&*plain)
-        };
-        match plain {
-            Some(plain) if self.allows(method, host, plain) => Route::Api(format!(
-                "{}{}{rest}",
-                self.server,
-                if is_stripped { "/" } else { &self.api_prefix }
-            )),
-            _ => Route::Forbidden,
+        let stripped = if is_stripped { self.api_prefix.trim_end_matches('/') } else { "" };
+        // A server may or may not resolve escaped dot segments, so both forms must pass.
+        let is_allowed = [&*decoded, &*plain].into_iter().all(|path| {
+            path.strip_prefix(stripped).is_some_and(|path| self.allows(method, host, path))
+        });
+        if !is_allowed {
+            return Route::Forbidden;
         }
+        let prefix = if is_stripped { "/" } else { &self.api_prefix };
+        Route::Api(format!("{}{prefix}{rest}", self.server))
     }
 
     fn allows(&self, method: &str, host: &str, path: &str) -> bool {

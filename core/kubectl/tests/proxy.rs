@@ -38,3 +38,16 @@ fn static_files_stay_in_their_directory() {
     assert_eq!(get("/static/a%20b"), Route::File("/site/a b".into()));
     assert_eq!(get("/static/%2e%2e/secret"), Route::NotFound);
 }
+
+#[test]
+fn an_escaped_dot_segment_does_not_hide_a_refused_path() {
+    let route = router("proxy").route("GET", "localhost", "/api/v1/namespaces/a/pods/b/exec/..%2F");
+    assert_eq!(route, Route::Forbidden);
+}
+
+#[test]
+fn an_empty_filter_matches_nothing() {
+    let exec = |line| router(line).route("GET", "localhost", "/api/v1/namespaces/a/pods/b/exec");
+    assert!(matches!(exec("proxy --reject-paths="), Route::Api(_)));
+    assert_eq!(router("proxy --accept-hosts=").route("GET", "a", "/api/v1"), Route::Forbidden);
+}

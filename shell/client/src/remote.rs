@@ -20,6 +20,9 @@ use crate::stream::WatchStream;
 use crate::watch_pacer::WatchPacer;
 use crate::{AGENT, ClientError, JSON};
 
+/// How long a request waits for a credential plugin, which may ask the user to log in.
+const PLUGIN_TIMEOUT: Duration = Duration::from_secs(120);
+
 /// For the only server: upstream's `HTTP2_READ_IDLE_TIMEOUT_SECONDS` and
 /// `HTTP2_PING_TIMEOUT_SECONDS`.
 const ONLY: Timeouts = Timeouts {
@@ -134,8 +137,11 @@ impl Remote {
             .header(CONTENT_TYPE, content_type)
             .body(Full::new(body))
             .map_err(|error| unknown(&error))?;
-        let (connections, credentials) =
-            session.authorize(request.headers_mut()).await.map_err(|why| unknown(&why))?;
+        let authorized =
+            tokio::time::timeout(PLUGIN_TIMEOUT, session.authorize(request.headers_mut()));
+        let authorized =
+            authorized.await.map_err(|_| unknown(&"the credential plugin timed out"))?;
+        let (connections, credentials) = authorized.map_err(|why| unknown(&why))?;
         let connection = if server.among > 1 { &connections.several } else { &connections.only };
         let sent = tokio::time::timeout(connections.timeout, connection.send(&server.url, request));
         let answer = sent.await.map_err(|_| unknown(&"request timed out"))?;

@@ -73,7 +73,7 @@ pub enum Mode {
 /// # Errors
 /// File system errors. The file is then unchanged.
 pub fn replace(file: &Path, bytes: &[u8], mode: Mode) -> io::Result<()> {
-    let file = fs::canonicalize(file).or_else(|_| std::path::absolute(file))?;
+    let file = target(file)?;
     if is_special(&file) {
         return fs::write(&file, bytes);
     }
@@ -81,6 +81,14 @@ pub fn replace(file: &Path, bytes: &[u8], mode: Mode) -> io::Result<()> {
     let _ = fs::remove_file(&next);
     let outcome = write_next(&file, &next, bytes, mode).and_then(|()| fs::rename(&next, &file));
     outcome.inspect_err(|_| drop(fs::remove_file(&next)))
+}
+
+/// The file behind a symlink, which may not exist yet.
+fn target(file: &Path) -> io::Result<PathBuf> {
+    fs::canonicalize(file).or_else(|_| match fs::read_link(file) {
+        Ok(target) => std::path::absolute(file.with_file_name(target)),
+        Err(_) => std::path::absolute(file),
+    })
 }
 
 /// A device such as `/dev/null` must not be replaced or locked.
@@ -126,6 +134,20 @@ pub fn modify<T>(
             let dir = file.parent().unwrap_or(Path::new(""));
             fs::create_dir_all(dir).map_err(|error| failed(dir, error))?;
             locks.push(Lock::take(file).map_err(|error| failed(&Lock::path(file), error))?);
+        }
+    }
+    // `knarr up` locks the target of a symlink. One in a read-only directory needs no lock.
+    let files = sources.files().iter().map(Path::new);
+    let targets = |links| {
+        let files = files.clone().filter(|file| file.is_symlink() == links && !is_special(file));
+        BTreeSet::from_iter(files.filter_map(|file| target(file).ok()))
+    };
+    for file in targets(true).difference(&targets(false)) {
+        match Lock::take(file) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+                return Err(failed(&Lock::path(file), error));
+            }
+            lock => locks.extend(lock),
         }
     }
     let mut config = sources.load_for_editing(&System)?;

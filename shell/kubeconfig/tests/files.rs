@@ -64,3 +64,27 @@ fn a_write_keeps_the_symlink_and_the_mode_and_respects_the_lock() {
     assert!(error.ends_with("link.lock: file exists"), "{error}");
     assert!(fs::read_to_string(&target).unwrap().contains(r#""current-context":"b""#));
 }
+
+#[test]
+fn a_write_through_a_symlink_creates_its_target_and_respects_its_lock() {
+    let dir = tempfile::tempdir().unwrap();
+    let link = dir.path().join("link");
+    symlink("target", &link).unwrap();
+    let sources = Sources::Explicit(link.to_str().unwrap().to_owned());
+    use_context(&sources, "a").unwrap();
+    assert!(link.is_symlink() && dir.path().join("target").is_file());
+    fs::write(dir.path().join("target.lock"), "").unwrap();
+    let error = use_context(&sources, "b").unwrap_err().to_string();
+    assert!(error.ends_with("target.lock: file exists"), "{error}");
+}
+
+#[test]
+fn a_component_resolves_a_parent_directory_through_symlinks() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::create_dir_all(dir.path().join("real/conf")).unwrap();
+    symlink("real/conf", dir.path().join("link")).unwrap();
+    fs::write(dir.path().join("real/ca"), "CA").unwrap();
+    let text = "clusters: [cluster: {server: 'https://a', certificate-authority: ../ca}]";
+    fs::write(dir.path().join("link/config"), text).unwrap();
+    assert_eq!(Kubeconfig::read(&dir.path().join("link/config")).unwrap().ca, "CA");
+}

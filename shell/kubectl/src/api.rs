@@ -259,9 +259,14 @@ impl Api {
         if let Ok(agent) = self.agent.parse() {
             request.headers_mut().entry(header::USER_AGENT).or_insert(agent);
         }
+        // A client of `kubectl proxy` that sends a token acts as that token's user.
+        let own = request.headers().get(header::AUTHORIZATION).cloned();
         let (pool, credentials) = self.session.authorize(request.headers_mut()).await?;
+        if let Some(own) = &own {
+            request.headers_mut().insert(header::AUTHORIZATION, own.clone());
+        }
         let response = pool.request(request).await.map_err(|error| root_cause(&error))?;
-        if response.status() == StatusCode::UNAUTHORIZED {
+        if response.status() == StatusCode::UNAUTHORIZED && own.is_none() {
             credentials.reject();
         }
         Ok(response)

@@ -26,8 +26,17 @@ pub(crate) fn write(bytes: &[u8]) {
 
 /// Writes text to standard output. A terminal gets no control characters.
 pub(crate) fn print(text: &str) {
+    print_bytes(text.as_bytes());
+}
+
+/// The same for output that may be binary, which a pipe gets unchanged.
+pub(crate) fn print_bytes(bytes: &[u8]) {
     static IS_TERMINAL: LazyLock<bool> = LazyLock::new(|| io::stdout().is_terminal());
-    if *IS_TERMINAL { write(escape_all(text).as_bytes()) } else { write(text.as_bytes()) }
+    if *IS_TERMINAL {
+        write(escape_all(&String::from_utf8_lossy(bytes)).as_bytes())
+    } else {
+        write(bytes)
+    }
 }
 
 /// Writes a line to standard output.

@@ -34,7 +34,7 @@ pub(crate) fn read_template(file: &str) -> std::result::Result<String, String> {
 
 /// Prints what a printer has produced, which is partial after an error, and clears it.
 pub(crate) fn drain(bytes: &mut Vec<u8>) {
-    console::print(&String::from_utf8_lossy(bytes));
+    console::print_bytes(bytes);
     bytes.clear();
 }
 

@@ -152,7 +152,7 @@ pub(super) fn dump(cx: &Context<'_>) -> Result<()> {
         }
         Some(dir) => files::write(&Path::new(dir).join(file), bytes),
         None => {
-            console::write(bytes);
+            console::print_bytes(bytes);
             Ok(())
         }
     };

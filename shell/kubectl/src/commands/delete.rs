@@ -16,6 +16,9 @@ use crate::selection::{Fetch, Info, ignore_not_found};
 use crate::writer::{self, Writer};
 use crate::{console, watch};
 
+/// How long `replace --force` waits for the deletion by default.
+const REPLACE_TIMEOUT: Duration = Duration::from_secs(300);
+
 /// After this time, a user at a terminal learns what a deletion waits for.
 const PATIENCE: Duration = Duration::from_secs(10);
 
@@ -72,7 +75,9 @@ fn grace_period(flags: &Invocation<'_>) -> Result<i64> {
         "--now and --grace-period cannot be specified together",
     )?;
     if flags.command.path != "delete" {
-        return Ok(if given == 0 && !flags.is_on("force") { 1 } else { given });
+        // `replace` always waits for the kubelet, or the old and the new Pod could run together.
+        let is_forced = flags.is_on("force") && flags.command.path != "replace";
+        return Ok(if given == 0 && !is_forced { 1 } else { given });
     }
     match (if flags.is_on("now") { 1 } else { given }, flags.is_on("force")) {
         (0, false) => Ok(1),
@@ -142,7 +147,9 @@ impl<'a> Deleter<'a> {
 
     /// Waits until the objects are gone, if the user may read them.
     pub(super) fn wait(&self) -> Result<()> {
-        let deadline = self.writer.cx.deadline("timeout");
+        let is_replace = self.writer.cx.flags.command.path == "replace";
+        let default = is_replace.then(|| Instant::now() + REPLACE_TIMEOUT);
+        let deadline = self.writer.cx.deadline("timeout").or(default);
         let failures = self
             .deleted
             .iter()

@@ -65,11 +65,19 @@ pub(super) fn create<'a>(cx: &'a Context<'a>, info: Info<'a>) -> Result<()> {
     Session::run(cx, Purpose::Create, vec![info])
 }
 
-/// The text without comment lines, for comparisons.
-fn content(text: &str) -> Vec<&str> {
-    text.lines()
-        .filter(|line| !line.trim().is_empty() && !line.trim_start().starts_with('#'))
-        .collect()
+/// The lines that are neither blank nor comments.
+fn lines(text: &str) -> Vec<&str> {
+    let has_content = |line: &&str| !line.trim().is_empty() && !line.trim_start().starts_with('#');
+    text.lines().filter(has_content).collect()
+}
+
+/// Whether two versions have the same content. Within a block scalar, every line is content.
+fn is_unchanged(old: &str, new: &str) -> bool {
+    let parse = |text: &str| Result::<Vec<_>>::from_iter(files::parse("", text.as_bytes()));
+    match (parse(old), parse(new)) {
+        (Ok(old), Ok(new)) => old == new,
+        _ => lines(old) == lines(new),
+    }
 }
 
 impl<'a> Session<'a> {
@@ -123,11 +131,11 @@ impl<'a> Session<'a> {
             let launched = launch(&self.file);
             let saved = std::fs::read_to_string(&self.file).map_err(failed("open", &self.file))?;
             let edited = saved.replace("\r\n", "\n");
-            self.has_changes = content(&edited) != content(&original);
+            self.has_changes = !is_unchanged(&original, &edited);
             launched?;
-            let is_stuck = !reasons.is_empty() && content(&edited) == content(&text);
+            let is_stuck = !reasons.is_empty() && is_unchanged(&text, &edited);
             Error::when(is_stuck, "Edit cancelled, no valid changes were saved.")?;
-            if content(&edited).is_empty() {
+            if lines(&edited).is_empty() {
                 console::note("Edit cancelled, saved file was empty.");
                 return Ok(());
             } else if !self.has_changes {
