@@ -24,14 +24,14 @@ use crate::request::{Query, Request, RequestInfo};
 use crate::response::{Body, JSON, Response};
 use crate::stored::readable;
 use crate::subresource::Subresource;
-use crate::table;
+use crate::table::{self, RowObject};
 use crate::watch::{WatchSpec, WatchStart};
 
 /// How objects are shown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rendering {
     Object,
-    Table,
+    Table(RowObject),
     Metadata,
 }
 
@@ -45,13 +45,21 @@ impl Rendering {
         accept.trim().is_empty() || types.any(|media| MEDIA.contains(&media.trim()))
     }
 
+    /// The rendering that a request asks for with `Accept` and `includeObject`.
+    pub(crate) fn requested(request: &Request, info: &RequestInfo) -> Result<Self, Status> {
+        match Self::of(&request.accept) {
+            Self::Table(_) => RowObject::parse(info.query.get("includeObject")).map(Self::Table),
+            other => Ok(other),
+        }
+    }
+
     /// The first media type of `Accept` that we have.
     pub(crate) fn of(accept: &str) -> Self {
         for media in accept.split(',') {
             let has = |word: &str| media.split(';').any(|part| part.trim() == word);
             if has("g=meta.k8s.io") && has("v=v1") {
                 if has("as=Table") {
-                    return Self::Table;
+                    return Self::Table(RowObject::Metadata);
                 }
                 if has("as=PartialObjectMetadata") || has("as=PartialObjectMetadataList") {
                     return Self::Metadata;
@@ -75,7 +83,7 @@ pub(crate) async fn serve(
     info: &RequestInfo,
     kind: &Arc<Kind>,
 ) -> Result<Response, Status> {
-    let rendering = Rendering::of(&request.accept);
+    let rendering = Rendering::requested(request, info)?;
     match info.verb {
         "get" => get(world, info, kind, rendering),
         "watch" => watch(world, info, kind, rendering),
@@ -132,9 +140,9 @@ pub(crate) fn render(
     let mut object = tree(value).unwrap_or_default();
     set_revision(&mut object, revision);
     let shown = match rendering {
-        Rendering::Table => {
+        Rendering::Table(row) => {
             let metadata = json!({"resourceVersion": revision.0.to_string()});
-            table::table(kind, &[object], metadata, now)
+            table::table(kind, &[object], row, metadata, now)
         }
         Rendering::Metadata => partial(object),
         Rendering::Object => object,
@@ -411,7 +419,7 @@ pub(crate) async fn list(
         let token = ContinueToken { at: Some(page.at), after, since: page.since, remaining };
         metadata["continue"] = token.encode().into();
     }
-    let rendering = Rendering::of(&request.accept);
+    let rendering = Rendering::requested(request, info)?;
     Ok(ListPage {
         response: list_response(kind, rendering, &objects, metadata, world.now),
         has_more,
@@ -435,7 +443,7 @@ fn list_response(
         return Response::json(
             200,
             &match rendering {
-                Rendering::Table => table::table(kind, &trees, metadata, now),
+                Rendering::Table(row) => table::table(kind, &trees, row, metadata, now),
                 _ => json!({
                     "kind": "PartialObjectMetadataList", "apiVersion": "meta.k8s.io/v1",
                     "metadata": metadata,

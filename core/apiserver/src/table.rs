@@ -8,8 +8,8 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use jiff::Timestamp;
-use knarr_api_core::Kind;
 use knarr_api_core::json::items;
+use knarr_api_core::{Kind, Status};
 use serde_json::{Value, json};
 
 use crate::object::text;
@@ -19,6 +19,37 @@ mod custom;
 
 const COLUMNS: &str = include_str!("../data/columns.txt");
 const FALLBACK: &str = "Name=.metadata.name Created_At=.metadata.creationTimestamp";
+
+/// What a row has of its object (`includeObject`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RowObject {
+    None,
+    Metadata,
+    Object,
+}
+
+impl RowObject {
+    pub(crate) fn parse(value: &str) -> Result<Self, Status> {
+        match value {
+            "None" => Ok(Self::None),
+            "" | "Metadata" => Ok(Self::Metadata),
+            "Object" => Ok(Self::Object),
+            _ => Err(Status::bad_request(format!(
+                "Unable to convert to Table as requested: includeObject: Invalid value: \
+                 {value:?}: must be 'Metadata', 'Object', 'None', or empty"
+            ))),
+        }
+    }
+
+    fn of(self, object: &Value) -> Value {
+        match self {
+            Self::None => Value::Null,
+            Self::Metadata => json!({"kind": "PartialObjectMetadata",
+                "apiVersion": "meta.k8s.io/v1", "metadata": object["metadata"]}),
+            Self::Object => object.clone(),
+        }
+    }
+}
 
 struct Column<'a> {
     name: String,
@@ -85,7 +116,13 @@ fn columns(kind: &Kind) -> Vec<Column<'static>> {
 }
 
 /// Objects of one kind as a Table; `metadata` is the list's.
-pub(crate) fn table(kind: &Kind, objects: &[Value], metadata: Value, now: Timestamp) -> Value {
+pub(crate) fn table(
+    kind: &Kind,
+    objects: &[Value],
+    row: RowObject,
+    metadata: Value,
+    now: Timestamp,
+) -> Value {
     let (definitions, cells) = match kind.custom {
         true => custom::columns_and_cells(kind, objects, now),
         false => columns_and_cells(kind, objects, now),
@@ -93,11 +130,7 @@ pub(crate) fn table(kind: &Kind, objects: &[Value], metadata: Value, now: Timest
     let rows: Vec<Value> = objects
         .iter()
         .zip(cells)
-        .map(|(object, cells)| {
-            let partial = json!({"kind": "PartialObjectMetadata", "apiVersion": "meta.k8s.io/v1",
-                "metadata": object["metadata"]});
-            json!({"cells": cells, "object": partial})
-        })
+        .map(|(object, cells)| json!({"cells": cells, "object": row.of(object)}))
         .collect();
     json!({"kind": "Table", "apiVersion": "meta.k8s.io/v1", "metadata": metadata,
         "columnDefinitions": definitions, "rows": rows})

@@ -145,7 +145,7 @@ impl Write {
         };
         let mut write = Self::bare(kind, subresource, user.clone(), operation, info.object.clone());
         write.manager = managed_fields::manager(request, info);
-        write.rendering = Rendering::of(&request.accept);
+        write.rendering = Rendering::requested(request, info)?;
         let applies = matches!(write.operation, Operation::Apply(..));
         write.validation = options::check(info, applies)?;
         write.dry_run = dry_run(info)?;
