@@ -183,6 +183,10 @@ impl Cron<'_> {
                 return told("UnparseableSchedule", message);
             }
         };
+        let Some(next) = schedule.next_after(self.ctx.now, &zone) else {
+            let why = "time difference between two schedules is less than 1 second";
+            return told("InvalidSchedule", format!("invalid schedule: {written} : {why}"));
+        };
         let plan = match self.due(&schedule, &zone) {
             Some((due, missed)) => {
                 let plan = self.run(due, &zone);
@@ -200,11 +204,9 @@ impl Cron<'_> {
             }
             None => Plan::none(),
         };
-        let next = schedule.next_after(self.ctx.now, &zone);
-        let wait = next.map(|next| next.duration_since(self.ctx.now) + DELTA);
-        match wait.and_then(|wait| Duration::try_from(wait).ok()) {
-            Some(wait) => plan.again_after(wait),
-            None => plan,
+        match Duration::try_from(next.duration_since(self.ctx.now) + DELTA) {
+            Ok(wait) => plan.again_after(wait),
+            Err(_) => plan,
         }
     }
 
