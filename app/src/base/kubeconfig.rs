@@ -85,7 +85,7 @@ pub(crate) fn in_use() -> Result<Option<Kubeconfig>, Fatal> {
     let config = match sudo_file.map(|owner| owner.file) {
         Some(file) if file.exists() => read_for_sudo_user(&file)?,
         None if is_located && sources.files().iter().any(|file| Path::new(file).exists()) => {
-            Kubeconfig::load(&sources)?
+            read_merged(&sources)?
         }
         _ if admin.exists() => Kubeconfig::read(&admin)?,
         _ => match Kubeconfig::in_cluster() {
@@ -94,6 +94,16 @@ pub(crate) fn in_use() -> Result<Option<Kubeconfig>, Fatal> {
         },
     };
     Ok(Some(config))
+}
+
+/// A broken file later in `$KUBECONFIG` does not matter if the first one is complete.
+fn read_merged(sources: &Sources) -> Result<Kubeconfig, Error> {
+    Kubeconfig::load(sources).or_else(|error| {
+        let [first, _, ..] = sources.files() else { return Err(error) };
+        let Ok(config) = Kubeconfig::read(Path::new(first)) else { return Err(error) };
+        tracing::warn!(%error, "failed to merge the kubeconfig files; using only {first}");
+        Ok(config)
+    })
 }
 
 /// Another user's file must not make root run a program or send a file to a server.
@@ -360,6 +370,21 @@ mod tests {
         fs::write(dir.path().join("config.lock"), format!("knarr {}\n", std::process::id()))
             .expect("written");
         assert!(merge(&file, &own("one")).is_err());
+    }
+
+    #[test]
+    fn a_broken_later_file_does_not_hide_the_first() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let file = |name, text: &str| {
+            fs::write(dir.path().join(name), text).expect("written");
+            dir.path().join(name).display().to_string()
+        };
+        let good = file("good", &Kubeconfig::new("https://one", "CA").render("knarr"));
+        let broken = file("broken", "a: [");
+        let read =
+            |files: [&String; 2]| read_merged(&Sources::List(files.map(String::clone).into()));
+        assert!(read([&broken, &good]).is_err());
+        assert_eq!(read([&good, &broken]).expect("the first file").server, "https://one");
     }
 
     #[test]
