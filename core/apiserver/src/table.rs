@@ -227,8 +227,13 @@ mod tests {
         let catalog = Catalog::builtin();
         let empty = json!({"metadata": {"name": "x"}});
         for kind in catalog.kinds() {
-            let table =
-                table(kind, core::slice::from_ref(&empty), json!({}), Timestamp::UNIX_EPOCH);
+            let table = table(
+                kind,
+                core::slice::from_ref(&empty),
+                RowObject::Metadata,
+                json!({}),
+                Timestamp::UNIX_EPOCH,
+            );
             let cells = table["rows"][0]["cells"].as_array().expect("cells");
             let unknown = cells.iter().find(|cell| **cell == cells::UNKNOWN_FUNCTION);
             assert!(unknown.is_none(), "{}: {cells:?}", kind.plural);
@@ -252,7 +257,7 @@ mod tests {
                 {"ready": false, "restartCount": 3,
                  "lastState": {"terminated": {"finishedAt": "2026-01-01T00:09:00Z"}},
                  "state": {"waiting": {"reason": "CrashLoopBackOff"}}}]}});
-        let table = table(kind, &[pod], json!({}), now);
+        let table = table(kind, &[pod], RowObject::Metadata, json!({}), now);
         let cells = table["rows"][0]["cells"].as_array().expect("cells");
         assert_eq!(
             cells[..5],
