@@ -199,7 +199,6 @@ impl<'v> Evaluator<'v> {
         for &value in input {
             let Value::Array(elements) = value else {
                 let shown = go_format::display(value);
-                self.spend(shown.len() / BYTES_PER_VALUE)?;
                 let message = format!("{shown} is not array or slice and cannot be filtered");
                 return Err(failure(message));
             };

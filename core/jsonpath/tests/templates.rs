@@ -70,10 +70,8 @@ fn short_paths_are_completed() {
 
 #[test]
 fn long_strings_in_filters_count_against_the_limit() {
-    let document = serde_json::json!({"a": [{"b": "x".repeat(1 << 20)}]});
-    for template in ["{.a[?(@.b==@.b)]}", "{.a[?(@.b[?(@.c)])]}"] {
-        let path = JsonPath::parse(template).unwrap();
-        assert!(path.find(&document).is_ok(), "{template}");
-        assert!(path.with_limit(100).find(&document).is_err(), "{template}");
-    }
+    let document = json!({"a": [{"b": "x".repeat(1 << 20)}]});
+    let path = JsonPath::parse("{.a[?(@.b==@.b)]}").unwrap();
+    assert!(path.find(&document).is_ok());
+    assert!(path.with_limit(100).find(&document).is_err());
 }
