@@ -34,6 +34,14 @@ const SERVER_ENTRIES: [&str; 6] =
 /// All that a data directory can hold before it has one of those.
 const EARLY_ENTRIES: [&str; 4] = ["pid", "format", "pki", "lost+found"];
 
+/// Also true for the temporary file, `NAME.PID.tmp`, of a first write that is unfinished.
+fn is_early_entry(name: &str) -> bool {
+    match name.strip_suffix(".tmp").and_then(|rest| rest.rsplit_once('.')) {
+        Some((file, _)) => EARLY_ENTRIES.contains(&file) || SERVER_ENTRIES.contains(&file),
+        None => EARLY_ENTRIES.contains(&name),
+    }
+}
+
 fn has_any(dir: &Path, names: &[&str]) -> bool {
     names.iter().any(|name| dir.join(name).exists())
 }
@@ -82,7 +90,7 @@ fn check_data_dir(dir: &Path, node: &NodePaths) -> Result<(), Fatal> {
     }
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let names: Vec<_> = entries.map(|it| it.file_name().to_string_lossy().into_owned()).collect();
-    let is_early = names.iter().all(|name| EARLY_ENTRIES.contains(&&**name))
+    let is_early = names.iter().all(|name| is_early_entry(name))
         && (dir.join("pid").exists() || !dir.join("pki").exists());
     let is_store = dir.join("LOCK").exists() && names.iter().any(|name| name.starts_with("log-0"));
     if is_early || is_store || has_any(dir, &SERVER_ENTRIES) {
@@ -203,5 +211,24 @@ fn remove_empty_parents(dir: &Path, root: &Path) {
     while dir != root && dir.starts_with(&root) && (fs::remove_dir(dir).is_ok() || !dir.exists()) {
         let Some(parent) = dir.parent() else { return };
         dir = parent;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_data_directory_is_recognised_during_its_first_writes() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let node = NodePaths::new(&dir.path().join("root"));
+        let check_with = |name| {
+            fs::write(dir.path().join(name), "").expect("written");
+            check_data_dir(dir.path(), &node)
+        };
+        for name in ["pid", "format.7.tmp", "last-start.json.7.tmp"] {
+            assert!(check_with(name).is_ok(), "{name}");
+        }
+        assert!(check_with("notes.7.tmp").is_err());
     }
 }
