@@ -284,6 +284,8 @@ pub struct Decision {
     pub actions: Vec<Action>,
     /// The Pod's status as it should be reported.
     pub status: Value,
+    /// Whether the status is not reported yet, because a container is about to be replaced.
+    pub holds_status: bool,
     /// When to sync again even if nothing happens.
     pub wake: Option<Timestamp>,
     /// The Events to record.

@@ -30,6 +30,9 @@ const DEFAULT_GRACE_SECONDS: i64 = 30;
 pub const END_FAILED: &str = "FailedKillPod";
 /// The exit code of a process that was killed.
 const KILLED: i32 = 137;
+/// How long the status waits for a replaced container's successor. Upstream reports nothing between
+/// the two, however long that takes, so a quick replacement must not make the Pod unready.
+const REPLACEMENT: SignedDuration = SignedDuration::from_secs(1);
 
 /// A Pod as the decision sees it.
 pub(crate) struct PodView<'a> {
@@ -75,6 +78,10 @@ pub fn decide(
     }
     let DecisionBuilder { mut decision, waiting, replaced: ended, .. } = builder;
     decision.status = status::status(&view, &waiting);
+    if let Some(until) = view.replacing_until() {
+        decision.holds_status = true;
+        decision.wake = decision.wake.into_iter().chain([until]).min();
+    }
     replaced.extend(ended);
     Some(decision)
 }
@@ -83,6 +90,21 @@ impl<'a> PodView<'a> {
     /// How the status names a container.
     pub(crate) fn container_id(&self, run: &ContainerStatus) -> String {
         format!("{}://{}", self.observed.runtime_name, run.id)
+    }
+
+    /// When to stop waiting for the successor of a container that ended for a changed Pod spec.
+    fn replacing_until(&self) -> Option<Timestamp> {
+        let has_no_successor = |run: &&ContainerStatus| {
+            let runs = self.runs(&run.metadata.name);
+            let mut newer = runs.iter().take_while(|other| other.id != run.id);
+            newer.all(|other| other.state == ContainerState::Created)
+        };
+        let ended = self.observed.containers.iter().filter(|run| {
+            run.state == ContainerState::Exited && self.replaced.contains_key(&run.id)
+        });
+        let end = ended.filter(has_no_successor).map(|run| run.finished_at).min()?;
+        let until = Timestamp::from_nanosecond(end.into()).ok()?.checked_add(REPLACEMENT).ok()?;
+        (self.now < until && !self.deleting()).then_some(until)
     }
 
     fn lives_in(&self, run: &ContainerStatus, sandbox: &str) -> bool {

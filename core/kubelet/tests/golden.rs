@@ -363,6 +363,9 @@ impl World {
         if let Some(wake) = decision.wake {
             writeln!(out, "wake {}s", wake.as_second() - time(0).as_second()).unwrap();
         }
+        if decision.holds_status {
+            out.push_str("status held\n");
+        }
         let told = compact(&decision.status);
         for line in told.iter().filter(|line| !self.told.contains(line)) {
             writeln!(out, "{line}").unwrap();

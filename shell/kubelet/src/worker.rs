@@ -376,7 +376,7 @@ impl Worker {
         }
         let metadata = networks::metadata(pod, self.node.api_uid(pod), &observed.sandboxes);
         let patch = json!({"metadata": metadata, "status": decision.status});
-        if patch == self.reported || gone && self.reported.is_null() {
+        if decision.holds_status || patch == self.reported || gone && self.reported.is_null() {
             return;
         }
         let key = key(pod);
