@@ -42,7 +42,8 @@ fn a_machine_without_a_compiler_gets_a_cluster_from_the_package() {
         let told = inside(
             &root,
             "cd /tmp; tar xzf knarr.tar.gz
-             install /dev/null /bin/kubectl; knarr-*/install.sh; test ! -L /usr/local/bin/kubectl
+             : >/bin/kubectl; chmod +x /bin/kubectl
+             knarr-*/install.sh; test ! -L /usr/local/bin/kubectl
              rm /bin/kubectl; knarr-*/install.sh
              knarr version
              knarr up --detach --wait 60s --node-name n1 --bind-address 127.0.0.1
