@@ -166,8 +166,10 @@ fn reached(view: &PodView<'_>) -> &'static str {
     if begun && (all || view.deleting()) { "Running" } else { "Pending" }
 }
 
+/// A start that is under way counts: its container would run after a terminal phase.
 fn something_runs(view: &PodView<'_>) -> bool {
-    view.observed.containers.iter().any(|c| c.state == ContainerState::Running)
+    !view.observed.starting.is_empty()
+        || view.observed.containers.iter().any(|c| c.state == ContainerState::Running)
 }
 
 fn nothing_runs(view: &PodView<'_>) -> bool {
