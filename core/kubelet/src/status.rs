@@ -142,7 +142,9 @@ fn reached(view: &PodView<'_>) -> &'static str {
     }
     // Sidecars that still run keep the phase; a Pod on its way out starts nothing again.
     let ended = view.over() && (view.init_failed() || nothing_runs(view));
-    if ended || view.deleting() && nothing_runs(view) {
+    // A start that is under way would run its container after the terminal phase.
+    let is_stopped = nothing_runs(view) && view.observed.starting.is_empty();
+    if ended || view.deleting() && is_stopped {
         let failed = |c: &Container| newest(c).is_none_or(|run| run.exit_code != 0);
         let any = view.init_failed() || view.spec.containers.iter().any(failed);
         return if any { "Failed" } else { "Succeeded" };
@@ -166,10 +168,8 @@ fn reached(view: &PodView<'_>) -> &'static str {
     if begun && (all || view.deleting()) { "Running" } else { "Pending" }
 }
 
-/// A start that is under way counts: its container would run after a terminal phase.
 fn something_runs(view: &PodView<'_>) -> bool {
-    !view.observed.starting.is_empty()
-        || view.observed.containers.iter().any(|c| c.state == ContainerState::Running)
+    view.observed.containers.iter().any(|c| c.state == ContainerState::Running)
 }
 
 fn nothing_runs(view: &PodView<'_>) -> bool {
