@@ -6,8 +6,9 @@ use serde_json::{Value, json};
 /// Ports of the two containers of a server.
 pub(crate) const WEB: u16 = 8080;
 pub(crate) const PEER: u16 = 8081;
-/// Port of the host-network servers, chosen to be rarely in use.
-pub(crate) const HOST: u16 = 48080;
+/// Port of the host-network servers. It is below the node ports and the ephemeral ports, where any
+/// outgoing connection of the node could hold it.
+pub(crate) const HOST: u16 = 28080;
 
 /// The network namespace of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -36,6 +36,8 @@ pub(crate) struct Seen {
     own: BTreeSet<IpAddr>,
     /// Answers by target.
     got: BTreeMap<String, String>,
+    /// The last error by target.
+    failed: BTreeMap<String, String>,
 }
 
 /// The input of all checks.
@@ -89,7 +91,7 @@ fn address(text: &str) -> Option<IpAddr> {
 }
 
 impl Seen {
-    /// Reads lines `own ADDRESS` and `got TARGET ANSWER`.
+    /// Reads lines `own ADDRESS`, `got TARGET ANSWER` and `failed TARGET ERROR`.
     pub(super) fn read(log: &str) -> Self {
         let mut seen = Self::default();
         for line in log.lines() {
@@ -99,6 +101,7 @@ impl Seen {
             match verb {
                 "own" => seen.own.extend(address(word)),
                 "got" => drop(seen.got.insert(word.to_owned(), rest)),
+                "failed" => drop(seen.failed.insert(word.to_owned(), rest)),
                 _ => {}
             }
         }
@@ -106,7 +109,10 @@ impl Seen {
     }
 
     fn answer(&self, key: &str) -> Result<&str, String> {
-        self.got.get(key).map(String::as_str).ok_or_else(|| "no response".to_owned())
+        self.got.get(key).map(String::as_str).ok_or_else(|| match self.failed.get(key) {
+            Some(error) => format!("no response: {error}"),
+            None => "no response".to_owned(),
+        })
     }
 }
 
@@ -441,6 +447,13 @@ mod tests {
     #[test]
     fn a_sound_network_passes() {
         assert_eq!(failing(&sound()), [0; 0], "{:?}", sound().verdicts());
+    }
+
+    #[test]
+    fn a_failure_has_the_last_error() {
+        let seen = Seen::read("failed a timed out\nfailed a refused\nfailed b refused\ngot b ok\n");
+        assert_eq!(seen.answer("a"), Err("no response: refused".to_owned()));
+        assert_eq!(seen.answer("b"), Ok("ok"));
     }
 
     #[test]
