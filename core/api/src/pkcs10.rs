@@ -41,14 +41,22 @@ pub struct Request {
     pub other_names: usize,
 }
 
+/// The DER of a request. It must be the first PEM block and the only request, so that everyone who
+/// reads the text sees the same one.
+pub fn decode_pem(pem: &str) -> Option<Vec<u8>> {
+    const LABEL: &str = "CERTIFICATE REQUEST-----";
+    let block = pem.split_once("-----BEGIN ")?.1.strip_prefix(LABEL)?;
+    let (body, rest) = block.split_once("-----END ")?;
+    if rest.strip_prefix(LABEL)?.contains(LABEL) {
+        return None;
+    }
+    STANDARD.decode(body.split_ascii_whitespace().collect::<String>()).ok()
+}
+
 impl Request {
     /// Parses PEM; `None` if it is not a certificate request.
     pub fn from_pem(pem: &str) -> Option<Self> {
-        const BEGIN: &str = "-----BEGIN CERTIFICATE REQUEST-----";
-        const END: &str = "-----END CERTIFICATE REQUEST-----";
-        let body = pem.split_once(BEGIN)?.1.split_once(END)?.0;
-        let packed: String = body.chars().filter(|c| !c.is_ascii_whitespace()).collect();
-        Self::from_der(&STANDARD.decode(packed).ok()?)
+        Self::from_der(&decode_pem(pem)?)
     }
 
     /// Reads the DER form.
@@ -70,7 +78,7 @@ impl Request {
             let mut set = Der(parts.take(SET)?);
             while !set.0.is_empty() {
                 let mut pair = Der(set.take(SEQUENCE)?);
-                let oid = pair.take(OID)?;
+                let oid = pair.take(OID).filter(|oid| is_minimal(oid))?;
                 let (tag, value) = pair.next()?;
                 let text = || text(tag, value);
                 match oid {
@@ -126,6 +134,11 @@ impl Request {
         }
         Some(())
     }
+}
+
+/// Whether no arc starts with a zero digit. Other parsers would read such an OID as a known one.
+fn is_minimal(oid: &[u8]) -> bool {
+    oid.split_inclusive(|byte| *byte < 0x80).all(|arc| arc[0] != 0x80)
 }
 
 /// The key of a `SubjectPublicKeyInfo`, after the byte that counts unused bits.

@@ -40,6 +40,24 @@ fn no_part_of_a_request_is_a_request() {
     }
 }
 
+#[test]
+fn a_request_must_be_the_first_block_and_the_only_request() {
+    let other = SERVING.replace("CERTIFICATE REQUEST", "NOTE");
+    assert!(Request::from_pem(&format!("a comment\n{SERVING}{other}")).is_some());
+    for pem in [format!("{other}{SERVING}"), format!("x{SERVING}{SERVING}")] {
+        assert_eq!(Request::from_pem(&pem), None, "{pem}");
+    }
+}
+
+#[test]
+fn an_oid_with_a_padded_arc_is_refused() {
+    let mut der = der();
+    let at = der.windows(7).position(|it| it == b"\x06\x03\x55\x04\x0a\x0c\x0c").unwrap();
+    // 2.5.4.10 in four bytes, and a value that is one byte shorter.
+    der[at..at + 8].copy_from_slice(b"\x06\x04\x55\x04\x80\x0a\x0c\x0b");
+    assert_eq!(Request::from_der(&der), None);
+}
+
 proptest! {
     #[test]
     fn any_bytes_are_survived(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {

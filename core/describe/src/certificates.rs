@@ -8,14 +8,17 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::net::IpAddr;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
+use knarr_api_core::pkcs10;
 use serde_json::Value;
 
 use crate::fields::{bytes, column, is_set};
 use crate::page::{ANNOTATIONS, CREATED, NAME, Page};
 use crate::{Error, Outcome};
 
+const BOOLEAN: u8 = 0x01;
+const OCTET_STRING: u8 = 0x04;
+/// UTF8String, NumericString, PrintableString, T61String, IA5String, BMPString.
+const STRINGS: [u8; 6] = [0x0c, 0x12, 0x13, 0x14, 0x16, BMP_STRING];
 const BMP_STRING: u8 = 0x1e;
 const IP_ADDRESS: u8 = 0x87;
 /// 2.5.4, under which the attributes of a name are.
@@ -44,7 +47,7 @@ type Element<'a> = (u8, &'a [u8]);
 type Names = Vec<(u8, String)>;
 
 pub(crate) fn request(page: &mut Page<'_>, csr: &Value) -> Outcome {
-    let der = decode_pem(&bytes(&csr["spec"]["request"]))
+    let der = pkcs10::decode_pem(&String::from_utf8_lossy(&bytes(&csr["spec"]["request"])))
         .ok_or(Error::InvalidCsr("PEM block type must be CERTIFICATE REQUEST"))?;
     let (subject, alternatives) = parse(&der).ok_or(Error::InvalidCsr("malformed request"))?;
     page.lines(
@@ -92,12 +95,6 @@ fn lists(page: &mut Page<'_>, names: &[(u8, String)], titles: &[(u8, &str)]) {
     }
 }
 
-fn decode_pem(pem: &[u8]) -> Option<Vec<u8>> {
-    let (_, rest) = str::from_utf8(pem).ok()?.split_once("-----BEGIN CERTIFICATE REQUEST-----")?;
-    let (body, _) = rest.split_once("-----END CERTIFICATE REQUEST-----")?;
-    STANDARD.decode(body.split_ascii_whitespace().collect::<String>()).ok()
-}
-
 /// Splits the content of a constructed value.
 fn children(mut content: &[u8]) -> Option<Vec<Element<'_>>> {
     let mut elements = Vec::new();
@@ -122,12 +119,17 @@ fn unwrap_first(content: &[u8]) -> Option<Vec<Element<'_>>> {
     children(children(content)?.first()?.1)
 }
 
-/// For a list of sequences that start with an OID: each OID, and the last element beside it.
+/// For a list of sequences that start with an OID: each OID and its value, which follows the flag
+/// `critical` in an extension. Further members are refused, since signers do not read them.
 fn pairs(content: &[u8]) -> Option<Vec<(&[u8], Element<'_>)>> {
     let mut pairs = Vec::new();
     for (_, sequence) in children(content)? {
-        let members = children(sequence)?;
-        pairs.push((members.first()?.1, *members.last()?));
+        match children(sequence)?[..] {
+            [oid, value] | [oid, (BOOLEAN, _), value @ (OCTET_STRING, _)] => {
+                pairs.push((oid.1, value))
+            }
+            _ => return None,
+        }
     }
     Some(pairs)
 }
@@ -139,14 +141,17 @@ fn parse(der: &[u8]) -> Option<(Names, Names)> {
     let (mut subject, mut alternatives) = (Names::new(), Names::new());
     for (_, set) in children(info.get(1)?.1)? {
         for (oid, value) in pairs(set)? {
-            if let Some(&[number]) = oid.strip_prefix(ATTRIBUTE_TYPES.as_slice()) {
+            if let Some(&[number]) = oid.strip_prefix(ATTRIBUTE_TYPES.as_slice())
+                && STRINGS.contains(&value.0)
+            {
                 subject.push((number, text(value)));
             }
         }
     }
     let attributes = pairs(info.get(3).map(|element| element.1).unwrap_or_default())?;
     for (_, (_, set)) in attributes.into_iter().filter(|pair| pair.0 == EXTENSION_REQUEST) {
-        for (oid, (_, value)) in pairs(children(set)?.first()?.1)? {
+        let [(_, extensions)] = children(set)?[..] else { return None };
+        for (oid, (_, value)) in pairs(extensions)? {
             if oid == SUBJECT_ALT_NAME {
                 alternatives.extend(unwrap_first(value)?.into_iter().map(|n| (n.0, text(n))));
             }
@@ -165,5 +170,16 @@ fn text((tag, content): Element<'_>) -> String {
             String::from_utf16_lossy(&units.collect::<Vec<_>>())
         }
         _ => String::from_utf8_lossy(content).into_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_attribute_with_two_values_is_refused() {
+        assert_eq!(pairs(b"\x30\x06\x06\x01o\x0c\x01a").unwrap(), [(&b"o"[..], (0x0c, &b"a"[..]))]);
+        assert_eq!(pairs(b"\x30\x09\x06\x01o\x0c\x01a\x0c\x01b"), None);
     }
 }

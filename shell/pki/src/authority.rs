@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use knarr_api_core::pkcs10;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
     DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, SanType,
@@ -214,7 +215,7 @@ impl Authority {
         usage: Usage,
         life: Option<Duration>,
     ) -> Result<String, PkiError> {
-        let mut parsed = CertificateSigningRequestParams::from_pem(request)?;
+        let mut parsed = parse_request(request)?;
         set_life(&mut parsed.params, life.unwrap_or(LEAF_LIFE).min(LEAF_LIFE));
         set_usage(&mut parsed.params, usage);
         let issuer = match usage {
@@ -223,6 +224,29 @@ impl Authority {
         };
         Ok(parsed.signed_by(issuer)?.pem())
     }
+}
+
+/// Approval and admission read a request with [`pkcs10`], so the identity is the one that it finds.
+fn parse_request(pem: &str) -> Result<CertificateSigningRequestParams, PkiError> {
+    let malformed = || PkiError::Material("malformed certificate signing request".into());
+    let der = pkcs10::decode_pem(pem).ok_or_else(malformed)?;
+    let approved = pkcs10::Request::from_der(&der).ok_or_else(malformed)?;
+    let mut parsed = CertificateSigningRequestParams::from_der(&der.into())?;
+    if let [dropped @ .., _] = &approved.organizations[..]
+        && !dropped.is_empty()
+    {
+        tracing::warn!(?dropped, "a certificate keeps only the last organization of its request");
+    }
+    let subject = &mut parsed.params.distinguished_name;
+    let name = Some(&approved.common_name).filter(|name| !name.is_empty());
+    let organization = approved.organizations.last();
+    for (kind, value) in [(DnType::CommonName, name), (DnType::OrganizationName, organization)] {
+        match value {
+            Some(value) => subject.push(kind, value.as_str()),
+            None => _ = subject.remove(kind),
+        }
+    }
+    Ok(parsed)
 }
 
 /// Some certificate with the name by which the CA signs for nodes' servers, PEM.
@@ -436,5 +460,9 @@ mod tests {
             ("system:node:a", &["system:nodes".to_owned()][..])
         );
         assert!(authority.sign_request("nonsense", Usage::Client, None).is_err());
+
+        let admin = Identity { groups: vec!["system:masters".into()], ..identity };
+        let hidden = new_request(&admin).expect("a request").1.replace("CERTIFICATE REQUEST", "X");
+        assert!(authority.sign_request(&(hidden + &request), Usage::Client, None).is_err());
     }
 }
