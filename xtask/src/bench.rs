@@ -10,6 +10,7 @@ mod containers;
 mod etcd;
 mod group;
 mod ingress;
+mod kubectl;
 mod network;
 mod node;
 mod process;
@@ -47,6 +48,7 @@ const BENCHMARKS: &[Benchmark] = &[
     ("policies", "a change among 10,000 network policies on 1,000 Pods", policies),
     ("network", "throughput between Pods: one node, a Service, two nodes", network::network),
     ("api", "what requests cost the API server, beside upstream's", requests::requests),
+    ("kubectl", "get and apply, beside upstream's kubectl", kubectl::kubectl),
     ("etcd", "etcd's workloads by its API, beside etcd on the same disk", etcd::etcd),
     ("etcd-group", "writes of three members, beside three of etcd's, 1 ms apart", group::group),
     (

@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::{Child, ChildStdout, Command, Stdio};
+use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
 
 use super::cluster::megabytes;
 use super::{Outcome, Site};
@@ -46,6 +46,11 @@ impl Process {
             }
         }
         Ok(server)
+    }
+
+    /// Waits until it exits.
+    pub(super) fn wait(&mut self) -> Outcome<ExitStatus> {
+        Ok(self.0.wait()?)
     }
 
     /// The process ID.
