@@ -203,3 +203,60 @@ fn control_characters_in_objects_do_not_reach_a_terminal() {
         assert_eq!(piped, "\x1b[31mred\x07\u{9b}");
     });
 }
+
+#[test]
+fn only_a_terminal_gets_colours() {
+    alone(|machine| {
+        let _server = serve(machine);
+        let side = Side::new(machine, "ns-one", machine.binary());
+        let on_terminal = |variables: &str, command: &str| {
+            side.run(&format!("{variables} script -qc 'kubectl {command}' /dev/null"))
+        };
+        for command in ["get ns default", "describe ns default"] {
+            let shown = on_terminal("TERM=xterm", command);
+            assert!(shown.contains("\x1b[32mActive\x1b[0m"), "{shown:?}");
+            let piped = side.run(&format!("TERM=xterm kubectl {command}"));
+            let plain = ["TERM=xterm NO_COLOR=1", "TERM=dumb"].map(|it| on_terminal(it, command));
+            assert!(!(piped + &plain.concat()).contains('\x1b'), "{plain:?}");
+        }
+        let refusal = on_terminal("TERM=xterm", "get ns missing");
+        assert!(refusal.starts_with("\x1b[31mError from server\x1b[0m"), "{refusal:?}");
+    });
+}
+
+#[test]
+fn a_description_ends_with_the_diagnosis_on_request_or_on_a_terminal() {
+    alone(|machine| {
+        let _server = serve(machine);
+        let side = Side::new(machine, "ns-one", machine.binary());
+        side.run("kubectl create service clusterip orphan --tcp 80");
+        let why = side.run(&format!("{} why service/orphan", machine.binary().display()));
+        let indented: String = why.lines().map(|line| format!("  {line}\n")).collect();
+        let plain = side.run("kubectl describe service orphan");
+        let explained = side.run("kubectl describe service orphan --why");
+        assert_eq!(explained, format!("{plain}Diagnosis:\n{indented}"));
+        for (arguments, has_diagnosis) in [
+            ("service orphan", true),
+            ("service orph", true),
+            ("service orphan --why=false", false),
+            ("serviceaccount default", false),
+        ] {
+            let shown = side.run(&format!("script -qec 'kubectl describe {arguments}' /dev/null"));
+            assert_eq!(shown.contains("Diagnosis:"), has_diagnosis, "{arguments}: {shown}");
+        }
+    });
+}
+
+#[test]
+fn a_name_that_is_not_utf8_does_not_evade_the_load_restrictor() {
+    alone(|machine| {
+        let script = r#"echo private >outside; mkdir root; cd root
+            touch $'\xff'; ln -s $'\xff' a; ln -s ../outside $'\xef\xbf\xbd'
+            echo 'configMapGenerator: [{name: x, files: [a]}]' >kustomization.yaml
+            "$0" kubectl kustomize"#;
+        let mut bash = Command::new("bash");
+        bash.args(["-ec", script]).arg(machine.binary()).current_dir(machine.path(""));
+        let refusal = Outcome::of(&mut bash).failure();
+        assert!(refusal.contains("is not UTF-8"), "{refusal}");
+    });
+}

@@ -13,7 +13,7 @@ use crate::page::Page;
 use crate::request::Collection;
 use crate::{Outcome, Request};
 
-/// How the Events of a kind are found.
+/// The lookup of a kind's Events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Search {
     /// The description has none.

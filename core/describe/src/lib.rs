@@ -55,7 +55,7 @@ pub enum Events {
     Hide,
 }
 
-/// Why there is no description. Most failed requests only change the text.
+/// A failed description. Most failed requests only change the text.
 #[derive(Clone, Debug)]
 pub enum Error {
     /// A request that the description cannot do without failed.
@@ -152,6 +152,14 @@ pub fn describe(
     let mut page = Page::new(answers, now);
     render(&mut page, object, events)?;
     Ok(page.finish())
+}
+
+/// The section `Pod Template` as `kubectl rollout` prints it: with tabs, not aligned.
+pub fn pod_template(template: &Value) -> String {
+    let (answers, now) = (Answers::new(), Timestamp::UNIX_EPOCH.to_zoned(TimeZone::UTC));
+    let mut page = Page::new(&answers, &now);
+    pod::template(&mut page, template);
+    page.unaligned()
 }
 
 fn render(page: &mut Page<'_>, object: &Value, events: Events) -> Outcome {

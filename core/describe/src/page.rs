@@ -94,6 +94,10 @@ impl<'a> Page<'a> {
         self.writer.flush()
     }
 
+    pub(crate) fn unaligned(self) -> String {
+        self.writer.into_unaligned()
+    }
+
     pub(crate) fn now(&self) -> Timestamp {
         self.now.timestamp()
     }

@@ -12,7 +12,7 @@ use crate::Outcome;
 use crate::fields::strings;
 use crate::page::{NAME, Page};
 
-/// What one row grants: a resource or one object of it, or else a URL.
+/// The grant of one row: a resource or one object of it, or else a URL.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Target<'a> {
     group: &'a str,

@@ -112,7 +112,7 @@ pub(crate) fn claim(page: &mut Page<'_>, claim: &Value) -> Outcome {
     Ok(())
 }
 
-/// How often a Pod is listed: once for each volume with the claim, or once if it owns the claim.
+/// The number of a Pod's rows: once for each volume with the claim, or once if it owns the claim.
 fn uses(pod: &Value, claim: &Value) -> usize {
     let claims = items(pod, "/spec/volumes").map(|volume| &volume["persistentVolumeClaim"]);
     let mounted = claims.filter(|source| source["claimName"] == name(claim)).count();

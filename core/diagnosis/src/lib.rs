@@ -127,20 +127,30 @@ impl<'a> Object<'a> {
 /// # Errors
 /// When it cannot be read, or does not exist.
 pub fn why(target: &Target, cluster: &Snapshot) -> Result<Finding, String> {
-    let Some(answer) = cluster.read(&target.path) else { return Ok(Finding::default()) };
-    let tree = match answer {
-        Answer::Found(tree) => tree,
-        Answer::Absent => return Err(format!("{}/{} does not exist", target.kind, target.name)),
-        Answer::Refused(why) => return Err(why.clone()),
+    let healthy = || Finding::new(format!("{}/{} has no known problems", target.kind, target.name));
+    Ok(problem(target, cluster)?.unwrap_or_else(healthy))
+}
+
+/// As [`why`]; `None` if the object has no known problem.
+///
+/// # Errors
+/// As [`why`].
+pub fn problem(target: &Target, cluster: &Snapshot) -> Result<Option<Finding>, String> {
+    let tree = match cluster.read(&target.path) {
+        None => return Ok(None),
+        Some(Answer::Found(tree)) => tree,
+        Some(Answer::Absent) => {
+            return Err(format!("{}/{} does not exist", target.kind, target.name));
+        }
+        Some(Answer::Refused(why)) => return Err(why.clone()),
     };
     let object = Object::new(&target.kind, tree);
     if !object.text("/metadata/deletionTimestamp").is_empty() {
-        return Ok(deletion::explain(&object, cluster));
+        return Ok(Some(deletion::explain(&object, cluster)));
     }
     let explainer = EXPLAINERS.iter().find(|(resource, _)| *resource == target.resource);
     let finding = explainer.and_then(|(_, explain)| explain(&object, cluster));
-    let finding = finding.or_else(|| unmet_conditions(&object));
-    Ok(finding.unwrap_or_else(|| object.finding("has no known problems")))
+    Ok(finding.or_else(|| unmet_conditions(&object)))
 }
 
 /// What an object says about itself, where conditions are as the API conventions have them.

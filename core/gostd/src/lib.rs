@@ -7,3 +7,4 @@ pub mod duration;
 pub mod fnv;
 pub mod percent;
 pub mod sort;
+pub mod url;

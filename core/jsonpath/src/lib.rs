@@ -34,12 +34,12 @@ pub const MAX_DEPTH: usize = 32;
 /// How many values one evaluation may visit, unless [`JsonPath::with_limit`] sets a limit.
 pub const DEFAULT_LIMIT: usize = 1 << 26;
 
-/// How much text one evaluation may render under the default limit: 1 GiB.
+/// The default limit of one evaluation's output: 1 GiB.
 pub const MAX_OUTPUT_BYTES: usize = DEFAULT_LIMIT * BYTES_PER_VALUE;
 
 const BYTES_PER_VALUE: usize = 16;
 
-/// Why a template cannot be parsed or evaluated. `Display` gives client-go's text.
+/// A parse or evaluation error. `Display` gives client-go's text.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {
     /// The template is malformed.
@@ -70,7 +70,7 @@ impl fmt::Display for Error {
 
 impl core::error::Error for Error {}
 
-/// What a reference to an absent member means (`--allow-missing-template-keys`).
+/// The handling of absent members (`--allow-missing-template-keys`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum MissingKeys {
     /// It selects nothing.

@@ -17,7 +17,7 @@ use crate::model::{AuthProvider, Cluster, Config, Context, User};
 use crate::selection::{Overrides, Selection, default_namespace};
 use crate::validation::validate;
 
-/// Where the kubelet mounts a Pod's token, CA and namespace.
+/// The directory of a Pod's token, CA and namespace.
 pub(crate) const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
 /// Everything that a connection needs. Certificates and keys are already read.
@@ -41,7 +41,7 @@ pub struct ClientConfig {
     pub warnings: Vec<String>,
 }
 
-/// How to reach the server.
+/// Connection settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TransportOptions {
     /// The server has no TLS, and gets no credentials.

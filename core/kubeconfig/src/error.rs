@@ -4,7 +4,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
 
-/// Why there is no usable configuration. The texts are upstream's, and never quote a secret.
+/// A configuration error. The texts are upstream's, and never quote a secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {
     /// No file, flag or Pod environment names a server.

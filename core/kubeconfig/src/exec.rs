@@ -34,15 +34,15 @@ To learn more about this feature, consult the documentation available at:
 pub struct Plugin {
     /// Its command, arguments and environment.
     pub exec: Exec,
-    /// Which programs may run. The caller sets it from kuberc.
+    /// The plugin policy. The caller sets it from kuberc.
     pub policy: PluginPolicy,
-    /// Why the plugin may not read standard input, if the command itself does.
+    /// The command's own use of standard input, which denies it to the plugin.
     pub stdin_in_use: Option<String>,
     /// `spec.cluster` of the request.
     cluster: Option<Value>,
 }
 
-/// What standard input is connected to.
+/// The kind of standard input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stdin {
     /// A terminal.
@@ -51,7 +51,7 @@ pub enum Stdin {
     Other,
 }
 
-/// What a plugin has returned: a token, a certificate, or both.
+/// A plugin's credentials: a token, a certificate, or both.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Credential {
     /// A bearer token.

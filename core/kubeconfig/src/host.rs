@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::path;
 
-/// What configuration loading reads from the machine.
+/// The files and environment that configuration loading reads.
 pub trait Host {
     /// An environment variable; `None` if it is unset or empty.
     fn variable(&self, name: &str) -> Option<String>;
@@ -58,7 +58,7 @@ pub enum FileKind {
     Other,
 }
 
-/// Why a file cannot be read. It displays as Go's text for the error number.
+/// A read error. It displays as Go's text for the error number.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FileError {
     /// `ENOENT`.

@@ -18,7 +18,7 @@ pub struct Kuberc {
     pub defaults: Vec<Defaults>,
     /// Additional command names.
     pub aliases: Vec<Alias>,
-    /// Which credential plugins may run.
+    /// The policy for credential plugins.
     pub policy: PluginPolicy,
     /// Problems that did not prevent loading, for standard error.
     pub warnings: Vec<String>,

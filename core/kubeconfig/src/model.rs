@@ -35,7 +35,7 @@ pub struct Preferences {
     pub extensions: BTreeMap<String, Value>,
 }
 
-/// How to reach an API server.
+/// The connection settings of an API server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cluster {
     /// The file that defines the entry; empty for a new one.

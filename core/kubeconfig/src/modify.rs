@@ -13,7 +13,7 @@ use crate::loader::{Sources, base_dir, load_file};
 use crate::model::{Cluster, Config, Context, User};
 use crate::path;
 
-/// How the paths in changed entries are written.
+/// The path style of changed entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Paths {
     /// As they are.

@@ -7,7 +7,7 @@ use alloc::vec::Vec;
 use crate::host::{FileError, Host, find_program};
 use crate::path;
 
-/// Which credential plugins may run.
+/// The policy for credential plugins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum PluginPolicy {
     /// Any.

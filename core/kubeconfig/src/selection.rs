@@ -11,7 +11,7 @@ use crate::host::Host;
 use crate::model::{Cluster, Config, Context, User};
 use crate::validation::validate;
 
-/// What the global flags change. Unset fields change nothing.
+/// Overrides from the global flags. Unset fields change nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Overrides {
     /// `--context`.

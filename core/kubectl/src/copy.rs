@@ -54,15 +54,14 @@ impl<'a> RemotePath<'a> {
         Ok(Some(Self { namespace, pod, path }))
     }
 
-    /// The path of an archive entry below the copied path; empty for that path itself. `None` for
-    /// an entry that is elsewhere, which a container's `tar` may send to attack the client.
-    pub fn relative(&self, entry: &str) -> Option<String> {
+    /// The components of an archive entry's name below the copied path, which may include `..`.
+    /// An entry that is elsewhere is an error.
+    pub fn relative<'e>(&self, entry: &'e [u8]) -> Result<Vec<&'e [u8]>> {
         // tar removes the leading slashes and `..` of the path that it is given.
         let root = path::clean(&format!("/{}", self.path));
-        let mut parts = entry.split('/').filter(|part| !matches!(*part, "" | "."));
+        let mut parts = entry.split(|byte| *byte == b'/').filter(|it| !matches!(*it, b"" | b"."));
         let mut root = root.split('/').filter(|part| !part.is_empty());
-        let is_below = root.all(|part| parts.next() == Some(part));
-        let rest: Vec<_> = parts.collect();
-        (is_below && !rest.contains(&"..")).then(|| rest.join("/"))
+        let is_below = root.all(|part| parts.next() == Some(part.as_bytes()));
+        Error::when(!is_below, "tar contents corrupted").map(|()| parts.collect())
     }
 }

@@ -1,4 +1,4 @@
-//! Which Pods `kubectl drain` removes from a node.
+//! Selects the Pods that `kubectl drain` removes from a node.
 
 use alloc::collections::BTreeMap;
 use alloc::format;

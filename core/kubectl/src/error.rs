@@ -23,7 +23,7 @@ To view or setup config directly use the 'config' command.";
 /// The result of a step of a command.
 pub type Result<T> = core::result::Result<T, Error>;
 
-/// Why a command fails. `Display` gives the text for standard error, without the last newline.
+/// A command's error. `Display` gives the text for standard error, without the last newline.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {
     /// Printed after `error: `.

@@ -111,6 +111,17 @@ pub fn container<'a>(pod: &'a Value, wanted: &str, notes: &mut Vec<String>) -> R
     Ok(first)
 }
 
+/// For `logs`: removes a default container annotation that names no container, and returns a note.
+pub fn forget_missing_default(pod: &mut Value) -> Option<String> {
+    let wanted = pod["metadata"]["annotations"][DEFAULT_CONTAINER].as_str()?;
+    if wanted.is_empty() || containers(pod).any(|it| it["name"] == wanted) {
+        return None;
+    }
+    let note = format!("Default container name {wanted:?} not found in pod {}", name(pod));
+    pod["metadata"]["annotations"][DEFAULT_CONTAINER] = Value::Null;
+    Some(note)
+}
+
 /// One argument of `port-forward`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Forward {

@@ -1,4 +1,4 @@
-//! Where `kubectl proxy` sends a request, and which requests it refuses.
+//! Routing and request filters of `kubectl proxy`.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -11,7 +11,7 @@ use regex::Regex;
 use crate::Result;
 use crate::cli::Invocation;
 
-/// What to do with a request.
+/// The route of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Route {
     /// Forward it to this URL, with its query.

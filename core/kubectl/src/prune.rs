@@ -1,4 +1,4 @@
-//! What `apply --prune` may delete: an allowlist of kinds, or the members of an ApplySet.
+//! The scope of `apply --prune`: an allowlist of kinds, or the members of an ApplySet.
 
 use alloc::collections::BTreeSet;
 use alloc::format;

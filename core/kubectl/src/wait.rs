@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::{Error, Result};
 
-/// What to wait for.
+/// The awaited condition.
 #[derive(Clone, Debug)]
 pub enum Condition {
     /// The object exists.

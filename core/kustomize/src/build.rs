@@ -49,7 +49,7 @@ pub fn build(host: &dyn Host, target: &str, options: &Options) -> Result<Output>
     finish(cx, &root.fields, resources)
 }
 
-/// What a kustomization hands to the one that lists it.
+/// A kustomization's result for the one that lists it.
 #[derive(Default)]
 struct Accumulator {
     resources: Resources,

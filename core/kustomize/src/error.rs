@@ -6,7 +6,7 @@ use core::fmt;
 
 pub(crate) type Result<T> = core::result::Result<T, Error>;
 
-/// Why a kustomization cannot be built. kubectl prints it after `error: ` and exits with 1.
+/// A build error. kubectl prints it after `error: ` and exits with 1.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Error {
     pub(crate) cause: Cause,

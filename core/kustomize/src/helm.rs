@@ -112,8 +112,10 @@ pub(crate) fn configure(cx: &Context, loader: &Loader, config: &Value) -> Result
         fail!("chart name or releaseName {} cannot start with '-'", go::quote(name));
     }
     for path in &mut chart.additional_values_files {
-        loader.read(cx, path).map_err(|e| e.prefixed("could not load additionalValuesFile"))?;
-        *path = go::join(&loader.root, path);
+        let values = loader.read(cx, path);
+        let values = values.map_err(|e| e.prefixed("could not load additionalValuesFile"))?;
+        // helm gets a copy: it would resolve the path by other rules than the load restrictor.
+        *path = cx.host.write_temporary("values.yaml", &values).map_err(Error::new)?;
     }
     if !["", "merge", "override", "replace"].contains(&chart.values_merge.as_str()) {
         fail!("valuesMerge must be one of [merge override replace]");

@@ -1,4 +1,4 @@
-//! What the caller provides: access to files and programs, and the flags of the command.
+//! The caller's part: access to files and programs, and the flags of the command.
 
 use alloc::format;
 use alloc::string::String;
@@ -52,7 +52,7 @@ pub enum Entry {
     Directory(String),
 }
 
-/// Why a URL was not fetched.
+/// A download error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FetchError {
     /// The response's status code, outside 200–299, and its reason phrase.
@@ -83,7 +83,7 @@ pub struct Options {
     pub helm: Option<HelmOptions>,
 }
 
-/// Which files a kustomization may read.
+/// The restriction on a kustomization's files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LoadRestrictor {
     /// Those in or below its directory.

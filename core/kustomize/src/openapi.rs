@@ -1,4 +1,4 @@
-//! What a build knows about kinds: their scope, and which lists a strategic merge patch merges.
+//! Schema facts about kinds: their scope, and which lists a strategic merge patch merges.
 //!
 //! The built-in knowledge is kustomize's, not the API server's: a kind that kustomize does not know
 //! gets a namespace even if it is cluster-scoped, and a patch replaces its lists.

@@ -41,7 +41,7 @@ pub struct Object {
 }
 
 impl Output {
-    /// What `kubectl kustomize` prints.
+    /// The output of `kubectl kustomize`.
     pub fn to_yaml(&self) -> String {
         Vec::from_iter(self.objects.iter().map(Object::to_yaml)).join("---\n")
     }

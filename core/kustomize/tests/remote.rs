@@ -1,4 +1,4 @@
-//! What a build asks of its host, and which files it refuses to ask for.
+//! A build's calls to its host, and the load restrictor.
 
 use knarr_kustomize_core::{HelmOptions, LoadRestrictor, Repository};
 
@@ -99,4 +99,17 @@ fn a_release_name_is_not_passed_as_a_flag() {
     host.options.helm = Some(HelmOptions::default());
     host.assert_fails("cannot start with '-'");
     assert!(host.calls.take().is_empty());
+}
+
+#[test]
+fn helm_gets_a_copy_of_an_additional_values_file() {
+    let kustomization = "helmCharts: [{name: boat, repo: 'oci://charts.test', valuesFile: v.yaml, \
+        additionalValuesFiles: ['a,/etc/b']}]";
+    let files = [("kustomization.yaml", kustomization), ("v.yaml", ""), ("a,/etc/b", "c: 1")];
+    let mut host = Memory::new(&files);
+    host.options.helm = Some(HelmOptions::default());
+    host.build(".").unwrap();
+    let calls = host.calls.take();
+    assert_eq!(calls[0], "c: 1");
+    assert!(calls.last().unwrap().ends_with("-f /tmp/values.yaml"), "{calls:?}");
 }

@@ -38,7 +38,7 @@ pub struct OutputFlags<'a> {
     pub no_kyaml: bool,
 }
 
-/// What `get` prints.
+/// The output format of `get`.
 pub enum GetOutput {
     /// The server's Tables.
     Table {

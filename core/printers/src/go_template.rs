@@ -57,8 +57,10 @@ impl fmt::Write for Bounded {
 
 impl GoTemplate {
     pub(crate) fn parse(source: &str, missing_keys: MissingKeys) -> Result<Self, Error> {
-        let mut template =
-            Template::new("output").func("exists", exists).func("base64decode", base64_decode);
+        let mut template = Template::new("output")
+            .func("exists", exists)
+            .func("index", index)
+            .func("base64decode", base64_decode);
         if missing_keys == MissingKeys::Error {
             template = template.missing_key(MissingKey::Error);
         }
@@ -162,6 +164,15 @@ fn write_bytes(out: &mut Vec<u8>, text: &str) {
             None => out.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes()),
         }
     }
+}
+
+/// gotmpl's `index` needs a key; Go's returns the item if there is none.
+fn index(arguments: &[Data]) -> Result<Data, TemplateError> {
+    let Some((item, keys)) = arguments.split_first() else {
+        let message = "wrong number of args for index: want at least 1 got 0";
+        return Err(TemplateError::Exec(message.into()));
+    };
+    keys.iter().try_fold(item.clone(), |item, key| item.index(key))
 }
 
 /// `exists ITEM KEY…`: whether `index` with the same arguments finds something other than null.

@@ -17,6 +17,7 @@
 extern crate alloc;
 
 pub mod cells;
+pub mod colour;
 mod custom_columns;
 mod flags;
 mod go_template;

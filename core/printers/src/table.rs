@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::{TabWriter, cells, printer, terminal};
 
-/// What to show of a Table, and what to add.
+/// The columns to show of a Table, and those to add.
 #[derive(Clone, Debug, Default)]
 pub struct TableOptions {
     /// `-o wide`: also the columns whose priority is not zero.

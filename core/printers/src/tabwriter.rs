@@ -9,6 +9,9 @@ use core::iter::repeat_n;
 
 const TABS: [char; 2] = ['\t', '\x0b'];
 const FORM_FEED: char = '\x0c';
+/// Alignment stops once the output is this many times its input plus [`MAX_PADDING`] bytes.
+const MAX_GROWTH: usize = 16;
+const MAX_PADDING: usize = 16 << 20;
 
 /// Collects text, and aligns it when flushed.
 #[derive(Clone, Debug)]
@@ -55,6 +58,11 @@ impl TabWriter {
         sections.join("\n")
     }
 
+    /// Returns the text since the last flush, with its tabs.
+    pub fn into_unaligned(self) -> String {
+        self.pending
+    }
+
     fn align(&mut self, text: &str) -> String {
         let (mut columns, column_of_cell) = self.measure(text);
         self.remember(&mut columns);
@@ -67,7 +75,8 @@ impl TabWriter {
             };
             let width = widths.next().expect("every tab-terminated cell was measured");
             out.push_str(cell);
-            out.extend(repeat_n(' ', width - cell.chars().count()));
+            let is_aligned = out.len() < MAX_GROWTH * text.len() + MAX_PADDING;
+            out.extend(repeat_n(' ', if is_aligned { width - cell.chars().count() } else { 1 }));
         }
         out
     }

@@ -1,4 +1,4 @@
-//! What the recorded calls of `get` do not reach: other commands, files, limits and helpers.
+//! Cases beyond the recorded calls of `get`: other commands, files, limits and helpers.
 
 use knarr_printers_core::{
     Error, GetOutput, MissingKeys, OutputFlags, Printer, SortBy, TabWriter, cells, terminal,
@@ -127,4 +127,11 @@ fn control_characters_are_escaped() {
     let text = "a\x1b[2J\r\x08\u{9b}\t\n";
     assert_eq!(terminal::escape(text), "a^[[2J\\r\x08\u{9b}\t\n");
     assert_eq!(terminal::escape_all(text), "a^[[2J\\r\\b\\u009b\t\n");
+}
+
+#[test]
+fn one_wide_cell_does_not_pad_without_limit() {
+    let mut writer = knarr_printers_core::TabWriter::for_descriptions();
+    writer.write(&format!("{}\t\n{}", "a".repeat(10_000), "\t\n".repeat(10_000)));
+    assert!(writer.flush().len() < 20 << 20);
 }

@@ -217,17 +217,6 @@ fn join(url: &str, location: &str) -> Result<String, RegistryError> {
         let (from, to) = (shown(url), shown(location));
         RegistryError::Broken(format!("{from} leads nowhere: {to:?}"))
     };
-    let (scheme, authority) = origin(url).ok_or_else(bad)?;
-    let next = if location.starts_with("http://") || location.starts_with("https://") {
-        location.to_owned()
-    } else if let Some(rest) = location.strip_prefix("//") {
-        format!("{scheme}://{rest}")
-    } else if location.starts_with('/') {
-        format!("{scheme}://{authority}{location}")
-    } else {
-        let path = url.split('?').next().unwrap_or_default();
-        let folder = path.rsplit_once('/').map_or(path, |(folder, _)| folder);
-        format!("{folder}/{location}")
-    };
+    let next = knarr_gostd_core::url::resolve(url, location);
     origin(&next).ok_or_else(bad).map(|_| next)
 }

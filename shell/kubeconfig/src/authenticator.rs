@@ -14,7 +14,7 @@ use tokio::sync::Mutex;
 use crate::system::file_error;
 use crate::{Kubeconfig, System};
 
-/// How long a token from a file is used before the file is read again; upstream's period.
+/// The reload period of a token file; upstream's period.
 const TOKEN_FILE_PERIOD: SignedDuration = SignedDuration::from_secs(50);
 
 /// The credentials of a request.

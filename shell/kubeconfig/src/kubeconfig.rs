@@ -113,7 +113,7 @@ impl Kubeconfig {
         }
     }
 
-    /// Which server certificates are accepted.
+    /// The trust for server certificates.
     pub fn trust(&self) -> Trust<'_> {
         match self.ca.as_str() {
             _ if self.transport.insecure => Trust::Anyone,

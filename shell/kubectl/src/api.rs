@@ -210,7 +210,8 @@ impl Api {
             let delay =
                 text(header::RETRY_AFTER).and_then(|it| it.parse().ok()).filter(|_| is_busy);
             let is_moved = status.is_redirection() && request.method == Method::GET;
-            let location = text(header::LOCATION).filter(|it| is_moved && it.starts_with('/'));
+            let location = text(header::LOCATION)
+                .filter(|it| is_moved && it.starts_with('/') && !it.starts_with("//"));
             request.attempts -= 1;
             match (delay, location) {
                 _ if request.attempts == 0 => return Ok(response),
@@ -327,7 +328,7 @@ pub(crate) struct Body {
     incoming: Incoming,
     is_gzip: bool,
     deadline: Option<Instant>,
-    /// What [`Body::line`] has read ahead.
+    /// The read-ahead of [`Body::line`].
     buffer: BytesMut,
 }
 
@@ -390,25 +391,4 @@ impl Body {
         read.map_err(|why| format!("failed to decompress the response: {why}"))?;
         Ok(plain)
     }
-}
-
-/// Gets a URL of any server, without credentials.
-pub(crate) fn download(url: &str) -> Result<(StatusCode, Vec<u8>)> {
-    let mut next = url.to_owned();
-    for _ in 0..MAX_ATTEMPTS {
-        let uri: Uri =
-            next.parse().map_err(|why| format!("the URL {next:?} is not valid: {why}"))?;
-        let (scheme, authority) = (uri.scheme_str().unwrap_or_default(), uri.authority());
-        let authority = authority.ok_or_else(|| format!("the URL {next:?} has no host"))?;
-        let mut config = Kubeconfig::new(format!("{scheme}://{authority}"), "");
-        config.transport.plaintext = scheme == "http";
-        let mut request = Request::get(uri.path_and_query().map_or("/", |it| it.as_str()));
-        let response = Api::new(config, "kubectl".to_owned(), 0)?.send(&mut request)?;
-        let location = response.headers().get(header::LOCATION).and_then(|it| it.to_str().ok());
-        match location.filter(|_| response.status().is_redirection()) {
-            Some(location) => location.clone_into(&mut next),
-            None => return Ok((response.status(), Body::new(response, None).all()?)),
-        }
-    }
-    Err(format!("Get {url:?}: stopped after {MAX_ATTEMPTS} redirects").into())
 }

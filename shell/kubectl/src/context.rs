@@ -1,4 +1,4 @@
-//! What a command works with. Each part is loaded on first use.
+//! A command's configuration and connection. Each part is loaded on first use.
 
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Instant;

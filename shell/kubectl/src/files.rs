@@ -9,7 +9,8 @@ use knarr_kubectl_core::{Error, Result};
 use serde_json::Value;
 use serde_saphyr::DuplicateKeyPolicy;
 
-use crate::{api, console, kustomize};
+use crate::download::download;
+use crate::{console, kustomize};
 
 /// An error in Go's wording: the C library's text in lower case, without the number.
 pub(crate) fn cause(error: &dyn std::error::Error) -> String {
@@ -70,7 +71,7 @@ pub(crate) fn load(input: &Input) -> Result<Vec<Result<Value>>> {
     let bytes = match input {
         Input::Stdin => console::read_stdin()?,
         Input::File(file) => read(file)?,
-        Input::Url(url) => match api::download(url)? {
+        Input::Url(url) => match download(url)? {
             (status, bytes) if status.is_success() => bytes,
             (status, _) => {
                 let problem = format!("server reported {status}, status code={}", status.as_u16());

@@ -8,14 +8,16 @@ use std::time::{Duration, Instant};
 use knarr_kubectl_core::cli::Invocation;
 use knarr_kubectl_core::{Error, Result};
 use knarr_kustomize_core::{
-    Entry, FetchError, HelmOptions, Host, LoadRestrictor, Options, Output, Repository, Warning,
+    Entry, FetchError, HelmOptions, Host, LoadRestrictor, Options, Output, Reorder, Repository,
+    Warning,
 };
 use serde_json::Value;
 use tempfile::TempDir;
 
+use crate::console;
 use crate::context::Context;
+use crate::download::download;
 use crate::files::{self, failed};
-use crate::{api, console};
 
 type Outcome<T> = std::result::Result<T, String>;
 
@@ -69,7 +71,20 @@ fn options(flags: &Invocation<'_>) -> Result<Options> {
         kube_version: flags.text("helm-kube-version").to_owned(),
         debug: flags.is_on("helm-debug"),
     });
-    Ok(Options { load_restrictor, helm, ..Options::default() })
+    let reorder = match flags.given("reorder") {
+        None => None,
+        Some("legacy") => Some(Reorder::Legacy),
+        Some("none") => Some(Reorder::None),
+        Some(other) => {
+            return Err(format!(
+                "illegal flag value --reorder {other}; legal values: [legacy none]"
+            )
+            .into());
+        }
+    };
+    let managed_by_label = flags.is_on("enable-managedby-label")
+        || std::env::var("KUSTOMIZE_ENABLE_MANAGEDBY_LABEL").is_ok_and(|it| it == "on");
+    Ok(Options { load_restrictor, helm, managed_by_label, reorder })
 }
 
 fn build(target: &str, helm: &str, options: &Options) -> Result<Output> {
@@ -98,7 +113,8 @@ impl Host for Machine<'_> {
         let resolved = Path::new(&absolute)
             .canonicalize()
             .map_err(|it| failed("lstat", &absolute)(it).text())?;
-        let name = resolved.to_string_lossy().into_owned();
+        // A lossy name would be another file than the one that the load restrictor checks.
+        let name = resolved.to_str().ok_or(format!("the path {resolved:?} is not UTF-8"))?.into();
         Ok(if resolved.is_dir() { Entry::Directory(name) } else { Entry::File(name) })
     }
 
@@ -112,8 +128,7 @@ impl Host for Machine<'_> {
     }
 
     fn fetch(&self, url: &str) -> std::result::Result<Vec<u8>, FetchError> {
-        let (status, bytes) =
-            api::download(url).map_err(|error| FetchError::Failed(error.text()))?;
+        let (status, bytes) = download(url).map_err(|error| FetchError::Failed(error.text()))?;
         let reason = status.canonical_reason().unwrap_or_default().to_owned();
         if status.is_success() {
             Ok(bytes)

@@ -8,10 +8,12 @@
 //! waits for a response drives the connections; only streams get a thread for that.
 
 mod api;
+mod archive;
 mod commands;
 mod console;
 mod context;
 mod discovery;
+mod download;
 mod files;
 mod kustomize;
 mod output;

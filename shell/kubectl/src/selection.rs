@@ -25,7 +25,7 @@ static NO_RESOURCE: LazyLock<ApiResource> = LazyLock::new(ApiResource::default);
 /// One selected object.
 #[derive(Clone, Debug)]
 pub(crate) struct Info<'a> {
-    /// Where it is on the server. With `--local`, the resource is empty.
+    /// Its place on the server. With `--local`, the resource is empty.
     pub(crate) target: Target<'a>,
     /// Its file; empty if it has none.
     pub(crate) source: String,
@@ -41,7 +41,7 @@ impl<'a> Info<'a> {
     }
 }
 
-/// Which objects are read from the server. Those of a list always are.
+/// The objects that are read from the server. Those of a list always are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fetch {
     /// Also those of files.
@@ -120,7 +120,7 @@ impl<'a> Context<'a> {
         Ok(Target { resource, namespace, name: name.to_owned() })
     }
 
-    /// Where a new object belongs.
+    /// The target of a new object.
     pub(crate) fn locate(&'a self, mut manifest: Manifest) -> Result<Info<'a>> {
         let namespace = self.namespace()?;
         let target = self.resolve(|mapper, _| manifest.target(mapper, namespace))?;

@@ -35,12 +35,12 @@ const NO_FILES: u8 = 4;
 pub struct Completion<'t> {
     /// The command line so far, for its connection flags.
     pub invocation: Invocation<'t>,
-    /// What to ask the server.
+    /// The lookup for the server.
     pub lookup: Option<Lookup>,
     pub(super) candidates: Vec<(String, String)>,
     /// The incomplete word.
     typed: String,
-    /// What the word has before a looked-up name, such as `pod/`.
+    /// The prefix of looked-up names, such as `pod/`.
     prefix: String,
     directive: u8,
 }

@@ -13,7 +13,7 @@ use super::table::{Command, Table};
 use super::{help, plugins};
 use crate::{Error, Result};
 
-/// What the caller has to do.
+/// The caller's next action.
 #[derive(Debug)]
 pub enum Action<'t> {
     /// Run a command.

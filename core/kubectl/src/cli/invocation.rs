@@ -25,7 +25,7 @@ pub struct Invocation<'t> {
     pub args: Vec<String>,
     /// How many of `args` came before `--`.
     pub dash: Option<usize>,
-    /// Which credential plugins kuberc allows.
+    /// kuberc's policy for credential plugins.
     pub plugin_policy: PluginPolicy,
     /// Each occurrence of a flag, as ` --NAME=VALUE`, without credentials.
     recorded: String,

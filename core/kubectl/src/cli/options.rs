@@ -21,7 +21,7 @@ pub enum DryRun {
 }
 
 impl DryRun {
-    /// What follows a result such as `pod/web created`.
+    /// The suffix of a result such as `pod/web created`.
     pub fn suffix(self) -> &'static str {
         match self {
             Self::None => "",
@@ -48,7 +48,7 @@ impl Invocation<'_> {
         Sources::find(host, self.text("kubeconfig"))
     }
 
-    /// What the global flags change in the kubeconfig.
+    /// The kubeconfig overrides of the global flags.
     pub fn overrides(&self, host: &dyn Host) -> Result<Overrides> {
         let mut all = Overrides::default();
         for (name, field) in [

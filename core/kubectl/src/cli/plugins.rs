@@ -37,7 +37,7 @@ fn find_in_path(host: &dyn Host, name: &str) -> Option<String> {
 pub struct PluginFile {
     /// Its path.
     pub path: String,
-    /// Why it cannot be used.
+    /// Its problems.
     pub problems: Vec<String>,
 }
 

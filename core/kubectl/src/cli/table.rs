@@ -39,7 +39,7 @@ pub struct Flag {
     pub name: &'static str,
     /// The one-letter name.
     pub shorthand: Option<char>,
-    /// How its value is parsed.
+    /// The type of its value.
     pub kind: FlagType,
     /// The default value; empty for the type's zero.
     pub default: &'static str,

@@ -9,7 +9,7 @@ use core::num::IntErrorKind;
 use jiff::SignedDuration;
 use knarr_gostd_core::duration;
 
-/// How a flag's value is parsed.
+/// The type of a flag's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FlagType {
     /// Any text; the last occurrence counts.

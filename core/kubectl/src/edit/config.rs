@@ -12,7 +12,7 @@ use super::{config_entries, config_property};
 use crate::cli::Invocation;
 use crate::{Error, Result};
 
-/// How a subcommand writes paths; `None` if it only reads, and needs no locks.
+/// A subcommand's path style; `None` if it only reads, and needs no locks.
 pub fn paths(flags: &Invocation<'_>) -> Option<Paths> {
     match flags.command.name() {
         "current-context" | "get-clusters" | "get-contexts" | "get-users" | "view" => None,

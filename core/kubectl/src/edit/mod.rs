@@ -65,7 +65,7 @@ enum Change {
     Restart(Timestamp),
 }
 
-/// What an edit needs beside its command line.
+/// The inputs of an edit beside its command line.
 #[derive(Clone, Copy, Debug)]
 pub struct Circumstances<'a> {
     /// The command's namespace.
@@ -79,7 +79,7 @@ pub struct Circumstances<'a> {
 /// The result of an edit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// What follows the object's name, such as `image updated`.
+    /// The text after the object's name, such as `image updated`.
     pub outcome: &'static str,
     /// Lines for standard output, before the outcome.
     pub notes: Vec<String>,
@@ -96,7 +96,7 @@ pub struct Edited {
     pub object: Value,
     /// The patch that makes the change.
     pub patch: Patch,
-    /// What to print.
+    /// The output.
     pub report: Report,
 }
 

@@ -209,14 +209,14 @@ pub fn history<'a>(workload: &Value, records: &'a [Value]) -> Vec<Revision<'a>> 
     revisions
 }
 
-/// What `rollout undo` does.
+/// The plan of `rollout undo`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Undo {
     /// The Pod template of the revision, which `--dry-run=client` describes.
     pub template: Value,
     /// `None` if the workload has this template already.
     pub patch: Option<Patch>,
-    /// What follows the workload's name.
+    /// The text after the workload's name.
     pub outcome: String,
 }
 

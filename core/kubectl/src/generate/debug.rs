@@ -17,7 +17,7 @@ use crate::{Error, Result};
 
 const PROFILES: [&str; 6] = ["general", "baseline", "restricted", "netadmin", "sysadmin", "legacy"];
 
-/// What to send for one target.
+/// The request for one target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DebugRequest {
     /// A patch for the target's `ephemeralcontainers`.
@@ -29,7 +29,7 @@ pub enum DebugRequest {
 /// A debugging session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DebugPlan {
-    /// What to send.
+    /// The request.
     pub request: DebugRequest,
     /// The container to attach to; empty if only images change.
     pub container: String,

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::tree::{split_api_version, type_of};
 
-/// How the fields of one type are merged.
+/// The merge rules of one type.
 #[derive(Clone, Copy, Debug)]
 pub struct MergeRules<'a>(Source<'a>);
 
@@ -20,7 +20,7 @@ enum Source<'a> {
     Unknown,
 }
 
-/// How one field is merged.
+/// The merge rule of one field.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FieldRules<'a> {
     /// The rules of its value, or of its elements.

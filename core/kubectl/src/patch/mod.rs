@@ -51,7 +51,7 @@ impl Patch {
     }
 }
 
-/// Why there is no patch.
+/// A failed diff.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DiffError {
     /// An object is malformed, or its identity would change.

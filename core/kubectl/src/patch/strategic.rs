@@ -17,7 +17,7 @@ use super::metadata::{FieldRules, MergeRules};
 type Object = Map<String, Value>;
 type Result<T> = core::result::Result<T, DiffError>;
 
-/// What a three-way patch does about fields that others have changed since the last `apply`.
+/// A three-way patch's handling of fields that others have changed since the last `apply`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Conflicts {
     /// It overwrites them.
@@ -55,7 +55,7 @@ fn object(value: &Value) -> Result<&Object> {
     value.as_object().ok_or_else(|| DiffError::Invalid("invalid JSON document".to_string()))
 }
 
-/// Which differences a diff reports.
+/// The differences that a diff reports.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Scope {
     Everything,

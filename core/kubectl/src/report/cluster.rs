@@ -49,7 +49,7 @@ pub fn skew_warning(client: &str, server: &Value) -> Option<String> {
     })
 }
 
-/// Where a Service can be reached: at its load balancer, or through the API server's proxy.
+/// A Service's URL: its load balancer, or the API server's proxy.
 pub fn service_line(server: &str, service: &Value) -> String {
     let (name, namespace) = (text(service, "/metadata/name"), text(service, "/metadata/namespace"));
     let (ingress, ports) =

@@ -17,7 +17,7 @@ const MAX_DEPTH: usize = 128;
 /// How many values of an enum a list of fields shows.
 const ENUM_LIMIT: usize = 4;
 
-/// How much to show below a field.
+/// The depth to show below a field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Depth {
     /// Its fields, with their descriptions.

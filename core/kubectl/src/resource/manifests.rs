@@ -150,7 +150,7 @@ impl Manifest {
         Ok(objects.into_iter().map(|object| Self { source: source.to_string(), object }).collect())
     }
 
-    /// Where the object belongs. Sets its namespace, or clears it for a cluster-scoped resource.
+    /// The object's target. Sets its namespace, or clears it for a cluster-scoped resource.
     pub fn target<'m>(&mut self, mapper: &'m Mapper, namespace: &Namespace) -> Result<Target<'m>> {
         let (object, source) = (&mut self.object, &self.source);
         let (name, own) =

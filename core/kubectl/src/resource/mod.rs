@@ -1,4 +1,4 @@
-//! Which objects a command means: resource types from discovery, names and selectors from
+//! Object selection: resource types from discovery, names and selectors from
 //! arguments, and objects from files.
 
 mod documents;

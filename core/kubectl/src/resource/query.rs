@@ -17,7 +17,7 @@ const EXAMPLES: &str = "Example resource specifications include:
    '-f rsrc.yaml'
    '--filename=rsrc.json'";
 
-/// What a type without a name or a selector means.
+/// The meaning of a type without a name or a selector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NoName {
     /// All of its objects, as for `get`.
@@ -37,12 +37,12 @@ pub struct Query<'a> {
     pub label_selector: &'a str,
     /// `--field-selector`.
     pub field_selector: &'a str,
-    /// What a type alone means.
+    /// The meaning of a type alone.
     pub no_name: NoName,
     invocation: &'a Invocation<'a>,
 }
 
-/// What to read.
+/// The objects to read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Targets<'m> {
     /// The objects of `-f` or `-k`, filtered by the label selector.

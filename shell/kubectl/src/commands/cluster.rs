@@ -1,4 +1,4 @@
-//! What a server is and has: `version`, `api-resources`, `api-versions`, `explain`, `cluster-info`.
+//! Server information: `version`, `api-resources`, `api-versions`, `explain`, `cluster-info`.
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -1,23 +1,20 @@
 //! `kubectl cp`: a tar archive through `exec`.
-//!
-//! The container is not trusted. Only files and directories below the destination are written.
 
-use std::fs::{self, File};
-use std::io::{self, BufWriter, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
+use std::fs;
+use std::io::{self, Read};
+use std::path::Path;
 
 use knarr_kubeconfig_core::path;
 use knarr_kubectl_core::copy::{RemotePath, Transfer};
 use knarr_kubectl_core::{Error, Result};
 use serde_json::Value;
-use tar::EntryType;
 
 use super::exec;
+use crate::archive::{extract, pack};
 use crate::console;
 use crate::context::Context;
-use crate::files::{self, failed};
-use crate::streams::remote_command::{Input, Mode, Process};
+use crate::files::failed;
+use crate::streams::remote_command::{LOST, Mode, Process};
 
 struct Container<'a> {
     cx: &'a Context<'a>,
@@ -73,8 +70,9 @@ impl Container<'_> {
                 }
             })
         });
-        process.wait(console::write)?;
-        packing.join().expect("packing does not panic")
+        let unpacked = process.wait(console::write);
+        // A failure to read is the cause of whatever tar then reports.
+        packing.join().expect("packing does not panic").and(unpacked)
     }
 
     fn download(&self, remote: RemotePath<'_>, local: &Path) -> Result<()> {
@@ -95,18 +93,6 @@ impl Container<'_> {
     }
 }
 
-fn pack(input: Input, local: &Path, name: &str) -> io::Result<()> {
-    let mut archive = tar::Builder::new(BufWriter::with_capacity(32 << 10, input));
-    archive.follow_symlinks(false);
-    archive.sparse(false);
-    if fs::symlink_metadata(local)?.is_dir() {
-        archive.append_dir_all(name, local)?;
-    } else {
-        archive.append_path_with_name(local, name)?;
-    }
-    archive.into_inner()?.flush()
-}
-
 /// The archive of a remote path, which `--retries` resumes where it broke off.
 struct Download<'a> {
     container: &'a Container<'a>,
@@ -114,7 +100,7 @@ struct Download<'a> {
     process: Option<Process>,
     offset: usize,
     retries: i64,
-    /// Why the archive has ended early.
+    /// The error that ended the archive early.
     error: Option<Error>,
 }
 
@@ -149,7 +135,7 @@ impl Read for Download<'_> {
                     self.offset += count;
                     return Ok(count);
                 }
-                Err(error) if matches!(error, Error::Exit { .. }) || self.retries == limit => {
+                Err(error) if !is_transient(&error) || self.retries == limit => {
                     self.error = Some(error)
                 }
                 Err(_) => {
@@ -166,97 +152,8 @@ impl Read for Download<'_> {
     }
 }
 
-fn extract(archive: impl Read, remote: RemotePath<'_>, local: &Path) -> Result<()> {
-    let corrupt =
-        |error: io::Error| Error::from(format!("tar contents corrupted: {}", files::cause(&error)));
-    for entry in tar::Archive::new(archive).entries().map_err(corrupt)? {
-        let mut entry = entry.map_err(corrupt)?;
-        let name = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
-        let Some(file) = remote.relative(&name).and_then(|relative| destination(local, &relative))
-        else {
-            console::note(format!(
-                "warning: file {name:?} is outside target destination, skipping"
-            ));
-            continue;
-        };
-        match entry.header().entry_type() {
-            EntryType::Directory => fs::create_dir_all(&file).map_err(failed("mkdir", &file))?,
-            EntryType::Regular | EntryType::GNUSparse => {
-                let dir = file.parent().unwrap_or(local);
-                fs::create_dir_all(dir).map_err(failed("mkdir", dir))?;
-                let mut options = File::options();
-                let mut out = options
-                    .write(true)
-                    .create(true)
-                    .truncate(true)
-                    .mode(0o666)
-                    .open(&file)
-                    .map_err(failed("open", &file))?;
-                io::copy(&mut entry, &mut out).map_err(failed("write", &file))?;
-            }
-            EntryType::Link => {
-                let link = String::from_utf8_lossy(&entry.link_name_bytes().unwrap_or_default())
-                    .into_owned();
-                let original =
-                    remote.relative(&link).and_then(|relative| destination(local, &relative));
-                let original = original
-                    .filter(|it| *it != file)
-                    .ok_or_else(|| format!("invalid hard link {name:?}"))?;
-                fs::copy(original, &file).map_err(failed("write", &file))?;
-            }
-            EntryType::Symlink => {
-                let link = entry.link_name_bytes().unwrap_or_default();
-                console::note(format!(
-                    "warning: skipping symlink: {file:?} -> {:?}",
-                    String::from_utf8_lossy(&link)
-                ));
-            }
-            _ => console::note(format!("warning: skipping special file {file:?}")),
-        }
-    }
-    Ok(())
-}
-
-/// The path below `root`, unless it leads through a symlink that is there already.
-fn destination(root: &Path, relative: &str) -> Option<PathBuf> {
-    let mut parts = relative.split('/').filter(|part| !part.is_empty());
-    parts
-        .try_fold(root.to_owned(), |path, part| Some(path.join(part)).filter(|it| !it.is_symlink()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn nothing_is_written_outside_the_destination() {
-        let dir = tempfile::tempdir().unwrap();
-        let (local, outside) = (dir.path().join("local"), dir.path().join("outside"));
-        [&local, &outside].iter().for_each(|dir| fs::create_dir(dir).unwrap());
-        std::os::unix::fs::symlink(&outside, local.join("old")).unwrap();
-        let mut archive = tar::Builder::new(Vec::new());
-        for name in [
-            "data/link",
-            "data/link/a",
-            "data/../outside/b",
-            "data/old/c",
-            "database/d",
-            "data/sub/e",
-        ] {
-            let mut header = tar::Header::new_gnu();
-            header.as_old_mut().name[..name.len()].copy_from_slice(name.as_bytes());
-            if name == "data/link" {
-                header.set_entry_type(EntryType::Symlink);
-                header.set_link_name(&outside).unwrap();
-            }
-            header.set_size(0);
-            header.set_cksum();
-            archive.append(&header, io::empty()).unwrap();
-        }
-        let remote = RemotePath { namespace: None, pod: "web", path: "/data" };
-        extract(&archive.into_inner().unwrap()[..], remote, &local).unwrap();
-        assert_eq!(fs::read_dir(&outside).unwrap().count(), 0);
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
-        assert!(local.join("sub/e").is_file() && local.join("link/a").is_file());
-    }
+fn is_transient(error: &Error) -> bool {
+    matches!(error, Error::Connection { .. })
+        || matches!(error.status_code(), Some(502..=504))
+        || error.text() == LOST
 }

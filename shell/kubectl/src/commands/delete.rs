@@ -16,7 +16,7 @@ use crate::selection::{Fetch, Info, ignore_not_found};
 use crate::writer::{self, Writer};
 use crate::{console, watch};
 
-/// How long `replace --force` waits for the deletion by default.
+/// The default timeout of the deletion in `replace --force`.
 const REPLACE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// After this time, a user at a terminal learns what a deletion waits for.

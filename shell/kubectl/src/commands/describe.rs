@@ -5,12 +5,13 @@ use knarr_api_core::{ClientError, Reason, Status};
 use knarr_describe_core::{Answers, Events, Request as Lookup};
 use knarr_kubectl_core::resource::{NoName, Target, Targets};
 use knarr_kubectl_core::{Error, Result, tree};
+use knarr_printers_core::colour;
 use serde_json::{Value, json};
 
 use crate::api::Request;
 use crate::console;
 use crate::context::Context;
-use crate::selection::Fetch;
+use crate::selection::{Fetch, Info};
 
 pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     let flags = cx.flags;
@@ -27,12 +28,12 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
         flags.is_on("show-events") && (infos.len() == 1 || flags.is_set("show-events"));
     let (mut errors, mut separator) = (Vec::from_iter(outcome.err()), "");
     for info in &infos {
-        match describe(cx, &info.object, if wants_events { Events::Show } else { Events::Hide }) {
-            Ok(text) => {
-                console::print(&format!("{}{text}", std::mem::replace(&mut separator, "\n\n")))
-            }
-            Err(error) => errors.push(error),
-        }
+        let events = if wants_events { Events::Show } else { Events::Hide };
+        let described = describe(cx, &info.object, events).and_then(|text| {
+            console::print(std::mem::replace(&mut separator, "\n\n"));
+            show(cx, info, &text, infos.len())
+        });
+        errors.extend(described.err());
     }
     if infos.is_empty() && errors.is_empty() {
         cx.note_nothing_found(&selection.namespace);
@@ -44,16 +45,25 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
 fn by_prefix(cx: &Context<'_>, target: &Target<'_>) -> Result<bool> {
     let mut objects = cx.list(&Request::get(target.resource.path(&target.namespace)))?;
     objects.retain(|object| tree::name(object).starts_with(&target.name));
-    let flags = cx.flags;
+    let (flags, count) = (cx.flags, objects.len());
     let wants_events = flags.is_on("show-events") && flags.is_set("show-events");
-    for object in &objects {
-        console::line(describe(
-            cx,
-            object,
-            if wants_events { Events::Show } else { Events::Hide },
-        )?);
+    let events = if wants_events { Events::Show } else { Events::Hide };
+    for object in objects {
+        let text = describe(cx, &object, events)?;
+        show(cx, &Info::listed(target.resource, object), &text, count)?;
+        console::line("");
     }
-    Ok(!objects.is_empty())
+    Ok(count > 0)
+}
+
+/// Prints the description of one of `count` objects, and then its diagnosis.
+fn show(cx: &Context<'_>, info: &Info<'_>, text: &str, count: usize) -> Result<()> {
+    console::print_coloured(text, colour::description);
+    let by_default = !cx.flags.is_set("why") && count == 1 && *console::IS_TERMINAL;
+    if by_default || cx.flags.is_on("why") {
+        console::print(&super::diagnosis::section(cx, info)?);
+    }
+    Ok(())
 }
 
 fn describe(cx: &Context<'_>, object: &Value, events: Events) -> Result<String> {
@@ -66,29 +76,15 @@ fn describe(cx: &Context<'_>, object: &Value, events: Events) -> Result<String> 
         };
         (lookup, answer.map_err(client_error))
     };
-    render(
-        object,
-        events,
-        &knarr_describe_core::requests(object, events).into_iter().map(answer).collect(),
-    )
-}
-
-fn render(object: &Value, events: Events, answers: &Answers) -> Result<String> {
+    let answers: Answers =
+        knarr_describe_core::requests(object, events).into_iter().map(answer).collect();
     let now = knarr_clock::now().to_zoned(local_zone().unwrap_or(TimeZone::UTC));
-    knarr_describe_core::describe(object, events, answers, &now).map_err(|error| match &error {
+    knarr_describe_core::describe(object, events, &answers, &now).map_err(|error| match &error {
         knarr_describe_core::Error::Request(ClientError::Refused(status)) => {
             knarr_kubectl_core::ServerError::from_status(&status.to_json()).into()
         }
         _ => error.to_string().into(),
     })
-}
-
-/// The section `Pod Template` of a workload's description.
-pub(super) fn pod_template(template: &Value) -> Result<String> {
-    let object =
-        json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "spec": {"template": template}});
-    let text = render(&object, Events::Hide, &Answers::new())?;
-    Ok(text[text.find("Pod Template:").unwrap_or_default()..].to_owned())
 }
 
 fn client_error(error: Error) -> ClientError {

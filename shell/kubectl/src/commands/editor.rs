@@ -24,7 +24,7 @@ const HEADER: &str = "\
 #
 ";
 
-/// What happens to an edited object.
+/// The write that saves an edited object.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Purpose {
     Patch,

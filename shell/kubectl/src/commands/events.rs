@@ -35,7 +35,7 @@ pub(super) fn run(cx: &Context<'_>) -> Result<()> {
                     + &events::row(event, knarr_clock::now())),
             );
         }
-        console::print(&table.flush());
+        console::print_coloured(&table.flush(), knarr_printers_core::colour::table);
     };
     if flags.is_on("watch") {
         let mut watch = Watch::start(cx.api()?, request, "")?;

@@ -6,7 +6,7 @@ use knarr_kubectl_core::report::secrets;
 use knarr_kubectl_core::resource::{ApiResource, NoName, Targets};
 use knarr_kubectl_core::tree::qualified;
 use knarr_kubectl_core::{Error, Result};
-use knarr_printers_core::{GetOutput, Printer, SortBy, TableOptions, TablePrinter};
+use knarr_printers_core::{GetOutput, Printer, SortBy, TableOptions, TablePrinter, colour};
 use serde_json::Value;
 
 use crate::api::Request;
@@ -17,7 +17,7 @@ use crate::watch::{self, Watch};
 use crate::{console, writer};
 
 const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
-/// How much output is collected for one write.
+/// Bytes of output per write.
 const BATCH: usize = 64 << 10;
 
 struct Get<'a> {
@@ -193,7 +193,8 @@ impl<'a> Get<'a> {
         held.iter().for_each(|(resource, table)| add(resource, table, has_several_kinds));
         let texts: Vec<_> =
             printers.iter_mut().map(|it| it.1.flush()).filter(|it| !it.is_empty()).collect();
-        console::print(&texts.join(if flags.is_on("no-headers") { "" } else { "\n" }));
+        let text = texts.join(if flags.is_on("no-headers") { "" } else { "\n" });
+        console::print_coloured(&text, colour::table);
         if texts.is_empty() && outcome.is_ok() && !flags.is_on("ignore-not-found") {
             let is_namespaced = printers.iter().all(|it| it.0.is_namespaced);
             self.cx.note_nothing_found(if is_namespaced { &self.selection.namespace } else { "" });
@@ -293,7 +294,7 @@ impl WatchPrinter {
     fn flush(&mut self) {
         let mut out = Vec::new();
         match self {
-            Self::Table(table) => out = table.flush().into_bytes(),
+            Self::Table(table) => console::print_coloured(&table.flush(), colour::table),
             Self::Objects(printer) => printer.flush(&mut out),
         }
         drain(&mut out);

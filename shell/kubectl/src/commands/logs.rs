@@ -5,6 +5,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use knarr_api_core::json::text;
 use knarr_kubectl_core::cli::Invocation;
+use knarr_kubectl_core::pods::forget_missing_default;
 use knarr_kubectl_core::tree::name;
 use knarr_kubectl_core::{Error, Result};
 use serde_json::Value;
@@ -37,7 +38,10 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     };
     check(flags, container)?;
     let mut logs = Vec::new();
-    for pod in find_pods(cx)? {
+    for mut pod in find_pods(cx)? {
+        if container.is_empty() && !flags.is_on("all-containers") {
+            console::notes(Vec::from_iter(forget_missing_default(&mut pod)));
+        }
         let containers = match flags.is_on("all-containers") {
             true => knarr_kubectl_core::pods::containers(&pod).collect(),
             false => vec![pods::container(cx, &pod, container)?],
@@ -63,11 +67,14 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
          {limit}, use --max-log-requests to increase the limit"
     );
     Error::when(i64::try_from(count).is_ok_and(|count| count > limit), &problem)?;
-    // The others may never end, so an error is shown at once.
-    let failures = parallel(&logs, count, |log| {
-        print(cx, log, count).map_err(|it| console::note(it.to_string()))
+    // The others may never end.
+    parallel(&logs, count, |log| {
+        if let Err(error) = print(cx, log, count) {
+            console::note(error.to_string());
+            console::exit(error.exit_code().into());
+        }
     });
-    if failures.iter().all(std::result::Result::is_ok) { Ok(()) } else { Err(Error::silent(1)) }
+    Ok(())
 }
 
 fn check(flags: &Invocation<'_>, container: &str) -> Result<()> {

@@ -8,6 +8,7 @@ mod cp;
 mod create;
 mod delete;
 mod describe;
+mod diagnosis;
 mod diff;
 mod drain;
 mod edit;

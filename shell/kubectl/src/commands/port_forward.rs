@@ -111,21 +111,25 @@ fn accept(listener: &TcpListener, session: &Arc<Session>, forward: Forward) {
         let session = session.clone();
         std::thread::spawn(move || {
             console::line(format!("Handling connection for {}", forward.local));
-            // As upstream, this ends the command: the Pod may be gone.
-            if let Err(error) = tunnel(&session, &connection, forward.remote) {
-                console::note(format!(
-                    "an error occurred forwarding {} -> {}: {}",
-                    forward.local,
-                    forward.remote,
-                    error.text()
-                ));
-                session.close();
+            let report = |cause: &str| {
+                let Forward { local, remote } = forward;
+                console::note(format!("an error occurred forwarding {local} -> {remote}: {cause}"));
+            };
+            match tunnel(&session, &connection, forward.remote) {
+                Err(error) => report(&error.text()),
+                Ok(message) if message.is_empty() => {}
+                // As upstream, this ends the command: the Pod may be gone.
+                Ok(message) => {
+                    report(&String::from_utf8_lossy(&message));
+                    session.close();
+                }
             }
         });
     }
 }
 
-fn tunnel(session: &Session, mut connection: &TcpStream, port: u16) -> Result<()> {
+/// Forwards one connection, and returns the content of its error stream.
+fn tunnel(session: &Session, mut connection: &TcpStream, port: u16) -> Result<Vec<u8>> {
     static NEXT_ID: AtomicU64 = AtomicU64::new(0);
     let (id, port) = (NEXT_ID.fetch_add(1, Ordering::Relaxed).to_string(), port.to_string());
     let ((data_queue, data), (error_queue, errors)) = (spdy::queue(), spdy::queue());
@@ -148,6 +152,5 @@ fn tunnel(session: &Session, mut connection: &TcpStream, port: u16) -> Result<()
         _ = connection.shutdown(Shutdown::Both);
     });
     session.reset(stream);
-    let message: Vec<u8> = errors.into_iter().flat_map(|(_, bytes)| bytes).collect();
-    Error::when(!message.is_empty(), &String::from_utf8_lossy(&message))
+    Ok(errors.into_iter().flat_map(|(_, bytes)| bytes).collect())
 }

@@ -19,9 +19,9 @@ pub(super) struct Pruner<'a> {
     writer: Writer<'a>,
     set: Option<ApplySet<'a>>,
     resources: Vec<&'a ApiResource>,
-    /// Where to look.
+    /// The scope to search.
     searched: Extent,
-    /// Where the applied objects are.
+    /// The namespaces of the applied objects.
     applied: Extent,
     kept: BTreeSet<String>,
 }

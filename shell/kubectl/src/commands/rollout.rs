@@ -2,6 +2,7 @@
 
 use std::ops::ControlFlow;
 
+use knarr_describe_core::pod_template;
 use knarr_kubectl_core::edit::CHANGE_CAUSE;
 use knarr_kubectl_core::edit::rollout::{self, Progress, Revision};
 use knarr_kubectl_core::patch::{LAST_APPLIED, last_applied};
@@ -11,7 +12,6 @@ use knarr_kubectl_core::{Error, Result, pods};
 use knarr_printers_core::TabWriter;
 use serde_json::Value;
 
-use super::describe::pod_template;
 use crate::api::Request;
 use crate::context::Context;
 use crate::output::Output;
@@ -82,7 +82,7 @@ pub(super) fn history<'a>(cx: &'a Context<'a>) -> Result<()> {
         let text = match revisions.as_slice() {
             [] => "\nNo rollout history found.".to_owned(),
             [revision, ..] if wanted > 0 => {
-                format!("with revision #{wanted}\n{}", revision_template(revision)?)
+                format!("with revision #{wanted}\n{}", revision_template(revision))
             }
             all => format!("\n{}", revision_table(all)),
         };
@@ -90,7 +90,7 @@ pub(super) fn history<'a>(cx: &'a Context<'a>) -> Result<()> {
     })
 }
 
-fn revision_template(revision: &Revision<'_>) -> Result<String> {
+fn revision_template(revision: &Revision<'_>) -> String {
     let mut template = revision.template.clone();
     if !revision.cause.is_empty() && revision.record["kind"] == "ReplicaSet" {
         map_at(&mut template, "/metadata/annotations")
@@ -125,7 +125,7 @@ pub(super) fn undo<'a>(cx: &'a Context<'a>) -> Result<()> {
         let undo = rollout::undo(&info.object, &records, revision)?;
         if writer.is_local() {
             let start = if info.object["kind"] == "Deployment" { "" } else { "will roll back to " };
-            return output.print(info.object, &format!("{start}{}", pod_template(&undo.template)?));
+            return output.print(info.object, &format!("{start}{}", pod_template(&undo.template)));
         }
         if let Some(patch) = &undo.patch {
             let patched = writer.patch(&info.target, patch);

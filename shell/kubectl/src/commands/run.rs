@@ -13,7 +13,7 @@ use super::delete::Deleter;
 use super::{exec, pods};
 use crate::context::Context;
 use crate::output::Output;
-use crate::selection::{Fetch, Info};
+use crate::selection::{Fetch, Info, ignore_not_found};
 use crate::writer::Writer;
 use crate::{console, watch};
 
@@ -23,24 +23,30 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     let (writer, mut output) = (Writer::new(cx)?, Output::new(flags)?);
     let (pod, service) = cx.generator()?.run()?;
     let pod = submit(&writer, pod)?;
-    let service = service.map(|service| submit(&writer, service)).transpose()?;
+    let (service, exposed) = match service.map(|service| submit(&writer, service)).transpose() {
+        Ok(service) => (service, Ok(())),
+        Err(error) => (None, Err(error)),
+    };
     if let Some(service) = &service {
         output.print(service.clone(), "created")?;
     }
     if !flags.attaches() {
-        return output.print(pod, "created");
+        return output.print(pod, "created").and(exposed);
     }
     let outcome = follow(cx, &pod);
-    if flags.is_on("rm") {
-        let mut deleter = Deleter::new(cx)?;
-        for object in [pod].into_iter().chain(service) {
-            deleter.delete(&cx.locate(Manifest { source: String::new(), object })?)?;
-        }
-        if flags.is_on("wait") {
-            deleter.wait()?;
+    // The exit code is the container's, whether or not the objects can be deleted.
+    for object in [pod].into_iter().chain(service).filter(|_| flags.is_on("rm")) {
+        if let Err(error) = ignore_not_found(remove(cx, object)) {
+            console::note(format!("warning: failed to clean up: {}", error.text()));
         }
     }
-    outcome
+    outcome.and(exposed)
+}
+
+fn remove<'a>(cx: &'a Context<'a>, object: Value) -> Result<()> {
+    let mut deleter = Deleter::new(cx)?;
+    deleter.delete(&cx.locate(Manifest { source: String::new(), object })?)?;
+    if cx.flags.is_on("wait") { deleter.wait() } else { Ok(()) }
 }
 
 /// Attaches to the Pod of `run`, and ends with its exit code.

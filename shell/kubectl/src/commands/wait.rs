@@ -13,7 +13,7 @@ use crate::output::Output;
 use crate::selection::{Fetch, Info, ignore_not_found};
 use crate::watch;
 
-/// How often `--for=create` looks for the objects; upstream's period.
+/// The poll interval of `--for=create`; upstream's period.
 const POLL_PERIOD: Duration = Duration::from_millis(500);
 
 pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {

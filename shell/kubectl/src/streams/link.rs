@@ -10,8 +10,9 @@ use hyper::body::Incoming;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use knarr_kubectl_core::{Result, ServerError};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc::{Receiver, Sender, channel};
+use tokio::time::{MissedTickBehavior, timeout};
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::handshake::client::generate_key;
 use tokio_tungstenite::tungstenite::protocol::{Message, Role};
@@ -22,6 +23,8 @@ const QUEUE: usize = 16;
 pub(super) const CHUNK: usize = 32 << 10;
 /// Keeps load balancers from closing an idle session; upstream's period.
 pub(super) const PING_PERIOD: Duration = Duration::from_secs(5);
+/// A WebSocket that is silent for this many periods is closed; upstream's limit.
+const MAX_LOST_PINGS: u32 = 12;
 
 /// The messages of a WebSocket, or the bytes of a plain connection in pieces of any size.
 pub(crate) struct Link {
@@ -47,7 +50,7 @@ impl Link {
         {
             return Ok(None);
         }
-        Self::start(response, pump_messages).map(Some)
+        Self::start(response, |it, link| pump_messages(it, link, PING_PERIOD)).map(Some)
     }
 
     pub(crate) fn spdy(api: &Api, request: Request, protocol: &str) -> Result<Self> {
@@ -88,21 +91,31 @@ impl Link {
 
 // In both pumps a failed write does not end the session: the server's last words may be unread.
 
-async fn pump_messages(connection: TokioIo<Upgraded>, Link { sender, mut receiver }: Link) {
+async fn pump_messages(
+    connection: impl AsyncRead + AsyncWrite + Unpin,
+    link: Link,
+    period: Duration,
+) {
+    let Link { sender, mut receiver } = link;
     let (mut sink, mut source) =
         WebSocketStream::from_raw_socket(connection, Role::Client, None).await.split();
     let write = async {
+        // Also during an upload, in which the pongs are all that arrives.
+        let mut pings = tokio::time::interval(period);
+        pings.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            let message = match tokio::time::timeout(PING_PERIOD, receiver.recv()).await {
-                Ok(Some(bytes)) if !bytes.is_empty() => Message::Binary(bytes),
-                Ok(_) => return drop(sink.close().await),
-                Err(_) => Message::Ping(Bytes::new()),
+            let message = tokio::select! {
+                _ = pings.tick() => Message::Ping(Bytes::new()),
+                bytes = receiver.recv() => match bytes.filter(|bytes| !bytes.is_empty()) {
+                    Some(bytes) => Message::Binary(bytes),
+                    None => return drop(sink.close().await),
+                },
             };
             _ = sink.send(message).await;
         }
     };
     let read = async {
-        while let Some(Ok(message)) = source.next().await {
+        while let Ok(Some(Ok(message))) = timeout(period * MAX_LOST_PINGS, source.next()).await {
             match message {
                 Message::Binary(bytes) => drop(sender.send(bytes).await),
                 Message::Close(_) => break,
@@ -129,4 +142,17 @@ async fn pump_bytes(connection: TokioIo<Upgraded>, Link { sender, mut receiver }
         }
     };
     tokio::select! { () = write => {}, () = read => {} }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_silent_server_ends_the_session() {
+        let (ours, _server) = tokio::io::duplex(CHUNK);
+        let ((_input, receiver), (sender, _output)) = (channel(1), channel(1));
+        let pump = pump_messages(ours, Link { sender, receiver }, Duration::from_millis(1));
+        assert!(RUNTIME.block_on(async { timeout(Duration::from_secs(60), pump).await }).is_ok());
+    }
 }

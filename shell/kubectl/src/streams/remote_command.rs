@@ -21,7 +21,10 @@ const STATUS: u8 = 3;
 const RESIZE: u8 = 4;
 const CLOSE: u8 = 255;
 
-/// What the container gets from us.
+/// The error of a session that ends without a status.
+pub(crate) const LOST: &str = "lost connection to the container";
+
+/// The input that the container gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mode {
     /// Nothing.
@@ -140,7 +143,7 @@ impl Process {
         while let Some(bytes) = self.next() {
             sink(&bytes);
         }
-        Error::when(self.status.is_empty(), "lost connection to the container")?;
+        Error::when(self.status.is_empty(), LOST)?;
         let status: Value = serde_json::from_slice(&self.status)
             .map_err(|_| String::from_utf8_lossy(&self.status).into_owned())?;
         let cause = items(&status, "/details/causes").find(|it| it["reason"] == "ExitCode");

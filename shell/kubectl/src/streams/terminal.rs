@@ -7,13 +7,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use knarr_kubectl_core::Result;
 use knarr_kubectl_core::cli::Invocation;
 use knarr_kubectl_core::detach::DetachKeys;
-use rustix::termios::{self, OptionalActions, Termios};
+use rustix::termios::{self, OptionalActions};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::link::CHUNK;
 use super::remote_command::{Input, Mode, Process};
 use crate::api::{self, RUNTIME};
-use crate::console;
+use crate::console::{self, Blocking};
 
 /// The mode for `--stdin`, if the container's side is or would be a terminal as `wants_tty` says.
 pub(crate) fn mode(flags: &Invocation<'_>, wants_tty: bool) -> Mode {
@@ -39,7 +39,7 @@ pub(crate) fn interact(mut process: Process, mode: Mode, mut keys: DetachKeys) -
         let (mut input, has_detached) = (process.input.clone(), has_detached.clone());
         std::thread::spawn(move || {
             let mut buffer = vec![0; CHUNK];
-            while let Ok(count @ 1..) = io::stdin().read(&mut buffer) {
+            while let Ok(count @ 1..) = Blocking(io::stdin()).read(&mut buffer) {
                 let (bytes, is_complete) = keys.filter(&buffer[..count]);
                 has_detached.store(is_complete, Ordering::SeqCst);
                 if input.write_all(&bytes).is_err() || is_complete {
@@ -56,19 +56,20 @@ pub(crate) fn interact(mut process: Process, mode: Mode, mut keys: DetachKeys) -
 }
 
 /// Restores the terminal on drop, and when a signal ends the process.
-struct RawMode(Termios);
+struct RawMode;
 
 impl RawMode {
     fn enter(input: &Input) -> Result<Self> {
         let failed = |why: &dyn std::fmt::Display| format!("failed to set up the terminal: {why}");
         let saved = termios::tcgetattr(io::stdin()).map_err(|why| failed(&why))?;
         let _runtime = RUNTIME.enter();
-        for kind in [SignalKind::hangup(), SignalKind::interrupt(), SignalKind::terminate()] {
-            let (mut signals, saved) = (signal(kind).map_err(|why| failed(&why))?, saved.clone());
+        let kinds =
+            [SignalKind::hangup, SignalKind::interrupt, SignalKind::quit, SignalKind::terminate];
+        for kind in kinds.map(|kind| kind()) {
+            let mut signals = signal(kind).map_err(|why| failed(&why))?;
             api::spawn(async move {
                 signals.recv().await;
-                drop(Self(saved));
-                std::process::exit(128 + kind.as_raw_value());
+                console::exit(1);
             });
         }
         let mut changes = signal(SignalKind::window_change()).map_err(|why| failed(&why))?;
@@ -83,14 +84,15 @@ impl RawMode {
         });
         let mut raw = saved.clone();
         raw.make_raw();
+        *knarr_sync::lock(&console::SAVED_TERMINAL) = Some(saved);
         termios::tcsetattr(io::stdin(), OptionalActions::Now, &raw).map_err(|why| failed(&why))?;
-        Ok(Self(saved))
+        Ok(Self)
     }
 }
 
 impl Drop for RawMode {
     fn drop(&mut self) {
-        _ = termios::tcsetattr(io::stdin(), OptionalActions::Now, &self.0);
+        console::restore_terminal();
     }
 }
 

@@ -1,0 +1,44 @@
+//! The end of `kubectl describe --why`: what `knarr why` knows about the object.
+
+use knarr_diagnosis_core::{Answer, Finding, Snapshot, Target, problem};
+use knarr_kubectl_core::Result;
+use knarr_kubectl_core::tree::qualified;
+
+use crate::api::Request;
+use crate::context::Context;
+use crate::selection::Info;
+
+/// The section `Diagnosis`; empty if the object has no known problem.
+pub(super) fn section(cx: &Context<'_>, info: &Info<'_>) -> Result<String> {
+    let Some(finding) = diagnose(cx, info)? else { return Ok(String::new()) };
+    let lines: String = finding.to_string().lines().map(|line| format!("  {line}\n")).collect();
+    Ok(format!("Diagnosis:\n{lines}"))
+}
+
+/// Repeats the diagnosis, and fetches the objects that it lacked, until it lacks none.
+fn diagnose(cx: &Context<'_>, info: &Info<'_>) -> Result<Option<Finding>> {
+    let resource = info.target.resource;
+    let target = Target {
+        kind: resource.kind.to_lowercase(),
+        resource: qualified(&resource.plural, &resource.group),
+        name: info.target.name.clone(),
+        path: info.target.path()?,
+    };
+    let mut known = Snapshot::default();
+    known.insert(target.path.clone(), Answer::Found(info.object.clone()));
+    loop {
+        let finding = problem(&target, &known)?;
+        let missing = known.take_missing();
+        if missing.is_empty() {
+            return Ok(finding);
+        }
+        for path in missing {
+            let answer = match cx.api()?.json(Request::get(&path)) {
+                Ok(tree) => Answer::Found(tree),
+                Err(error) if error.is_not_found() => Answer::Absent,
+                Err(error) => Answer::Refused(error.text()),
+            };
+            known.insert(path, answer);
+        }
+    }
+}
