@@ -68,8 +68,8 @@ fn a_deleted_object_is_read_as_it_was() {
         assert!(machine.kubectl(&raw).contains("\"k\":\"one\""));
         let path = "/api/v1/namespaces/default/configmaps/m";
         let (code, then) = asked_at(machine, &first, path, &[]);
-        assert_eq!((&code[..], then.contains(r#""k":"one""#)), ("200", true), "{then}");
-        assert!(asked_at(machine, &second, path, &[]).1.contains(r#""k":"two""#));
+        assert_eq!((&code[..], then.contains(r#""k": "one""#)), ("200", true), "{then}");
+        assert!(asked_at(machine, &second, path, &[]).1.contains(r#""k": "two""#));
         assert_eq!(asked_at(machine, "-0s", path, &[]).0, "404");
         let (code, why) = asked_at(machine, "some day", path, &[]);
         assert_eq!(code, "400", "{why}");

@@ -45,6 +45,7 @@ pub(crate) async fn serve(
         }
         ("authentication.k8s.io", "selfsubjectreviews", _) => {
             let mut review = body().await?;
+            review["metadata"] = json!({"creationTimestamp": seconds(exchange.world().now)});
             set(&mut review, &["status", "userInfo"], user_info(user));
             Response::json(201, &review)
         }

@@ -5,12 +5,17 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use knarr_api_core::{Catalog, Kind, Status, Subresource};
 use knarr_gostd_core::fnv::fnv64a;
 use knarr_schema_core::{ApiKind, ApiSubresource, Scope};
+use serde::Serialize;
 use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
 
 use crate::call::World;
+use crate::convert::stored_version;
 use crate::kinds::Strategy;
 use crate::request::{Request, RequestInfo};
 use crate::response::Response;
@@ -48,7 +53,7 @@ pub(crate) fn serve(
             "serverAddressByClientCIDRs":
                 [{"clientCIDR": "0.0.0.0/0", "serverAddress": world.config.advertise}]})),
         ["apis"] => json(group_list(&world.views)),
-        ["api", version] => resource_list(catalog, "", version).map(|t| Response::json(200, &t)),
+        ["api", version] => resource_list(catalog, "", version),
         ["apis", group] => groups(&world.views)
             .into_iter()
             .find(|found| found["name"] == group)
@@ -58,9 +63,7 @@ pub(crate) fn serve(
                 Response::json(200, &found)
             })
             .ok_or_else(Status::no_such_path),
-        ["apis", group, version] => {
-            resource_list(catalog, group, version).map(|tree| Response::json(200, &tree))
-        }
+        ["apis", group, version] => resource_list(catalog, group, version),
         ["openapi", "v2"] => {
             let mut page = own_page(info);
             if request.accept.contains("openapi.spec.v2@v1.0+protobuf") {
@@ -100,9 +103,12 @@ fn group_version(group: &str, version: &str) -> String {
     if group.is_empty() { version.to_owned() } else { format!("{group}/{version}") }
 }
 
-/// Groups with their versions; what aggregated API servers serve comes last.
+/// Groups with their versions: the built-in ones, those of CRDs by name, and then those of
+/// aggregated API servers. A client resolves an ambiguous name to the first.
 fn group_versions(views: &Views) -> Vec<(&str, Vec<&str>)> {
     let mut groups = views.catalog.groups();
+    let is_built_in = |group| views.catalog.kinds().any(|kind| kind.group == group && !kind.custom);
+    groups.sort_by_cached_key(|(group, _)| Some(*group).filter(|group| !is_built_in(*group)));
     for service in views.api_services.by_priority() {
         let (group, version) = (&*service.group, &*service.version);
         match groups.iter_mut().find(|(known, _)| *known == group) {
@@ -135,15 +141,59 @@ fn served<'a>(catalog: &'a Catalog, group: &str, version: &str) -> Vec<&'a Kind>
     all.filter(|kind| kind.group == group && kind.version == version).collect()
 }
 
-fn resource_list(catalog: &Catalog, group: &str, version: &str) -> Result<Value, Status> {
+/// `metav1.APIResource`, with its fields in upstream's order, on which scripts rely.
+#[derive(Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct ApiResource<'a> {
+    name: String,
+    singular_name: &'a str,
+    namespaced: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    group: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    version: Option<String>,
+    kind: &'a str,
+    verbs: Vec<&'a str>,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    short_names: &'a [String],
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    categories: &'a [String],
+    #[serde(skip_serializing_if = "Option::is_none")]
+    storage_version_hash: Option<String>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct ApiResourceList<'a> {
+    kind: &'a str,
+    api_version: &'a str,
+    group_version: String,
+    resources: Vec<ApiResource<'a>>,
+}
+
+fn resource_list(catalog: &Catalog, group: &str, version: &str) -> Result<Response, Status> {
     let kinds = served(catalog, group, version);
     if kinds.is_empty() {
         return Err(Status::no_such_path());
     }
-    let resources: Vec<Value> = kinds.into_iter().flat_map(resources).collect();
-    let name = group_version(group, version);
-    Ok(json!({"kind": "APIResourceList", "apiVersion": "v1", "groupVersion": name,
-        "resources": resources}))
+    let list = ApiResourceList {
+        kind: "APIResourceList",
+        api_version: "v1",
+        group_version: group_version(group, version),
+        resources: kinds.into_iter().flat_map(resources).collect(),
+    };
+    let text = serde_json::to_vec(&list).expect("the list has a JSON form");
+    Ok(Response::chunks(200, [text.into()].into()))
+}
+
+/// Changes with the storage version, which tells migrators to rewrite the objects.
+fn storage_version_hash(kind: &Kind) -> String {
+    let stored = match kind.custom {
+        true => kind.definition.storage_version.clone(),
+        false => stored_version(kind),
+    };
+    let (group, version) = split(&stored);
+    STANDARD.encode(&Sha256::digest(format!("{group}/{version}/{}", kind.kind))[..8])
 }
 
 /// The verbs that a kind is found with: of one that goes, objects are no longer written.
@@ -154,27 +204,32 @@ fn verbs(kind: &Kind) -> Vec<&str> {
 }
 
 /// A kind and its subresources as APIResources.
-fn resources(kind: &Kind) -> Vec<Value> {
-    let mut own = json!({"name": kind.plural, "singularName": kind.singular,
-        "namespaced": kind.namespaced(), "kind": kind.kind, "verbs": verbs(kind)});
-    if !kind.short_names.is_empty() {
-        own["shortNames"] = json!(kind.short_names);
-    }
-    if !kind.categories.is_empty() {
-        own["categories"] = json!(kind.categories);
-    }
+fn resources(kind: &Kind) -> impl Iterator<Item = ApiResource<'_>> {
+    let own = ApiResource {
+        name: kind.plural.clone(),
+        singular_name: &kind.singular,
+        namespaced: kind.namespaced(),
+        kind: &kind.kind,
+        verbs: verbs(kind),
+        short_names: &kind.short_names,
+        categories: &kind.categories,
+        storage_version_hash: kind.serves("watch").then(|| storage_version_hash(kind)),
+        ..ApiResource::default()
+    };
     let subs = kind.subresources.iter().map(|sub| {
-        let (group, version) = split(&sub.api_version);
-        let mut entry = json!({"name": format!("{}/{}", kind.plural, sub.name),
-            "singularName": "", "namespaced": kind.namespaced(), "kind": sub.kind,
-            "verbs": sub.verbs});
-        if sub.api_version != kind.api_version() {
-            entry["group"] = group.into();
-            entry["version"] = version.into();
+        let is_foreign = sub.api_version != kind.api_version();
+        let (group, version) = is_foreign.then(|| split(&sub.api_version)).unzip();
+        ApiResource {
+            name: format!("{}/{}", kind.plural, sub.name),
+            namespaced: kind.namespaced(),
+            group,
+            version,
+            kind: &sub.kind,
+            verbs: sub.verbs.iter().map(String::as_str).collect(),
+            ..ApiResource::default()
         }
-        entry
     });
-    core::iter::once(own).chain(subs).collect()
+    core::iter::once(own).chain(subs)
 }
 
 fn split(api_version: &str) -> (String, String) {
@@ -319,5 +374,30 @@ fn api_kind(kind: &Kind) -> ApiKind {
         verbs: kind.verbs.clone(),
         returns_deleted: Strategy::of(kind).returns_deleted,
         subresources: subresources.collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The expected values are those of upstream's server.
+    #[test]
+    fn resources_have_upstreams_field_order_and_hashes() {
+        let catalog = Catalog::builtin();
+        let own = |group, plural| resources(catalog.resource(group, "v1", plural).unwrap()).next();
+        let config_maps = concat!(
+            r#"{"name":"configmaps","singularName":"configmap","namespaced":true,"#,
+            r#""kind":"ConfigMap","verbs":["create","delete","deletecollection","get","list","#,
+            r#""patch","update","watch"],"shortNames":["cm"],"storageVersionHash":"qFsyl6wFWjQ="}"#,
+        );
+        assert_eq!(serde_json::to_string(&own("", "configmaps")).unwrap(), config_maps);
+        for (group, plural, hash) in [
+            ("", "componentstatuses", None),
+            ("events.k8s.io", "events", Some("r2yiGXH7wu8=")),
+            ("autoscaling", "horizontalpodautoscalers", Some("qwQve8ut294=")),
+        ] {
+            assert_eq!(own(group, plural).unwrap().storage_version_hash.as_deref(), hash);
+        }
     }
 }

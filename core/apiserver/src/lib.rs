@@ -24,6 +24,7 @@ mod call;
 mod conversion_webhook;
 mod convert;
 mod custom;
+mod decode_errors;
 mod delete;
 mod discovery;
 mod escalation;

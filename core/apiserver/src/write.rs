@@ -11,7 +11,7 @@ use alloc::vec::Vec;
 
 use bytes::Bytes;
 use jiff::Timestamp;
-use knarr_api_core::{Cause, Kind, ObjectKey, Reason, Status};
+use knarr_api_core::{Kind, ObjectKey, Reason, Status};
 use knarr_fieldmanager_core::{Mode, restore_timestamps};
 use knarr_mvcc_core::{
     Compare, CompareOp, CompareTarget, KeyRange, KeyValue, LeaseId, Op, OpResponse, Query,
@@ -23,6 +23,7 @@ use serde_json::{Value, json};
 use crate::admission::{self, Attributes, resource_quota};
 use crate::call::World;
 use crate::convert::served_builtin;
+use crate::decode_errors;
 use crate::delete::{self, DeleteOptions, Fate};
 use crate::exchange::{Content, Exchange};
 use crate::ip_port_allocation::{Charge, Claims};
@@ -741,13 +742,9 @@ impl Write {
     fn decode(&mut self, world: &World, body: &[u8]) -> Result<Value, Status> {
         let id = self.type_id(world)?;
         let (api_version, kind) = self.subresource.shows(&self.kind);
-        let bad = |why: &dyn core::fmt::Display| {
-            Status::bad_request(format!(
-                "{kind} in version {:?} cannot be handled as a {kind}: {why}",
-                api_version.rsplit('/').next().unwrap_or_default()
-            ))
-        };
-        let decoded = world.schema().decode(id, body).map_err(|error| bad(&error))?;
+        let decoded = world.schema().decode(id, body);
+        let decoded =
+            decoded.map_err(|why| decode_errors::of_body(&api_version, &kind, body, &why))?;
         let sent = (text(&decoded.tree, "/apiVersion"), text(&decoded.tree, "/kind"));
         if !sent.0.is_empty() && sent.0 != api_version {
             return Err(Status::bad_request(format!(
@@ -757,38 +754,30 @@ impl Write {
             )));
         }
         if !sent.1.is_empty() && sent.1 != kind {
-            return Err(Status::bad_request(format!(
-                "the object provided is unrecognized (must be of type {kind}): got kind {}",
-                sent.1
-            )));
+            return Err(decode_errors::unrecognized(&kind, &format_args!("got kind {}", sent.1)));
         }
-        self.take_issues(&decoded.issues, |why| bad(&why))?;
+        self.take_issues(&decoded.issues)
+            .map_err(|why| decode_errors::unfit(&api_version, &kind, &why))?;
         Ok(decoded.tree)
     }
 
     fn decode_tree(&mut self, world: &World, tree: &Value) -> Result<Value, Status> {
         let id = self.type_id(world)?;
-        let invalid = |why: String| {
-            let patched = Value::from(tree.to_string());
-            Status::invalid_options("", &[Cause::invalid("patch", &patched, &why)])
-        };
-        let decoded = world.schema().decode_value(id, tree);
-        let decoded = decoded.map_err(|error| invalid(error.to_string()))?;
-        self.take_issues(&decoded.issues, invalid)?;
-        Ok(decoded.tree)
+        let decoded = world.schema().decode_value(id, tree).map_err(|error| error.to_string());
+        let checked = decoded.and_then(|it| self.take_issues(&it.issues).map(|()| it.tree));
+        checked.map_err(|why| match &self.operation {
+            Operation::Patch(Patch::Strategic(patch)) => decode_errors::of_strategic(patch, &why),
+            _ => decode_errors::of_patched(tree, &why),
+        })
     }
 
     /// Turns what strict decoding found into an error, warnings, or nothing.
-    fn take_issues(
-        &mut self,
-        issues: &[FieldIssue],
-        error: impl FnOnce(String) -> Status,
-    ) -> Result<(), Status> {
+    fn take_issues(&mut self, issues: &[FieldIssue]) -> Result<(), String> {
         let issues = issues.iter().map(ToString::to_string);
         let issues: Vec<String> = self.body_issues.iter().cloned().chain(issues).collect();
         match self.validation {
             FieldValidation::Strict if !issues.is_empty() => {
-                Err(error(format!("strict decoding error: {}", issues.join(", "))))
+                Err(format!("strict decoding error: {}", issues.join(", ")))
             }
             FieldValidation::Warn => {
                 self.warnings = issues;

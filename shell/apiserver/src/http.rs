@@ -27,6 +27,7 @@ use tracing::{debug, warn};
 
 use crate::encoding::{Encoding, cbor_as_json, is_cbor};
 use crate::nodes::{self, Arrived};
+use crate::pretty;
 use crate::server::{Server, body_as_json};
 use crate::watcher::{Next, Watcher, WatcherEnd};
 
@@ -130,6 +131,7 @@ async fn handle(
     let path = request.uri().path().to_owned();
     let (request, body, arrived) = receive(&server, &peer, request);
     let mut encoding = Encoding::Json;
+    let is_pretty = path.starts_with("/api") && request.as_ref().is_ok_and(pretty::is_wanted);
     let response = match request {
         Ok(mut request) => {
             let content_type = request.content_type.clone();
@@ -141,7 +143,10 @@ async fn handle(
         }
         Err(status) => status.into(),
     };
-    let response = encoding.answer(&server.views().schema, response);
+    let mut response = encoding.answer(&server.views().schema, response);
+    if is_pretty {
+        pretty::indent(&mut response);
+    }
     let code = response.code;
     let streaming = matches!(response.body, Body::Watch(_) | Body::Proxy(_));
     server.metrics.observe(&method, &path, code, began.elapsed(), streaming);

@@ -22,6 +22,7 @@ mod node_watch;
 mod nodes;
 mod openapi;
 mod past;
+mod pretty;
 mod projected_watch;
 mod proxy_rewrite;
 mod quorum;

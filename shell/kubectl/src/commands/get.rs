@@ -212,10 +212,8 @@ impl<'a> Get<'a> {
             return Ok((resource, requests.remove(0)));
         }
         let infos = self.selection.all(Fetch::All)?;
-        Error::when(
-            infos.iter().any(|it| it.target.resource != infos[0].target.resource),
-            problem,
-        )?;
+        let is_mixed = infos.iter().any(|it| it.target.resource != infos[0].target.resource);
+        Error::when(is_mixed && !self.cx.flags.has_files(), problem)?;
         match infos.as_slice() {
             [info] => Ok((info.target.resource, watch::only(&info.target))),
             all => Err(format!(
