@@ -66,8 +66,8 @@ impl Request {
         let mut request = Self::default();
         request.read_subject(info.take(SEQUENCE)?)?;
         request.public_key = public_key(info.take(SEQUENCE)?).unwrap_or_default().into();
-        if let Some((ATTRIBUTES, attributes)) = info.next() {
-            request.read_attributes(attributes)?;
+        if !info.0.is_empty() {
+            request.read_attributes(info.take_last(ATTRIBUTES)?)?;
         }
         Some(request)
     }
@@ -96,7 +96,7 @@ impl Request {
         while !attributes.0.is_empty() {
             let mut attribute = Der(attributes.take(SEQUENCE)?);
             if attribute.take(OID)? == EXTENSION_REQUEST {
-                let mut values = Der(attribute.take(SET)?);
+                let mut values = Der(attribute.take_last(SET)?);
                 while !values.0.is_empty() {
                     self.read_extensions(values.take(SEQUENCE)?)?;
                 }
@@ -123,7 +123,7 @@ impl Request {
     }
 
     fn read_names(&mut self, names: &[u8]) -> Option<()> {
-        let mut names = Der(Der(names).take(SEQUENCE)?);
+        let mut names = Der(Der(names).take_last(SEQUENCE)?);
         while !names.0.is_empty() {
             match names.next()? {
                 (0x81, _) => self.emails += 1,
@@ -136,9 +136,10 @@ impl Request {
     }
 }
 
-/// Whether no arc starts with a zero digit. Other parsers would read such an OID as a known one.
+/// Whether each arc ends, and starts without a zero digit. Other parsers would read a different
+/// OID as a known one.
 fn is_minimal(oid: &[u8]) -> bool {
-    oid.split_inclusive(|byte| *byte < 0x80).all(|arc| arc[0] != 0x80)
+    oid.split_inclusive(|byte| *byte < 0x80).all(|arc| arc[0] != 0x80 && arc[arc.len() - 1] < 0x80)
 }
 
 /// The key of a `SubjectPublicKeyInfo`, after the byte that counts unused bits.
@@ -185,5 +186,10 @@ impl<'a> Der<'a> {
     fn take(&mut self, tag: u8) -> Option<&'a [u8]> {
         let (found, content) = self.next()?;
         (found == tag).then_some(content)
+    }
+
+    /// As [`Self::take`], if nothing follows that another parser could read.
+    fn take_last(&mut self, tag: u8) -> Option<&'a [u8]> {
+        self.take(tag).filter(|_| self.0.is_empty())
     }
 }

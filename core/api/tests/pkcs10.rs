@@ -50,9 +50,12 @@ fn a_request_must_be_the_first_block_and_the_only_request() {
 }
 
 #[test]
-fn an_oid_with_a_padded_arc_is_refused() {
+fn an_oid_with_a_malformed_arc_is_refused() {
     let mut der = der();
     let at = der.windows(7).position(|it| it == b"\x06\x03\x55\x04\x0a\x0c\x0c").unwrap();
+    let mut unterminated = der.clone();
+    unterminated[at + 4] |= 0x80;
+    assert_eq!(Request::from_der(&unterminated), None);
     // 2.5.4.10 in four bytes, and a value that is one byte shorter.
     der[at..at + 8].copy_from_slice(b"\x06\x04\x55\x04\x80\x0a\x0c\x0b");
     assert_eq!(Request::from_der(&der), None);

@@ -8,10 +8,9 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use knarr_api_core::pkcs10;
 use rcgen::{
-    BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
-    DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, SanType,
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
+    Issuer, KeyPair, KeyUsagePurpose, SanType,
 };
 use x509_parser::extensions::GeneralName;
 
@@ -215,7 +214,7 @@ impl Authority {
         usage: Usage,
         life: Option<Duration>,
     ) -> Result<String, PkiError> {
-        let mut parsed = parse_request(request)?;
+        let mut parsed = crate::request::parse(request)?;
         set_life(&mut parsed.params, life.unwrap_or(LEAF_LIFE).min(LEAF_LIFE));
         set_usage(&mut parsed.params, usage);
         let issuer = match usage {
@@ -224,29 +223,6 @@ impl Authority {
         };
         Ok(parsed.signed_by(issuer)?.pem())
     }
-}
-
-/// Approval and admission read a request with [`pkcs10`], so the identity is the one that it finds.
-fn parse_request(pem: &str) -> Result<CertificateSigningRequestParams, PkiError> {
-    let malformed = || PkiError::Material("malformed certificate signing request".into());
-    let der = pkcs10::decode_pem(pem).ok_or_else(malformed)?;
-    let approved = pkcs10::Request::from_der(&der).ok_or_else(malformed)?;
-    let mut parsed = CertificateSigningRequestParams::from_der(&der.into())?;
-    if let [dropped @ .., _] = &approved.organizations[..]
-        && !dropped.is_empty()
-    {
-        tracing::warn!(?dropped, "a certificate keeps only the last organization of its request");
-    }
-    let subject = &mut parsed.params.distinguished_name;
-    let name = Some(&approved.common_name).filter(|name| !name.is_empty());
-    let organization = approved.organizations.last();
-    for (kind, value) in [(DnType::CommonName, name), (DnType::OrganizationName, organization)] {
-        match value {
-            Some(value) => subject.push(kind, value.as_str()),
-            None => _ = subject.remove(kind),
-        }
-    }
-    Ok(parsed)
 }
 
 /// Some certificate with the name by which the CA signs for nodes' servers, PEM.

@@ -8,6 +8,7 @@ mod authority_files;
 mod certificate;
 mod chain;
 mod pinned;
+mod request;
 mod tls;
 mod validity;
 mod verifier;
