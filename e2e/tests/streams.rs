@@ -275,6 +275,25 @@ fn attaching_reaches_what_runs() {
 }
 
 #[test]
+fn an_attachment_to_an_open_input_ends_with_its_own() {
+    alone(|machine| {
+        let _up = machine.up();
+        machine.import("busybox");
+        machine.apply(&pod("echo", "cat; echo closed", r#", "stdin": true"#));
+        machine.wait("pod/echo", "condition=Ready");
+        let log = machine.follow("logs -f echo");
+        for (word, websockets) in [("one", "true"), ("two", "false")] {
+            let mut command = machine.kubectl_command("attach -i echo");
+            command.env("KUBECTL_REMOTE_COMMAND_WEBSOCKETS", websockets);
+            let mut child = command.stdin(Stdio::piped()).spawn().unwrap();
+            writeln!(child.stdin.take().unwrap(), "{word}").unwrap();
+            assert!(child.wait().unwrap().success());
+            log.line("the input", |line| line == word);
+        }
+    });
+}
+
+#[test]
 fn several_attach_at_once_and_leave_alone() {
     alone(|machine| {
         let _up = machine.up();

@@ -24,7 +24,7 @@ use crate::request::{Request, RequestInfo, User};
 use crate::response::Response;
 use crate::subresource::Subresource;
 use crate::write::{Operation, Write};
-use crate::{audit, reviews, streams, token_request};
+use crate::{audit, component_status, reviews, streams, token_request};
 
 /// Serves the request if it is a special one.
 pub(crate) async fn serve(
@@ -74,11 +74,9 @@ pub(crate) async fn serve(
             connects().await?;
             streams::session(&exchange.world(), kind, info, user)?
         }
-        ("", "componentstatuses", _) => Response::json(
-            200,
-            &json!({
-            "kind": "ComponentStatusList", "apiVersion": "v1", "metadata": {}, "items": []}),
-        ),
+        ("", "componentstatuses", _) => {
+            component_status::serve(&exchange.world(), request, info, kind)?
+        }
         ("", _, "proxy") => {
             connects().await?;
             streams::proxy(&exchange.world(), kind, info, request)?

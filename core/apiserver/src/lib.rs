@@ -21,6 +21,7 @@ mod bindings;
 pub mod bootstrap;
 mod bootstrap_update;
 mod call;
+mod component_status;
 mod conversion_webhook;
 mod convert;
 mod custom;

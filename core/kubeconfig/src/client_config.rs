@@ -37,6 +37,8 @@ pub struct ClientConfig {
     pub transport: TransportOptions,
     /// The other credentials, and impersonation.
     pub auth: AuthOptions,
+    /// Whether this is a Pod's connection to its own cluster.
+    pub is_in_cluster: bool,
     /// Settings that have no effect, for the caller to report.
     pub warnings: Vec<String>,
 }
@@ -187,7 +189,7 @@ impl ClientConfig {
             user.token_file = format!("{SERVICE_ACCOUNT}/token");
         }
         let selection = Selection { missing_context: None, context, cluster, user };
-        Self::new(host, &selection, &overrides.timeout)
+        Ok(Self { is_in_cluster: true, ..Self::new(host, &selection, &overrides.timeout)? })
     }
 
     /// Whether there are no credentials. kubectl then asks for a password, if the server has TLS.

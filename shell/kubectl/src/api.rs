@@ -239,17 +239,18 @@ impl Api {
             });
         }
         let start = Instant::now();
-        let response = block_until(request.deadline, self.forward(built));
-        let response = response
-            .flatten()
-            .map_err(|cause| Error::Connection { host: self.host.clone(), cause })?;
+        let response = block_until(request.deadline, self.forward(built)).flatten();
         self.log(6, || {
-            let (status, time) = (response.status(), start.elapsed().as_millis());
-            format!(
-                "\"Response\" verb=\"{method}\" url={url:?} status=\"{status}\" milliseconds={time}"
-            )
+            let status = response.as_ref().map(|it| it.status().to_string()).unwrap_or_default();
+            // From level 7 on, the request has a line of its own.
+            let request = match self.verbosity {
+                6 => format!(" verb=\"{method}\" url={url:?}"),
+                _ => String::new(),
+            };
+            let time = start.elapsed().as_millis();
+            format!("\"Response\"{request} status={status:?} milliseconds={time}")
         });
-        Ok(response)
+        response.map_err(|cause| Error::Connection { host: self.host.clone(), cause })
     }
 
     /// Sends a request with an absolute URL once, with the credentials.
@@ -378,17 +379,28 @@ impl Body {
         Ok(())
     }
 
-    pub(crate) fn all(mut self) -> Result<Vec<u8>> {
+    pub(crate) fn all(self) -> Result<Vec<u8>> {
+        self.at_most(usize::MAX)
+    }
+
+    /// The whole body, decompressed.
+    pub(crate) fn at_most(mut self, limit: usize) -> Result<Vec<u8>> {
+        let check = |bytes: &[u8]| match bytes.len() > limit {
+            true => Err(format!("the response is larger than {limit} bytes")),
+            false => Ok(()),
+        };
         let mut bytes = Vec::new();
         while let Some(chunk) = self.chunk()? {
             bytes.extend_from_slice(&chunk);
+            check(&bytes)?;
         }
         if !self.is_gzip {
             return Ok(bytes);
         }
-        let mut plain = Vec::new();
-        let read = flate2::read::GzDecoder::new(&bytes[..]).read_to_end(&mut plain);
+        let (mut plain, decoder) = (Vec::new(), flate2::read::GzDecoder::new(&bytes[..]));
+        let read = decoder.take((limit as u64).saturating_add(1)).read_to_end(&mut plain);
         read.map_err(|why| format!("failed to decompress the response: {why}"))?;
+        check(&plain)?;
         Ok(plain)
     }
 }

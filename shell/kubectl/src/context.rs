@@ -91,7 +91,14 @@ impl<'a> Context<'a> {
             config.server = format!("{}{PAST}{moment}", config.server.trim_end_matches('/'));
         }
         let agent = format!("kubectl/{} ({}) knarr", self.version, platform());
+        let is_in_cluster = config.is_in_cluster;
         let api = Api::new(config.into(), agent, self.flags.integer("v"))?;
+        if is_in_cluster {
+            if overrides.context.namespace.is_empty() {
+                api.log(4, || "Using in-cluster namespace".to_owned());
+            }
+            api.log(4, || "Using in-cluster configuration".to_owned());
+        }
         if self.flags.is_on("match-server-version") {
             let answer = api.get("/version")?;
             let (server, client) = (text(&answer, "/gitVersion"), self.version);

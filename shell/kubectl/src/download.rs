@@ -5,7 +5,7 @@ use base64::engine::general_purpose::STANDARD;
 use http::{StatusCode, Uri, header};
 use knarr_gostd_core::{percent, url};
 use knarr_kubeconfig::Kubeconfig;
-use knarr_kubectl_core::{Error, Result};
+use knarr_kubectl_core::Result;
 use knarr_kustomize_core::limits::MAX_FILE_BYTES;
 
 use crate::api::{Api, Body, Request};
@@ -33,19 +33,12 @@ pub(crate) fn download(url: &str) -> Result<(StatusCode, Vec<u8>)> {
         let location = response.headers().get(header::LOCATION).and_then(|it| it.to_str().ok());
         match location.filter(|_| response.status().is_redirection()) {
             Some(location) => next = url::resolve(&next, location),
-            None => return Ok((response.status(), read(Body::new(response, None))?)),
+            None => {
+                return Ok((response.status(), Body::new(response, None).at_most(MAX_FILE_BYTES)?));
+            }
         }
     }
     Err(format!("stopped after {MAX_REDIRECTS} redirects").into())
-}
-
-fn read(mut body: Body) -> Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    while let Some(chunk) = body.chunk()? {
-        bytes.extend_from_slice(&chunk);
-        Error::when(bytes.len() > MAX_FILE_BYTES, "the download is larger than 64 MiB")?;
-    }
-    Ok(bytes)
 }
 
 #[cfg(test)]
@@ -87,6 +80,6 @@ mod tests {
     #[test]
     fn an_endless_body_is_refused() {
         let error = download(&format!("http://{}/endless", serve())).unwrap_err();
-        assert_eq!(error.text(), "the download is larger than 64 MiB");
+        assert_eq!(error.text(), "the response is larger than 67108864 bytes");
     }
 }

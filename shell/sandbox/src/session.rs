@@ -48,6 +48,9 @@ pub struct Session {
     pub error: Option<OwnedFd>,
     /// The terminal, for its size.
     pub terminal: Option<OwnedFd>,
+    /// Whether the end of the client's input ends the session: it is attached to a standard input
+    /// that stays open, so the container would never notice.
+    pub ends_with_input: bool,
     /// Connections that end with it.
     links: Vec<OwnedFd>,
 }
@@ -141,7 +144,7 @@ impl Runtime {
         let (error, far_error) = stream(streams.stderr, Way::Out).map_err(failed)?;
         let fds = [far_input.as_fd(), far_output.as_fd(), far_error.as_fd()];
         let (link, _) = ask(&dir, &request, &fds)?;
-        Ok(Session { input, output, error, terminal: None, links: vec![link] })
+        Ok(Session { input, output, error, links: vec![link], ..Session::default() })
     }
 
     /// Attaches to a container that runs. Its outputs end when it has ended.
@@ -170,6 +173,7 @@ impl Runtime {
                     session.terminal = Some(fd.try_clone().map_err(failed)?);
                 }
                 session.input = streams.stdin.then_some(fd);
+                session.ends_with_input = streams.stdin && !once;
             }
         }
         Ok(session)

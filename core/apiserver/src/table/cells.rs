@@ -19,6 +19,8 @@ pub(super) fn cell(function: &str, object: &Value, now: Timestamp) -> Value {
     let made: String = match function {
         "age" => since(text(object, "/metadata/creationTimestamp"), now),
         "none" => "<none>".to_owned(),
+        "health" if text(object, "/conditions/0/status") == "True" => "Healthy".to_owned(),
+        "health" => "Unhealthy".to_owned(),
         "pod_ready" => pod(object, now).ready,
         "pod_status" => pod(object, now).status,
         "pod_restarts" => pod(object, now).restarts,

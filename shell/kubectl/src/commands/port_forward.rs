@@ -5,6 +5,7 @@ use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use knarr_api_core::json::text;
 use knarr_kubectl_core::pods::Forward;
@@ -42,7 +43,9 @@ pub(super) fn run<'a>(cx: &'a Context<'a>) -> Result<()> {
     let (api, request) = (cx.api()?, pods::request(cx, &pod, "portforward")?);
     let link = match is_disabled("KUBECTL_PORT_FORWARD_WEBSOCKETS") {
         true => None,
-        false => Link::websocket(api, request.clone(), &format!("SPDY/3.1+{PROTOCOL}"))?,
+        false => {
+            Link::websocket(api, request.clone(), &format!("SPDY/3.1+{PROTOCOL}"), Duration::MAX)?
+        }
     };
     let link = link.map_or_else(|| Link::spdy(api, request, PROTOCOL), Ok);
     let (session, reader) =

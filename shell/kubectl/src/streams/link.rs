@@ -23,8 +23,6 @@ const QUEUE: usize = 16;
 pub(super) const CHUNK: usize = 32 << 10;
 /// Keeps load balancers from closing an idle session; upstream's period.
 pub(super) const PING_PERIOD: Duration = Duration::from_secs(5);
-/// A WebSocket that is silent for this many periods is closed; upstream's limit.
-const MAX_LOST_PINGS: u32 = 12;
 
 /// The messages of a WebSocket, or the bytes of a plain connection in pieces of any size.
 pub(crate) struct Link {
@@ -34,8 +32,14 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    /// `None` if the server or a proxy does not offer this subprotocol.
-    pub(crate) fn websocket(api: &Api, request: Request, protocol: &str) -> Result<Option<Self>> {
+    /// `None` if the server or a proxy does not offer this subprotocol. The link ends if the server
+    /// sends nothing for `max_silence`.
+    pub(crate) fn websocket(
+        api: &Api,
+        request: Request,
+        protocol: &str,
+        max_silence: Duration,
+    ) -> Result<Option<Self>> {
         let mut request = request
             .method(Method::GET)
             .header(header::CONNECTION, "Upgrade")
@@ -50,7 +54,7 @@ impl Link {
         {
             return Ok(None);
         }
-        Self::start(response, |it, link| pump_messages(it, link, PING_PERIOD)).map(Some)
+        Self::start(response, |it, link| pump_messages(it, link, max_silence)).map(Some)
     }
 
     pub(crate) fn spdy(api: &Api, request: Request, protocol: &str) -> Result<Self> {
@@ -76,7 +80,7 @@ impl Link {
 
     fn start<F>(
         response: http::Response<Incoming>,
-        pump: fn(TokioIo<Upgraded>, Self) -> F,
+        pump: impl FnOnce(TokioIo<Upgraded>, Self) -> F,
     ) -> Result<Self>
     where
         F: Future<Output = ()> + Send + 'static,
@@ -94,14 +98,14 @@ impl Link {
 async fn pump_messages(
     connection: impl AsyncRead + AsyncWrite + Unpin,
     link: Link,
-    period: Duration,
+    max_silence: Duration,
 ) {
     let Link { sender, mut receiver } = link;
     let (mut sink, mut source) =
         WebSocketStream::from_raw_socket(connection, Role::Client, None).await.split();
     let write = async {
         // Also during an upload, in which the pongs are all that arrives.
-        let mut pings = tokio::time::interval(period);
+        let mut pings = tokio::time::interval(PING_PERIOD);
         pings.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let message = tokio::select! {
@@ -115,7 +119,7 @@ async fn pump_messages(
         }
     };
     let read = async {
-        while let Ok(Some(Ok(message))) = timeout(period * MAX_LOST_PINGS, source.next()).await {
+        while let Ok(Some(Ok(message))) = timeout(max_silence, source.next()).await {
             match message {
                 Message::Binary(bytes) => drop(sender.send(bytes).await),
                 Message::Close(_) => break,

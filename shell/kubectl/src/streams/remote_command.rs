@@ -2,6 +2,7 @@
 
 use std::io::{self, Read, Write};
 use std::sync::{Arc, mpsc};
+use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use knarr_api_core::json::{items, text};
@@ -20,6 +21,8 @@ const STDERR: u8 = 2;
 const STATUS: u8 = 3;
 const RESIZE: u8 = 4;
 const CLOSE: u8 = 255;
+/// Twelve pings without a pong; upstream's limit.
+const MAX_SILENCE: Duration = Duration::from_secs(61);
 
 /// The error of a session that ends without a status.
 pub(crate) const LOST: &str = "lost connection to the container";
@@ -110,7 +113,7 @@ impl Process {
             .switch("tty", mode == Mode::Terminal);
         let link = match is_disabled("KUBECTL_REMOTE_COMMAND_WEBSOCKETS") {
             true => None,
-            false => Link::websocket(api, request.clone(), "v5.channel.k8s.io")?,
+            false => Link::websocket(api, request.clone(), "v5.channel.k8s.io", MAX_SILENCE)?,
         };
         let (input, source) = match link {
             Some(link) => (Input::WebSocket(link.sender), Source::WebSocket(link.receiver)),

@@ -177,7 +177,7 @@ async fn converse(
     };
     tokio::select! {
         status = ended => status,
-        () = listen(session, protocol, client, source) => None,
+        status = listen(session, protocol, client, source) => status,
     }
 }
 
@@ -195,20 +195,20 @@ async fn pump(from: Option<OwnedFd>, channel: Option<u8>, client: &Client) -> Op
     Some(())
 }
 
-/// Listens to the client until it is gone.
+/// Listens to the client until it is gone, or with a `Status` until it detaches.
 async fn listen(
     mut session: Session,
     protocol: Protocol,
     client: &Client,
     source: &mut SplitStream<Socket>,
-) {
+) -> Option<serde_json::Value> {
     let input = session.input.take();
     let mut input = input.and_then(|fd| pipe::Sender::from_owned_fd_unchecked(fd).ok());
     while let Some(Ok(message)) = source.next().await {
         let data = match message {
             Message::Binary(data) => data,
             Message::Text(text) => Bytes::from(text),
-            Message::Close(_) => return,
+            Message::Close(_) => return None,
             _ => continue,
         };
         match channels::input(protocol, &data) {
@@ -216,12 +216,13 @@ async fn listen(
                 let Some(open) = &mut input else { continue };
                 let taken = tokio::select! {
                     written = open.write_all(&bytes) => written.is_ok(),
-                    () = stalled(&client.sink) => return,
+                    () = stalled(&client.sink) => return None,
                 };
                 if !taken {
                     input = None;
                 }
             }
+            Input::End if session.ends_with_input => return Some(channels::exited(0)),
             Input::End => {
                 input = None;
                 Runtime::close_input(&mut session);
@@ -230,6 +231,7 @@ async fn listen(
             Input::Nothing => {}
         }
     }
+    None
 }
 
 /// Ends when a client that is not listened to is gone.
