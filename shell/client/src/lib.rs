@@ -8,6 +8,7 @@
 mod backoff;
 mod connection;
 mod dialer;
+mod initial_list;
 mod remote;
 mod retry;
 mod servers;
@@ -268,7 +269,8 @@ impl Client {
     }
 
     /// Watches a collection with `query` (encoded, without `watch`). With an empty query or
-    /// `resourceVersion=0` it starts with all existing objects.
+    /// `resourceVersion=0` it starts with all existing objects. `sendInitialEvents=true` works on
+    /// every server: a LIST replaces a streaming list that is refused.
     ///
     /// # Errors
     /// [`ClientError`] when the watch is not granted.
@@ -278,20 +280,30 @@ impl Client {
         namespace: &str,
         query: &str,
     ) -> Result<WatchStream, ClientError> {
-        let target = format!("{}?watch=true&{query}", resource.path(namespace));
-        self.open_watch(&target).await
+        match initial_list::is_requested(query) {
+            true => self.watch_with_list(resource, namespace, query).await,
+            false => self.open_watch(resource, namespace, query).await,
+        }
     }
 
     /// Boxed as [`Self::round_trip`] is.
-    fn open_watch<'a>(&'a self, target: &'a str) -> BoxFuture<'a, WatchStream> {
-        match &self.transport {
-            Transport::InProcess(server) => Box::pin(async move {
-                let (method, body) = (Method::Get, Bytes::new());
-                let request = RawRequest { method, target, content_type: JSON, agent: "", body };
-                server.watch(request).await.map(WatchStream::in_process)
-            }),
-            Transport::Tls(remote) => Box::pin(remote.watch(target)),
-        }
+    fn open_watch(
+        &self,
+        resource: Resource,
+        namespace: &str,
+        query: &str,
+    ) -> BoxFuture<'_, WatchStream> {
+        let target = format!("{}?watch=true&{query}", resource.path(namespace));
+        Box::pin(async move {
+            let (method, target, body) = (Method::Get, &*target, Bytes::new());
+            let request = RawRequest { method, target, content_type: JSON, agent: "", body };
+            match &self.transport {
+                Transport::InProcess(server) => {
+                    server.watch(request).await.map(WatchStream::in_process)
+                }
+                Transport::Tls(remote) => remote.watch(target).await,
+            }
+        })
     }
 }
 

@@ -1,5 +1,6 @@
 //! The client side of a watch, identical for both transports.
 
+use std::collections::VecDeque;
 use std::fmt;
 use std::sync::LazyLock;
 
@@ -79,7 +80,11 @@ pub trait EventSource: Send + Sync {
 }
 
 /// A watch in progress.
-pub struct WatchStream(Source);
+pub struct WatchStream {
+    /// Items that come before those of the source.
+    first: VecDeque<StreamItem>,
+    source: Source,
+}
 
 enum Source {
     InProcess(Box<dyn EventSource>),
@@ -88,11 +93,15 @@ enum Source {
 
 impl WatchStream {
     pub(crate) fn in_process(watcher: Box<dyn EventSource>) -> Self {
-        Self(Source::InProcess(watcher))
+        Self { first: VecDeque::new(), source: Source::InProcess(watcher) }
     }
 
     pub(crate) fn remote(body: Incoming, server: Current) -> Self {
-        Self(Source::Remote(body, Lines::default(), server))
+        Self { first: VecDeque::new(), source: Source::Remote(body, Lines::default(), server) }
+    }
+
+    pub(crate) fn preceded_by(self, first: VecDeque<StreamItem>) -> Self {
+        Self { first, ..self }
     }
 
     /// Waits for the next item. Cancel safe.
@@ -100,7 +109,11 @@ impl WatchStream {
     /// # Errors
     /// [`WatchError`]; the watch has then ended.
     pub async fn next(&mut self) -> Result<StreamItem, WatchError> {
-        match &mut self.0 {
+        if let Some(item) = self.first.pop_front() {
+            return Ok(item);
+        }
+        self.first.shrink_to_fit();
+        match &mut self.source {
             Source::InProcess(watcher) => watcher.next().await,
             Source::Remote(body, lines, server) => tokio::select! {
                 biased;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use knarr_api_core::{Reason, Resource, encoded};
 use knarr_client::{Backoff, Client, EventType, StreamItem, WatchError, WatchStream};
@@ -12,6 +12,8 @@ use tracing::warn;
 
 const FIRST_RETRY: Duration = Duration::from_millis(50);
 const LAST_RETRY: Duration = Duration::from_secs(10);
+/// A watch that the server closes sooner has failed.
+const SHORTEST_WATCH: Duration = Duration::from_secs(1);
 
 pub(crate) type Sender = mpsc::Sender<(Resource, Change)>;
 
@@ -82,7 +84,8 @@ pub async fn reflect(client: Client, scope: Scope, restart: Arc<Restart>, send: 
     };
     let mut cursor = Cursor::default();
     let first = Backoff::new(FIRST_RETRY, LAST_RETRY);
-    let mut backoff = first.clone();
+    // For watches that are refused, and for those that fail once open.
+    let (mut backoff, mut reopening) = (first.clone(), first.clone());
     while !send.is_closed() {
         let (query, begins) = cursor.begin(restart.asked());
         match client.watch(resource, "", &format!("{query}{selector}")).await {
@@ -93,8 +96,11 @@ pub async fn reflect(client: Client, scope: Scope, restart: Arc<Restart>, send: 
                 {
                     return;
                 }
-                if !follow(stream, resource, &mut cursor, &restart, &send).await {
-                    return;
+                let opened = Instant::now();
+                match follow(stream, resource, &mut cursor, &restart, &send).await {
+                    Some(least) if opened.elapsed() < least => reopening.sleep().await,
+                    Some(_) => reopening = first.clone(),
+                    None => return,
                 }
             }
             Err(error) => {
@@ -111,20 +117,21 @@ pub async fn reflect(client: Client, scope: Scope, restart: Arc<Restart>, send: 
     }
 }
 
-/// Passes a watch on until it ends; whether anybody still listens.
+/// Passes a watch on until it ends. Returns how long it must have lasted to be reopened without a
+/// pause, or `None` if the receiver is gone.
 async fn follow(
     mut stream: WatchStream,
     resource: Resource,
     cursor: &mut Cursor,
     restart: &Restart,
     send: &Sender,
-) -> bool {
+) -> Option<Duration> {
     loop {
         let item = tokio::select! {
             item = stream.next() => item,
             () = restart.notify.notified() => {
                 cursor.begin_anew();
-                return true;
+                return Some(Duration::ZERO);
             }
         };
         match item {
@@ -132,14 +139,14 @@ async fn follow(
                 if let Some(change) = cursor.handle(to_watch_item(item))
                     && send.send((resource, change)).await.is_err()
                 {
-                    return false;
+                    return None;
                 }
             }
-            Err(WatchError::Closed) => return true,
+            Err(WatchError::Closed) => return Some(SHORTEST_WATCH),
             Err(error) => {
                 warn!(%resource, %error, "watch failed; starting a new one");
                 cursor.begin_anew();
-                return true;
+                return Some(LAST_RETRY);
             }
         }
     }
