@@ -7,6 +7,7 @@ use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+use core::time::Duration;
 
 use knarr_api_core::Resource;
 use knarr_reconcile_core::{
@@ -19,6 +20,9 @@ use crate::fields::{NAMESPACES, PODS, items, stamp};
 use crate::service_account::namespace_of;
 
 const FINALIZER: &str = "kubernetes";
+/// Upstream's delay before a namespace is emptied. `kubectl delete -f` of a file that begins with
+/// its Namespace relies on it to find the other objects.
+const GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// The controller's definition. `resources` are all namespaced ones that can be watched and
 /// deleted.
@@ -48,8 +52,11 @@ fn of_leaving(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
 
 fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let Some(row) = view.get(NAMESPACES, &key.object) else { return Plan::none() };
-    if !row.meta.deleting() {
-        return Plan::none();
+    let Some(deleted) = row.meta.deletion_timestamp else { return Plan::none() };
+    // A timestamp in the future is from a clock that is off, and must not delay the deletion.
+    let age = Duration::try_from(ctx.now.duration_since(deleted)).unwrap_or(GRACE_PERIOD);
+    if age < GRACE_PERIOD {
+        return Plan::none().again_after(GRACE_PERIOD.saturating_sub(age));
     }
     let name = &row.key.name;
     let resources: Vec<Resource> = ctx

@@ -46,7 +46,7 @@ impl<'a> Set<'a> {
 
     /// The new and the old Pod of every node that has some or should have one; `None` where there
     /// are more than that.
-    fn pairs(&self) -> impl Iterator<Item = (&'a str, Option<Pair<'a>>)> {
+    fn pairs(&self) -> impl Iterator<Item = (&'a CachedObject, Option<Pair<'a>>)> {
         let nodes = self.view.all(NODES);
         let nodes = nodes.filter(|node| {
             !self.on(&node.key.name).is_empty() || self.placement.fit(node) == Fit::Runs
@@ -56,7 +56,7 @@ impl<'a> Set<'a> {
             let (new, old): (Vec<&CachedObject>, Vec<&CachedObject>) =
                 alive.partition(|pod| self.is_updated(pod));
             let pair = (new.first().copied(), old.first().copied());
-            (node.key.name.as_str(), (new.len() < 2 && old.len() < 2).then_some(pair))
+            (node, (new.len() < 2 && old.len() < 2).then_some(pair))
         })
     }
 
@@ -88,17 +88,28 @@ impl<'a> Set<'a> {
 
     fn surge(&self) -> Plan {
         let (mut surging, mut urgent, mut candidates) = (0, Vec::new(), Vec::new());
+        // Old Pods on nodes that get no new one, and the available Pods beyond the desired number.
+        let (mut broken, mut retired, mut spare) = (Vec::new(), Vec::new(), 0_isize);
         for (node, pair) in self.pairs() {
+            let runs = self.placement.fit(node) == Fit::Runs;
+            let serving = pair.and_then(|(new, old)| old.or(new));
+            let is_available = serving.is_some_and(|pod| self.is_available(pod));
+            spare += isize::from(is_available) - isize::from(runs);
             match pair {
                 None => surging += 1,
-                Some((None, Some(old))) if self.is_available(old) => candidates.push(node),
-                Some((None, Some(_))) => urgent.push(node),
+                Some((None, Some(old))) => match (runs, is_available) {
+                    (true, true) => candidates.push(node.key.name.as_str()),
+                    (true, false) => urgent.push(node.key.name.as_str()),
+                    (false, true) => retired.push(old),
+                    (false, false) => broken.push(old),
+                },
                 Some((Some(new), Some(_))) if !self.is_available(new) => surging += 1,
                 _ => {}
             }
         }
+        broken.extend(retired.into_iter().take(usize::try_from(spare).unwrap_or(0)));
         let room = usize::try_from(self.bound("maxSurge", 0) - surging).unwrap_or(0);
         urgent.extend(candidates.into_iter().take(room));
-        self.act(Plan::none(), &urgent, Vec::new())
+        self.act(Plan::none(), &urgent, broken)
     }
 }
