@@ -139,3 +139,21 @@ spec:
         assert_eq!(machine.kubectl("api-resources --api-group=wardle.example.com -o name"), "");
     });
 }
+
+#[test]
+fn every_group_version_has_a_local_api_service() {
+    alone(|machine| {
+        let _up = machine.up();
+        for name in ["v1.", "v1.apps", "v1.gateway.networking.k8s.io"] {
+            machine.wait(&format!("apiservice/{name}"), "create");
+            machine.wait(&format!("apiservice/{name}"), "condition=Available");
+        }
+        assert_eq!(machine.value("apiservice/v1.apps", ".spec.groupPriorityMinimum"), "17800");
+        machine.kubectl("delete apiservice v1.apps --wait=false");
+        machine.wait("apiservice/v1.apps", "create");
+
+        machine.wait("apiservice/v1.k8s.cni.cncf.io", "create");
+        machine.kubectl("delete crd network-attachment-definitions.k8s.cni.cncf.io");
+        machine.wait("apiservice/v1.k8s.cni.cncf.io", "delete");
+    });
+}

@@ -140,3 +140,42 @@ fn a_set_is_pruned() {
         assert!(left.contains("/a\n") && !left.contains("/b\n"), "{left}");
     });
 }
+
+#[test]
+fn a_preinstalled_crd_is_replaced_without_conflicts() {
+    alone(|machine| {
+        let _up = machine.up();
+        for name in ["httproutes.gateway.networking.k8s.io", "ippools.network.knarr.io"] {
+            machine.wait(&format!("crd/{name}"), "create");
+            let mut crd = machine.json(&format!("get crd {name}"));
+            crd["metadata"] = serde_json::json!({"name": name,
+                "annotations": crd["metadata"]["annotations"]});
+            let mut apply = |manager: &str| {
+                crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["description"] =
+                    manager.into();
+                let file = machine.path("crd.json");
+                std::fs::write(&file, crd.to_string()).unwrap();
+                let flags = format!("--server-side --field-manager {manager}");
+                machine.try_kubectl(&format!("apply {flags} -f {}", file.display()))
+            };
+            apply("installer").success();
+            let refusal = apply("other").failure();
+            assert!(refusal.contains(r#"with "installer""#), "{refusal}");
+        }
+    });
+}
+
+#[test]
+fn a_file_that_begins_with_its_namespace_is_deleted_without_errors() {
+    alone(|machine| {
+        let _up = machine.up();
+        let mut file = "{apiVersion: v1, kind: Namespace, metadata: {name: app}}\n".to_owned();
+        for at in 0..5 {
+            let metadata = format!("{{name: c{at}, namespace: app}}");
+            file += &format!("---\n{{apiVersion: v1, kind: ConfigMap, metadata: {metadata}}}\n");
+        }
+        let file = format!("---\n{file}");
+        machine.apply(&file);
+        assert_eq!(machine.kubectl_with("delete -f -", &file).lines().count(), 6);
+    });
+}

@@ -1,49 +1,128 @@
-//! Streaming over plain WebSockets, as upstream's conformance tests and older clients use them.
+//! Streams and watches over plain WebSockets, as browsers and client libraries use them.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use knarr_e2e::{PATIENCE, Running, alone};
+use base64::Engine as _;
+use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD};
+use knarr_e2e::{Machine, PATIENCE, Running, alone, eventually};
+use serde_json::Value;
 
 use crate::manifests::busybox;
 
-/// The messages of a WebSocket until its other side closes it, (is text, bytes), by way of a
-/// `kubectl proxy`.
-fn messages(proxy: &str, path: &str, protocol: Option<&str>) -> Vec<(bool, Vec<u8>)> {
-    let mut stream = TcpStream::connect(proxy).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
-    let protocol = protocol.map(|name| format!("Sec-WebSocket-Protocol: {name}\r\n"));
-    let protocol = protocol.unwrap_or_default();
-    write!(
-        stream,
-        "GET /api/v1/namespaces/default/pods/box/{path} HTTP/1.1\r\nHost: {proxy}\r\n\
-         Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
-         Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n{protocol}\r\n"
-    )
-    .unwrap();
-    let mut head = Vec::new();
-    while !head.ends_with(b"\r\n\r\n") {
-        let mut byte = [0];
-        stream.read_exact(&mut byte).unwrap();
-        head.extend(byte);
+/// A connection through `kubectl proxy`, and the head of the response to its upgrade request.
+struct Socket {
+    stream: TcpStream,
+    head: String,
+}
+
+impl Socket {
+    fn open(proxy: &str, path: &str, headers: &str) -> Self {
+        let mut stream = TcpStream::connect(proxy).unwrap();
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        write!(
+            stream,
+            "GET /api/v1/namespaces/default/{path} HTTP/1.1\r\nHost: {proxy}\r\n\
+             Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
+             Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n{headers}\r\n"
+        )
+        .unwrap();
+        let mut head = Vec::new();
+        while !head.ends_with(b"\r\n\r\n") {
+            let mut byte = [0];
+            stream.read_exact(&mut byte).unwrap();
+            head.extend(byte);
+        }
+        Self { stream, head: String::from_utf8(head).unwrap().to_lowercase() }
     }
-    let head = String::from_utf8(head).unwrap();
-    assert!(head.starts_with("HTTP/1.1 101"), "{head}");
-    assert!(head.to_lowercase().contains(&protocol.trim().to_lowercase()), "{head}");
-    let mut messages = Vec::new();
-    loop {
-        let mut start = [0; 2];
-        stream.read_exact(&mut start).unwrap();
-        let [kind, length] = start;
-        assert!(length < 126, "a short message");
+
+    /// Asserts that the server upgraded to this subprotocol.
+    fn upgraded(self, protocol: Option<&str>) -> Self {
+        assert!(self.head.starts_with("http/1.1 101"), "{}", self.head);
+        let agreed = self.head.lines().find_map(|it| it.strip_prefix("sec-websocket-protocol: "));
+        assert_eq!(agreed, protocol);
+        self
+    }
+
+    fn read<const N: usize>(&mut self) -> [u8; N] {
+        let mut bytes = [0; N];
+        self.stream.read_exact(&mut bytes).unwrap();
+        bytes
+    }
+
+    /// Sends a short text message, with a mask of zeros.
+    fn send(&mut self, text: &str) {
+        let head = [0x81, 0x80 | u8::try_from(text.len()).unwrap(), 0, 0, 0, 0];
+        self.stream.write_all(&[&head, text.as_bytes()].concat()).unwrap();
+    }
+}
+
+impl Iterator for Socket {
+    /// Whether a message is text, and its data.
+    type Item = (bool, Vec<u8>);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let [kind, length] = self.read();
+        let length = if length == 126 { u16::from_be_bytes(self.read()) } else { length.into() };
         let mut data = vec![0; length.into()];
-        stream.read_exact(&mut data).unwrap();
+        self.stream.read_exact(&mut data).unwrap();
         match kind {
-            0x81 | 0x82 => messages.push((kind == 0x81, data)),
-            0x88 => return messages,
-            other => panic!("a frame that nobody expects: {other:#x}"),
+            0x81 | 0x82 => Some((kind == 0x81, data)),
+            0x88 => None,
+            other => panic!("unexpected frame: {other:#x}"),
         }
     }
+}
+
+fn offer(protocol: Option<&str>) -> String {
+    protocol.map(|name| format!("Sec-WebSocket-Protocol: {name}\r\n")).unwrap_or_default()
+}
+
+/// All messages of a stream of the Pod `box`.
+fn messages(proxy: &str, path: &str, protocol: Option<&str>) -> Vec<(bool, Vec<u8>)> {
+    Socket::open(proxy, &format!("pods/box/{path}"), &offer(protocol)).upgraded(protocol).collect()
+}
+
+/// Starts `kubectl proxy`, and returns its address.
+fn proxy(machine: &Machine, flags: &str) -> (Running, String) {
+    let mut command = machine.kubectl_command(&format!("proxy --port=0 --reject-paths=^$ {flags}"));
+    let proxy = Running::start("kubectl proxy", &mut command);
+    let line = proxy.line("an address", |line| line.starts_with("Starting to serve on "));
+    (proxy, line.rsplit(' ').next().unwrap().to_owned())
+}
+
+#[test]
+fn a_browser_watches_with_its_token_as_a_subprotocol() {
+    alone(|machine| {
+        let _up = machine.up();
+        machine.kubectl("create serviceaccount reader");
+        machine.kubectl("create role reader --verb watch --resource configmaps");
+        machine.kubectl("create rolebinding reader --role reader --serviceaccount default:reader");
+        machine.kubectl("create configmap a");
+        let token = machine.kubectl("create token reader");
+        machine.kubectl("config set-credentials nobody --username none");
+        let (_proxy, at) = proxy(machine, "--user nobody");
+        let open = |token: &str, more: &str| {
+            let token = BASE64_URL_SAFE_NO_PAD.encode(token.trim());
+            let protocols = format!("base64url.bearer.authorization.k8s.io.{token}, json");
+            let path = "configmaps?watch=1&fieldSelector=metadata.name%3Da";
+            Socket::open(&at, path, &(offer(Some(&protocols)) + more))
+        };
+        for wrong in ["wrong", ""] {
+            assert!(open(wrong, "").head.starts_with("http/1.1 401"));
+        }
+
+        let mut events = open(&token, "").upgraded(Some("json")).map(|(is_text, data)| {
+            assert!(is_text);
+            serde_json::from_slice::<Value>(&data).unwrap()["type"].take()
+        });
+        assert_eq!(events.next().unwrap(), "ADDED");
+        let protobuf = "Accept: application/vnd.kubernetes.protobuf\r\n";
+        let (is_text, data) = open(&token, protobuf).upgraded(Some("json")).next().unwrap();
+        assert!(!is_text && data.starts_with(b"\x0a\x05ADDED"), "{data:?}");
+        machine.kubectl("delete configmap a");
+        assert_eq!(events.next().unwrap(), "DELETED");
+    });
 }
 
 #[test]
@@ -51,12 +130,10 @@ fn commands_and_logs_come_over_plain_websockets() {
     alone(|machine| {
         let _up = machine.up();
         machine.import("busybox");
-        machine.apply(&busybox("box", "echo alive; sleep 1000000"));
+        machine.apply(&busybox("box", "echo alive; nc -ll -p 80 -e cat"));
         machine.wait("pod/box", "condition=Ready");
-        let mut command = machine.kubectl_command("proxy --port=0 --reject-paths=^$");
-        let proxy = Running::start("kubectl proxy", &mut command);
-        let line = proxy.line("an address", |line| line.starts_with("Starting to serve on "));
-        let at = line.rsplit(' ').next().unwrap();
+        let (_proxy, at) = proxy(machine, "");
+        let at = at.as_str();
 
         let exec = "exec?stdout=1&stderr=1&container=main&command=echo&command=a%20test";
         let bytes = |list: &[&[u8]]| -> Vec<(bool, Vec<u8>)> {
@@ -79,5 +156,16 @@ fn commands_and_logs_come_over_plain_websockets() {
         }
         let text = messages(at, "log", Some("base64.binary.k8s.io"));
         assert_eq!(text, [(true, Vec::new()), (true, b"YWxpdmUK".to_vec())]);
+
+        let listens = || machine.kubectl("exec box -- netstat -ltn").contains(":80 ");
+        eventually(PATIENCE, "the Pod listens", listens);
+        let (path, protocol) = ("pods/box/portforward?ports=80", Some("v4.base64.channel.k8s.io"));
+        let mut socket = Socket::open(at, path, &offer(protocol)).upgraded(protocol);
+        let encoded = |channel, data: &[u8]| format!("{channel}{}", BASE64_STANDARD.encode(data));
+        socket.send(&encoded(0, b"echo"));
+        let expected = [encoded(0, &[80, 0]), encoded(1, &[80, 0]), encoded(0, b"echo")];
+        assert_eq!(socket.take(3).collect::<Vec<_>>(), expected.map(|it| (true, it.into_bytes())));
+        let mut socket = Socket::open(at, path, "").upgraded(None);
+        assert_eq!(socket.next(), Some((false, vec![0, 80, 0])));
     });
 }

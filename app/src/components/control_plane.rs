@@ -132,6 +132,7 @@ impl ControlPlane {
             tasks.spawn(server.clone().stay_announced(shutdown.clone()));
         }
         tasks.spawn(server.clone().check_api_services(shutdown.clone()));
+        tasks.spawn(server.clone().register_api_services(shutdown.clone()));
         tasks.spawn(server.clone().keep_flow_control(shutdown.clone()));
         ensure_tokens(&server, data, authority.certificate(), joined.known_urls()).await?;
         let kubeconfig = knarr_paths::kubeconfig(data);

@@ -34,7 +34,7 @@ use crate::streams::{proxied, service_host, slices_of};
 use crate::views::Views;
 use crate::webhook::ServiceReference;
 
-const API_SERVICES: GroupResource<'_> =
+pub(crate) const API_SERVICES: GroupResource<'_> =
     GroupResource { group: "apiregistration.k8s.io", resource: "apiservices" };
 
 /// The APIServices that name a Service, and that of `metrics.k8s.io`, by name.
@@ -333,12 +333,14 @@ pub fn discovery_check(world: &World, name: &str) -> Result<ProxyTarget, Availab
     let found = kind.and_then(|kind| world.snapshot.tree(kind, &key)).ok_or_else(|| {
         Availability::missing("ServiceNotFound", format!("{service} is not present"))
     })?;
-    let ports = found["spec"]["ports"].as_array();
-    let Some(found) = ports.into_iter().flatten().find(|one| one["port"] == *port) else {
+    let mut ports = found["spec"]["ports"].as_array().into_iter().flatten();
+    let service_port = ports.find(|one| one["port"] == *port);
+    let has_endpoints = found["spec"]["type"] != "ExternalName";
+    if has_endpoints && service_port.is_none() {
         let why = format!("{service} is not listening on port {port}");
         return Err(Availability::missing("ServicePortError", why));
-    };
-    if slices_of(world, &key).is_empty() {
+    }
+    if has_endpoints && slices_of(world, &key).is_empty() {
         let why = format!("cannot find endpointslices for {service}");
         return Err(Availability::missing("EndpointsNotFound", why));
     }
@@ -346,7 +348,7 @@ pub fn discovery_check(world: &World, name: &str) -> Result<ProxyTarget, Availab
     let user = User { groups: ["system:masters".to_owned()].into(), ..user };
     let path = format!("/apis/{}/{}", own.group, own.version);
     own.target(world, path, identity(&user)).map_err(|_| {
-        let port = text(found, "/name");
+        let port = service_port.map_or("", |port| text(port, "/name"));
         let why = format!("endpointslices for {service} have no addresses with port name {port:?}");
         Availability::missing("MissingEndpoints", why)
     })

@@ -72,7 +72,7 @@ pub(crate) async fn identify(exchange: &Exchange, request: &Request) -> Result<U
     let Access { anonymous, has_other_tokens, .. } = &world.config.access;
     match (&request.credential, authenticate(world, &request.credential)) {
         (Credential::None, _) if !anonymous.takes(&request.path) => Err(unauthorized()),
-        (Credential::Token(token), Err(refusal)) if *has_other_tokens => {
+        (Credential::Token(token), Err(refusal)) if *has_other_tokens && !token.is_empty() => {
             let whose = exchange.verify_token(token.clone(), Vec::new()).await;
             authenticate(&exchange.world(), &whose.ok_or(refusal)?.0)
         }

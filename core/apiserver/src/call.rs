@@ -3,6 +3,7 @@
 //! Invariant: a request's body is read only after the request is authorized. Each read takes the
 //! keyspace lock by itself, so no request blocks the writes of others.
 
+use alloc::format;
 use alloc::string::String;
 use core::ops::RangeInclusive;
 
@@ -13,6 +14,7 @@ use knarr_api_core::ip::Cidr;
 use knarr_api_core::{Catalog, Kind, Reason, Status};
 use knarr_audit_core::Trail;
 use knarr_auth_core::{Anonymous, Authorizer};
+use knarr_gostd_core::duration::parse_nanos;
 use knarr_schema_core::Schema;
 
 use crate::admission::Plugins;
@@ -171,6 +173,7 @@ async fn dispatch(
     info: RequestInfo,
     user: &User,
 ) -> Result<Response, Status> {
+    check_timeout(&info)?;
     projection::check(request, &info)?;
     if !request.at.is_empty() {
         return past::serve(exchange, request, info).await;
@@ -208,6 +211,18 @@ async fn dispatch(
     let mut response = answer.unwrap_or_else(Response::from);
     response.warnings.extend(kind.definition.deprecation_warning.clone());
     Ok(response)
+}
+
+/// Refuses a `timeout` parameter that is no duration. Long-running requests do not have one.
+fn check_timeout(info: &RequestInfo) -> Result<(), Status> {
+    let text = info.query.get("timeout");
+    let is_long_running = info.verb == "watch" || flow::is_session(info);
+    if text.is_empty() || is_long_running || parse_nanos(text).is_some() {
+        return Ok(());
+    }
+    let why =
+        format!("invalid timeout specified in the request URL - time: invalid duration {text:?}");
+    Err(Status::bad_request(why))
 }
 
 /// The refusal of what [`serves`] does not have: there is no such path, or no such method on it.

@@ -69,14 +69,14 @@ impl DeleteOptions {
             }
         };
         let queried = |key: &str| Some(info.query.get(key)).filter(|value| !value.is_empty());
-        let grace = match queried("gracePeriodSeconds") {
-            Some(text) => Some(text.parse().map_err(|_| {
-                Status::bad_request(format!("invalid gracePeriodSeconds {text:?}"))
-            })?),
-            None => tree["gracePeriodSeconds"].as_i64(),
-        };
+        let grace = info.query.int("gracePeriodSeconds")?.or(tree["gracePeriodSeconds"].as_i64());
         let policy = queried("propagationPolicy").or(tree["propagationPolicy"].as_str());
-        let orphan = tree["orphanDependents"].as_bool();
+        // As upstream, a body replaces these parameters.
+        let in_query = |key: &str| body.is_empty() && info.query.has(key);
+        let orphan = match in_query("orphanDependents") {
+            true => Some(info.query.flag("orphanDependents")),
+            false => tree["orphanDependents"].as_bool(),
+        };
         if let Some((policy, _)) = policy.zip(orphan) {
             let why = "orphanDependents and deletionPropagation cannot be both set";
             return Err(refused(Cause::invalid("propagationPolicy", &policy.into(), why)));
@@ -92,7 +92,10 @@ impl DeleteOptions {
                 return Err(refused(cause));
             }
         };
-        let precondition = |key: &str| tree["preconditions"][key].as_str().map(str::to_owned);
+        let precondition = |key: &str| match in_query(key) && info.verb == "delete" {
+            true => queried(key).map(str::to_owned),
+            false => tree["preconditions"][key].as_str().map(str::to_owned),
+        };
         Ok(Self {
             grace,
             propagation,

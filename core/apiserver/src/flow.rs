@@ -67,7 +67,7 @@ fn cost(world: &World, info: &RequestInfo) -> Cost {
     match info.verb {
         "list" => Cost::Seats(list_seats(world, info)),
         // It begins with what a list would tell.
-        "watch" if begins || info.query.get("sendInitialEvents") == "true" => {
+        "watch" if begins || info.query.flag("sendInitialEvents") => {
             Cost::Seats(list_seats(world, info))
         }
         // Nobody hears of a token.

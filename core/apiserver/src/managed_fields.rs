@@ -74,6 +74,8 @@ static RESET_FIELDS: &[(&str, &str, &str, ResetFields)] = &[
     ("resource.k8s.io", "resourceclaims", "status", STATUS_ALONE),
     ("storage.k8s.io", "volumeattachments", "status", STATUS_ALONE),
 ];
+/// How a conflict names the manager of the preinstalled CRDs.
+const PREINSTALLED: &str = "\"kube-apiserver\" using ";
 const STATUS_ALONE: ResetFields = except(&["spec", "metadata"]);
 
 const fn except(paths: &'static [&'static str]) -> ResetFields {
@@ -236,7 +238,18 @@ impl ManagedFields<'_> {
         config: &Value,
         mode: Mode,
     ) -> Result<Value, Status> {
-        self.with(|fields| fields.apply(live, config, self.manager, mode)).map_err(refused)
+        let apply = |mode| self.with(|fields| fields.apply(live, config, self.manager, mode));
+        let is_crd = !self.kind.custom && self.kind.kind == "CustomResourceDefinition";
+        match apply(mode) {
+            // Upstream has no preinstalled CRDs, so installers do not expect these conflicts.
+            Err(Refusal::Conflicts(conflicts))
+                if is_crd && conflicts.iter().all(|it| it.manager.starts_with(PREINSTALLED)) =>
+            {
+                apply(Mode::Force)
+            }
+            applied => applied,
+        }
+        .map_err(refused)
     }
 
     /// Gives the object the owners that what was `sent` to its subresource has.

@@ -24,14 +24,14 @@ use crate::request::{Query, Request, RequestInfo};
 use crate::response::{Body, JSON, Response};
 use crate::stored::readable;
 use crate::subresource::Subresource;
-use crate::table::{self, RowObject};
+use crate::table::{self, RowObject, TableOptions};
 use crate::watch::{WatchSpec, WatchStart};
 
 /// How objects are shown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rendering {
     Object,
-    Table(RowObject),
+    Table(TableOptions),
     Metadata,
 }
 
@@ -48,7 +48,10 @@ impl Rendering {
     /// The rendering that a request asks for with `Accept` and `includeObject`.
     pub(crate) fn requested(request: &Request, info: &RequestInfo) -> Result<Self, Status> {
         match Self::of(&request.accept) {
-            Self::Table(_) => RowObject::parse(info.query.get("includeObject")).map(Self::Table),
+            Self::Table(options) => {
+                let row = RowObject::parse(info.query.get("includeObject"))?;
+                Ok(Self::Table(TableOptions { row, ..options }))
+            }
             other => Ok(other),
         }
     }
@@ -57,13 +60,17 @@ impl Rendering {
     pub(crate) fn of(accept: &str) -> Self {
         for media in accept.split(',') {
             let has = |word: &str| media.split(';').any(|part| part.trim() == word);
-            if has("g=meta.k8s.io") && has("v=v1") {
-                if has("as=Table") {
-                    return Self::Table(RowObject::Metadata);
+            let table = |api_version| TableOptions { api_version, row: RowObject::Metadata };
+            let is_partial = has("as=PartialObjectMetadata") || has("as=PartialObjectMetadataList");
+            match has("g=meta.k8s.io") {
+                true if has("as=Table") && has("v=v1") => {
+                    return Self::Table(table("meta.k8s.io/v1"));
                 }
-                if has("as=PartialObjectMetadata") || has("as=PartialObjectMetadataList") {
-                    return Self::Metadata;
+                true if has("as=Table") && has("v=v1beta1") => {
+                    return Self::Table(table("meta.k8s.io/v1beta1"));
                 }
+                true if is_partial && has("v=v1") => return Self::Metadata,
+                _ => {}
             }
             if media.split(';').next().is_some_and(|kind| kind.trim() == "application/json")
                 && !media.contains("as=")
@@ -140,9 +147,9 @@ pub(crate) fn render(
     let mut object = tree(value).unwrap_or_default();
     set_revision(&mut object, revision);
     let shown = match rendering {
-        Rendering::Table(row) => {
+        Rendering::Table(options) => {
             let metadata = json!({"resourceVersion": revision.0.to_string()});
-            table::table(kind, &[object], row, metadata, now)
+            table::table(kind, &[object], options, metadata, now)
         }
         Rendering::Metadata => partial(object),
         Rendering::Object => object,
@@ -176,6 +183,9 @@ pub(crate) struct ListPage {
 /// How long a list may take to be read: with its defaults, upstream's server forgets after this
 /// time what there was when it began, and clients rely on being told so.
 const LIST_LIFETIME: SignedDuration = SignedDuration::from_mins(5);
+
+/// The longest timeout of a watch: a year.
+const MAX_WATCH_SECONDS: i64 = 365 * 24 * 3600;
 
 /// What a continue token holds.
 struct ContinueToken {
@@ -292,12 +302,7 @@ fn page(world: &World, info: &RequestInfo, range: KeyRange) -> Result<Page, Stat
 
 /// The page size; 0 is no limit.
 fn limit_of(query: &Query) -> Result<usize, Status> {
-    match query.get("limit") {
-        "" => Ok(0),
-        text => text.parse().map_err(|_| {
-            Status::bad_request(format!("strconv.ParseInt: parsing {text:?}: invalid syntax"))
-        }),
-    }
+    Ok(query.int("limit")?.and_then(|limit| limit.try_into().ok()).unwrap_or(0))
 }
 
 /// The keys that a list reads, and how many of them it needs at least: `usize::MAX` if it has to
@@ -325,8 +330,13 @@ pub(crate) fn continued(info: &RequestInfo) -> Result<Option<Revision>, Status> 
 /// The revision that a list is to show.
 pub(crate) fn list_revision(world: &World, info: &RequestInfo) -> Result<Revision, Status> {
     check_options(&info.query, false)?;
+    info.query.int("timeoutSeconds")?;
     let current = world.snapshot.revision();
     if let Some(token) = ContinueToken::of(&info.query)? {
+        if !matches!(info.query.get("resourceVersion"), "" | "0") {
+            let why = "specifying resource version is not allowed when using continue";
+            return Err(Status::bad_request(why));
+        }
         let age = world.now.as_second().saturating_sub(token.since);
         let is_over = token.at.is_some() && age > LIST_LIFETIME.as_secs();
         return if is_over { Err(token.expired()) } else { Ok(token.at.unwrap_or(current)) };
@@ -443,7 +453,7 @@ fn list_response(
         return Response::json(
             200,
             &match rendering {
-                Rendering::Table(row) => table::table(kind, &trees, row, metadata, now),
+                Rendering::Table(options) => table::table(kind, &trees, options, metadata, now),
                 _ => json!({
                     "kind": "PartialObjectMetadataList", "apiVersion": "meta.k8s.io/v1",
                     "metadata": metadata,
@@ -490,6 +500,7 @@ fn watch(
     let wanted = revision_of(query.get("resourceVersion"))?;
     let send_initial = query.flag("sendInitialEvents");
     check_options(query, true)?;
+    let timeout = query.int("timeoutSeconds")?.filter(|seconds| *seconds != 0);
     let unset = wanted == Revision(0) && (send_initial || !query.has("sendInitialEvents"));
     let start = match send_initial || unset {
         true => WatchStart::Initial,
@@ -501,7 +512,7 @@ fn watch(
         start,
         bookmarks: query.flag("allowWatchBookmarks"),
         mark_initial: send_initial,
-        timeout: query.get("timeoutSeconds").parse().ok(),
+        timeout: timeout.map(|seconds| seconds.clamp(0, MAX_WATCH_SECONDS).unsigned_abs()),
         audit: world.audit.clone(),
         is_projected: crate::projection::is_requested(info),
         kind: kind.clone(),

@@ -5,10 +5,11 @@ use alloc::format;
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
+use core::num::{IntErrorKind, ParseIntError};
 
 use bytes::Bytes;
 pub use knarr_api_core::User;
-use knarr_api_core::{Catalog, Kind, Method, ObjectKey, RequestAttributes};
+use knarr_api_core::{Catalog, Kind, Method, ObjectKey, RequestAttributes, Status};
 use knarr_audit_core::Trail;
 use knarr_gostd_core::percent;
 use knarr_mvcc_core::Revision;
@@ -111,9 +112,22 @@ impl Query {
         self.all(key).next().is_some()
     }
 
-    /// As Go's ParseBool has it, and `1` values; absent is false.
+    /// A boolean. As upstream, every value except `0` and `false` is true, even an empty one.
     pub(crate) fn flag(&self, key: &str) -> bool {
-        matches!(self.get(key), "true" | "1" | "True" | "TRUE" | "t" | "T")
+        self.all(key).next().is_some_and(|it| it != "0" && !it.eq_ignore_ascii_case("false"))
+    }
+
+    /// An integer; `None` if it is absent or empty.
+    pub(crate) fn int(&self, key: &str) -> Result<Option<i64>, Status> {
+        let text = self.get(key);
+        let refusal = |error: ParseIntError| {
+            let why = match error.kind() {
+                IntErrorKind::PosOverflow | IntErrorKind::NegOverflow => "value out of range",
+                _ => "invalid syntax",
+            };
+            Status::bad_request(format!("strconv.ParseInt: parsing {text:?}: {why}"))
+        };
+        (!text.is_empty()).then(|| text.parse().map_err(refusal)).transpose()
     }
 }
 

@@ -1,6 +1,6 @@
 //! Routes streaming requests to a node or Pod: logs, exec, attach, port-forward and proxy.
 //!
-//! Invariant: a proxy request goes only to a node or to a Pod's address.
+//! Invariant: a user's proxy request goes only to a node or to a Pod's address.
 
 use alloc::borrow::ToOwned;
 use alloc::format;
@@ -35,7 +35,7 @@ pub(crate) fn log(
     info: &RequestInfo,
     query: &str,
 ) -> Result<Response, Status> {
-    let wrong = wrong_log_options(&info.query);
+    let wrong = wrong_log_options(&info.query)?;
     if !wrong.is_empty() {
         return Err(Status::invalid_options("PodLogOptions", &wrong));
     }
@@ -52,7 +52,7 @@ pub(crate) fn log(
 }
 
 /// What is wrong with PodLogOptions.
-fn wrong_log_options(query: &Query) -> Vec<Cause> {
+fn wrong_log_options(query: &Query) -> Result<Vec<Cause>, Status> {
     let numbers = [
         ("tailLines", 0, "must be greater than or equal to 0"),
         ("limitBytes", 1, "must be greater than 0"),
@@ -60,7 +60,7 @@ fn wrong_log_options(query: &Query) -> Vec<Cause> {
     ];
     let mut wrong: Vec<Cause> = Vec::new();
     for (name, least, rule) in numbers {
-        let number = query.get(name).parse::<i64>().ok().filter(|number| *number < least);
+        let number = query.int(name)?.filter(|number| *number < least);
         wrong.extend(number.map(|number| Cause::invalid(name, &number.into(), rule)));
     }
     if query.has("sinceSeconds") && query.has("sinceTime") {
@@ -79,7 +79,7 @@ fn wrong_log_options(query: &Query) -> Vec<Cause> {
         }
         _ => {}
     }
-    wrong
+    Ok(wrong)
 }
 
 /// A session with a container or with a Pod's ports; whoever opens one needs to be allowed to
@@ -175,7 +175,7 @@ pub(crate) fn proxy(
             (joined(proxyable(&address)?, wanted.port), transport)
         }
         "pods" => (pod_host(&object, wanted.port)?, transport),
-        _ => (service_host(world, &object, &key, wanted.port)?, transport),
+        _ => (pod_endpoint(world, &object, &key, wanted.port)?, transport),
     };
     let path = rest(&request.path);
     let prefix = request.path.strip_suffix(path).unwrap_or_default().trim_end_matches('/').into();
@@ -243,12 +243,47 @@ fn proxyable(address: &str) -> Result<&str, Status> {
     Ok(address)
 }
 
-/// A ready endpoint of a Service, behind the port of this name or number.
+/// The `host:port` of a webhook's or an APIService's Service. Unlike the target of a proxy request,
+/// it need not be a Pod: an administrator chose the Service.
 pub(crate) fn service_host(
     world: &World,
     service: &Value,
     key: &ObjectKey,
+    port: &str,
+) -> Result<String, Status> {
+    if service["spec"]["type"] == "ExternalName" {
+        return Ok(joined(text(service, "/spec/externalName"), port));
+    }
+    let is_allowed = |endpoint: &Value| proxyable(text(endpoint, "/addresses/0")).is_ok();
+    ready_endpoint(world, service, key, port, is_allowed)
+}
+
+/// A ready endpoint that is a Pod in the Service's namespace, since anybody may write a slice.
+fn pod_endpoint(
+    world: &World,
+    service: &Value,
+    key: &ObjectKey,
+    port: &str,
+) -> Result<String, Status> {
+    let pods = GroupResource { group: "", resource: "pods" };
+    let pods = world.catalog().preferred(pods).ok_or_else(Status::no_such_path)?;
+    ready_endpoint(world, service, key, port, |endpoint| {
+        let pod = ObjectKey::new(&*key.namespace, text(endpoint, "/targetRef/name"));
+        let pod = world.snapshot.tree(pods, &pod).unwrap_or_default();
+        let addresses = pod["status"]["podIPs"].as_array().into_iter().flatten();
+        let mut addresses = addresses.map(|address| &address["ip"]);
+        text(endpoint, "/targetRef/namespace") == key.namespace
+            && addresses.any(|address| *address == endpoint["addresses"][0])
+    })
+}
+
+/// A random ready endpoint of a Service, for the port of this name or number.
+fn ready_endpoint(
+    world: &World,
+    service: &Value,
+    key: &ObjectKey,
     wanted: &str,
+    is_allowed: impl Fn(&Value) -> bool,
 ) -> Result<String, Status> {
     let name = &key.name;
     let unavailable = |why: String| Status::new(Reason::ServiceUnavailable, why);
@@ -264,20 +299,9 @@ pub(crate) fn service_host(
             unavailable(format!("no service port {wanted:?} found for service {name:?}"))
         })?,
     };
-    let pods = GroupResource { group: "", resource: "pods" };
-    let pods = world.catalog().preferred(pods).ok_or_else(Status::no_such_path)?;
-    // Anybody may write a slice: only what a Pod of this namespace really has is an endpoint.
-    let is_pods = |endpoint: &Value| {
-        let pod = ObjectKey::new(&*key.namespace, text(endpoint, "/targetRef/name"));
-        let pod = world.snapshot.tree(pods, &pod).unwrap_or_default();
-        let addresses = pod["status"]["podIPs"].as_array().into_iter().flatten();
-        let mut addresses = addresses.map(|address| &address["ip"]);
-        text(endpoint, "/targetRef/namespace") == key.namespace
-            && addresses.any(|address| *address == endpoint["addresses"][0])
-    };
     let hosts: Vec<String> = slices_of(world, key)
         .iter()
-        .flat_map(|slice| ready(slice, text(port, "/name"), is_pods))
+        .flat_map(|slice| ready(slice, text(port, "/name"), &is_allowed))
         .collect();
     let at = usize::try_from(world.seed % (hosts.len().max(1) as u128)).unwrap_or_default();
     let none = || unavailable(format!("no endpoints available for service {name:?}"));

@@ -20,6 +20,13 @@ mod custom;
 const COLUMNS: &str = include_str!("../data/columns.txt");
 const FALLBACK: &str = "Name=.metadata.name Created_At=.metadata.creationTimestamp";
 
+/// The form of a Table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct TableOptions {
+    pub(crate) api_version: &'static str,
+    pub(crate) row: RowObject,
+}
+
 /// What a row has of its object (`includeObject`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RowObject {
@@ -41,11 +48,11 @@ impl RowObject {
         }
     }
 
-    fn of(self, object: &Value) -> Value {
+    fn of(self, object: &Value, api_version: &str) -> Value {
         match self {
             Self::None => Value::Null,
             Self::Metadata => json!({"kind": "PartialObjectMetadata",
-                "apiVersion": "meta.k8s.io/v1", "metadata": object["metadata"]}),
+                "apiVersion": api_version, "metadata": object["metadata"]}),
             Self::Object => object.clone(),
         }
     }
@@ -119,7 +126,7 @@ fn columns(kind: &Kind) -> Vec<Column<'static>> {
 pub(crate) fn table(
     kind: &Kind,
     objects: &[Value],
-    row: RowObject,
+    TableOptions { api_version, row }: TableOptions,
     metadata: Value,
     now: Timestamp,
 ) -> Value {
@@ -130,9 +137,9 @@ pub(crate) fn table(
     let rows: Vec<Value> = objects
         .iter()
         .zip(cells)
-        .map(|(object, cells)| json!({"cells": cells, "object": row.of(object)}))
+        .map(|(object, cells)| json!({"cells": cells, "object": row.of(object, api_version)}))
         .collect();
-    json!({"kind": "Table", "apiVersion": "meta.k8s.io/v1", "metadata": metadata,
+    json!({"kind": "Table", "apiVersion": api_version, "metadata": metadata,
         "columnDefinitions": definitions, "rows": rows})
 }
 
@@ -230,7 +237,7 @@ mod tests {
             let table = table(
                 kind,
                 core::slice::from_ref(&empty),
-                RowObject::Metadata,
+                TableOptions { api_version: "meta.k8s.io/v1", row: RowObject::Metadata },
                 json!({}),
                 Timestamp::UNIX_EPOCH,
             );
@@ -257,7 +264,8 @@ mod tests {
                 {"ready": false, "restartCount": 3,
                  "lastState": {"terminated": {"finishedAt": "2026-01-01T00:09:00Z"}},
                  "state": {"waiting": {"reason": "CrashLoopBackOff"}}}]}});
-        let table = table(kind, &[pod], RowObject::Metadata, json!({}), now);
+        let options = TableOptions { api_version: "meta.k8s.io/v1", row: RowObject::Metadata };
+        let table = table(kind, &[pod], options, json!({}), now);
         let cells = table["rows"][0]["cells"].as_array().expect("cells");
         assert_eq!(
             cells[..5],

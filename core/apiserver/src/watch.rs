@@ -201,7 +201,7 @@ impl WatchSpec {
         }
         let (kind, api_version) = match self.rendering {
             Rendering::Object => (self.kind.kind.clone(), self.kind.api_version()),
-            Rendering::Table(_) => ("Table".to_owned(), "meta.k8s.io/v1".to_owned()),
+            Rendering::Table(options) => ("Table".to_owned(), options.api_version.to_owned()),
             Rendering::Metadata => {
                 ("PartialObjectMetadata".to_owned(), "meta.k8s.io/v1".to_owned())
             }

@@ -295,6 +295,7 @@ golden! {
     policies
     printer_columns
     priority
+    query_parameters
     ratcheting
     resize
     resource_quotas

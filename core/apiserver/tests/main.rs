@@ -6,6 +6,7 @@ mod golden;
 mod growth;
 mod operations;
 mod paging;
+mod query_parameters;
 mod stored_by_releases;
 mod takeover;
 mod world;

@@ -1,9 +1,10 @@
 //! Paged lists: the same pages from memory and from the past, at about the cost of each page.
 
 use base64::Engine as _;
+use knarr_apiserver_core::Method;
 use serde_json::{Value, json};
 
-use crate::world::Cluster;
+use crate::world::{Cluster, Sent};
 
 const PATH: &str = "/api/v1/namespaces/default/configmaps";
 const OBJECTS: usize = 300;
@@ -86,4 +87,16 @@ fn a_page_with_a_sparse_selector_reads_the_past_at_most_three_times() {
     assert_eq!(rest(&mut cluster, query, &first).len(), 1);
     // 2 keys, 16 keys, and the rest. One more step would add 128.
     assert!((OBJECTS..OBJECTS + 50).contains(&cluster.past_keys), "{}", cluster.past_keys);
+}
+
+#[test]
+fn a_later_page_takes_no_resource_version() {
+    let mut cluster = Cluster::new();
+    ["a", "b"].iter().for_each(|name| create(&mut cluster, name, 0));
+    let first = cluster.get(&format!("{PATH}?limit=1"));
+    let token = first["metadata"]["continue"].as_str().unwrap();
+    for (version, code) in [("0", 200), ("5", 400)] {
+        let target = format!("{PATH}?continue={token}&resourceVersion={version}");
+        assert_eq!(cluster.respond(&Sent::new(Method::Get, &target)).code, code);
+    }
 }

@@ -8,7 +8,8 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use knarr_api_core::{GroupResource, Reason, Status};
 use knarr_apiserver_core::{
-    Availability, Method, ProxyTarget, availability, discovery_check, openapi_request,
+    Availability, Method, ProxyTarget, availability, discovery_check, local_api_service_writes,
+    openapi_request,
 };
 use knarr_mvcc_core::KeyRange;
 use knarr_pki::Authority;
@@ -22,6 +23,10 @@ use crate::server::Server;
 
 const API_SERVICES: GroupResource<'_> =
     GroupResource { group: "apiregistration.k8s.io", resource: "apiservices" };
+const DEFINITIONS: GroupResource<'_> =
+    GroupResource { group: "apiextensions.k8s.io", resource: "customresourcedefinitions" };
+/// How often local APIServices are checked without a change.
+const RESYNC: Duration = Duration::from_secs(60);
 /// How often a server that answers is asked, as upstream's.
 const ANSWERS: Duration = Duration::from_secs(30);
 /// And one that does not: its endpoints may be there any moment.
@@ -80,6 +85,34 @@ impl Server {
                     () = sleep(again), if !names.is_empty() => {}
                     _ = drain.wait_for(|drain| *drain) => return,
                 }
+            }
+        }
+    }
+
+    /// Keeps a local APIService for each group version that is served here, until shutdown.
+    pub async fn register_api_services(self: Arc<Self>, mut drain: watch::Receiver<bool>) {
+        while !*drain.borrow() {
+            let since = self.store().durable();
+            let [mut services, mut definitions] = [API_SERVICES, DEFINITIONS].map(|resource| {
+                let prefix = self.views().catalog.preferred(resource).expect("built in").prefix();
+                self.store().watch(KeyRange::prefix(prefix.into_bytes()), since)
+            });
+            let writes = local_api_service_writes(&self.world());
+            let codes = writes.into_iter().map(|(method, path, body)| {
+                let server = &self;
+                async move { server.send(method, path, &body).await.code }
+            });
+            // 404 and 409 mean that another server was first, which a watch will show.
+            let is_refusal = |code: &u16| *code >= 300 && ![404, 409].contains(code);
+            let refused = join_all(codes).await.into_iter().find(is_refusal);
+            if let Some(code) = refused {
+                warn!(code, "failed to write a local APIService; will retry");
+            }
+            tokio::select! {
+                Ok(_) = services.next() => {}
+                Ok(_) = definitions.next() => {}
+                () = sleep(RESYNC) => {}
+                _ = drain.wait_for(|drain| *drain) => return,
             }
         }
     }

@@ -18,7 +18,6 @@ use hyper::body::{Frame, Incoming};
 use knarr_api_core::{Reason, Status};
 use knarr_apiserver_core::{Body, Content, Credential, Method, Request, Response};
 use knarr_audit_core::Trail;
-use knarr_schema_core::Schema;
 use rustls::ServerConfig;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -29,7 +28,8 @@ use crate::encoding::{Encoding, cbor_as_json, is_cbor};
 use crate::nodes::{self, Arrived};
 use crate::pretty;
 use crate::server::{Server, body_as_json};
-use crate::watcher::{Next, Watcher, WatcherEnd};
+use crate::watch_stream::WatchStream;
+use crate::websocket_token;
 
 /// The largest request body, as upstream has it.
 const MAX_BODY: usize = 3 << 20;
@@ -51,7 +51,7 @@ const BODY: Duration = Duration::from_secs(60);
 /// After a connection could not be accepted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Events that are ready together leave together, up to about this many bytes.
-const FRAME: usize = 32 << 10;
+pub(crate) const FRAME: usize = 32 << 10;
 
 /// The body of an answer on its way out.
 pub(crate) type OutBody = BoxBody<Bytes, Infallible>;
@@ -93,7 +93,7 @@ pub async fn serve(
 }
 
 /// Waits until the server is told to go down (or is gone).
-async fn drained(drain: &mut watch::Receiver<bool>) {
+pub(crate) async fn drained(drain: &mut watch::Receiver<bool>) {
     drain.wait_for(|drain| *drain).await.ok();
 }
 
@@ -175,19 +175,26 @@ fn receive(
 ) -> (Result<Request, Status>, Option<Incoming>, Arrived) {
     let upgrade = request.headers().contains_key(http::header::UPGRADE);
     let upgrade = upgrade.then(|| hyper::upgrade::on(&mut request));
-    let (parts, body) = request.into_parts();
+    let (mut parts, body) = request.into_parts();
+    // Before the headers are copied for a backend.
+    let token = websocket_token::take(&mut parts.headers);
     let (method, headers) = (parts.method.clone(), parts.headers.clone());
     let (ours, theirs) = match server.views().passes_on(parts.uri.path()) {
         true => (None, Some(body)),
         false => (Some(body), None),
     };
-    let request = head(server, peer, &parts);
+    let request = head(server, peer, &parts, token);
     let audit = request.as_ref().map(|request| request.audit.clone()).unwrap_or_default();
     (request, ours, Arrived { method, headers, body: theirs, upgrade, audit })
 }
 
 /// All of a request but its body.
-fn head(server: &Server, peer: &Peer, parts: &http::request::Parts) -> Result<Request, Status> {
+fn head(
+    server: &Server,
+    peer: &Peer,
+    parts: &http::request::Parts,
+    websocket_token: Option<String>,
+) -> Result<Request, Status> {
     let word = |name| header(&parts.headers, name).to_owned();
     Ok(Request {
         method: method_of(&parts.method).ok_or_else(Status::no_such_path)?,
@@ -197,7 +204,12 @@ fn head(server: &Server, peer: &Peer, parts: &http::request::Parts) -> Result<Re
         content_type: word(CONTENT_TYPE),
         user_agent: word(USER_AGENT),
         body: None,
-        credential: credential(server, peer, header(&parts.headers, AUTHORIZATION)),
+        credential: credential(
+            server,
+            peer,
+            header(&parts.headers, AUTHORIZATION),
+            websocket_token,
+        ),
         at: word(AT),
         impersonate: impersonate(&parts.headers),
         audit: audit(server, peer, parts),
@@ -263,7 +275,12 @@ fn impersonate(headers: &HeaderMap) -> Vec<(String, String)> {
 }
 
 /// A certificate counts before a token, as upstream's authenticators are ordered.
-fn credential(server: &Server, peer: &Peer, authorization: &str) -> Credential {
+fn credential(
+    server: &Server,
+    peer: &Peer,
+    authorization: &str,
+    websocket_token: Option<String>,
+) -> Credential {
     if let Some((name, groups)) = &peer.certificate {
         return Credential::Certificate { name: name.clone(), groups: groups.clone() };
     }
@@ -271,7 +288,7 @@ fn credential(server: &Server, peer: &Peer, authorization: &str) -> Credential {
         Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => {
             server.credential(token.trim())
         }
-        _ => Credential::None,
+        _ => websocket_token.map_or(Credential::None, |token| server.credential(&token)),
     }
 }
 
@@ -288,7 +305,11 @@ async fn send(
             let schema = server.views().schema.clone();
             let is_cut_off = server.is_cut_off.subscribe();
             let watcher = server.watch(spec).remote(flow.as_ref());
-            Events { watcher, drain, is_cut_off, encoding, schema }.body()
+            let stream = WatchStream { watcher, drain, is_cut_off, encoding, schema };
+            match arrived.upgrade.filter(|_| knarr_wsstream::is_wanted(&arrived.headers)) {
+                Some(upgrading) => return stream.websocket(&arrived.headers, upgrading),
+                None => stream.body(),
+            }
         }
         Body::Proxy(target) => return Box::pin(nodes::dispatch(server, target, arrived)).await,
         Body::Own(_) => whole(Vec::new()),
@@ -335,56 +356,4 @@ pub(crate) fn whole(chunks: Vec<Bytes>) -> OutBody {
         (!frame.is_empty()).then(|| Ok(Frame::data(Bytes::from(frame))))
     });
     StreamBody::new(stream::iter(frames)).boxed()
-}
-
-/// The answer to a watch.
-struct Events {
-    watcher: Watcher,
-    drain: watch::Receiver<bool>,
-    is_cut_off: watch::Receiver<bool>,
-    encoding: Encoding,
-    schema: Arc<Schema>,
-}
-
-impl Events {
-    fn body(self) -> OutBody {
-        StreamBody::new(stream::unfold(Some(self), |events| async { events?.frame().await }))
-            .boxed()
-    }
-
-    /// What is ready, and who goes on.
-    async fn frame(mut self) -> Option<(Result<Frame<Bytes>, Infallible>, Option<Self>)> {
-        let first = tokio::select! {
-            next = self.watcher.next() => next,
-            () = drained(&mut self.drain) => Err(WatcherEnd::Done),
-            () = drained(&mut self.is_cut_off) => Err(WatcherEnd::Done),
-        };
-        let mut out = Vec::new();
-        match first {
-            Ok(next) => {
-                let mut size = self.encode(&next, &mut out);
-                while size < FRAME
-                    && let Some(next) = self.watcher.ready()
-                {
-                    size += self.encode(&next, &mut out);
-                }
-                if size >= FRAME {
-                    self.watcher.yield_to_others().await;
-                }
-                Some((Ok(Frame::data(out.concat().into())), Some(self)))
-            }
-            Err(WatcherEnd::Done) => None,
-            Err(WatcherEnd::Expired { after, oldest }) => {
-                let event = self.watcher.spec().expired(after, oldest);
-                Some((Ok(Frame::data(self.encoding.event(&self.schema, &[event]))), None))
-            }
-        }
-    }
-
-    /// Returns how many bytes it is.
-    fn encode(&self, next: &Next, out: &mut Vec<Bytes>) -> usize {
-        let before = out.len();
-        self.watcher.encode(next, (self.encoding, &self.schema), out);
-        out[before..].iter().map(Bytes::len).sum()
-    }
 }

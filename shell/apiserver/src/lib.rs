@@ -35,8 +35,10 @@ mod snapshot;
 mod test_server;
 mod tokens;
 mod ttl_cache;
+mod watch_stream;
 mod watcher;
 mod webhooks;
+mod websocket_token;
 mod yaml;
 
 pub use audit::{AuditConfig, AuditLog, AuditWebhook, Format as AuditFormat};

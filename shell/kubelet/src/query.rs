@@ -24,9 +24,9 @@ impl Query {
         self.all(key).next()
     }
 
-    /// Whether `key` is switched on.
+    /// A boolean. As upstream, every value except `0` and `false` is true, even an empty one.
     pub(crate) fn flag(&self, key: &str) -> bool {
-        matches!(self.get(key), Some("true" | "1"))
+        self.get(key).is_some_and(|value| value != "0" && !value.eq_ignore_ascii_case("false"))
     }
 }
 
@@ -36,7 +36,7 @@ mod tests {
 
     #[test]
     fn parameters_are_decoded() {
-        let query = Query::parse("command=sh&command=-c&command=echo+%22a%2Bb%22%25&tty=1&x");
+        let query = Query::parse("command=sh&command=-c&command=echo+%22a%2Bb%22%25&tty=True&x=0");
         assert_eq!(query.all("command").collect::<Vec<_>>(), ["sh", "-c", "echo \"a+b\"%"]);
         assert!(query.flag("tty") && !query.flag("x") && !query.flag("input"));
         assert_eq!(Query::parse("a=%zz%4").get("a"), Some("%zz%4"));

@@ -12,13 +12,14 @@ use http::header::{
 };
 use http::{HeaderValue, StatusCode};
 use hyper::body::Incoming;
+use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, DuplexStream};
 use tokio_tungstenite::WebSocketStream;
-use tokio_tungstenite::tungstenite::Message;
+pub use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
-use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role};
+use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
 use tracing::debug;
 
 /// How long a client may take to close what is over.
@@ -27,6 +28,8 @@ const CLOSING: Duration = Duration::from_secs(10);
 const PAIR_BUFFER: usize = 64 << 10;
 /// Most bytes of a frame that are held at a time.
 const MAX_PIECE: u64 = 64 << 10;
+/// The largest message from a client that is expected to send none.
+const MAX_IGNORED: usize = 4 << 10;
 
 /// The encoding of data in WebSocket messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,21 +70,60 @@ where
     P: Copy + Send + 'static,
     F: Future<Output = ()> + Send,
 {
-    let (answer, protocol) = match agree(request.headers(), known) {
-        Ok(agreed) => agreed,
-        Err(why) => return answer(StatusCode::BAD_REQUEST, why),
+    let offered = offered_protocols(request.headers());
+    let agreed = offered.iter().find_map(|name| known.iter().find(|(known, _)| known == name));
+    let Some((name, protocol)) = agreed.copied().filter(|_| is_wanted(request.headers())) else {
+        let known: Vec<&str> = known.iter().map(|(name, _)| *name).collect();
+        return answer(StatusCode::BAD_REQUEST, refusal(request.headers(), &known));
     };
-    let upgrading = hyper::upgrade::on(request);
+    let upgrading = hyper::upgrade::on(&mut *request);
+    accept(request.headers(), name, upgrading, None, move |socket| serve(protocol, socket))
+}
+
+/// Upgrades a request for a WebSocket on which only the server sends. The client's first
+/// subprotocol is echoed, because browsers require that, and has no meaning.
+pub fn upgrade_to_send<F: Future<Output = ()> + Send>(
+    headers: &http::HeaderMap,
+    upgrading: OnUpgrade,
+    serve: impl FnOnce(Socket) -> F + Send + 'static,
+) -> http::Response<Bytes> {
+    let config = WebSocketConfig::default()
+        .read_buffer_size(MAX_IGNORED)
+        .max_frame_size(Some(MAX_IGNORED))
+        .max_message_size(Some(MAX_IGNORED));
+    accept(headers, offered_protocols(headers)[0], upgrading, Some(config), serve)
+}
+
+fn accept<F: Future<Output = ()> + Send>(
+    headers: &http::HeaderMap,
+    protocol: &str,
+    upgrading: OnUpgrade,
+    config: Option<WebSocketConfig>,
+    serve: impl FnOnce(Socket) -> F + Send + 'static,
+) -> http::Response<Bytes> {
+    let Some(key) = headers.get(SEC_WEBSOCKET_KEY) else {
+        return answer(StatusCode::BAD_REQUEST, "unable to upgrade: Sec-WebSocket-Key is missing");
+    };
     tokio::spawn(async move {
         match upgrading.await {
             Ok(upgraded) => {
                 let io: Box<dyn Connection> = Box::new(TokioIo::new(upgraded));
-                let socket = WebSocketStream::from_raw_socket(io, Role::Server, None).await;
-                serve(protocol, socket).await;
+                serve(WebSocketStream::from_raw_socket(io, Role::Server, config).await).await;
             }
             Err(error) => debug!(%error, "failed to upgrade a connection"),
         }
     });
+    let key = derive_accept_key(key.as_bytes());
+    let mut answer = answer(StatusCode::SWITCHING_PROTOCOLS, "");
+    for (name, value) in [
+        (CONNECTION, "Upgrade"),
+        (UPGRADE, "websocket"),
+        (SEC_WEBSOCKET_PROTOCOL, protocol),
+        (SEC_WEBSOCKET_ACCEPT, &key),
+    ] {
+        let value = HeaderValue::from_str(value).ok().filter(|value| !value.is_empty());
+        answer.headers_mut().extend(value.map(|value| (name, value)));
+    }
     answer
 }
 
@@ -97,48 +139,24 @@ pub fn is_wanted(headers: &http::HeaderMap) -> bool {
     wanted.is_some_and(|wanted| wanted.eq_ignore_ascii_case("websocket"))
 }
 
-/// The answer that agrees, and what belongs to the subprotocol; or why not.
-fn agree<P: Copy>(
-    headers: &http::HeaderMap,
-    known: &[(&'static str, P)],
-) -> Result<(http::Response<Bytes>, P), String> {
-    let word = |name| headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
-    let wanted = word(UPGRADE).unwrap_or_default();
-    if !wanted.eq_ignore_ascii_case("websocket") {
-        let text = match wanted {
-            "" => "Upgrade request required".to_owned(),
-            other => format!("upgrading to {other} is not supported: use a WebSocket"),
-        };
-        return Err(text);
-    }
-    let key = word(SEC_WEBSOCKET_KEY).map(|key| derive_accept_key(key.as_bytes()));
-    let offered = headers.get_all(SEC_WEBSOCKET_PROTOCOL);
-    let offered: Vec<&str> = offered
-        .iter()
-        .filter_map(|value| value.to_str().ok())
-        .flat_map(|list| list.split(',').map(str::trim))
-        .collect();
-    let offered = if offered.is_empty() { vec![""] } else { offered };
-    let agreed = offered.iter().find_map(|name| known.iter().find(|(k, _)| k == name));
-    let (Some(key), Some((name, protocol))) = (key, agreed.copied()) else {
-        let known: Vec<&str> = known.iter().map(|(name, _)| *name).collect();
-        let text = format!(
+/// The subprotocols that a client offers, in order. A client that names none offers `""`.
+pub fn offered_protocols(headers: &http::HeaderMap) -> Vec<&str> {
+    let lists = headers.get_all(SEC_WEBSOCKET_PROTOCOL).iter().filter_map(|it| it.to_str().ok());
+    let offered: Vec<&str> = lists.flat_map(|list| list.split(',').map(str::trim)).collect();
+    if offered.is_empty() { vec![""] } else { offered }
+}
+
+/// Why a request cannot be upgraded to one of the `known` subprotocols.
+fn refusal(headers: &http::HeaderMap, known: &[&str]) -> String {
+    match headers.get(UPGRADE).and_then(|value| value.to_str().ok()).unwrap_or_default() {
+        "" => "Upgrade request required".to_owned(),
+        _ if is_wanted(headers) => format!(
             "unable to upgrade: requested protocols [{}], served are [{}]",
-            offered.join(" "),
+            offered_protocols(headers).join(" "),
             known.join(" ")
-        );
-        return Err(text);
-    };
-    let mut answer = answer(StatusCode::SWITCHING_PROTOCOLS, "");
-    let headers = answer.headers_mut();
-    headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
-    headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
-    if !name.is_empty() {
-        headers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(name));
+        ),
+        other => format!("upgrading to {other} is not supported: use a WebSocket"),
     }
-    let key = HeaderValue::from_str(&key).expect("base64 is printable");
-    headers.insert(SEC_WEBSOCKET_ACCEPT, key);
-    Ok((answer, protocol))
 }
 
 /// Closes a WebSocket and waits for the client's close, because closing the connection earlier

@@ -620,7 +620,7 @@ fn convert(review: &Value, mut response: Value) -> Bytes {
 }
 
 /// 128 bits that look random, the same for the same number (SplitMix64).
-fn scattered(number: u64) -> u128 {
+pub fn scattered(number: u64) -> u128 {
     let half = |seed: u64| {
         let mixed = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -64,14 +64,17 @@ pub(crate) enum Input {
 
 /// Reads a client's message.
 pub(crate) fn input(Protocol { version, encoding }: Protocol, message: &Bytes) -> Input {
-    let plain = match (encoding, message.split_first()) {
+    decode(encoding, message).map_or(Input::Nothing, |plain| binary(version, &plain))
+}
+
+/// A client's message in binary form: the channel number, then the data.
+pub(crate) fn decode(encoding: Encoding, message: &Bytes) -> Option<Bytes> {
+    match (encoding, message.split_first()) {
         (Encoding::Base64, Some((digit, text))) => {
-            let Ok(data) = BASE64_STANDARD.decode(text) else { return Input::Nothing };
-            framed(digit.wrapping_sub(b'0'), &data)
+            Some(framed(digit.wrapping_sub(b'0'), &BASE64_STANDARD.decode(text).ok()?))
         }
-        _ => message.clone(),
-    };
-    binary(version, &plain)
+        _ => Some(message.clone()),
+    }
 }
 
 fn binary(version: Version, message: &Bytes) -> Input {
@@ -97,7 +100,8 @@ pub(crate) fn message(encoding: Encoding, channel: u8, data: &[u8]) -> Message {
     match encoding {
         Encoding::Binary => Message::Binary(framed(channel, data)),
         Encoding::Base64 => {
-            let text = format!("{channel}{}", BASE64_STANDARD.encode(data));
+            let digit = char::from(b'0'.wrapping_add(channel));
+            let text = format!("{digit}{}", BASE64_STANDARD.encode(data));
             Message::Text(Utf8Bytes::from(text))
         }
     }

@@ -12,7 +12,7 @@ use futures_util::{SinkExt, StreamExt};
 use hyper::body::Incoming;
 use knarr_oci_core::cri::PortForwardRequest;
 use knarr_wsstream::spdy::{self, Frame, Reader, Writer};
-use knarr_wsstream::{Socket, pair, upgrade};
+use knarr_wsstream::{Encoding, Socket, pair, upgrade};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::{Mutex, mpsc};
@@ -37,13 +37,17 @@ const MAX_CONNECTIONS: usize = 1024;
 enum Sharing {
     /// SPDY/3.1 inside messages.
     Spdy,
-    /// Two channels for each port (`v4.channel.k8s.io`).
-    Channels,
+    /// Two channels for each port.
+    Channels(Encoding),
 }
 
 /// The subprotocols served.
-const PROTOCOLS: [(&str, Sharing); 2] =
-    [("SPDY/3.1+portforward.k8s.io", Sharing::Spdy), ("v4.channel.k8s.io", Sharing::Channels)];
+const PROTOCOLS: [(&str, Sharing); 4] = [
+    ("SPDY/3.1+portforward.k8s.io", Sharing::Spdy),
+    ("v4.channel.k8s.io", Sharing::Channels(Encoding::Binary)),
+    ("v4.base64.channel.k8s.io", Sharing::Channels(Encoding::Base64)),
+    ("", Sharing::Channels(Encoding::Binary)),
+];
 
 type Sink = Arc<Mutex<SplitSink<Socket, Message>>>;
 
@@ -55,18 +59,18 @@ struct Lane {
 
 enum Kind {
     Spdy { data: u32, error: u32 },
-    Channel(u8),
+    Channel(Encoding, u8),
 }
 
 impl Lane {
-    async fn send(&self, bytes: Bytes) -> Option<()> {
-        self.sink.lock().await.send(Message::Binary(bytes)).await.ok()
+    async fn send(&self, message: Message) -> Option<()> {
+        self.sink.lock().await.send(message).await.ok()
     }
 
     async fn data(&self, bytes: &[u8]) -> Option<()> {
         self.send(match self.kind {
-            Kind::Spdy { data, .. } => spdy::data(data, bytes, false),
-            Kind::Channel(channel) => channels::framed(channel, bytes),
+            Kind::Spdy { data, .. } => Message::Binary(spdy::data(data, bytes, false)),
+            Kind::Channel(encoding, channel) => channels::message(encoding, channel, bytes),
         })
         .await
     }
@@ -76,12 +80,12 @@ impl Lane {
         let word = failure.unwrap_or_default();
         match self.kind {
             Kind::Spdy { data, error } => {
-                self.send(spdy::data(error, word.as_bytes(), true)).await?;
-                self.send(spdy::data(data, &[], true)).await
+                self.send(Message::Binary(spdy::data(error, word.as_bytes(), true))).await?;
+                self.send(Message::Binary(spdy::data(data, &[], true))).await
             }
-            Kind::Channel(_) if word.is_empty() => Some(()),
-            Kind::Channel(channel) => {
-                self.send(channels::framed(channel + 1, word.as_bytes())).await
+            Kind::Channel(..) if word.is_empty() => Some(()),
+            Kind::Channel(encoding, channel) => {
+                self.send(channels::message(encoding, channel + 1, word.as_bytes())).await
             }
         }
     }
@@ -180,7 +184,7 @@ async fn serve(
         Forwards { inner, sandbox, sink, lanes: BTreeMap::new(), tasks: JoinSet::new() };
     let ended = match sharing {
         Sharing::Spdy => Tunnel::default().serve(&mut forwards, source).await,
-        Sharing::Channels => by_channels(&mut forwards, &ports, source).await,
+        Sharing::Channels(encoding) => by_channels(&mut forwards, &ports, encoding, source).await,
     };
     if let Err(error) = ended {
         debug!(%error, "port forwarding client disconnected");
@@ -334,16 +338,21 @@ impl Tunnel {
 async fn by_channels(
     forwards: &mut Forwards,
     ports: &[u16],
+    encoding: Encoding,
     mut source: SplitStream<Socket>,
 ) -> Result<(), spdy::SpdyError> {
     for (port, channel) in ports.iter().zip((0..=254u8).step_by(2)) {
         for channel in [channel, channel + 1] {
-            forwards.send_message(channels::framed(channel, &port.to_le_bytes())).await;
+            let message = channels::message(encoding, channel, &port.to_le_bytes());
+            forwards.sink.lock().await.send(message).await.ok();
         }
-        forwards.open(channel.into(), *port, Kind::Channel(channel));
+        forwards.open(channel.into(), *port, Kind::Channel(encoding, channel));
     }
     while let Some(Ok(message)) = source.next().await {
-        let Message::Binary(bytes) = message else { continue };
+        if !(message.is_binary() || message.is_text()) {
+            continue;
+        }
+        let Some(bytes) = channels::decode(encoding, &message.into_data()) else { continue };
         if let Some(channel) = bytes.first().copied().filter(|_| bytes.len() > 1)
             && forwards.give(channel.into(), bytes.slice(1..)).await.is_none()
         {

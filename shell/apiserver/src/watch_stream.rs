@@ -1,0 +1,125 @@
+//! Sends the events of a watch to a client: in a response body, or over a WebSocket.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::{SinkExt, StreamExt, stream};
+use http::HeaderMap;
+use http_body_util::{BodyExt, StreamBody};
+use hyper::body::Frame;
+use hyper::upgrade::OnUpgrade;
+use knarr_schema_core::Schema;
+use knarr_wsstream::{Message, Socket};
+use tokio::sync::watch;
+
+use crate::encoding::Encoding;
+use crate::http::{FRAME, OutBody, drained, whole};
+use crate::watcher::{Next, Watcher, WatcherEnd};
+
+/// The length that precedes each protobuf event in a body.
+const LENGTH_PREFIX: usize = 4;
+
+/// The response to a watch.
+pub(crate) struct WatchStream {
+    pub(crate) watcher: Watcher,
+    pub(crate) drain: watch::Receiver<bool>,
+    pub(crate) is_cut_off: watch::Receiver<bool>,
+    pub(crate) encoding: Encoding,
+    pub(crate) schema: Arc<Schema>,
+}
+
+impl WatchStream {
+    pub(crate) fn body(self) -> OutBody {
+        let frames = stream::unfold(Some(self), |stream| async { stream?.frame().await });
+        BodyExt::boxed(StreamBody::new(frames))
+    }
+
+    /// The response that upgrades the connection. Each event is then one message.
+    pub(crate) fn websocket(
+        self,
+        headers: &HeaderMap,
+        upgrading: OnUpgrade,
+    ) -> http::Response<OutBody> {
+        let serve = |mut socket| async move {
+            self.send_messages(&mut socket).await;
+            knarr_wsstream::close(socket).await;
+        };
+        knarr_wsstream::upgrade_to_send(headers, upgrading, serve).map(|text| whole(vec![text]))
+    }
+
+    /// The events that are ready, and the stream unless it has ended.
+    async fn frame(mut self) -> Option<(Result<Frame<Bytes>, Infallible>, Option<Self>)> {
+        let first = match self.next().await {
+            Ok(first) => first,
+            Err(end) => return Some((Ok(Frame::data(self.last_event(end)?)), None)),
+        };
+        let mut out = Vec::new();
+        let mut size = self.encode(&first, &mut out);
+        while size < FRAME
+            && let Some(next) = self.watcher.ready()
+        {
+            size += self.encode(&next, &mut out);
+        }
+        if size >= FRAME {
+            self.watcher.yield_to_others().await;
+        }
+        Some((Ok(Frame::data(out.concat().into())), Some(self)))
+    }
+
+    /// Runs until the watch ends or the client closes.
+    async fn send_messages(mut self, socket: &mut Socket) -> Option<()> {
+        let mut unyielded = 0;
+        let end = loop {
+            let next = tokio::select! {
+                next = self.next() => next,
+                // Reading also answers pings.
+                message = socket.next() => match message?.ok()? {
+                    Message::Close(_) => return socket.flush().await.ok(),
+                    _ => continue,
+                },
+            };
+            let mut out = Vec::new();
+            match next {
+                Ok(next) => unyielded += self.encode(&next, &mut out),
+                Err(end) => break end,
+            }
+            socket.send(self.message(out.concat().into())?).await.ok()?;
+            if unyielded >= FRAME {
+                unyielded = 0;
+                self.watcher.yield_to_others().await;
+            }
+        };
+        socket.send(self.message(self.last_event(end)?)?).await.ok()
+    }
+
+    /// Cancel safe.
+    async fn next(&mut self) -> Result<Next, WatcherEnd> {
+        tokio::select! {
+            next = self.watcher.next() => next,
+            () = drained(&mut self.drain) => Err(WatcherEnd::Done),
+            () = drained(&mut self.is_cut_off) => Err(WatcherEnd::Done),
+        }
+    }
+
+    /// The ERROR event, if the watch ended with one.
+    fn last_event(&self, end: WatcherEnd) -> Option<Bytes> {
+        let WatcherEnd::Expired { after, oldest } = end else { return None };
+        Some(self.encoding.event(&self.schema, &[self.watcher.spec().expired(after, oldest)]))
+    }
+
+    /// Returns the event's size.
+    fn encode(&self, next: &Next, out: &mut Vec<Bytes>) -> usize {
+        let before = out.len();
+        self.watcher.encode(next, (self.encoding, &self.schema), out);
+        out[before..].iter().map(Bytes::len).sum()
+    }
+
+    fn message(&self, event: Bytes) -> Option<Message> {
+        Some(match self.encoding {
+            Encoding::Json | Encoding::Yaml => Message::Text(event.try_into().ok()?),
+            Encoding::Protobuf => Message::Binary(event.slice(LENGTH_PREFIX..)),
+            Encoding::Cbor => Message::Binary(event),
+        })
+    }
+}
