@@ -20,6 +20,7 @@ pub(crate) mod kubelet;
 pub(crate) mod kubelet_config;
 pub(crate) mod local;
 pub(crate) mod membership;
+pub(crate) mod monitoring;
 pub(crate) mod named_clusters;
 pub(crate) mod node;
 pub(crate) mod node_resources;

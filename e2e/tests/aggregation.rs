@@ -4,7 +4,7 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use knarr_e2e::{Machine, Running, alone};
+use knarr_e2e::{Machine, PATIENCE, Running, alone, eventually};
 
 const SERVER: &str = r#"
 import http.server, json, ssl, sys
@@ -77,6 +77,116 @@ const FLUNDER: &str = "
 apiVersion: wardle.example.com/v1alpha1
 kind: Flunder
 metadata: {name: made, namespace: default}
+";
+
+/// Stores objects. It has no streaming lists, and `reports` have no watches.
+const STORING_SERVER: &str = r#"
+import http.server, json, ssl, sys, threading, urllib.parse
+
+VERSION = "wardle.example.com/v1alpha1"
+RESOURCES = [
+    {"name": "flunders", "kind": "Flunder", "verbs": ["create", "get", "list", "watch", "delete"]},
+    {"name": "reports", "kind": "Report", "verbs": ["create", "get", "list", "delete"]},
+]
+objects, events, changed = {}, [], threading.Condition()
+
+def record(event, plural, tree):
+    with changed:
+        tree["metadata"]["resourceVersion"] = str(len(events) + 1)
+        events.append((plural, {"type": event, "object": tree}))
+        changed.notify_all()
+
+class Extension(http.server.BaseHTTPRequestHandler):
+    def answer(self, code, tree):
+        failure = {"kind": "Status", "status": "Failure", "code": code, "reason": tree}
+        body = json.dumps(failure if code >= 400 else tree).encode()
+        self.send_response(code)
+        self.send_header("content-type", "application/json")
+        self.send_header("content-length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+    def key(self):
+        parts = self.path.split("?")[0].split("/")[4:]
+        return tuple(parts[1:] if parts[:1] == ["namespaces"] else [""] + parts)
+
+    def body(self):
+        return json.loads(self.rfile.read(int(self.headers["content-length"] or 0)) or "{}")
+
+    def do_GET(self):
+        key, query = self.key(), urllib.parse.parse_qs(self.path.partition("?")[2])
+        if not self.path.startswith("/apis/") or len(key) == 3 and key not in objects:
+            self.answer(404, "NotFound")
+        elif len(key) == 1:
+            resources = [each | {"namespaced": True, "singularName": ""} for each in RESOURCES]
+            self.answer(200, {"kind": "APIResourceList", "groupVersion": VERSION,
+                              "resources": resources})
+        elif len(key) == 3:
+            self.answer(200, objects[key])
+        elif "sendInitialEvents" in query:
+            self.answer(422, "Invalid")
+        elif "watch" in query:
+            self.watch(key[1], int(query["resourceVersion"][0]))
+        else:
+            with changed:
+                items = [tree for (namespace, plural, _), tree in objects.items()
+                         if plural == key[1] and key[0] in ("", namespace)]
+                self.answer(200, {"kind": key[1][:-1].title() + "List", "apiVersion": VERSION,
+                                  "metadata": {"resourceVersion": str(len(events))},
+                                  "items": items})
+
+    def watch(self, plural, seen):
+        self.send_response(200)
+        self.end_headers()
+        while True:
+            with changed:
+                changed.wait_for(lambda: len(events) > seen)
+                (of, event), seen = events[seen], seen + 1
+                if of == plural:
+                    self.wfile.write(json.dumps(event).encode() + b"\n")
+
+    def do_POST(self):
+        tree = self.body()
+        tree["metadata"]["uid"] = "uid-" + tree["metadata"]["name"]
+        with changed:
+            objects[self.key() + (tree["metadata"]["name"],)] = tree
+            record("ADDED", self.key()[1], tree)
+        self.answer(201, tree)
+
+    def do_DELETE(self):
+        self.body()
+        with changed:
+            tree = objects.pop(self.key(), None)
+            if not tree:
+                return self.answer(404, "NotFound")
+            record("DELETED", self.key()[1], json.loads(json.dumps(tree)))
+        self.answer(200, {"kind": "Status", "apiVersion": "v1", "status": "Success"})
+
+server = http.server.ThreadingHTTPServer(("0.0.0.0", 8443), Extension)
+context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+context.load_cert_chain(sys.argv[1] + "/cert.pem", sys.argv[1] + "/key.pem")
+server.socket = context.wrap_socket(server.socket, server_side=True)
+print("serving", flush=True)
+server.serve_forever()
+"#;
+
+/// Its Service is an ExternalName.
+const EXTERNAL_API: &str = "
+apiVersion: v1
+kind: Service
+metadata: {name: extension}
+spec: {type: ExternalName, externalName: localhost}
+---
+apiVersion: apiregistration.k8s.io/v1
+kind: APIService
+metadata: {name: v1alpha1.wardle.example.com}
+spec:
+  group: wardle.example.com
+  version: v1alpha1
+  groupPriorityMinimum: 1000
+  versionPriority: 15
+  service: {namespace: default, name: extension, port: 8443}
+  insecureSkipTLSVerify: true
 ";
 
 /// Starts the server, which takes connections of the cluster's API server only.
@@ -155,5 +265,50 @@ fn every_group_version_has_a_local_api_service() {
         machine.wait("apiservice/v1.k8s.cni.cncf.io", "create");
         machine.kubectl("delete crd network-attachment-definitions.k8s.cni.cncf.io");
         machine.wait("apiservice/v1.k8s.cni.cncf.io", "delete");
+    });
+}
+
+#[test]
+fn namespace_deletion_and_garbage_collection_reach_an_aggregated_api() {
+    alone(|machine| {
+        let _up = machine.up();
+        let (server, _) = machine.serve("extension", STORING_SERVER, "DNS:localhost");
+        machine.apply(EXTERNAL_API);
+        machine.wait("apiservice/v1alpha1.wardle.example.com", "condition=Available");
+        let create = |kind: &str, metadata: &str| {
+            let group = if kind == "ConfigMap" { "v1" } else { "wardle.example.com/v1alpha1" };
+            let object = format!("apiVersion: {group}\nkind: {kind}\nmetadata: {{{metadata}}}");
+            machine.kubectl_with("create --validate=false -f -", &object);
+        };
+        let owned = |version: &str, kind: &str, uid: &str| {
+            let owner = format!("apiVersion: {version}, kind: {kind}, name: owner, uid: {uid}");
+            format!("name: dependent, ownerReferences: [{{{owner}}}]")
+        };
+        let is_gone = |objects: &str| machine.kubectl(&format!("get {objects} -o name")).is_empty();
+
+        create("ConfigMap", "name: owner");
+        let uid = machine.value("configmap/owner", ".metadata.uid");
+        create("Flunder", &owned("v1", "ConfigMap", &uid));
+        machine.kubectl("delete configmap owner");
+        eventually(PATIENCE, "the Flunder is collected", || is_gone("flunders"));
+
+        create("Flunder", "name: owner");
+        create("ConfigMap", &owned("wardle.example.com/v1alpha1", "Flunder", "uid-owner"));
+        machine.kubectl("delete flunder owner --wait=false");
+        machine.wait("configmap/dependent", "delete");
+
+        for name in ["app", "late"] {
+            machine.kubectl(&format!("create namespace {name}"));
+        }
+        create("Flunder", "name: a, namespace: app");
+        create("Report", "name: b, namespace: app");
+        machine.kubectl("delete namespace app");
+        assert!(is_gone("flunders,reports -A"));
+
+        drop(server);
+        machine.kubectl("delete namespace late --wait=false");
+        machine.wait("namespace/late", "condition=NamespaceDeletionDiscoveryFailure");
+        machine.kubectl("delete apiservice v1alpha1.wardle.example.com");
+        machine.wait("namespace/late", "delete");
     });
 }

@@ -55,6 +55,7 @@ mod on_containerd;
 mod package;
 mod past;
 mod policies;
+mod prometheus;
 mod protection;
 mod recovery;
 mod reserved_ports;

@@ -168,3 +168,13 @@ fn health_and_metrics_are_served() {
         assert!(metrics.contains("apiserver_request_total"), "{metrics}");
     });
 }
+
+#[test]
+fn a_node_owns_its_lease() {
+    alone(|machine| {
+        let _up = machine.up();
+        let uid = machine.value("node/node-1", ".metadata.uid");
+        let is_owned = format!("jsonpath={{.metadata.ownerReferences[0].uid}}={uid}");
+        machine.wait("lease/node-1 -n kube-node-lease", &is_owned);
+    });
+}

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use knarr_metrics::{component, set};
 use rustix::process::{Pid, Resource, Rlimit, WaitOptions, getrlimit, setrlimit, waitpid};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Notify, watch};
@@ -93,6 +94,7 @@ pub(crate) fn run<F: Future<Output = Result<(), Fatal>>>(
     role: impl FnOnce(ShutdownSignal) -> F,
 ) -> Result<(), Fatal> {
     raise_open_files_limit();
+    set(component::kubernetes_build_info, &[super::version::VERSION, "1", "36"], 1.0);
     let mut children = inherited_children();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let result = runtime.block_on(async {

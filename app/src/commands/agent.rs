@@ -20,6 +20,7 @@ use crate::components::node_identity::{self, Identity};
 use crate::components::node_shutdown::{self, StopPods};
 use crate::components::preflight;
 use crate::config::kubelet::NodeFlags;
+use crate::config::monitoring::MonitoringFlags;
 
 /// Flags of `knarr agent`.
 #[derive(Clone, Debug, Args)]
@@ -50,6 +51,8 @@ pub(crate) struct AgentFlags {
     /// Exit at the end of standard input.
     #[arg(long, hide = true)]
     pub(crate) end_with_stdin: bool,
+    #[command(flatten)]
+    pub(crate) monitoring: MonitoringFlags,
     #[command(flatten)]
     pub(crate) node: NodeFlags,
 }
@@ -93,6 +96,7 @@ async fn join(
         identity: Identity { name, state, server: flags.server, ca, token },
         check_interval: flags.certificate_check_interval,
         stop_pods,
+        monitoring: flags.monitoring,
     };
     let joined = bootstrap.join().await?;
     let node = bootstrap.prepare(joined, flags.node.kubelet(credential_providers)?).await?;

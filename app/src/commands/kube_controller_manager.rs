@@ -21,13 +21,12 @@ use crate::base::fatal::Fatal;
 use crate::base::process::ShutdownSignal;
 use crate::components::connection::{connect, lease_holder, load};
 use crate::components::controller_manager::{LEASE, config, run_leading};
-use crate::components::health::{Health, Subject};
+use crate::components::health::{self, Subject};
 use crate::config::component::ComponentFlags;
 use crate::config::controller_manager::ControllerFlags;
+use crate::config::monitoring::CONTROLLER_MANAGER_PORT;
 use crate::config::ranges;
 
-/// Upstream's default port.
-const HEALTH_PORT: u16 = 10257;
 const ACCOUNTS: Resource = Resource::new("v1", "serviceaccounts");
 /// The lifetime of the controllers' tokens, as upstream.
 const TOKEN_SECONDS: u64 = 3600;
@@ -52,22 +51,30 @@ pub(crate) async fn run(
     flags: ControllerManagerFlags,
     shutdown: ShutdownSignal,
 ) -> Result<(), Fatal> {
+    let kubeconfig = load(flags.component.kubeconfig.as_deref())?;
+    let client = connect(flags.component.kubeconfig.as_deref())?.named(LEASE);
     let gauges = Arc::<Gauges>::default();
-    let subject = Subject { lease: LEASE, gauges: gauges.clone() };
-    let health = Health::bind(flags.component.health.address(HEALTH_PORT), subject).await?;
+    let subject = Subject {
+        lease: LEASE,
+        gauges: gauges.clone(),
+        client: client.clone(),
+        ca: kubeconfig.ca.clone(),
+        allows_plain_http: true,
+    };
+    let address = flags.component.health.address(CONTROLLER_MANAGER_PORT);
+    let health = health::bind(address, subject).await?;
     tokio::select! {
-        result = manage(flags, shutdown, gauges) => result,
-        () = health.serve() => Ok(()),
+        result = manage(flags, (client, kubeconfig), shutdown, gauges) => result,
+        () = health => Ok(()),
     }
 }
 
 async fn manage(
     flags: ControllerManagerFlags,
+    (client, kubeconfig): (Client, Kubeconfig),
     shutdown: ShutdownSignal,
     gauges: Arc<Gauges>,
 ) -> Result<(), Fatal> {
-    let kubeconfig = load(flags.component.kubeconfig.as_deref())?;
-    let client = connect(flags.component.kubeconfig.as_deref())?.named(LEASE);
     let authority = Arc::new(Authority::load_or_create(&flags.pki_dir)?);
     let config =
         config(&authority, &ranges::pods(&flags.cluster_cidr)?, flags.controllers.config());

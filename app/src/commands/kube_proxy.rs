@@ -6,13 +6,19 @@ use std::path::PathBuf;
 use clap::Args;
 use knarr_api_core::ip::Cidr;
 use knarr_informer::Informers;
-use knarr_kube_proxy::ProxyConfig;
+use knarr_kube_proxy::{ProxyConfig, ProxyListeners};
 use knarr_paths::NodePaths;
+use tokio::net::TcpListener;
 
 use crate::base::address::host_name;
 use crate::base::fatal::Fatal;
 use crate::base::process::ShutdownSignal;
 use crate::components::connection::connect;
+use crate::components::health;
+use crate::config::monitoring::{ListenAddress, PROXY_HEALTH_PORT, PROXY_METRICS_PORT};
+
+const HEALTHZ: &str = "0.0.0.0:10256";
+const METRICS: &str = "127.0.0.1:10249";
 
 /// Flags of `knarr kube-proxy`.
 #[derive(Clone, Debug, Args)]
@@ -30,26 +36,29 @@ pub(crate) struct ProxyFlags {
     #[arg(long, value_name = "CIDR", value_delimiter = ',')]
     pub(crate) nodeport_addresses: Vec<Cidr>,
     /// Address of the HTTP health endpoint; empty disables it.
-    #[arg(long, default_value = "0.0.0.0:10256", value_name = "IP:PORT")]
+    #[arg(long, default_value = HEALTHZ, value_name = "IP:PORT")]
     pub(crate) healthz_bind_address: String,
     /// Address of the HTTP metrics endpoint; empty disables it.
-    #[arg(long, default_value = "127.0.0.1:10249", value_name = "IP:PORT")]
+    #[arg(long, default_value = METRICS, value_name = "IP:PORT")]
     pub(crate) metrics_bind_address: String,
     /// Root directory of the node; determines the name of the nftables table.
     #[arg(long, default_value = "/", value_name = "DIR")]
     pub(crate) root_dir: PathBuf,
 }
 
-/// Parses a listen address. Empty means disabled, and a bare IP gets the default `port`.
-fn listen(flag: &str, text: &str, port: u16) -> Result<Option<SocketAddr>, Fatal> {
+/// Binds a listen address. Empty means disabled, and a bare IP gets the default port.
+async fn listen(
+    flag: &'static str,
+    text: &str,
+    (default, port): (&str, u16),
+) -> Result<Option<TcpListener>, Fatal> {
     if text.is_empty() {
         return Ok(None);
     }
     let bare = || text.parse().map(|ip| SocketAddr::new(ip, port));
-    let address = text.parse().or_else(|_| bare());
-    address
-        .map(Some)
-        .map_err(|_| Fatal(format!("--{flag}: invalid address {text:?}: expected IP or IP:PORT")))
+    let invalid = |_| Fatal(format!("{flag}: invalid address {text:?}: expected IP or IP:PORT"));
+    let address = text.parse().or_else(|_| bare()).map_err(invalid)?;
+    health::listen(ListenAddress { address, flag: (text != default).then_some(flag) }).await
 }
 
 pub(crate) async fn run(flags: ProxyFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {
@@ -59,12 +68,16 @@ pub(crate) async fn run(flags: ProxyFlags, shutdown: ShutdownSignal) -> Result<(
         instance: NodePaths::new(&flags.root_dir).instance,
         cluster_cidrs: flags.cluster_cidr,
         node_port_addresses: flags.nodeport_addresses,
-        healthz: listen("healthz-bind-address", &flags.healthz_bind_address, 10256)?,
-        metrics: listen("metrics-bind-address", &flags.metrics_bind_address, 10249)?,
+    };
+    let (healthz, metrics) = (&flags.healthz_bind_address, &flags.metrics_bind_address);
+    let listeners = ProxyListeners {
+        healthz: listen("--healthz-bind-address", healthz, (HEALTHZ, PROXY_HEALTH_PORT)).await?,
+        metrics: listen("--metrics-bind-address", metrics, (METRICS, PROXY_METRICS_PORT)).await?,
     };
     let events = knarr_host_network::record_events(client.clone(), config.node_name.clone());
+    let proxy = knarr_kube_proxy::run(config, listeners, Informers::new(client), shutdown);
     tokio::select! {
-        ended = knarr_kube_proxy::run(config, Informers::new(client), shutdown) => Ok(ended?),
+        ended = proxy => Ok(ended?),
         never = events => match never {},
     }
 }

@@ -12,7 +12,7 @@ use knarr_apiserver::{Server, ServerConfig};
 use knarr_apiserver_core::User;
 use knarr_backup::in_place::RestoreTarget;
 use knarr_client::Client;
-use knarr_controller_manager::Lease;
+use knarr_controller_manager::{Gauges, Lease};
 use knarr_membership::token::{self, TokenDetails};
 use knarr_membership::{server_token, socket};
 use knarr_pki::Authority;
@@ -33,11 +33,13 @@ use crate::components::certificates::{Certificates, LocalNodes, Urls};
 use crate::components::cluster_info::{ClusterInfo, server_ports};
 use crate::components::virtual_ip::VirtualIpHolder;
 use crate::components::{
-    connection, controller_manager, etcd, gateway, ip_pool, scheduler, storage,
+    connection, controller_manager, etcd, gateway, health, ip_pool, scheduler, storage,
 };
 use crate::config::control_plane::ControlPlaneConfig;
 use crate::config::gateway::GatewaySettings;
+use crate::config::monitoring::{CONTROLLER_MANAGER_PORT, ListenAddress, SCHEDULER_PORT};
 use crate::config::ranges::Ranges;
+use crate::config::server::ServerFlags;
 
 /// The prefix of the line that a server prints once it serves. Scripts wait for it.
 pub(crate) const READY: &str = "Ready";
@@ -172,12 +174,13 @@ impl ControlPlane {
     /// Starts the controller manager and the scheduler in this process. The lease holder is the
     /// data directory, so that a restart need not wait for the old lease to expire; with a shared
     /// etcd it is this process.
-    pub(crate) fn start_controllers(
+    pub(crate) async fn start_controllers(
         &mut self,
-        controllers: knarr_reconcile_core::Config,
-        scheduling: knarr_scheduler_core::Configuration,
+        flags: &ServerFlags,
         shutdown: &ShutdownSignal,
-    ) {
+    ) -> Result<(), Fatal> {
+        let (controllers, scheduling) =
+            (flags.controllers.config(), flags.scheduler.configuration());
         let identity = self.server.store().identity();
         let holder = format!("knarr_{:016x}_{:x}", identity.cluster, identity.member);
         let config = controller_manager::config(&self.authority, &self.cluster_cidrs, controllers);
@@ -185,8 +188,11 @@ impl ControlPlane {
         let lease = Lease { name: "kube-controller-manager", holder: holder.clone() };
         let client = server.clone().client(connection::user(controller_manager::USER));
         let client = client.named(lease.name);
-        let manager =
-            move || controller_manager::in_process(&server, authority.clone(), config.clone());
+        let address = flags.monitoring.address(CONTROLLER_MANAGER_PORT);
+        let gauges = self.serve_metrics(address, &lease, &client, shutdown).await?;
+        let manager = move || {
+            controller_manager::in_process(&server, authority.clone(), config.clone(), &gauges)
+        };
         let (store, end) = (self.server.store().clone(), shutdown.clone());
         self.tasks.spawn(async move {
             storage::until_voter(&store, end.clone()).await;
@@ -195,12 +201,41 @@ impl ControlPlane {
         let lease = Lease { name: "kube-scheduler", holder };
         let client = self.server.clone().client(connection::user(scheduler::USER));
         let client = client.named(lease.name);
+        let address = flags.monitoring.address(SCHEDULER_PORT);
+        let gauges = self.serve_metrics(address, &lease, &client, shutdown).await?;
         let shutdown = shutdown.clone();
         let store = self.server.store().clone();
         self.tasks.spawn(async move {
             storage::until_voter(&store, shutdown.clone()).await;
-            scheduler::run_leading(client, scheduling, lease, shutdown, Arc::default()).await;
+            scheduler::run_leading(client, scheduling, lease, shutdown, gauges).await;
         });
+        Ok(())
+    }
+
+    /// Serves a component's health and metrics until shutdown. Returns where it reports them.
+    async fn serve_metrics(
+        &mut self,
+        address: ListenAddress,
+        lease: &Lease,
+        client: &Client,
+        shutdown: &ShutdownSignal,
+    ) -> Result<Arc<Gauges>, Fatal> {
+        let gauges = Arc::<Gauges>::default();
+        let subject = health::Subject {
+            lease: lease.name,
+            gauges: gauges.clone(),
+            client: client.clone(),
+            ca: self.authority.certificate().to_owned(),
+            allows_plain_http: false,
+        };
+        let (serving, mut shutdown) = (health::bind(address, subject).await?, shutdown.clone());
+        self.tasks.spawn(async move {
+            tokio::select! {
+                () = serving => {}
+                _ = shutdown.wait_for(|shutdown| *shutdown) => {}
+            }
+        });
+        Ok(gauges)
     }
 
     /// Starts the gateway in this process.

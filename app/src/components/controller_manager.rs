@@ -7,7 +7,7 @@ use knarr_api_core::ip::Cidr;
 use knarr_api_core::{Catalog, Resource};
 use knarr_apiserver::Server;
 use knarr_client::Client;
-use knarr_controller_manager::{ControllerManager, Lease, lead};
+use knarr_controller_manager::{ControllerManager, Gauges, Lease, lead};
 use knarr_pki::Authority;
 use knarr_reconcile_core::{Config, KindRow};
 
@@ -55,6 +55,7 @@ pub(crate) fn in_process(
     server: &Arc<Server>,
     authority: Arc<Authority>,
     config: Config,
+    gauges: &Arc<Gauges>,
 ) -> ControllerManager {
     let of = server.clone();
     ControllerManager {
@@ -63,7 +64,7 @@ pub(crate) fn in_process(
         config,
         authority: Some(authority),
         client_of: Box::new(move |name| of.clone().client(user(name)).named(LEASE)),
-        gauges: Arc::default(),
+        gauges: gauges.clone(),
     }
 }
 

@@ -13,7 +13,7 @@ use knarr_dns::DnsConfig;
 use knarr_host_network::HostNetworkConfig;
 use knarr_images::Peers;
 use knarr_informer::Informers;
-use knarr_kube_proxy::ProxyConfig;
+use knarr_kube_proxy::{ProxyConfig, ProxyListeners};
 use knarr_kubelet::{Certificates, ImagePeers, NodeConfig};
 use knarr_kubelet_core::dns_config::ClusterDns;
 use knarr_lb_speaker::{AnnounceConfig, PodRouters};
@@ -36,7 +36,8 @@ use crate::components::cluster_info::{self, ClusterInfo};
 use crate::components::container_runtime::{ContainerRuntime, Nodes};
 use crate::components::node_identity::{self, Identity};
 use crate::components::node_shutdown::StopPods;
-use crate::components::{dns, loopback_proxy, preflight, service_route};
+use crate::components::{dns, health, loopback_proxy, preflight, service_route};
+use crate::config::monitoring::{MonitoringFlags, PROXY_HEALTH_PORT, PROXY_METRICS_PORT};
 use crate::config::node::{KubeletSettings, NodeSettings};
 use crate::config::ranges;
 
@@ -52,6 +53,7 @@ pub(crate) struct NodeBootstrap {
     /// Interval of certificate expiry checks.
     pub(crate) check_interval: Duration,
     pub(crate) stop_pods: StopPods,
+    pub(crate) monitoring: MonitoringFlags,
 }
 
 impl NodeBootstrap {
@@ -100,6 +102,7 @@ pub(crate) struct PreparedNode {
     reserved: ReservedPorts,
     encryption: Encryption,
     host_network: HostNetworkConfig,
+    proxy_listeners: ProxyListeners,
 }
 
 impl PreparedNode {
@@ -129,10 +132,9 @@ impl PreparedNode {
             instance: self.config.instance.clone(),
             cluster_cidrs: self.cluster_cidrs,
             node_port_addresses: Vec::new(),
-            healthz: None,
-            metrics: None,
         };
-        let proxy = knarr_kube_proxy::run(proxy, informers.clone(), shutdown.clone());
+        let proxy =
+            knarr_kube_proxy::run(proxy, self.proxy_listeners, informers.clone(), shutdown.clone());
         let dns = async {
             match self.dns.addresses.is_empty() {
                 true => Ok(()),
@@ -249,6 +251,13 @@ impl NodeBootstrap {
         Ok(JoinedNode { client, certificates, cluster, address, second_address, dns, published })
     }
 
+    async fn proxy_listeners(&self) -> Result<ProxyListeners, Fatal> {
+        Ok(ProxyListeners {
+            healthz: health::listen(self.monitoring.address(PROXY_HEALTH_PORT)).await?,
+            metrics: health::listen(self.monitoring.address(PROXY_METRICS_PORT)).await?,
+        })
+    }
+
     /// Builds the components' configuration.
     pub(crate) async fn prepare(
         &self,
@@ -315,6 +324,7 @@ impl NodeBootstrap {
             dns,
             published: node.published,
             encryption: settings.encryption,
+            proxy_listeners: self.proxy_listeners().await?,
         })
     }
 

@@ -14,6 +14,7 @@ use knarr_clock::{now, until_next_check};
 use knarr_kubeconfig::Kubeconfig;
 use knarr_kubelet::{Certificates, JoinError};
 use knarr_membership::token::{JoinToken, TokenSource};
+use knarr_metrics::{Metric, add, count, kubelet};
 use knarr_pki::{Clients, Signed, Validity};
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -25,6 +26,11 @@ use crate::components::connection::{self, KnownServers, START_TIMEOUT};
 const NODES: Resource = Resource::new("v1", "nodes");
 /// The longest pause after a failed renewal.
 const RETRY: Duration = Duration::from_secs(10);
+/// Both certificates are renewed together.
+const RENEWAL_ERRORS: [&Metric; 2] = [
+    kubelet::kubelet_certificate_manager_client_expiration_renew_errors,
+    kubelet::kubelet_server_expiration_renew_errors,
+];
 pub(crate) const NO_TOKEN: &str = "a join token is needed: copy DATA_DIR/token from a server, or \
     the output of `knarr token create`, to a file and pass --token-file";
 
@@ -85,6 +91,7 @@ impl Identity {
         interval: Duration,
     ) {
         let is_due = || !self.stored().is_some_and(|it| is_usable(&it, knarr_pki::is_fresh));
+        RENEWAL_ERRORS.iter().for_each(|metric| add(metric, &[], 0));
         loop {
             while is_due() {
                 let renewed = self.request().await.and_then(|renewed| {
@@ -99,6 +106,7 @@ impl Identity {
                         break;
                     }
                     Err(error) => {
+                        RENEWAL_ERRORS.iter().for_each(|metric| count(metric, &[]));
                         warn!(%error, "failed to renew the node's certificates; will retry")
                     }
                 }

@@ -5,6 +5,8 @@ use std::path::PathBuf;
 
 use clap::Args;
 
+use crate::config::monitoring::ListenAddress;
+
 /// Flags shared by the standalone controller manager and scheduler.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct ComponentFlags {
@@ -18,7 +20,7 @@ pub(crate) struct ComponentFlags {
 /// The address of a component's health and metrics endpoints.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct HealthFlags {
-    /// Address to serve health checks and metrics on, over HTTP.
+    /// Address to serve health checks and metrics on, over HTTPS and plain HTTP.
     #[arg(long, default_value = "127.0.0.1", value_name = "IP")]
     bind_address: IpAddr,
     /// Port for health checks and metrics; 0 disables them [default: 10257 for the controller
@@ -29,7 +31,9 @@ pub(crate) struct HealthFlags {
 
 impl HealthFlags {
     /// The listen address, with `default_port` unless `--health-port` is set.
-    pub(crate) fn address(&self, default_port: u16) -> SocketAddr {
-        SocketAddr::new(self.bind_address, self.health_port.unwrap_or(default_port))
+    pub(crate) fn address(&self, default_port: u16) -> ListenAddress {
+        let address = SocketAddr::new(self.bind_address, self.health_port.unwrap_or(default_port));
+        let is_default = self.health_port.is_none() && self.bind_address.is_loopback();
+        ListenAddress { address, flag: (!is_default).then_some("--bind-address or --health-port") }
     }
 }

@@ -14,6 +14,7 @@ use crate::config::auth::AuthFlags;
 use crate::config::controller_manager::ControllerFlags;
 use crate::config::etcd::EtcdEndpointFlags;
 use crate::config::gateway::GatewayFlags;
+use crate::config::monitoring::MonitoringFlags;
 use crate::config::retention::RetentionFlags;
 use crate::config::scheduler::SchedulerFlags;
 use crate::config::service_addresses::ServiceAddressFlags;
@@ -128,6 +129,8 @@ pub(crate) struct ServerFlags {
     pub(crate) etcd: EtcdEndpointFlags,
     #[command(flatten)]
     pub(crate) retention: RetentionFlags,
+    #[command(flatten)]
+    pub(crate) monitoring: MonitoringFlags,
     #[command(flatten)]
     pub(crate) controllers: ControllerFlags,
     #[command(flatten)]

@@ -26,6 +26,7 @@ use crate::object::Snapshot;
 use crate::rbac::Attributes;
 use crate::read::Rendering;
 use crate::request::{Request, RequestInfo, User};
+use crate::request_labels::RequestLabels;
 use crate::response::Response;
 use crate::views::Views;
 use crate::{
@@ -117,9 +118,10 @@ const MAX_ROUNDS: usize = 32;
 /// known to be allowed.
 pub(crate) async fn serve(exchange: Exchange, mut request: Request) -> Response {
     request.take_moment();
-    let mut flow = None;
+    let (mut flow, mut labels) = (None, RequestLabels::default());
     let answer = async {
         let (info, user) = identified(&exchange, &request).await?;
+        labels = RequestLabels::of(&request, &info);
         let seated;
         (flow, seated) = flow::seat(&exchange, &info, &user).await;
         if let Err(refusal) = seated {
@@ -134,7 +136,7 @@ pub(crate) async fn serve(exchange: Exchange, mut request: Request) -> Response 
         Err(Status::internal("authorization checks changed on every attempt"))
     };
     let mut response = answer.await.unwrap_or_else(Response::from);
-    response.flow = flow;
+    (response.flow, response.labels) = (flow, labels);
     audit::answered(&exchange.world(), &response);
     response
 }

@@ -76,6 +76,7 @@ pub(crate) fn serve(
         ["openapi", "v3", "apis", group, version] => openapi(catalog, info, group, version),
         ["healthz" | "livez" | "readyz", ..]
         | ["metrics" | "sites"]
+        | ["metrics", "slis"]
         | [".well-known", "openid-configuration"]
         | ["openid", "v1", "jwks"] => Ok(own_page(info)),
         [] => json(json!({"paths": ["/api", "/apis", "/healthz", "/livez", "/metrics",

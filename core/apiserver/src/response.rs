@@ -8,6 +8,7 @@ use knarr_api_core::Status;
 use knarr_flowcontrol_core::Flow;
 use serde_json::Value;
 
+use crate::request_labels::RequestLabels;
 use crate::watch::WatchSpec;
 
 /// JSON, the media type of nearly every answer.
@@ -93,6 +94,8 @@ pub struct Response {
     pub retry_after: Option<u64>,
     /// The request's APF flow.
     pub flow: Option<Flow>,
+    /// The request's labels in metrics; empty if it was not authenticated.
+    pub labels: RequestLabels,
     /// The body.
     pub body: Body,
 }
@@ -108,6 +111,7 @@ impl Response {
             location: None,
             retry_after: None,
             flow: None,
+            labels: RequestLabels::default(),
             body,
         }
     }

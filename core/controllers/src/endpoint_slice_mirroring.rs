@@ -56,7 +56,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     labels["endpointslice.kubernetes.io/managed-by"] = MANAGER.into();
     let mut annotations = tree["metadata"]["annotations"].clone();
     if let Some(annotations) = annotations.as_object_mut() {
-        annotations.remove("endpoints.kubernetes.io/last-change-trigger-time");
+        annotations.remove(crate::slices::LAST_CHANGE_TRIGGER_TIME);
         annotations.remove("kubectl.kubernetes.io/last-applied-configuration");
     }
     let owned = Owned {
@@ -66,6 +66,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         kind: "Endpoints",
         labels,
         annotations,
+        trigger_time: None,
         seed: ctx.seed,
     };
     settle(&owned, &[], &existing, groups(&tree))

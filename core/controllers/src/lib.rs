@@ -33,6 +33,7 @@ pub mod job;
 pub mod legacy_token_cleaner;
 pub mod local_path_provisioner;
 pub mod namespace;
+mod namespace_aggregated;
 pub mod network_policy;
 pub mod node_eviction;
 mod node_ipam;

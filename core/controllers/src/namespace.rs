@@ -11,18 +11,21 @@ use core::time::Duration;
 
 use knarr_api_core::Resource;
 use knarr_reconcile_core::{
-    Ask, CUSTOM_KINDS, CachedObject, Controller, Ctx, Delta, InformerCache, Key, Plan, Wake, Watch,
-    Write,
+    API_SERVICES, Ask, CUSTOM_KINDS, CachedObject, Controller, Ctx, Delta, InformerCache, Key,
+    Plan, Wake, Watch, Write,
 };
 use serde_json::{Value, json};
 
 use crate::fields::{NAMESPACES, PODS, items, stamp};
+use crate::namespace_aggregated::{Content, delete_content};
 use crate::service_account::namespace_of;
 
 const FINALIZER: &str = "kubernetes";
 /// Upstream's delay before a namespace is emptied. `kubectl delete -f` of a file that begins with
 /// its Namespace relies on it to find the other objects.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
+/// The first pause before aggregated APIs are asked again.
+const POLL: Duration = Duration::from_secs(1);
 
 /// The controller's definition. `resources` are all namespaced ones that can be watched and
 /// deleted.
@@ -30,7 +33,10 @@ pub fn controller(resources: &[Resource]) -> Controller {
     let content = resources.iter().filter(|resource| **resource != NAMESPACES);
     let content = content.chain([&CUSTOM_KINDS]);
     let content = content.map(|resource| Watch::new(*resource, Wake::With(of_leaving)));
-    let mut watches = Vec::from([Watch::new(NAMESPACES, Wake::Itself)]);
+    let mut watches = Vec::from([
+        Watch::new(NAMESPACES, Wake::Itself),
+        Watch::new(API_SERVICES, Wake::With(of_api_service)),
+    ]);
     watches.extend(content);
     Controller {
         name: "namespace-controller",
@@ -48,6 +54,12 @@ fn of_leaving(view: &InformerCache, delta: &Delta<'_>) -> Vec<Key> {
     let left = || view.in_namespace(delta.resource, &key.object.name).next().is_some();
     let matters = || delta.old.is_none() || delta.new.is_none() && !left();
     if leaving && matters() { Vec::from([key]) } else { Vec::new() }
+}
+
+/// An aggregated API that recovers or is removed may be all that a namespace waits for.
+fn of_api_service(view: &InformerCache, _: &Delta<'_>) -> Vec<Key> {
+    let leaving = view.all(NAMESPACES).filter(|row| row.meta.deleting());
+    leaving.map(|row| Key { resource: NAMESPACES, object: row.key.clone() }).collect()
 }
 
 fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
@@ -70,21 +82,29 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         .iter()
         .flat_map(|resource| view.in_namespace(*resource, name).map(|row| (*resource, row)))
         .collect();
-    if left.is_empty() {
-        return finalize(row, &resources, ctx);
-    }
     // Network policies and the like outlive the Pods that they protect.
     let pods_left = left.iter().any(|(resource, _)| *resource == PODS);
     let turn = |resource: Resource| !pods_left || resource == PODS;
     let doomed = left.iter().filter(|(resource, row)| turn(*resource) && !row.meta.deleting());
-    let writes = doomed.map(|(resource, row)| Write::delete(*resource, row)).collect();
-    let status =
-        Write::status(NAMESPACES, row, &json!({"conditions": conditions(row, &left, ctx)}));
-    Plan::writes(status.into_iter().collect()).then(writes)
+    let writes: Vec<Write> = doomed.map(|(resource, row)| Write::delete(*resource, row)).collect();
+    let aggregated = match pods_left || !writes.is_empty() {
+        true => Content::default(),
+        false => match delete_content(view, name, ctx) {
+            Ok(content) => content,
+            Err(asks) => return Plan::ask(asks),
+        },
+    };
+    if left.is_empty() && aggregated.is_empty() {
+        return finalize(row, &resources, aggregated.asks, ctx);
+    }
+    let conditions = conditions(row, &left, &aggregated, ctx);
+    let status = Write::status(NAMESPACES, row, &json!({"conditions": conditions}));
+    let plan = Plan::writes(status.into_iter().collect()).then(writes);
+    if aggregated.is_empty() { plan } else { plan.back_off(POLL) }
 }
 
 /// Lets the namespace go, once the server has nothing in it either.
-fn finalize(row: &CachedObject, resources: &[Resource], ctx: &Ctx<'_>) -> Plan {
+fn finalize(row: &CachedObject, resources: &[Resource], asked: Vec<Ask>, ctx: &Ctx<'_>) -> Plan {
     let mut tree = row.tree();
     let mine = |finalizer: &Value| finalizer == FINALIZER;
     let all: Vec<Value> = items(&tree, "/spec/finalizers").cloned().collect();
@@ -96,66 +116,40 @@ fn finalize(row: &CachedObject, resources: &[Resource], ctx: &Ctx<'_>) -> Plan {
     let any = |resource: &Resource| Ask::Any { resource: *resource, namespace: namespace.clone() };
     let asks: Vec<Ask> = resources.iter().map(any).collect();
     match ctx.answers_to(&asks) {
-        None => Plan::ask(asks),
+        None => Plan::ask([asked, asks].concat()),
         Some(left) if left.iter().any(|object| !object.is_null()) => Plan::view_is_behind(),
         Some(_) => Plan::writes([Write::put_exact(NAMESPACES, row, "finalize", tree)].into()),
     }
 }
 
 /// What keeps the namespace, as upstream words it.
-fn conditions(row: &CachedObject, left: &[(Resource, &CachedObject)], ctx: &Ctx<'_>) -> Vec<Value> {
+fn conditions(
+    row: &CachedObject,
+    left: &[(Resource, &CachedObject)],
+    aggregated: &Content,
+    ctx: &Ctx<'_>,
+) -> Vec<Value> {
+    let cached = left.iter().map(|(resource, row)| {
+        (format!("{}.{}", resource.plural, resource.group()), row.meta.finalizers.clone())
+    });
+    let cached: Vec<(String, Vec<String>)> = cached.collect();
+    let is_cached = |name: &String| cached.iter().any(|(cached, _)| cached == name);
+    let others = aggregated.objects.iter().filter(|(name, _)| !is_cached(name));
     let (mut by_resource, mut by_finalizer) = (BTreeMap::new(), BTreeMap::new());
-    for (resource, row) in left {
-        let name = format!("{}.{}", resource.plural, resource.group());
+    for (name, finalizers) in cached.iter().chain(others) {
         *by_resource.entry(name).or_insert(0) += 1;
-        for finalizer in &row.meta.finalizers {
-            *by_finalizer.entry(finalizer.as_str()).or_insert(0) += 1;
+        for finalizer in finalizers {
+            *by_finalizer.entry(finalizer).or_insert(0) += 1;
         }
     }
-    let list = |parts: Vec<String>| parts.join(", ");
-    let resources =
-        list(by_resource.iter().map(|(r, n)| format!("{r} has {n} resource instances")).collect());
-    let finalizers =
-        list(by_finalizer.iter().map(|(f, n)| format!("{f} in {n} resource instances")).collect());
-    let fine = [
-        (
-            "NamespaceDeletionDiscoveryFailure",
-            "ResourcesDiscovered",
-            "All resources successfully discovered",
-        ),
-        (
-            "NamespaceDeletionGroupVersionParsingFailure",
-            "ParsedGroupVersions",
-            "All legacy kube types successfully parsed",
-        ),
-        (
-            "NamespaceDeletionContentFailure",
-            "ContentDeleted",
-            "All content successfully deleted, may be waiting on finalization",
-        ),
+    let causes: [Vec<String>; 5] = [
+        aggregated.undiscovered.clone(),
+        Vec::new(),
+        aggregated.failures.clone(),
+        by_resource.iter().map(|(r, n)| format!("{r} has {n} resource instances")).collect(),
+        by_finalizer.iter().map(|(f, n)| format!("{f} in {n} resource instances")).collect(),
     ];
-    let mut all: Vec<Value> =
-        fine.iter().map(|(kind, reason, text)| condition(kind, false, reason, text)).collect();
-    all.push(condition(
-        "NamespaceContentRemaining",
-        true,
-        "SomeResourcesRemain",
-        &format!("Some resources are remaining: {resources}"),
-    ));
-    all.push(match finalizers.is_empty() {
-        true => condition(
-            "NamespaceFinalizersRemaining",
-            false,
-            "ContentHasNoFinalizers",
-            "All content-preserving finalizers finished",
-        ),
-        false => condition(
-            "NamespaceFinalizersRemaining",
-            true,
-            "SomeFinalizersRemain",
-            &format!("Some content in the namespace has finalizers remaining: {finalizers}"),
-        ),
-    });
+    let mut all: Vec<Value> = CONDITIONS.iter().zip(causes).map(condition).collect();
     let tree = row.tree();
     for condition in &mut all {
         let mut old = items(&tree, "/status/conditions");
@@ -167,7 +161,41 @@ fn conditions(row: &CachedObject, left: &[(Resource, &CachedObject)], ctx: &Ctx<
     all
 }
 
-fn condition(kind: &str, holds: bool, reason: &str, message: &str) -> Value {
-    let status = if holds { "True" } else { "False" };
-    json!({"type": kind, "status": status, "reason": reason, "message": message})
+/// A condition's type, then reason and message if it is false, and if it is true.
+type Condition = (&'static str, [&'static str; 2], [&'static str; 2]);
+
+const CONDITIONS: [Condition; 5] = [
+    (
+        "NamespaceDeletionDiscoveryFailure",
+        ["ResourcesDiscovered", "All resources successfully discovered"],
+        ["DiscoveryFailed", "Discovery failed for some groups"],
+    ),
+    (
+        "NamespaceDeletionGroupVersionParsingFailure",
+        ["ParsedGroupVersions", "All legacy kube types successfully parsed"],
+        ["GroupVersionParsingFailed", "Failed to parse some group versions"],
+    ),
+    (
+        "NamespaceDeletionContentFailure",
+        ["ContentDeleted", "All content successfully deleted, may be waiting on finalization"],
+        ["ContentDeletionFailed", "Failed to delete all resource types"],
+    ),
+    (
+        "NamespaceContentRemaining",
+        ["ContentRemoved", "All content successfully removed"],
+        ["SomeResourcesRemain", "Some resources are remaining"],
+    ),
+    (
+        "NamespaceFinalizersRemaining",
+        ["ContentHasNoFinalizers", "All content-preserving finalizers finished"],
+        ["SomeFinalizersRemain", "Some content in the namespace has finalizers remaining"],
+    ),
+];
+
+fn condition(((kind, fine, [reason, message]), causes): (&Condition, Vec<String>)) -> Value {
+    match causes.is_empty() {
+        true => json!({"type": kind, "status": "False", "reason": fine[0], "message": fine[1]}),
+        false => json!({"type": kind, "status": "True", "reason": reason,
+            "message": format!("{message}: {}", causes.join(", "))}),
+    }
 }

@@ -200,6 +200,7 @@ impl Policy<'_> {
         let mut plan = Plan::none();
         for (at, (id, groups, families)) in wanted.chain(gone).enumerate() {
             let owned = Owned {
+                trigger_time: None,
                 owner: self.row,
                 namespace: self.namespace,
                 resource: self.resource,

@@ -9,6 +9,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use jiff::Timestamp;
 use knarr_api_core::Resource;
 use knarr_api_core::ip::Family;
 use knarr_reconcile_core::{CachedObject, Plan, Write};
@@ -35,6 +36,8 @@ pub(crate) struct Owned<'a> {
     pub(crate) kind: &'static str,
     pub(crate) labels: Value,
     pub(crate) annotations: Value,
+    /// When the change was noticed, if kube-proxy is to measure its latency.
+    pub(crate) trigger_time: Option<Timestamp>,
     /// For the names of new slices.
     pub(crate) seed: u64,
 }
@@ -166,7 +169,7 @@ fn writes(owned: &Owned<'_>, kept: Vec<Draft<'_>>, free: &[Draft<'_>]) -> Plan {
         match draft.row {
             None if owned.owner.meta.deleting() => {}
             None => {
-                let object = fresh(owned, &draft, puts.len());
+                let object = stamped(owned, fresh(owned, &draft, puts.len()));
                 puts.push(Write::create(ENDPOINT_SLICES, owned.namespace, object));
             }
             Some(row) => {
@@ -175,7 +178,7 @@ fn writes(owned: &Owned<'_>, kept: Vec<Draft<'_>>, free: &[Draft<'_>]) -> Plan {
                     tree["metadata"]["labels"] = owned.labels.clone();
                     tree["ports"] = draft.ports;
                     tree["endpoints"] = draft.endpoints.into();
-                    puts.push(Write::put_exact(ENDPOINT_SLICES, row, "", tree));
+                    puts.push(Write::put_exact(ENDPOINT_SLICES, row, "", stamped(owned, tree)));
                 }
             }
         }
@@ -183,6 +186,17 @@ fn writes(owned: &Owned<'_>, kept: Vec<Draft<'_>>, free: &[Draft<'_>]) -> Plan {
     let gone = free.iter().filter_map(|draft| draft.row);
     let gone = gone.map(|row| Write::delete(ENDPOINT_SLICES, row)).collect();
     Plan::writes(puts).then(gone)
+}
+
+/// The annotation from which kube-proxy measures its network programming latency.
+pub(crate) const LAST_CHANGE_TRIGGER_TIME: &str =
+    "endpoints.kubernetes.io/last-change-trigger-time";
+
+fn stamped(owned: &Owned<'_>, mut slice: Value) -> Value {
+    if let Some(time) = owned.trigger_time {
+        slice["metadata"]["annotations"][LAST_CHANGE_TRIGGER_TIME] = format!("{time}").into();
+    }
+    slice
 }
 
 fn fresh(owned: &Owned<'_>, draft: &Draft<'_>, at: usize) -> Value {

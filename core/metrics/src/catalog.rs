@@ -3,14 +3,17 @@
 //! After a change, regenerate the reference: `KNARR_BLESS=1 cargo xtask test core/metrics`.
 #![allow(non_upper_case_globals, reason = "a search for a metric's name finds its exporter")]
 
-use crate::{Kind, Metric, Section};
+use crate::{Kind, Metric, Section, buckets};
 
-/// Declares modules of metrics, each as `Kind name(labels) "help";`, and lists them in `SECTIONS`.
+/// Declares modules of metrics, each as `Kind name(labels) [BUCKETS] "help";`, and lists them in
+/// `SECTIONS`.
 macro_rules! catalog {
     (@labels) => { &[] };
     (@labels $labels:expr) => { $labels };
+    (@buckets) => { &[] };
+    (@buckets $buckets:ident) => { buckets::$buckets };
     ($(mod $module:ident $title:literal $endpoint:literal {
-        $($kind:ident $name:ident $(($labels:expr))? $help:literal;)*
+        $($kind:ident $name:ident $(($labels:expr))? $([$buckets:ident])? $help:literal;)*
     })*) => {
         $(
             #[doc = $title]
@@ -22,9 +25,12 @@ macro_rules! catalog {
                         name: stringify!($name),
                         kind: Kind::$kind,
                         labels: catalog!(@labels $($labels)?),
+                        buckets: catalog!(@buckets $($buckets)?),
                         help: $help,
                     };
                 )*
+                /// All metrics of this module.
+                pub const ALL: &[&Metric] = &[$($name),*];
             }
         )*
 
@@ -33,31 +39,87 @@ macro_rules! catalog {
             module: stringify!($module),
             title: $title,
             endpoint: $endpoint,
-            metrics: &[$($module::$name),*],
+            metrics: $module::ALL,
         }),*];
     };
 }
 
 const FLOW: &[&str] = &["priority_level", "flow_schema"];
 const REJECTION: &[&str] = &["priority_level", "flow_schema", "reason"];
+const REQUEST_SLI: &[&str] =
+    &["component", "verb", "group", "version", "resource", "subresource", "scope"];
+const REQUEST: &[&str] =
+    &["component", "verb", "group", "version", "resource", "subresource", "scope", "dry_run"];
+const REQUEST_CODE: &[&str] = &[
+    "component",
+    "verb",
+    "group",
+    "version",
+    "resource",
+    "subresource",
+    "scope",
+    "dry_run",
+    "code",
+];
+const TERMINATION: &[&str] =
+    &["component", "verb", "group", "version", "resource", "subresource", "scope", "code"];
+const OPERATION: &[&str] = &["operation_type"];
 const RPC: &[&str] = &["grpc_service", "grpc_method", "grpc_type"];
 const RPC_RESULT: &[&str] = &["grpc_service", "grpc_method", "grpc_type", "grpc_code"];
 const CLAIM: &[&str] = &["namespace", "persistentvolumeclaim"];
 const CONTAINER: &[&str] = &["container", "namespace", "pod"];
 const CGROUP: &[&str] = &["container", "id", "image", "name", "namespace", "pod"];
 const CGROUP_CPU: &[&str] = &["container", "id", "image", "name", "namespace", "pod", "cpu"];
+const CGROUP_DISK: &[&str] = &["container", "id", "image", "name", "namespace", "pod", "device"];
 const CGROUP_FAULT: &[&str] =
     &["container", "id", "image", "name", "namespace", "pod", "failure_type", "scope"];
 const INTERFACE: &[&str] = &["container", "id", "image", "interface", "name", "namespace", "pod"];
 const PROBE: &[&str] = &["container", "namespace", "pod", "pod_uid", "probe_type", "result"];
 
 catalog! {
-    mod apiserver "API server"
-        "`/metrics` on port 6443. The `TYPE` lines of its counters omit the suffix `_total`, as \
-         in OpenMetrics."
+    mod process "Process"
+        "`/metrics` of every component. Components that share a process report the same values."
     {
+        Counter process_cpu_seconds_total "CPU time in seconds.";
+        Gauge process_max_fds "Limit on open file descriptors.";
+        Gauge process_open_fds "Open file descriptors.";
+        Gauge process_resident_memory_bytes "Resident memory size in bytes.";
+        Gauge process_start_time_seconds "Process start time, in seconds since the Unix epoch.";
+        Gauge process_virtual_memory_bytes "Virtual memory size in bytes.";
+        Gauge process_virtual_memory_max_bytes "Limit on virtual memory in bytes.";
+    }
+
+    mod component "Kubernetes components"
+        "`/metrics` of every component except the etcd API. Components that share a process \
+         report the same values."
+    {
+        Gauge kubernetes_build_info(&["git_version", "major", "minor"])
+            "Always 1; the labels are the Kubernetes version.";
+        Histogram rest_client_request_duration_seconds(&["host", "verb"]) [CLIENT]
+            "Latency of requests to the API server.";
+        Counter rest_client_requests_total(&["host", "method", "code"])
+            "Requests to the API server. The host is empty within a process.";
+    }
+
+    mod slis "Health checks"
+        "`/metrics/slis` of the same components, once a health endpoint has been requested."
+    {
+        Gauge kubernetes_healthcheck(&["name", "type"]) "Whether the last health check passed.";
+        Counter kubernetes_healthchecks_total(&["name", "type", "status"])
+            "Health checks, by result.";
+    }
+
+    mod apiserver "API server"
+        "`/metrics` on port 6443. Request metrics include the components in the same process."
+    {
+        Gauge aggregator_unavailable_apiservice(&["name"])
+            "Whether an APIService with a Service is unavailable.";
+        Counter aggregator_unavailable_apiservice_total(&["name", "reason"])
+            "Times that an APIService became unavailable.";
         Counter apiserver_audit_error_total(&["plugin"]) "Audit events lost, by backend.";
         Counter apiserver_audit_event_total "Audit events generated.";
+        Histogram apiserver_client_certificate_expiration_seconds [EXPIRATION]
+            "Remaining lifetime of the client certificates of requests.";
         Gauge apiserver_flowcontrol_current_executing_requests(FLOW)
             "Requests currently executing.";
         Gauge apiserver_flowcontrol_current_executing_seats(FLOW)
@@ -70,10 +132,13 @@ catalog! {
             "Concurrency limit of a priority level, before borrowing and lending.";
         Counter apiserver_flowcontrol_rejected_requests_total(REJECTION)
             "Requests rejected by API priority and fairness.";
-        Histogram apiserver_request_duration_seconds(&["verb"])
-            "Seconds until the response headers, excluding watches.";
-        Counter apiserver_request_total(&["verb", "code"])
-            "Requests by HTTP method (or WATCH) and status code.";
+        Histogram apiserver_request_duration_seconds(REQUEST) [REQUEST]
+            "Time until the response is ready, except for watches and proxied requests.";
+        Histogram apiserver_request_sli_duration_seconds(REQUEST_SLI) [REQUEST_SLI]
+            "The same without the time spent in webhooks and in flow control queues.";
+        Counter apiserver_request_terminations_total(TERMINATION)
+            "Requests that the server ended because of overload or a timeout.";
+        Counter apiserver_request_total(REQUEST_CODE) "Requests, by verb, resource and status code.";
         Gauge knarr_store_archive_bytes "Disk space used by archived history.";
         Gauge knarr_store_budget_bytes "Memory budget for current versions and recent history.";
         Gauge knarr_store_history_bytes "Memory used by recent history.";
@@ -81,7 +146,6 @@ catalog! {
         Gauge knarr_store_refused_writes
             "Writes refused because they would exceed the memory budget.";
         Gauge knarr_store_revision "The newest durable revision.";
-        Gauge process_resident_memory_bytes "Resident memory size in bytes.";
     }
 
     mod etcd "etcd API"
@@ -155,13 +219,6 @@ catalog! {
             "Lag above which a follower is reported as late. Only in a Raft group.";
         Gauge os_fd_limit "Limit on open file descriptors.";
         Gauge os_fd_used "Open file descriptors.";
-        Counter process_cpu_seconds_total "CPU time in seconds.";
-        Gauge process_max_fds "Limit on open file descriptors.";
-        Gauge process_open_fds "Open file descriptors.";
-        Gauge process_resident_memory_bytes "Resident memory size in bytes.";
-        Gauge process_start_time_seconds "Process start time, in seconds since the Unix epoch.";
-        Gauge process_virtual_memory_bytes "Virtual memory size in bytes.";
-        Gauge process_virtual_memory_max_bytes "Limit on virtual memory in bytes.";
     }
 
     mod replication "Replication"
@@ -176,28 +233,66 @@ catalog! {
             "Seconds since this member was last in sync with the leader; absent until then.";
     }
 
-    mod controllers "Controller manager and scheduler"
-        "`/metrics` on port 10257 of `knarr kube-controller-manager` and port 10259 of `knarr \
-         kube-scheduler`, when they run as separate processes. Only the leader exports the \
-         queue and scheduling metrics."
+    mod leader "Leader election"
+        "`/metrics` of the controller manager and the scheduler."
     {
         Gauge leader_election_master_status(&["name"])
             "Whether this process holds the leader election Lease.";
-        Gauge process_resident_memory_bytes "Resident memory size in bytes.";
-        Gauge scheduler_pending_pods(&["queue"])
-            "Number of pending Pods, by queue. Scheduler only.";
+    }
+
+    mod controllers "Controller manager"
+        "`/metrics` on port 10257 of the leader."
+    {
+        Counter workqueue_adds_total(&["name"]) "Keys added to the work queue, by controller.";
+        Gauge workqueue_depth(&["name"]) "Current depth of the work queue, by controller.";
+        Histogram workqueue_queue_duration_seconds(&["name"]) [QUEUE]
+            "Time that a key waited in the work queue.";
+    }
+
+    mod scheduler "Scheduler"
+        "`/metrics` on port 10259 of the leader."
+    {
+        Gauge scheduler_pending_pods(&["queue"]) "Number of pending Pods, by queue.";
+        Histogram scheduler_pod_scheduling_sli_duration_seconds(&["attempts"]) [POD_SCHEDULING]
+            "Time from a Pod's first scheduling attempt until it was bound.";
         Counter scheduler_schedule_attempts_total(&["profile", "result"])
-            "Attempts to schedule Pods, by result. Scheduler only.";
-        Gauge workqueue_depth(&["name"])
-            "Current depth of the work queue, by controller. Controller manager only.";
+            "Attempts to schedule Pods, by result.";
+        Histogram scheduler_scheduling_algorithm_duration_seconds [MILLISECONDS]
+            "Latency of the search for a node.";
+        Histogram scheduler_scheduling_attempt_duration_seconds(&["profile", "result"])
+            [MILLISECONDS] "Latency of an attempt, including the binding.";
     }
 
     mod kubelet "kubelet"
         "`/metrics` on port 10250."
     {
+        Counter kubelet_certificate_manager_client_expiration_renew_errors
+            "Failed renewals of the client certificate.";
+        Gauge kubelet_certificate_manager_client_ttl_seconds
+            "Remaining lifetime of the client certificate.";
+        Gauge kubelet_certificate_manager_server_ttl_seconds
+            "Remaining lifetime of the serving certificate.";
+        Histogram kubelet_cgroup_manager_duration_seconds(OPERATION) [DEFAULT]
+            "Latency of updates to the cgroups of the QoS classes.";
+        Counter kubelet_evictions(&["eviction_signal"]) "Pods evicted because of node pressure.";
         Gauge kubelet_node_name(&["node"]) "Always 1; the label is the node's name.";
+        Histogram kubelet_pleg_relist_duration_seconds [DEFAULT]
+            "Latency of listing all containers. Only with an external runtime.";
+        Histogram kubelet_pleg_relist_interval_seconds [DEFAULT]
+            "Time between two such lists. Only with an external runtime.";
+        Histogram kubelet_pod_start_duration_seconds [POD_START]
+            "Time from when the kubelet first saw a Pod until it ran.";
+        Histogram kubelet_pod_worker_duration_seconds(OPERATION) [DEFAULT]
+            "Latency of one sync of a Pod.";
         Gauge kubelet_running_containers(&["container_state"]) "Running containers.";
         Gauge kubelet_running_pods "Running Pods.";
+        Histogram kubelet_runtime_operations_duration_seconds(OPERATION) [RUNTIME]
+            "Latency of calls to the container runtime.";
+        Counter kubelet_runtime_operations_errors_total(OPERATION)
+            "Failed calls to the container runtime.";
+        Counter kubelet_runtime_operations_total(OPERATION) "Calls to the container runtime.";
+        Counter kubelet_server_expiration_renew_errors
+            "Failed renewals of the serving certificate.";
         Gauge kubelet_volume_stats_available_bytes(CLAIM)
             "Available space of the volume's file system.";
         Gauge kubelet_volume_stats_capacity_bytes(CLAIM) "Size of the volume's file system.";
@@ -205,8 +300,10 @@ catalog! {
         Gauge kubelet_volume_stats_inodes_free(CLAIM) "Free inodes of the volume's file system.";
         Gauge kubelet_volume_stats_inodes_used(CLAIM) "Inodes used by the volume.";
         Gauge kubelet_volume_stats_used_bytes(CLAIM) "Space used by the volume.";
-        Gauge kubernetes_build_info(&["git_version", "major", "minor"])
-            "Always 1; the labels are the Kubernetes version.";
+        Histogram storage_operation_duration_seconds(&["volume_plugin", "operation_name", "status"])
+            [STORAGE] "Latency of mounting a CSI volume, or all other volumes of a Pod (`N/A`).";
+        Gauge volume_manager_total_volumes(&["plugin_name", "state"])
+            "Volumes that Pods want, and those that are ready. The plugin of a claim is `N/A`.";
     }
 
     mod resource "kubelet: resource metrics"
@@ -239,10 +336,10 @@ catalog! {
         Counter container_cpu_system_seconds_total(CGROUP) "CPU time in kernel mode.";
         Counter container_cpu_usage_seconds_total(CGROUP_CPU) "CPU time, summed over all CPUs.";
         Counter container_cpu_user_seconds_total(CGROUP) "CPU time in user mode.";
-        Counter container_fs_reads_bytes_total(CGROUP) "Bytes read from block devices.";
-        Counter container_fs_reads_total(CGROUP) "Read operations on block devices.";
-        Counter container_fs_writes_bytes_total(CGROUP) "Bytes written to block devices.";
-        Counter container_fs_writes_total(CGROUP) "Write operations on block devices.";
+        Counter container_fs_reads_bytes_total(CGROUP_DISK) "Bytes read from block devices.";
+        Counter container_fs_reads_total(CGROUP_DISK) "Read operations on block devices.";
+        Counter container_fs_writes_bytes_total(CGROUP_DISK) "Bytes written to block devices.";
+        Counter container_fs_writes_total(CGROUP_DISK) "Write operations on block devices.";
         Gauge container_last_seen(CGROUP)
             "Time of the measurement, in seconds since the Unix epoch.";
         Gauge container_memory_cache(CGROUP) "Page cache in bytes.";
@@ -291,9 +388,12 @@ catalog! {
     }
 
     mod kube_proxy "kube-proxy"
-        "`/metrics` on port 10249 of `knarr kube-proxy`, when it runs as a separate process."
+        "`/metrics` on port 10249."
     {
-        Histogram kubeproxy_sync_proxy_rules_duration_seconds "Latency of successful rule updates.";
+        Histogram kubeproxy_network_programming_duration_seconds [NETWORK_PROGRAMMING]
+            "Time from the last-change-trigger-time of an EndpointSlice until its rules applied.";
+        Histogram kubeproxy_sync_proxy_rules_duration_seconds [MILLISECONDS]
+            "Latency of successful rule updates.";
         Counter kubeproxy_sync_proxy_rules_endpoint_changes_total "EndpointSlice changes received.";
         Gauge kubeproxy_sync_proxy_rules_last_timestamp_seconds
             "Time of the last successful rule update, in seconds since the Unix epoch.";

@@ -6,6 +6,7 @@
 
 extern crate alloc;
 
+mod buckets;
 mod catalog;
 mod page;
 
@@ -45,6 +46,8 @@ pub struct Metric {
     pub kind: Kind,
     /// Label names, in the order in which exporters pass the values.
     pub labels: &'static [&'static str],
+    /// The upper bounds of a recorded histogram, without `+Inf`.
+    pub buckets: &'static [f64],
     /// One line of help.
     pub help: &'static str,
 }

@@ -84,8 +84,10 @@ mod tests {
 
     #[test]
     fn a_metric_has_one_header_and_escaped_labels() {
-        let plain = Metric { name: "a_total", kind: Kind::Counter, labels: &[], help: "A." };
-        let labelled = Metric { name: "b", kind: Kind::Gauge, labels: &["x", "y"], help: "B." };
+        let plain =
+            Metric { name: "a_total", kind: Kind::Counter, labels: &[], buckets: &[], help: "A." };
+        let labelled =
+            Metric { name: "b", kind: Kind::Gauge, labels: &["x", "y"], buckets: &[], help: "B." };
         let mut page = Page::default();
         page.sample(&plain, &[], 1);
         page.sample(&labelled, &["1", ""], 2.0);
@@ -103,7 +105,8 @@ b{x="\"\\",y="\n"} 0.5
 
     #[test]
     fn a_histogram_ends_with_its_totals() {
-        let metric = Metric { name: "h", kind: Kind::Histogram, labels: &["x"], help: "H." };
+        let metric =
+            Metric { name: "h", kind: Kind::Histogram, labels: &["x"], buckets: &[], help: "H." };
         let mut page = Page::default();
         let buckets = [(Duration::from_millis(2), 1)];
         page.histogram(&metric, &["1"], buckets, || (Duration::from_millis(1500), 3));

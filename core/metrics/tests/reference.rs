@@ -8,7 +8,7 @@ use knarr_metrics_core::{Metric, SECTIONS, Section};
 /// Ways to export an undeclared metric, each with the only file that may use it.
 const WRITERS: [(&str, &str); 2] = [
     ("# TYPE", "core/metrics/src/page.rs"),
-    ("prometheus_client::registry", "shell/apiserver/src/metrics.rs"),
+    ("prometheus_client::registry", "shell/metrics/src/registry.rs"),
 ];
 
 fn root() -> PathBuf {
@@ -64,7 +64,7 @@ fn the_metrics_reference_is_current() {
 
 #[test]
 fn every_declared_metric_is_exported() {
-    let exporters = sources().into_iter().filter(|(_, code)| code.contains("knarr_metrics_core"));
+    let exporters = sources().into_iter().filter(|(_, code)| code.contains("knarr_metrics"));
     let code: String = exporters.map(|(_, code)| code).collect();
     let paths: Vec<&str> =
         code.split(|c: char| !c.is_alphanumeric() && c != '_' && c != ':').collect();

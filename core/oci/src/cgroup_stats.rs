@@ -36,8 +36,8 @@ pub struct CgroupStats {
     pub tasks: u64,
     /// The number of OOM kills.
     pub oom_kills: u64,
-    /// Block IO, if accounting is enabled for the cgroup.
-    pub io: Option<Io>,
+    /// Block IO by device, if accounting is enabled for the cgroup.
+    pub io: Vec<Io>,
     /// Pressure stall information (PSI) for CPU, memory and IO, if the kernel provides it.
     pub pressure: Option<Pressure>,
 }
@@ -54,8 +54,10 @@ pub struct Throttling {
 }
 
 /// Block IO counters.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Io {
+    /// The device: `major:minor`, or its path once that is known.
+    pub device: String,
     /// How often was read.
     pub reads: u64,
     /// How often was written.
@@ -152,21 +154,22 @@ pub fn v2(read: impl Fn(&str) -> Option<String>) -> CgroupStats {
         memory_limit: whole(read("memory.max").as_ref()),
         tasks: whole(read("pids.current").as_ref()).unwrap_or(0),
         oom_kills: number(read("memory.events").as_ref(), "oom_kill"),
-        io: read("io.stat").map(|text| io_v2(&text)),
+        io: read("io.stat").unwrap_or_default().lines().map(io_v2).collect(),
         pressure,
     }
 }
 
-/// `8:0 rbytes=1 wbytes=2 rios=3 wios=4 dbytes=0 dios=0`, a line for each device.
-fn io_v2(text: &str) -> Io {
+/// One device's line of `io.stat`.
+fn io_v2(line: &str) -> Io {
     let sum = |name: &str| {
-        let pairs = text.split_whitespace().filter_map(|pair| pair.split_once('='));
+        let pairs = line.split_whitespace().filter_map(|pair| pair.split_once('='));
         let values = pairs.filter(|(key, _)| *key == name).map(|(_, value)| value.parse::<u64>());
         values.flatten().sum()
     };
     let [reads, writes] = ["rios", "wios"].map(sum);
     let [read_bytes, written_bytes] = ["rbytes", "wbytes"].map(sum);
-    Io { reads, writes, read_bytes, written_bytes }
+    let device = line.split(' ').next().unwrap_or_default().into();
+    Io { device, reads, writes, read_bytes, written_bytes }
 }
 
 /// Reads a v1 cgroup. `read` returns the content of a controller's file, if it exists.
@@ -199,7 +202,7 @@ pub fn v1(read: impl Fn(&str, &str) -> Option<String>) -> CgroupStats {
         tasks: whole(read("pids", "pids.current").as_ref()).unwrap_or(0),
         oom_kills: number(read("memory", "memory.oom_control").as_ref(), "oom_kill"),
         // No group is made for that controller (`blkio`).
-        io: None,
+        io: Vec::new(),
         pressure: None,
     }
 }
@@ -282,8 +285,8 @@ mod tests {
         assert_eq!(stats.throttling, Throttling { periods: 9, throttled: 2, time: 11_000 });
         assert_eq!((stats.memory_working_set, stats.memory_limit), (900, None));
         assert_eq!((stats.oom_kills, stats.tasks), (2, 4));
-        let io = Io { reads: 4, writes: 4, read_bytes: 11, written_bytes: 2 };
-        assert_eq!(stats.io, Some(io));
+        let io = Io { device: "8:0".into(), reads: 3, writes: 4, read_bytes: 1, written_bytes: 2 };
+        assert_eq!((&stats.io[0], &*stats.io[1].device), (&io, "8:16"));
         let cpu = stats.pressure.expect("the kernel tells").cpu;
         assert_eq!((cpu.some.averages, cpu.full.total), ([1.5, 0.0, 0.25], 7));
     }

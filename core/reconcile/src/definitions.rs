@@ -1,12 +1,16 @@
-//! Tracks the kinds that CRDs declare, so that the controller manager watches them like any other.
+//! Tracks the kinds of CRDs and aggregated APIs, so that the controller manager watches them like
+//! any other.
 
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
+use alloc::vec::Vec;
 
+use knarr_api_core::json::text;
 use knarr_api_core::{ObjectKey, Resource};
 use serde_json::Value;
 
+use crate::aggregated::resources_with;
 use crate::controller::KindRow;
 use crate::object::CachedObject;
 
@@ -21,6 +25,8 @@ pub const CUSTOM_KINDS: Resource = Resource::new("*", "*");
 #[derive(Default)]
 pub(crate) struct Definitions {
     kinds: BTreeMap<ObjectKey, KindRow>,
+    /// The kinds of aggregated APIs that are watched.
+    pub(crate) aggregated: Vec<KindRow>,
     /// Names are static, so each is made once and kept.
     names: BTreeMap<String, &'static str>,
 }
@@ -59,6 +65,19 @@ impl Definitions {
             resource: Resource { api_version, plural },
             namespaced: spec["scope"] == "Namespaced",
         })
+    }
+
+    /// The kinds in the APIResourceList of a `group/version` that can be watched and deleted.
+    pub(crate) fn discovered(&mut self, version: &str, list: &Value) -> Vec<KindRow> {
+        let row = |resource: &Value| KindRow {
+            kind: text(resource, "/kind").to_owned(),
+            resource: Resource {
+                api_version: self.name(version.to_owned()),
+                plural: self.name(text(resource, "/name").to_owned()),
+            },
+            namespaced: resource["namespaced"] == true,
+        };
+        resources_with(list, &["list", "watch", "delete"]).map(row).collect()
     }
 
     fn name(&mut self, name: String) -> &'static str {

@@ -9,11 +9,11 @@ use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::Resource;
 use serde_json::Value;
 
-use crate::controller::{Config, Controller, Ctx, Key, Wake};
+use crate::controller::{Config, Controller, Ctx, Key, KindRow, Wake};
 use crate::definitions::{CUSTOM_KINDS, DEFINITIONS, Definitions};
 use crate::gate::{Gate, Written};
 use crate::plan::{Event, EventKind, Plan};
-use crate::queue::{Phase, Queue, State};
+use crate::queue::{Phase, Queue, QueueStats, State};
 use crate::view::{Change, Delta, Index, InformerCache};
 
 /// A key that failed runs again after 5 ms, then 10, 20, … as upstream's queues do.
@@ -173,7 +173,7 @@ impl Engine {
 
     /// Watches the kind of a definition from now on, or no longer.
     fn define(&mut self, definition: &Delta<'_>) {
-        if !self.wakes.contains_key(&CUSTOM_KINDS) {
+        if !self.watches_every_kind() {
             return;
         }
         let (old, new) = self.definitions.put(&definition.latest().key, definition.new);
@@ -191,6 +191,39 @@ impl Engine {
         let kinds = &mut self.config.kinds;
         kinds.retain(|kind| old.as_ref().is_none_or(|old| old.resource != kind.resource));
         kinds.extend(new);
+    }
+
+    /// Whether a controller works on every kind, and so needs [`Engine::discover`].
+    pub fn watches_every_kind(&self) -> bool {
+        self.wakes.contains_key(&CUSTOM_KINDS)
+    }
+
+    /// Sets the aggregated APIs, each a `group/version` with its APIResourceList, preferred ones
+    /// first. A resource is watched at one version.
+    pub fn discover(&mut self, apis: &[(String, Value)]) {
+        let old = core::mem::take(&mut self.definitions.aggregated);
+        let (kinds, definitions) = (&mut self.config.kinds, &mut self.definitions);
+        kinds.retain(|kind| !old.iter().any(|old| old.resource == kind.resource));
+        let name = |kind: &KindRow| (kind.resource.group(), kind.resource.plural);
+        for (version, list) in apis {
+            for new in definitions.discovered(version, list) {
+                if !kinds.iter().any(|kind| name(kind) == name(&new)) {
+                    definitions.aggregated.push(new.clone());
+                    kinds.push(new);
+                }
+            }
+        }
+        for KindRow { resource, .. } in old {
+            if !kinds.iter().any(|kind| kind.resource == resource) {
+                self.view.unwatch(resource);
+                self.queues.iter_mut().for_each(|queue| queue.seen(resource, &self.view));
+            }
+        }
+        for KindRow { resource, .. } in &definitions.aggregated {
+            if !self.view.watches(*resource) {
+                self.view.watch(*resource, &self.custom_indexes);
+            }
+        }
     }
 
     /// Marks a resource stale after a write with an unknown outcome. Its cache is trusted again
@@ -295,9 +328,9 @@ impl Engine {
         self.queues.iter().filter_map(Queue::deadline).min()
     }
 
-    /// The work queue depth of each controller, for metrics.
-    pub fn depths(&self) -> Vec<(&'static str, usize)> {
-        self.controllers.iter().zip(&self.queues).map(|(c, q)| (c.name, q.depth())).collect()
+    /// The counters of each controller's work queue.
+    pub fn queue_stats(&self) -> Vec<QueueStats> {
+        self.controllers.iter().zip(&self.queues).map(|(c, q)| q.stats(c.name)).collect()
     }
 }
 

@@ -104,7 +104,7 @@ impl Execution {
             read.push(match answer {
                 Ok(answer) => ask.read(answer),
                 Err(ClientError::Refused(status))
-                    if matches!(ask, Ask::Path(_) | Ask::Post { .. }) =>
+                    if matches!(ask, Ask::Path(_) | Ask::Delete(_) | Ask::Post { .. }) =>
                 {
                     status.to_json()
                 }

@@ -16,6 +16,7 @@
 
 extern crate alloc;
 
+mod aggregated;
 mod controller;
 mod correlator;
 mod cursor;
@@ -29,6 +30,7 @@ mod queue;
 mod shared_cache;
 mod view;
 
+pub use aggregated::{API_SERVICES, aggregated_version, resources_with};
 pub use controller::{Config, Controller, Ctx, Key, KindRow, Wake, Watch};
 pub use correlator::{EventCorrelator, EventSource, Recording};
 pub use cursor::{Cursor, WatchItem};
@@ -38,5 +40,6 @@ pub use execution::{Execution, Finished, Step, Verdict, judge};
 pub use gate::Written;
 pub use object::{CachedObject, Facts, Labels, ObjectMeta, Owner, or_default, timestamp};
 pub use plan::{Ask, Event, EventKind, Plan, Usage, Write};
+pub use queue::QueueStats;
 pub use shared_cache::{SharedCache, SubscriberId, Subset};
 pub use view::{Change, Delta, Index, InformerCache};

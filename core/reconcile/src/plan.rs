@@ -49,6 +49,9 @@ pub enum Ask {
     },
     /// A GET of this path. An error is returned as its Status.
     Path(String),
+    /// A DELETE of this path of an aggregated API, whose objects need not be in the cache. An error
+    /// is returned as its Status.
+    Delete(String),
     /// A POST that the API server proxies and that changes no cluster state. An error is returned
     /// as its Status. It may be slow, and is repeated after a restart.
     Post {
@@ -105,6 +108,11 @@ impl Ask {
             }
             Self::All { resource, namespace } => get(resource.path(namespace)),
             Self::Path(path) => get(path.clone()),
+            Self::Delete(path) => {
+                let options = json!({"kind": "DeleteOptions", "apiVersion": "v1",
+                    "propagationPolicy": "Background"});
+                ApiRequest::new(Method::Delete, path.clone(), Some(options))
+            }
             Self::Post { path, body } => {
                 ApiRequest::new(Method::Post, path.clone(), Some(body.clone()))
             }
@@ -125,7 +133,8 @@ impl Ask {
     /// Extracts the requested part of a successful response.
     pub fn read(&self, mut answer: Value) -> Value {
         let part = match self {
-            Self::Get { .. } | Self::Path(_) | Self::Post { .. } | Self::Certificate { .. } => "",
+            Self::Get { .. } | Self::Path(_) | Self::Delete(_) => "",
+            Self::Post { .. } | Self::Certificate { .. } => "",
             Self::Any { .. } => "/items/0",
             Self::All { .. } => "/items",
             Self::Access(_) => "/status",

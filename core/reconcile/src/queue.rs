@@ -46,9 +46,24 @@ pub(crate) struct State {
     timer: Option<Timestamp>,
 }
 
+/// The counters of a work queue, for metrics. Keys are taken in the order of their addition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct QueueStats {
+    /// The controller's name.
+    pub controller: &'static str,
+    /// How many keys wait for their turn or for the cache.
+    pub depth: usize,
+    /// How many keys have ever become ready.
+    pub added: u64,
+    /// How many of those have had their turn.
+    pub taken: u64,
+}
+
 #[derive(Default)]
 pub(crate) struct Queue {
     ready: VecDeque<Key>,
+    /// How many keys have ever become ready.
+    added: u64,
     gated: BTreeMap<Pending, Vec<Key>>,
     timers: BTreeSet<(Timestamp, Key)>,
     states: BTreeMap<Key, State>,
@@ -72,6 +87,7 @@ impl Queue {
             None => {
                 state.phase = Phase::Ready;
                 self.ready.push_back(key);
+                self.added += 1;
             }
             Some(pending) => {
                 state.phase = Phase::Gated;
@@ -155,8 +171,9 @@ impl Queue {
         self.timers.first().map(|(at, _)| *at)
     }
 
-    /// How many keys wait for their turn or for the view.
-    pub(crate) fn depth(&self) -> usize {
-        self.ready.len() + self.gated.values().map(Vec::len).sum::<usize>()
+    pub(crate) fn stats(&self, controller: &'static str) -> QueueStats {
+        let depth = self.ready.len() + self.gated.values().map(Vec::len).sum::<usize>();
+        let taken = self.added - self.ready.len() as u64;
+        QueueStats { controller, depth, added: self.added, taken }
     }
 }

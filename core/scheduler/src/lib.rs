@@ -41,6 +41,7 @@ mod profile;
 mod queue;
 mod resources;
 mod scheduler;
+mod timing;
 
 pub use admission::{AdmissionFailure, NodeAdmission};
 pub use configuration::Configuration;
@@ -51,3 +52,4 @@ pub use pre_bind::{PreBindRequest, Verb};
 pub use profile::DEFAULT_SCHEDULER;
 pub use queue::PendingPods;
 pub use scheduler::{Action, Attempts, BindingOutcome, Event, EventKind, PodRef, Scheduler};
+pub use timing::Interval;

@@ -59,6 +59,10 @@ pub(crate) struct QueuedPodInfo {
     consecutive_errors: u32,
     /// When the last attempt was.
     tried: Timestamp,
+    /// How often it has been taken from the queue.
+    pub(crate) attempts: u32,
+    /// When its first and its current attempt began.
+    pub(crate) began: (Timestamp, Timestamp),
 }
 
 impl QueuedPodInfo {
@@ -162,6 +166,8 @@ impl SchedulingQueue {
                 unschedulable_count: 0,
                 consecutive_errors: 0,
                 tried: Timestamp::MIN,
+                attempts: 0,
+                began: (Timestamp::MIN, Timestamp::MIN),
             });
         };
         let old = core::mem::replace(&mut queued.info, info);
@@ -188,7 +194,10 @@ impl SchedulingQueue {
         self.flush(now);
         let next = self.active.values().next().or_else(|| self.backoff.values().next());
         let key = next?.clone();
-        self.take(&key)
+        let mut pod = self.take(&key)?;
+        pod.began = (if pod.attempts == 0 { now } else { pod.began.0 }, now);
+        pod.attempts = pod.attempts.saturating_add(1);
+        Some(pod)
     }
 
     /// Moves Pods whose time has come to `activeQ`.

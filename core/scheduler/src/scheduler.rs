@@ -27,6 +27,7 @@ use crate::pod_info::{
 use crate::pre_bind::{PreBindRequest, PreBindWait};
 use crate::profile::Profiles;
 use crate::queue::{PendingPods, QueuedPodInfo, SchedulingQueue};
+use crate::timing::Interval;
 
 /// Identifies a Pod, as distinct from a later one of the same name.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -150,6 +151,7 @@ pub struct Scheduler {
     /// By the numbers of the kinds.
     watches: [Progress; Kind::ALL.len()],
     attempts: Attempts,
+    pub(crate) intervals: Vec<(Interval, Timestamp)>,
     interrupted: Option<Interrupted>,
 }
 
@@ -195,6 +197,7 @@ impl Scheduler {
             actions: VecDeque::new(),
             watches: Default::default(),
             attempts: Attempts::default(),
+            intervals: Vec::new(),
             interrupted: None,
         }
     }
@@ -427,6 +430,8 @@ impl Scheduler {
 
     fn bound(&mut self, binding: BindingCycle) {
         self.attempts.scheduled += 1;
+        self.end_attempt(&binding.pod, "scheduled");
+        self.intervals.push((Interval::Pod(binding.pod.attempts), binding.pod.began.0));
         let message = format!("Successfully assigned {} to {}", binding.pod.key, binding.node);
         self.record(&binding.pod, EventKind::Normal, "Scheduled", message);
     }
@@ -439,6 +444,7 @@ impl Scheduler {
         now: Timestamp,
     ) {
         self.attempts.error += 1;
+        self.end_attempt(&binding.pod, "error");
         let BindingCycle { mut pod, .. } = binding;
         // A watch that shows the Pod on a node knows better.
         if !self.cache.is_assumed(&pod.key) {
@@ -535,6 +541,9 @@ impl Scheduler {
         let key = pod.key.clone();
         let found = self.algorithm.schedule(&key, &pod.info, &self.cache, &conversation);
         let is_late = conversation.since.is_some_and(|since| since != self.cache.generation());
+        if !matches!(found, Err(Unplaced::Interrupted(Interruption::Question(_)))) {
+            self.intervals.push((Interval::Algorithm, pod.began.1));
+        }
         match found {
             Ok(node) => self.assume(pod, node, now),
             Err(Unplaced::Interrupted(Interruption::Question(call))) => {
@@ -545,11 +554,13 @@ impl Scheduler {
             }
             Err(Unplaced::Interrupted(Interruption::Failure(why))) => {
                 self.attempts.error += 1;
+                self.end_attempt(&pod, "error");
                 self.explain(&mut pod, "SchedulerError", &why, None, now);
                 self.queue.add_after_error(pod, now);
             }
             Err(Unplaced::Unfit(error)) => {
                 self.attempts.unschedulable += 1;
+                self.end_attempt(&pod, "unschedulable");
                 if !error.deallocation.is_empty() {
                     let requests = error.deallocation.clone();
                     self.actions.push_back(Action::PreBind(pod.reference(), requests));

@@ -11,6 +11,7 @@ use knarr_apiserver_core::{
     Availability, Method, ProxyTarget, availability, discovery_check, local_api_service_writes,
     openapi_request,
 };
+use knarr_metrics::{apiserver, count, remove, set};
 use knarr_mvcc_core::KeyRange;
 use knarr_pki::Authority;
 use serde_json::{Value, json};
@@ -18,7 +19,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
-use crate::nodes;
+use crate::nodes::{self, OwnRequest};
 use crate::server::Server;
 
 const API_SERVICES: GroupResource<'_> =
@@ -34,7 +35,7 @@ const FAILS: Duration = Duration::from_secs(1);
 /// How often a server is asked what it says of its types, as upstream's.
 const DESCRIBES: Duration = Duration::from_secs(60);
 /// How long an answer may take.
-const PATIENCE: Duration = Duration::from_secs(5);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(5);
 /// How long whoever is to do something may take: as long as clients wait for an answer.
 const POSTED: Duration = Duration::from_secs(65);
 
@@ -62,11 +63,15 @@ impl Server {
         let kind = views.catalog.preferred(API_SERVICES).expect("it is built in");
         let range = KeyRange::prefix(kind.prefix().into_bytes());
         drop(views);
+        let mut names: Vec<String> = Vec::new();
         while !*drain.borrow() {
             let mut changes = self.store().watch(range.clone(), self.store().durable());
             let mut described: Option<Instant> = None;
             loop {
-                let names = self.world().views.aggregated_names();
+                let before = std::mem::replace(&mut names, self.world().views.aggregated_names());
+                for gone in before.iter().filter(|name| !names.contains(name)) {
+                    remove(apiserver::aggregator_unavailable_apiservice, &[gone]);
+                }
                 if described.is_none_or(|last| last.elapsed() >= DESCRIBES) {
                     described = Some(Instant::now());
                     join_all(names.iter().map(|name| self.describe(name))).await;
@@ -123,7 +128,11 @@ impl Server {
             Ok(target) => self.discover(name, target).await,
             Err(missing) => missing,
         };
+        set(apiserver::aggregator_unavailable_apiservice, &[name], (!found.is_available).into());
         if let Some(patch) = availability(&self.world(), name, &found) {
+            if !found.is_available {
+                count(apiserver::aggregator_unavailable_apiservice_total, &[name, found.reason]);
+            }
             let path = format!("/apis/apiregistration.k8s.io/v1/apiservices/{name}/status");
             let response = self.send(Method::Patch, path, &patch).await;
             if response.code >= 300 {
@@ -133,18 +142,15 @@ impl Server {
         found.is_available
     }
 
-    /// Sends a GET, or a POST of JSON, to another server or a node; returns the status code and
-    /// body.
-    ///
-    /// # Errors
+    /// Sends a request to another server or a node; returns the status code and body, or
     /// ServiceUnavailable if there is no response.
-    pub async fn delegate(
+    pub(crate) async fn delegate(
         self: &Arc<Self>,
         target: &ProxyTarget,
-        posted: Option<Bytes>,
+        own: OwnRequest,
     ) -> Result<(u16, Bytes), Status> {
-        let within = if posted.is_some() { POSTED } else { PATIENCE };
-        let answer = timeout(within, nodes::ask(self, target, posted)).await;
+        let within = if own.method == http::Method::POST { POSTED } else { PATIENCE };
+        let answer = timeout(within, nodes::ask(self, target, own)).await;
         let answer = answer.unwrap_or_else(|_| Err("context deadline exceeded".into()));
         answer.map_err(|why| Status::new(Reason::ServiceUnavailable, why.to_string()))
     }
@@ -153,7 +159,7 @@ impl Server {
     /// long as it says nothing else.
     async fn describe(self: &Arc<Self>, name: &str) {
         let Some(target) = openapi_request(&self.world(), name) else { return };
-        if let Ok((200, body)) = self.delegate(&target, None).await
+        if let Ok((200, body)) = self.delegate(&target, OwnRequest::default()).await
             && let Ok(document) = serde_json::from_slice(&body)
         {
             self.change_views(|views| views.described(name, document));
@@ -161,7 +167,7 @@ impl Server {
     }
 
     async fn discover(self: &Arc<Self>, name: &str, target: ProxyTarget) -> Availability {
-        let answer = self.delegate(&target, None).await.map(|(code, body)| {
+        let answer = self.delegate(&target, OwnRequest::default()).await.map(|(code, body)| {
             if let Ok(list) = serde_json::from_slice(&body) {
                 self.change_views(|views| views.discovered(name, &list));
             }

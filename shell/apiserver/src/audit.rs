@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use knarr_audit_core::{Event, Origin, Policy, Trail};
 use knarr_kubeconfig::Kubeconfig;
-use knarr_metrics_core::apiserver;
+use knarr_metrics::apiserver;
 use knarr_pki::PkiError;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use knarr_api_core::GroupResource;
 use knarr_apiserver_core::{Cost, FlowUpkeep, Method, flow_upkeep};
 use knarr_flowcontrol_core::{Classes, Flow, Refusal, Seats, Ticket, Work};
-use knarr_metrics_core::apiserver;
+use knarr_metrics::{Registry, apiserver};
 use knarr_mvcc_core::KeyRange;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -15,7 +15,6 @@ use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{oneshot, watch};
 use tracing::warn;
 
-use crate::metrics::Registry;
 use crate::server::Server;
 
 /// A quarter of what a request may take, as upstream has it.

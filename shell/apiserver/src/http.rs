@@ -4,7 +4,7 @@
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream;
@@ -18,6 +18,7 @@ use hyper::body::{Frame, Incoming};
 use knarr_api_core::{Reason, Status};
 use knarr_apiserver_core::{Body, Content, Credential, Method, Request, Response};
 use knarr_audit_core::Trail;
+use knarr_metrics::{apiserver, observe};
 use rustls::ServerConfig;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -27,7 +28,7 @@ use tracing::{debug, warn};
 use crate::encoding::{Encoding, cbor_as_json, is_cbor};
 use crate::nodes::{self, Arrived};
 use crate::pretty;
-use crate::server::{Server, body_as_json};
+use crate::server::{Server, body_as_json, now};
 use crate::watch_stream::WatchStream;
 use crate::websocket_token;
 
@@ -60,6 +61,8 @@ pub(crate) type OutBody = BoxBody<Bytes, Infallible>;
 #[derive(Clone)]
 struct Peer {
     certificate: Option<(String, Vec<String>)>,
+    /// When the certificate expires, in seconds since 1970.
+    expires: Option<i64>,
     address: SocketAddr,
 }
 
@@ -110,8 +113,10 @@ async fn connection(
         Ok(Err(error)) => return debug!(%address, %error, "TLS handshake failed"),
         Err(_) => return debug!(%address, "TLS handshake timed out"),
     };
-    let certificate = knarr_pki::peer_identity(stream.get_ref().1.peer_certificates());
-    let peer = Peer { certificate, address };
+    let chain = stream.get_ref().1.peer_certificates();
+    let validity = chain.and_then(|chain| knarr_pki::Validity::of_der(chain.first()?));
+    let expires = validity.map(|validity| validity.not_after);
+    let peer = Peer { certificate: knarr_pki::peer_identity(chain), expires, address };
     let closing = drain.clone();
     let handle = move |request| handle(server.clone(), peer.clone(), request, closing.clone());
     let result = knarr_http::serve_connection(stream, handle, drained(&mut drain)).await;
@@ -126,7 +131,10 @@ async fn handle(
     request: http::Request<Incoming>,
     drain: watch::Receiver<bool>,
 ) -> http::Response<OutBody> {
-    let began = Instant::now();
+    if let Some(expires) = peer.expires {
+        let left = expires - now().as_second();
+        observe(apiserver::apiserver_client_certificate_expiration_seconds, &[], left as f64);
+    }
     let method = request.method().clone();
     let path = request.uri().path().to_owned();
     let (request, body, arrived) = receive(&server, &peer, request);
@@ -148,8 +156,6 @@ async fn handle(
         pretty::indent(&mut response);
     }
     let code = response.code;
-    let streaming = matches!(response.body, Body::Watch(_) | Body::Proxy(_));
-    server.metrics.observe(&method, &path, code, began.elapsed(), streaming);
     debug!(%method, path, code, peer = %peer.address, "request");
     send(&server, response, arrived, (drain, encoding)).await
 }
@@ -298,7 +304,7 @@ async fn send(
     arrived: Arrived,
     (drain, encoding): (watch::Receiver<bool>, Encoding),
 ) -> http::Response<OutBody> {
-    let Response { code, content_type, warnings, location, retry_after, flow, body } = response;
+    let Response { code, content_type, warnings, location, retry_after, flow, body, .. } = response;
     let body = match body {
         Body::Chunks(chunks) => whole(chunks),
         Body::Watch(spec) => {

@@ -6,9 +6,13 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use knarr_apiserver_core::{Body, Credential, Request, User};
 use knarr_client::{
-    Client, ClientError, EventSource, InProcess, Method, RawRequest, StreamItem, WatchError,
+    Client, ClientError, EventSource, InProcess, RawRequest, StreamItem, WatchError, http_method,
+    proxied_events,
 };
+use tokio::time::timeout;
 
+use crate::aggregation::PATIENCE;
+use crate::nodes::{self, OwnRequest};
 use crate::{Next, Server, Watcher, WatcherEnd};
 
 impl Server {
@@ -39,11 +43,14 @@ impl Component {
 impl InProcess for Component {
     async fn send(&self, raw: RawRequest<'_>) -> Result<(u16, Bytes), ClientError> {
         let (method, target) = (raw.method, raw.target);
-        let posted = (method == Method::Post).then(|| raw.body.clone());
+        let (content_type, body) = (raw.content_type, raw.body.clone());
         let response = self.server.call(self.request(raw)).await;
         match &response.body {
-            Body::Proxy(backend) if matches!(method, Method::Get | Method::Post) => {
-                self.server.delegate(backend, posted).await.map_err(ClientError::Refused)
+            Body::Proxy(backend) => {
+                let content = content_type.parse().ok().filter(|_| !body.is_empty());
+                let own =
+                    OwnRequest { method: http_method(method), content: content.zip(Some(body)) };
+                self.server.delegate(backend, own).await.map_err(ClientError::Refused)
             }
             _ => {
                 let streamed = || {
@@ -58,6 +65,16 @@ impl InProcess for Component {
         let response = self.server.call(self.request(raw)).await;
         match response.body {
             Body::Watch(spec) => Ok(Box::new(self.server.watch(spec))),
+            Body::Proxy(backend) => {
+                let opened = nodes::open(&self.server, &backend, OwnRequest::default());
+                let opened =
+                    timeout(PATIENCE, opened).await.unwrap_or_else(|late| Err(late.into()));
+                let response = opened.map_err(|why| ClientError::Unknown(why.to_string()))?;
+                match response.status().as_u16() {
+                    200 => Ok(proxied_events(response.into_body())),
+                    code => Err(ClientError::of_answer(code, b"")),
+                }
+            }
             _ => Err(ClientError::of_answer(response.code, &response.bytes().unwrap_or_default())),
         }
     }

@@ -21,6 +21,7 @@ mod metrics;
 mod node_watch;
 mod nodes;
 mod openapi;
+mod own_pages;
 mod past;
 mod pretty;
 mod projected_watch;

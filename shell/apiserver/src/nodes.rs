@@ -133,23 +133,38 @@ fn plain(code: u16, text: String) -> Answer {
     out
 }
 
-/// The answer to a GET, or to a POST of JSON: its code and its body.
+/// A request of the server itself, or of a component in its process.
+#[derive(Default)]
+pub(crate) struct OwnRequest {
+    pub(crate) method: Method,
+    /// The `Content-Type` and the body.
+    pub(crate) content: Option<(HeaderValue, Bytes)>,
+}
+
+/// Sends a request; returns the status code and the whole body.
 pub(crate) async fn ask(
     server: &Arc<Server>,
     target: &ProxyTarget,
-    posted: Option<Bytes>,
+    own: OwnRequest,
 ) -> Result<(u16, Bytes), Failure> {
-    let method = if posted.is_some() { Method::POST } else { Method::GET };
-    let json = posted.iter().map(|_| (CONTENT_TYPE, HeaderValue::from_static("application/json")));
-    let (headers, audit) = (json.collect(), Trail::default());
-    let arrived = Arrived { method, headers, body: None, upgrade: None, audit };
-    let mut request = request(target, arrived, false)?;
-    if let Some(posted) = posted {
-        *request.body_mut() = Full::new(posted).map_err(|never| match never {}).boxed();
-    }
-    let response = send(server, target, request).await?;
+    let response = open(server, target, own).await?;
     let code = response.status().as_u16();
     Ok((code, Limited::new(response.into_body(), MAX_PAGE).collect().await?.to_bytes()))
+}
+
+/// Sends a request; returns the response with its body unread.
+pub(crate) async fn open(
+    server: &Arc<Server>,
+    target: &ProxyTarget,
+    OwnRequest { method, content }: OwnRequest,
+) -> Result<http::Response<Incoming>, Failure> {
+    let headers = content.iter().map(|(kind, _)| (CONTENT_TYPE, kind.clone())).collect();
+    let arrived = Arrived { method, headers, body: None, upgrade: None, audit: Trail::default() };
+    let mut request = request(target, arrived, false)?;
+    if let Some((_, body)) = content {
+        *request.body_mut() = Full::new(body).map_err(|never| match never {}).boxed();
+    }
+    send(server, target, request).await
 }
 
 async fn pass(

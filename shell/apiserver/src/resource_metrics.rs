@@ -82,7 +82,7 @@ impl Meter {
 async fn read(server: &Arc<Server>, nodes: &[(String, ProxyTarget)]) -> Reading {
     let (at, time) = (Instant::now(), now());
     let pages = nodes.iter().map(async |(node, target)| {
-        match timeout(PATIENCE, nodes::ask(server, target, None)).await {
+        match timeout(PATIENCE, nodes::ask(server, target, <_>::default())).await {
             Ok(Ok((200, page))) => {
                 return Some((node.clone(), counters(&String::from_utf8_lossy(&page))));
             }

@@ -5,7 +5,7 @@ use std::fmt;
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, Weak};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -14,8 +14,8 @@ use futures_util::future::{BoxFuture, join_all};
 use jiff::Timestamp;
 use knarr_api_core::{Kind, Reason, Status};
 use knarr_apiserver_core::{
-    Access, Answer, Ask, Body, Call, Config, Content, Credential, Method, OPENAPI_V2_PROTOBUF,
-    Request, Response, Snapshot, Step, User, Verdicts, Views, WatchSpec, World,
+    Access, Answer, Ask, Body, Call, Config, Content, Credential, Method, Request, RequestLine,
+    Response, Snapshot, Step, User, Verdicts, Views, WatchSpec, World,
 };
 use knarr_audit_core::Trail;
 use knarr_mvcc_core::{Event, KeyValue, Txn, TxnResponse};
@@ -33,7 +33,7 @@ use crate::authorization::Authorization;
 use crate::encryption::{Encryption, EncryptionConfig};
 use crate::event_cache::EventCache;
 use crate::flow_control::FlowControl;
-use crate::metrics::Metrics;
+use crate::metrics::{Metrics, RequestTimer};
 use crate::node_watch::Dispatchers;
 use crate::openapi::Documents;
 use crate::past;
@@ -122,12 +122,12 @@ pub struct Server {
     store: Store,
     views: RwLock<Arc<Views>>,
     config: Arc<Config>,
-    tokens: Tokens,
+    pub(crate) tokens: Tokens,
     pub(crate) ready: AtomicBool,
     /// Whether the store has not reached a majority of its group for a while.
     pub(crate) is_cut_off: watch::Sender<bool>,
-    sites: Option<Page>,
-    documents: Documents,
+    pub(crate) sites: Option<Page>,
+    pub(crate) documents: Documents,
     webhooks: Webhooks,
     meter: Meter,
     pub(crate) audit: Option<Audit>,
@@ -378,8 +378,8 @@ impl Server {
         request: Request,
         body: impl Future<Output = Result<Content, Status>>,
     ) -> Response {
-        let trail = request.audit.clone();
-        let answer = guarded(self.dispatch(request, body)).await;
+        let (trail, mut timer) = (request.audit.clone(), RequestTimer::start());
+        let answer = guarded(self.dispatch(request, body, &mut timer)).await;
         trail.responded(answer.as_ref().map_or(500, |response| response.code));
         match &answer {
             None => trail.panicked(now()),
@@ -389,7 +389,9 @@ impl Server {
             Some(_) => trail.completed(now()),
         }
         self.write_audit(&trail);
-        answer.unwrap_or_else(panicked)
+        let response = answer.unwrap_or_else(panicked);
+        timer.finish(&response);
+        response
     }
 
     /// Sends off what the audit log is to be told by now.
@@ -410,21 +412,31 @@ impl Server {
         self: &Arc<Self>,
         request: Request,
         body: impl Future<Output = Result<Content, Status>>,
+        timer: &mut RequestTimer,
     ) -> Response {
         // A corrupt member shows no objects, however old a state would do.
         let is_withheld = request.path.starts_with("/api") && self.store.is_corrupt();
+        let is_remote = !matches!(request.credential, Credential::Component(_));
+        // The pipeline labels its own responses, but a failure of the store abandons it.
+        let line = RequestLine::of(&request);
+        let failed = |error: &StoreError| Response {
+            labels: line.labels(&self.views().catalog),
+            ..refused(error)
+        };
         if (is_withheld || !request.content_with(self.store.durable()))
             && let Err(error) = self.fresh().await
         {
-            return refused(&error);
+            return failed(&error);
         }
-        let is_remote = !matches!(request.credential, Credential::Component(_));
-        match self.pump(Call::new(request), body, is_remote).await {
+        match self.pump(Call::new(request), body, is_remote, timer).await {
             Ok(Response { body: Body::Watch(_), .. }) if *self.is_cut_off.borrow() => {
-                refused(&StoreError::NoLeader)
+                failed(&StoreError::NoLeader)
             }
-            Ok(response) => self.own_pages(response).await,
-            Err(error) => refused(&error),
+            Ok(mut response) => {
+                let labels = std::mem::take(&mut response.labels);
+                Response { labels, ..self.own_pages(response).await }
+            }
+            Err(error) => failed(&error),
         }
     }
 
@@ -435,7 +447,8 @@ impl Server {
         stored: Vec<KeyValue>,
     ) -> Result<Vec<KeyValue>, Status> {
         let no_body = async { Err(Status::internal("the request has no body")) };
-        let answer = self.pump(Call::served(kind, stored), no_body, false).await;
+        let mut timer = RequestTimer::start();
+        let answer = self.pump(Call::served(kind, stored), no_body, false, &mut timer).await;
         answer.unwrap_or_else(|error| Err(Status::internal(error)))
     }
 
@@ -445,6 +458,7 @@ impl Server {
         mut call: Call<T>,
         body: impl Future<Output = Result<Content, Status>>,
         is_remote: bool,
+        timer: &mut RequestTimer,
     ) -> Result<T, StoreError> {
         let (mut body, mut answer, mut _seat) = (Some(body), None, None);
         let (mut turn, mut level, mut slot) = (None, None::<Arc<Level>>, None);
@@ -461,8 +475,10 @@ impl Server {
                     Answer::Body(await_without_slot(queue, &mut slot, body).await)
                 }
                 Step::Ask(Ask::Seat(flow, cost)) => {
-                    let classes = self.views().flow.clone();
+                    let (classes, began) = (self.views().flow.clone(), Instant::now());
                     _seat = self.flow_control.seat(&classes, &flow, &cost).await.ok();
+                    timer.exclude_since(began);
+                    timer.is_rejected = _seat.is_none();
                     if _seat.is_some() {
                         let level = level.insert(self.run_queues.for_request(&flow));
                         slot = level.requests(is_remote).enter().await;
@@ -483,7 +499,12 @@ impl Server {
                     Answer::Paused
                 }
                 // Boxed, so that the future of every request does not have their size.
-                Step::Ask(ask) => Box::pin(self.answer(ask)).await,
+                Step::Ask(ask) => {
+                    let began = matches!(ask, Ask::Webhooks(_)).then(Instant::now);
+                    let answer = Box::pin(self.answer(ask)).await;
+                    began.into_iter().for_each(|began| timer.exclude_since(began));
+                    answer
+                }
             });
         }
     }
@@ -608,47 +629,6 @@ impl Server {
     pub(crate) fn change_views(&self, change: impl FnOnce(&mut Views)) {
         let mut slot = self.views.write().unwrap_or_else(PoisonError::into_inner);
         change(Arc::make_mut(&mut slot));
-    }
-
-    /// Fills in the pages about this process.
-    async fn own_pages(&self, mut response: Response) -> Response {
-        let Body::Own(path) = &response.body else { return response };
-        match path.trim_matches('/') {
-            "metrics" => {
-                self.flow_control.measure(&self.views().flow);
-                response = Response::text(200, self.metrics.render(&self.store));
-                response.content_type = "text/plain; version=0.0.4; charset=utf-8";
-            }
-            "sites" => {
-                response = match &self.sites {
-                    Some(page) => Response::json(200, &page().await),
-                    None => Status::no_such_path().into(),
-                };
-            }
-            ".well-known/openid-configuration" => {
-                response = Response::json(200, &self.tokens.discovery());
-            }
-            "openid/v1/jwks" => {
-                response = Response::json(200, &self.tokens.keys());
-                response.content_type = "application/jwk-set+json";
-            }
-            path if path.starts_with("openapi/") => {
-                let is_protobuf = path == OPENAPI_V2_PROTOBUF.trim_matches('/');
-                response = match self.documents.get(&self.views(), path) {
-                    Some(document) => Response::chunks(200, vec![document]),
-                    None => Status::no_such_path().into(),
-                };
-                if is_protobuf {
-                    response.content_type =
-                        "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
-                }
-            }
-            path if path.starts_with("readyz") && !self.is_ready() => {
-                response = Response::text(500, "[-]poststarthook/bootstrap failed: not finished\n");
-            }
-            _ => response = Response::text(200, "ok"),
-        }
-        response
     }
 
     /// Opens a watch that the pipeline granted.

@@ -9,6 +9,7 @@ mod backoff;
 mod connection;
 mod dialer;
 mod initial_list;
+mod metrics;
 mod remote;
 mod retry;
 mod servers;
@@ -18,6 +19,7 @@ mod watch_pacer;
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Instant;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -29,9 +31,10 @@ use serde_json::Value;
 pub use backoff::Backoff;
 pub use dialer::Dialer;
 pub use knarr_api_core::{ClientError, EventType, Method, PatchType};
+pub use remote::http_method;
 pub use retry::{is_transient, retry};
 pub use session::Session;
-pub use stream::{EventSource, StreamItem, WatchError, WatchStream};
+pub use stream::{EventSource, StreamItem, WatchError, WatchStream, proxied_events};
 
 use remote::{Connections, Remote};
 use servers::Servers;
@@ -136,7 +139,9 @@ impl Client {
         body: Bytes,
     ) -> Result<Bytes, ClientError> {
         let request = RawRequest { method, target, content_type, agent: self.agent, body };
+        let began = matches!(self.transport, Transport::InProcess(_)).then(Instant::now);
         let (code, body) = self.round_trip(request).await?;
+        began.into_iter().for_each(|began| metrics::record("", method, Some(code), began));
         if (200..300).contains(&code) { Ok(body) } else { Err(ClientError::of_answer(code, &body)) }
     }
 

@@ -93,8 +93,10 @@ impl Remote {
     ) -> Result<(http::Response<Incoming>, Current), ClientError> {
         let mut asked = 1;
         loop {
-            let server = self.servers.current();
+            let (server, began) = (self.servers.current(), std::time::Instant::now());
             let answer = self.ask(&server, method, target, headers, body.clone()).await;
+            let code = answer.as_ref().ok().map(|answer| answer.status().as_u16());
+            crate::metrics::record(&server.url, method, code, began);
             let is_unavailable =
                 |it: &http::Response<_>| it.status() == StatusCode::SERVICE_UNAVAILABLE;
             // A 503 to a read may be that of an aggregated API, which other servers cannot help.
@@ -130,7 +132,7 @@ impl Remote {
         let unknown = |why: &dyn std::fmt::Display| (ClientError::Unknown(why.to_string()), false);
         let session = lock(&self.session).clone();
         let mut request = http::Request::builder()
-            .method(wire(method))
+            .method(http_method(method))
             .uri(format!("{}{target}", server.url))
             .header(ACCEPT, JSON)
             .header(USER_AGENT, agent)
@@ -188,7 +190,9 @@ impl Remote {
     }
 }
 
-fn wire(method: Method) -> http::Method {
+/// The method as the `http` crate has it.
+#[must_use]
+pub fn http_method(method: Method) -> http::Method {
     match method {
         Method::Get => http::Method::GET,
         Method::Head => http::Method::HEAD,

@@ -79,6 +79,21 @@ pub trait EventSource: Send + Sync {
     async fn next(&mut self) -> Result<StreamItem, WatchError>;
 }
 
+/// The events in the body of a watch that an [`InProcess`](crate::InProcess) server proxies.
+#[must_use]
+pub fn proxied_events(body: Incoming) -> Box<dyn EventSource> {
+    Box::new(Proxied(body, Lines::default()))
+}
+
+struct Proxied(Incoming, Lines);
+
+#[async_trait]
+impl EventSource for Proxied {
+    async fn next(&mut self) -> Result<StreamItem, WatchError> {
+        next_item(&mut self.0, &mut self.1, None).await
+    }
+}
+
 /// A watch in progress.
 pub struct WatchStream {
     /// Items that come before those of the source.
@@ -117,7 +132,7 @@ impl WatchStream {
             Source::InProcess(watcher) => watcher.next().await,
             Source::Remote(body, lines, server) => tokio::select! {
                 biased;
-                item = next_item(body, lines, server) => item,
+                item = next_item(body, lines, Some(server)) => item,
                 // Its connection would take too long to find out that the server is gone.
                 () = server.gets_alternatives() => Err(WatchError::Closed),
             },
@@ -128,7 +143,7 @@ impl WatchStream {
 async fn next_item(
     body: &mut Incoming,
     lines: &mut Lines,
-    server: &Current,
+    server: Option<&Current>,
 ) -> Result<StreamItem, WatchError> {
     loop {
         if let Some(line) = lines.next_line() {
@@ -138,7 +153,8 @@ async fn next_item(
             return Err(WatchError::Garbled("line is too long".to_owned()));
         }
         let frame = body.frame().await.ok_or(WatchError::Closed)?;
-        let frame = frame.inspect_err(|_| server.fail_over()).map_err(|_| WatchError::Closed)?;
+        let frame = frame.inspect_err(|_| server.into_iter().for_each(Current::fail_over));
+        let frame = frame.map_err(|_| WatchError::Closed)?;
         lines.frame = frame.into_data().unwrap_or_default();
     }
 }

@@ -6,6 +6,7 @@
 //! engine's next deadline. It makes no decisions about objects.
 
 mod call_limits;
+mod discovery;
 mod execute;
 mod extenders;
 mod leader_election;
@@ -29,6 +30,7 @@ use tokio::task::JoinSet;
 
 use call_limits::Callees;
 use execute::PlanExecutor;
+use metrics::QueueTimer;
 
 pub use leader_election::{Lease, lead};
 pub use metrics::{Figures, Gauges};
@@ -76,6 +78,10 @@ const GUARD: Guard =
 pub async fn run(ring: ControllerManager, mut drain: watch::Receiver<bool>) {
     let mut engine = Engine::new(ring.controllers, ring.config).with_guard(GUARD);
     let (send, mut items) = mpsc::channel::<(Resource, Change)>(MAX_ITEMS);
+    let ((found, mut apis), mut discovery) = (watch::channel(Vec::new()), JoinSet::new());
+    if engine.watches_every_kind() {
+        discovery.spawn(discovery::run(ring.watcher.clone(), found));
+    }
     let mut reflectors = Reflectors { client: ring.watcher, send, all: BTreeMap::new() };
     reflectors.follow(&engine);
     let users: Vec<Client> =
@@ -85,7 +91,9 @@ pub async fn run(ring: ControllerManager, mut drain: watch::Receiver<bool>) {
     let mut jobs: JoinSet<(WorkItem, Outcome)> = JoinSet::new();
     // Those that wait for others than the API server; each callee has a limit of its own.
     let mut calls: JoinSet<(WorkItem, Outcome)> = JoinSet::new();
+    let mut timers: Vec<_> = users.iter().map(|_| QueueTimer::default()).collect();
     loop {
+        let woke = Instant::now();
         while jobs.len() < MAX_JOBS
             && let Some(job) = engine.poll(now(), seed())
         {
@@ -99,34 +107,25 @@ pub async fn run(ring: ControllerManager, mut drain: watch::Receiver<bool>) {
             let set = if job.plan.waits_for_others() { &mut calls } else { &mut jobs };
             set.spawn(executor.carry_out(job));
         }
-        ring.gauges.set(Some(Figures::Controllers(engine.depths())));
+        let queues = engine.queue_stats();
+        timers.iter_mut().zip(&queues).for_each(|(timer, queue)| timer.update(queue, woke));
+        ring.gauges.set(Some(Figures::Controllers(queues)));
         let deadline = engine.deadline();
         tokio::select! {
             Some((resource, change)) = items.recv() => {
-                let started = Instant::now();
-                engine.handle(resource, &change);
-                let mut defined = resource == DEFINITIONS;
-                while started.elapsed() < MAX_BATCH_TIME
-                    && let Ok((resource, change)) = items.try_recv()
-                {
-                    engine.handle(resource, &change);
-                    defined |= resource == DEFINITIONS;
-                }
-                if defined {
+                if take_batch(&mut engine, (resource, change), &mut items) {
                     reflectors.follow(&engine);
                 }
                 if !items.is_empty() {
                     tokio::task::yield_now().await;
                 }
             }
+            Ok(()) = apis.changed() => {
+                engine.discover(&apis.borrow_and_update());
+                reflectors.follow(&engine);
+            }
             Some(Ok((job, outcome))) = jobs.join_next(), if !jobs.is_empty() => {
-                if let Outcome::Unknown(_, resources) = &outcome {
-                    for resource in resources {
-                        if let Some((restart, _)) = reflectors.all.get(resource) {
-                            engine.distrust(*resource, restart.ask());
-                        }
-                    }
-                }
+                reflectors.relist_after(&outcome, &mut engine);
                 engine.finish(&job, outcome, now());
             }
             Some(Ok((job, outcome))) = calls.join_next(), if !calls.is_empty() => {
@@ -144,6 +143,22 @@ pub async fn run(ring: ControllerManager, mut drain: watch::Receiver<bool>) {
     recording.finish().await;
 }
 
+/// Handles a watch item and those that are ready after it. Returns whether a CRD was among them.
+fn take_batch(
+    engine: &mut Engine,
+    first: (Resource, Change),
+    items: &mut mpsc::Receiver<(Resource, Change)>,
+) -> bool {
+    let started = Instant::now();
+    let more = || (started.elapsed() < MAX_BATCH_TIME).then(|| items.try_recv().ok()).flatten();
+    let mut defined = false;
+    for (resource, change) in std::iter::once(first).chain(std::iter::from_fn(more)) {
+        engine.handle(resource, &change);
+        defined |= resource == DEFINITIONS;
+    }
+    defined
+}
+
 /// What keeps the view up to date, by resource.
 struct Reflectors {
     client: Client,
@@ -152,6 +167,16 @@ struct Reflectors {
 }
 
 impl Reflectors {
+    /// Relists the resources of writes whose outcome is unknown.
+    fn relist_after(&self, outcome: &Outcome, engine: &mut Engine) {
+        let Outcome::Unknown(_, resources) = outcome else { return };
+        for resource in resources {
+            if let Some((restart, _)) = self.all.get(resource) {
+                engine.distrust(*resource, restart.ask());
+            }
+        }
+    }
+
     /// Watches what the engine needs, and no more.
     fn follow(&mut self, engine: &Engine) {
         let wanted = engine.resources();

@@ -1,14 +1,22 @@
 //! Controller and scheduler metrics, collected for the metrics endpoint.
 
+use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
+use std::time::Instant;
 
-use knarr_scheduler_core::{Attempts, PendingPods};
+use knarr_informer::now;
+use knarr_metrics::{Page, add, component_page, controllers, count, leader, observe, scheduler};
+use knarr_reconcile_core::QueueStats;
+use knarr_scheduler_core::{Attempts, DEFAULT_SCHEDULER, Interval, PendingPods, Scheduler};
+
+/// Upstream's label for Pods that took this many attempts or more.
+const MANY_ATTEMPTS: u32 = 15;
 
 /// The metrics of one component.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Figures {
-    /// Work queue depth, by controller.
-    Controllers(Vec<(&'static str, usize)>),
+    /// The work queues of the controllers.
+    Controllers(Vec<QueueStats>),
     /// Pending Pods, and the results of scheduling attempts.
     Scheduler(PendingPods, Attempts),
 }
@@ -26,5 +34,120 @@ impl Gauges {
     /// Replaces the value that [`Gauges::get`] returns.
     pub fn set(&self, figures: Option<Figures>) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = figures;
+    }
+
+    /// The `/metrics` page of the component that competes for this Lease.
+    pub fn page(&self, lease: &str) -> String {
+        let (figures, mut page) = (self.get(), Page::default());
+        page.sample(leader::leader_election_master_status, &[lease], u8::from(figures.is_some()));
+        let recorded = match figures {
+            Some(Figures::Controllers(queues)) => {
+                for queue in queues {
+                    page.sample(controllers::workqueue_depth, &[queue.controller], queue.depth);
+                }
+                controllers::ALL
+            }
+            Some(Figures::Scheduler(pending, _)) => {
+                let PendingPods { active, backoff, unschedulable, gated } = pending;
+                let names = ["active", "backoff", "unschedulable", "gated"];
+                for (name, pods) in names.into_iter().zip([active, backoff, unschedulable, gated]) {
+                    page.sample(scheduler::scheduler_pending_pods, &[name], pods);
+                }
+                scheduler::ALL
+            }
+            None => &[],
+        };
+        component_page(page.into_text(), recorded)
+    }
+}
+
+/// Measures how long keys wait in a work queue, from its counters.
+#[derive(Default)]
+pub(crate) struct QueueTimer {
+    added: u64,
+    taken: u64,
+    /// For each batch of waiting keys: the value of `added` after it, and when it was seen.
+    batches: VecDeque<(u64, Instant)>,
+}
+
+impl QueueTimer {
+    /// Records the changes since the last call. New keys count as added at `woke`.
+    pub(crate) fn update(&mut self, stats: &QueueStats, woke: Instant) {
+        let name = [stats.controller];
+        if stats.added > self.added {
+            add(controllers::workqueue_adds_total, &name, stats.added - self.added);
+            self.added = stats.added;
+            self.batches.push_back((stats.added, woke));
+        }
+        while let Some((end, since)) = self.batches.front().filter(|_| self.taken < stats.taken) {
+            let waited = since.elapsed().as_secs_f64();
+            observe(controllers::workqueue_queue_duration_seconds, &name, waited);
+            self.taken += 1;
+            if self.taken == *end {
+                self.batches.pop_front();
+            }
+        }
+    }
+}
+
+/// Makes the default profile's counters exist before their first event.
+pub(crate) fn declare_attempts() {
+    for result in ["scheduled", "unschedulable", "error"] {
+        add(scheduler::scheduler_schedule_attempts_total, &[DEFAULT_SCHEDULER, result], 0);
+    }
+}
+
+/// Records the intervals that have just ended.
+pub(crate) fn record_intervals(of: &mut Scheduler) {
+    for (interval, began) in of.take_intervals() {
+        let seconds = now().duration_since(began).as_secs_f64().max(0.0);
+        match interval {
+            Interval::Algorithm => {
+                observe(scheduler::scheduler_scheduling_algorithm_duration_seconds, &[], seconds);
+            }
+            Interval::Attempt(profile, result) => {
+                let labels = [&*profile, result];
+                count(scheduler::scheduler_schedule_attempts_total, &labels);
+                observe(scheduler::scheduler_scheduling_attempt_duration_seconds, &labels, seconds);
+            }
+            Interval::Pod(attempts) => {
+                let label = match attempts {
+                    MANY_ATTEMPTS.. => format!("{MANY_ATTEMPTS}+"),
+                    few => few.to_string(),
+                };
+                let metric = scheduler::scheduler_pod_scheduling_sli_duration_seconds;
+                observe(metric, &[&label], seconds);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn only_the_leader_reports_queues() {
+        let gauges = Gauges::default();
+        assert!(gauges.page("x").contains("leader_election_master_status{name=\"x\"} 0\n"));
+        let stats = QueueStats { controller: "a", depth: 3, added: 3, taken: 0 };
+        gauges.set(Some(Figures::Controllers(vec![stats])));
+        let page = gauges.page("x");
+        assert!(page.contains("leader_election_master_status{name=\"x\"} 1\n"));
+        assert!(page.contains("\nworkqueue_depth{name=\"a\"} 3\n"), "{page}");
+    }
+
+    #[test]
+    fn a_key_waits_from_its_addition_to_its_turn() {
+        let stats = |added, taken| QueueStats { controller: "b", depth: 0, added, taken };
+        let (mut timer, now) = (QueueTimer::default(), Instant::now());
+        timer.update(&stats(2, 0), now.checked_sub(Duration::from_secs(11)).expect("uptime"));
+        timer.update(&stats(4, 3), now);
+        let page = knarr_metrics::recorded(controllers::ALL);
+        assert!(page.contains("workqueue_adds_total{name=\"b\"} 4\n"), "{page}");
+        assert!(page.contains("_bucket{le=\"10\",name=\"b\"} 1\n"), "{page}");
+        assert!(page.contains("_count{name=\"b\"} 3\n"), "{page}");
     }
 }

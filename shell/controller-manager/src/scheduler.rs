@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 use tracing::{debug, error, warn};
 
 use crate::extenders::Extenders;
-use crate::metrics::{Figures, Gauges};
+use crate::metrics::{Figures, Gauges, declare_attempts, record_intervals};
 use crate::{MAX_ITEMS, drained, now, seed, sleep_until};
 use knarr_informer::Recorder;
 use knarr_informer::{Restart, Scope, reflect};
@@ -58,6 +58,7 @@ pub async fn run_scheduler(
 ) {
     let (recorder, recording) = Recorder::start();
     let extenders = Extenders::new(&configuration.extenders);
+    declare_attempts();
     while !*drain.borrow() {
         let (send, items) = mpsc::channel(MAX_ITEMS);
         let mut helpers = JoinSet::new();
@@ -105,8 +106,10 @@ impl Pump {
             while self.requests.len() < MAX_REQUESTS
                 && let Some(action) = scheduler.poll(now())
             {
+                record_intervals(&mut scheduler);
                 self.carry_out(action);
             }
+            record_intervals(&mut scheduler);
             gauges.set(Some(Figures::Scheduler(scheduler.pending(), scheduler.attempts())));
             let deadline = scheduler.deadline();
             tokio::select! {

@@ -3,8 +3,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use knarr_metrics::{kubelet, observe};
 use knarr_oci_core::cri::{
     Container, ContainerEventResponse, ContainerEventType, ContainerFilter, ContainerState,
     PodSandbox, PodSandboxFilter, PodSandboxState, PodSandboxStatus,
@@ -29,15 +30,20 @@ pub(crate) async fn events(
     let (send, receive) = mpsc::channel(MAX_EVENTS);
     let (mut seen, _) = compare(&Seen::new(), list(&*runtime).await?);
     tokio::spawn(async move {
+        let mut began = Instant::now();
         loop {
             tokio::select! {
                 () = send.closed() => return,
                 () = tokio::time::sleep(PERIOD) => {}
             }
+            let interval = std::mem::replace(&mut began, Instant::now()).elapsed().as_secs_f64();
+            observe(kubelet::kubelet_pleg_relist_interval_seconds, &[], interval);
             let found = match list(&*runtime).await {
                 Ok(found) => found,
                 Err(error) => return warn!(%error, "failed to reach the container runtime"),
             };
+            let seconds = began.elapsed().as_secs_f64();
+            observe(kubelet::kubelet_pleg_relist_duration_seconds, &[], seconds);
             let (now, events) = compare(&seen, found);
             seen = now;
             for event in events {

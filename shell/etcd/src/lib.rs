@@ -27,7 +27,6 @@ mod lease;
 mod lock;
 mod maintenance;
 mod metrics;
-mod process;
 mod serve;
 mod server;
 mod tls;

@@ -6,13 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use knarr_metrics_core::{Metric, Page, etcd, replication};
+use knarr_metrics::{Metric, Page, etcd, open_files, process_page, replication};
 use knarr_store::Histogram;
 use tonic::Code;
 
 use crate::gateway::methods;
 use crate::http_endpoints::{ETCD_CLUSTER_VERSION, ETCD_VERSION};
-use crate::process;
 use crate::server::EtcdServer;
 use crate::unary::PREFIX;
 
@@ -239,10 +238,10 @@ impl EtcdServer {
             histogram(&mut page, metric, &[], syncs);
         }
         self.metrics.write(&mut page);
-        for (metric, value) in process::rows() {
-            page.sample(metric, &[], value);
+        for (metric, value) in [etcd::os_fd_used, etcd::os_fd_limit].into_iter().zip(open_files()) {
+            value.into_iter().for_each(|value| page.sample(metric, &[], value));
         }
-        page.into_text()
+        page.into_text() + &process_page()
     }
 
     fn counted(&self) -> Vec<(&'static Metric, u64)> {

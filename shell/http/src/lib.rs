@@ -1,6 +1,8 @@
 //! Serves one HTTP/1 or HTTP/2 connection, with timeouts so that an unauthenticated client cannot
 //! hold it open. As upstream, the API server and the kubelet use the same timeouts.
 
+mod delegated_auth;
+
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +16,8 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
+
+pub use delegated_auth::{Authorizer, Refusal};
 
 /// Time for the first request, and for the headers of each; upstream's value.
 const HEADERS: Duration = Duration::from_secs(32);

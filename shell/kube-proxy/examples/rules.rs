@@ -50,8 +50,6 @@ async fn loaded(changes: &[(knarr_api_core::Resource, Change)]) -> (Proxy, Durat
         instance: "load".to_owned(),
         cluster_cidrs: Vec::new(),
         node_port_addresses: Vec::new(),
-        healthz: None,
-        metrics: None,
     })
     .expect("netfilter; run as root");
     let began = Instant::now();

@@ -1,12 +1,14 @@
 //! kube-proxy's plain HTTP endpoints: health, metrics, and each Service's `healthCheckNodePort`,
 //! which reports whether this node has endpoints.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use knarr_kube_proxy_core::{Family, LocalEndpoints, ProxyHealth};
-use knarr_metrics_core::{Page, kube_proxy};
+use knarr_metrics::{
+    CONTENT_TYPE, Page, component_page, health_checked, kube_proxy, observe, slis_page,
+};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -21,13 +23,9 @@ const MAX_CONNECTIONS: usize = 16;
 const PATIENCE: Duration = Duration::from_secs(10);
 const MAX_REQUEST: usize = 8 << 10;
 
-/// Upper bounds of the durations that are told apart, in milliseconds.
-const BUCKETS: [u64; 11] = [1, 2, 4, 8, 16, 32, 64, 128, 512, 2_048, 16_384];
-
 /// What a proxy tells about itself.
 #[derive(Debug, Default)]
 pub(crate) struct Told {
-    durations: Mutex<([u64; BUCKETS.len()], u64, Duration)>,
     last: AtomicU64,
     healthy: AtomicBool,
     failures: AtomicU64,
@@ -38,13 +36,7 @@ pub(crate) struct Told {
 impl Told {
     /// A commit went well.
     pub(crate) fn synced(&self, took: Duration) {
-        let mut durations = self.durations.lock().unwrap_or_else(PoisonError::into_inner);
-        let within = |bound: &u64| took <= Duration::from_millis(*bound);
-        if let Some(at) = BUCKETS.iter().position(within) {
-            durations.0[at] += 1;
-        }
-        durations.1 += 1;
-        durations.2 += took;
+        observe(kube_proxy::kubeproxy_sync_proxy_rules_duration_seconds, &[], took.as_secs_f64());
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         self.last.store(now.as_secs(), Ordering::Relaxed);
         self.healthy.store(true, Ordering::Relaxed);
@@ -71,13 +63,6 @@ impl Told {
 
     fn metrics(&self) -> String {
         let mut page = Page::default();
-        let (counts, count, sum) = *self.durations.lock().unwrap_or_else(PoisonError::into_inner);
-        let buckets = BUCKETS.into_iter().zip(counts).scan(0, |total, (bound, count)| {
-            *total += count;
-            Some((Duration::from_millis(bound), *total))
-        });
-        let latency = kube_proxy::kubeproxy_sync_proxy_rules_duration_seconds;
-        page.histogram(latency, &[], buckets, || (sum, count));
         for (metric, value) in [
             (kube_proxy::kubeproxy_sync_proxy_rules_last_timestamp_seconds, &self.last),
             (kube_proxy::kubeproxy_sync_proxy_rules_nftables_sync_failures_total, &self.failures),
@@ -86,7 +71,7 @@ impl Told {
         ] {
             page.sample(metric, &[], value.load(Ordering::Relaxed));
         }
-        page.into_text()
+        component_page(page.into_text(), kube_proxy::ALL)
     }
 }
 
@@ -104,12 +89,16 @@ fn page(subject: &Subject, path: &str, family: Family) -> (u16, String, String) 
     match subject {
         Subject::Proxy(HEALTHZ, told) if [HEALTHZ, "/livez", "/readyz"].contains(&path) => {
             let healthy = told.healthy.load(Ordering::Relaxed);
+            health_checked(path, healthy);
             let last = told.last.load(Ordering::Relaxed);
             let body = format!("{{\"healthy\":{healthy},\"lastUpdated\":{last}}}");
             (if healthy { 200 } else { 503 }, String::new(), body)
         }
         Subject::Proxy(METRICS, told) if path == METRICS => {
-            (200, "content-type: text/plain; version=0.0.4\r\n".to_owned(), told.metrics())
+            (200, format!("content-type: {CONTENT_TYPE}\r\n"), told.metrics())
+        }
+        Subject::Proxy(METRICS, _) if path == "/metrics/slis" => {
+            (200, format!("content-type: {CONTENT_TYPE}\r\n"), slis_page())
         }
         Subject::Proxy(METRICS, _) if path == "/proxyMode" => {
             (200, String::new(), "nftables".to_owned())
@@ -186,7 +175,7 @@ mod tests {
         for line in [
             "duration_seconds_bucket{le=\"0.002\"} 0",
             "duration_seconds_bucket{le=\"0.004\"} 1",
-            "duration_seconds_count 1",
+            "duration_seconds_bucket{le=\"+Inf\"} 1",
             "service_changes_total 1",
         ] {
             assert!(text.contains(&format!("{prefix}_{line}\n")), "{line} in {text}");

@@ -5,14 +5,15 @@
 //! stay when the proxy exits, so traffic keeps flowing.
 
 mod health_server;
+mod latency;
 mod sync_loop;
 
 use std::fmt;
-use std::net::SocketAddr;
 
 use knarr_api_core::ip::Cidr;
 use knarr_informer::{Informers, Scope};
 use knarr_kube_proxy_core::Services;
+use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
@@ -33,10 +34,15 @@ pub struct ProxyConfig {
     pub cluster_cidrs: Vec<Cidr>,
     /// The ranges of node addresses that serve node ports; empty for all.
     pub node_port_addresses: Vec<Cidr>,
-    /// The health endpoint's address; `None` disables it.
-    pub healthz: Option<SocketAddr>,
-    /// The metrics endpoint's address; `None` disables it.
-    pub metrics: Option<SocketAddr>,
+}
+
+/// The sockets of kube-proxy's own endpoints; `None` disables one.
+#[derive(Debug, Default)]
+pub struct ProxyListeners {
+    /// For `/healthz`.
+    pub healthz: Option<TcpListener>,
+    /// For `/metrics`.
+    pub metrics: Option<TcpListener>,
 }
 
 /// Why kube-proxy cannot start.
@@ -44,15 +50,12 @@ pub struct ProxyConfig {
 pub enum ProxyError {
     /// Netfilter cannot be used.
     Netfilter(NetfilterError),
-    /// The health or metrics address cannot be bound.
-    Bind(SocketAddr, std::io::Error),
 }
 
 impl std::error::Error for ProxyError {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         match self {
             Self::Netfilter(error) => Some(error),
-            Self::Bind(_, error) => Some(error),
         }
     }
 }
@@ -61,7 +64,6 @@ impl fmt::Display for ProxyError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Netfilter(error) => write!(f, "kube-proxy needs nftables: {error}"),
-            Self::Bind(address, error) => write!(f, "cannot listen on {address}: {error}"),
         }
     }
 }
@@ -77,6 +79,7 @@ async fn drained(drain: &mut watch::Receiver<bool>) {
 /// [`ProxyError`], only at startup.
 pub async fn run(
     config: ProxyConfig,
+    ProxyListeners { healthz, metrics }: ProxyListeners,
     informers: Informers,
     mut drain: watch::Receiver<bool>,
 ) -> Result<(), ProxyError> {
@@ -84,12 +87,8 @@ pub async fn run(
     let table = proxy.watch().map_err(ProxyError::Netfilter)?;
     let mut pages = JoinSet::new();
     let told = proxy.status();
-    for (address, path) in
-        [(config.healthz, health_server::HEALTHZ), (config.metrics, health_server::METRICS)]
-    {
-        let Some(address) = address else { continue };
-        let bind = |error| ProxyError::Bind(address, error);
-        let listener = tokio::net::TcpListener::bind(address).await.map_err(bind)?;
+    for (listener, path) in [(healthz, health_server::HEALTHZ), (metrics, health_server::METRICS)] {
+        let Some(listener) = listener else { continue };
         pages.spawn(health_server::serve(
             listener,
             health_server::Subject::Proxy(path, told.clone()),

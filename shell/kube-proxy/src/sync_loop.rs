@@ -20,6 +20,7 @@ use tracing::{info, warn};
 
 use crate::ProxyConfig;
 use crate::health_server::{self, Told};
+use crate::latency::TriggerTimes;
 
 /// After a failed commit.
 const RETRY: Duration = Duration::from_secs(1);
@@ -54,6 +55,7 @@ pub struct Proxy {
     health: BTreeMap<u16, HealthPort>,
     health_ports: BTreeMap<Key, u16>,
     told: Arc<Told>,
+    trigger_times: TriggerTimes,
 }
 
 impl Proxy {
@@ -80,6 +82,7 @@ impl Proxy {
             health: BTreeMap::new(),
             health_ports: BTreeMap::new(),
             told: Arc::default(),
+            trigger_times: TriggerTimes::default(),
         })
     }
 
@@ -112,6 +115,9 @@ impl Proxy {
             NodeTable::NODES => self.nodes.apply(change).map(|any| self.nodes_changed |= any),
             _ => {
                 self.told.count_change(resource == Services::SERVICES);
+                if resource == Services::SLICES {
+                    self.trigger_times.note(change);
+                }
                 self.services.apply(resource, change).map(|keys| self.changed.extend(keys))
             }
         };
@@ -127,9 +133,10 @@ impl Proxy {
         }
         let began = Instant::now();
         match self.sync() {
-            Ok(false) => {}
+            Ok(false) => self.trigger_times.committed(),
             Ok(true) => {
                 self.told.synced(began.elapsed());
+                self.trigger_times.committed();
                 let changed = std::mem::take(&mut self.changed);
                 self.forget_flows(&changed);
                 self.sync_health_checks(&changed).await;

@@ -51,8 +51,6 @@ impl World {
                 instance: "test".to_owned(),
                 cluster_cidrs: ["10.88.0.0/16", "fd88::/64"].map(range).to_vec(),
                 node_port_addresses: Vec::new(),
-                healthz: None,
-                metrics: None,
             };
             Proxy::open(&config).expect("netfilter")
         });

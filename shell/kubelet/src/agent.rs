@@ -41,6 +41,7 @@ use crate::csi::{self, Csi};
 use crate::devices::{self, Devices};
 use crate::dra::{self, Dra};
 use crate::image_archives::{self, Archives};
+use crate::instrumented_runtime::instrumented;
 use crate::pod_workers::{Look, PodWorkers, PodsRequest, follow_events};
 use crate::pull_records::PullRecords;
 use crate::secret_configmap_manager::ObjectCache;
@@ -350,7 +351,7 @@ pub async fn run(
 ) -> Result<(), AgentError> {
     let listener = TcpListener::bind((config.address, config.port)).await;
     let listener = listener.map_err(|error| AgentError::Listen(config.port, error))?;
-    let (Cri { runtime, images }, stop_pods) = (cri, config.stop_pods.take());
+    let (Cri { runtime, images }, stop_pods) = (instrumented(cri), config.stop_pods.take());
     let pull_records = pull_records(&config, &*images).await?;
     let capacity = machine::capacity(&config).map_err(AgentError::State)?;
     let allocatable = config.reservations.allocatable(&capacity, &config.eviction.thresholds);

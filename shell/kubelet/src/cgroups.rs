@@ -10,6 +10,7 @@ use knarr_cri::CgroupManager;
 use knarr_kubelet_core::config::UNIFIED;
 use knarr_kubelet_core::eviction::Observation;
 use knarr_kubelet_core::node_resources::{Enforcement, groups};
+use knarr_metrics::{kubelet, observe};
 use knarr_oci_core::cri::LinuxContainerResources;
 use knarr_typed_core::Pod;
 use tokio::sync::mpsc;
@@ -64,7 +65,11 @@ async fn update(
             continue;
         }
         let (cgroups, own) = (node.cgroups.clone(), (group.clone(), limits.clone()));
-        match blocking(move || cgroups.apply(&own.0, &own.1)).await {
+        let began = std::time::Instant::now();
+        let result = blocking(move || cgroups.apply(&own.0, &own.1)).await;
+        let seconds = began.elapsed().as_secs_f64();
+        observe(kubelet::kubelet_cgroup_manager_duration_seconds, &["update"], seconds);
+        match result {
             Ok(()) => drop(applied.insert(group, limits)),
             Err(error) => {
                 warn!(group, %error, "failed to enforce node allocatable limits");

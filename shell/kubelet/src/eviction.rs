@@ -10,6 +10,7 @@ use knarr_kubelet_core::config::CONTAINER_NAME_LABEL;
 use knarr_kubelet_core::eviction::{
     Candidate, ContainerUsage, DiskUse, Manager, Observations, PodStats, Shortage, Signal,
 };
+use knarr_metrics::{add, count, kubelet};
 use knarr_mount::{DiskUsage, disk_usage};
 use knarr_oci_core::cri::{ContainerState, PodSandboxFilter, PodSandboxStats};
 use knarr_typed_core::Pod;
@@ -37,6 +38,7 @@ type Error = Box<dyn std::error::Error + Send + Sync>;
 /// Evicts Pods for as long as the node runs.
 pub(crate) async fn run(node: Arc<Node>, pods: mpsc::Sender<PodsRequest>) {
     let mut manager = Manager::new(node.config.eviction.clone());
+    Signal::names().for_each(|name| add(kubelet::kubelet_evictions, &[name], 0));
     loop {
         match synchronize(&node, &pods, &mut manager).await {
             Ok(Some(evicted)) => {
@@ -151,6 +153,7 @@ async fn evict(
     };
     let (pod, message) = (victim.candidate.pod, &victim.eviction.message);
     warn!(pod = %key(&pod), resource, message, "evicting a Pod");
+    count(kubelet::kubelet_evictions, &[shortage.signal.name()]);
     node_status::annotated_event(node, &pod, "Evicted", message, victim.annotations);
     let evicted = active.into_iter().find(|own| own.pod().metadata.uid == pod.metadata.uid);
     evicted.iter().for_each(|own| own.evict(victim.eviction.clone()));

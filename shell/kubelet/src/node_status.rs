@@ -365,16 +365,26 @@ async fn renew_lease(node: &Node) -> Result<(), ClientError> {
     let patch = json!({"spec": {"holderIdentity": name, "leaseDurationSeconds": LEASE_SECONDS,
         "renewTime": at}});
     let key = ObjectKey::new(NAMESPACE, name);
-    match node.client.patch(LEASES, &key, "", PatchType::Merge, &patch).await {
+    let lease = match node.client.patch(LEASES, &key, "", PatchType::Merge, &patch).await {
         Err(error) if error.is(Reason::NotFound) => {
             let mut object = patch;
             object["apiVersion"] = "coordination.k8s.io/v1".into();
             object["kind"] = "Lease".into();
             object["metadata"] = json!({"name": name, "namespace": NAMESPACE});
-            node.client.create(LEASES, NAMESPACE, &object).await.map(drop)
+            node.client.create(LEASES, NAMESPACE, &object).await?
         }
-        other => other.map(drop),
+        other => other?,
+    };
+    // The Lease is garbage collected with its Node. After a failure the next renewal tries again.
+    if lease["metadata"]["ownerReferences"].is_null()
+        && let Ok(own) = node.client.get(NODES, &own_key(node)).await
+    {
+        let uid = &own["metadata"]["uid"];
+        let owner = json!({"apiVersion": "v1", "kind": "Node", "name": name, "uid": uid});
+        let patch = json!({"metadata": {"ownerReferences": [owner]}});
+        node.client.patch(LEASES, &key, "", PatchType::Merge, &patch).await.ok();
     }
+    Ok(())
 }
 
 /// Records events as they come; one that is refused is not worth a retry.

@@ -307,11 +307,14 @@ impl PodVolumes {
         let contents = contents(pod, &self.sources, downward)?;
         let (paths, group) = (node.paths(pod), fs_group(pod));
         let (own, single) = (node.clone(), single_pod_volumes(pod, &self.sources));
+        let began = std::time::Instant::now();
         let made = blocking(move || {
             own.single_pod_volumes.take(Path::new(&paths.pod), &single)?;
             files::prepare_pod(&paths, &contents, group)
         });
-        self.paths = made.await?;
+        let made = made.await;
+        crate::metrics::mounted(crate::metrics::UNKNOWN_PLUGIN, began, made.is_ok());
+        self.paths = made?;
         if self.claims.is_none() {
             self.claims = PodClaims::start(node, pod);
         }

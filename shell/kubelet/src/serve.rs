@@ -12,8 +12,10 @@ use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::{Frame, Incoming};
 use knarr_api_core::ObjectKey;
 use knarr_gostd_core::percent::decode_query;
+use knarr_http::{Authorizer, Refusal};
 use knarr_kubelet_core::logs::{Run, log_of};
 use knarr_kubelet_core::stats::{self, NodeStats};
+use knarr_metrics::{CONTENT_TYPE as TEXT, health_checked, slis_page};
 use knarr_typed_core::{Pod, Typed};
 use serde_json::{Value, json};
 use tokio::net::{TcpListener, TcpStream};
@@ -22,13 +24,13 @@ use tokio_rustls::TlsAcceptor;
 use tracing::{debug, warn};
 
 use crate::agent::Node;
-use crate::authorization::{Authorizer, NodeAttributes, Refusal};
+use crate::authorization::NodeAttributes;
 use crate::logs::{Follow, Log, LogOptions};
 use crate::pod_workers::{PodsRequest, local_pods};
 use crate::query::Query;
 use crate::stats::{Detail, look};
 use crate::streams::PodName;
-use crate::{PODS, csi, image_peers, now, streams, system_logs};
+use crate::{PODS, csi, image_peers, metrics, now, streams, system_logs};
 
 const API_SERVER: &str = "kube-apiserver-kubelet-client";
 const ADMINISTRATORS: &str = "system:masters";
@@ -54,8 +56,6 @@ pub(crate) struct Server {
     authorizer: Arc<Authorizer>,
 }
 
-/// What Prometheus wants to hear of a page of metrics.
-const TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 pub(crate) const JSON: &str = "application/json";
 
 /// An answer with its type.
@@ -114,6 +114,7 @@ async fn connection(server: Server, stream: TcpStream, acceptor: TlsAcceptor) {
         async move {
             let path = request.uri().path().to_owned();
             if matches!(path.as_str(), "/healthz" | "/livez" | "/readyz") {
+                health_checked(&path, true);
                 return answer(200, "ok");
             }
             if let Some(wanted) = path.strip_prefix(image_peers::PATH) {
@@ -151,7 +152,8 @@ impl Server {
         }
         let wanted = NodeAttributes::of(request.method(), request.uri().path());
         let (client, name) = (&self.node.client, &self.node.config.name);
-        self.authorizer.check(client, name, (peer, request.headers()), &wanted).await
+        let user = self.authorizer.authenticate(client, peer, request.headers()).await?;
+        wanted.check((&self.authorizer, client), &user, name).await
     }
 
     async fn page(&self, path: &str, request: http::Request<Incoming>) -> Answer {
@@ -164,9 +166,11 @@ impl Server {
                 typed(JSON, self.stats(detail, page).await)
             }
             "metrics" => {
-                let version = self.node.config.version.clone();
-                typed(TEXT, self.stats(Detail::Claims, |own| stats::kubelet(own, &version)).await)
+                let pods = local_pods(&self.pods).await.unwrap_or_default();
+                let page = |stats: &NodeStats| metrics::page(&self.node, &pods, stats);
+                typed(TEXT, self.stats(Detail::Claims, page).await)
             }
+            "metrics/slis" => typed(TEXT, answer(200, slis_page())),
             "metrics/resource" => typed(TEXT, self.stats(Detail::Usage, stats::resource).await),
             "metrics/cadvisor" => typed(TEXT, self.stats(Detail::Usage, stats::cadvisor).await),
             "metrics/probes" => typed(TEXT, answer(200, self.node.usage.probes().page())),

@@ -67,6 +67,11 @@ impl Usage {
         lock(&self.volumes).insert(uid.to_owned(), paths);
     }
 
+    /// Whether a Pod's volume is ready.
+    pub(crate) fn has_volume(&self, uid: &str, name: &str) -> bool {
+        lock(&self.volumes).get(uid).is_some_and(|paths| paths.contains_key(name))
+    }
+
     /// How often probes have come out how.
     pub(crate) fn probes(&self) -> MutexGuard<'_, ProbeCounts> {
         lock(&self.probes)

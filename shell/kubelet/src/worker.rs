@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use jiff::{SignedDuration, Timestamp};
 use knarr_api_core::ObjectKey;
@@ -35,6 +35,7 @@ use crate::agent::{Node, blocking};
 use crate::container_lifecycle::{self, ContainerLifecycle, End, Logs, Start, remove};
 use crate::device_allocation::DeviceAllocation;
 use crate::disk_usage::DiskUsage;
+use crate::metrics::PodTimer;
 use crate::pod_status::{self, PodStatus};
 use crate::pod_workers::{AdmittedPod, delete_pod, has_ended};
 use crate::pulls::{Pulls, may_use};
@@ -148,9 +149,9 @@ impl Worker {
     pub(crate) async fn run(mut self) {
         // Nothing is known of the Pod before it is shown.
         self.admitted.changed().await.ok();
-        let mut last_error = None;
+        let (mut last_error, mut timer) = (None, PodTimer::default());
         loop {
-            let admitted = self.take_admitted();
+            let (admitted, began) = (self.take_admitted(), Instant::now());
             let pod = admitted.pod.clone();
             self.devices.allocate(&self.node, &admitted).await;
             while let Ok(done) = self.done.1.try_recv() {
@@ -174,12 +175,13 @@ impl Worker {
             last_error = None;
             let Some(decision) = decide(&pod, &observed, &mut self.memory, now()) else { return };
             self.report(&pod, &observed, &decision).await;
-            if decision.actions.is_empty() {
-                self.wait(&pod, &decision).await;
-                continue;
-            }
-            if self.act(&pod, &observed, &decision).await {
+            let is_idle = decision.actions.is_empty();
+            if !is_idle && self.act(&pod, &observed, &decision).await {
                 return;
+            }
+            timer.synced(began, &pod, &decision.status);
+            if is_idle {
+                self.wait(&pod, &decision).await;
             }
         }
     }

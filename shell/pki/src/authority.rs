@@ -240,6 +240,16 @@ pub fn new_request(identity: &Identity) -> Result<(String, String), PkiError> {
     Ok((key, request))
 }
 
+/// A new key and a self-signed serving certificate.
+///
+/// # Errors
+/// When a name is not valid in a certificate.
+pub fn self_signed(identity: &Identity) -> Result<Signed, PkiError> {
+    let key = KeyPair::generate()?;
+    let certificate = leaf_params(identity, Usage::Server, LEAF_LIFE)?.self_signed(&key)?.pem();
+    Ok(Signed { certificate, key: key.serialize_pem() })
+}
+
 /// A new private key, PEM.
 ///
 /// # Errors

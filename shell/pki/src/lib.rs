@@ -14,7 +14,8 @@ mod validity;
 mod verifier;
 
 pub use authority::{
-    Authority, Identity, PkiError, Signed, Usage, new_key, new_request, public_key, request_for_key,
+    Authority, Identity, PkiError, Signed, Usage, new_key, new_request, public_key,
+    request_for_key, self_signed,
 };
 pub use pinned::{ca_hash, pinned_config};
 pub use tls::{Clients, Trust, certified_key, client_config, peer_identity, server_config};

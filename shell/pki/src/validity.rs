@@ -17,7 +17,12 @@ impl Validity {
     /// The validity of the first certificate in a PEM text; `None` if there is none.
     pub fn of(certificate: &str) -> Option<Self> {
         let (_, pem) = x509_parser::pem::parse_x509_pem(certificate.as_bytes()).ok()?;
-        let parsed = pem.parse_x509().ok()?;
+        Self::of_der(&pem.contents)
+    }
+
+    /// The validity of a certificate in DER.
+    pub fn of_der(certificate: &[u8]) -> Option<Self> {
+        let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
         let (start, end) = (parsed.validity().not_before, parsed.validity().not_after);
         Some(Self { not_before: start.timestamp(), not_after: end.timestamp() })
     }

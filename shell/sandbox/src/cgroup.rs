@@ -259,7 +259,14 @@ impl Hierarchies {
         let read = |dir: PathBuf, file: &str| fs::read_to_string(dir.join(file)).ok();
         match &self.unified {
             Some(point) if self.is_unified() => {
-                cgroup_stats::v2(|file| read(under(point, path), file))
+                let mut stats = cgroup_stats::v2(|file| read(under(point, path), file));
+                for io in &mut stats.io {
+                    let link = fs::read_link(format!("/sys/dev/block/{}", io.device));
+                    if let Some(name) = link.as_ref().ok().and_then(|link| link.file_name()) {
+                        io.device = format!("/dev/{}", name.display());
+                    }
+                }
+                stats
             }
             _ => cgroup_stats::v1(|controller, file| read(self.v1_dir(controller, path)?, file)),
         }

@@ -50,6 +50,17 @@ impl Signal {
         SIGNALS.iter().find(|row| row.0 == self).expect("each signal has a row")
     }
 
+    /// The signal's name, such as `memory.available`.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        self.row().1
+    }
+
+    /// The names of all signals.
+    pub fn names() -> impl Iterator<Item = &'static str> {
+        SIGNALS.iter().map(|row| row.1)
+    }
+
     /// The node condition for pressure on this signal.
     #[must_use]
     pub fn condition(self) -> NodeConditionType {

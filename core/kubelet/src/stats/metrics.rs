@@ -108,12 +108,11 @@ const VOLUMES: [Row<VolumeStats, u64>; 6] = [
 
 /// `/metrics`: the kubelet's own metrics and volume statistics.
 #[must_use]
-pub fn kubelet(node: &NodeStats, version: &str) -> String {
+pub fn kubelet(node: &NodeStats) -> String {
     let mut page = Page::default();
     page.sample(kubelet::kubelet_node_name, &[&node.name], 1);
     page.sample(kubelet::kubelet_running_containers, &["running"], containers(node).count());
     page.sample(kubelet::kubelet_running_pods, &[], node.pods.len());
-    page.sample(kubelet::kubernetes_build_info, &[version, "1", "36"], 1);
     let volumes = node.pods.iter().flat_map(|pod| pod.volumes.iter().map(move |own| (pod, own)));
     // Several Pods may use the same claim.
     let claims: BTreeMap<[&str; 2], &VolumeStats> = volumes
@@ -199,8 +198,8 @@ const DISKS: [Row<Io, u64>; 4] = [
 fn disks(page: &mut Page, groups: &[Labelled<'_>]) {
     for (metric, value) in DISKS {
         for (labels, usage) in groups {
-            if let Some(io) = &usage.io {
-                page.sample(metric, labels, value(io));
+            for io in &usage.io {
+                page.sample(metric, &[&labels[..], &[&io.device]].concat(), value(io));
             }
         }
     }
@@ -270,7 +269,7 @@ mod tests {
         let volume = VolumeStats { claim: Some("c".into()), ..VolumeStats::default() };
         let pod = PodStats { volumes: vec![volume], namespace: "a".into(), ..PodStats::default() };
         let node = NodeStats { pods: vec![pod.clone(), pod], ..NodeStats::default() };
-        let page = kubelet(&node, "v1");
+        let page = kubelet(&node);
         let of_claim = "kubelet_volume_stats_used_bytes{";
         assert_eq!(page.lines().filter(|line| line.starts_with(of_claim)).count(), 1, "{page}");
     }
@@ -283,7 +282,8 @@ mod tests {
             let pods = vec![PodStats { group, ..PodStats::default() }];
             cadvisor(&NodeStats { pods, ..NodeStats::default() })
         };
-        assert!(!node(None).contains("container_fs_reads"));
-        assert!(node(Some(Io::default())).contains("container_fs_reads_total{"));
+        assert!(!node(Vec::new()).contains("container_fs_reads"));
+        let io = Io { device: "/dev/sda".into(), reads: 3, ..Io::default() };
+        assert!(node(vec![io]).contains(",device=\"/dev/sda\"} 3\n"));
     }
 }

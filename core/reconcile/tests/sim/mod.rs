@@ -60,7 +60,8 @@ const KINDS: [(&str, &str, &str, bool); 34] = [
 ];
 /// Others: Events are met by their own controller only, not by those that walk every kind, and
 /// custom kinds have to be defined.
-const OTHERS: [(&str, &str, &str, bool); 14] = [
+const OTHERS: [(&str, &str, &str, bool); 15] = [
+    ("apiregistration.k8s.io/v1", "APIService", "apiservices", false),
     (
         "admissionregistration.k8s.io/v1",
         "ValidatingAdmissionPolicy",
@@ -300,6 +301,7 @@ impl Sim {
                 let missing = Status::no_such_path().to_json();
                 self.pages.get(path).cloned().unwrap_or(missing)
             }
+            Ask::Delete(_) => json!({"kind": "Status", "status": "Success"}),
             Ask::Post { path, .. } => {
                 self.pages.get(path).cloned().unwrap_or(Status::no_such_path().to_json())
             }
@@ -509,6 +511,7 @@ fn patch(target: &mut Value, change: &Value, strategic: bool) {
 
 fn asked(ask: &Ask) -> String {
     match ask {
+        Ask::Delete(path) => format!("delete {path}"),
         Ask::Get { resource, object, subresource } => {
             format!("get {resource} {object} {subresource}")
         }

@@ -26,7 +26,7 @@ use super::attachment::attached;
 use super::expansion::Growth;
 use crate::agent::{Node, blocking};
 use crate::secret_configmap_manager::{SECRETS, request_token, seed};
-use crate::{files, node_status, now, stamp};
+use crate::{files, metrics, node_status, now, stamp};
 
 const DRIVERS: Resource = Resource::new("storage.k8s.io/v1", "csidrivers");
 /// What failed is tried again after this, and twice as long each time.
@@ -159,8 +159,10 @@ impl VolumeMounter {
                 () = stopped(&self.stop) => return Ok(Next::Done),
             },
         };
-        let path = self.call_driver(&driver, publish_context).await?;
-        let (name, path) = (self.volume.name.clone(), path.display().to_string());
+        let began = std::time::Instant::now();
+        let path = self.call_driver(&driver, publish_context).await;
+        metrics::mounted(&format!("kubernetes.io/csi:{}", self.volume.driver), began, path.is_ok());
+        let (name, path) = (self.volume.name.clone(), path?.display().to_string());
         self.mounted.send_if_modified(|mounted| mounted.insert(name, path).is_none());
         Ok(if driver.requires_republish() { Next::Again } else { Next::Done })
     }

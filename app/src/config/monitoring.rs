@@ -1,0 +1,38 @@
+//! Where components serve health checks and metrics.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use clap::Args;
+
+pub(crate) const CONTROLLER_MANAGER_PORT: u16 = 10257;
+pub(crate) const SCHEDULER_PORT: u16 = 10259;
+pub(crate) const PROXY_HEALTH_PORT: u16 = 10256;
+pub(crate) const PROXY_METRICS_PORT: u16 = 10249;
+
+/// The flag of `knarr up`, `server` and `agent` for the components that they contain.
+#[derive(Clone, Copy, Debug, Args)]
+pub(crate) struct MonitoringFlags {
+    /// Address of the health and metrics ports of the controller manager, scheduler and kube-proxy
+    /// [default: 127.0.0.1].
+    ///
+    /// Use 0.0.0.0 for a Prometheus in the cluster. As upstream, kube-proxy's ports (10249, 10256)
+    /// have no authentication.
+    #[arg(long, value_name = "IP")]
+    component_bind_address: Option<IpAddr>,
+}
+
+impl MonitoringFlags {
+    pub(crate) fn address(self, port: u16) -> ListenAddress {
+        let ip = self.component_bind_address.unwrap_or(Ipv4Addr::LOCALHOST.into());
+        let flag = self.component_bind_address.map(|_| "--component-bind-address");
+        ListenAddress { address: SocketAddr::new(ip, port), flag }
+    }
+}
+
+/// The address of a health or metrics endpoint. Port 0 disables the endpoint.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ListenAddress {
+    pub(crate) address: SocketAddr,
+    /// The flag that chose it; `None` for a default.
+    pub(crate) flag: Option<&'static str>,
+}

@@ -1,0 +1,87 @@
+//! Deletes a namespace's objects in aggregated APIs. They are found by requests, because such an
+//! API need not support watches.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use knarr_api_core::encoded;
+use knarr_reconcile_core::{
+    API_SERVICES, Ask, Ctx, InformerCache, aggregated_version, resources_with,
+};
+use serde_json::Value;
+
+use crate::fields::{items, text};
+
+/// Objects of one resource that are deleted at a time.
+const PAGE_SIZE: usize = 100;
+
+/// What aggregated APIs still have of a namespace.
+#[derive(Default)]
+pub(crate) struct Content {
+    /// The requests that it is derived from. A further round has to repeat them.
+    pub(crate) asks: Vec<Ask>,
+    /// Discovery requests that failed.
+    pub(crate) undiscovered: Vec<String>,
+    /// Lists and deletions that failed.
+    pub(crate) failures: Vec<String>,
+    /// `plural.group` and the finalizers of each object that was found.
+    pub(crate) objects: Vec<(String, Vec<String>)>,
+}
+
+impl Content {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.undiscovered.is_empty() && self.failures.is_empty() && self.objects.is_empty()
+    }
+
+    /// The answer to a request, which is null until it has been made.
+    fn ask<'a>(&mut self, ctx: &Ctx<'a>, ask: Ask) -> &'a Value {
+        let answer = ctx.answer(&ask);
+        self.asks.push(ask);
+        answer.unwrap_or(&Value::Null)
+    }
+
+    fn delete_all(&mut self, ctx: &Ctx<'_>, name: &str, path: &str) {
+        let list = self.ask(ctx, Ask::Path(format!("{path}?limit={PAGE_SIZE}")));
+        self.failures.extend(failure(name, list).filter(|_| list["code"] != 404));
+        for object in items(list, "/items") {
+            let finalizers = items(object, "/metadata/finalizers").filter_map(Value::as_str);
+            self.objects.push((name.into(), finalizers.map(String::from).collect()));
+            if object["metadata"]["deletionTimestamp"].is_null() {
+                let path = format!("{path}/{}", encoded(text(object, "/metadata/name")));
+                let answer = self.ask(ctx, Ask::Delete(path));
+                self.failures.extend(failure(name, answer).filter(|_| answer["code"] != 404));
+            }
+        }
+    }
+}
+
+/// Discovers, lists and deletes. Returns the requests to make while any is unanswered.
+pub(crate) fn delete_content(
+    view: &InformerCache,
+    namespace: &str,
+    ctx: &Ctx<'_>,
+) -> Result<Content, Vec<Ask>> {
+    let mut content = Content::default();
+    for version in view.all(API_SERVICES).filter_map(|row| aggregated_version(&row.tree())) {
+        let list = content.ask(ctx, Ask::Path(format!("/apis/{version}")));
+        content.undiscovered.extend(failure(&version, list));
+        let group = version.split('/').next().unwrap_or_default();
+        for resource in resources_with(list, &["list", "delete"]) {
+            if resource["namespaced"] == true {
+                let plural = text(resource, "/name");
+                let path = format!("/apis/{version}/namespaces/{namespace}/{plural}");
+                content.delete_all(ctx, &format!("{plural}.{group}"), &path);
+            }
+        }
+    }
+    match ctx.answers_to(&content.asks) {
+        Some(_) => Ok(content),
+        None => Err(content.asks),
+    }
+}
+
+fn failure(subject: &str, answer: &Value) -> Option<String> {
+    let is_failure = answer["kind"] == "Status" && answer["status"] == "Failure";
+    is_failure.then(|| format!("{subject}: {}", text(answer, "/message")))
+}

@@ -1,0 +1,113 @@
+//! A real Prometheus scrapes a cluster as kube-prometheus does, and finds the series that its
+//! control plane rules and dashboards select.
+
+use std::fs;
+use std::process::Command;
+
+use knarr_e2e::{Machine, Outcome, PATIENCE, Running, alone, eventually};
+use serde_json::{Value, json};
+
+use crate::manifests::busybox;
+
+/// Selectors with the labels that kube-prometheus filters or groups by.
+const SELECTORS: &str = include_str!("prometheus/selectors.txt");
+/// Job, scheme and port, and the paths below `/metrics`.
+const TARGETS: [(&str, &str, u16, &[&str]); 5] = [
+    ("apiserver", "https", 6443, &["", "/slis"]),
+    ("kube-controller-manager", "https", 10257, &["", "/slis"]),
+    ("kube-scheduler", "https", 10259, &["", "/slis"]),
+    ("kubelet", "https", 10250, &["", "/slis", "/cadvisor", "/probes"]),
+    ("kube-proxy", "http", 10249, &["", "/slis"]),
+];
+/// An APIService without a server.
+const UNAVAILABLE: &str = "
+apiVersion: apiregistration.k8s.io/v1
+kind: APIService
+metadata: {name: v1.example.com}
+spec:
+  {group: example.com, version: v1, groupPriorityMinimum: 1, versionPriority: 1,
+   service: {namespace: default, name: missing}}
+";
+
+fn curl(args: &[&str]) -> String {
+    Outcome::of(Command::new("curl").args(["-sk", "--noproxy", "*"]).args(args)).out
+}
+
+fn token(machine: &Machine, account: &str) -> String {
+    machine.kubectl(&format!("create serviceaccount {account}"));
+    machine.kubectl(&format!("create token {account}")).trim().to_owned()
+}
+
+fn start_prometheus(machine: &Machine) -> Running {
+    let token = token(machine, "prometheus");
+    let account = "--serviceaccount default:prometheus";
+    machine
+        .kubectl(&format!("create clusterrolebinding p --clusterrole system:monitoring {account}"));
+    let node = machine.value("node/node-1", ".status.addresses[0].address");
+    let mut jobs = Vec::new();
+    for (job, scheme, port, paths) in TARGETS {
+        let host = if job == "kubelet" { &node } else { "127.0.0.1" };
+        jobs.extend(paths.iter().map(|path| {
+            json!({"job_name": format!("{job}{path}"), "metrics_path": format!("/metrics{path}"),
+                "scheme": scheme, "tls_config": {"insecure_skip_verify": true},
+                "authorization": {"credentials": token}, "honor_labels": true,
+                "static_configs": [{"targets": [format!("{host}:{port}")],
+                    "labels": {"job": job, "metrics_path": format!("/metrics{path}")}}]})
+        }));
+    }
+    let global = json!({"scrape_interval": "2s"});
+    let file = machine.path("prometheus.yml");
+    fs::write(&file, json!({"global": global, "scrape_configs": jobs}).to_string()).unwrap();
+    let mut command = Command::new("prometheus");
+    command.arg("--config.file").arg(file).arg("--web.listen-address=127.0.0.1:9090");
+    Running::start("prometheus", command.arg("--storage.tsdb.path").arg(machine.path("tsdb")))
+}
+
+fn has_series(query: &str) -> bool {
+    let query = format!("query={query}");
+    let answer = curl(&["http://127.0.0.1:9090/api/v1/query", "--data-urlencode", &query]);
+    let answer: Value = serde_json::from_str(&answer).unwrap_or_default();
+    assert_ne!(answer["status"], "error", "{query}: {answer}");
+    answer["data"]["result"][0].is_object()
+}
+
+#[test]
+fn the_series_of_kube_prometheus_exist() {
+    alone(|machine| {
+        let _up = machine.up();
+        let _prometheus = start_prometheus(machine);
+        machine.import("busybox");
+        machine.apply(&busybox("box", "sleep 1000000"));
+        machine.wait("pod/box", "condition=Ready");
+        machine.kubectl("label pod box app=box");
+        machine.kubectl("expose pod box --port 80");
+        machine.apply(UNAVAILABLE);
+        assert_eq!(curl(&["https://127.0.0.1:10259/healthz"]), "ok");
+        assert!(curl(&["http://127.0.0.1:10256/healthz"]).contains("healthy"));
+
+        let targets: usize = TARGETS.iter().map(|target| target.3.len()).sum();
+        let all_up = format!("sum(up) == {targets}");
+        let selectors = SELECTORS.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
+        for query in [&*all_up].into_iter().chain(selectors) {
+            eventually(PATIENCE, query, || has_series(query));
+        }
+    });
+}
+
+#[test]
+fn the_metrics_of_controllers_and_scheduler_need_permission() {
+    alone(|machine| {
+        let _up = machine.up();
+        let bearer = format!("Authorization: Bearer {}", token(machine, "stranger"));
+        for port in [10257, 10259] {
+            let code = |scheme: &str, header: &str| {
+                let url = format!("{scheme}://127.0.0.1:{port}/metrics");
+                curl(&["-o", "/dev/null", "-w", "%{http_code}", "-H", header, &url])
+            };
+            assert_eq!(code("https", "Accept: */*"), "401");
+            assert_eq!(code("https", "Authorization: Bearer wrong"), "401");
+            assert_eq!(code("https", &bearer), "403");
+            assert_eq!(code("http", "Accept: */*"), "000");
+        }
+    });
+}

@@ -1,0 +1,45 @@
+//! Network programming latency: from the change of an EndpointSlice until its rules apply.
+
+use jiff::Timestamp;
+use knarr_metrics::{kube_proxy, observe};
+use knarr_reconcile_core::Change;
+
+const ANNOTATION: &[u8] = br#""endpoints.kubernetes.io/last-change-trigger-time":""#;
+/// Changes beyond these are not measured while commits fail.
+const MAX_PENDING: usize = 4096;
+
+/// The trigger times of changes that are not committed yet.
+#[derive(Default)]
+pub(crate) struct TriggerTimes {
+    pending: Vec<Timestamp>,
+    /// Whether the watch has passed its list, whose slices changed at any time before.
+    is_synced: bool,
+}
+
+impl TriggerTimes {
+    /// Notes a change of the EndpointSlices.
+    pub(crate) fn note(&mut self, change: &Change) {
+        match change {
+            Change::Restarted(_) => self.is_synced = false,
+            Change::Synced(_) => self.is_synced = true,
+            Change::Put(slice, _) if self.is_synced && self.pending.len() < MAX_PENDING => {
+                self.pending.extend(trigger_time(slice));
+            }
+            Change::Put(..) | Change::Deleted(..) => {}
+        }
+    }
+
+    /// The kernel has the rules for all changes so far.
+    pub(crate) fn committed(&mut self) {
+        for time in self.pending.drain(..) {
+            let seconds = knarr_informer::now().duration_since(time).as_secs_f64().max(0.0);
+            observe(kube_proxy::kubeproxy_network_programming_duration_seconds, &[], seconds);
+        }
+    }
+}
+
+/// Searches the JSON instead of parsing it a second time.
+fn trigger_time(slice: &[u8]) -> Option<Timestamp> {
+    let value = &slice[memchr::memmem::find(slice, ANNOTATION)? + ANNOTATION.len()..];
+    str::from_utf8(&value[..memchr::memchr(b'"', value)?]).ok()?.parse().ok()
+}

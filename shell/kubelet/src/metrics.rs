@@ -1,0 +1,91 @@
+//! The kubelet's own metrics.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use knarr_kubelet_core::stats::{self, NodeStats};
+use knarr_metrics::{Page, component_page, kubelet, observe};
+use knarr_typed_core::Pod;
+use knarr_typed_core::k8s_openapi::api::core::v1::Volume;
+use serde_json::Value;
+
+use crate::agent::Node;
+use crate::now;
+use crate::pod_workers::{LocalPod, has_ended};
+
+/// Upstream's label for a volume plugin that is not known.
+pub(crate) const UNKNOWN_PLUGIN: &str = "N/A";
+
+/// The `/metrics` page.
+pub(crate) fn page(node: &Node, pods: &[LocalPod], stats: &NodeStats) -> String {
+    let mut page = Page::default();
+    let certificates = node.config.certificates.borrow().clone();
+    for (metric, signed) in [
+        (kubelet::kubelet_certificate_manager_client_ttl_seconds, &certificates.client),
+        (kubelet::kubelet_certificate_manager_server_ttl_seconds, &certificates.serving),
+    ] {
+        if let Some(end) = knarr_pki::ends_at(&signed.certificate) {
+            page.sample(metric, &[], end - now().as_second());
+        }
+    }
+    let mut volumes = BTreeMap::<&str, [usize; 2]>::new();
+    for pod in pods.iter().map(LocalPod::pod).filter(|pod| !has_ended(pod)) {
+        let uid = pod.metadata.uid.as_deref().unwrap_or_default();
+        for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
+            let [desired, actual] = volumes.entry(plugin(volume)).or_default();
+            *desired += 1;
+            *actual += usize::from(node.usage.has_volume(uid, &volume.name));
+        }
+    }
+    for (plugin, [desired, actual]) in volumes {
+        let metric = kubelet::volume_manager_total_volumes;
+        page.sample(metric, &[plugin, "desired_state_of_world"], desired);
+        page.sample(metric, &[plugin, "actual_state_of_world"], actual);
+    }
+    component_page(stats::kubelet(stats) + &page.into_text(), kubelet::ALL)
+}
+
+fn plugin(volume: &Volume) -> &'static str {
+    let plugins = [
+        (volume.config_map.is_some(), "kubernetes.io/configmap"),
+        (volume.csi.is_some(), "kubernetes.io/csi"),
+        (volume.downward_api.is_some(), "kubernetes.io/downward-api"),
+        (volume.empty_dir.is_some(), "kubernetes.io/empty-dir"),
+        (volume.host_path.is_some(), "kubernetes.io/host-path"),
+        (volume.projected.is_some(), "kubernetes.io/projected"),
+        (volume.secret.is_some(), "kubernetes.io/secret"),
+    ];
+    plugins.into_iter().find(|(is, _)| *is).map_or(UNKNOWN_PLUGIN, |(_, name)| name)
+}
+
+/// Records the mounting of a volume.
+pub(crate) fn mounted(plugin: &str, began: Instant, is_ok: bool) {
+    let labels = [plugin, "volume_mount", if is_ok { "success" } else { "fail-unknown" }];
+    observe(kubelet::storage_operation_duration_seconds, &labels, began.elapsed().as_secs_f64());
+}
+
+/// Measures the syncs of a Pod, and its start.
+#[derive(Default)]
+pub(crate) struct PodTimer {
+    has_synced: bool,
+    /// When the Pod was first seen, while it is pending.
+    pending_since: Option<Instant>,
+}
+
+impl PodTimer {
+    /// Records a sync that decided on this status.
+    pub(crate) fn synced(&mut self, began: Instant, pod: &Pod, status: &Value) {
+        let is_first = !std::mem::replace(&mut self.has_synced, true);
+        let operation = if is_first { "create" } else { "sync" };
+        let seconds = began.elapsed().as_secs_f64();
+        observe(kubelet::kubelet_pod_worker_duration_seconds, &[operation], seconds);
+        let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
+        if is_first && phase.is_none_or(|phase| phase == "Pending") {
+            self.pending_since = Some(began);
+        }
+        if let Some(since) = self.pending_since.take_if(|_| status["phase"] == "Running") {
+            let seconds = since.elapsed().as_secs_f64();
+            observe(kubelet::kubelet_pod_start_duration_seconds, &[], seconds);
+        }
+    }
+}

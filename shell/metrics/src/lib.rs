@@ -1,0 +1,37 @@
+//! Records the metrics of the catalog for the whole process, and renders `/metrics` pages.
+//!
+//! Label values must come from a bounded set, never from a request's text.
+
+mod process_stats;
+mod recorder;
+mod registry;
+
+pub use knarr_metrics_core::*;
+pub use process_stats::{open_files, process_page};
+pub use recorder::{add, count, observe, recorded, remove, set};
+pub use registry::Registry;
+
+/// The `Content-Type` of a page.
+pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+
+/// The `/metrics` page of a Kubernetes component: `own`, which was measured for this scrape, what
+/// was recorded of `metrics`, and the metrics of every component.
+#[must_use]
+pub fn component_page(own: String, metrics: &[&'static Metric]) -> String {
+    own + &recorded(metrics) + &recorded(component::ALL) + &process_page()
+}
+
+/// Records the result of a request to a health endpoint, such as `/readyz`.
+pub fn health_checked(path: &str, is_healthy: bool) {
+    let first = path.split('/').find(|segment| !segment.is_empty());
+    let Some(kind @ ("healthz" | "livez" | "readyz")) = first else { return };
+    set(slis::kubernetes_healthcheck, &["ping", kind], is_healthy.into());
+    let status = if is_healthy { "success" } else { "error" };
+    count(slis::kubernetes_healthchecks_total, &["ping", kind, status]);
+}
+
+/// The `/metrics/slis` page.
+#[must_use]
+pub fn slis_page() -> String {
+    recorded(slis::ALL) + &process_page()
+}
