@@ -96,7 +96,7 @@ async fn join(
         identity: Identity { name, state, server: flags.server, ca, token },
         check_interval: flags.certificate_check_interval,
         stop_pods,
-        monitoring: flags.monitoring,
+        monitoring: flags.monitoring.addresses(),
     };
     let joined = bootstrap.join().await?;
     let node = bootstrap.prepare(joined, flags.node.kubelet(credential_providers)?).await?;

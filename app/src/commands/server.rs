@@ -21,7 +21,7 @@ pub(crate) async fn run(flags: ServerFlags, shutdown: ShutdownSignal) -> Result<
     if let Some(file) = &flags.kubeconfig {
         plane.install_kubeconfig(Some(file));
     }
-    plane.start_controllers(&flags, &shutdown).await?;
+    plane.start_controllers(flags.controllers(), &shutdown).await?;
     plane.start_gateway(flags.gateway.settings(&[]), &shutdown);
     tokio::spawn(match plane.detected_address {
         Some(address) if address.is_loopback() => {

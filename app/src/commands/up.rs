@@ -120,7 +120,7 @@ async fn start_control_plane(
     let config = server.control_plane()?;
     let mut plane = ControlPlane::start(&config, local_nodes, shutdown.clone()).await?;
     plane.install_kubeconfig(server.kubeconfig.as_deref());
-    plane.start_controllers(server, shutdown).await?;
+    plane.start_controllers(server.controllers(), shutdown).await?;
     plane.start_gateway(server.gateway.settings(&flags.node.node_ip), shutdown);
     Ok(plane)
 }
@@ -148,7 +148,7 @@ fn first_node(
         identity: local_identity(flags, plane, name, state),
         check_interval: flags.server.certificate_check_interval,
         stop_pods,
-        monitoring: flags.server.monitoring,
+        monitoring: flags.server.monitoring.addresses(),
     })
 }
 

@@ -35,11 +35,10 @@ use crate::components::virtual_ip::VirtualIpHolder;
 use crate::components::{
     connection, controller_manager, etcd, gateway, health, ip_pool, scheduler, storage,
 };
-use crate::config::control_plane::ControlPlaneConfig;
+use crate::config::control_plane::{ControlPlaneConfig, ControllersConfig};
 use crate::config::gateway::GatewaySettings;
-use crate::config::monitoring::{CONTROLLER_MANAGER_PORT, ListenAddress, SCHEDULER_PORT};
+use crate::config::monitoring::ListenAddress;
 use crate::config::ranges::Ranges;
-use crate::config::server::ServerFlags;
 
 /// The prefix of the line that a server prints once it serves. Scripts wait for it.
 pub(crate) const READY: &str = "Ready";
@@ -176,11 +175,9 @@ impl ControlPlane {
     /// etcd it is this process.
     pub(crate) async fn start_controllers(
         &mut self,
-        flags: &ServerFlags,
+        ControllersConfig { controllers, scheduling, addresses }: ControllersConfig,
         shutdown: &ShutdownSignal,
     ) -> Result<(), Fatal> {
-        let (controllers, scheduling) =
-            (flags.controllers.config(), flags.scheduler.configuration());
         let identity = self.server.store().identity();
         let holder = format!("knarr_{:016x}_{:x}", identity.cluster, identity.member);
         let config = controller_manager::config(&self.authority, &self.cluster_cidrs, controllers);
@@ -188,7 +185,7 @@ impl ControlPlane {
         let lease = Lease { name: "kube-controller-manager", holder: holder.clone() };
         let client = server.clone().client(connection::user(controller_manager::USER));
         let client = client.named(lease.name);
-        let address = flags.monitoring.address(CONTROLLER_MANAGER_PORT);
+        let address = addresses.controller_manager;
         let gauges = self.serve_metrics(address, &lease, &client, shutdown).await?;
         let manager = move || {
             controller_manager::in_process(&server, authority.clone(), config.clone(), &gauges)
@@ -201,7 +198,7 @@ impl ControlPlane {
         let lease = Lease { name: "kube-scheduler", holder };
         let client = self.server.clone().client(connection::user(scheduler::USER));
         let client = client.named(lease.name);
-        let address = flags.monitoring.address(SCHEDULER_PORT);
+        let address = addresses.scheduler;
         let gauges = self.serve_metrics(address, &lease, &client, shutdown).await?;
         let shutdown = shutdown.clone();
         let store = self.server.store().clone();

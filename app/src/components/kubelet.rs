@@ -37,7 +37,7 @@ use crate::components::container_runtime::{ContainerRuntime, Nodes};
 use crate::components::node_identity::{self, Identity};
 use crate::components::node_shutdown::StopPods;
 use crate::components::{dns, health, loopback_proxy, preflight, service_route};
-use crate::config::monitoring::{MonitoringFlags, PROXY_HEALTH_PORT, PROXY_METRICS_PORT};
+use crate::config::monitoring::ComponentAddresses;
 use crate::config::node::{KubeletSettings, NodeSettings};
 use crate::config::ranges;
 
@@ -53,7 +53,7 @@ pub(crate) struct NodeBootstrap {
     /// Interval of certificate expiry checks.
     pub(crate) check_interval: Duration,
     pub(crate) stop_pods: StopPods,
-    pub(crate) monitoring: MonitoringFlags,
+    pub(crate) monitoring: ComponentAddresses,
 }
 
 impl NodeBootstrap {
@@ -253,8 +253,8 @@ impl NodeBootstrap {
 
     async fn proxy_listeners(&self) -> Result<ProxyListeners, Fatal> {
         Ok(ProxyListeners {
-            healthz: health::listen(self.monitoring.address(PROXY_HEALTH_PORT)).await?,
-            metrics: health::listen(self.monitoring.address(PROXY_METRICS_PORT)).await?,
+            healthz: health::listen(self.monitoring.proxy_health).await?,
+            metrics: health::listen(self.monitoring.proxy_metrics).await?,
         })
     }
 

@@ -11,6 +11,7 @@ use crate::base::address::own_address;
 use crate::base::fatal::Fatal;
 use crate::config::apiserver::ApiServerLoader;
 use crate::config::etcd::EtcdEndpoint;
+use crate::config::monitoring::ComponentAddresses;
 use crate::config::server::ServerFlags;
 use crate::config::storage::Backend;
 
@@ -40,7 +41,22 @@ pub(crate) struct ControlPlaneConfig {
     pub(crate) certificate_check_interval: Duration,
 }
 
+/// The configuration of the controller manager and the scheduler in a server's process.
+pub(crate) struct ControllersConfig {
+    pub(crate) controllers: knarr_reconcile_core::Config,
+    pub(crate) scheduling: knarr_scheduler_core::Configuration,
+    pub(crate) addresses: ComponentAddresses,
+}
+
 impl ServerFlags {
+    pub(crate) fn controllers(&self) -> ControllersConfig {
+        ControllersConfig {
+            controllers: self.controllers.config(),
+            scheduling: self.scheduler.configuration(),
+            addresses: self.monitoring.addresses(),
+        }
+    }
+
     /// `--advertise-address`, else the bind address, else that of the default route.
     pub(crate) fn advertise(&self) -> IpAddr {
         self.advertise_address.unwrap_or_else(|| own_address(self.bind_address))

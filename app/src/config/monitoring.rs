@@ -22,11 +22,26 @@ pub(crate) struct MonitoringFlags {
 }
 
 impl MonitoringFlags {
-    pub(crate) fn address(self, port: u16) -> ListenAddress {
+    pub(crate) fn addresses(self) -> ComponentAddresses {
         let ip = self.component_bind_address.unwrap_or(Ipv4Addr::LOCALHOST.into());
         let flag = self.component_bind_address.map(|_| "--component-bind-address");
-        ListenAddress { address: SocketAddr::new(ip, port), flag }
+        let at = |port| ListenAddress { address: SocketAddr::new(ip, port), flag };
+        ComponentAddresses {
+            controller_manager: at(CONTROLLER_MANAGER_PORT),
+            scheduler: at(SCHEDULER_PORT),
+            proxy_health: at(PROXY_HEALTH_PORT),
+            proxy_metrics: at(PROXY_METRICS_PORT),
+        }
     }
+}
+
+/// The addresses of the components that share a process.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ComponentAddresses {
+    pub(crate) controller_manager: ListenAddress,
+    pub(crate) scheduler: ListenAddress,
+    pub(crate) proxy_health: ListenAddress,
+    pub(crate) proxy_metrics: ListenAddress,
 }
 
 /// The address of a health or metrics endpoint. Port 0 disables the endpoint.

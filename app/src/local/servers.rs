@@ -33,7 +33,7 @@ pub(crate) async fn run_control_plane(
 ) -> Result<(), Fatal> {
     let config = flags.control_plane()?;
     let mut plane = ControlPlane::start(&config, local_nodes, shutdown.clone()).await?;
-    plane.start_controllers(flags, &shutdown).await?;
+    plane.start_controllers(flags.controllers(), &shutdown).await?;
     report_ready(&plane);
     plane.finish().await;
     Ok(())

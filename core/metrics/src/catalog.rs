@@ -138,7 +138,8 @@ catalog! {
             "The same without the time spent in webhooks and in flow control queues.";
         Counter apiserver_request_terminations_total(TERMINATION)
             "Requests that the server ended because of overload or a timeout.";
-        Counter apiserver_request_total(REQUEST_CODE) "Requests, by verb, resource and status code.";
+        Counter apiserver_request_total(REQUEST_CODE)
+            "Requests, by verb, resource and status code.";
         Gauge knarr_store_archive_bytes "Disk space used by archived history.";
         Gauge knarr_store_budget_bytes "Memory budget for current versions and recent history.";
         Gauge knarr_store_history_bytes "Memory used by recent history.";
