@@ -24,7 +24,7 @@ use crate::request::{Request, RequestInfo, User};
 use crate::response::Response;
 use crate::subresource::Subresource;
 use crate::write::{Operation, Write};
-use crate::{audit, component_status, reviews, streams, token_request};
+use crate::{audit, component_status, decode_errors, reviews, streams, token_request};
 
 /// Serves the request if it is a special one.
 pub(crate) async fn serve(
@@ -116,8 +116,21 @@ async fn body(
     let object = serde_json::from_slice(&body.json)
         .map_err(|error| Status::bad_request(format!("{error}")))?;
     let object = typed(object, kind, &info.subresource)?;
+    if info.subresource.is_empty() {
+        check_types(&exchange.world(), kind, &body.json)?;
+    }
     audit::request_object(&exchange.world(), || Some(object.clone()));
     review(exchange, info, kind, user, object).await
+}
+
+/// Refuses a body in which a value does not have its field's type.
+fn check_types(world: &World, kind: &Kind, body: &[u8]) -> Result<(), Status> {
+    let schema = world.schema();
+    let id = schema.kind_type(&kind.group, &kind.version, &kind.kind);
+    match id.map(|id| schema.decode(id, body)) {
+        Some(Err(why)) => Err(decode_errors::of_body(&kind.api_version(), &kind.kind, body, &why)),
+        _ => Ok(()),
+    }
 }
 
 /// Names the kind, which what comes back is to say too.

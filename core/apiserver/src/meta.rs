@@ -1,6 +1,7 @@
 //! Object metadata: server-populated fields, immutable fields and validation.
 
 use alloc::borrow::ToOwned;
+use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -9,9 +10,15 @@ use jiff::Timestamp;
 use knarr_api_core::{Cause, Kind, ObjectKey, Reason, Status, names};
 use serde_json::{Value, json};
 
-use crate::kinds::Strategy;
-use crate::object::{remove, set, text};
+use crate::kinds::{Generation, Strategy};
+use crate::object::{remove, set, strings, text};
 
+/// The finalizers without a domain prefix.
+pub(crate) const STANDARD_FINALIZERS: [&str; 3] = ["kubernetes", "orphan", "foregroundDeletion"];
+pub(crate) const BARE_FINALIZER: &str =
+    "name is neither a standard finalizer name nor is it fully qualified";
+pub(crate) const OTHER_NAMESPACE: &str =
+    "the namespace of the provided object does not match the namespace sent on the request";
 const MAX_ANNOTATIONS: usize = 256 * 1024;
 const SUFFIX_LETTERS: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
 
@@ -62,9 +69,8 @@ pub(crate) fn prepare_create(
     }
     set(tree, &["metadata", "uid"], uid(seed).into());
     set(tree, &["metadata", "creationTimestamp"], seconds(now).into());
-    match Strategy::of(kind).counts_generation {
-        true => set(tree, &["metadata", "generation"], 1.into()),
-        false => drop(remove(tree, &["metadata", "generation"])),
+    if !matches!(Strategy::of(kind).generation, Generation::Never | Generation::UpdateOnly) {
+        set(tree, &["metadata", "generation"], 1.into());
     }
     if kind.has_status() && !Strategy::of(kind).created_with_status {
         tree.as_object_mut().map(|object| object.remove("status"));
@@ -80,7 +86,6 @@ pub(crate) fn preserve_immutable(tree: &mut Value, live: &Value) {
         "deletionGracePeriodSeconds",
         "generation",
         "uid",
-        "generateName",
     ] {
         match live["metadata"].get(key) {
             Some(value) => set(tree, &["metadata", key], value.clone()),
@@ -91,11 +96,18 @@ pub(crate) fn preserve_immutable(tree: &mut Value, live: &Value) {
     remove(tree, &["metadata", "selfLink"]);
 }
 
-/// Counts the generation up when anything but metadata and status has changed.
+/// Raises the generation if the update changes what the kind's generation counts.
 pub(crate) fn count_generation(kind: &Kind, tree: &mut Value, live: &Value) {
-    if Strategy::of(kind).counts_generation && desired(tree) != desired(live) {
+    let is_changed = match Strategy::of(kind).generation {
+        Generation::Never | Generation::CreateOnly => false,
+        Generation::Counted | Generation::UpdateOnly => desired(tree) != desired(live),
+        Generation::CountedWith(field) => {
+            desired(tree) != desired(live) || tree["metadata"][field] != live["metadata"][field]
+        }
+    };
+    if is_changed {
         let generation = live.pointer("/metadata/generation").and_then(Value::as_i64).unwrap_or(0);
-        set(tree, &["metadata", "generation"], (generation + 1).into());
+        set(tree, &["metadata", "generation"], generation.saturating_add(1).into());
     }
 }
 
@@ -115,9 +127,7 @@ pub(crate) fn check_target(
 ) -> Result<(), Status> {
     let (namespace, name) = (text(tree, "/metadata/namespace"), text(tree, "/metadata/name"));
     if kind.namespaced() && !namespace.is_empty() && namespace != target.namespace {
-        return Err(Status::bad_request(
-            "the namespace of the provided object does not match the namespace sent on the request",
-        ));
+        return Err(Status::bad_request(OTHER_NAMESPACE));
     }
     if !target.name.is_empty() && name != target.name && !name.is_empty() {
         return Err(Status::bad_request(format!(
@@ -170,33 +180,99 @@ pub(crate) fn validate(kind: &Kind, tree: &Value) -> Vec<Cause> {
     if kind.namespaced() && text(tree, "/metadata/namespace").is_empty() {
         causes.push(Cause::required("metadata.namespace", ""));
     }
+    let generation = &tree["metadata"]["generation"];
+    if generation.as_i64().is_some_and(|number| number < 0) {
+        let why = "must be greater than or equal to 0";
+        causes.push(Cause::invalid("metadata.generation", generation, why));
+    }
     validate_words(&tree["metadata"], "metadata", &mut causes);
     validate_owners(&tree["metadata"], &mut causes);
-    for finalizer in tree["metadata"]["finalizers"].as_array().into_iter().flatten() {
-        if let Err(why) = names::qualified_name(finalizer.as_str().unwrap_or_default()) {
-            let cause = |why| Cause::invalid("metadata.finalizers", finalizer, why);
-            causes.extend(why.split('\n').map(cause));
+    validate_finalizers(kind, &tree["metadata"]["finalizers"], &mut causes);
+    causes
+}
+
+fn validate_finalizers(kind: &Kind, list: &Value, causes: &mut Vec<Cause>) {
+    const AT: &str = "metadata.finalizers";
+    let finalizers = strings(list, "");
+    for name in &finalizers {
+        if let Err(why) = names::qualified_name(name) {
+            causes.extend(why.split('\n').map(|why| Cause::invalid(AT, &json!(name), why)));
         }
     }
-    causes
+    if ["orphan", "foregroundDeletion"].iter().all(|name| finalizers.iter().any(|f| f == name)) {
+        let why = "finalizer orphan and foregroundDeletion cannot be both set";
+        causes.push(Cause::invalid(AT, list, why));
+    }
+    for (at, name) in finalizers.iter().enumerate() {
+        let is_bare = !name.contains('/') && !STANDARD_FINALIZERS.contains(&name.as_str());
+        if is_bare && !Strategy::of(kind).allows_bare_finalizers {
+            causes.push(Cause::invalid(format!("{AT}[{at}]"), &json!(name), BARE_FINALIZER));
+        }
+    }
+}
+
+/// Removes owner references that repeat an earlier one exactly; returns upstream's warning if so.
+pub(crate) fn deduplicate_owners(tree: &mut Value) -> Option<String> {
+    let owners = tree.get_mut("metadata")?.get_mut("ownerReferences")?.as_array_mut();
+    let (mut seen, mut repeated) = (BTreeSet::new(), Vec::new());
+    owners.filter(|owners| owners.len() > 1)?.retain(|owner| {
+        let is_new = seen.insert(owner.to_string());
+        repeated.extend((!is_new).then(|| text(owner, "/uid").to_owned()));
+        is_new
+    });
+    (!repeated.is_empty()).then(|| {
+        format!(
+            ".metadata.ownerReferences contains duplicate entries; API server dedups owner \
+             references in 1.20+, and may reject such requests as early as 1.24; please fix your \
+             requests; duplicate UID(s) observed: {}",
+            repeated.join(", ")
+        )
+    })
+}
+
+/// Whether an update removes finalizers and changes nothing else. No rule may prevent that.
+pub(crate) fn only_removes_finalizers(tree: &Value, live: &Value) -> bool {
+    let [new, old] = [tree, live].map(|tree| strings(tree, "/metadata/finalizers"));
+    let rest = |tree: &Value| {
+        let mut rest = tree.clone();
+        for key in ["finalizers", "managedFields", "resourceVersion"] {
+            remove(&mut rest, &["metadata", key]);
+        }
+        for key in ["kind", "apiVersion"] {
+            remove(&mut rest, &[key]);
+        }
+        rest
+    };
+    new.len() < old.len() && new.iter().all(|name| old.contains(name)) && rest(tree) == rest(live)
+}
+
+/// Only a delete request starts a deletion. Checked before [`preserve_immutable`] resets the fields.
+pub(crate) fn validate_deletion(sent: &Value, live: &Value) -> Vec<Cause> {
+    let fields = ["deletionTimestamp", "deletionGracePeriodSeconds"].into_iter();
+    let added = fields.filter(|key| !sent["metadata"][key].is_null());
+    let added = added.filter(|_| live["metadata"]["deletionTimestamp"].is_null());
+    let cause = |key| {
+        Cause::invalid(format!("metadata.{key}"), &sent["metadata"][key], "field is immutable")
+    };
+    added.map(cause).collect()
 }
 
 /// Labels and annotations, of an object or of a template.
 pub(crate) fn validate_words(metadata: &Value, at: &str, causes: &mut Vec<Cause>) {
+    let mut report = |field: &str, shown: &str, verdict: names::Verdict| {
+        for why in verdict.err().iter().flat_map(|why| why.split('\n')) {
+            causes.push(Cause::invalid(format!("{at}.{field}"), &shown.into(), why));
+        }
+    };
     for (key, value) in metadata["labels"].as_object().into_iter().flatten() {
-        if let Err(why) = names::qualified_name(key) {
-            causes.push(Cause::invalid(format!("{at}.labels"), &json!(key), &why));
-        }
-        if let Err(why) = names::label_value(value.as_str().unwrap_or_default()) {
-            causes.push(Cause::invalid(format!("{at}.labels"), value, &why));
-        }
+        let value = value.as_str().unwrap_or_default();
+        report("labels", key, names::qualified_name(key));
+        report("labels", value, names::label_value(value));
     }
     let mut size = 0;
     for (key, value) in metadata["annotations"].as_object().into_iter().flatten() {
         size += key.len() + value.as_str().map_or(0, str::len);
-        if let Err(why) = names::qualified_name(&key.to_ascii_lowercase()) {
-            causes.push(Cause::invalid(format!("{at}.annotations"), &json!(key), &why));
-        }
+        report("annotations", key, names::qualified_name(&key.to_ascii_lowercase()));
     }
     if size > MAX_ANNOTATIONS {
         causes.push(Cause::too_long(format!("{at}.annotations"), MAX_ANNOTATIONS));
@@ -236,7 +312,7 @@ fn validate_owners(metadata: &Value, causes: &mut Vec<Cause>) {
 /// What an update may not do to metadata.
 pub(crate) fn validate_update(tree: &Value, live: &Value) -> Vec<Cause> {
     let mut causes = Vec::new();
-    let names = |tree: &Value| crate::object::strings(tree, "/metadata/finalizers");
+    let names = |tree: &Value| strings(tree, "/metadata/finalizers");
     if !text(live, "/metadata/deletionTimestamp").is_empty() {
         let old = names(live);
         let added: Vec<String> = names(tree).into_iter().filter(|f| !old.contains(f)).collect();

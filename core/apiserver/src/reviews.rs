@@ -11,6 +11,8 @@ use serde_json::{Value, json};
 
 use crate::auth;
 use crate::call::World;
+use crate::kinds::validate_review;
+use crate::meta::OTHER_NAMESPACE;
 use crate::object::{strings, text};
 use crate::rbac::Attributes;
 use crate::references::items;
@@ -24,6 +26,10 @@ pub(crate) fn access(
     mut review: Value,
     asker: &User,
 ) -> Result<Response, Status> {
+    let namespace = text(&review, "/metadata/namespace");
+    if ![namespace, &info.object.namespace].contains(&"") && namespace != info.object.namespace {
+        return Err(Status::bad_request(OTHER_NAMESPACE));
+    }
     let causes = faults(info, &review);
     if !causes.is_empty() {
         // Upstream forgets the kind.
@@ -65,6 +71,7 @@ fn faults(info: &RequestInfo, review: &Value) -> Vec<Cause> {
     for name in ["fieldSelector", "labelSelector"] {
         causes.extend(selector_fault(&resource[name], &format!("spec.resourceAttributes.{name}")));
     }
+    validate_review(review, &mut causes);
     if info.resource != "localsubjectaccessreviews" {
         return causes;
     }

@@ -9,7 +9,7 @@ use knarr_api_core::{Kind, LabelSelector, Status};
 use serde_json::{Map, Value, json};
 
 use crate::kinds::value_at;
-use crate::object::{copy, set};
+use crate::object::{copy, remove, set};
 
 /// Replicas that nobody has set, as upstream marks them.
 const UNSET: i64 = i32::MIN as i64;
@@ -141,7 +141,10 @@ impl Subresource {
         let take = |path: &[&str]| {
             let mut object = live.clone();
             let pointer = path.iter().fold(String::new(), |p, step| p + "/" + step);
-            set(&mut object, path, sent.pointer(&pointer).cloned().unwrap_or_default());
+            match sent.pointer(&pointer) {
+                Some(value) => set(&mut object, path, value.clone()),
+                None => drop(remove(&mut object, path)),
+            }
             object
         };
         match self {

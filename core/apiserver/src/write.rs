@@ -5,29 +5,27 @@
 use alloc::borrow::ToOwned;
 use alloc::collections::BTreeSet;
 use alloc::format;
-use alloc::string::{String, ToString};
+use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use bytes::Bytes;
 use jiff::Timestamp;
 use knarr_api_core::{Kind, ObjectKey, Reason, Status};
-use knarr_fieldmanager_core::{Mode, restore_timestamps};
+use knarr_fieldmanager_core::Mode;
 use knarr_mvcc_core::{
     Compare, CompareOp, CompareTarget, KeyRange, KeyValue, LeaseId, Op, OpResponse, Query,
     Revision, Txn, TxnResponse,
 };
-use knarr_schema_core::{FieldIssue, TypeId};
 use serde_json::{Value, json};
 
 use crate::admission::{self, Attributes, resource_quota};
 use crate::call::World;
 use crate::convert::served_builtin;
-use crate::decode_errors;
 use crate::delete::{self, DeleteOptions, Fate};
 use crate::exchange::{Content, Exchange};
 use crate::ip_port_allocation::{Charge, Claims};
-use crate::kinds::Strategy;
+use crate::kinds::{self, Strategy};
 use crate::managed_fields::{Conversions, ManagedFields};
 use crate::object::{defaulted_tree, set, set_revision, text, tree_at};
 use crate::options::{self, FieldValidation, dry_run, options};
@@ -36,7 +34,9 @@ use crate::read::{Rendering, list_metadata, object_response, selected};
 use crate::request::{Request, RequestInfo, User};
 use crate::response::Response;
 use crate::subresource::Subresource;
-use crate::{audit, auth, bindings, custom, eviction, managed_fields, meta, patch, rbac, stored};
+use crate::{audit, auth, bindings, custom, eviction, managed_fields, meta, patch, rbac};
+
+mod codec;
 
 /// A generated name that is taken is made anew this often.
 const NAME_ATTEMPTS: u32 = 8;
@@ -445,7 +445,7 @@ impl Write {
                 return Err(meta::name_exhausted(&self.kind, prefix));
             }
         }
-        if !text(&tree, "/metadata/resourceVersion").is_empty() {
+        if text(&tree, "/metadata/resourceVersion").parse::<u64>().is_ok_and(|given| given != 0) {
             let why = "resourceVersion should not be set on objects to be created";
             return Err(Status::bad_request(why));
         }
@@ -485,10 +485,9 @@ impl Write {
         admission::admit(exchange, &attributes, &mut tree).await?;
         let world = &exchange.world();
         (self.strategy().authorize)(world, &attributes, &tree)?;
-        (self.strategy().prepare)(world, &attributes, &mut tree);
+        prepare(world, &attributes, &mut tree);
         let mut claims = self.strategy().allocate(world, &self.kind, &mut tree, None)?;
-        let mut causes = meta::validate(&self.kind, &tree);
-        causes.extend(self.strategy().validate(&attributes, &tree));
+        let mut causes = kinds::validate(&attributes, &tree);
         let id = self.object_type(world)?;
         let warnings = world.schema().validate(id, &tree, None, false, &mut causes);
         warnings.into_iter().for_each(|text| attributes.warn(text));
@@ -573,19 +572,21 @@ impl Write {
         let managed = managed_fields::take(&mut sent);
         let mut tree = self.subresource.write(&kind, &live, sent);
         self.managed_fields(world).carry(&live, managed, &mut tree);
+        let mut causes = meta::validate_deletion(&tree, &live);
         meta::preserve_immutable(&mut tree, &live);
+        let only_finalizes = meta::only_removes_finalizers(&tree, &live);
+        if self.subresource.projects() {
+            world.schema().default(self.object_type(world)?, &mut tree);
+        }
+        prepare(world, &attributes, &mut tree);
         // Binding sets `spec.nodeName` past upstream's strategy, so it is no new generation.
         if !matches!(self.operation, Operation::Bind(_)) {
             meta::count_generation(&kind, &mut tree, &live);
         }
-        if self.subresource.projects() {
-            world.schema().default(self.object_type(world)?, &mut tree);
-        }
-        (self.strategy().prepare)(world, &attributes, &mut tree);
         let mut claims = self.strategy().allocate(world, &self.kind, &mut tree, Some(&live))?;
-        let mut causes = meta::validate(&self.kind, &tree);
-        causes.extend(meta::validate_update(&tree, &live));
-        causes.extend(self.strategy().validate(&attributes, &tree));
+        if !only_finalizes {
+            causes.extend(kinds::validate(&attributes, &tree));
+        }
         let status_only = self.subresource == Subresource::Status;
         let id = self.object_type(world)?;
         let schema = world.schema();
@@ -705,85 +706,11 @@ impl Write {
         }
         Response::json(200, &status)
     }
+}
 
-    /// The type of the object itself.
-    fn object_type(&self, world: &World) -> Result<TypeId, Status> {
-        let Kind { group, version, kind, .. } = &*self.kind;
-        let id = world.schema().kind_type(group, version, kind);
-        id.ok_or_else(|| Status::internal(format!("{kind} has no type")))
-    }
-
-    /// The type of what goes through the subresource.
-    fn type_id(&self, world: &World) -> Result<TypeId, Status> {
-        match self.subresource {
-            Subresource::Scale => world
-                .schema()
-                .kind_type("autoscaling", "v1", "Scale")
-                .ok_or_else(|| Status::internal("Scale has no type")),
-            _ => self.object_type(world),
-        }
-    }
-
-    /// The bytes to be stored, which are those of the live object if nothing has changed.
-    fn encode(
-        &self,
-        world: &World,
-        live: Option<&Value>,
-        tree: &mut Value,
-    ) -> Result<Bytes, Status> {
-        world.schema().normalize(self.object_type(world)?, tree);
-        if let Some(live) = live {
-            restore_timestamps(live, tree);
-        }
-        stored::check_depth(tree)?;
-        Ok(stored::encode(&self.kind, tree))
-    }
-
-    fn decode(&mut self, world: &World, body: &[u8]) -> Result<Value, Status> {
-        let id = self.type_id(world)?;
-        let (api_version, kind) = self.subresource.shows(&self.kind);
-        let decoded = world.schema().decode(id, body);
-        let decoded =
-            decoded.map_err(|why| decode_errors::of_body(&api_version, &kind, body, &why))?;
-        let sent = (text(&decoded.tree, "/apiVersion"), text(&decoded.tree, "/kind"));
-        if !sent.0.is_empty() && sent.0 != api_version {
-            return Err(Status::bad_request(format!(
-                "the API version in the data ({}) does not match the expected API version \
-                 ({api_version})",
-                sent.0
-            )));
-        }
-        if !sent.1.is_empty() && sent.1 != kind {
-            return Err(decode_errors::unrecognized(&kind, &format_args!("got kind {}", sent.1)));
-        }
-        self.take_issues(&decoded.issues)
-            .map_err(|why| decode_errors::unfit(&api_version, &kind, &why))?;
-        Ok(decoded.tree)
-    }
-
-    fn decode_tree(&mut self, world: &World, tree: &Value) -> Result<Value, Status> {
-        let id = self.type_id(world)?;
-        let decoded = world.schema().decode_value(id, tree).map_err(|error| error.to_string());
-        let checked = decoded.and_then(|it| self.take_issues(&it.issues).map(|()| it.tree));
-        checked.map_err(|why| match &self.operation {
-            Operation::Patch(Patch::Strategic(patch)) => decode_errors::of_strategic(patch, &why),
-            _ => decode_errors::of_patched(tree, &why),
-        })
-    }
-
-    /// Turns what strict decoding found into an error, warnings, or nothing.
-    fn take_issues(&mut self, issues: &[FieldIssue]) -> Result<(), String> {
-        let issues = issues.iter().map(ToString::to_string);
-        let issues: Vec<String> = self.body_issues.iter().cloned().chain(issues).collect();
-        match self.validation {
-            FieldValidation::Strict if !issues.is_empty() => {
-                Err(format!("strict decoding error: {}", issues.join(", ")))
-            }
-            FieldValidation::Warn => {
-                self.warnings = issues;
-                Ok(())
-            }
-            _ => Ok(()),
-        }
-    }
+/// Fills in what the server decides, after admission and before validation.
+fn prepare(world: &World, attributes: &Attributes<'_>, tree: &mut Value) {
+    meta::deduplicate_owners(tree).into_iter().for_each(|text| attributes.warn(text));
+    kinds::drop_disabled(attributes, tree);
+    (Strategy::of(attributes.kind).prepare)(world, attributes, tree);
 }

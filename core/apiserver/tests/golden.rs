@@ -302,6 +302,7 @@ golden! {
     runtime_class
     services
     sets
+    strategies
     streams
     subresources
     validation_rules
@@ -314,12 +315,15 @@ golden! {
     upstream
     upstream_devices
     upstream_device_updates
+    upstream_fields
+    upstream_status
+    upstream_strategies
     upstream_updates
     workloads
 }
 
 #[test]
-fn a_job_from_before_its_rules_can_be_let_go() {
+fn a_job_from_before_its_rules_stays_writable() {
     let mut cluster = Cluster::new();
     let pod = json!({"restartPolicy": "Never", "containers": [{"name": "c", "image": "i"}]});
     cluster.create(&json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "j",
@@ -339,7 +343,7 @@ fn a_job_from_before_its_rules_can_be_let_go() {
     let answers = play(&script.join("\n\n"), cluster);
     let codes = answers.lines().filter_map(|line| line.strip_prefix("=> ")?.get(..3));
     let codes: Vec<&str> = codes.filter(|code| code.starts_with(['2', '4'])).collect();
-    assert_eq!(codes, ["200", "422"], "{answers}");
+    assert_eq!(codes, ["200", "200"], "{answers}");
 }
 
 /// A definition of ConfigMaps that are not the built-in ones.

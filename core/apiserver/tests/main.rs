@@ -8,4 +8,5 @@ mod operations;
 mod paging;
 mod stored_by_releases;
 mod takeover;
+mod updates;
 mod world;

@@ -111,7 +111,9 @@ fn addresses(observed: &Observed, status: &mut Value) {
     {
         if let Some(first) = list.first() {
             status[one] = first.as_str().into();
-            status[many] = list.iter().map(|ip| json!({"ip": ip})).collect();
+            // The API takes one address of each family, but a CNI plugin may assign more.
+            let other = list.iter().find(|ip| ip.contains(':') != first.contains(':'));
+            status[many] = [first].into_iter().chain(other).map(|ip| json!({"ip": ip})).collect();
         }
     }
 }

@@ -455,7 +455,11 @@ pub(crate) fn whole(number: serde_json::Number) -> Value {
 
 /// Null as an element of a list or map is the zero value of the element.
 fn filled(item: Value, shape: &Shape) -> Value {
-    if item.is_null() { scalar::zero(shape) } else { item }
+    match (item, shape) {
+        (Value::Null, Shape::Bytes) => "".into(),
+        (Value::Null, _) => scalar::zero(shape),
+        (item, _) => item,
+    }
 }
 
 fn object<'de, A: MapAccess<'de>>(
@@ -488,7 +492,7 @@ fn object<'de, A: MapAccess<'de>>(
         let value = cx.step(Step::Key(&key), |cx| map.next_value_seed(Seed { cx, shape, go }))?;
         cx.fields.pop();
         let is_given = !value.is_null() || field.presence == Presence::Given;
-        if is_given && !is_gated_off(cx.owner, field) {
+        if is_given && !is_gated_off(field) {
             entries.insert(key, value);
         }
     }
@@ -497,26 +501,19 @@ fn object<'de, A: MapAccess<'de>>(
 }
 
 /// Feature gates that are off by default in v1.36: upstream drops what they guard without a word.
-const GATES_OFF: [&str; 10] = [
-    "ContainerStopSignals",
+/// The API server's strategies drop the fields that need more than that.
+const GATES_OFF: [&str; 7] = [
     "CoordinatedLeaderElection",
-    "CrossNamespaceVolumeDataSource",
     "DRAListTypeAttributes",
     "DRANodeAllocatableResources",
     "DRAWorkloadResourceClaims",
     "GenericWorkload",
-    "ImageVolumeWithDigest",
     "MaxUnavailableStatefulSet",
     "VolumeLimitScaling",
 ];
 
-/// Whether a field is dropped; upstream's marker is missing at the signal of a `Lifecycle`.
-fn is_gated_off(owner: &str, field: &Field) -> bool {
-    let gate = match (owner, field.name.as_ref()) {
-        ("Lifecycle", "stopSignal") => Some("ContainerStopSignals"),
-        _ => field.gate(),
-    };
-    gate.is_some_and(|gate| GATES_OFF.contains(&gate))
+fn is_gated_off(field: &Field) -> bool {
+    field.gate().is_some_and(|gate| GATES_OFF.contains(&gate))
 }
 
 /// Go decodes these with a decoder of their own, which is not strict.

@@ -68,7 +68,7 @@ fn resolve(world: &World, attributes: &Attributes<'_>, pod: &mut Value) -> Resul
         return Err(attributes.forbidden(pod, &why));
     }
     let (given, policy) = (text(spec, "/preemptionPolicy"), text(&class, "/preemptionPolicy"));
-    if !given.is_empty() && !policy.is_empty() && given != policy {
+    if spec["preemptionPolicy"].is_string() && !policy.is_empty() && given != policy {
         let why = format!(
             "the string value of PreemptionPolicy ({given}) must not be provided in pod spec; \
              priority admission controller computed {policy} from the given PriorityClass name"

@@ -70,7 +70,9 @@ fn reference(part: &Part<'_>, out: &mut Vec<Cause>) {
 
 fn version(part: &Part<'_>, may_be_core: bool, out: &mut Vec<Cause>) {
     match part.text().split('/').count() {
-        1 if !may_be_core => part.invalid("apiVersion must specify API group", out),
+        count @ (1 | 2) if !may_be_core && (count == 1 || part.text().starts_with('/')) => {
+            part.invalid("apiVersion must specify API group", out)
+        }
         1 | 2 => {}
         _ => {
             let why = format!("unexpected GroupVersion string: {}", part.text());
@@ -120,6 +122,8 @@ fn check_source(source: &Part<'_>, field: &str, out: &mut Vec<Cause>) {
         let name = source.get("name");
         if name.is_empty() {
             name.required("must specify a resource name", out);
+        } else if field == "containerResource" {
+            formats::resource_name(&name, name.text(), out);
         }
     } else {
         let name = source.get("metric").get("name");
@@ -127,7 +131,6 @@ fn check_source(source: &Part<'_>, field: &str, out: &mut Vec<Cause>) {
             true => name.required("must specify a metric name", out),
             false => name.follows(names::path_segment, out),
         }
-        source.get("metric").get("selector").label_selector(out);
     }
     check_target(&target, out);
     match field {

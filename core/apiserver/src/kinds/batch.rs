@@ -37,6 +37,17 @@ const NO_MATCH: &str = "`selector` does not match template `labels`";
 /// A Job's name is that of its CronJob and eleven characters more.
 const MAX_CRON_JOB_NAME: usize = 52;
 
+/// A Job without labels of its own has its template's, including the generated ones.
+pub(super) fn prepare_create(tree: &mut Value) {
+    let template_labels = |tree: &Value| tree["spec"]["template"]["metadata"]["labels"].clone();
+    let inherits = tree["metadata"]["labels"] == template_labels(tree);
+    prepare(tree);
+    let labels = template_labels(tree);
+    if inherits && labels.is_object() {
+        set(tree, &["metadata", "labels"], labels);
+    }
+}
+
 /// Makes the selector, so that no two Jobs select the same Pods, unless it is given by hand.
 pub(crate) fn prepare(tree: &mut Value) {
     if tree["spec"]["manualSelector"] == true {
@@ -237,7 +248,7 @@ fn completion_mode(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let mode = spec.get("completionMode");
     match mode.text() {
         "Indexed" => indexed(spec, out),
-        "" | "NonIndexed" => {
+        word if word == "NonIndexed" || !mode.is_set() => {
             for field in ["backoffLimitPerIndex", "maxFailedIndexes"] {
                 if spec.get(field).is_set() {
                     spec.get(field).invalid(NEEDS_INDEXES, out);
@@ -508,7 +519,8 @@ fn zone(zone: &Part<'_>, out: &mut Vec<Cause>) {
                 zone.invalid(&format!("unknown time zone {name}"), out);
             }
         }
-        _ if time_zone(name).is_none() => {
+        // The lookup ignores case, and Go's does not.
+        _ if time_zone(name).is_none_or(|zone| zone.iana_name().is_some_and(|own| own != name)) => {
             zone.invalid(&format!("unknown time zone {name}"), out);
         }
         _ => {}

@@ -107,7 +107,8 @@ pub(super) fn ephemeral(part: &Part<'_>, out: &mut Vec<Cause>) {
         "lifecycle",
     ];
     let mut refuse = |field: Part<'_>| {
-        if !field.is_empty() {
+        let is_pointer = ["lifecycle", "restartPolicy"].iter().any(|n| field.path().ends_with(n));
+        if !field.is_empty() || is_pointer && field.is_set() {
             field.forbidden(WHY, out);
         }
     };
@@ -184,6 +185,13 @@ fn env(variable: &Part<'_>, out: &mut Vec<Cause>) {
     for name in ["configMapKeyRef", "secretKeyRef"] {
         key_ref(&from.get(name), out);
     }
+    let file = from.get("fileKeyRef");
+    if file.is_set() {
+        file.get("key").must_follow(formats::variable, out);
+        file.get("volumeName").must_follow(names::dns1123_label, out);
+        file.get("path").must_be(out);
+        formats::no_backsteps(&file.get("path"), out);
+    }
     let mut fault = |why: &str| from.invalid_as(&"".into(), why, out);
     match sources.len() {
         0 => fault(
@@ -219,12 +227,19 @@ pub(super) fn field_ref(part: &Part<'_>, allowed: &[&str], out: &mut Vec<Cause>)
     if !part.is_set() || !part.get("apiVersion").must_be(out) || !path.must_be(out) {
         return;
     }
+    let version = part.get("apiVersion").text();
+    if version != "v1" {
+        let why = format!("error converting fieldPath: unsupported pod version: {version}");
+        return path.invalid(&why, out);
+    }
     let subscript = path.text().strip_suffix("']").and_then(|text| text.split_once("['"));
     let verdict = match (subscript, path.text()) {
         (Some(("metadata.labels", key)), _) => names::qualified_name(key),
         (Some(("metadata.annotations", key)), _) => {
             names::qualified_name(&key.to_ascii_lowercase())
         }
+        // The old name of `spec.nodeName`.
+        (_, "spec.host") if allowed.contains(&"spec.nodeName") => Ok(()),
         (_, known) if allowed.contains(&known) => Ok(()),
         (_, known) if FIELDS.contains(&known) || KNOWN.contains(&known) => {
             return path.not_supported(allowed, out);

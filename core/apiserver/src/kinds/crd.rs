@@ -13,7 +13,9 @@ use knarr_api_core::{
 use knarr_schema_core::CustomType;
 use serde_json::{Value, json};
 
-use super::definition_status;
+use super::part::Part;
+use super::{definition, definition_status};
+use crate::admission::Attributes;
 use crate::call::World;
 use crate::meta::seconds;
 use crate::object::{set, strings, text};
@@ -23,7 +25,15 @@ const ALL: &str = "delete,deletecollection,get,list,patch,create,update,watch";
 const CLEANUP: &str = "customresourcecleanup.apiextensions.k8s.io";
 
 /// Whether names are free is decided with the write itself: there is one catalog.
-pub(super) fn prepare(world: &World, crd: &mut Value) {
+pub(super) fn prepare(world: &World, attributes: &Attributes<'_>, crd: &mut Value) {
+    if attributes.subresource == "status" {
+        // Invalid names stay, for validation to refuse them.
+        let mut causes = Vec::new();
+        definition::accepted_names(&Part::root(crd).get("status"), &mut causes);
+        if !causes.is_empty() {
+            return;
+        }
+    }
     let storage = versions(crd).find(|version| version["storage"] == true);
     let storage = storage.map(|version| text(version, "/name").to_owned());
     let mut stored = strings(crd, "/status/storedVersions");

@@ -10,9 +10,8 @@ use serde_json::{Value, json};
 
 use crate::admission::{Attributes, Operation};
 use crate::call::World;
+use crate::meta::STANDARD_FINALIZERS;
 use crate::object::strings;
-
-pub(super) const STANDARD_FINALIZERS: [&str; 3] = ["foregroundDeletion", "kubernetes", "orphan"];
 
 /// Nothing is created while its definition is being deleted.
 pub(super) fn authorize(

@@ -85,9 +85,18 @@ pub(super) fn warn(attributes: &Attributes<'_>, tree: &Value) {
 }
 
 fn check_names(all: &Part<'_>, out: &mut Vec<Cause>) {
-    all.get("plural").must_follow(names::dns1035_label, out);
-    all.get("singular").if_set_follows(names::dns1035_label, out);
+    all.get("plural").must_be(out);
     all.get("kind").must_be(out);
+    name_formats(all, out);
+}
+
+pub(super) fn accepted_names(status: &Part<'_>, out: &mut Vec<Cause>) {
+    name_formats(&status.get("acceptedNames"), out);
+}
+
+fn name_formats(all: &Part<'_>, out: &mut Vec<Cause>) {
+    all.get("plural").if_set_follows(names::dns1035_label, out);
+    all.get("singular").if_set_follows(names::dns1035_label, out);
     for kind in [all.get("kind"), all.get("listKind")].iter().filter(|kind| !kind.is_empty()) {
         if let Err(why) = names::dns1035_label(&kind.text().to_lowercase()) {
             let why = format!("may have mixed case, but should otherwise match: {why}");

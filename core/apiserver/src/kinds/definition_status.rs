@@ -52,7 +52,7 @@ pub(super) fn set_condition(crd: &mut Value, mut new: Value, now: Timestamp) {
 /// Accepts the names that are free, and says what that means for the kind.
 pub(super) fn update(crd: &mut Value, others: &BTreeMap<String, Arc<Definition>>, now: Timestamp) {
     if crd["spec"]["names"] != crd["status"]["acceptedNames"] || !is_true(crd, "NamesAccepted") {
-        let taken = Taken::in_group(text(crd, "/spec/group"), others);
+        let taken = Taken::beside(crd, others);
         let accepted = crd["status"]["acceptedNames"].clone();
         let (names, conflict) = accept(&crd["spec"]["names"], accepted, &taken);
         set(crd, &["status", "acceptedNames"], names);
@@ -121,9 +121,14 @@ struct Taken {
 }
 
 impl Taken {
-    fn in_group(group: &str, definitions: &BTreeMap<String, Arc<Definition>>) -> Self {
+    /// A definition whose accepted names were overwritten does not conflict with its old ones.
+    fn beside(own: &Value, definitions: &BTreeMap<String, Arc<Definition>>) -> Self {
         let mut taken = Self::default();
-        let trees = definitions.values().map(|definition| &definition.tree);
+        let group = text(own, "/spec/group");
+        let trees = definitions.values().map(|definition| &definition.tree).filter(|crd| {
+            crd["metadata"]["name"] != own["metadata"]["name"]
+                || crd["status"]["acceptedNames"] == own["status"]["acceptedNames"]
+        });
         for crd in trees.filter(|crd| text(crd, "/spec/group") == group) {
             let names = &crd["status"]["acceptedNames"];
             let word = |name: &str| names[name].as_str().map(str::to_owned);

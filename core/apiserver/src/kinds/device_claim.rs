@@ -98,8 +98,7 @@ pub(super) fn claim(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
 /// A ResourceClaimTemplate.
 pub(super) fn template(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     let spec = Part::root(tree).get("spec");
-    let metadata = spec.get("metadata");
-    metadata.get("labels").labels(out);
+    spec.get("metadata").template_metadata(out);
     devices(&spec.get("spec").get("devices"), out);
     if let Some(live) = live {
         spec.immutable(&live["spec"], out);

@@ -1,6 +1,7 @@
 //! Validation of Events in both API groups. New-style Events have an `eventTime`.
 
 use alloc::format;
+use alloc::string::String;
 use alloc::vec::Vec;
 
 use knarr_api_core::{Cause, names};
@@ -13,6 +14,23 @@ const FREE: [&str; 2] = ["default", "kube-system"];
 
 /// Fields of the older group, in the words of each, and how long they may be.
 const TEXTS: [(&str, usize); 3] = [("reportingInstance", 128), ("action", 128), ("reason", 128)];
+/// Fields of events.k8s.io/v1, and their names in errors, which are those of core/v1.
+const DEPRECATED: [(&str, &str); 4] = [
+    ("deprecatedFirstTimestamp", "firstTimestamp"),
+    ("deprecatedLastTimestamp", "lastTimestamp"),
+    ("deprecatedCount", "count"),
+    ("deprecatedSource", "source"),
+];
+const RENAMED: [(&str, &str); 2] = [("regarding", "involvedObject"), ("note", "message")];
+const IMMUTABLE: [&str; 7] = [
+    "reason",
+    "type",
+    "eventTime",
+    "action",
+    "related",
+    "reportingController",
+    "reportingInstance",
+];
 const MAX_NOTE: usize = 1024;
 
 /// An Event of core/v1.
@@ -31,26 +49,48 @@ pub(super) fn newer(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
         }
         series.get("lastObservedTime").must_be(out);
     }
-    if live.is_some() {
-        return;
+    if let Some(live) = live {
+        return unchanged(&root, live, out);
     }
     root.get("eventTime").must_be(out);
     let kind = root.get("type");
     if !["Normal", "Warning"].contains(&kind.text()) {
         kind.invalid_as(&"".into(), &format!("has invalid value: {}", kind.text()), out);
     }
-    for (field, shown) in [
-        ("deprecatedFirstTimestamp", "firstTimestamp"),
-        ("deprecatedLastTimestamp", "lastTimestamp"),
-        ("deprecatedCount", "count"),
-        ("deprecatedSource", "source"),
-    ] {
+    for (field, shown) in DEPRECATED {
         let part = root.get(field);
-        let is_zero = part.is_empty() && part.int().unwrap_or_default() == 0;
-        if !is_zero {
+        if !part.is_zero() {
             part.shown_at(shown.into()).invalid_as(&"".into(), "needs to be unset", out);
         }
     }
+}
+
+/// Only the series and the metadata may change.
+fn unchanged(root: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
+    let fields = RENAMED.into_iter().chain(DEPRECATED).chain(IMMUTABLE.map(|name| (name, name)));
+    for (field, shown) in fields {
+        let part = root.get(field).shown_at(shown.into());
+        if !["regarding", "related"].contains(&field) || !part.is_set() {
+            part.immutable(&live[field], out);
+        } else if *part.value != live[field] {
+            part.invalid_struct(&go_reference(&part), "field is immutable", out);
+        }
+    }
+}
+
+/// An ObjectReference as Go prints it.
+fn go_reference(part: &Part<'_>) -> String {
+    let fields = [
+        ("Kind", "kind"),
+        ("Namespace", "namespace"),
+        ("Name", "name"),
+        ("UID", "uid"),
+        ("APIVersion", "apiVersion"),
+        ("ResourceVersion", "resourceVersion"),
+        ("FieldPath", "fieldPath"),
+    ];
+    let fields = fields.map(|(go, name)| format!("{go:?}:{:?}", part.get(name).text()));
+    format!("{{{}}}", fields.join(","))
 }
 
 fn both(tree: &Value, [object, controller, note]: [&str; 3], out: &mut Vec<Cause>) {

@@ -3,11 +3,11 @@
 use alloc::format;
 use alloc::vec::Vec;
 
-use knarr_api_core::{Cause, ip, names};
+use knarr_api_core::{Cause, names};
 use serde_json::Value;
 
-use super::formats;
 use super::part::Part;
+use super::{formats, networking};
 
 const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 /// What paths that are compared may not have in them, and how they may not end.
@@ -32,9 +32,7 @@ pub(super) fn ingress(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) 
     }
     for rule in rules.items() {
         let name = rule.get("host");
-        if ip::parse(name.text()).is_ok() {
-            name.invalid("must be a DNS name, not an IP address", out);
-        }
+        networking::no_address(&name, out);
         name.if_set_follows(host, out);
         let http = rule.get("http");
         if http.is_set() {

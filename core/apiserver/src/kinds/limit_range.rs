@@ -20,6 +20,10 @@ const TYPES: [&str; 3] = ["Pod", "Container", "PersistentVolumeClaim"];
 /// For containers, the limit is the maximum unless said otherwise, and the request is the limit or
 /// the minimum.
 pub(super) fn prepare(tree: &mut Value) {
+    // Only this kind gets a UUID as its name when it has none.
+    if tree["metadata"]["name"].is_null() {
+        tree["metadata"]["name"] = tree["metadata"]["uid"].clone();
+    }
     for limit in tree["spec"]["limits"].as_array_mut().into_iter().flatten() {
         if limit["type"] != "Container" {
             continue;

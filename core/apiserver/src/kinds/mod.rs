@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use crate::admission::Attributes;
 use crate::call::World;
 use crate::ip_port_allocation::Claims;
+use crate::meta::{BARE_FINALIZER, STANDARD_FINALIZERS};
 use crate::object::{set, strings, text};
 use crate::{convert, escalation, rbac};
 
@@ -31,6 +32,7 @@ mod custom;
 mod definition;
 mod definition_status;
 mod device_claim;
+mod disabled_fields;
 mod disruption_budget;
 mod event;
 mod flow_control;
@@ -45,20 +47,26 @@ mod part;
 mod persistent_volume;
 mod placement;
 mod pod;
+mod pod_os;
 mod pod_resize;
 mod pod_resources;
 mod pod_spec;
+mod pod_status;
 mod pod_update;
 mod policy;
+mod ratchet;
 mod resource_claim_status;
 mod resource_quota;
 mod resource_slice;
+mod review;
 mod runtime_class;
 mod security;
 mod service;
+mod status;
 mod storage;
 mod structural;
 mod volume;
+mod volume_source;
 pub(crate) mod warnings;
 mod webhook;
 mod workload;
@@ -68,7 +76,10 @@ use part::Part;
 pub(crate) use batch::prepare as select_job_pods;
 pub(crate) use crd::{Declared, declared_by};
 pub(crate) use custom::value_at;
+pub(crate) use disabled_fields::drop_disabled;
 pub(crate) use formats::is_extended;
+pub(crate) use ratchet::validate;
+pub(crate) use review::validate as validate_review;
 
 type Causes = Vec<Cause>;
 
@@ -81,8 +92,10 @@ pub(crate) struct Strategy {
     pub(crate) name: fn(&str) -> names::Verdict,
     /// PUT makes an object that is not there.
     pub(crate) creates_on_update: bool,
-    /// `metadata.generation` counts changes of anything but metadata and status.
-    pub(crate) counts_generation: bool,
+    /// When the server sets `metadata.generation`.
+    pub(crate) generation: Generation,
+    /// Finalizers need no domain prefix.
+    pub(crate) allows_bare_finalizers: bool,
     /// Who creates it says what its status is, too.
     pub(crate) created_with_status: bool,
     /// A deletion that does not say what becomes of dependents leaves them, and warns so, unless
@@ -103,10 +116,26 @@ pub(crate) struct Strategy {
     validate: fn(&Attributes<'_>, &Value, &mut Causes),
     /// Whether that is asked, too, when only the status changes.
     judges_status: bool,
+    /// Validates the status that is written to the status subresource of a live object.
+    validate_status: fn(&Part<'_>, &Value, &mut Causes),
     /// What the object takes out of a pool.
     pool: Option<Pool>,
     /// How long whoever keeps the object may take to end it, in seconds, when so much is asked for.
     pub(crate) grace: fn(&Value, Option<i64>) -> i64,
+}
+
+/// When the server sets `metadata.generation`. Otherwise the creator's value stays.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Generation {
+    Never,
+    /// 1 at creation, raised by every change outside metadata and status.
+    Counted,
+    /// The same, and raised by changes of this field of the metadata.
+    CountedWith(&'static str),
+    /// 1 at creation, and never raised.
+    CreateOnly,
+    /// Raised by changes, but not set at creation.
+    UpdateOnly,
 }
 
 /// What an object has beside its own key: cluster IPs, node ports.
@@ -127,7 +156,8 @@ const fn row(group: &'static str, resource: &'static str) -> Strategy {
         resource,
         name: names::dns1123_subdomain,
         creates_on_update: false,
-        counts_generation: false,
+        generation: Generation::Never,
+        allows_bare_finalizers: false,
         created_with_status: false,
         orphans: None,
         returns_deleted: false,
@@ -137,6 +167,7 @@ const fn row(group: &'static str, resource: &'static str) -> Strategy {
         authorize: |_, _, _| Ok(()),
         validate: |_, _, _| {},
         judges_status: false,
+        validate_status: |_, _, _| {},
         pool: None,
         grace: |_, _| 0,
     }
@@ -144,7 +175,12 @@ const fn row(group: &'static str, resource: &'static str) -> Strategy {
 
 /// A row of a resource whose generations are counted.
 const fn counted(group: &'static str, resource: &'static str) -> Strategy {
-    Strategy { counts_generation: true, ..row(group, resource) }
+    Strategy { generation: Generation::Counted, ..row(group, resource) }
+}
+
+/// A row of a resource that extends the API or its admission.
+const fn extension(group: &'static str, resource: &'static str) -> Strategy {
+    Strategy { allows_bare_finalizers: true, ..counted(group, resource) }
 }
 
 /// A row of a resource that makes Pods.
@@ -154,6 +190,7 @@ const fn workload(group: &'static str, resource: &'static str) -> Strategy {
         validate: |_, tree, out| {
             workload::pod_template(&Part::root(tree).get("spec").get("template"), out);
         },
+        validate_status: status::replicas,
         ..counted(group, resource)
     }
 }
@@ -172,7 +209,7 @@ const fn rights(resource: &'static str) -> Strategy {
 const fn webhooks(resource: &'static str) -> Strategy {
     Strategy {
         validate: |_, tree, out| webhook::configuration(tree, out),
-        ..counted(ADMISSION, resource)
+        ..extension(ADMISSION, resource)
     }
 }
 
@@ -180,7 +217,7 @@ const CUSTOM: Strategy = Strategy {
     authorize: custom::authorize,
     validate: custom::validate,
     judges_status: true,
-    ..counted("", "")
+    ..extension("", "")
 };
 const PLAIN: Strategy = row("", "");
 const ADMISSION: &str = "admissionregistration.k8s.io";
@@ -193,20 +230,23 @@ static STRATEGIES: &[Strategy] = &[
     Strategy {
         returns_deleted: true,
         judges_status: true,
-        prepare: |_, attributes, tree| pod::prepare(attributes, tree),
+        prepare: |world, attributes, tree| pod::prepare(attributes, tree, world.now),
         validate: pod::validate,
+        validate_status: pod_status::validate,
         grace: pod::grace,
         ..counted("", "pods")
     },
     Strategy {
         created_with_status: true,
         validate: |attributes, tree, out| cluster::node(tree, attributes.old, out),
+        validate_status: cluster::node_status,
         ..row("", "nodes")
     },
     Strategy {
         name: names::dns1123_label,
         prepare: |_, attributes, tree| namespace(tree, attributes.old),
         validate: |_, tree, out| namespace_finalizers(tree, out),
+        validate_status: status::namespace,
         ..row("", "namespaces")
     },
     Strategy {
@@ -222,8 +262,13 @@ static STRATEGIES: &[Strategy] = &[
         name: names::dns1123_label,
         creates_on_update: true,
         returns_deleted: true,
-        prepare: |_, attributes, tree| service::prepare(tree, attributes.old),
+        prepare: |_, attributes, tree| {
+            if attributes.subresource != "status" {
+                service::prepare(tree, attributes.old);
+            }
+        },
         validate: |attributes, tree, out| service::service(tree, attributes.old, out),
+        validate_status: status::service,
         pool: Some(Pool {
             allocate: service::allocate,
             release: service::release,
@@ -238,6 +283,8 @@ static STRATEGIES: &[Strategy] = &[
     },
     Strategy {
         creates_on_update: true,
+        name: names::path_segment,
+        allows_bare_finalizers: true,
         validate: |_, tree, out| event::older(tree, out),
         ..row("", "events")
     },
@@ -253,10 +300,17 @@ static STRATEGIES: &[Strategy] = &[
         judges_status: true,
         ..row("", "resourcequotas")
     },
-    Strategy { returns_deleted: true, ..row("", "serviceaccounts") },
     Strategy {
         returns_deleted: true,
-        prepare: pending,
+        prepare: |_, _, tree| service_account(tree),
+        ..row("", "serviceaccounts")
+    },
+    Strategy {
+        returns_deleted: true,
+        prepare: |world, attributes, tree| {
+            pending(world, attributes, tree);
+            persistent_volume::note_transition(tree, attributes.old, world.now);
+        },
         validate: |attributes, tree, out| persistent_volume::volume(tree, attributes.old, out),
         ..row("", "persistentvolumes")
     },
@@ -267,13 +321,14 @@ static STRATEGIES: &[Strategy] = &[
             persistent_volume::prepare_claim(tree, attributes.old);
         },
         validate: |attributes, tree, out| persistent_volume::claim(tree, attributes.old, out),
+        validate_status: persistent_volume::claim_status,
         ..row("", "persistentvolumeclaims")
     },
     Strategy {
         returns_deleted: true,
         pod_template: Some("template"),
         validate: |_, tree, out| workload::pod_template(&Part::root(tree).get("template"), out),
-        ..row("", "podtemplates")
+        ..counted("", "podtemplates")
     },
     Strategy {
         orphans: Some(""),
@@ -291,18 +346,20 @@ static STRATEGIES: &[Strategy] = &[
     Strategy {
         name: names::dns1123_label,
         validate: workload::stateful_set,
+        validate_status: status::stateful_set,
         ..workload("apps", "statefulsets")
     },
     Strategy {
         prepare: |_, attributes, tree| workload::count_templates(tree, attributes.old),
         validate: |attributes, tree, out| workload::daemon_set(tree, attributes.old, out),
+        validate_status: status::daemon_set,
         ..workload("apps", "daemonsets")
     },
     Strategy {
         orphans: Some(batch::ORPHANS_PODS),
         prepare: |_, attributes, tree| {
             if attributes.old.is_none() {
-                batch::prepare(tree);
+                batch::prepare_create(tree);
             }
         },
         judges_status: true,
@@ -310,11 +367,10 @@ static STRATEGIES: &[Strategy] = &[
             Some(live) if attributes.subresource == "status" => {
                 job_status::validate(tree, live, out);
             }
-            // What was right stays right, here too.
-            Some(live) if live["spec"] == tree["spec"] => {}
             live => batch::job(tree, live, out),
         },
-        ..workload("batch", "jobs")
+        pod_template: Some("spec.template"),
+        ..counted("batch", "jobs")
     },
     Strategy {
         pod_template: Some("spec.jobTemplate.spec.template"),
@@ -323,6 +379,7 @@ static STRATEGIES: &[Strategy] = &[
     },
     Strategy {
         validate: |attributes, tree, out| autoscaler::validate(tree, attributes.old, out),
+        validate_status: status::autoscaler,
         ..row("autoscaling", "horizontalpodautoscalers")
     },
     Strategy {
@@ -333,14 +390,19 @@ static STRATEGIES: &[Strategy] = &[
     },
     Strategy {
         validate: |_, tree, out| disruption_budget::validate(tree, out),
+        validate_status: status::disruption_budget,
+        name: names::path_segment,
+        allows_bare_finalizers: true,
         ..counted("policy", "poddisruptionbudgets")
     },
     Strategy {
         validate: |attributes, tree, out| networking::endpoint_slice(tree, attributes.old, out),
-        ..counted("discovery.k8s.io", "endpointslices")
+        generation: Generation::CountedWith("labels"),
+        ..row("discovery.k8s.io", "endpointslices")
     },
     Strategy {
         validate: |attributes, tree, out| ingress::ingress(tree, attributes.old, out),
+        validate_status: status::ingress,
         ..counted(NETWORKING, "ingresses")
     },
     Strategy {
@@ -362,12 +424,13 @@ static STRATEGIES: &[Strategy] = &[
     },
     Strategy {
         mark_deleted: Some(crd::mark_deleted),
-        prepare: |world, _, tree| crd::prepare(world, tree),
+        prepare: crd::prepare,
         validate: |attributes, tree, out| {
             definition::warn(attributes, tree);
             definition::definition(tree, attributes.old, out);
         },
-        ..counted("apiextensions.k8s.io", "customresourcedefinitions")
+        validate_status: |status, _, out| definition::accepted_names(status, out),
+        ..extension("apiextensions.k8s.io", "customresourcedefinitions")
     },
     Strategy {
         name: names::path_segment,
@@ -377,10 +440,13 @@ static STRATEGIES: &[Strategy] = &[
             }
         },
         validate: |_, tree, out| api_service::validate(tree, out),
+        validate_status: status::api_service,
+        allows_bare_finalizers: true,
         ..row("apiregistration.k8s.io", "apiservices")
     },
     Strategy {
         prepare: |world, attributes, tree| certificate::prepare(attributes, tree, world.now),
+        name: names::path_segment,
         validate: certificate::validate,
         judges_status: true,
         ..row("certificates.k8s.io", "certificatesigningrequests")
@@ -388,6 +454,7 @@ static STRATEGIES: &[Strategy] = &[
     Strategy {
         creates_on_update: true,
         validate: |_, tree, out| service::lease(tree, out),
+        allows_bare_finalizers: true,
         ..row("coordination.k8s.io", "leases")
     },
     Strategy { creates_on_update: true, ..row("coordination.k8s.io", "leasecandidates") },
@@ -399,7 +466,8 @@ static STRATEGIES: &[Strategy] = &[
     Strategy {
         creates_on_update: true,
         validate: |attributes, tree, out| runtime_class::validate(tree, attributes.old, out),
-        ..counted("node.k8s.io", "runtimeclasses")
+        allows_bare_finalizers: true,
+        ..row("node.k8s.io", "runtimeclasses")
     },
     Strategy { validate: |_, tree, out| access::role(tree, true, out), ..rights("roles") },
     Strategy { validate: |_, tree, out| access::role(tree, false, out), ..rights("clusterroles") },
@@ -413,6 +481,7 @@ static STRATEGIES: &[Strategy] = &[
     },
     Strategy {
         validate: |attributes, tree, out| access::priority_class(tree, attributes.old, out),
+        generation: Generation::CreateOnly,
         ..row("scheduling.k8s.io", "priorityclasses")
     },
     Strategy {
@@ -432,7 +501,7 @@ static STRATEGIES: &[Strategy] = &[
         ..row(RESOURCE, "resourceclaimtemplates")
     },
     Strategy {
-        prepare: |world, _, tree| resource_slice::prepare(tree, world.now),
+        prepare: |world, attributes, tree| resource_slice::prepare(tree, attributes.old, world.now),
         validate: |attributes, tree, out| {
             resource_slice::warn(attributes, tree);
             resource_slice::slice(tree, attributes.old, out);
@@ -449,11 +518,13 @@ static STRATEGIES: &[Strategy] = &[
     },
     Strategy {
         validate: |attributes, tree, out| storage::driver(tree, attributes.old, out),
+        generation: Generation::UpdateOnly,
         ..row(STORAGE, "csidrivers")
     },
-    Strategy { validate: |_, tree, out| storage::node(tree, out), ..row(STORAGE, "csinodes") },
+    Strategy { validate: storage::node, ..row(STORAGE, "csinodes") },
     Strategy {
         validate: |attributes, tree, out| storage::attachment(tree, attributes.old, out),
+        validate_status: status::attachment,
         ..row(STORAGE, "volumeattachments")
     },
     Strategy {
@@ -462,31 +533,34 @@ static STRATEGIES: &[Strategy] = &[
     },
     Strategy {
         validate: |_, tree, out| flow_control::schema(tree, out),
+        validate_status: status::flow_control,
         ..counted(FLOW_CONTROL, "flowschemas")
     },
     Strategy {
         validate: |_, tree, out| flow_control::priority_level(tree, out),
+        validate_status: status::flow_control,
         ..counted(FLOW_CONTROL, "prioritylevelconfigurations")
     },
     Strategy {
         authorize: param_access::policy,
         validate: |_, tree, out| policy::mutating(tree, out),
-        ..counted(ADMISSION, "mutatingadmissionpolicies")
+        ..extension(ADMISSION, "mutatingadmissionpolicies")
     },
     Strategy {
         authorize: param_access::binding,
         validate: |_, tree, out| policy::mutating_binding(tree, out),
-        ..counted(ADMISSION, "mutatingadmissionpolicybindings")
+        ..extension(ADMISSION, "mutatingadmissionpolicybindings")
     },
     Strategy {
         authorize: param_access::policy,
         validate: |_, tree, out| policy::validating(tree, out),
-        ..counted(ADMISSION, "validatingadmissionpolicies")
+        validate_status: status::admission_policy,
+        ..extension(ADMISSION, "validatingadmissionpolicies")
     },
     Strategy {
         authorize: param_access::binding,
         validate: |_, tree, out| policy::validating_binding(tree, out),
-        ..counted(ADMISSION, "validatingadmissionpolicybindings")
+        ..extension(ADMISSION, "validatingadmissionpolicybindings")
     },
     webhooks("mutatingwebhookconfigurations"),
     webhooks("validatingwebhookconfigurations"),
@@ -531,7 +605,7 @@ impl Strategy {
     }
 
     /// Everything that is wrong with an object, metadata aside.
-    pub(crate) fn validate(&self, attributes: &Attributes<'_>, tree: &Value) -> Causes {
+    fn validate(&self, attributes: &Attributes<'_>, tree: &Value) -> Causes {
         let mut causes = Vec::new();
         let judged = |tree| convert::judged(attributes.kind, tree);
         let tree = judged(tree);
@@ -539,6 +613,9 @@ impl Strategy {
         // What was right stays right.
         if self.judges_status || !attributes.old.is_some_and(same) {
             (self.validate)(attributes, &tree, &mut causes);
+        }
+        if let (Some(live), "status") = (attributes.old, attributes.subresource) {
+            (self.validate_status)(&Part::root(&tree).get("status"), live, &mut causes);
         }
         causes
     }
@@ -567,9 +644,8 @@ fn namespace_finalizers(tree: &Value, out: &mut Causes) {
     let list = Part::root(tree).get("spec").get("finalizers");
     for name in list.items().map(|name| name.shown_at(list.path())) {
         name.follows(names::qualified_name, out);
-        if !name.text().contains('/') && !custom::STANDARD_FINALIZERS.contains(&name.text()) {
-            let why = "name is neither a standard finalizer name nor is it fully qualified";
-            name.invalid(why, out);
+        if !name.text().contains('/') && !STANDARD_FINALIZERS.contains(&name.text()) {
+            name.invalid(BARE_FINALIZER, out);
         }
     }
 }
@@ -582,5 +658,13 @@ fn secret(tree: &mut Value) {
         let encoded = base64::engine::general_purpose::STANDARD
             .encode(value.as_str().unwrap_or_default().as_bytes());
         set(tree, &["data", key], encoded.into());
+    }
+}
+
+/// Secrets are referred to by name only.
+fn service_account(tree: &mut Value) {
+    let secrets = tree.get_mut("secrets").and_then(Value::as_array_mut).into_iter().flatten();
+    for reference in secrets.filter_map(Value::as_object_mut) {
+        reference.retain(|field, _| field == "name");
     }
 }

@@ -19,6 +19,10 @@ const MAX_HINTS: usize = 8;
 const MAX_NAMESERVERS: usize = 3;
 const MAX_SEARCH: usize = 32;
 const MAX_SEARCH_CHARS: usize = 2048;
+const SEARCH_RULE: &str = "a lowercase RFC 1123 subdomain must consist of lower case alphanumeric \
+characters, '_', '-' or '.', and must start and end with an alphanumeric character (e.g. \
+'example.com', regex used for validation is \
+'_?[a-z0-9]([-_a-z0-9]*[a-z0-9])?(\\._?[a-z0-9]([-_a-z0-9]*[a-z0-9])?)*')";
 const BITS: &str = "must not have bits set beyond the prefix length";
 
 /// An address that traffic can be sent to.
@@ -47,7 +51,7 @@ pub(super) fn endpoints(tree: &Value, out: &mut Vec<Cause>) {
                 address.get("ip").invalid("must be a valid IP address", out);
             }
             address.get("hostname").if_set_follows(names::dns1123_label, out);
-            address.get("nodeName").if_set_follows(names::dns1123_subdomain, out);
+            address.get("nodeName").if_given_follows(names::dns1123_subdomain, out);
         }
         let ports = subset.get("ports");
         let several = ports.items().count() > 1;
@@ -58,7 +62,7 @@ pub(super) fn endpoints(tree: &Value, out: &mut Vec<Cause>) {
             }
             port.get("port").within(1, 65_535, out);
             port.get("protocol").one_of(&PROTOCOLS, out);
-            port.get("appProtocol").if_set_follows(names::qualified_name, out);
+            port.get("appProtocol").if_given_follows(names::qualified_name, out);
         }
     }
 }
@@ -99,7 +103,7 @@ fn slice_ports(ports: &Part<'_>, out: &mut Vec<Cause>) {
             name.duplicate(name.value, out);
         }
         port.get("protocol").one_of(&PROTOCOLS, out);
-        port.get("appProtocol").if_set_follows(names::qualified_name, out);
+        port.get("appProtocol").if_given_follows(names::qualified_name, out);
     }
 }
 
@@ -123,8 +127,8 @@ fn slice_endpoint(endpoint: &Part<'_>, kind: &str, out: &mut Vec<Cause>) {
             None => {}
         }
     }
-    endpoint.get("nodeName").if_set_follows(names::dns1123_subdomain, out);
-    endpoint.get("hostname").if_set_follows(names::dns1123_label, out);
+    endpoint.get("nodeName").if_given_follows(names::dns1123_subdomain, out);
+    endpoint.get("hostname").if_given_follows(names::dns1123_label, out);
     let hints = endpoint.get("hints");
     hint_names(&hints.get("forZones"), names::label_value, out);
     hint_names(&hints.get("forNodes"), names::dns1123_subdomain, out);
@@ -209,22 +213,23 @@ fn ip_block(block: &Part<'_>, out: &mut Vec<Cause>) {
     if !cidr.must_be(out) {
         return;
     }
-    let whole = match cidr.text().parse::<Cidr>() {
-        Ok(whole) => whole,
-        Err(why) => return cidr.invalid(&format!("{why}"), out),
-    };
-    if !cidr.text().starts_with(&format!("{}/", whole.network())) {
-        cidr.invalid(BITS, out);
-    }
+    let Some(whole) = network(&cidr, out) else { return };
     for except in block.get("except").items() {
-        match except.text().parse::<Cidr>() {
-            Err(why) => except.invalid(&format!("{why}"), out),
-            Ok(part) if !whole.contains(part.network()) || whole.prefix() >= part.prefix() => {
-                except.invalid("must be a strict subset of `cidr`", out);
-            }
-            Ok(_) => {}
+        let Some(part) = network(&except, out) else { continue };
+        if !whole.contains(part.network()) || whole.prefix() >= part.prefix() {
+            except.invalid("must be a strict subset of `cidr`", out);
         }
     }
+}
+
+/// A CIDR whose address is that of its network.
+pub(super) fn network(part: &Part<'_>, out: &mut Vec<Cause>) -> Option<Cidr> {
+    let text = part.text();
+    let range = text.parse::<Cidr>().map_err(|why| part.invalid(&format!("{why}"), out)).ok()?;
+    if text.split('/').next().and_then(|address| ip::parse(address).ok()) != Some(range.network()) {
+        part.invalid(BITS, out);
+    }
+    Some(range)
 }
 
 /// A Pod's own wishes for the names of others: `hosts` entries and resolvers.
@@ -260,20 +265,34 @@ pub(super) fn pod_names(spec: &Part<'_>, out: &mut Vec<Cause>) {
         );
         search.invalid(&why, out);
     }
-    for path in search.items() {
-        // A dot at the end is the root; underscores are for services.
-        let name = path.text().trim_end_matches('.').replace('_', "-");
-        if let (false, Err(why)) = (name.is_empty(), names::dns1123_subdomain(&name)) {
-            path.invalid(&why, out);
-        }
-    }
+    search.items().for_each(|path| path.follows(search_path, out));
     for option in config.get("options").items().filter(|option| option.get("name").is_empty()) {
         option.required("must not be empty", out);
     }
 }
 
+/// The root, or a domain whose labels may have underscores, as those of SRV records do.
+fn search_path(path: &str) -> names::Verdict {
+    let name = path.strip_suffix('.').unwrap_or(path);
+    let labels = name.split('.').map(|label| label.strip_prefix('_').unwrap_or(label));
+    let plain = labels.collect::<Vec<_>>().join(".").replace('_', "-");
+    match path == "." || names::dns1123_subdomain(&plain).is_ok() {
+        true => Ok(()),
+        false => Err(SEARCH_RULE.into()),
+    }
+}
+
+/// A host name that cannot be read as an IP address, not even with leading zeros.
+pub(super) fn no_address(name: &Part<'_>, out: &mut Vec<Cause>) {
+    let is_octet = |part: &str| !part.starts_with('+') && part.parse::<u8>().is_ok();
+    let parts = name.text().split('.');
+    if parts.clone().count() == 4 && parts.clone().all(is_octet) || ip::parse(name.text()).is_ok() {
+        name.invalid("must be a DNS name, not an IP address", out);
+    }
+}
+
 /// An address of any class: it is only to be written right.
-fn address(address: &Part<'_>, out: &mut Vec<Cause>) {
+pub(super) fn address(address: &Part<'_>, out: &mut Vec<Cause>) {
     if let Err(why) = ip::parse(address.text()) {
         address.invalid(&why, out);
     }
@@ -281,11 +300,7 @@ fn address(address: &Part<'_>, out: &mut Vec<Cause>) {
 
 /// A node's ranges of Pod addresses: at most one of each family, none that Pods cannot have.
 pub(super) fn pod_ranges(spec: &Part<'_>, live: Option<&Value>, out: &mut Vec<Cause>) {
-    let single = Value::from([spec.get("podCIDR").value.clone()].to_vec());
-    let mut list = spec.get("podCIDRs");
-    if list.is_empty() && !spec.get("podCIDR").is_empty() {
-        list = Part::root(&single).shown_at(list.path());
-    }
+    let list = spec.get("podCIDRs");
     let before = live.map(|live| crate::object::strings(live, "/spec/podCIDRs"));
     if before.is_some_and(|before| !before.is_empty() && before != list.texts()) {
         let why = "node updates may not change podCIDR except from \"\" to valid";
@@ -293,16 +308,10 @@ pub(super) fn pod_ranges(spec: &Part<'_>, live: Option<&Value>, out: &mut Vec<Ca
     }
     let mut families = BTreeSet::new();
     for item in list.items() {
-        match item.text().parse::<Cidr>() {
-            Err(why) => item.invalid(&format!("{why}"), out),
-            Ok(range) => {
-                let why = range.unusable();
-                why.into_iter().for_each(|why| item.invalid(&why, out));
-                if !families.insert(range.family()) {
-                    let why = "may specify no more than one CIDR for each IP family";
-                    list.invalid(why, out);
-                }
-            }
+        let Some(range) = network(&item, out) else { continue };
+        range.unusable().into_iter().for_each(|why| item.invalid(&why, out));
+        if !families.insert(range.family()) {
+            list.invalid("may specify no more than one CIDR for each IP family", out);
         }
     }
 }

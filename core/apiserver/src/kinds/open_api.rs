@@ -139,9 +139,12 @@ fn keywords(schema: &Part<'_>, context: &Context, out: &mut Vec<Cause>) {
     }
     for name in UNSUPPORTED {
         let said = schema.get(name);
-        if is_given(said.value) {
+        if is_given(said.value) || name == "$ref" && said.is_set() {
             said.forbidden(&format!("{name} is not supported"), out);
         }
+    }
+    if !schema.get("$schema").is_empty() {
+        schema.invalid_as(&"".into(), "OpenAPIV3Schema 'schema' is not supported", out);
     }
     if ty.text() == "null" {
         ty.forbidden("type cannot be set to null, use nullable as an alternative", out);

@@ -77,6 +77,11 @@ impl<'v> Part<'v> {
         }
     }
 
+    /// Whether it is empty, and no number but zero.
+    pub(super) fn is_zero(&self) -> bool {
+        self.is_empty() && self.int().unwrap_or_default() == 0
+    }
+
     pub(super) fn required(&self, detail: &str, out: &mut Vec<Cause>) {
         out.push(Cause::required(&*self.path, detail));
     }
@@ -174,6 +179,27 @@ impl<'v> Part<'v> {
         }
     }
 
+    /// Follows a rule if it is present, even as an empty string.
+    pub(super) fn if_given_follows(&self, rule: fn(&str) -> names::Verdict, out: &mut Vec<Cause>) {
+        if self.is_set() {
+            self.follows(rule, out);
+        }
+    }
+
+    /// Is one of some words if it is present, even as an empty string.
+    pub(super) fn if_given_one_of(&self, allowed: &[&str], out: &mut Vec<Cause>) {
+        if self.is_set() && !allowed.contains(&self.text()) {
+            self.not_supported(allowed, out);
+        }
+    }
+
+    /// Is a text of at most `max` bytes.
+    pub(super) fn at_most(&self, max: usize, out: &mut Vec<Cause>) {
+        if self.text().len() > max {
+            self.too_long(max, out);
+        }
+    }
+
     /// Is there, and follows a rule.
     pub(super) fn must_follow(&self, rule: fn(&str) -> names::Verdict, out: &mut Vec<Cause>) {
         match self.is_empty() {
@@ -238,20 +264,38 @@ impl<'v> Part<'v> {
     pub(super) fn label_selector(&self, out: &mut Vec<Cause>) {
         self.get("matchLabels").labels(out);
         for term in self.get("matchExpressions").items() {
-            let values = term.get("values");
-            match term.get("operator").text() {
-                "In" | "NotIn" if values.is_empty() => {
-                    values.required("must be specified when `operator` is 'In' or 'NotIn'", out);
-                }
-                "Exists" | "DoesNotExist" if !values.is_empty() => {
-                    let why = "may not be specified when `operator` is 'Exists' or 'DoesNotExist'";
-                    values.forbidden(why, out);
-                }
-                "In" | "NotIn" | "Exists" | "DoesNotExist" => {}
-                _ => term.get("operator").invalid("not a valid selector operator", out),
+            term.selector_values(out);
+            if !["In", "NotIn", "Exists", "DoesNotExist"].contains(&term.get("operator").text()) {
+                term.get("operator").invalid("not a valid selector operator", out);
             }
             term.get("key").follows(names::qualified_name, out);
-            values.items().for_each(|value| value.follows(names::label_value, out));
+            term.get("values").items().for_each(|value| value.follows(names::label_value, out));
+        }
+    }
+
+    /// A selector's requirement has values if and only if its set operator takes some.
+    pub(super) fn selector_values(&self, out: &mut Vec<Cause>) {
+        let values = self.get("values");
+        match self.get("operator").text() {
+            "In" | "NotIn" if values.is_empty() => {
+                values.required("must be specified when `operator` is 'In' or 'NotIn'", out);
+            }
+            "Exists" | "DoesNotExist" if !values.is_empty() => {
+                let why = "may not be specified when `operator` is 'Exists' or 'DoesNotExist'";
+                values.forbidden(why, out);
+            }
+            _ => {}
+        }
+    }
+
+    /// The metadata of a claim template, which has only labels and annotations.
+    pub(super) fn template_metadata(&self, out: &mut Vec<Cause>) {
+        crate::meta::validate_words(self.value, &self.path, out);
+        for (name, value) in self.entries() {
+            let is_given = !value.is_zero() || name == "deletionGracePeriodSeconds";
+            if is_given && !["labels", "annotations"].contains(&name) {
+                self.get(if name == "uid" { "uID" } else { name }).forbidden("cannot be set", out);
+            }
         }
     }
 

@@ -5,13 +5,16 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+use jiff::Timestamp;
 use knarr_api_core::quantity::Quantity;
 use knarr_api_core::{Cause, names};
 use serde_json::Value;
 
-use super::formats;
 use super::part::Part;
-use crate::object::text;
+use super::volume_source::{self, Owner};
+use super::{formats, pod_spec};
+use crate::meta::seconds;
+use crate::object::{remove, set, text};
 
 const EXPAND_SECRET: &str = "controllerExpandSecretRef";
 const CLAIM: &str = "PersistentVolumeClaim";
@@ -19,6 +22,13 @@ const ACCESS_MODES: [&str; 4] =
     ["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
 const VOLUME_MODES: [&str; 2] = ["Block", "Filesystem"];
 const RECLAIM_POLICIES: [&str; 3] = ["Delete", "Recycle", "Retain"];
+const RESIZE_STATES: [&str; 5] = [
+    "ControllerResizeInProgress",
+    "ControllerResizeInfeasible",
+    "NodeResizeInProgress",
+    "NodeResizeInfeasible",
+    "NodeResizePending",
+];
 /// What of a PersistentVolumeSpec says where the volume is, in upstream's order.
 const SOURCES: &str = "hostPath gcePersistentDisk awsElasticBlockStore glusterfs flocker nfs rbd \
 quobyte cephfs iscsi cinder fc flexVolume azureFile vsphereVolume photonPersistentDisk \
@@ -39,16 +49,25 @@ pub(super) fn volume(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     if !policy.is_empty() && !RECLAIM_POLICIES.contains(&policy.text()) {
         policy.not_supported(&RECLAIM_POLICIES, out);
     }
-    source(&spec, out);
+    let affinity = spec.get("nodeAffinity");
+    match affinity.get("required") {
+        required if required.is_set() => pod_spec::node_selector(&required, out),
+        required if affinity.is_set() => {
+            required.required("must specify required node constraints", out);
+        }
+        _ => {}
+    }
+    source(&spec, text(tree, "/metadata/name"), out);
     if spec.get("hostPath").get("path").text() == "/" && policy.text() == "Recycle" {
         policy.forbidden("may not be 'recycle' for a hostPath mount of '/'", out);
     }
     classes(&spec, out);
+    attributes_class(&spec, live, out);
     if let Some(live) = live {
         // A Secret for expansion may come later.
         let mut source = tree["spec"].clone();
         if live["spec"]["csi"][EXPAND_SECRET].is_null() && source["csi"].is_object() {
-            crate::object::remove(&mut source, &["csi", EXPAND_SECRET]);
+            remove(&mut source, &["csi", EXPAND_SECRET]);
         }
         let is_same = |kind: &str| source.get(kind) == live["spec"].get(kind);
         if !SOURCES.split(' ').all(is_same) {
@@ -64,39 +83,66 @@ pub(super) fn volume(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     }
 }
 
-fn source(spec: &Part<'_>, out: &mut Vec<Cause>) {
-    let sources = SOURCES.split(' ').map(|name| (name, spec.get(name)));
-    let mut set = sources.filter(|(_, part)| part.is_set());
-    match set.next() {
-        None => spec.required("must specify a volume type", out),
-        Some(("hostPath", part)) => {
-            if part.get("path").must_be(out) {
-                formats::no_backsteps(&part.get("path"), out);
-            }
-        }
-        Some(("local", part)) => {
-            if part.get("path").must_be(out) {
-                formats::no_backsteps(&part.get("path"), out);
-            }
-            if !spec.get("nodeAffinity").is_set() {
-                let affinity = spec.get("nodeAffinity");
-                affinity.required("Local volume requires node affinity", out);
-            }
-        }
-        Some(("nfs", part)) => {
-            part.get("server").must_be(out);
-            part.get("path").must_be(out);
-            if !part.get("path").text().starts_with('/') {
-                part.get("path").invalid("must be an absolute path", out);
-            }
-        }
-        Some(("csi", part)) => {
-            part.get("driver").must_be(out);
-            part.get("volumeHandle").must_be(out);
-        }
-        Some(_) => {}
+fn attributes_class(spec: &Part<'_>, live: Option<&Value>, out: &mut Vec<Cause>) {
+    let class = spec.get("volumeAttributesClassName");
+    if class.is_set() && class.is_empty() {
+        class.required("an empty string is disallowed", out);
     }
-    set.for_each(|(_, part)| part.forbidden("may not specify more than 1 volume type", out));
+    if class.is_set() && !spec.get("csi").is_set() {
+        spec.get("csi").required("has to be specified when using volumeAttributesClassName", out);
+    }
+    let had_class = live.is_some_and(|live| live["spec"]["volumeAttributesClassName"].is_string());
+    if had_class && !class.is_set() {
+        class.forbidden("update from non-nil value to nil is forbidden", out);
+    }
+}
+
+/// The `inlineVolumeSpec` of a VolumeAttachment.
+pub(super) fn inline_spec(spec: &Part<'_>, out: &mut Vec<Cause>) {
+    const CONTEXT: &str = "in the context of inline volumes";
+    for field in ["claimRef", "capacity", "nodeAffinity", "storageClassName"] {
+        if spec.get(field).is_set() {
+            spec.get(field).forbidden(&format!("may not be specified {CONTEXT}"), out);
+        }
+    }
+    if !spec.get("csi").is_set() {
+        spec.get("csi").required(&format!("has to be specified {CONTEXT}"), out);
+    }
+    spec.get("accessModes").must_be(out);
+    access_modes(&spec.get("accessModes"), out);
+    let (policy, mode) = (spec.get("persistentVolumeReclaimPolicy"), spec.get("volumeMode"));
+    if !policy.is_empty() && policy.text() != "Retain" {
+        policy.forbidden(&format!("may only be Retain {CONTEXT}"), out);
+    }
+    source(spec, "", out);
+    if mode.is_set() && mode.text() != "Filesystem" {
+        mode.forbidden(&format!("may not specify volumeMode other than Filesystem {CONTEXT}"), out);
+    }
+}
+
+/// Keeps `status.lastPhaseTransitionTime` of a PersistentVolume, unless the writer sets it.
+pub(super) fn note_transition(tree: &mut Value, live: Option<&Value>, now: Timestamp) {
+    const TIME: &str = "lastPhaseTransitionTime";
+    let old = live.map_or(&Value::Null, |live| &live["status"]);
+    let given = &tree["status"][TIME];
+    if tree["status"]["phase"] != old["phase"] && (given.is_null() || *given == old[TIME]) {
+        set(tree, &["status", TIME], seconds(now).into());
+    } else if given.is_null() && !old[TIME].is_null() {
+        set(tree, &["status", TIME], old[TIME].clone());
+    }
+}
+
+fn source(spec: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
+    let sources = SOURCES.split(' ').map(|name| (name, spec.get(name)));
+    let mut given = sources.filter(|(_, part)| part.is_set());
+    match given.next() {
+        None => spec.required("must specify a volume type", out),
+        Some((kind, _)) => volume_source::validate(spec, kind, Owner::PersistentVolume(name), out),
+    }
+    if spec.get("local").is_set() && !spec.get("nodeAffinity").is_set() {
+        spec.get("nodeAffinity").required("Local volume requires node affinity", out);
+    }
+    given.for_each(|(_, part)| part.forbidden("may not specify more than 1 volume type", out));
 }
 
 fn positive(amount: &Part<'_>, out: &mut Vec<Cause>) {
@@ -169,6 +215,35 @@ pub(super) fn claim(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     }
 }
 
+pub(super) fn claim_status(status: &Part<'_>, _: &Value, out: &mut Vec<Cause>) {
+    let amounts = |list: &Part<'_>, out: &mut Vec<Cause>| {
+        for (_, amount) in list.entries() {
+            if let Some(number) = formats::quantity(amount.value).filter(|one| one.signum() < 0) {
+                amount.invalid_as(&number.value().into(), "must be a valid resource quantity", out);
+            }
+        }
+    };
+    amounts(&status.get("capacity"), out);
+    let (states, allocated) =
+        (status.get("allocatedResourceStatuses"), status.get("allocatedResources"));
+    for (name, state) in states.entries() {
+        storage_resource(&states, name, out);
+        if !RESIZE_STATES.contains(&state.text()) {
+            out.push(Cause::not_supported(states.path(), &name.into(), &RESIZE_STATES));
+        }
+    }
+    allocated.entries().for_each(|(name, _)| storage_resource(&allocated, name, out));
+    amounts(&allocated, out);
+}
+
+fn storage_resource(map: &Part<'_>, name: &str, out: &mut Vec<Cause>) {
+    if let Err(why) = names::qualified_name(name) {
+        map.invalid_as(&name.into(), &why, out);
+    } else if formats::is_native(name) && name != "storage" {
+        out.push(Cause::not_supported(map.path(), &name.into(), &["storage"]));
+    }
+}
+
 /// A PersistentVolumeClaimSpec, also that of a template.
 pub(super) fn claim_spec(spec: &Part<'_>, out: &mut Vec<Cause>) {
     let modes = spec.get("accessModes");
@@ -198,6 +273,11 @@ fn data_sources(spec: &Part<'_>, out: &mut Vec<Cause>) {
             part.invalid_as(kind.value, why, out);
         }
         group.if_set_follows(names::dns1123_subdomain, out);
+    }
+    reference.get("namespace").if_set_follows(names::dns1123_label, out);
+    if source.is_set() && !reference.get("namespace").is_empty() {
+        let why = "may not be specified when dataSourceRef.namespace is specified";
+        return spec.invalid_as(&serde_json::json!({}), why, out);
     }
     let same = |field: &str| source.get(field).value == reference.get(field).value;
     let is_same = ["apiGroup", "kind", "name"].iter().all(|field| same(field));
@@ -230,7 +310,8 @@ pub(super) fn prepare_claim(tree: &mut Value, live: Option<&Value>) {
             spec.insert("dataSourceRef".to_owned(), source);
         }
         (Some(_), None) => drop(spec.remove("dataSource")),
-        (None, Some(reference)) if !elsewhere(&reference) => {
+        (None, Some(mut reference)) if !elsewhere(&reference) => {
+            remove(&mut reference, &["namespace"]);
             spec.insert("dataSource".to_owned(), reference);
         }
         _ => {}

@@ -78,11 +78,34 @@ fn spread(part: &Part<'_>, others: &[Part<'_>], out: &mut Vec<Cause>) {
             policy.not_supported(&["Honor", "Ignore"], out);
         }
     }
-    let (selector, keys) = (part.get("labelSelector"), part.get("matchLabelKeys"));
-    if !keys.is_empty() && !selector.is_set() {
-        keys.forbidden("must not be specified when labelSelector is not set", out);
+    label_keys(part, out);
+    part.get("labelSelector").label_selector(out);
+}
+
+/// `matchLabelKeys` and `mismatchLabelKeys` of an affinity term or a spread constraint. A Pod's
+/// selector already has a requirement for each key, so only a second one is an error.
+pub(super) fn label_keys(term: &Part<'_>, out: &mut Vec<Cause>) {
+    let [selector, matching, mismatching] =
+        ["labelSelector", "matchLabelKeys", "mismatchLabelKeys"].map(|name| term.get(name));
+    for keys in [&matching, &mismatching].into_iter().filter(|keys| !keys.is_empty()) {
+        match selector.is_set() {
+            true => keys.items().for_each(|key| key.follows(names::qualified_name, out)),
+            false => keys.forbidden("must not be specified when labelSelector is not set", out),
+        }
     }
-    selector.label_selector(out);
+    let mut seen: BTreeSet<&str> = selector.get("matchLabels").entries().map(|e| e.0).collect();
+    let keys = selector.get("matchExpressions").items().map(|rule| rule.get("key").text());
+    let repeated: BTreeSet<&str> = keys.filter(|key| !seen.insert(key)).collect();
+    let excluded: BTreeSet<&str> = mismatching.items().map(|key| key.text()).collect();
+    for (at, key) in matching.items().enumerate() {
+        if repeated.contains(key.text()) {
+            let key = key.shown_at(format!("{}[{at}]", term.path()));
+            key.invalid("exists in both matchLabelKeys and labelSelector", out);
+        }
+        if excluded.contains(key.text()) {
+            key.invalid("exists in both matchLabelKeys and mismatchLabelKeys", out);
+        }
+    }
 }
 
 /// `spec.resourceClaims`, and what containers take of them.
@@ -96,6 +119,8 @@ pub(super) fn claims(spec: &Part<'_>, out: &mut Vec<Cause>) {
             text if !names.insert(text) => name.duplicate(name.value, out),
             _ => name.follows(names::dns1123_label, out),
         }
+        own.if_given_follows(names::dns1123_subdomain, out);
+        template.if_given_follows(names::dns1123_subdomain, out);
         let why = match (own.is_set(), template.is_set()) {
             (true, true) => {
                 "at most one of `resourceClaimName` or `resourceClaimTemplateName` may be specified"
@@ -115,6 +140,7 @@ pub(super) fn claims(spec: &Part<'_>, out: &mut Vec<Cause>) {
     for list in ["containers", "initContainers"] {
         for container in spec.get(list).items() {
             let taken = container.get("resources").get("claims");
+            claim_requests(&taken, out);
             for claim in taken.items().filter(|claim| !known.contains(&claim.get("name").text())) {
                 let rest = match known.is_empty() {
                     true => " which is empty".into(),
@@ -126,6 +152,21 @@ pub(super) fn claims(spec: &Part<'_>, out: &mut Vec<Cause>) {
                         &format!(": must be one of the names in pod.spec.resourceClaims{rest}");
                 }
             }
+        }
+    }
+}
+
+/// A container uses a claim as a whole or single requests of it, and each once.
+fn claim_requests(list: &Part<'_>, out: &mut Vec<Cause>) {
+    let (mut seen, mut claims) = (BTreeSet::new(), BTreeSet::new());
+    for claim in list.items() {
+        let (name, request) = (claim.get("name").text(), claim.get("request").text());
+        claim.get("request").if_set_follows(names::dns1123_label, out);
+        let is_used = !claims.insert(name);
+        if seen.contains(&(name, "")) || is_used && request.is_empty() {
+            claim.duplicate(&name.into(), out);
+        } else if !seen.insert((name, request)) {
+            claim.duplicate(&format!("{name}/{request}").into(), out);
         }
     }
 }

@@ -4,6 +4,7 @@ use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::vec::Vec;
 
+use jiff::Timestamp;
 use knarr_api_core::placement::apply_match_label_keys;
 use knarr_api_core::{Cause, names};
 use serde_json::{Value, json};
@@ -11,12 +12,13 @@ use serde_json::{Value, json};
 use super::part::Part;
 use super::{pod_resize, pod_spec, pod_update};
 use crate::admission::Attributes;
+use crate::meta::seconds;
 use crate::object::{copy, text};
 
 /// What the server decides about a Pod that is written.
-pub(super) fn prepare(attributes: &Attributes<'_>, pod: &mut Value) {
+pub(super) fn prepare(attributes: &Attributes<'_>, pod: &mut Value, now: Timestamp) {
     match (attributes.old, attributes.subresource) {
-        (None, _) => begin(pod),
+        (None, _) => begin(pod, now),
         (Some(live), "status") => preserve_reported(pod, live),
         _ => {}
     }
@@ -45,10 +47,15 @@ fn preserve_reported(pod: &mut Value, live: &Value) {
 }
 
 /// A new Pod waits, its quality of service is settled, and so is which Pods it wants near or far.
-fn begin(pod: &mut Value) {
+fn begin(pod: &mut Value, now: Timestamp) {
     apply_match_label_keys(pod);
     let class = qos_class(pod);
     pod["status"] = json!({"phase": "Pending", "qosClass": class});
+    if pod["spec"]["schedulingGates"].as_array().is_some_and(|gates| !gates.is_empty()) {
+        pod["status"]["conditions"] = json!([{"type": "PodScheduled", "status": "False",
+            "reason": "SchedulingGated", "lastTransitionTime": seconds(now),
+            "message": "Scheduling is blocked due to non-empty scheduling gates"}]);
+    }
 }
 
 /// How long a Pod's node may take to end it, in seconds; only one that a node runs is given time.
@@ -123,7 +130,7 @@ pub(super) fn validate(attributes: &Attributes<'_>, pod: &Value, out: &mut Vec<C
     }
     if let Some(live) = attributes.old {
         mirror(&root.get("metadata").get("annotations"), live, out);
-        if live["spec"] == pod["spec"] {
+        if live["spec"] == pod["spec"] && !is_refused_resize(attributes, live) {
             // What was right stays right.
             return;
         }
@@ -134,6 +141,11 @@ pub(super) fn validate(attributes: &Attributes<'_>, pod: &Value, out: &mut Vec<C
         (Some(live), "resize") => pod_resize::validate(pod, live, out),
         (Some(live), _) => pod_update::validate(&spec, &live["spec"], out),
     }
+}
+
+/// Some Pods refuse even a resize that changes nothing.
+fn is_refused_resize(attributes: &Attributes<'_>, live: &Value) -> bool {
+    attributes.subresource == "resize" && pod_resize::unresizable(live).is_some()
 }
 
 /// Whether a Pod is a mirror Pod is settled when it is made.

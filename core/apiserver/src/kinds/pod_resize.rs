@@ -13,10 +13,16 @@ use crate::object::text;
 const LISTS: [&str; 2] = ["containers", "initContainers"];
 const ONLY: &str = "only cpu and memory resources are mutable";
 
+/// `windows` or `static` for such a Pod.
+pub(super) fn unresizable(live: &Value) -> Option<&'static str> {
+    match text(live, "/spec/os/name") {
+        "" | "linux" => (!live["metadata"]["annotations"][MIRROR].is_null()).then_some("static"),
+        _ => Some("windows"),
+    }
+}
+
 pub(super) fn validate(pod: &Value, live: &Value, out: &mut Vec<Cause>) {
-    let linux = matches!(text(live, "/spec/os/name"), "" | "linux");
-    if !live["metadata"]["annotations"][MIRROR].is_null() || !linux {
-        let whose = if linux { "static" } else { "windows" };
+    if let Some(whose) = unresizable(live) {
         *out = [Cause::forbidden("", &alloc::format!("{whose} pods cannot be resized"))].into();
         return;
     }
@@ -64,6 +70,9 @@ fn of_pod(spec: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
     let (new, old) = (spec.get("resources"), &live["resources"]);
     if old.is_object() && !new.is_set() {
         return new.forbidden("pod-level resources cannot be removed", out);
+    }
+    if old.is_null() && new.is_set() && new.is_empty() {
+        spec.forbidden(ONLY, out);
     }
     forbid_removal(&new, old, "pod-level resource", out);
     if others(new.value) != others(old) {

@@ -9,10 +9,18 @@ use knarr_api_core::{Cause, names};
 use super::part::Part;
 use super::security::{self, Users};
 use super::volume::Volumes;
-use super::{container, placement, pod_resources, volume};
+use super::{container, placement, pod_os, pod_resources, volume};
 
 /// What a taint may do.
 pub(super) const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
+
+const MAX_HOSTNAME: usize = 64;
+
+/// Init, regular and ephemeral containers.
+pub(super) fn all_containers<'v>(spec: &Part<'v>) -> impl Iterator<Item = Part<'v>> + use<'v> {
+    let lists = ["initContainers", "containers", "ephemeralContainers"].map(|name| spec.get(name));
+    lists.into_iter().flat_map(|list| list.items())
+}
 
 /// Everything that is wrong with a spec.
 pub(super) fn validate(spec: &Part<'_>, out: &mut Vec<Cause>) {
@@ -36,9 +44,36 @@ pub(super) fn validate(spec: &Part<'_>, out: &mut Vec<Cause>) {
     words_of(spec, out);
     spec.get("tolerations").items().for_each(|item| toleration(&item, out));
     spec.get("priorityClassName").if_set_follows(names::dns1123_subdomain, out);
-    spec.get("runtimeClassName").if_set_follows(names::dns1123_subdomain, out);
+    spec.get("runtimeClassName").if_given_follows(names::dns1123_subdomain, out);
     if spec.get("preemptionPolicy").is_set() {
         spec.get("preemptionPolicy").one_of(&["PreemptLowerPriority", "Never"], out);
+    }
+    hostname_override(spec, out);
+    pod_os::validate(spec, out);
+    env_file_volumes(spec, out);
+}
+
+fn hostname_override(spec: &Part<'_>, out: &mut Vec<Cause>) {
+    let name = spec.get("hostnameOverride");
+    for other in ["setHostnameAsFQDN", "hostNetwork"] {
+        if name.is_set() && spec.value[other] == true {
+            name.forbidden(&format!("may not be specified when {other} is true"), out);
+        }
+    }
+    name.at_most(MAX_HOSTNAME, out);
+    name.if_given_follows(names::dns1123_subdomain, out);
+}
+
+/// Variables are read only from files in emptyDir volumes.
+fn env_file_volumes(spec: &Part<'_>, out: &mut Vec<Cause>) {
+    let variables = all_containers(spec).flat_map(|container| container.get("env").items());
+    let from_files = variables.filter(|one| one.value["valueFrom"]["fileKeyRef"].is_object());
+    for name in from_files.map(|one| one.get("valueFrom").get("fileKeyRef").get("volumeName")) {
+        match spec.get("volumes").items().find(|volume| volume.value["name"] == *name.value) {
+            None => name.not_found(out),
+            Some(volume) if volume.get("emptyDir").is_set() => {}
+            Some(_) => name.invalid("referenced volume must be of type emptyDir", out),
+        }
     }
 }
 
@@ -132,11 +167,9 @@ fn affinity(part: &Part<'_>, out: &mut Vec<Cause>) {
     const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
     const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
     let node = part.get("nodeAffinity");
-    let terms = node.get(REQUIRED).get("nodeSelectorTerms");
-    if node.get(REQUIRED).is_set() && terms.is_empty() {
-        terms.required("must have at least one node selector term", out);
+    if node.get(REQUIRED).is_set() {
+        node_selector(&node.get(REQUIRED), out);
     }
-    terms.items().for_each(|term| node_term(&term, out));
     for term in node.get(PREFERRED).items() {
         weight(&term, out);
         node_term(&term.get("preference"), out);
@@ -147,6 +180,19 @@ fn affinity(part: &Part<'_>, out: &mut Vec<Cause>) {
             weight(&term, out);
             pod_term(&term.get("podAffinityTerm"), out);
         }
+    }
+}
+
+/// A required NodeSelector. Unlike a preference, it may compare only with valid label values.
+pub(super) fn node_selector(selector: &Part<'_>, out: &mut Vec<Cause>) {
+    let terms = selector.get("nodeSelectorTerms");
+    if terms.is_empty() {
+        terms.required("must have at least one node selector term", out);
+    }
+    for term in terms.items() {
+        node_term(&term, out);
+        let values = term.get("matchExpressions").items().flat_map(|r| r.get("values").items());
+        values.for_each(|value| value.follows(names::label_value, out));
     }
 }
 
@@ -161,14 +207,8 @@ fn weight(term: &Part<'_>, out: &mut Vec<Cause>) {
 fn node_term(term: &Part<'_>, out: &mut Vec<Cause>) {
     for rule in term.get("matchExpressions").items() {
         let values = rule.get("values");
+        rule.selector_values(out);
         match rule.get("operator").text() {
-            "In" | "NotIn" if values.is_empty() => {
-                values.required("must be specified when `operator` is 'In' or 'NotIn'", out);
-            }
-            "Exists" | "DoesNotExist" if !values.is_empty() => {
-                let why = "may not be specified when `operator` is 'Exists' or 'DoesNotExist'";
-                values.forbidden(why, out);
-            }
             "Gt" | "Lt" if values.items().count() != 1 => {
                 let why = "must be specified single value when `operator` is 'Lt' or 'Gt'";
                 values.required(why, out);
@@ -206,6 +246,7 @@ fn pod_term(term: &Part<'_>, out: &mut Vec<Cause>) {
             term.get("namespace").invalid_as(name.value, &why, out);
         }
     }
+    placement::label_keys(term, out);
     let key = term.get("topologyKey");
     if key.is_empty() {
         key.required("can not be empty", out);

@@ -45,7 +45,7 @@ pub(super) fn validate(spec: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
         node_selector(&spec.get("nodeSelector"), live, out);
         node_affinity(&spec.get("affinity").get("nodeAffinity"), live, out);
     }
-    if fixed(spec.value, live, is_gated) != fixed(live, live, is_gated) {
+    if fixed(spec.value, is_gated) != fixed(live, is_gated) {
         spec.forbidden(MAY_CHANGE, out);
     }
 }
@@ -117,7 +117,7 @@ fn node_affinity(new: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
 }
 
 /// The part of a spec that no update may touch, or only as was judged before.
-fn fixed(spec: &Value, live: &Value, is_gated: bool) -> Value {
+fn fixed(spec: &Value, is_gated: bool) -> Value {
     let mut spec = spec.clone();
     for name in CONTAINERS {
         for container in spec.get_mut(name).and_then(Value::as_array_mut).into_iter().flatten() {
@@ -137,30 +137,8 @@ fn fixed(spec: &Value, live: &Value, is_gated: bool) -> Value {
             open.push("affinity".into());
         }
     }
-    let was_negative = live["terminationGracePeriodSeconds"].as_i64().is_some_and(|old| old < 0);
-    if was_negative && spec["terminationGracePeriodSeconds"] == 1 {
-        spec["terminationGracePeriodSeconds"] = live["terminationGracePeriodSeconds"].clone();
-    }
     for field in open {
         spec.as_object_mut().map(|spec| spec.remove(&field));
     }
     spec
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn a_negative_grace_period_may_become_the_shortest() {
-        let spec = |seconds: i64| json!({"terminationGracePeriodSeconds": seconds});
-        let refused = |new: i64, old: i64| {
-            let mut causes = Vec::new();
-            validate(&Part::root(&spec(new)), &spec(old), &mut causes);
-            !causes.is_empty()
-        };
-        assert_eq!([refused(1, -1), refused(2, -1), refused(1, 2)], [false, true, true]);
-    }
 }

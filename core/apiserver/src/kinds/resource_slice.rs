@@ -67,11 +67,21 @@ pub(super) fn slice(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
 }
 
 /// Says since when a device has its taints.
-pub(super) fn prepare(tree: &mut Value, now: Timestamp) {
-    let devices = tree["spec"]["devices"].as_array_mut().into_iter().flatten();
-    let taints = devices.filter_map(|device| device.get_mut("taints")?.as_array_mut()).flatten();
-    for taint in taints.filter(|taint| taint["timeAdded"].is_null()) {
-        put(taint, &["timeAdded"], seconds(now).into());
+pub(super) fn prepare(tree: &mut Value, live: Option<&Value>, now: Timestamp) {
+    let known = Part::root(live.unwrap_or(&Value::Null)).get("spec").get("devices");
+    let devices = tree["spec"].get_mut("devices").and_then(Value::as_array_mut);
+    for device in devices.into_iter().flatten() {
+        let name = device["name"].clone();
+        let taints = device.get_mut("taints").and_then(Value::as_array_mut).into_iter().flatten();
+        for taint in taints.filter(|taint| taint["timeAdded"].is_null()) {
+            // An unchanged taint keeps its time, so that applying it again writes nothing.
+            let same = known.items().filter(|old| old.value["name"] == name);
+            let same = same.flat_map(|old| old.get("taints").items()).find(|old| {
+                ["key", "value", "effect"].iter().all(|field| old.value[field] == taint[field])
+            });
+            let time = same.and_then(|old| old.value.get("timeAdded")).cloned();
+            put(taint, &["timeAdded"], time.unwrap_or_else(|| seconds(now).into()));
+        }
     }
 }
 

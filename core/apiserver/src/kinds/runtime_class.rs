@@ -1,5 +1,7 @@
 //! Validation of RuntimeClasses.
 
+use alloc::collections::BTreeSet;
+use alloc::format;
 use alloc::vec::Vec;
 
 use knarr_api_core::{Cause, names};
@@ -20,5 +22,18 @@ pub(super) fn validate(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>)
     container::resources(&Part::root(&limits).get("overhead"), out);
     let scheduling = root.get("scheduling");
     scheduling.get("nodeSelector").labels(out);
-    scheduling.get("tolerations").items().for_each(|one| pod_spec::toleration(&one, out));
+    let mut seen = BTreeSet::new();
+    for toleration in scheduling.get("tolerations").items() {
+        pod_spec::toleration(&toleration, out);
+        let fields = ["key", "operator", "value", "effect"].map(|name| toleration.get(name).text());
+        if !seen.insert(fields) {
+            let [key, operator, value, effect] = fields;
+            let shown = format!(
+                "{{\"Key\":{key:?},\"Operator\":{operator:?},\"Value\":{value:?},\
+                 \"Effect\":{effect:?},\"TolerationSeconds\":{}}}",
+                toleration.get("tolerationSeconds").value
+            );
+            toleration.duplicate_struct(&shown, out);
+        }
+    }
 }

@@ -51,7 +51,7 @@ pub(super) fn container(part: &Part<'_>, users: Users, out: &mut Causes) {
     ids(part, &["runAsUser", "runAsGroup"], out);
     let proc_mount = part.get("procMount");
     if proc_mount.is_set() {
-        choice(&proc_mount, &["Default", "Unmasked"], out);
+        proc_mount.if_given_one_of(&["Default", "Unmasked"], out);
         if users == Users::Host && proc_mount.text() == "Unmasked" {
             proc_mount.invalid("`hostUsers` must be false to use `Unmasked`", out);
         }
@@ -82,11 +82,11 @@ pub(super) fn pod(spec: &Part<'_>, out: &mut Causes) {
         shared.shown_at(part.get("shareProcessNamespace").path()).invalid(why, out);
     }
     sysctls(spec, &part.get("sysctls"), out);
-    choice(&part.get("fsGroupChangePolicy"), &["Always", "OnRootMismatch"], out);
+    part.get("fsGroupChangePolicy").if_given_one_of(&["Always", "OnRootMismatch"], out);
     seccomp(&part.get("seccompProfile"), out);
     app_armor(&part.get("appArmorProfile"), out);
-    choice(&part.get("supplementalGroupsPolicy"), &["Merge", "Strict"], out);
-    choice(&part.get("seLinuxChangePolicy"), &["MountOption", "Recursive"], out);
+    part.get("supplementalGroupsPolicy").if_given_one_of(&["Merge", "Strict"], out);
+    part.get("seLinuxChangePolicy").if_given_one_of(&["Recursive"], out);
 }
 
 /// What a Pod with a user namespace of its own may not share with the node.
@@ -123,13 +123,6 @@ fn id(part: &Part<'_>, out: &mut Causes) {
     part.within(0, i64::from(i32::MAX), out);
 }
 
-/// One of some words, where there is one.
-fn choice(part: &Part<'_>, allowed: &[&str], out: &mut Causes) {
-    if part.is_set() && !allowed.contains(&part.text()) {
-        part.not_supported(allowed, out);
-    }
-}
-
 /// The kernel parameters of a Pod: their names can name nothing but parameters, and those that are
 /// the node's own, as the Pod has no such namespace, are not to be had.
 fn sysctls(spec: &Part<'_>, list: &Part<'_>, out: &mut Causes) {
@@ -162,7 +155,7 @@ fn seccomp(part: &Part<'_>, out: &mut Causes) {
     let (kind, path) = (part.get("type"), part.get("localhostProfile"));
     match kind.text() {
         "" => kind.required("type is required when seccompProfile is set", out),
-        _ => choice(&kind, &["Localhost", "RuntimeDefault", "Unconfined"], out),
+        _ => kind.if_given_one_of(&["Localhost", "RuntimeDefault", "Unconfined"], out),
     }
     match (kind.text(), path.is_set()) {
         ("Localhost", false) => path.required("must be set when seccomp type is Localhost", out),
@@ -199,6 +192,6 @@ fn app_armor(part: &Part<'_>, out: &mut Causes) {
             profile.invalid("can only be set when AppArmor type is Localhost", out);
         }
         "" => kind.required("type is required when appArmorProfile is set", out),
-        _ => choice(&kind, &["Localhost", "RuntimeDefault", "Unconfined"], out),
+        _ => kind.if_given_one_of(&["Localhost", "RuntimeDefault", "Unconfined"], out),
     }
 }

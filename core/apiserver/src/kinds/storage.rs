@@ -7,12 +7,15 @@ use alloc::vec::Vec;
 use knarr_api_core::{Cause, names};
 use serde_json::Value;
 
-use super::formats;
 use super::part::Part;
+use super::volume_source::driver_name;
+use super::{formats, persistent_volume};
+use crate::admission::Attributes;
+use crate::auth;
 
 const MAX_PARAMETERS: usize = 512;
 const MAX_PARAMETERS_SIZE: usize = 256 * 1024;
-const MAX_DRIVER_NAME: usize = 63;
+const MAX_NODE_ID: usize = 256;
 const MIN_TOKEN_SECONDS: i64 = 600;
 const MAX_TOKEN_SECONDS: i64 = 1 << 32;
 
@@ -31,11 +34,21 @@ pub(super) fn class(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
         ("volumeBindingMode", ["Immediate", "WaitForFirstConsumer"]),
     ] {
         let part = root.get(field);
-        if part.is_set() && !known.contains(&part.text()) {
-            part.not_supported(&known, out);
+        if field != "reclaimPolicy" || !part.is_empty() {
+            part.if_given_one_of(&known, out);
         }
     }
-    root.get("allowedTopologies").items().for_each(|term| topology(&term, out));
+    let mut seen = BTreeSet::new();
+    for term in root.get("allowedTopologies").items() {
+        topology(&term, out);
+        let expressions = term.get("matchLabelExpressions");
+        let selected = expressions.items().map(|expression| {
+            (expression.get("key").text(), BTreeSet::from_iter(expression.get("values").texts()))
+        });
+        if !seen.insert(selected.collect::<BTreeSet<_>>()) && !expressions.is_empty() {
+            expressions.duplicate(&"".into(), out);
+        }
+    }
 }
 
 /// The name of who makes volumes; its letters may be large.
@@ -122,6 +135,11 @@ pub(super) fn driver(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     for mode in modes.items().filter(|mode| !known.contains(&mode.text())) {
         mode.shown_at(modes.path()).not_supported(&known, out);
     }
+    let in_secrets = spec.get("serviceAccountTokenInSecrets");
+    if in_secrets.is_set() && spec.get("tokenRequests").is_empty() {
+        let why = "serviceAccountTokenInSecrets is set but no tokenRequests are specified";
+        in_secrets.invalid(why, out);
+    }
     let period = spec.get("nodeAllocatableUpdatePeriodSeconds");
     if period.int().is_some_and(|seconds| seconds < 10) {
         period.invalid("must be greater than or equal to 10 seconds", out);
@@ -133,12 +151,20 @@ pub(super) fn driver(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause>) {
     }
 }
 
-pub(super) fn node(tree: &Value, out: &mut Vec<Cause>) {
+pub(super) fn node(attributes: &Attributes<'_>, tree: &Value, out: &mut Vec<Cause>) {
+    let drivers = Part::root(tree).get("spec").get("drivers");
+    // knarr's kubelet replaces the entry of a driver that registers again in one write.
+    if let Some(live) = attributes.old.filter(|_| auth::node_of(attributes.user).is_none()) {
+        drivers_stay(&drivers, &live["spec"]["drivers"], out);
+    }
     let mut names = BTreeSet::new();
-    for driver in Part::root(tree).get("spec").get("drivers").items() {
+    for driver in drivers.items() {
         let name = driver.get("name");
         driver_name(&name, out);
-        driver.get("nodeID").must_be(out);
+        let id = driver.get("nodeID");
+        if id.must_be(out) && id.text().len() > MAX_NODE_ID {
+            id.invalid(&format!("must be {MAX_NODE_ID} characters or less"), out);
+        }
         driver.get("allocatable").get("count").nonnegative(out);
         if !names.insert(name.text()) {
             name.duplicate(name.value, out);
@@ -153,13 +179,21 @@ pub(super) fn node(tree: &Value, out: &mut Vec<Cause>) {
     }
 }
 
-fn driver_name(part: &Part<'_>, out: &mut Vec<Cause>) {
-    if part.must_be(out) {
-        if part.text().len() > MAX_DRIVER_NAME {
-            part.too_long(MAX_DRIVER_NAME, out);
-        }
-        if let Err(why) = names::dns1123_subdomain(&part.text().to_ascii_lowercase()) {
-            part.invalid(&why, out);
+/// Of a driver that stays registered, only `allocatable` may change.
+fn drivers_stay(drivers: &Part<'_>, live: &Value, out: &mut Vec<Cause>) {
+    for old in Part::root(live).items() {
+        let new = drivers.items().find(|new| new.value["name"] == old.value["name"]);
+        let identity = |driver: &Part<'_>| {
+            (driver.value["nodeID"].clone(), driver.get("topologyKeys").texts())
+        };
+        if let Some(new) = new.filter(|new| identity(new) != identity(&old)) {
+            let shown = new.go_struct(&[
+                ("Name", "name"),
+                ("NodeID", "nodeID"),
+                ("TopologyKeys", "topologyKeys"),
+                ("Allocatable", ""),
+            ]);
+            drivers.invalid_struct(&shown, "field is immutable", out);
         }
     }
 }
@@ -176,7 +210,8 @@ pub(super) fn attachment(tree: &Value, live: Option<&Value>, out: &mut Vec<Cause
         (false, true) if volume.is_empty() => {
             volume.required("must specify non empty persistentVolumeName", out);
         }
-        _ => {}
+        (false, true) => volume.follows(names::dns1123_subdomain, out),
+        (true, false) => persistent_volume::inline_spec(&inline, out),
     }
     spec.get("nodeName").follows(names::dns1123_subdomain, out);
     if live.is_some_and(|live| live["spec"] != *spec.value) {

@@ -12,6 +12,7 @@ use super::container;
 use super::formats;
 use super::part::Part;
 use super::persistent_volume::claim_spec;
+use super::volume_source::{self, Owner};
 
 /// The sources a volume may have, in the order in which the first one counts.
 const SOURCES: &str = "emptyDir hostPath gitRepo gcePersistentDisk awsElasticBlockStore secret nfs \
@@ -52,7 +53,6 @@ fn source(volume: &Part<'_>, out: &mut Vec<Cause>) {
                 part.get("sizeLimit").forbidden(why, out);
             }
         }
-        Some(("hostPath", part)) => host_path(&part, out),
         Some(("secret", part)) => files(&part, "secretName", out),
         Some(("configMap", part)) => files(&part, "name", out),
         Some(("downwardAPI", part)) => {
@@ -61,54 +61,22 @@ fn source(volume: &Part<'_>, out: &mut Vec<Cause>) {
         }
         Some(("projected", part)) => projected(&part, out),
         Some(("persistentVolumeClaim", part)) => drop(part.get("claimName").must_be(out)),
-        Some(("nfs", part)) => {
-            part.get("server").must_be(out);
-            part.get("path").must_be(out);
-            if !part.get("path").text().starts_with('/') {
-                part.get("path").invalid("must be an absolute path", out);
-            }
-        }
-        Some(("csi", part)) => {
-            let name = part.get("driver");
-            if name.must_be(out)
-                && let Err(why) = names::dns1123_subdomain(&name.text().to_ascii_lowercase())
-            {
-                name.invalid(&why, out);
-            }
-        }
         Some(("ephemeral", part)) => {
             let template = part.get("volumeClaimTemplate");
             match template.is_set() {
-                true => claim_spec(&template.get("spec"), out),
+                true => {
+                    template.get("metadata").template_metadata(out);
+                    claim_spec(&template.get("spec"), out);
+                }
                 false => template.required("", out),
             }
         }
         Some(("image", part)) => {
             part.get("pullPolicy").one_of(&["Always", "IfNotPresent", "Never"], out);
         }
-        Some(_) => {}
+        Some((kind, _)) => volume_source::validate(volume, kind, Owner::Pod, out),
     }
     set.for_each(|(_, part)| part.forbidden("may not specify more than 1 volume type", out));
-}
-
-fn host_path(part: &Part<'_>, out: &mut Vec<Cause>) {
-    if !part.get("path").must_be(out) {
-        return;
-    }
-    formats::no_backsteps(&part.get("path"), out);
-    let kinds = [
-        "",
-        "BlockDevice",
-        "CharDevice",
-        "Directory",
-        "DirectoryOrCreate",
-        "File",
-        "FileOrCreate",
-        "Socket",
-    ];
-    if !kinds.contains(&part.get("type").text()) {
-        part.get("type").not_supported(&kinds, out);
-    }
 }
 
 /// Keys of a ConfigMap or Secret as files.

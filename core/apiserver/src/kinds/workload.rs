@@ -1,5 +1,6 @@
 //! Validation of Deployments, ReplicaSets, StatefulSets, DaemonSets and their Pod templates.
 
+use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -278,14 +279,14 @@ pub(super) fn stateful_set(attributes: &Attributes<'_>, tree: &Value, out: &mut 
 /// and no name of the template's.
 fn with_its_own(tree: &Value) -> Value {
     let mut tree = tree.clone();
+    let mut seen = BTreeSet::new();
     let claims: Vec<Value> = Part::root(&tree)
         .get("spec")
         .get("volumeClaimTemplates")
         .items()
-        .map(|claim| {
-            let name = claim.get("metadata").get("name").text();
-            json!({"name": name, "persistentVolumeClaim": {"claimName": name}})
-        })
+        .map(|claim| claim.get("metadata").get("name").text())
+        .filter(|name| seen.insert(*name))
+        .map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}}))
         .collect();
     let pod = &mut tree["spec"]["template"]["spec"];
     for field in ["hostname", "subdomain"] {

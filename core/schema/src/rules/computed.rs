@@ -6,6 +6,8 @@ use serde_json::{Map, Value, json};
 
 type Object = Map<String, Value>;
 
+const MAX_IMAGE_NAME: usize = 255;
+
 /// The function a `call` line names.
 pub(super) fn function(name: &str) -> Option<fn(&mut Object)> {
     Some(match name {
@@ -13,6 +15,9 @@ pub(super) fn function(name: &str) -> Option<fn(&mut Object)> {
         "volume_pull_policy" => volume_pull_policy,
         "empty_dir" => empty_dir,
         "pod_level_resources" => pod_level_resources,
+        "negative_grace_period" => negative_grace_period,
+        "pod_ips" => |status| first_of_list(status, ["podIP", "podIPs"], Some("ip")),
+        "pod_cidrs" => |spec| first_of_list(spec, ["podCIDR", "podCIDRs"], None),
         "crd_names" => crd_names,
         _ => return None,
     })
@@ -49,9 +54,39 @@ fn is_latest(image: &str) -> bool {
         Some((host, rest)) if host.contains(['.', ':']) || host == "localhost" => rest,
         _ => path,
     };
-    let is_name = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "._-/".contains(c);
-    let is_valid = !path.is_empty() && path.chars().all(is_name);
+    let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+    let is_component = |part: &str| {
+        part.starts_with(is_plain)
+            && part.ends_with(is_plain)
+            && part.chars().all(|c| is_plain(c) || "._-".contains(c))
+    };
+    let is_image_id = image.len() == 64 && image.bytes().all(|b| b.is_ascii_hexdigit());
+    // The limit applies to the full name, with Docker Hub's prefix where there is no registry.
+    let prefix = if name.contains('/') { "" } else { "docker.io/library/" };
+    let fits = prefix.len() + path.len() <= MAX_IMAGE_NAME;
+    let is_valid = path.split('/').all(is_component) && fits && !is_image_id;
     is_valid && (tag == "latest" || tag.is_empty() && digest.is_empty())
+}
+
+fn negative_grace_period(pod: &mut Object) {
+    let seconds =
+        pod.get_mut("spec").and_then(|spec| spec.get_mut("terminationGracePeriodSeconds"));
+    if let Some(seconds) = seconds.filter(|seconds| seconds.as_i64().is_some_and(|n| n < 0)) {
+        *seconds = 1.into();
+    }
+}
+
+/// Keeps a field from before dual-stack equal to the first element of its list. The single field
+/// wins, since older clients change only that. `key` is the value's field in an element.
+fn first_of_list(object: &mut Object, [single, list]: [&str; 2], key: Option<&str>) {
+    let first = object.get(list).and_then(|list| list.get(0));
+    let first = text(first.and_then(|first| key.map_or(Some(first), |key| first.get(key))));
+    let (name, value) = match text(object.get(single)) {
+        given if given == first => return,
+        "" => (single, first.into()),
+        given => (list, key.map_or_else(|| json!([given]), |key| json!([{key: given}]))),
+    };
+    object.insert(name.into(), value);
 }
 
 /// A volume of no kind is an emptyDir.

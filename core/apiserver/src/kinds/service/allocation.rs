@@ -281,15 +281,15 @@ impl<'a> Pool<'a> {
             }
         }
         if intent::needs_health_port(service) {
-            let asked = service["spec"]["healthCheckNodePort"].as_u64().unwrap_or_default();
+            let asked = service["spec"]["healthCheckNodePort"].as_i64().unwrap_or_default();
             let number = match asked {
                 0 => self.take_any_port(&mut held)?,
                 asked => u16::try_from(asked).unwrap_or_default(),
             };
-            self.take_port(number, &mut held).map_err(|why| {
-                let text = "failed to allocate requested HealthCheck NodePort";
-                Status::internal(format!("{text} {number}: {why}"))
-            })?;
+            if let Err(why) = self.take_port(number, &mut held) {
+                let cause = Cause::invalid("spec.healthCheckNodePort", &asked.into(), &why);
+                return Ok(Err([cause].into()));
+            }
             set(service, &["spec", "healthCheckNodePort"], number.into());
         }
         Ok(Ok(()))

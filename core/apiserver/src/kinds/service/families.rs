@@ -71,7 +71,7 @@ pub(super) fn settle(
 }
 
 fn infer_policy(service: &mut Value, live: Option<&Value>) {
-    if !policy(service).is_empty() {
+    if service["spec"]["ipFamilyPolicy"].is_string() {
         return;
     }
     let before = live.map(policy).unwrap_or_default();

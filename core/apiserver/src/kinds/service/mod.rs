@@ -10,6 +10,7 @@ use serde_json::Value;
 
 use super::formats;
 use super::part::Part;
+use crate::object::text;
 
 mod allocation;
 mod families;
@@ -26,7 +27,8 @@ pub(super) fn prepare(tree: &mut Value, live: Option<&Value>) {
         Some(live) => intent::update(tree, live),
         None => intent::create(tree),
     }
-    if !intent::needs_cluster_ip(tree) {
+    let is_valid = matches!(text(tree, "/spec/internalTrafficPolicy"), "Cluster" | "Local");
+    if !intent::needs_cluster_ip(tree) && is_valid {
         crate::object::remove(tree, &["spec", "internalTrafficPolicy"]);
     }
 }
@@ -69,7 +71,7 @@ fn by_type(spec: &Part<'_>, headless: bool, out: &mut Vec<Cause>) {
         "ExternalName" => {
             for field in ["clusterIPs", "ipFamilies", "ipFamilyPolicy"] {
                 let field = spec.get(field);
-                if !field.is_empty() {
+                if field.is_set() {
                     field.forbidden("may not be set for ExternalName services", out);
                 }
             }
@@ -186,9 +188,8 @@ fn balancer(spec: &Part<'_>, out: &mut Vec<Cause>) {
         ranges.forbidden(BALANCER_ONLY, out);
     }
     for range in ranges.items() {
-        if let Err(why) = range.text().trim().parse::<Cidr>() {
-            range.invalid(&format!("{why}"), out);
-        }
+        let trimmed = range.text().trim().into();
+        super::networking::network(&Part::root(&trimmed).shown_at(range.path()), out);
     }
     for field in ["allocateLoadBalancerNodePorts", "loadBalancerClass"] {
         let field = spec.get(field);
@@ -197,7 +198,7 @@ fn balancer(spec: &Part<'_>, out: &mut Vec<Cause>) {
         }
     }
     if balances {
-        spec.get("loadBalancerClass").if_set_follows(names::qualified_name, out);
+        spec.get("loadBalancerClass").if_given_follows(names::qualified_name, out);
     }
 }
 
@@ -245,9 +246,10 @@ fn policies(tree: &Value, spec: &Part<'_>, out: &mut Vec<Cause>) {
         health.invalid(why, out);
     }
     let typed = ["ClusterIP", "LoadBalancer", "NodePort"].contains(&spec.get("type").text());
-    if internal.is_set() || typed {
-        internal.one_of(&["Cluster", "Local"], out);
+    if typed && !internal.is_set() {
+        internal.required("", out);
     }
+    internal.if_given_one_of(&["Cluster", "Local"], out);
     let distribution = spec.get("trafficDistribution");
     let known = ["PreferClose", "PreferSameZone", "PreferSameNode"];
     if distribution.is_set() && !known.contains(&distribution.text()) {
@@ -319,7 +321,7 @@ fn service_port<'v>(
     port.get("port").within(1, 65_535, out);
     port.get("protocol").one_of(&PROTOCOLS, out);
     formats::port(&port.get("targetPort"), out);
-    port.get("appProtocol").if_set_follows(names::qualified_name, out);
+    port.get("appProtocol").if_given_follows(names::qualified_name, out);
 }
 
 /// Only what is seen from outside has node ports, and each once.

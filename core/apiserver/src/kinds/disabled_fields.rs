@@ -1,0 +1,84 @@
+//! Drops the fields of removed features and of feature gates that are off, unless the live object
+//! uses them. Decoding drops the simple cases (`knarr_schema_core`); these depend on the live
+//! object or on their place.
+
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+
+use serde_json::Value;
+
+use super::Strategy;
+use crate::admission::Attributes;
+use crate::unimplemented_fields;
+
+/// Fields of Pods and Pod templates. `[]` is every element of a list.
+const POD: [&str; 5] = [
+    "spec.containers[].lifecycle.stopSignal",
+    "spec.initContainers[].lifecycle.stopSignal",
+    "spec.ephemeralContainers[].lifecycle.stopSignal",
+    "spec.volumes[].projected.sources[].clusterTrustBundle",
+    "spec.volumes[].projected.sources[].podCertificate",
+];
+
+/// Other fields, by built-in resource.
+const OTHERS: [(&str, &str); 6] = [
+    ("pods", "status.containerStatuses[].volumeMounts[].volumeStatus"),
+    ("pods", "status.initContainerStatuses[].volumeMounts[].volumeStatus"),
+    ("pods", "status.ephemeralContainerStatuses[].volumeMounts[].volumeStatus"),
+    ("nodes", "spec.configSource"),
+    ("nodes", "status.config"),
+    ("endpointslices", "endpoints[].deprecatedTopology"),
+];
+
+pub(crate) fn drop_disabled(attributes: &Attributes<'_>, tree: &mut Value) {
+    if attributes.kind.custom {
+        return;
+    }
+    let resource = attributes.resource.resource;
+    let template = Strategy::of(attributes.kind).pod_template;
+    let template = template.or((resource == "pods").then_some(""));
+    let of_pod = template.into_iter().flat_map(|template| POD.map(|path| (template, path)));
+    let own = OTHERS.iter().filter(|(of, _)| *of == resource).map(|(_, path)| ("", *path));
+    for (prefix, path) in of_pod.chain(own) {
+        let steps = prefix.split_terminator('.').chain(path.split('.'));
+        let found = pointers(tree, steps.clone());
+        let is_used = |live| !pointers(live, steps.clone()).is_empty();
+        if found.is_empty() || attributes.old.is_some_and(is_used) {
+            continue;
+        }
+        unimplemented_fields::warn(attributes, tree);
+        found.iter().for_each(|pointer| remove(tree, pointer, attributes.old));
+    }
+}
+
+/// JSON pointers to the values at a path.
+fn pointers<'p>(tree: &Value, mut steps: impl Iterator<Item = &'p str> + Clone) -> Vec<String> {
+    let Some(step) = steps.next() else { return [String::new()].into() };
+    let name = step.trim_end_matches("[]");
+    match tree.get(name) {
+        Some(Value::Array(items)) if name != step => {
+            let below = items.iter().enumerate().flat_map(|(at, item)| {
+                let found = pointers(item, steps.clone()).into_iter();
+                found.map(move |rest| format!("/{name}/{at}{rest}"))
+            });
+            below.collect()
+        }
+        Some(value) => pointers(value, steps).iter().map(|rest| format!("/{name}{rest}")).collect(),
+        None => Vec::new(),
+    }
+}
+
+/// An emptied `lifecycle` is removed too, unless the live object has one there: earlier releases
+/// stored it, and removing it would change the Pod or start a rollout.
+fn remove(tree: &mut Value, pointer: &str, live: Option<&Value>) {
+    let Some((parent, name)) = pointer.rsplit_once('/') else { return };
+    let Some(fields) = tree.pointer_mut(parent).and_then(Value::as_object_mut) else { return };
+    fields.remove(name);
+    let was_empty = |live: &Value| {
+        live.pointer(parent).and_then(Value::as_object).is_some_and(|old| old.is_empty())
+    };
+    if fields.is_empty() && parent.ends_with("/lifecycle") && !live.is_some_and(was_empty) {
+        remove(tree, parent, live);
+    }
+}

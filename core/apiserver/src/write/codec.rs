@@ -1,0 +1,112 @@
+//! Decodes what a write sends, and encodes what it stores.
+
+use alloc::format;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+
+use bytes::Bytes;
+use knarr_api_core::{Kind, Status};
+use knarr_fieldmanager_core::restore_timestamps;
+use knarr_schema_core::{FieldIssue, TypeId};
+use serde_json::Value;
+
+use super::{Operation, Write};
+use crate::call::World;
+use crate::object::{remove, text};
+use crate::options::FieldValidation;
+use crate::patch::Patch;
+use crate::subresource::Subresource;
+use crate::{decode_errors, stored};
+
+impl Write {
+    /// The type of the object itself.
+    pub(super) fn object_type(&self, world: &World) -> Result<TypeId, Status> {
+        let Kind { group, version, kind, .. } = &*self.kind;
+        let id = world.schema().kind_type(group, version, kind);
+        id.ok_or_else(|| Status::internal(format!("{kind} has no type")))
+    }
+
+    /// The type of what goes through the subresource.
+    pub(super) fn type_id(&self, world: &World) -> Result<TypeId, Status> {
+        match self.subresource {
+            Subresource::Scale => world
+                .schema()
+                .kind_type("autoscaling", "v1", "Scale")
+                .ok_or_else(|| Status::internal("Scale has no type")),
+            _ => self.object_type(world),
+        }
+    }
+
+    /// The bytes to be stored, which are those of the live object if nothing has changed.
+    pub(super) fn encode(
+        &self,
+        world: &World,
+        live: Option<&Value>,
+        tree: &mut Value,
+    ) -> Result<Bytes, Status> {
+        world.schema().normalize(self.object_type(world)?, tree);
+        if let Some(live) = live {
+            restore_timestamps(live, tree);
+            stay_untracked(live, tree);
+        }
+        stored::check_depth(tree)?;
+        Ok(stored::encode(&self.kind, tree))
+    }
+
+    pub(super) fn decode(&mut self, world: &World, body: &[u8]) -> Result<Value, Status> {
+        let id = self.type_id(world)?;
+        let (api_version, kind) = self.subresource.shows(&self.kind);
+        let decoded = world.schema().decode(id, body);
+        let decoded =
+            decoded.map_err(|why| decode_errors::of_body(&api_version, &kind, body, &why))?;
+        let sent = (text(&decoded.tree, "/apiVersion"), text(&decoded.tree, "/kind"));
+        if !sent.0.is_empty() && sent.0 != api_version {
+            return Err(Status::bad_request(format!(
+                "the API version in the data ({}) does not match the expected API version \
+                 ({api_version})",
+                sent.0
+            )));
+        }
+        if !sent.1.is_empty() && sent.1 != kind {
+            return Err(decode_errors::unrecognized(&kind, &format_args!("got kind {}", sent.1)));
+        }
+        self.take_issues(&decoded.issues)
+            .map_err(|why| decode_errors::unfit(&api_version, &kind, &why))?;
+        Ok(decoded.tree)
+    }
+
+    pub(super) fn decode_tree(&mut self, world: &World, tree: &Value) -> Result<Value, Status> {
+        let id = self.type_id(world)?;
+        let decoded = world.schema().decode_value(id, tree).map_err(|error| error.to_string());
+        let checked = decoded.and_then(|it| self.take_issues(&it.issues).map(|()| it.tree));
+        checked.map_err(|why| match &self.operation {
+            Operation::Patch(Patch::Strategic(patch)) => decode_errors::of_strategic(patch, &why),
+            _ => decode_errors::of_patched(tree, &why),
+        })
+    }
+
+    /// Turns what strict decoding found into an error, warnings, or nothing.
+    fn take_issues(&mut self, issues: &[FieldIssue]) -> Result<(), String> {
+        let issues = issues.iter().map(ToString::to_string);
+        let issues: Vec<String> = self.body_issues.iter().cloned().chain(issues).collect();
+        match self.validation {
+            FieldValidation::Strict if !issues.is_empty() => {
+                Err(format!("strict decoding error: {}", issues.join(", ")))
+            }
+            FieldValidation::Warn => {
+                self.warnings = issues;
+                Ok(())
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// An apply that owns no field does not start the tracking of fields, which would be a write.
+fn stay_untracked(live: &Value, tree: &mut Value) {
+    let entries = tree["metadata"]["managedFields"].as_array();
+    let owns_nothing = |all: &Vec<Value>| all.iter().all(|e| e["manager"] == "before-first-apply");
+    if live["metadata"]["managedFields"].is_null() && entries.is_some_and(owns_nothing) {
+        remove(tree, &["metadata", "managedFields"]);
+    }
+}
