@@ -246,7 +246,7 @@ pub(crate) fn only_removes_finalizers(tree: &Value, live: &Value) -> bool {
     new.len() < old.len() && new.iter().all(|name| old.contains(name)) && rest(tree) == rest(live)
 }
 
-/// Only a delete request starts a deletion. Checked before [`preserve_immutable`] resets the fields.
+/// Only a delete request starts a deletion. Call it before [`preserve_immutable`].
 pub(crate) fn validate_deletion(sent: &Value, live: &Value) -> Vec<Cause> {
     let fields = ["deletionTimestamp", "deletionGracePeriodSeconds"].into_iter();
     let added = fields.filter(|key| !sent["metadata"][key].is_null());

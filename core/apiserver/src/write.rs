@@ -574,20 +574,20 @@ impl Write {
         self.managed_fields(world).carry(&live, managed, &mut tree);
         let mut causes = meta::validate_deletion(&tree, &live);
         meta::preserve_immutable(&mut tree, &live);
+        let status_only = self.subresource == Subresource::Status;
         let only_finalizes = meta::only_removes_finalizers(&tree, &live);
         if self.subresource.projects() {
             world.schema().default(self.object_type(world)?, &mut tree);
         }
         prepare(world, &attributes, &mut tree);
-        // Binding sets `spec.nodeName` past upstream's strategy, so it is no new generation.
-        if !matches!(self.operation, Operation::Bind(_)) {
+        // A binding sets `spec.nodeName`, and a status update annotations, in the same generation.
+        if !matches!(self.operation, Operation::Bind(_)) && !status_only {
             meta::count_generation(&kind, &mut tree, &live);
         }
         let mut claims = self.strategy().allocate(world, &self.kind, &mut tree, Some(&live))?;
         if !only_finalizes {
             causes.extend(kinds::validate(&attributes, &tree));
         }
-        let status_only = self.subresource == Subresource::Status;
         let id = self.object_type(world)?;
         let schema = world.schema();
         let warnings = schema.validate(id, &tree, Some(&live), status_only, &mut causes);

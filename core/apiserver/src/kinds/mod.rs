@@ -337,6 +337,7 @@ static STRATEGIES: &[Strategy] = &[
     },
     Strategy {
         validate: |attributes, tree, out| workload::deployment(tree, attributes.old, out),
+        generation: Generation::CountedWith("annotations"),
         ..workload("apps", "deployments")
     },
     Strategy {

@@ -116,6 +116,7 @@ pub(super) fn validate(attributes: &Attributes<'_>, pod: &Value, out: &mut Vec<C
         spec.get("nodeName").if_set_follows(names::dns1123_subdomain, out);
         return mirror(&root.get("metadata").get("annotations"), live, out);
     }
+    annotations(&root.get("metadata").get("annotations"), &spec, out);
     pod_spec::validate(&spec, out);
     // Templates may have it.
     for list in ["containers", "initContainers", "ephemeralContainers"] {
@@ -140,6 +141,18 @@ pub(super) fn validate(attributes: &Attributes<'_>, pod: &Value, out: &mut Vec<C
         (Some(live), "ephemeralcontainers") => ephemeral_containers(&spec, live, out),
         (Some(live), "resize") => pod_resize::validate(pod, live, out),
         (Some(live), _) => pod_update::validate(&spec, &live["spec"], out),
+    }
+}
+
+/// The annotations of a Pod or a template that have a meaning for the control plane.
+pub(super) fn annotations(all: &Part<'_>, spec: &Part<'_>, out: &mut Vec<Cause>) {
+    if all.key(MIRROR).is_set() && spec.get("nodeName").is_empty() {
+        all.key(MIRROR).invalid("must set spec.nodeName if mirror pod annotation is set", out);
+    }
+    let cost = all.key("controller.kubernetes.io/pod-deletion-cost");
+    let is_plain = cost.text() == "0" || !cost.text().starts_with(['0', '+']);
+    if cost.is_set() && !(is_plain && cost.text().parse::<i32>().is_ok()) {
+        cost.invalid("must be a 32bit integer", out);
     }
 }
 

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::formats::{count_or_percent, percent};
 use super::part::Part;
 use super::persistent_volume::claim_spec;
-use super::pod_spec;
+use super::{pod, pod_spec};
 use crate::admission::Attributes;
 use crate::meta::validate_words;
 use crate::object::set;
@@ -131,6 +131,8 @@ pub(super) fn controller_revision(tree: &Value, live: Option<&Value>, out: &mut 
 pub(super) fn pod_template(template: &Part<'_>, out: &mut Vec<Cause>) {
     validate_words(template.get("metadata").value, &template.path(), out);
     let spec = template.get("spec");
+    let annotations = template.get("metadata").get("annotations");
+    pod::annotations(&annotations.shown_at(template.get("annotations").path()), &spec, out);
     pod_spec::validate(&spec, out);
     if !spec.get("ephemeralContainers").is_empty() {
         let why = "ephemeral containers not allowed in pod template";

@@ -59,7 +59,8 @@ impl Rollout<'_> {
         let mut tree = self.deployment.tree.clone();
         if tree["metadata"]["annotations"][REVISION] != revision.as_str() {
             tree["metadata"]["annotations"][REVISION] = revision.into();
-            let write = Write::put_exact(DEPLOYMENTS, self.deployment.row, "", tree);
+            // Through the status subresource, an annotation does not raise the generation.
+            let write = Write::put_exact(DEPLOYMENTS, self.deployment.row, "status", tree);
             return Some(Plan::writes([write].into()));
         }
         let mut conditions = self.conditions();

@@ -51,6 +51,7 @@ fn is_latest(image: &str) -> bool {
         _ => (name, ""),
     };
     let path = match path.split_once('/') {
+        Some((host, _)) if host.starts_with(['.', '-']) => return false,
         Some((host, rest)) if host.contains(['.', ':']) || host == "localhost" => rest,
         _ => path,
     };
