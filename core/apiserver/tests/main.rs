@@ -9,4 +9,5 @@ mod paging;
 mod query_parameters;
 mod stored_by_releases;
 mod takeover;
+mod updates;
 mod world;

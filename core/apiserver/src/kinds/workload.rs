@@ -1,5 +1,6 @@
 //! Validation of Deployments, ReplicaSets, StatefulSets, DaemonSets and their Pod templates.
 
+use alloc::collections::BTreeSet;
 use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -10,7 +11,7 @@ use serde_json::{Value, json};
 use super::formats::{count_or_percent, percent};
 use super::part::Part;
 use super::persistent_volume::claim_spec;
-use super::pod_spec;
+use super::{pod, pod_spec};
 use crate::admission::Attributes;
 use crate::meta::validate_words;
 use crate::object::set;
@@ -130,6 +131,8 @@ pub(super) fn controller_revision(tree: &Value, live: Option<&Value>, out: &mut 
 pub(super) fn pod_template(template: &Part<'_>, out: &mut Vec<Cause>) {
     validate_words(template.get("metadata").value, &template.path(), out);
     let spec = template.get("spec");
+    let annotations = template.get("metadata").get("annotations");
+    pod::annotations(&annotations.shown_at(template.get("annotations").path()), &spec, out);
     pod_spec::validate(&spec, out);
     if !spec.get("ephemeralContainers").is_empty() {
         let why = "ephemeral containers not allowed in pod template";
@@ -278,14 +281,14 @@ pub(super) fn stateful_set(attributes: &Attributes<'_>, tree: &Value, out: &mut 
 /// and no name of the template's.
 fn with_its_own(tree: &Value) -> Value {
     let mut tree = tree.clone();
+    let mut seen = BTreeSet::new();
     let claims: Vec<Value> = Part::root(&tree)
         .get("spec")
         .get("volumeClaimTemplates")
         .items()
-        .map(|claim| {
-            let name = claim.get("metadata").get("name").text();
-            json!({"name": name, "persistentVolumeClaim": {"claimName": name}})
-        })
+        .map(|claim| claim.get("metadata").get("name").text())
+        .filter(|name| seen.insert(*name))
+        .map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}}))
         .collect();
     let pod = &mut tree["spec"]["template"]["spec"];
     for field in ["hostname", "subdomain"] {
