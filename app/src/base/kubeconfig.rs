@@ -230,19 +230,20 @@ fn change(
              running, remove the lock file"
         ))
     })?;
-    let text = match fs::read_to_string(&file) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+    let bytes = match fs::read(&file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         read => read.map_err(failed)?,
     };
     let bad = |why: &dyn std::fmt::Display| {
         Fatal(format!("{} is not a valid kubeconfig and was left unchanged: {why}", file.display()))
     };
-    let old = if text.trim().is_empty() { Ok(json!({})) } else { knarr_pki::yaml(&text) };
-    let merged = change(old.map_err(|error| bad(&error))?, &own)
+    let text = knarr_yaml_core::decode_text(&bytes).map_err(|error| bad(&error))?;
+    let old = knarr_yaml_core::to_json(&bytes).map_err(|error| bad(&error))?;
+    let merged = change(if old.is_null() { json!({}) } else { old }, &own)
         .ok_or_else(|| bad(&"expected a mapping"))?;
     let text = match is_json(&file, &text) {
         true => format!("{merged:#}\n"),
-        false => serde_saphyr::to_string(&merged).map_err(|error| bad(&error))?,
+        false => knarr_yaml_core::to_string(&merged),
     };
     replace(&file, text.as_bytes(), Mode::Private).map_err(failed)
 }

@@ -1,9 +1,11 @@
-//! Parses durations and booleans in Go's syntax, as upstream's flags use it.
+//! Parses durations, booleans and YAML files in Go's syntax, as upstream's flags use it.
 
+use std::path::Path;
 use std::time::Duration;
 
 use jiff::SignedDuration;
 use knarr_gostd_core::duration::parse_wide;
+use knarr_yaml_core::Document;
 
 /// Parses a Go duration such as `1m30s`. Rejects zero.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
@@ -29,6 +31,11 @@ pub(crate) fn parse_bool(text: &str) -> Result<bool, String> {
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
         _ => Err(format!("invalid boolean {text:?}: expected true or false")),
     }
+}
+
+/// Reads a configuration file. The caller adds the path to the error.
+pub(crate) fn yaml_file(path: impl AsRef<Path>) -> Result<Document, String> {
+    Ok(Document::strict(&std::fs::read(path).map_err(|error| error.to_string())?)?)
 }
 
 #[cfg(test)]

@@ -1,6 +1,5 @@
 //! The `AdmissionConfiguration` (apiserver.config.k8s.io/v1) of `--admission-control-config-file`.
 
-use std::fs;
 use std::path::Path;
 
 use knarr_apiserver_core::PodSecurity;
@@ -8,6 +7,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::base::fatal::Fatal;
+use crate::base::parse::yaml_file;
 
 const KIND: &str = "AdmissionConfiguration";
 const API_VERSIONS: [&str; 2] = ["apiserver.config.k8s.io/v1", "apiserver.k8s.io/v1alpha1"];
@@ -61,13 +61,14 @@ pub(crate) fn pod_security(file: Option<&Path>) -> Result<PodSecurity, Fatal> {
 }
 
 fn read<T: serde::de::DeserializeOwned>(file: &Path) -> Result<T, String> {
-    let text = fs::read_to_string(file).map_err(|error| error.to_string())?;
-    knarr_pki::yaml(&text)
+    yaml_file(file)?.decode()
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)] // a test fails by panicking
 mod tests {
+    use std::fs;
+
     use super::*;
 
     const HEAD: &str = "apiVersion: apiserver.config.k8s.io/v1\nkind: AdmissionConfiguration\n";

@@ -1,6 +1,5 @@
 //! Audit logging flags, with upstream's names.
 
-use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -10,7 +9,7 @@ use knarr_audit_core::Policy;
 use knarr_kubeconfig::Kubeconfig;
 
 use crate::base::fatal::Fatal;
-use crate::base::parse::duration;
+use crate::base::parse::{duration, yaml_file};
 
 /// Audit logging flags.
 #[derive(Clone, Debug, Args)]
@@ -67,9 +66,8 @@ impl AuditFlags {
     pub(crate) fn read(&self) -> Result<Option<AuditConfig>, Fatal> {
         let Some(file) = &self.audit_policy_file else { return Ok(None) };
         let bad = |why: String| Fatal(format!("--audit-policy-file {}: {why}", file.display()));
-        let text = fs::read_to_string(file).map_err(|error| bad(error.to_string()))?;
-        let tree = knarr_pki::yaml(&text).map_err(bad)?;
-        let policy = Policy::read(&tree).map_err(bad)?;
+        let document = yaml_file(file).map_err(bad)?;
+        let policy = document.decode_with(|tree| Policy::read(tree)).map_err(bad)?;
         let format = match self.audit_log_format {
             Format::Json => AuditFormat::Json,
             Format::Legacy => AuditFormat::Legacy,

@@ -12,11 +12,12 @@ use knarr_apiserver::{AuthenticationConfig, Server};
 use knarr_apiserver_core::Access;
 use knarr_auth_core::{Anonymous, Authorizer, Configuration};
 use knarr_kubeconfig::Kubeconfig;
+use knarr_yaml_core::Decoder;
 use serde_json::{Value, json};
 use tracing::{info, warn};
 
 use crate::base::fatal::Fatal;
-use crate::base::parse::{duration, parse_bool};
+use crate::base::parse::{duration, parse_bool, yaml_file};
 
 /// The accepted JWT algorithms. All are asymmetric.
 const ALGORITHMS: [Algorithm; 8] = [
@@ -125,10 +126,13 @@ enum Mode {
     AlwaysDeny,
 }
 
-fn read(flag: &str, file: &Path) -> Result<Value, Fatal> {
-    let bad = |why: &dyn std::fmt::Display| Fatal(format!("{flag} {}: {why}", file.display()));
-    let text = fs::read_to_string(file).map_err(|error| bad(&error))?;
-    knarr_pki::yaml(&text).map_err(|error| bad(&error))
+fn read<T>(
+    flag: &str,
+    file: &Path,
+    decode: impl Fn(Decoder<'_>) -> Result<T, String>,
+) -> Result<T, Fatal> {
+    let decoded = yaml_file(file).and_then(|document| document.decode_with(decode));
+    decoded.map_err(|why| Fatal(format!("{flag} {}: {why}", file.display())))
 }
 
 impl AuthFlags {
@@ -145,22 +149,21 @@ impl AuthFlags {
 
     /// Reads the files and builds the configuration. `own` is the cluster's ServiceAccount issuer.
     pub(crate) fn read(&self, own: &str) -> Result<(Access, AuthenticationConfig), Fatal> {
-        let (tree, source, algorithms) = match (&self.authentication_config, &self.oidc_issuer_url)
-        {
+        let (parsed, algorithms) = match (&self.authentication_config, &self.oidc_issuer_url) {
             (Some(file), _) => {
                 let flag = "--authentication-config";
-                (Some(read(flag, file)?), flag, ALGORITHMS.to_vec())
+                (read(flag, file, |tree| Configuration::read(tree, own))?, ALGORITHMS.to_vec())
             }
             (None, Some(issuer)) => {
-                (Some(self.openid_connect(issuer)?), "--oidc-*", self.oidc_signing_algs.clone())
+                let parsed = Configuration::read(self.openid_connect(issuer)?, own);
+                let parsed = parsed.map_err(|why| Fatal(format!("--oidc-*: {why}")))?;
+                (parsed, self.oidc_signing_algs.clone())
             }
-            (None, None) => (None, "", Vec::new()),
+            (None, None) => (Configuration::default(), Vec::new()),
         };
         if algorithms.iter().any(|algorithm| !ALGORITHMS.contains(algorithm)) {
             return Err(Fatal(format!("--oidc-signing-algs must be among {ALGORITHMS:?}")));
         }
-        let parsed = tree.map(|tree| Configuration::read(&tree, own)).transpose();
-        let parsed = parsed.map_err(|why| Fatal(format!("{source}: {why}")))?.unwrap_or_default();
         let file = self.authentication_token_webhook_config_file.as_ref();
         let ttl = self.authentication_token_webhook_cache_ttl;
         let webhook =
@@ -244,14 +247,11 @@ impl AuthFlags {
     }
 
     fn authorizers(&self) -> Result<Vec<Authorizer>, Fatal> {
-        let (tree, source) = match &self.authorization_config {
-            Some(file) => {
-                let flag = "--authorization-config";
-                (read(flag, file)?, flag)
-            }
-            None => (self.modes()?, "--authorization-mode"),
-        };
-        Authorizer::read(&tree).map_err(|why| Fatal(format!("{source}: {why}")))
+        match &self.authorization_config {
+            Some(file) => read("--authorization-config", file, |tree| Authorizer::read(tree)),
+            None => Authorizer::read(self.modes()?)
+                .map_err(|why| Fatal(format!("--authorization-mode: {why}"))),
+        }
     }
 
     /// Converts `--authorization-mode` to an `AuthorizationConfiguration`.

@@ -11,6 +11,7 @@ use knarr_kubelet_core::credential_provider;
 use serde_json::Value;
 
 use crate::base::fatal::Fatal;
+use crate::base::parse::yaml_file;
 
 /// Credential provider plugins.
 #[derive(Clone, Debug, Args)]
@@ -90,8 +91,7 @@ fn files(path: &Path) -> Result<Vec<PathBuf>, String> {
 }
 
 fn tree(file: &Path) -> Result<(String, Value), String> {
-    let text = fs::read_to_string(file).map_err(|error| error.to_string());
-    let tree = text.and_then(|text| knarr_pki::yaml(&text));
+    let tree = yaml_file(file).and_then(|document| Ok(document.root.to_json()?));
     let name = file.display().to_string();
     tree.map_err(|why| format!("{name}: {why}")).map(|tree| (name, tree))
 }

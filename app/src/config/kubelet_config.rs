@@ -241,7 +241,7 @@ mod tests {
 
     fn read(fields: &str) -> Result<Value, String> {
         let text = format!("apiVersion: {VERSION}\nkind: KubeletConfiguration\n{fields}");
-        flags(knarr_pki::yaml(&text).expect("YAML")).map(Value::from)
+        flags(knarr_yaml_core::Document::strict(text.as_bytes())?.decode()?).map(Value::from)
     }
 
     #[test]

@@ -11,9 +11,9 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use knarr_api_core::ip::Cidr;
-use serde_json::Value;
 
 use crate::base::fatal::Fatal;
+use crate::base::parse::yaml_file;
 
 /// The parent of the named clusters' directories.
 const BASE: &str = "/var/lib";
@@ -74,10 +74,7 @@ type Chosen = BTreeMap<String, String>;
 
 /// A cluster's allocated values; empty without the file.
 fn chosen(name: &str) -> Chosen {
-    let text = fs::read_to_string(dir(name).join(CHOSEN)).unwrap_or_default();
-    let tree: BTreeMap<String, Value> = serde_saphyr::from_str(&text).unwrap_or_default();
-    let word = |value: Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-    tree.into_iter().map(|(flag, value)| (flag, word(value))).collect()
+    yaml_file(dir(name).join(CHOSEN)).and_then(|document| document.decode()).unwrap_or_default()
 }
 
 /// Allocates the values that are neither fixed nor allocated yet. A lock keeps two clusters from
@@ -116,7 +113,7 @@ fn choose(name: &str, fixed: &BTreeSet<&str>) -> Result<Chosen, Fatal> {
             add(flag, range)?;
         }
     }
-    let text = serde_saphyr::to_string(&own)?;
+    let text = knarr_yaml_core::to_string(&serde_json::to_value(&own)?);
     knarr_pki::write_public(&dir.join(CHOSEN), text.as_bytes())?;
     own.retain(|flag, _| !fixed.contains(&**flag));
     Ok(own)

@@ -3,6 +3,8 @@
 use clap::Args;
 use knarr_scheduler_core::Configuration;
 
+use crate::base::parse::yaml_file;
+
 /// Scheduler flags.
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Controllers and scheduler")]
@@ -20,7 +22,5 @@ impl SchedulerFlags {
 
 /// Reads a KubeSchedulerConfiguration.
 fn configuration(file: &str) -> Result<Configuration, String> {
-    let text = std::fs::read_to_string(file).map_err(|error| error.to_string())?;
-    let tree: serde_json::Value = knarr_pki::yaml(&text)?;
-    Configuration::read(&tree)
+    Configuration::read(&yaml_file(file)?.root.to_json()?)
 }

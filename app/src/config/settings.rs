@@ -198,7 +198,7 @@ fn files(root: &Command, wanted: Option<PathBuf>, serves: bool) -> Result<Settin
     };
     let file = wanted.clone().unwrap_or_else(|| FILE.into());
     let mut settings = Settings::new();
-    match fs::read_to_string(&file) {
+    match fs::read(&file) {
         Err(error) if wanted.is_none() && is_away(&error) => {}
         read => add(root, &mut settings, &file, read)?,
     }
@@ -215,7 +215,7 @@ fn files(root: &Command, wanted: Option<PathBuf>, serves: bool) -> Result<Settin
         .collect();
     dropped.sort();
     for file in dropped {
-        let read = fs::read_to_string(&file);
+        let read = fs::read(&file);
         add(root, &mut settings, &file, read)?;
     }
     Ok(settings)
@@ -237,11 +237,14 @@ fn add(
     root: &Command,
     settings: &mut Settings,
     file: &Path,
-    read: io::Result<String>,
+    read: io::Result<Vec<u8>>,
 ) -> Result<(), Fatal> {
     let bad = |why: &str| Fatal(format!("{}: {why}", file.display()));
     let text = read.map_err(|error| unreadable(file, &error))?;
-    let tree: Option<Map<String, Value>> = knarr_pki::yaml(&text).map_err(|why| bad(&why))?;
+    let tree: Option<Map<String, Value>> = knarr_yaml_core::Document::strict(&text)
+        .map_err(String::from)
+        .and_then(|it| it.decode())
+        .map_err(|why| bad(&why))?;
     let mut tree = kubelet_config::flags(tree.unwrap_or_default()).map_err(|why| bad(&why))?;
     for (old, new) in RENAMED {
         if tree.contains_key(new) {

@@ -5,7 +5,7 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use knarr_api_core::{RequestAttributes, names};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
 use crate::event::Stage;
@@ -90,7 +90,7 @@ impl Policy {
     ///
     /// # Errors
     /// If it is not a valid policy, or a rule is contradictory.
-    pub fn read(tree: &Value) -> Result<Self, String> {
+    pub fn read<'de>(tree: impl Deserializer<'de>) -> Result<Self, String> {
         let policy = Self::deserialize(tree).map_err(|error| error.to_string())?;
         if (&*policy.kind, &*policy.api_version) != ("Policy", API_VERSION) {
             let Self { kind, api_version, .. } = &policy;
@@ -203,7 +203,7 @@ mod tests {
 
     fn policy(rules: &str) -> Result<Policy, String> {
         let text = format!("apiVersion: {API_VERSION}\nkind: Policy\nrules: {rules}\n");
-        Policy::read(&serde_saphyr::from_str(&text).unwrap())
+        Policy::read(&serde_saphyr::from_str::<Value>(&text).unwrap())
     }
 
     /// `VERB [GROUP/]RESOURCE[:SUBRESOURCE] [NAMESPACE/]NAME` or `VERB /PATH`, asked by `ann` of

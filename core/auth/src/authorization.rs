@@ -157,7 +157,7 @@ impl Authorizer {
     ///
     /// # Errors
     /// If the input is invalid; the error describes the problem.
-    pub fn read(tree: &Value) -> Result<Vec<Self>, String> {
+    pub fn read<'de>(tree: impl Deserializer<'de>) -> Result<Vec<Self>, String> {
         let File { kind, api_version, authorizers } =
             File::deserialize(tree).map_err(|error| error.to_string())?;
         if kind != "AuthorizationConfiguration" || !api_version.starts_with(GROUP) {
@@ -284,7 +284,7 @@ mod tests {
             "apiVersion: apiserver.config.k8s.io/v1\nkind: AuthorizationConfiguration\n\
              authorizers: {authorizers}\n"
         );
-        Authorizer::read(&serde_saphyr::from_str(&text).unwrap())
+        Authorizer::read(&serde_saphyr::from_str::<Value>(&text).unwrap())
     }
 
     #[test]

@@ -4,8 +4,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
-use serde::Deserialize;
-use serde_json::Value;
+use serde::{Deserialize, Deserializer};
 
 use crate::mapping::{Authenticator, ClaimMappings, ClaimValidationRule, UserValidationRule};
 
@@ -93,7 +92,7 @@ impl Configuration {
     ///
     /// # Errors
     /// If the input is invalid; the error describes the problem.
-    pub fn read(tree: &Value, own: &str) -> Result<Self, String> {
+    pub fn read<'de>(tree: impl Deserializer<'de>, own: &str) -> Result<Self, String> {
         let File { kind, api_version, jwt, anonymous } =
             File::deserialize(tree).map_err(|error| error.to_string())?;
         if kind != "AuthenticationConfiguration" || !api_version.starts_with(GROUP) {
@@ -167,7 +166,7 @@ mod tests {
 
     fn read(rest: &str) -> Result<Configuration, String> {
         let head = "apiVersion: apiserver.config.k8s.io/v1\nkind: AuthenticationConfiguration\n";
-        let tree = serde_saphyr::from_str(&format!("{head}{rest}")).unwrap();
+        let tree: serde_json::Value = serde_saphyr::from_str(&format!("{head}{rest}")).unwrap();
         Configuration::read(&tree, "https://own")
     }
 

@@ -109,7 +109,7 @@ impl Configuration {
     ///
     /// # Errors
     /// If it is invalid, or would not protect a resource that it lists.
-    pub fn read(tree: &Value) -> Result<Self, String> {
+    pub fn read<'de>(tree: impl Deserializer<'de>) -> Result<Self, String> {
         let read = Self::deserialize(tree).map_err(|error| error.to_string())?;
         let Self { kind, api_version, resources } = &read;
         if kind != "EncryptionConfiguration" || !API_VERSIONS.contains(&&**api_version) {
@@ -299,7 +299,7 @@ mod tests {
              resources: {}\n",
             resources.replace("KEY", KEY)
         );
-        Configuration::read(&serde_saphyr::from_str(&text).unwrap())
+        Configuration::read(&serde_saphyr::from_str::<Value>(&text).unwrap())
     }
 
     #[test]

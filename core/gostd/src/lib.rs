@@ -7,4 +7,5 @@ pub mod duration;
 pub mod fnv;
 pub mod percent;
 pub mod sort;
+pub mod spelling;
 pub mod url;

@@ -122,7 +122,7 @@ impl Plugin {
     /// Parses the plugin's standard output.
     pub fn response(&self, host: &dyn Host, stdout: &[u8]) -> Result<Credential, String> {
         let decoding = |why: String| format!("decoding stdout: {why}");
-        let tree = host.parse_yaml(&String::from_utf8_lossy(stdout)).map_err(decoding)?;
+        let tree = knarr_yaml_core::to_json(stdout).map_err(|error| decoding(error.to_string()))?;
         if !tree.is_object() && !tree.is_null() {
             let why = "couldn't get version/kind; json parse error: the output is not an object";
             return Err(decoding(why.to_string()));

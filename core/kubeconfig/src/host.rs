@@ -6,8 +6,6 @@ use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::fmt;
 
-use serde_json::Value;
-
 use crate::path;
 
 /// The files and environment that configuration loading reads.
@@ -26,9 +24,6 @@ pub trait Host {
 
     /// The entries of a directory, sorted by name. A symlink is [`FileKind::Other`].
     fn list(&self, dir: &str) -> Result<Vec<(String, FileKind)>, FileError>;
-
-    /// Parses one YAML document. The error does not quote the text.
-    fn parse_yaml(&self, text: &str) -> Result<Value, String>;
 
     /// The absolute form of a path.
     fn absolute(&self, file: &str) -> String {
@@ -151,9 +146,5 @@ impl Host for MemoryHost {
         self.kind(dir)?;
         let entry = |name: String| self.kind(&path::join(dir, &name)).map(|kind| (name, kind));
         self.children(dir).into_iter().map(entry).collect()
-    }
-
-    fn parse_yaml(&self, text: &str) -> Result<Value, String> {
-        serde_json::from_str(text).map_err(|error| error.to_string())
     }
 }

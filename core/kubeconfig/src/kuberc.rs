@@ -4,11 +4,11 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use knarr_yaml_core::{decode_text, to_json};
 use serde_json::Value;
 
 use crate::codec::Node;
 use crate::host::{FileError, Host};
-use crate::loader::is_blank;
 use crate::policy::PluginPolicy;
 
 /// The preferences of a kuberc file, in version `v1beta1` or `v1alpha1`.
@@ -87,11 +87,13 @@ impl Kuberc {
         let is_explicit = matches!(location, Location::Explicit(_));
         let text = match host.read(file) {
             Err(FileError::NotFound) if !is_explicit => return Ok(Self::default()),
-            read => read.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()),
+            read => read.map(|bytes| {
+                decode_text(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes)).into_owned()
+            }),
         };
         let has_policy = text.as_ref().ok().is_none_or(|text| text.contains("credentialPlugin"));
         let text = text.map_err(|error| error.reading(file));
-        match text.and_then(|text| first_document(host, file, &text)) {
+        match text.and_then(|text| first_document(file, &text)) {
             Ok(document) => document.validate(),
             Err(why) if is_explicit => Err(format!("kuberc error kuberc: {why}")),
             Err(why) => Ok(Self {
@@ -137,14 +139,19 @@ fn check_options(defaults: &Defaults) -> Result<(), String> {
 }
 
 /// The first document that is a `Preference` of a known version.
-fn first_document(host: &dyn Host, file: &str, text: &str) -> Result<Document, String> {
+fn first_document(file: &str, text: &str) -> Result<Document, String> {
     let text = format!("\n{text}");
     let mut documents = text.split("\n---").filter(|it| !is_blank(it)).peekable();
     if documents.peek().is_none() {
         return Ok(Document::default());
     }
-    let found = documents.find_map(|text| decode(file, &host.parse_yaml(text).ok()?));
+    let found = documents.find_map(|text| decode(file, &to_json(text.as_bytes()).ok()?));
     found.ok_or_else(|| format!("no valid preferences found in {file}, use --v=5 to see details"))
+}
+
+/// Whether YAML has only white space and comments.
+fn is_blank(text: &str) -> bool {
+    text.lines().map(str::trim).all(|line| line.is_empty() || line.starts_with('#'))
 }
 
 /// The field names of a version.

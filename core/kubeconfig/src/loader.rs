@@ -104,21 +104,16 @@ pub(crate) fn load_file(host: &dyn Host, file: &str, decode: Decode<'_>) -> Resu
         Err(FileError::NotFound) => Vec::new(),
         read => read.map_err(|error| error.reading(file))?,
     };
-    let text = String::from_utf8(bytes).map_err(|_| "yaml: invalid leading UTF-8 octet")?;
-    if is_blank(&text) {
+    let tree = knarr_yaml_core::to_json(&bytes).map_err(|error| format!("yaml: {error}"))?;
+    if tree.is_null() {
         return Ok(Config::default());
     }
-    let mut config = decode(&host.parse_yaml(&text)?)?;
+    let mut config = decode(&tree)?;
     let origins = (config.clusters.values_mut().map(|it| &mut it.origin))
         .chain(config.users.values_mut().map(|it| &mut it.origin))
         .chain(config.contexts.values_mut().map(|it| &mut it.origin));
     origins.for_each(|origin| *origin = file.to_string());
     Ok(config)
-}
-
-/// Whether YAML has only white space and comments.
-pub(crate) fn is_blank(text: &str) -> bool {
-    text.lines().map(str::trim).all(|line| line.is_empty() || line.starts_with('#'))
 }
 
 /// The absolute directory against which the paths of a file's entries are resolved.

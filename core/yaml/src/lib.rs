@@ -1,12 +1,22 @@
-//! The rules of go-yaml that show in kubectl's and kustomize's output: the types of plain scalars,
-//! the choice of quotes, line wrapping and the order of keys.
+//! YAML by the rules of go-yaml and `sigs.k8s.io/yaml`, which upstream's components use.
 //!
-//! [`to_string`] writes a JSON value. A tree that remembers its own styles implements [`Tree`].
-//! The callers parse documents, and limit their depth: recursion is as deep as the tree.
+//! [`Document`] reads request bodies, manifests and configuration files, within the limits
+//! [`MAX_DEPTH`], [`MAX_ALIAS_NODES`] and [`MAX_ALIAS_BYTES`]. It converts to JSON, decodes into a
+//! type, or gives each [`Node`] with its position and its text as typed.
+//!
+//! [`to_string`] writes a JSON value, with go-yaml's quotes, line wrapping and order of keys. A
+//! tree that remembers its own styles implements [`Tree`]. The writer recurses as deep as the tree.
 #![no_std]
 
 extern crate alloc;
 
+mod builder;
+mod decoder;
+mod document;
+mod encoding;
+mod error;
+pub mod events;
+mod node;
 pub mod resolve;
 mod value;
 mod writer;
@@ -15,6 +25,12 @@ use alloc::borrow::Cow;
 use alloc::string::String;
 use alloc::vec::Vec;
 
+pub use builder::{MAX_ALIAS_BYTES, MAX_ALIAS_NODES, MAX_DEPTH};
+pub use decoder::{DecodeError, Decoder};
+pub use document::{Document, Duplicate, to_json};
+pub use encoding::decode_text;
+pub use error::{Error, Position};
+pub use node::Node;
 pub use value::{sorted_members, string_style, to_sequence_item, to_string};
 pub use writer::{allows_block, escape_letter, to_unwrapped_string};
 

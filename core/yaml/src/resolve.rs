@@ -54,6 +54,15 @@ pub fn resolve_v2(text: &str) -> Resolved {
     }
 }
 
+/// A boolean of YAML 1.1 in any mix of cases, which configuration files may use.
+pub fn parse_bool_ignoring_case(text: &str) -> Option<bool> {
+    match text.to_ascii_lowercase().as_str() {
+        "y" | "yes" | "on" | "true" => Some(true),
+        "n" | "no" | "off" | "false" => Some(false),
+        _ => None,
+    }
+}
+
 /// Whether version 2 decodes the text as something other than a string.
 pub fn is_ambiguous(text: &str) -> bool {
     resolve_v2(text) != Resolved::Str

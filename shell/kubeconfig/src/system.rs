@@ -5,7 +5,6 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::PermissionsExt;
 
 use knarr_kubeconfig_core::{FileError, FileKind, Host};
-use serde_json::Value;
 
 /// This process's environment and file system.
 #[derive(Clone, Copy, Debug)]
@@ -37,10 +36,6 @@ impl Host for System {
         }
         entries.sort_by(|a, b| a.0.cmp(&b.0));
         Ok(entries)
-    }
-
-    fn parse_yaml(&self, text: &str) -> Result<Value, String> {
-        knarr_pki::yaml(text)
     }
 }
 

@@ -7,7 +7,6 @@ use knarr_kubeconfig::{Host, System};
 use knarr_kubectl_core::resource::{Input, documents};
 use knarr_kubectl_core::{Error, Result};
 use serde_json::Value;
-use serde_saphyr::DuplicateKeyPolicy;
 
 use crate::download::download;
 use crate::{console, kustomize};
@@ -43,21 +42,6 @@ pub(crate) fn temporary_dir(prefix: &str) -> Result<tempfile::TempDir> {
     builder.tempdir().map_err(failed("mkdir", std::env::temp_dir()))
 }
 
-/// Parses one document as Go's YAML 1.1 parser does: `0644` is octal, and a repeated key wins.
-pub(crate) fn parse_yaml(text: &str) -> std::result::Result<Value, String> {
-    let is_blank = |line: &str| line.trim().is_empty() || line.trim_start().starts_with('#');
-    if text.lines().all(is_blank) {
-        return Ok(Value::Null);
-    }
-    let options = serde_saphyr::options! {
-        with_snippet: false,
-        budget: None,
-        legacy_octal_numbers: true,
-        duplicate_keys: DuplicateKeyPolicy::LastWins,
-    };
-    serde_saphyr::from_str_with_options(text, options).map_err(|error| error.to_string())
-}
-
 /// The name of an input in messages.
 pub(crate) fn source(input: &Input) -> &str {
     match input {
@@ -85,5 +69,5 @@ pub(crate) fn load(input: &Input) -> Result<Vec<Result<Value>>> {
 
 pub(crate) fn parse(source: &str, bytes: &[u8]) -> Vec<Result<Value>> {
     let failed = |why| Error::from(format!("error parsing {source}: {why}"));
-    documents(bytes, &parse_yaml).into_iter().map(|it| it.map_err(failed)).collect()
+    documents(bytes).into_iter().map(|it| it.map_err(failed)).collect()
 }

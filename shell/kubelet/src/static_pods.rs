@@ -12,6 +12,7 @@ use knarr_api_core::{ObjectKey, Reason};
 use knarr_client::ClientError;
 use knarr_kubelet_core::static_pods::{self, MIRROR, Owner};
 use knarr_typed_core::Pod;
+use knarr_yaml_core::{Document, Duplicate};
 use rustix::fs::inotify::WatchFlags;
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
@@ -112,8 +113,7 @@ fn read(folder: &Path, cache: &Path, owner: Owner<'_>) -> StaticPods {
         cached.keys().cloned().collect()
     });
     let load = |path: String| {
-        let text = text(Path::new(&path)).map_err(|error| error.to_string());
-        let pod = text.and_then(|text| knarr_pki::yaml::<Value>(&text));
+        let pod = read_manifest(&path);
         let pod = pod.and_then(|pod| mirror(&path, &pod).map(|_| pod)).inspect_err(|why| {
             warn!(file = path, why, "invalid static Pod manifest; keeping its last valid Pod");
         });
@@ -138,10 +138,18 @@ fn manifest_paths(folder: &Path) -> io::Result<Vec<String>> {
     Ok(files.map(|path| path.display().to_string()).collect())
 }
 
-fn text(path: &Path) -> io::Result<String> {
-    let mut text = String::new();
-    fs::File::open(path)?.take(MAX_FILE).read_to_string(&mut text)?;
-    Ok(text)
+fn read_manifest(path: &str) -> Result<Value, String> {
+    let mut bytes = Vec::new();
+    let read =
+        fs::File::open(path).and_then(|file| file.take(MAX_FILE + 1).read_to_end(&mut bytes));
+    if read.map_err(|error| error.to_string())? as u64 > MAX_FILE {
+        return Err(format!("the file is larger than {} MiB", MAX_FILE >> 20));
+    }
+    let Document { root, duplicates } = Document::single(&bytes)?;
+    if let Some(Duplicate { at, key }) = duplicates.first() {
+        warn!(file = path, %at, key, "repeated key in a static Pod manifest; using its last value");
+    }
+    Ok(root.to_json()?)
 }
 
 /// Removes a mirror Pod that shows none of this node's.

@@ -25,17 +25,6 @@ use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 
-use serde::de::DeserializeOwned;
-
-/// Parses YAML that may contain secrets: errors do not quote the surrounding lines.
-///
-/// # Errors
-/// The position and cause of the parse error.
-pub fn yaml<T: DeserializeOwned>(text: &str) -> Result<T, String> {
-    let options = serde_saphyr::options! { with_snippet: false };
-    serde_saphyr::from_str_with_options(text, options).map_err(|error| error.to_string())
-}
-
 /// Atomically writes a file that only its owner may read.
 ///
 /// # Errors

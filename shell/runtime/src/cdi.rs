@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use knarr_cri::{Code, CriError};
 use knarr_oci_core::cdi::{self, ContainerEdits, Spec};
 use knarr_oci_core::cri::ContainerConfig;
+use knarr_yaml_core::Document;
 use tracing::warn;
 
 const MAX_FILES: usize = 256;
@@ -45,11 +46,10 @@ fn specs(folder: &Path) -> Vec<Spec> {
 }
 
 fn read(path: &Path) -> io::Result<Spec> {
-    let mut text = String::new();
-    File::open(path)?.take(MAX_FILE).read_to_string(&mut text)?;
-    // JSON is YAML. The error is logged, so it must not quote the file's environment variables.
-    let options = serde_saphyr::options! { with_snippet: false };
-    serde_saphyr::from_str_with_options(&text, options).map_err(io::Error::other)
+    let mut bytes = Vec::new();
+    File::open(path)?.take(MAX_FILE).read_to_end(&mut bytes)?;
+    // JSON is YAML.
+    Document::strict(&bytes).map_err(io::Error::other)?.decode().map_err(io::Error::other)
 }
 
 #[cfg(test)]

@@ -2,13 +2,13 @@
 //! variables, or a file that replaces both.
 
 use std::collections::BTreeMap;
-use std::fs;
 
 use clap::{Arg, ArgAction, Args as _};
 use serde_json::{Map, Value};
 
 use super::EtcdFlags;
 use crate::base::fatal::Fatal;
+use crate::base::parse::yaml_file;
 use crate::config::etcd::ignored_flags::is_duration;
 
 /// The subcommand. The binary also runs it when invoked under this name.
@@ -146,8 +146,8 @@ impl Known {
 
     fn file(&self, path: &str, notes: &mut Vec<String>) -> Result<Given, Fatal> {
         let bad = |why: String| Fatal(format!("--config-file {path}: {why}"));
-        let text = fs::read_to_string(path).map_err(|error| bad(error.to_string()))?;
-        let tree: Option<Map<String, Value>> = knarr_pki::yaml(&text).map_err(bad)?;
+        let tree: Option<Map<String, Value>> =
+            yaml_file(path).and_then(|document| document.decode()).map_err(bad)?;
         let mut given = Given::new();
         for (name, value) in tree.into_iter().flatten().flat_map(flat) {
             let Some((name, _)) = self.0.get(&name) else {
@@ -155,7 +155,8 @@ impl Known {
                 continue;
             };
             let text = written(name, &value);
-            let text = text.ok_or_else(|| bad(format!("{name}: invalid value {value}")))?;
+            let text =
+                text.ok_or_else(|| bad(format!("{name}: expected a value or a list of strings")))?;
             given.insert(name.clone(), text);
         }
         Ok(given)
@@ -198,6 +199,8 @@ fn written(name: &str, value: &Value) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use clap::CommandFactory as _;
 

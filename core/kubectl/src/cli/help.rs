@@ -4,6 +4,8 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use knarr_gostd_core::spelling::distance;
+
 use super::table::{Command, Flag, Table};
 use super::value::FlagType;
 
@@ -72,17 +74,4 @@ pub(super) fn unknown_command(table: &Table, word: &str) -> String {
         text.extend(similar.iter().map(|command| format!("\t{}\n", command.name())));
     }
     text
-}
-
-/// The Levenshtein distance.
-fn distance(a: &str, b: &str) -> usize {
-    let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, x) in a.bytes().enumerate() {
-        let mut diagonal = core::mem::replace(&mut row[0], i + 1);
-        for (j, y) in b.bytes().enumerate() {
-            let cost = (diagonal + usize::from(x != y)).min(row[j] + 1).min(row[j + 1] + 1);
-            diagonal = core::mem::replace(&mut row[j + 1], cost);
-        }
-    }
-    row[b.len()]
 }

@@ -311,7 +311,7 @@ impl Generator<'_> {
                 error.reading(file)
             )
         })?;
-        let custom = self.host.parse_yaml(&String::from_utf8_lossy(&bytes));
+        let custom = knarr_yaml_core::to_json(&bytes).map_err(String::from);
         let custom =
             custom.and_then(|it| if it.is_object() { Ok(it) } else { Err("not a map".into()) });
         let custom = custom

@@ -5,16 +5,14 @@ use alloc::string::{String, ToString};
 use alloc::vec;
 use alloc::vec::Vec;
 
+use knarr_yaml_core::{decode_text, to_json};
 use serde_json::Value;
 
-/// Converts one YAML document to JSON.
-pub type ParseYaml<'a> = &'a dyn Fn(&str) -> Result<Value, String>;
-
 /// The documents of a file, without empty ones. An error is the last element.
-pub fn documents(bytes: &[u8], parse_yaml: ParseYaml<'_>) -> Vec<Result<Value, String>> {
-    let text = match decode(bytes) {
+pub fn documents(bytes: &[u8]) -> Vec<Result<Value, String>> {
+    let mut text = match decode_text(bytes) {
         Ok(text) => text,
-        Err(why) => return vec![Err(why)],
+        Err(why) => return vec![Err(why.to_string())],
     };
     let mut documents = Vec::new();
     if text.trim_start().starts_with('{') {
@@ -27,8 +25,12 @@ pub fn documents(bytes: &[u8], parse_yaml: ParseYaml<'_>) -> Vec<Result<Value, S
         }
         documents.clear();
     }
+    // Upstream reads lines and ends each one, so a final block scalar has its line feed.
+    if !text.ends_with('\n') {
+        text.to_mut().push('\n');
+    }
     for part in split_yaml(&text) {
-        match parse_yaml(part) {
+        match to_json(part.as_bytes()) {
             Ok(Value::Null) => {}
             Ok(document) => documents.push(Ok(document)),
             Err(why) => {
@@ -38,21 +40,6 @@ pub fn documents(bytes: &[u8], parse_yaml: ParseYaml<'_>) -> Vec<Result<Value, S
         }
     }
     documents
-}
-
-/// UTF-8, or UTF-16 with a byte order mark, as PowerShell writes it.
-fn decode(bytes: &[u8]) -> Result<String, String> {
-    let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = rest.as_chunks().0.iter().copied().map(unit).collect();
-        String::from_utf16(&units).map_err(|error| error.to_string())
-    };
-    match bytes {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] | rest => {
-            String::from_utf8(rest.to_vec()).map_err(|error| error.to_string())
-        }
-    }
 }
 
 fn split_yaml(text: &str) -> Vec<&str> {

@@ -9,10 +9,11 @@ use alloc::string::String;
 use alloc::vec::Vec;
 
 pub(crate) use json::{Source, config_to_json};
+pub(crate) use knarr_yaml_core::events::has_presentation;
 use knarr_yaml_core::resolve::{self, Resolved};
 pub(crate) use knarr_yaml_core::{Layout, Style, to_string as to_yaml};
 use knarr_yaml_core::{Tree, View};
-pub(crate) use parse::{has_presentation, parse, parse_documents};
+pub(crate) use parse::{parse, parse_documents};
 
 use crate::error::{Cause, Error, Result, fail};
 use crate::limits::MAX_DEPTH;

@@ -5,9 +5,7 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
-use granit_parser::{Event, Options, Parser, ScalarStyle, StructureStyle};
+use knarr_yaml_core::events::{self, Event, decode_binary, events};
 
 use super::{Kind, Layout, Node, Scalar, Style, Tag};
 use crate::error::{Cause, Error, Result, fail};
@@ -43,70 +41,44 @@ pub(crate) fn parse_documents(text: &str) -> Result<Vec<Node>> {
     })
 }
 
-/// Whether a text has comments, anchors, tags or folded scalars, which nodes do not reproduce.
-pub(crate) fn has_presentation(text: &str) -> bool {
-    Parser::new_from_str(text).any(|event| match event {
-        Ok((Event::Comment(..) | Event::Scalar(_, ScalarStyle::Folded, ..), _)) | Err(_) => true,
-        Ok((event, _)) => event.anchor_id().is_some() || event.tag().is_some(),
-    })
-}
-
 fn parse_first(text: &str, alias_bytes: &mut usize) -> Result<Node> {
-    let mut options = Options::default();
-    options.emit_comments = false;
-    options.block_scalar_eof_without_line_feed = true;
-    options.bom_inside_document_as_content = true;
     let mut tree =
         Tree { open: Vec::new(), anchors: BTreeMap::new(), root: Node::null(), alias_bytes };
-    for event in Parser::new_from_str_with_options(text, options) {
-        let (event, span) = event.map_err(|error| {
-            let message = format!("yaml: line {}: {}", error.marker().line(), error.info());
+    for event in events(text) {
+        let (event, _) = event.map_err(|error| {
+            let message = format!("yaml: line {}: {}", error.at.line, error.message);
             Error::with_cause(Cause::MalformedYaml, message)
         })?;
         match event {
             Event::DocumentEnd => break,
             Event::Alias(anchor) => tree.add_alias(anchor)?,
-            Event::Scalar(value, style, anchor, tag) => {
-                // The parser reports an omitted value as `~`.
-                let is_omitted =
-                    style == ScalarStyle::Plain && value == "~" && span.slice(text) != Some("~");
-                let value = if is_omitted { String::new() } else { value.into_owned() };
-                tree.add(Node::Scalar(scalar(value, style, tag.as_deref())?), anchor)?;
-            }
-            Event::SequenceStart(style, anchor, _) => tree.open(Kind::List, style, anchor)?,
-            Event::MappingStart(style, anchor, _) => tree.open(Kind::Map, style, anchor)?,
-            Event::SequenceEnd | Event::MappingEnd => tree.close()?,
-            _ => {}
+            Event::Scalar(value, anchor) => tree.add(Node::Scalar(scalar(value)?), anchor)?,
+            Event::List(layout, anchor) => tree.open(Kind::List, layout, anchor)?,
+            Event::Map(layout, anchor) => tree.open(Kind::Map, layout, anchor)?,
+            Event::End => tree.close()?,
         }
     }
     tree.root.check_depth()?;
     Ok(tree.root)
 }
 
-fn scalar(text: String, style: ScalarStyle, tag: Option<&granit_parser::Tag>) -> Result<Scalar> {
-    let style = match style {
-        ScalarStyle::Plain => Style::Plain,
-        ScalarStyle::SingleQuoted => Style::SingleQuoted,
-        ScalarStyle::DoubleQuoted => Style::DoubleQuoted,
-        ScalarStyle::Literal => Style::Literal,
-        ScalarStyle::Folded => Style::Folded,
-    };
+fn scalar(events::Scalar { text, style, tag }: events::Scalar) -> Result<Scalar> {
     let Some(tag) = tag else {
         let tag = if style == Style::Plain { Tag::of(&text) } else { Tag::Str };
         return Ok(Scalar { text, tag, style, link: None });
     };
     let quoted =
         |text: String| Scalar { style: Style::DoubleQuoted, ..Scalar::new(text, Tag::Str) };
-    Ok(match tag.suffix_in_namespace("tag:yaml.org,2002:").as_deref() {
-        Some("null") => Scalar::new(text, Tag::Null),
-        Some("bool") => Scalar::new(text, Tag::Bool),
-        Some("int") => Scalar::new(text, Tag::Int),
-        Some("float") => Scalar::new(text, Tag::Float),
-        Some("timestamp") => Scalar::new(text, Tag::Timestamp),
-        Some("merge") => Scalar::new(text, Tag::Str),
-        Some("binary") => match STANDARD.decode(text.replace(['\r', '\n'], "")) {
-            Ok(bytes) => quoted(String::from_utf8_lossy(&bytes).into_owned()),
-            Err(_) => fail!("yaml: !!binary value contains invalid base64 data"),
+    Ok(match tag.as_str() {
+        "null" => Scalar::new(text, Tag::Null),
+        "bool" => Scalar::new(text, Tag::Bool),
+        "int" => Scalar::new(text, Tag::Int),
+        "float" => Scalar::new(text, Tag::Float),
+        "timestamp" => Scalar::new(text, Tag::Timestamp),
+        "merge" => Scalar::new(text, Tag::Str),
+        "binary" => match decode_binary(&text) {
+            Some(text) => quoted(text),
+            None => fail!("yaml: !!binary value contains invalid base64 data"),
         },
         _ => quoted(text),
     })
@@ -128,11 +100,10 @@ struct Tree<'a> {
 }
 
 impl Tree<'_> {
-    fn open(&mut self, kind: Kind, style: StructureStyle, anchor: usize) -> Result<()> {
+    fn open(&mut self, kind: Kind, layout: Layout, anchor: usize) -> Result<()> {
         if self.open.len() >= MAX_DEPTH {
             fail!("yaml: exceeded max depth of {MAX_DEPTH}");
         }
-        let layout = if style == StructureStyle::Flow { Layout::Flow } else { Layout::Block };
         self.open.push(Open { kind, layout, anchor, children: Vec::new() });
         Ok(())
     }

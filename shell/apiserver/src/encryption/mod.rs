@@ -45,7 +45,7 @@ pub(crate) struct Encryption {
 
 /// Everybody who encrypts, by one version of the configuration.
 struct Providers {
-    text: String,
+    text: Vec<u8>,
     configuration: Configuration,
     services: Vec<(Kms, Arc<Service>)>,
 }
@@ -53,9 +53,9 @@ struct Providers {
 impl Providers {
     /// Services that are as they were in `old` stay, with all that they have told.
     async fn read(file: &PathBuf, old: &[(Kms, Arc<Service>)]) -> Result<Self, String> {
-        let text = fs::read_to_string(file).map_err(|error| error.to_string())?;
-        let tree = knarr_pki::yaml(&text)?;
-        let configuration = Configuration::read(&tree)?;
+        let text = fs::read(file).map_err(|error| error.to_string())?;
+        let document = knarr_yaml_core::Document::strict(&text)?;
+        let configuration = document.decode_with(|tree| Configuration::read(tree))?;
         let mut services = Vec::new();
         for kms in configuration.services() {
             let known = old.iter().find(|(old, _)| old == kms).map(|(_, service)| service.clone());
@@ -216,11 +216,11 @@ impl Encryption {
 
 /// Takes up changes of the file; one that cannot be used changes nothing.
 async fn follow(encryption: std::sync::Weak<Encryption>, file: PathBuf) {
-    let mut refused = String::new();
+    let mut refused = Vec::new();
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
         let Some(encryption) = encryption.upgrade() else { return };
-        let text = fs::read_to_string(&file).unwrap_or_default();
+        let text = fs::read(&file).unwrap_or_default();
         let current = encryption.current.load_full();
         if text == current.text {
             continue;

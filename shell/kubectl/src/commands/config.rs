@@ -44,7 +44,7 @@ pub(super) fn kuberc(cx: &Context<'_>) -> Result<()> {
     };
     let exists = System.kind(&file).is_ok();
     let bytes = if exists { files::read(&file)? } else { Vec::new() };
-    let old = files::parse_yaml(&String::from_utf8_lossy(&bytes));
+    let old = knarr_yaml_core::to_json(&bytes);
     let old = old.map_err(|why| format!("error parsing kuberc file: {why}"))?;
     if cx.flags.command.name() == "set" {
         save(&file, &kuberc::set(cx.flags, &old)?)?;

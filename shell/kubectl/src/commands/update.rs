@@ -79,8 +79,7 @@ fn given_patch(cx: &Context<'_>) -> Result<Patch> {
         "" => flags.text("patch").into(),
         file => files::read(file).map_err(|error| error.context("unable to read patch file"))?,
     };
-    let body = serde_json::from_slice(&bytes)
-        .or_else(|_| files::parse_yaml(&String::from_utf8_lossy(&bytes)));
+    let body = serde_json::from_slice(&bytes).or_else(|_| knarr_yaml_core::to_json(&bytes));
     Ok(Patch {
         kind,
         body: body

@@ -1,0 +1,6 @@
+//! The tests of the YAML reader.
+#![allow(clippy::unwrap_used)] // a test fails by panicking
+
+mod decoder;
+mod properties;
+mod reader;
