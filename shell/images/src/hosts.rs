@@ -9,14 +9,17 @@
 //! Without configuration, a registry is reached over HTTPS with the system's root CAs. A loopback
 //! registry may present any certificate, or use plain HTTP.
 
+mod file;
+
 use std::ffi::OsStr;
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use http::Uri;
-use serde::Deserialize;
+use tracing::warn;
 
+use self::file::Settings;
 use crate::registry::RegistryError;
 use crate::tls::read_limited;
 
@@ -49,34 +52,6 @@ pub(crate) struct Host {
     pub(crate) headers: Vec<(String, String)>,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Settings {
-    capabilities: Option<Vec<String>>,
-    ca: Option<OneOrMany>,
-    client: Option<toml::Value>,
-    skip_verify: bool,
-    override_path: bool,
-    forward_credentials: bool,
-    header: toml::Table,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct File {
-    server: Option<String>,
-    host: toml::Table,
-    #[serde(flatten)]
-    own: Settings,
-}
-
-#[derive(Deserialize)]
-#[serde(untagged)]
-enum OneOrMany {
-    One(PathBuf),
-    Many(Vec<PathBuf>),
-}
-
 /// The protocol for a registry without a `hosts.toml`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Scheme {
@@ -97,24 +72,23 @@ pub(crate) fn hosts(
     scheme: Scheme,
 ) -> Result<Vec<Host>, RegistryError> {
     let found = dir.map(|dir| find(dir, registry)).transpose()?.flatten();
-    let (folder, text) = match found {
-        Some(Found::File(folder, text)) => (folder, text),
+    let (folder, bytes) = match found {
+        Some(Found::File(folder, bytes)) => (folder, bytes),
         Some(Found::Certificates(host)) => return Ok(vec![usual_host(host, registry, scheme)]),
         None => {
             let host = Host { resolve: true, ..Host::default() };
             return Ok(vec![usual_host(host, registry, scheme)]);
         }
     };
-    let bad = |why: &dyn std::fmt::Display| {
-        RegistryError::Config(format!("{}/hosts.toml: {why}", folder.display()))
-    };
-    let file: File = toml::from_str(&text).map_err(|error| bad(&error.message()))?;
+    let path = folder.join("hosts.toml");
+    let file = file::parse(&bytes)
+        .map_err(|error| RegistryError::Config(format!("{}: {error}", path.display())))?;
+    for why in &file.warnings {
+        warn!(file = %path.display(), %why, "ignoring a registry setting");
+    }
     let mut hosts = Vec::new();
-    for (url, settings) in file.host {
-        let settings: Settings = settings.try_into().map_err(|error| bad(&error))?;
-        let pulls =
-            settings.capabilities.as_ref().is_none_or(|all| all.iter().any(|c| c == "pull"));
-        if pulls {
+    for (url, settings) in file.mirrors {
+        if settings.can("pull") {
             let base = base(&url, scheme, settings.override_path);
             let usual = usual(registry, scheme);
             let is_downgrade = usual.starts_with("https:") && !base.starts_with("https:");
@@ -153,49 +127,26 @@ fn authority(url: &str) -> Option<String> {
 }
 
 fn host(base: String, settings: Settings, folder: &Path) -> Host {
-    let ca = match settings.ca {
-        None => Vec::new(),
-        Some(OneOrMany::One(path)) => vec![path],
-        Some(OneOrMany::Many(paths)) => paths,
-    };
-    let text = |value: &toml::Value| match value {
-        toml::Value::Array(all) => all.first().and_then(toml::Value::as_str).map(str::to_owned),
-        value => value.as_str().map(str::to_owned),
-    };
-    let headers = settings.header.iter();
-    let has_tls_settings = !ca.is_empty() || settings.client.is_some() || settings.skip_verify;
+    let has_tls_settings =
+        !settings.ca.is_empty() || settings.client.is_some() || settings.skip_verify;
     Host {
         tls_first: has_tls_settings && may_be_tls(&base),
         base,
         own: false,
         forward_credentials: settings.forward_credentials,
         trusts_loopback: false,
-        resolve: settings.capabilities.is_none_or(|all| all.iter().any(|c| c == "resolve")),
-        ca: ca.into_iter().map(|path| folder.join(path)).collect(),
-        client: settings.client.and_then(|client| pair(&client, folder)),
+        resolve: settings.can("resolve"),
+        ca: settings.ca.into_iter().map(|path| folder.join(path)).collect(),
+        client: settings.client.map(|(cert, key)| (folder.join(cert), folder.join(key))),
         skip_verify: settings.skip_verify,
-        headers: headers.filter_map(|(name, value)| Some((name.clone(), text(value)?))).collect(),
-    }
-}
-
-/// `"both.pem"`, `["cert.pem", "key.pem"]` or a list whose first element is one of these.
-fn pair(client: &toml::Value, folder: &Path) -> Option<(PathBuf, PathBuf)> {
-    let path = |value: &toml::Value| value.as_str().map(|name| folder.join(name));
-    match client {
-        toml::Value::Array(all) if all.first()?.is_array() => pair(all.first()?, folder),
-        toml::Value::Array(all) => {
-            let cert = path(all.first()?)?;
-            let key = all.get(1).and_then(path).filter(|key| key != folder);
-            Some((cert.clone(), key.unwrap_or(cert)))
-        }
-        value => path(value).map(|both| (both.clone(), both)),
+        headers: settings.headers,
     }
 }
 
 /// The configuration in a registry's folder.
 enum Found {
     /// The folder, and its `hosts.toml`.
-    File(PathBuf, String),
+    File(PathBuf, Vec<u8>),
     Certificates(Host),
 }
 
@@ -206,9 +157,7 @@ fn find(dir: &Path, registry: &str) -> Result<Option<Found>, RegistryError> {
         let file = folder.join("hosts.toml");
         match read_limited(&file, MAX_FILE) {
             Ok(bytes) if bytes.is_empty() && certificate_files(&folder).is_some() => {}
-            Ok(bytes) => {
-                return Ok(Some(Found::File(folder, String::from_utf8_lossy(&bytes).into())));
-            }
+            Ok(bytes) => return Ok(Some(Found::File(folder, bytes))),
             Err(error)
                 if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {}
             Err(error) => {
