@@ -5,6 +5,8 @@
 //! so deleting it revokes the token permanently and on all servers.
 
 use std::fmt;
+use std::fs::File;
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
@@ -22,6 +24,8 @@ pub const SERVER_GROUP: &str = "system:bootstrappers:knarr:servers";
 const PREFIX: &str = "K10";
 /// The namespace of token Secrets.
 pub const NAMESPACE: &str = "kube-system";
+/// The size of a token file, in bytes.
+const MAX_FILE: u64 = 1 << 20;
 /// The resource that stores tokens.
 pub const SECRETS: Resource = Resource::new("v1", "secrets");
 /// The `type` of a bootstrap token Secret.
@@ -74,9 +78,17 @@ impl TokenSource {
     /// Returns `None` if neither flag was given.
     pub fn read(&self) -> Result<Option<String>, Error> {
         let Some(file) = &self.file else { return Ok(self.text.clone()) };
-        let failed =
-            |error| Error::Token(format!("failed to read the token {}: {error}", file.display()));
-        std::fs::read_to_string(file).map(Some).map_err(failed)
+        let failed = |why: &dyn fmt::Display| {
+            Error::Token(format!("failed to read the token {}: {why}", file.display()))
+        };
+        let mut bytes = Vec::new();
+        let read = File::open(file).and_then(|it| it.take(MAX_FILE + 1).read_to_end(&mut bytes));
+        if read.map_err(|error| failed(&error))? as u64 > MAX_FILE {
+            return Err(failed(&"the file is too large for a token"));
+        }
+        // Editors and shells on Windows add a byte order mark, or write UTF-16.
+        let text = knarr_yaml_core::decode_text(&bytes).map_err(|error| failed(&error))?;
+        Ok(Some(text.into_owned()))
     }
 }
 
@@ -248,11 +260,23 @@ mod tests {
     fn a_damaged_token_file_is_named_and_kept() {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("token");
-        for content in [&b""[..], b"\xff"] {
+        for content in [&b""[..], b"\xff", b"\xff\xfeK\x001\x000\x00"] {
             std::fs::write(&path, content).expect("written");
             let Err(Error::Token(why)) = load(&path, JoinToken::parse) else { panic!("accepted") };
             assert!(why.contains(&*path.to_string_lossy()) && why.contains("delete it"), "{why}");
             assert_eq!(std::fs::read(&path).expect("read"), content);
+        }
+    }
+
+    #[test]
+    fn a_token_file_may_have_a_byte_order_mark() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let source = TokenSource { text: None, file: Some(file.path().to_owned()) };
+        let text = "\u{feff}K10abc::abcdef.0123456789abcdef\r\n";
+        for bytes in [text.into(), text.encode_utf16().flat_map(u16::to_le_bytes).collect()] {
+            std::fs::write::<_, Vec<u8>>(&file, bytes).expect("written");
+            let read = source.read().expect("read").expect("a token");
+            assert_eq!(JoinToken::parse(&read).expect("valid").id(), "abcdef");
         }
     }
 }
