@@ -414,7 +414,8 @@ fn a_plugin_knows_the_credentials_for_pods_of_a_service_account() {
         let wrong = PROVIDERS.replace("matchImages", "images");
         fs::write(machine.path("wrong.yaml"), wrong).unwrap();
         let refused = machine.knarr(&up("wrong.yaml")).failure();
-        assert!(refused.contains("wrong.yaml: providers[0]: unknown field `images`"), "{refused}");
+        assert!(refused.contains("wrong.yaml: line "), "{refused}");
+        assert!(refused.contains("unknown field `images`"), "{refused}");
         let up = machine.start(&up("providers.yaml"));
         up.line("Ready", |line| line.starts_with("Ready"));
         machine.apply(AUDIENCE);

@@ -230,7 +230,7 @@ fn change(
              running, remove the lock file"
         ))
     })?;
-    let bytes = match fs::read(&file) {
+    let bytes = match crate::base::parse::read_file(&file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         read => read.map_err(failed)?,
     };

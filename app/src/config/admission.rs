@@ -37,7 +37,8 @@ pub(crate) fn pod_security(file: Option<&Path>) -> Result<PodSecurity, Fatal> {
     let Some(file) = file else { return Ok(PodSecurity::default()) };
     let bad =
         |why: String| Fatal(format!("--admission-control-config-file {}: {why}", file.display()));
-    let AdmissionConfiguration { kind, api_version, plugins } = read(file).map_err(bad)?;
+    let document = yaml_file(file).map_err(bad)?;
+    let AdmissionConfiguration { kind, api_version, plugins } = document.decode().map_err(bad)?;
     if kind != KIND || !API_VERSIONS.contains(&api_version.as_str()) {
         return Err(bad(format!(
             "found {kind} in {api_version:?}, expected {KIND} in {:?}",
@@ -52,16 +53,17 @@ pub(crate) fn pod_security(file: Option<&Path>) -> Result<PodSecurity, Fatal> {
     }
     let Some(plugin) = plugins.into_iter().next() else { return Ok(PodSecurity::default()) };
     let beside = file.parent().unwrap_or(file).join(&plugin.path);
-    let configuration = match plugin.configuration {
-        Some(configuration) => configuration,
-        None if plugin.path.is_empty() => return Ok(PodSecurity::default()),
-        None => read(&beside).map_err(|why| bad(format!("{}: {why}", beside.display())))?,
+    let Some(configuration) = plugin.configuration else {
+        if plugin.path.is_empty() {
+            return Ok(PodSecurity::default());
+        }
+        let read = yaml_file(&beside).and_then(|document| {
+            PodSecurity::read(&document.root.to_json()?).map_err(|why| document.root.locate(&why))
+        });
+        return read.map_err(|why| bad(format!("{}: {why}", beside.display())));
     };
-    PodSecurity::read(&configuration).map_err(|why| bad(format!("plugin {POD_SECURITY}: {why}")))
-}
-
-fn read<T: serde::de::DeserializeOwned>(file: &Path) -> Result<T, String> {
-    yaml_file(file)?.decode()
+    let at = |why| document.root.locate(&format!("plugins[0].configuration: {why}"));
+    PodSecurity::read(&configuration).map_err(|why| bad(at(why)))
 }
 
 #[cfg(test)]
@@ -102,6 +104,8 @@ exemptions: {namespaces: [kube-system]}
         let refused = |plugins| with(plugins).unwrap_err();
         let other = refused("[{name: EventRateLimit, path: limits.yaml}]");
         assert!(other.contains("plugin \"EventRateLimit\" takes no configuration"), "{other}");
+        let inside = refused("[{name: PodSecurity, configuration: {}}]");
+        assert!(inside.contains("line 3, column 31: plugins[0].configuration: "), "{inside}");
         let lost = refused("[{name: PodSecurity, path: lost.yaml}]");
         assert!(lost.contains("lost.yaml: No such file"), "{lost}");
     }

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use tracing::{info, warn};
 
 use crate::base::fatal::Fatal;
-use crate::base::parse::{duration, parse_bool, yaml_file};
+use crate::base::parse::{duration, parse_bool, read_file, yaml_file};
 
 /// The accepted JWT algorithms. All are asymmetric.
 const ALGORITHMS: [Algorithm; 8] = [
@@ -185,7 +185,7 @@ impl AuthFlags {
     pub(crate) async fn follow(self, own: &str, server: Weak<Server>) {
         let files = [&self.authentication_config, &self.authorization_config];
         let files: Vec<PathBuf> = files.into_iter().flatten().cloned().collect();
-        let look = || files.iter().map(|file| fs::read(file).ok()).collect::<Vec<_>>();
+        let look = || files.iter().map(|file| read_file(file).ok()).collect::<Vec<_>>();
         let (mut known, mut refused) = (look(), String::new());
         while !files.is_empty() {
             tokio::time::sleep(RELOAD_INTERVAL).await;

@@ -7,8 +7,7 @@ use std::process::Command;
 
 use clap::Args;
 use knarr_kubelet::CredentialProviderConfig;
-use knarr_kubelet_core::credential_provider;
-use serde_json::Value;
+use knarr_kubelet_core::credential_provider::{self, CredentialProvider};
 
 use crate::base::fatal::Fatal;
 use crate::base::parse::yaml_file;
@@ -36,9 +35,8 @@ impl CredentialProviderFlags {
             return Ok(CredentialProviderConfig { home: Some(home()), ..Default::default() });
         };
         let bad = |why: String| Fatal(format!("--image-credential-provider-config: {why}"));
-        let trees = files(config).and_then(|files| files.iter().map(|file| tree(file)).collect());
-        let trees: Vec<(String, Value)> = trees.map_err(bad)?;
-        let providers = credential_provider::read(&trees).map_err(bad)?;
+        let files = files(config).and_then(|files| files.iter().map(|file| read(file)).collect());
+        let providers = files.and_then(credential_provider::merge).map_err(bad)?;
         for provider in &providers {
             let program = bin_dir.join(&provider.name);
             let found = fs::metadata(&program);
@@ -90,10 +88,11 @@ fn files(path: &Path) -> Result<Vec<PathBuf>, String> {
     }
 }
 
-fn tree(file: &Path) -> Result<(String, Value), String> {
-    let tree = yaml_file(file).and_then(|document| Ok(document.root.to_json()?));
+fn read(file: &Path) -> Result<(String, Vec<CredentialProvider>), String> {
+    let read =
+        yaml_file(file).and_then(|it| it.decode_with(|tree| credential_provider::read(tree)));
     let name = file.display().to_string();
-    tree.map_err(|why| format!("{name}: {why}")).map(|tree| (name, tree))
+    read.map_err(|why| format!("{name}: {why}")).map(|providers| (name, providers))
 }
 
 #[cfg(test)]
@@ -126,6 +125,9 @@ mod tests {
             fs::write(at(file), text).unwrap();
             fs::write(at("bin").join(name), "").unwrap();
         }
+        fs::write(at("config/3.yaml"), "providers:\n- env: [TOKEN=hunter2]").unwrap();
+        refused("3.yaml: line 2, column 9: expected a mapping, found a string");
+        fs::remove_file(at("config/3.yaml")).unwrap();
         fs::write(at("config/README"), "no YAML: [").unwrap();
         refused("is missing or not executable");
         for name in ["first", "second"] {

@@ -22,5 +22,26 @@ impl SchedulerFlags {
 
 /// Reads a KubeSchedulerConfiguration.
 fn configuration(file: &str) -> Result<Configuration, String> {
-    Configuration::read(&yaml_file(file)?.root.to_json()?)
+    yaml_file(file)?.decode_with(|tree| Configuration::read(tree))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_unknown_fields_are_listed_with_their_lines() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let text = "kind: KubeSchedulerConfiguration\nextenders:\n- urlPrefix: a\n  wieght: 1\n\
+                    paralelism: 1\nprofiles:\n- pluginConfig:\n  - name: VolumeBinding\n    \
+                    args:\n      shape: []\n---\n";
+        std::fs::write(&file, text).unwrap();
+        let expected = [
+            "line 4, column 3: unknown field `wieght`; did you mean `weight`?",
+            "line 5, column 1: paralelism is not supported; did you mean `parallelism`?",
+            "line 10, column 7: profiles[0].pluginConfig[0].args.shape is not supported; remove it",
+        ];
+        let error = configuration(file.path().to_str().unwrap()).unwrap_err();
+        assert_eq!(error.lines().collect::<Vec<_>>(), expected);
+    }
 }

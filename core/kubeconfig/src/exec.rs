@@ -120,7 +120,7 @@ impl Plugin {
     }
 
     /// Parses the plugin's standard output.
-    pub fn response(&self, host: &dyn Host, stdout: &[u8]) -> Result<Credential, String> {
+    pub fn response(&self, stdout: &[u8]) -> Result<Credential, String> {
         let decoding = |why: String| format!("decoding stdout: {why}");
         let tree = knarr_yaml_core::to_json(stdout).map_err(|error| decoding(error.to_string()))?;
         if !tree.is_object() && !tree.is_null() {

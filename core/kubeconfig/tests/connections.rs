@@ -96,7 +96,7 @@ fn run(host: &MemoryHost, plugin: &Plugin) -> Result<Option<String>, String> {
     plugin.request(Stdin::Other)?;
     let program = host.read(&plugin.program(host)?).unwrap();
     let stdout = program.split(|byte| *byte == b'\'').nth(1).unwrap();
-    Ok(plugin.response(host, stdout)?.token)
+    Ok(plugin.response(stdout)?.token)
 }
 
 fn as_kubectl_prints(error: Error) -> String {

@@ -6,10 +6,12 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
 use crate::extender::Extender;
-use crate::profile::{DEFAULT_SCHEDULER, Profile, fields};
+use crate::known_fields;
+use crate::profile::{DEFAULT_SCHEDULER, Profile};
 
 /// The scheduler's configuration. The default matches upstream's.
 #[derive(Clone, Debug, Default)]
@@ -34,35 +36,25 @@ impl Default for Backoff {
     }
 }
 
+/// The part of the file that is decoded into types.
+#[derive(Deserialize)]
+struct File {
+    extenders: Option<Vec<Extender>>,
+}
+
 impl Configuration {
     /// Reads one.
     ///
     /// # Errors
     /// If a setting is unknown or unsupported.
-    pub fn read(tree: &Value) -> Result<Self, String> {
-        const KEPT: [&str; 7] = [
-            "apiVersion",
-            "kind",
-            "profiles",
-            "extenders",
-            "percentageOfNodesToScore",
-            "podInitialBackoffSeconds",
-            "podMaxBackoffSeconds",
-        ];
-        /// These are flags of the process here, or have no use.
-        const FLAGS: [&str; 6] = [
-            "leaderElection",
-            "clientConnection",
-            "parallelism",
-            "delayCacheUntilActive",
-            "enableProfiling",
-            "enableContentionProfiling",
-        ];
+    pub fn read<'de>(file: impl Deserializer<'de> + Copy) -> Result<Self, String> {
+        let tree = &Value::deserialize(file).map_err(|error| error.to_string())?;
         if tree["kind"] != "KubeSchedulerConfiguration" {
             return Err("not a KubeSchedulerConfiguration".to_string());
         }
-        fields(tree, "", &[&KEPT[..], &FLAGS].concat())?;
-        let extenders = Extender::read_all(&tree["extenders"])?;
+        let File { extenders } = File::deserialize(file).map_err(|error| error.to_string())?;
+        known_fields::check(tree)?;
+        let extenders = Extender::check_all(extenders.unwrap_or_default())?;
         let mut profiles: Vec<Profile> = Vec::new();
         let none = Vec::new();
         for (at, profile) in tree["profiles"].as_array().unwrap_or(&none).iter().enumerate() {

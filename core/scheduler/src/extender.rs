@@ -78,19 +78,15 @@ fn timeout<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
 }
 
 impl Extender {
-    /// Those of a configuration, the ones that can be done without last.
-    pub(crate) fn read_all(tree: &Value) -> Result<Vec<Self>, String> {
-        let mut all = Vec::new();
-        for (at, tree) in tree.as_array().into_iter().flatten().enumerate() {
-            let read: Result<Self, _> = serde_json::from_value(tree.clone());
-            let extender = read.map_err(|why| format!("extenders[{at}]: {why}"))?;
+    /// Validates the extenders of a configuration, and moves the ignorable ones to the end.
+    pub(crate) fn check_all(mut all: Vec<Self>) -> Result<Vec<Self>, String> {
+        for (at, extender) in all.iter().enumerate() {
             if extender.url_prefix.is_empty() {
                 return Err(format!("extenders[{at}].urlPrefix: is required"));
             }
             if !extender.prioritize_verb.is_empty() && extender.weight <= 0 {
                 return Err(format!("extenders[{at}].weight: must be positive"));
             }
-            all.push(extender);
         }
         if all.iter().filter(|one| !one.bind_verb.is_empty()).count() > 1 {
             return Err("extenders: only one can bind".into());

@@ -30,6 +30,7 @@ mod dry_run;
 mod explanation;
 mod extender;
 mod framework;
+mod known_fields;
 mod listers;
 mod node_info;
 mod nominator;

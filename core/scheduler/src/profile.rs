@@ -127,9 +127,6 @@ impl Profile {
 
     /// An entry of `profiles` in a KubeSchedulerConfiguration, which is `at` there.
     pub(crate) fn read(tree: &Value, at: &str) -> Result<Self, String> {
-        const KEPT: [&str; 4] =
-            ["schedulerName", "plugins", "pluginConfig", "percentageOfNodesToScore"];
-        fields(tree, at, &KEPT)?;
         let mut profile = Self::new(tree["schedulerName"].as_str().unwrap_or(DEFAULT_SCHEDULER));
         profile.percentage_of_nodes = tree["percentageOfNodesToScore"].as_u64();
         for (name, set) in tree["plugins"].as_object().into_iter().flatten() {
@@ -138,9 +135,9 @@ impl Profile {
             let (_, point) = point.ok_or_else(|| format!("{at} cannot be changed here"))?;
             profile.switch(*point, set, &at)?;
         }
-        for config in tree["pluginConfig"].as_array().into_iter().flatten() {
+        for (index, config) in tree["pluginConfig"].as_array().into_iter().flatten().enumerate() {
             let name = config["name"].as_str().unwrap_or_default();
-            let at = format!("{at}.pluginConfig of {name}");
+            let at = format!("{at}.pluginConfig[{index}].args");
             profile.configure(name, &config["args"], &at)?;
         }
         Ok(profile)
@@ -148,7 +145,6 @@ impl Profile {
 
     /// Upstream's order: what is disabled goes first, then what is enabled comes.
     fn switch(&mut self, point: Point, set: &Value, at: &str) -> Result<(), String> {
-        fields(set, at, &["enabled", "disabled"])?;
         for (list, is_enabled) in [("disabled", false), ("enabled", true)] {
             for entry in set[list].as_array().into_iter().flatten() {
                 let name = entry["name"].as_str().unwrap_or_default();
@@ -183,17 +179,13 @@ impl Profile {
     }
 
     fn configure(&mut self, name: &str, args: &Value, at: &str) -> Result<(), String> {
-        const OWN: [&str; 2] = ["apiVersion", "kind"];
         match name {
             "NodeResourcesFit" => {
-                let kept = ["scoringStrategy", "ignoredResources", "ignoredResourceGroups"];
-                fields(args, at, &[&OWN[..], &kept].concat())?;
                 self.ignored_resources = strings(&args["ignoredResources"]);
                 self.ignored_groups = strings(&args["ignoredResourceGroups"]);
-                self.score_by(&args["scoringStrategy"], &format!("{at}: scoringStrategy"))
+                self.score_by(&args["scoringStrategy"], &format!("{at}.scoringStrategy"))
             }
             "PodTopologySpread" => {
-                fields(args, at, &[&OWN[..], &["defaultConstraints", "defaultingType"]].concat())?;
                 let list = TopologySpreadConstraint::read_defaults(&args["defaultConstraints"]);
                 let list = list.map_err(|why| format!("{at}.defaultConstraints{why}"))?;
                 match args["defaultingType"].as_str() {
@@ -204,7 +196,6 @@ impl Profile {
                 Ok(())
             }
             "NodeResourcesBalancedAllocation" => {
-                fields(args, at, &[&OWN[..], &["resources"]].concat())?;
                 let resources = weighted(&args["resources"]);
                 if resources.iter().any(|(_, weight)| *weight != 1) {
                     return Err(format!("{at}.resources: each weight must be 1"));
@@ -216,7 +207,6 @@ impl Profile {
             }
             "DynamicResources" => self.allocate_by(args, at),
             "NodeAffinity" => {
-                fields(args, at, &[&OWN[..], &["addedAffinity"]].concat())?;
                 let added = &args["addedAffinity"];
                 let added = added.is_object().then(|| NodeConstraints::read(&Value::Null, added));
                 self.added_affinity = added.map(Arc::new);
@@ -224,30 +214,26 @@ impl Profile {
             }
             "InterPodAffinity" => {
                 let kept = ["hardPodAffinityWeight", "ignorePreferredTermsOfExistingPods"];
-                fields(args, at, &[&OWN[..], &kept].concat())?;
                 self.hard_pod_affinity_weight = args[kept[0]].as_i64().unwrap_or(1);
                 self.ignores_preferences_of_others = args[kept[1]] == true;
                 Ok(())
             }
             "DefaultPreemption" => {
                 let kept = ["minCandidateNodesPercentage", "minCandidateNodesAbsolute"];
-                fields(args, at, &[&OWN[..], &kept].concat())?;
                 for (own, name) in self.candidates.iter_mut().zip(kept) {
                     *own = args[name].as_u64().map_or(*own, |number| number as usize);
                 }
                 Ok(())
             }
             "VolumeBinding" => {
-                fields(args, at, &[&OWN[..], &["bindTimeoutSeconds"]].concat())?;
                 self.bind_timeout = args["bindTimeoutSeconds"].as_i64().unwrap_or(600);
                 Ok(())
             }
-            _ => Err(format!("{at}: the plugin takes no arguments")),
+            _ => Err(format!("{at}: the plugin {name:?} takes no arguments")),
         }
     }
 
     fn score_by(&mut self, strategy: &Value, at: &str) -> Result<(), String> {
-        fields(strategy, at, &["type", "resources", "requestedToCapacityRatio"])?;
         self.strategy = match strategy["type"].as_str() {
             None | Some("LeastAllocated") => ScoringStrategy::LeastAllocated,
             Some("MostAllocated") => ScoringStrategy::MostAllocated,
@@ -277,7 +263,6 @@ impl Profile {
     /// A search for devices ends after the same steps on every machine: `filterTimeout` has more or
     /// fewer of them.
     fn allocate_by(&mut self, args: &Value, at: &str) -> Result<(), String> {
-        fields(args, at, &["apiVersion", "kind", "bindingTimeout", "filterTimeout"])?;
         let duration = |name: &str, shortest: i64| {
             let Some(text) = args[name].as_str() else { return Ok(None) };
             let duration = parse_lenient(text).ok().map(|all| all.as_secs_f64());
@@ -323,16 +308,6 @@ fn weighted(resources: &Value) -> Vec<(String, i64)> {
 fn strings(list: &Value) -> Vec<String> {
     let list = list.as_array().into_iter().flatten();
     list.filter_map(|text| text.as_str().map(ToString::to_string)).collect()
-}
-
-/// Refuses fields that are not among the known ones.
-pub(crate) fn fields(tree: &Value, at: &str, known: &[&str]) -> Result<(), String> {
-    let mut names = tree.as_object().into_iter().flatten().map(|(name, _)| name);
-    match names.find(|name| !known.contains(&name.as_str())) {
-        Some(name) if at.is_empty() => Err(format!("{name} is not supported")),
-        Some(name) => Err(format!("{at}.{name} is not supported")),
-        None => Ok(()),
-    }
 }
 
 /// The profiles of a scheduler; at least one.

@@ -170,9 +170,10 @@ impl Builder {
     }
 }
 
+/// go-yaml also refuses null, which release 0.1 accepted.
 fn check_merged(value: &Node) -> Result<(), Error> {
     let maps = value.items().unwrap_or(core::slice::from_ref(value));
-    match maps.iter().find(|map| !matches!(map.content, Content::Map(_))) {
+    match maps.iter().find(|map| !matches!(map.content, Content::Map(_)) && !map.is_null()) {
         Some(other) => Err(Error::new(other.at, "<< takes a mapping or a sequence of mappings")),
         None => Ok(()),
     }

@@ -41,7 +41,7 @@ impl Document {
     /// key, so `read` runs again without it until all are found.
     ///
     /// # Errors
-    /// A line for each unknown key, and the error of `read`.
+    /// A line for each unknown key, and the error of `read` with [its position](Node::locate).
     pub fn decode_with<T>(
         &self,
         read: impl Fn(Decoder<'_>) -> Result<T, String>,
@@ -50,6 +50,7 @@ impl Document {
         let last_error = loop {
             let before = unknown.borrow().len();
             let result = read(Decoder { node: &self.root, unknown: &unknown });
+            let result = result.map_err(|error| self.root.locate(&error));
             match unknown.borrow().len() {
                 0 => return result,
                 found if found == before => break result.err(),

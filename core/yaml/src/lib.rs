@@ -16,6 +16,7 @@ mod document;
 mod encoding;
 mod error;
 pub mod events;
+mod field_path;
 mod node;
 pub mod resolve;
 mod value;

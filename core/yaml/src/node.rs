@@ -27,7 +27,7 @@ pub(crate) enum Content {
     /// A scalar that quotes, a block or a tag make a string.
     Str(Box<str>),
     List(Arc<[Node]>),
-    /// Keys and values alternate. Keys are valid, and merge keys have mappings as values.
+    /// Keys and values alternate. Keys are valid, and merge keys have mappings or null.
     Map(Arc<[Node]>),
 }
 

@@ -63,3 +63,17 @@ fn all_unknown_keys_are_listed() {
     ];
     assert_eq!(error.lines().collect::<Vec<_>>(), expected);
 }
+
+#[test]
+fn a_validation_error_gets_the_position_of_its_field() {
+    let document =
+        Document::strict(b"name: a\nrules:\n- name: b\n- enabled: true\n  name: c").unwrap();
+    for (error, at) in [
+        ("rules[1].name: Invalid value", "line 5, column 3: "),
+        ("rules[0].level is required", "line 3, column 3: "),
+        ("rules[2].name: Required value", "line 2, column 1: "),
+        ("the kind is wrong", ""),
+    ] {
+        assert_eq!(document.decode_with::<()>(|_| Err(error.into())), Err(format!("{at}{error}")));
+    }
+}

@@ -29,6 +29,11 @@ fn a_file_has_one_document_and_any_number_of_empty_ones() {
 }
 
 #[test]
+fn merging_null_changes_nothing() {
+    assert_eq!(to_json(b"a: &x\n<<: *x"), Ok(json!({"a": null})));
+}
+
+#[test]
 fn only_a_strict_file_refuses_a_repeated_key() {
     let text = b"a: &x {k: 1}\nb: {<<: *x, k: 2}\nc: {1: a, 01: b}\n";
     assert_eq!(Document::single(text).unwrap().duplicates.len(), 1);

@@ -127,7 +127,7 @@ fn run(plugin: &Plugin) -> Result<Credentials, String> {
     if !output.status.success() {
         return Err(plugin.failure(output.status.code()));
     }
-    let credential = plugin.response(&System, &output.stdout)?;
+    let credential = plugin.response(&output.stdout)?;
     Ok(Credentials {
         authorization: credential.token.as_deref().map(bearer),
         client: credential.certificate.map(|(certificate, key)| Signed { certificate, key }),

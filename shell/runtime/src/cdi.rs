@@ -47,7 +47,9 @@ fn specs(folder: &Path) -> Vec<Spec> {
 
 fn read(path: &Path) -> io::Result<Spec> {
     let mut bytes = Vec::new();
-    File::open(path)?.take(MAX_FILE).read_to_end(&mut bytes)?;
+    if File::open(path)?.take(MAX_FILE + 1).read_to_end(&mut bytes)? as u64 > MAX_FILE {
+        return Err(io::Error::other(format!("the file is larger than {} MiB", MAX_FILE >> 20)));
+    }
     // JSON is YAML.
     Document::strict(&bytes).map_err(io::Error::other)?.decode().map_err(io::Error::other)
 }

@@ -11,7 +11,6 @@ use knarr_api_core::names::qualified_name;
 use knarr_gostd_core::duration::parse_lenient;
 use knarr_gostd_core::percent;
 use serde::{Deserialize, Deserializer};
-use serde_json::Value;
 
 const V1: &str = "kubelet.config.k8s.io/v1";
 const VERSIONS: [&str; 3] = [V1, "kubelet.config.k8s.io/v1beta1", "kubelet.config.k8s.io/v1alpha1"];
@@ -28,7 +27,7 @@ struct File {
     kind: String,
     api_version: String,
     #[serde(default)]
-    providers: Vec<Value>,
+    providers: Vec<CredentialProvider>,
 }
 
 /// A credential provider plugin: a program that supplies registry credentials.
@@ -97,14 +96,15 @@ pub(super) fn duration<'de, D: Deserializer<'de>>(from: D) -> Result<SignedDurat
     parse_lenient(&String::deserialize(from)?).map_err(serde::de::Error::custom)
 }
 
-/// Reads configurations, each with its file's name: the plugins of all, in this order.
+/// Joins the plugins of several files, each with the file's name, in this order.
 ///
 /// # Errors
-/// Where which file is wrong.
-pub fn read(files: &[(String, Value)]) -> Result<Vec<CredentialProvider>, String> {
+/// If a name is repeated, or there is no plugin.
+pub fn merge(
+    files: Vec<(String, Vec<CredentialProvider>)>,
+) -> Result<Vec<CredentialProvider>, String> {
     let (mut providers, mut names) = (Vec::new(), BTreeSet::new());
-    for (file, tree) in files {
-        let own = read_file(tree).map_err(|why| format!("{file}: {why}"))?;
+    for (file, own) in files {
         for (at, provider) in own.into_iter().enumerate() {
             if !names.insert(provider.name.clone()) {
                 let name = &provider.name;
@@ -119,7 +119,11 @@ pub fn read(files: &[(String, Value)]) -> Result<Vec<CredentialProvider>, String
     }
 }
 
-fn read_file(tree: &Value) -> Result<Vec<CredentialProvider>, String> {
+/// Reads the plugins of one file.
+///
+/// # Errors
+/// If the file or a plugin is invalid.
+pub fn read<'de>(tree: impl Deserializer<'de>) -> Result<Vec<CredentialProvider>, String> {
     let file = File::deserialize(tree).map_err(|error| error.to_string())?;
     if file.kind != "CredentialProviderConfig" || !VERSIONS.contains(&&*file.api_version) {
         let File { kind, api_version, .. } = file;
@@ -127,16 +131,13 @@ fn read_file(tree: &Value) -> Result<Vec<CredentialProvider>, String> {
             "{kind} of {api_version:?} is not a CredentialProviderConfig of {V1:?}"
         ));
     }
-    let read = |(at, tree): (usize, &Value)| {
-        if file.api_version != V1 && tree.get("tokenAttributes").is_some() {
+    for (at, provider) in file.providers.iter().enumerate() {
+        if file.api_version != V1 && provider.token_attributes.is_some() {
             return Err(format!("providers[{at}]: unknown field `tokenAttributes` before {V1}"));
         }
-        let provider = CredentialProvider::deserialize(tree);
-        let provider = provider.map_err(|error| format!("providers[{at}]: {error}"))?;
         provider.check().map_err(|why| format!("providers[{at}].{why}"))?;
-        Ok(provider)
-    };
-    file.providers.iter().enumerate().map(read).collect()
+    }
+    Ok(file.providers)
 }
 
 impl CredentialProvider {
@@ -235,12 +236,19 @@ impl TokenAttributes {
 mod tests {
     use alloc::borrow::ToOwned;
 
+    use serde_json::Value;
+
     use super::*;
 
     const PROVIDER: &str = "{name: own, matchImages: ['*.example.com'], defaultCacheDuration: 10m,
         apiVersion: credentialprovider.kubelet.k8s.io/v1, MORE}";
     const ATTRIBUTES: &str = "tokenAttributes: {serviceAccountTokenAudience: registry,
         cacheType: Token, requireServiceAccount: true, KEYS}";
+
+    fn read(files: &[(String, Value)]) -> Result<Vec<CredentialProvider>, String> {
+        let read = |(name, tree): &(String, Value)| Ok((name.clone(), super::read(tree)?));
+        merge(files.iter().map(read).collect::<Result<_, String>>()?)
+    }
 
     fn file(version: &str, providers: &str) -> (String, Value) {
         let text = format!(
@@ -270,7 +278,7 @@ mod tests {
         let name = "name: Invalid value:";
         for (providers, why) in [
             ("[]".to_owned(), "providers: Required value: at least 1 item in plugins is required"),
-            (with("unknownField: 1"), "a.yaml: providers[0]: unknown field `unknownField`"),
+            (with("unknownField: 1"), "unknown field `unknownField`"),
             (other("'*.example.com'", ""), "matchImages: Required value"),
             (other("*.example.com", "%invalid%"), "[0].matchImages[0]: Invalid value: \"%invalid%"),
             (other("*.example.com", "a/%in"), "invalid URL escape"),

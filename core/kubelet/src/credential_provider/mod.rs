@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use config::{CacheType, duration};
-pub use config::{CredentialProvider, EnvVar, TokenAttributes, read};
+pub use config::{CredentialProvider, EnvVar, TokenAttributes, merge, read};
 
 /// How many answers of a plugin are remembered: users choose the names of images.
 const MAX_ANSWERS: usize = 1000;

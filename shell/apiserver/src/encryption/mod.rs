@@ -53,7 +53,7 @@ struct Providers {
 impl Providers {
     /// Services that are as they were in `old` stay, with all that they have told.
     async fn read(file: &PathBuf, old: &[(Kms, Arc<Service>)]) -> Result<Self, String> {
-        let text = fs::read(file).map_err(|error| error.to_string())?;
+        let text = read_file(file).map_err(|error| error.to_string())?;
         let document = knarr_yaml_core::Document::strict(&text)?;
         let configuration = document.decode_with(|tree| Configuration::read(tree))?;
         let mut services = Vec::new();
@@ -214,13 +214,23 @@ impl Encryption {
     }
 }
 
+fn read_file(file: &std::path::Path) -> std::io::Result<Vec<u8>> {
+    use std::io::{Error, Read as _};
+    const MAX_FILE: u64 = 16 << 20;
+    let mut bytes = Vec::new();
+    if fs::File::open(file)?.take(MAX_FILE + 1).read_to_end(&mut bytes)? as u64 > MAX_FILE {
+        return Err(Error::other(format!("the file is larger than {} MiB", MAX_FILE >> 20)));
+    }
+    Ok(bytes)
+}
+
 /// Takes up changes of the file; one that cannot be used changes nothing.
 async fn follow(encryption: std::sync::Weak<Encryption>, file: PathBuf) {
     let mut refused = Vec::new();
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
         let Some(encryption) = encryption.upgrade() else { return };
-        let text = fs::read(&file).unwrap_or_default();
+        let text = read_file(&file).unwrap_or_default();
         let current = encryption.current.load_full();
         if text == current.text {
             continue;
