@@ -173,6 +173,7 @@ pub(crate) fn run(args: Vec<String>) -> Result<ExitCode, Fatal> {
         && flags.server_number.is_none()
     {
         if flags.detach.detach && !flags.detach.background {
+            completed.notes.iter().for_each(|note| eprintln!("knarr: {note}"));
             return detach::run(flags).map(|()| ExitCode::SUCCESS);
         }
         detach::begin(flags)?;

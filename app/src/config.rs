@@ -27,6 +27,7 @@ pub(crate) mod publish;
 pub(crate) mod ranges;
 pub(crate) mod registration;
 pub(crate) mod retention;
+pub(crate) mod scalar;
 pub(crate) mod scheduler;
 pub(crate) mod server;
 pub(crate) mod service_addresses;

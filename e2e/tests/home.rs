@@ -319,6 +319,34 @@ fn flags_come_from_files_and_variables_too() {
     });
 }
 
+/// Release 0.1 read `node-name: 01` as `1.0`.
+#[test]
+fn a_node_keeps_its_name_and_reads_files_as_people_save_them() {
+    alone(|machine| {
+        let write = |name: &str, text: &str| fs::write(machine.path(name), text).unwrap();
+        let up = |config: &str| {
+            write("config.yaml", config);
+            let files = "--config @config.yaml --pod-manifest-path @manifests";
+            let up = machine.start(&format!("up @data @root @kubeconfig {files}"));
+            up.line("Ready", |line| line.starts_with("Ready"));
+            up
+        };
+        fs::create_dir(machine.path("manifests")).unwrap();
+        up("node-name: '1.0'").end(Signal::TERM);
+        write(
+            "manifests/pod.yaml",
+            "apiVersion: v1\nkind: Pod\nmetadata: {name: a}\nspec:\n  \
+             containers: [{name: a, image: a, imagePullPolicy: Never}]\n  \
+             volumes: [{name: a, downwardAPI: {defaultMode: 0400}}]\n---\n",
+        );
+        let running = up("node-name: 01\n---\n");
+        running.until_output("keeping the node name 1.0", 1);
+        assert_eq!(machine.values("nodes", ".items[*].metadata.name"), ["1.0"]);
+        machine.kubectl("wait --for=create pod/a-1.0 --timeout=60s");
+        assert_eq!(machine.value("pod/a-1.0", ".spec.volumes[0].downwardAPI.defaultMode"), "256");
+    });
+}
+
 /// Puts a certificate that nears its end in a file's place.
 fn age(certificate: &Path) {
     sh(&format!(

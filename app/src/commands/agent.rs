@@ -84,7 +84,8 @@ async fn join(
         KnownServers::new(&flags.server, Some(node_identity::file(&state, "servers"))).urls();
     let ca = knarr_client::fetch_ca(&servers, &ca_hash(&token, &state)?).await?;
     version_skew::check_node(&servers, &ca).await?;
-    let name = node_name(flags.node.node_name.as_deref(), &state)?;
+    let name =
+        node_name(flags.node.node_name.as_deref(), flags.node.former_node_name.as_deref(), &state)?;
     // Read once, so that later changes to the files cannot stop a running node.
     let credential_providers = flags.node.credential_providers.read()?;
     let bootstrap = NodeBootstrap {

@@ -132,10 +132,11 @@ pub(crate) async fn run(flags: SupportFlags, root: clap::Command) -> Result<(), 
 
 /// The machine's settings, with secret values redacted.
 fn configuration(root: clap::Command) -> Value {
-    let read = settings::machine(root).unwrap_or_default();
+    let read = settings::machine(root);
     let shown = read.into_iter().map(|(name, setting)| {
         let is_secret = redact::is_secret_flag(&name);
-        let values = if is_secret { vec!["(left out)".to_owned()] } else { setting.values };
+        let values = setting.values.into_iter().map(|value| value.text);
+        let values = if is_secret { vec!["(left out)".to_owned()] } else { values.collect() };
         (name, json!({"values": values, "from": setting.origin}))
     });
     Value::Object(shown.collect())

@@ -145,7 +145,11 @@ fn first_node(
     stop_pods: StopPods,
 ) -> Result<NodeBootstrap, Fatal> {
     let state = flags.node.paths().state;
-    let name = kubelet::node_name(flags.node.node_name.as_deref(), &state)?;
+    let name = kubelet::node_name(
+        flags.node.node_name.as_deref(),
+        flags.node.former_node_name.as_deref(),
+        &state,
+    )?;
     Ok(NodeBootstrap {
         settings: flags.node.settings(),
         cluster_cidrs: Vec::new(),

@@ -179,11 +179,26 @@ impl PreparedNode {
 
 /// The configured name, that of the last start, or the host name. Volumes and Pods are bound to a
 /// Node, so a new host name must not make a second one.
-pub(crate) fn node_name(configured: Option<&str>, state: &Path) -> Result<String, Fatal> {
-    let name = configured
-        .map(str::to_owned)
-        .or_else(|| node_identity::stored_name(state))
-        .unwrap_or_else(host_name);
+///
+/// For the same reason, a node that registered under the `former` reading of the configured name
+/// keeps that.
+pub(crate) fn node_name(
+    configured: Option<&str>,
+    former: Option<&str>,
+    state: &Path,
+) -> Result<String, Fatal> {
+    let stored = node_identity::stored_name(state);
+    let name = match (configured, stored) {
+        (Some(configured), Some(stored)) if former == Some(&stored) => {
+            tracing::warn!(
+                "keeping the node name {stored}, which an earlier release made of `node-name: \
+                 {configured}`; set node-name to \"{stored}\", or to \"{configured}\" to register \
+                 a new Node"
+            );
+            stored
+        }
+        (configured, stored) => configured.map(str::to_owned).or(stored).unwrap_or_else(host_name),
+    };
     if configured.is_none() && name != host_name() {
         info!(
             name,
@@ -349,4 +364,19 @@ fn claim_dirs(paths: &NodePaths) -> Result<(), Fatal> {
     })?;
     pid_file::write_pid(&paths.pid_dir())?;
     state_format::write(&paths.state)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_keeps_the_former_reading_of_its_name() {
+        let state = tempfile::tempdir().unwrap();
+        let name = |former| node_name(Some("01"), former, state.path()).unwrap();
+        assert_eq!(name(Some("1.0")), "01");
+        let file = node_identity::file(state.path(), "for");
+        knarr_pki::write_private(&file, b"1.0 10.0.0.1").unwrap();
+        assert_eq!([Some("1.0"), Some("1.1"), None].map(name), ["1.0", "01", "01"]);
+    }
 }

@@ -42,6 +42,9 @@ pub(crate) struct NodeFlags {
     /// Name of the node [default: the previously used name, or the host name].
     #[arg(long, value_name = "NAME")]
     pub(crate) node_name: Option<String>,
+    /// What release 0.1 made of an unquoted `node-name` in a file, such as `1.0` of `01`.
+    #[arg(long, hide = true)]
+    pub(crate) former_node_name: Option<String>,
     /// Labels to register the node with, as KEY=VALUE.
     #[arg(long, value_name = "LABEL", value_delimiter = ',', value_parser = Label::parse)]
     pub(crate) node_labels: Vec<Label>,

@@ -1,15 +1,20 @@
 //! Converts between a KubeletConfiguration and the node's flags.
 //!
-//! A field without a flag is rejected, as upstream rejects unknown fields, so that no setting is
-//! silently ignored.
+//! A field without a flag is rejected unless it has its default, so that no setting is silently
+//! ignored.
+
+mod fixed_fields;
 
 use std::time::Duration;
 
 use clap::{ArgMatches, Args, Command, FromArgMatches};
+use knarr_yaml_core::{Error, Node, Position};
 use serde_json::{Map, Value};
 
 use crate::base::parse::duration_or_zero;
 
+pub(crate) const KIND: &str = "KubeletConfiguration";
+const MAX_ERRORS: usize = 100;
 const VERSION: &str = "kubelet.config.k8s.io/v1beta1";
 /// The fields of an entry of `shutdownGracePeriodByPodPriority`.
 const PRIORITY: &str = "priority";
@@ -21,7 +26,10 @@ enum Form {
     Number,
     /// A number; 0 means unset.
     Count,
+    /// A string; empty means unset.
     Text,
+    /// A string, and the flag's value for the empty one.
+    TextOr(&'static str),
     Switch,
     /// A list of strings.
     Texts,
@@ -39,10 +47,26 @@ enum Form {
     GracePeriods,
 }
 
+impl Form {
+    fn expected(self) -> &'static str {
+        match self {
+            Self::Number | Self::Count => "an integer",
+            Self::Text | Self::TextOr(_) => "a string; quote a number",
+            Self::Switch => "true or false",
+            Self::Texts => "a list of strings",
+            Self::Pairs(_) => "a mapping to strings without commas; quote numbers",
+            Self::Duration | Self::Seconds => "a duration such as 1m30s",
+            Self::Taints => "a list of taints with key and effect",
+            Self::ReservedMemory => "a list with numaNode and limits",
+            Self::GracePeriods => "a list with priority and shutdownGracePeriodSeconds",
+        }
+    }
+}
+
 const FIELDS: [(&str, &str, Form); 40] = [
     ("allowedUnsafeSysctls", "allowed-unsafe-sysctls", Form::Texts),
     ("clusterDNS", "cluster-dns", Form::Texts),
-    ("clusterDomain", "cluster-domain", Form::Text),
+    ("clusterDomain", "cluster-domain", Form::TextOr("")),
     ("containerRuntimeEndpoint", "container-runtime-endpoint", Form::Text),
     ("containerLogMaxFiles", "container-log-max-files", Form::Number),
     ("containerLogMaxSize", "container-log-max-size", Form::Text),
@@ -69,7 +93,7 @@ const FIELDS: [(&str, &str, Form); 40] = [
     ("registerWithTaints", "register-with-taints", Form::Taints),
     ("reservedMemory", "reserved-memory", Form::ReservedMemory),
     ("reservedSystemCPUs", "reserved-cpus", Form::Text),
-    ("resolvConf", "resolv-conf", Form::Text),
+    ("resolvConf", "resolv-conf", Form::TextOr("/dev/null")),
     ("seccompDefault", "seccomp-default", Form::Switch),
     (
         "shutdownGracePeriodByPodPriority",
@@ -86,35 +110,68 @@ const FIELDS: [(&str, &str, Form); 40] = [
     ("topologyManagerScope", "topology-manager-scope", Form::Text),
 ];
 
-/// Converts a KubeletConfiguration to flags, and returns any other file unchanged.
-///
-/// Fails if a field is unknown or has the wrong type.
-pub(crate) fn flags(file: Map<String, Value>) -> Result<Map<String, Value>, String> {
-    if file.get("kind").is_none_or(|kind| kind != "KubeletConfiguration") {
-        return Ok(file);
+/// A KubeletConfiguration as flags.
+#[derive(Default)]
+pub(crate) struct Converted {
+    /// Each flag, the position of its field, and its values; none if the default applies.
+    pub(crate) flags: Vec<(&'static str, Position, Vec<String>)>,
+    /// The fields that are unknown or unsupported, or have the wrong type.
+    pub(crate) errors: Vec<Error>,
+    /// The fields that are accepted although knarr does not follow them.
+    pub(crate) unused: Vec<String>,
+}
+
+impl Converted {
+    fn refuse(&mut self, error: impl FnOnce() -> Error) {
+        if self.errors.len() < MAX_ERRORS {
+            self.errors.push(error());
+        }
     }
-    if file.get("apiVersion").is_none_or(|version| version != VERSION) {
-        return Err(format!("apiVersion: must be {VERSION}"));
+}
+
+/// Converts a mapping whose kind is [`KIND`].
+pub(crate) fn convert(root: &Node) -> Converted {
+    let mut out = Converted::default();
+    let version = root.get("apiVersion");
+    if version.and_then(Node::text) != Some(VERSION) {
+        let at = version.unwrap_or(root).position();
+        out.refuse(|| Error::new(at, format!("apiVersion: must be {VERSION}")));
     }
-    let fields = file.into_iter().filter(|(name, _)| !["kind", "apiVersion"].contains(&&**name));
-    let fields = fields.map(|(name, value)| {
-        let row = FIELDS.iter().find(|row| row.0 == name);
-        let Some((_, flag, form)) = row else {
-            return Err(format!("{name}: unknown or unsupported field"));
-        };
-        let typed = typed(*form, &value).ok_or_else(|| format!("{name}: {value} is not valid"))?;
-        Ok(((*flag).to_owned(), typed))
-    });
-    fields.collect()
+    for (key, value) in root.entries().into_iter().flatten() {
+        let name = key.text().unwrap_or_default();
+        match FIELDS.iter().find(|row| row.0 == name) {
+            None if ["kind", "apiVersion"].contains(&name) => {}
+            None => fixed_fields::check("", key, value, &mut out),
+            Some((_, flag, form)) => match value.to_json().ok().and_then(|it| typed(*form, &it)) {
+                Some(typed) => out.flags.push((flag, key.position(), words(&typed))),
+                None => out.refuse(|| {
+                    Error::new(value.position(), format!("{name}: expected {}", form.expected()))
+                }),
+            },
+        }
+    }
+    out
+}
+
+fn words(typed: &Value) -> Vec<String> {
+    match typed {
+        Value::Null => Vec::new(),
+        Value::String(text) => vec![text.clone()],
+        Value::Array(items) => items.iter().flat_map(words).collect(),
+        other => vec![other.to_string()],
+    }
 }
 
 /// Converts a field's value to flag syntax; null if the default applies.
 fn typed(form: Form, value: &Value) -> Option<Value> {
     match form {
+        _ if value.is_null() => Some(Value::Null),
         Form::Number => value.is_i64().then(|| value.clone()),
         Form::Count if *value == 0 => Some(Value::Null),
         Form::Count => typed(Form::Number, value),
-        Form::Text => value.is_string().then(|| value.clone()),
+        Form::Text if *value == "" => Some(Value::Null),
+        Form::TextOr(empty) if *value == "" => Some(empty.into()),
+        Form::Text | Form::TextOr(_) => value.is_string().then(|| value.clone()),
         Form::Switch => value.is_boolean().then(|| value.clone()),
         Form::Texts => value.as_array()?.iter().all(Value::is_string).then(|| value.clone()),
         Form::Duration | Form::Seconds => match (duration_or_zero(value.as_str()?).ok()?, form) {
@@ -178,7 +235,7 @@ impl FromArgMatches for KubeletConfiguration {
             Some(((*name).to_owned(), untyped(*form, &values.collect::<Vec<_>>())?))
         };
         let mut fields: Map<String, Value> = FIELDS.iter().filter_map(field).collect();
-        fields.insert("kind".into(), "KubeletConfiguration".into());
+        fields.insert("kind".into(), KIND.into());
         fields.insert("apiVersion".into(), VERSION.into());
         Ok(Self(fields.into()))
     }
@@ -194,7 +251,7 @@ fn untyped(form: Form, values: &[String]) -> Option<Value> {
     let first = values.first()?;
     Some(match form {
         Form::Number | Form::Count => first.parse::<i64>().ok()?.into(),
-        Form::Text | Form::Duration => first.as_str().into(),
+        Form::Text | Form::TextOr(_) | Form::Duration => first.as_str().into(),
         Form::Switch => (first == "true").into(),
         Form::Texts => values.into(),
         Form::Seconds => format!("{first}s").into(),
@@ -239,9 +296,20 @@ mod tests {
     use super::*;
     use crate::cli::{self, Cli};
 
-    fn read(fields: &str) -> Result<Value, String> {
-        let text = format!("apiVersion: {VERSION}\nkind: KubeletConfiguration\n{fields}");
-        flags(knarr_yaml_core::Document::strict(text.as_bytes())?.decode()?).map(Value::from)
+    fn converted(text: &str) -> Converted {
+        convert(&knarr_yaml_core::Document::strict(text.as_bytes()).unwrap().root)
+    }
+
+    /// The flags, with a list's values joined by spaces, or the errors.
+    fn read(fields: &str) -> Result<Value, Vec<String>> {
+        let Converted { flags, mut errors, .. } =
+            converted(&format!("apiVersion: {VERSION}\nkind: {KIND}\n{fields}"));
+        errors.sort();
+        let value = |values: Vec<String>| json!((!values.is_empty()).then(|| values.join(" ")));
+        match errors.is_empty() {
+            true => Ok(flags.into_iter().map(|(flag, _, values)| (flag, value(values))).collect()),
+            false => Err(errors.into_iter().map(String::from).collect()),
+        }
     }
 
     #[test]
@@ -253,26 +321,44 @@ mod tests {
             reservedMemory: [{numaNode: 1, limits: {hugepages-2Mi: 2Mi, memory: 1Gi}}]\n\
             registerWithTaints: [{key: a, value: b, effect: NoSchedule}, \
             {key: c, effect: NoExecute}]";
-        let expected = json!({"max-pods": 50, "kubelet-port": null,
-            "minimum-image-ttl-seconds": 180, "cluster-dns": ["10.0.0.10"],
+        let expected = json!({"max-pods": "50", "kubelet-port": null,
+            "minimum-image-ttl-seconds": "180", "cluster-dns": "10.0.0.10",
             "eviction-hard": "memory.available<200Mi,nodefs.available<5%",
             "eviction-pressure-transition-period": null, "system-reserved": "cpu=500m",
             "topology-manager-policy-options": "max-allowable-numa-nodes=9",
-            "reserved-memory": ["1:hugepages-2Mi=2Mi,memory=1Gi"],
-            "seccomp-default": true, "register-with-taints": ["a=b:NoSchedule", "c:NoExecute"]});
+            "reserved-memory": "1:hugepages-2Mi=2Mi,memory=1Gi",
+            "seccomp-default": "true", "register-with-taints": "a=b:NoSchedule c:NoExecute"});
         assert_eq!(read(own), Ok(expected));
     }
 
     #[test]
-    fn what_nothing_keeps_is_refused() {
-        for wrong in ["maxpods: 5", "cpuCFSQuota: false", "maxPods: many", "port: '5'"] {
-            let why = read(wrong).expect_err(wrong);
-            assert!(wrong.starts_with(why.split(':').next().unwrap_or_default()), "{why}");
-        }
-        let other = json!({"kind": "KubeletConfiguration", "apiVersion": "v1"});
-        assert!(flags(other.as_object().cloned().unwrap_or_default()).is_err());
-        let own = json!({"secure-port": 7443});
-        assert_eq!(flags(own.as_object().cloned().unwrap_or_default()).map(Value::from), Ok(own));
+    fn empty_values_mean_what_they_mean_upstream() {
+        let fields = "evictionHard:\nresolvConf: ''\nstaticPodPath: ''\nimageMinimumGCAge: 1.5m\n\
+            failSwapOn: false\nsyncFrequency: 1m0s\nfeatureGates: {}\nmemorySwap:";
+        let expected = json!({"eviction-hard": null, "resolv-conf": "/dev/null",
+            "pod-manifest-path": null, "minimum-image-ttl-seconds": "90"});
+        assert_eq!(read(fields), Ok(expected));
+    }
+
+    #[test]
+    fn all_refused_fields_are_listed() {
+        let fields = "maxpods: 5\ncpuCFSQuota: false\nport: '5'\nauthentication:\n  \
+            anonymous: {enabled: true}\n  webhok: {}\nlogging: 1\nfeatureGates: {A: true}\n\
+            syncFrequency: 0\nlogging.verbosity: 0";
+        let refused = "knarr does not support this value; remove the field";
+        let expected = [
+            "line 3, column 1: unknown field `maxpods`; did you mean `maxPods`?".to_owned(),
+            format!("line 4, column 1: cpuCFSQuota: {refused}"),
+            "line 5, column 7: port: expected an integer".to_owned(),
+            format!("line 7, column 15: authentication.anonymous.enabled: {refused}"),
+            "line 8, column 3: unknown field `webhok`; did you mean `webhook`?".to_owned(),
+            "line 9, column 1: logging: expected a mapping".to_owned(),
+            format!("line 10, column 1: featureGates: {refused}"),
+            format!("line 11, column 1: syncFrequency: {refused}"),
+            "line 12, column 1: unknown field `logging.verbosity`; remove it".to_owned(),
+        ];
+        assert_eq!(read(fields).unwrap_err(), expected);
+        assert_eq!(converted("apiVersion: v1").errors.len(), 1);
     }
 
     #[test]
@@ -299,12 +385,9 @@ mod tests {
             json!({"key": "c", "value": "", "effect": "NoExecute"})
         );
         // Whoever writes that to a file gets the same node.
-        let file = own.as_object().cloned().expect("an object");
-        assert_eq!(flags_of(file)["max-pods"], 50);
-    }
-
-    fn flags_of(file: Map<String, Value>) -> Map<String, Value> {
-        flags(file).expect("it is a KubeletConfiguration")
+        let Converted { flags, errors, .. } = converted(&own.to_string());
+        assert_eq!(errors, []);
+        assert!(flags.iter().any(|(flag, _, values)| *flag == "max-pods" && *values == ["50"]));
     }
 
     /// A row that names a flag which is gone would be found by whoever has such a file.

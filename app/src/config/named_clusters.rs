@@ -65,7 +65,7 @@ pub(crate) fn settings(
     if command == "up" && rustix::process::geteuid().is_root() {
         settings.extend(choose(name, fixed)?);
     } else if command == "host" {
-        settings.extend(chosen(name));
+        settings.extend(chosen(&dir(name)).unwrap_or_default());
     }
     Ok(settings)
 }
@@ -73,8 +73,15 @@ pub(crate) fn settings(
 type Chosen = BTreeMap<String, String>;
 
 /// A cluster's allocated values; empty without the file.
-fn chosen(name: &str) -> Chosen {
-    yaml_file(dir(name).join(CHOSEN)).and_then(|document| document.decode()).unwrap_or_default()
+fn chosen(dir: &Path) -> Result<Chosen, Fatal> {
+    let file = dir.join(CHOSEN);
+    if !file.exists() {
+        return Ok(Chosen::new());
+    }
+    yaml_file(&file).and_then(|document| document.decode()).map_err(|why| {
+        let remedy = "restore it, or delete it and set the cluster's ports and ranges with flags";
+        Fatal(format!("{}: {why}; {remedy}", file.display()))
+    })
 }
 
 /// Allocates the values that are neither fixed nor allocated yet. A lock keeps two clusters from
@@ -86,9 +93,13 @@ fn choose(name: &str, fixed: &BTreeSet<&str>) -> Result<Chosen, Fatal> {
     made.map_err(|error| Fatal(format!("failed to create {}: {error}", dir.display())))?;
     let lock = File::open(BASE)?;
     rustix::fs::flock(&lock, rustix::fs::FlockOperation::LockExclusive)?;
-    let mut own = chosen(name);
+    let before = chosen(&dir)?;
+    let mut own = before.clone();
     let others = all().into_iter().filter(|other| other != name);
-    let taken: Vec<String> = others.flat_map(|other| chosen(&other).into_values()).collect();
+    let taken: Vec<String> = others
+        .filter_map(|other| chosen(&self::dir(&other)).ok())
+        .flat_map(Chosen::into_values)
+        .collect();
     let routes = routes(&fs::read_to_string("/proc/net/route").unwrap_or_default());
     let port = |ports: RangeInclusive<u16>| free_port(ports, &taken);
     let mut add = |flag: &str, value: Option<String>| -> Result<(), Fatal> {
@@ -98,7 +109,7 @@ fn choose(name: &str, fixed: &BTreeSet<&str>) -> Result<Chosen, Fatal> {
         own.insert(flag.to_owned(), value);
         Ok(())
     };
-    let is_open = |flag: &str| !fixed.contains(flag) && !chosen(name).contains_key(flag);
+    let is_open = |flag: &str| !fixed.contains(flag) && !before.contains_key(flag);
     if is_open("secure-port") {
         add("secure-port", port(SERVER_PORTS))?;
     }
@@ -164,5 +175,15 @@ mod tests {
         assert_eq!(free_range(&[], &routes).as_deref(), Some("10.66.0.0/16"));
         let taken = ["10.66.0.0/16".to_owned()];
         assert_eq!(free_range(&taken, &routes).as_deref(), Some("10.67.0.0/16"));
+    }
+
+    #[test]
+    fn damaged_allocations_are_reported() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(chosen(dir.path()).unwrap(), Chosen::new());
+        fs::write(dir.path().join(CHOSEN), "secure-port: 6444\n").unwrap();
+        assert_eq!(chosen(dir.path()).unwrap()["secure-port"], "6444");
+        fs::write(dir.path().join(CHOSEN), "secure-port: [").unwrap();
+        assert!(chosen(dir.path()).unwrap_err().0.contains("chosen.yaml: line "));
     }
 }

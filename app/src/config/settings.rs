@@ -4,15 +4,18 @@
 //! Precedence, highest first: command line, variables, the settings of the cluster selected by
 //! `--name`, drop-ins (the last by name), the configuration file.
 
+mod files;
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
-use std::{fs, io};
+use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, Command};
-use serde_json::{Map, Value};
+use knarr_gostd_core::spelling::nearest;
 
+use self::files::Files;
 use crate::base::fatal::Fatal;
-use crate::config::{kubelet_config, named_clusters};
+use crate::config::named_clusters;
+use crate::config::scalar::Scalar;
 
 /// The default of `--config`.
 pub(crate) const FILE: &str = "/etc/knarr/config.yaml";
@@ -20,10 +23,21 @@ pub(crate) const FILE: &str = "/etc/knarr/config.yaml";
 const APART: &str = "etcd";
 /// Commands that fail if the configuration exists but is unreadable: it may hold security settings.
 const SERVING: [&str; 4] = ["up", "server", "kube-apiserver", "agent"];
+/// The other commands that run until they are stopped.
+const COMPONENTS: [&str; 5] =
+    ["kube-controller-manager", "kube-scheduler", "kube-proxy", "dns", "gateway"];
+/// Commands that are needed to deal with a broken configuration. They only warn of its errors,
+/// unless those could send them to the wrong cluster.
+const TOLERANT: [&str; 8] =
+    ["down", "status", "why", "trace", "support-bundle", "version", "completion", "man"];
 /// Renamed flags, as (old, new). Files and variables may use either name; where one source has
 /// both, the new name wins.
-pub(crate) const RENAMED: [(&str, &str); 2] =
-    [("node-port", "kubelet-port"), ("drain", "stop-containers")];
+pub(crate) const RENAMED: [(&str, &str); 4] = [
+    ("node-port", "kubelet-port"),
+    ("drain", "stop-containers"),
+    ("service-cidr", "service-cluster-ip-range"),
+    ("experimental-corrupt-check-time", "corrupt-check-time"),
+];
 
 /// The environment variables that are valid UTF-8.
 pub(crate) fn environment() -> impl Iterator<Item = (String, String)> {
@@ -34,8 +48,14 @@ pub(crate) fn environment() -> impl Iterator<Item = (String, String)> {
 /// A flag's values and their source.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Setting {
-    pub(crate) values: Vec<String>,
+    pub(crate) values: Vec<Scalar>,
     pub(crate) origin: String,
+}
+
+impl Setting {
+    fn one(value: String, origin: String) -> Self {
+        Self { values: vec![value.into()], origin }
+    }
 }
 
 /// Settings by flag name.
@@ -54,7 +74,7 @@ pub(crate) struct Completed {
 impl Completed {
     /// Merges variables and files into `args`.
     ///
-    /// Fails if a file cannot be read, or has an unknown key.
+    /// Fails with a line for each file that cannot be read, and for each unknown key.
     pub(crate) fn of(
         mut root: Command,
         mut args: Vec<String>,
@@ -62,7 +82,9 @@ impl Completed {
     ) -> Result<Self, Fatal> {
         root.build();
         let (command, at) = command(&root, &args);
-        if at == 0 || command.get_name() == APART {
+        let top = args.iter().skip(1).find_map(|arg| root.find_subcommand(arg));
+        let top = top.map(Command::get_name).unwrap_or_default();
+        if at == 0 || command.get_name() == APART || top == "help" || asks_for_help(&args) {
             return Ok(Self { args, ..Self::default() });
         }
         let mut notes = Vec::new();
@@ -74,11 +96,23 @@ impl Completed {
         let own = GivenFlags::read(command, &args[1..]);
         let env = variables(env);
         let first = |name: &str, settings: &Settings| {
-            let set = || settings.get(name).and_then(|setting| setting.values.last().cloned());
-            own.values.get(name).cloned().or_else(set)
+            let set = || settings.get(name).and_then(|setting| setting.values.last());
+            own.values.get(name).cloned().or_else(|| Some(set()?.text.clone()))
         };
-        let serves = SERVING.contains(&command.get_name());
-        let mut added = files(&root, first("config", &env).map(PathBuf::from), serves)?;
+        let config = first("config", &env).map(PathBuf::from);
+        let Files { settings: mut added, errors, is_cluster_uncertain, unused } =
+            Files::read(&root, config, SERVING.contains(&top));
+        let is_misled = is_cluster_uncertain && flag(command, "data-dir").is_some();
+        if !errors.is_empty() && (is_misled || !TOLERANT.contains(&top)) {
+            return Err(Fatal(errors.join("\n")));
+        }
+        notes.extend(errors);
+        if SERVING.contains(&top) || COMPONENTS.contains(&top) {
+            notes.extend(unused.into_iter().chain(unknown_variables(&root, &env)));
+        }
+        for name in added.get_mut("name").into_iter().flat_map(|it| &mut it.values) {
+            keep_cluster_name(name, |name| named_clusters::dir(name).exists());
+        }
         let mut name = first("name", &env);
         name = name.or_else(|| first("name", &added));
         if let Some(name) = name.filter(|_| flag(command, "name").is_some()) {
@@ -86,22 +120,16 @@ impl Completed {
             added.extend(of_cluster(&name, command.get_name(), fixed)?);
         }
         added.extend(env);
-        // A server shares its configuration with the agent on its machine.
         let joins = own.values.contains_key("join") || added.contains_key("join");
         if flag(command, "join").is_some() && !joins {
-            let tokens = ["token", "token-file"].into_iter().filter_map(|name| added.remove(name));
-            notes.extend(tokens.map(|Setting { origin, .. }| {
-                format!(
-                    "ignoring the token in {origin}, which is for the agent; set `join` to join a \
-                     server"
-                )
-            }));
+            notes.extend(remove_agent_settings(&mut added));
         }
+        add_derived(command, &own, &mut added);
         added.retain(|name, _| !own.values.contains_key(name) && flag(command, name).is_some());
         let mut line = args[..at].to_vec();
         for (name, setting) in &added {
             let flag = flag(command, name).expect("others were left out");
-            line.extend(setting.values.iter().filter_map(|value| word(flag, name, value)));
+            line.extend(setting.values.iter().filter_map(|it| word(flag, name, it.for_flag(flag))));
         }
         line.extend_from_slice(&args[at..]);
         Ok(Self { args: line, added, notes })
@@ -112,6 +140,47 @@ impl Completed {
         let about = error.get(clap::error::ContextKind::InvalidArg)?.to_string();
         let name = about.trim_start_matches('-').split([' ', '=']).next()?;
         self.added.get(name).map(|setting| &*setting.origin)
+    }
+}
+
+fn asks_for_help(args: &[String]) -> bool {
+    args.iter().take_while(|arg| *arg != "--").any(|arg| arg == "--help" || arg == "-h")
+}
+
+/// Release 0.1 read `name: no` as `false`, and created the cluster's directory under that name.
+fn keep_cluster_name(name: &mut Scalar, is_cluster: impl Fn(&str) -> bool) {
+    if let Some(former) = name.former.take().filter(|it| is_cluster(it) && !is_cluster(&name.text))
+    {
+        name.text = former;
+    }
+}
+
+/// A server shares its configuration with the agent on its machine. Returns warnings.
+fn remove_agent_settings(added: &mut Settings) -> Vec<String> {
+    let settings = [("server", "server"), ("token", "token"), ("token-file", "token")];
+    let warnings = settings.into_iter().filter_map(|(name, what)| {
+        let Setting { origin, .. } = added.remove(name)?;
+        Some(format!(
+            "ignoring the {what} in {origin}, which is for `knarr agent`; this command runs its \
+             own cluster unless `join` is set"
+        ))
+    });
+    warnings.collect()
+}
+
+/// Adds the flags that the command knows under an alias, and `--former-node-name`.
+fn add_derived(command: &Command, own: &GivenFlags, added: &mut Settings) {
+    for flag in command.get_arguments() {
+        let aliases = flag.get_all_aliases().unwrap_or_default();
+        let setting = aliases.into_iter().find_map(|alias| added.remove(alias));
+        if let Some((name, setting)) = flag.get_long().zip(setting) {
+            added.entry(name.to_owned()).or_insert(setting);
+        }
+    }
+    let name = added.get("node-name").filter(|_| !own.values.contains_key("node-name"));
+    let former = name.and_then(|it| Some((it.values.last()?.former.clone()?, it.origin.clone())));
+    if let Some((former, origin)) = former {
+        added.insert("former-node-name".to_owned(), Setting::one(former, origin));
     }
 }
 
@@ -142,6 +211,12 @@ fn command<'a>(root: &'a Command, args: &[String]) -> (&'a Command, usize) {
 
 fn flag<'a>(command: &'a Command, name: &str) -> Option<&'a Arg> {
     command.get_arguments().find(|arg| arg.get_long() == Some(name))
+}
+
+/// The flags of all commands that read the configuration.
+fn all_flags(command: &Command) -> Vec<&Arg> {
+    let inner = command.get_subcommands().filter(|inner| inner.get_name() != APART);
+    command.get_arguments().chain(inner.flat_map(all_flags)).collect()
 }
 
 /// The flags on the command line, by canonical name.
@@ -182,114 +257,36 @@ fn word(flag: &Arg, name: &str, value: &str) -> Option<String> {
 
 /// `KNARR_SECURE_PORT` is `--secure-port`.
 fn variables(env: impl Iterator<Item = (String, String)>) -> Settings {
-    let named = env.filter_map(|(variable, value)| {
+    let named = env.filter(|(_, value)| !value.is_empty()).filter_map(|(variable, value)| {
         let name = variable.strip_prefix("KNARR_")?.to_lowercase().replace('_', "-");
-        Some((name, Setting { values: vec![value], origin: variable }))
+        Some((name, Setting::one(value, variable)))
     });
-    with_current_names(named.filter(|(_, setting)| setting.values != [""]).collect())
+    with_current_names(named.collect())
 }
 
-/// Reads the configuration file, then its drop-ins. Only a file named by `--config` must exist.
-fn files(root: &Command, wanted: Option<PathBuf>, serves: bool) -> Result<Settings, Fatal> {
-    // A user who may not read the file runs without it, as in `knarr status` without root.
-    let is_away = |error: &io::Error| {
-        error.kind() == io::ErrorKind::NotFound
-            || error.kind() == io::ErrorKind::PermissionDenied && !serves
-    };
-    let file = wanted.clone().unwrap_or_else(|| FILE.into());
-    let mut settings = Settings::new();
-    match fs::read(&file) {
-        Err(error) if wanted.is_none() && is_away(&error) => {}
-        read => add(root, &mut settings, &file, read)?,
-    }
-    let mut dir = file.into_os_string();
-    dir.push(".d");
-    let entries = match fs::read_dir(&dir).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
-        Err(error) if is_away(&error) => Vec::new(),
-        read => read.map_err(|error| unreadable(Path::new(&dir), &error))?,
-    };
-    let mut dropped: Vec<_> = entries
-        .iter()
-        .map(fs::DirEntry::path)
-        .filter(|path| path.extension().is_some_and(|end| end == "yaml" || end == "yml"))
-        .collect();
-    dropped.sort();
-    for file in dropped {
-        let read = fs::read(&file);
-        add(root, &mut settings, &file, read)?;
-    }
-    Ok(settings)
+/// A warning for each variable that no command reads.
+fn unknown_variables(root: &Command, env: &Settings) -> Vec<String> {
+    let flags = all_flags(root);
+    let unknown = env.iter().filter(|(name, Setting { origin, .. })| {
+        let reads =
+            |it: &&Arg| it.get_long() == Some(name) || it.get_env() == Some(origin.as_ref());
+        !flags.iter().any(reads)
+    });
+    let warnings = unknown.map(|(name, Setting { origin, .. })| {
+        let listed = flags.iter().filter(|it| !it.is_hide_set()).filter_map(|it| it.get_long());
+        let known = nearest(name, listed).map(|known| known.to_uppercase().replace('-', "_"));
+        let remedy = known.map(|known| format!("; did you mean KNARR_{known}?"));
+        format!("ignoring unknown environment variable {origin}{}", remedy.unwrap_or_default())
+    });
+    warnings.collect()
 }
 
-/// The settings from the default configuration file and the environment.
-pub(crate) fn machine(mut root: Command) -> Result<Settings, Fatal> {
+/// The usable settings from the default configuration file and the environment.
+pub(crate) fn machine(mut root: Command) -> Settings {
     root.build();
-    let mut settings = files(&root, None, false)?;
+    let mut settings = Files::read(&root, None, false).settings;
     settings.extend(variables(environment()));
-    Ok(settings)
-}
-
-fn unreadable(path: &Path, error: &io::Error) -> Fatal {
-    Fatal(format!("{}: {error}; make it readable, or name another with --config", path.display()))
-}
-
-fn add(
-    root: &Command,
-    settings: &mut Settings,
-    file: &Path,
-    read: io::Result<Vec<u8>>,
-) -> Result<(), Fatal> {
-    let bad = |why: &str| Fatal(format!("{}: {why}", file.display()));
-    let text = read.map_err(|error| unreadable(file, &error))?;
-    let tree: Option<Map<String, Value>> = knarr_yaml_core::Document::strict(&text)
-        .map_err(String::from)
-        .and_then(|it| it.decode())
-        .map_err(|why| bad(&why))?;
-    let mut tree = kubelet_config::flags(tree.unwrap_or_default()).map_err(|why| bad(&why))?;
-    for (old, new) in RENAMED {
-        if tree.contains_key(new) {
-            tree.remove(old);
-        }
-    }
-    for (key, value) in tree {
-        let name = key.trim_end_matches('+');
-        let name = RENAMED.iter().find(|(old, _)| *old == name).map_or(name, |(_, new)| new);
-        if !is_known(root, name) {
-            return Err(bad(&format!("unknown key: no command has a flag --{name}")));
-        }
-        let mut values = words(&value).ok_or_else(|| {
-            bad(&format!("{name}: expected a value or a list of values, in the syntax of --{name}"))
-        })?;
-        if key.ends_with('+') {
-            let before = settings.get(name).map(|setting| setting.values.clone());
-            values.splice(0..0, before.unwrap_or_default());
-        }
-        let origin = file.display().to_string();
-        settings.insert(name.to_owned(), Setting { values, origin });
-    }
-    Ok(())
-}
-
-fn is_known(command: &Command, name: &str) -> bool {
-    flag(command, name).is_some()
-        || command.get_subcommands().any(|inner| inner.get_name() != APART && is_known(inner, name))
-}
-
-/// Converts a YAML value to flag values.
-fn words(value: &Value) -> Option<Vec<String>> {
-    match value {
-        Value::Null => Some(Vec::new()),
-        Value::String(text) => Some(vec![text.clone()]),
-        Value::Bool(_) | Value::Number(_) => Some(vec![value.to_string()]),
-        Value::Array(list) => {
-            let inner = list.iter().map(words);
-            inner
-                .map(|words| words.filter(|words| words.len() == 1))
-                .collect::<Option<Vec<_>>>()
-                .map(|lists| lists.concat())
-        }
-        Value::Object(_) => None,
-    }
+    settings
 }
 
 fn with_current_names(mut settings: Settings) -> Settings {
@@ -309,18 +306,206 @@ fn of_cluster(name: &str, command: &str, mut fixed: BTreeSet<&str>) -> Result<Se
             fixed.insert(old);
         }
     }
-    let setting = |value| Setting { values: vec![value], origin: format!("--name {name}") };
+    let setting = |value| Setting::one(value, format!("--name {name}"));
     let flags = named_clusters::settings(name, command, &fixed)?.into_iter();
     Ok(with_current_names(flags.map(|(flag, value)| (flag, setting(value))).collect()))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use clap::{CommandFactory as _, Parser as _};
 
     use super::*;
     use crate::cli::Cli;
     use crate::cli::Command as Subcommand;
+
+    /// Merges files into a command line. The first is the configuration file, and the others are
+    /// drop-ins. Messages have paths without the directory.
+    fn merge(line: &str, files: &[(&str, &[u8])], env: &[&str]) -> Result<Completed, String> {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("c.d")).unwrap();
+        files.iter().for_each(|(name, text)| fs::write(dir.path().join(name), text).unwrap());
+        let prefix = format!("{}/", dir.path().display());
+        let args = format!("knarr {line} --config={prefix}c");
+        let args = args.split(' ').map(Into::into).collect();
+        let env =
+            env.iter().map(|it| it.split_once('=').unwrap()).map(|(k, v)| (k.into(), v.into()));
+        let mut completed =
+            Completed::of(Cli::command(), args, env).map_err(|why| why.0.replace(&prefix, ""))?;
+        completed.notes.iter_mut().for_each(|note| *note = note.replace(&prefix, ""));
+        Ok(completed)
+    }
+
+    fn with(line: &str, config: &str) -> Result<Completed, String> {
+        merge(line, &[("c", config.as_bytes())], &[])
+    }
+
+    /// The arguments that a configuration file adds.
+    fn added(command: &str, config: &str) -> String {
+        let args = with(command, config).unwrap().args;
+        Cli::try_parse_from(&args).unwrap();
+        args[2..args.len() - 1].join(" ")
+    }
+
+    #[test]
+    fn scalars_reach_their_flags_as_typed() {
+        for text in ["01", "1.10", "1e3", "n", "0x10", "Yes"] {
+            let args = with("up", &format!("node-name: {text}\ntls-san: [{text}]")).unwrap().args;
+            assert!(args.contains(&format!("--tls-san={text}")), "{args:?}");
+            let Subcommand::Up(flags) = Cli::try_parse_from(args).unwrap().command else {
+                panic!()
+            };
+            assert_eq!(flags.node.node_name.as_deref(), Some(text));
+        }
+        assert_eq!(added("up", "max-pods: 050"), "--max-pods=050");
+    }
+
+    #[test]
+    fn booleans_and_numbers_may_have_yamls_forms() {
+        let config = "anonymous-auth: no\nmax-pods: 1_000\nsecure-port: 0x1000\nselinux: Off\n\
+                      wireguard: yes\nshare-images: 1\nv: +2\n---\n";
+        let expected = "--anonymous-auth=false --max-pods=1000 --secure-port=4096 --share-images \
+                        --v=+2 --wireguard";
+        assert_eq!(added("up", config), expected);
+    }
+
+    #[test]
+    fn the_former_node_name_is_passed_on_unless_it_is_overridden() {
+        assert_eq!(added("up", "node-name: 01"), "--former-node-name=1.0 --node-name=01");
+        assert_eq!(added("up", "node-name: '01'"), "--node-name=01");
+        assert!(with("up --node-name=a", "node-name: 01").unwrap().added.is_empty());
+    }
+
+    #[test]
+    fn a_cluster_keeps_the_name_that_it_was_created_with() {
+        for (existing, expected) in
+            [(&[][..], "no"), (&["false"], "false"), (&["false", "no"], "no")]
+        {
+            let mut name = Scalar { text: "no".into(), former: Some("false".into()) };
+            keep_cluster_name(&mut name, |name| existing.contains(&name));
+            assert_eq!(name.text, expected);
+        }
+    }
+
+    #[test]
+    fn aliases_are_keys() {
+        let expected = "--service-cluster-ip-range=10.9.0.0/16";
+        assert_eq!(added("server", "service-cidr: 10.9.0.0/16"), expected);
+        assert_eq!(added("kube-proxy", "node-name: a"), "--hostname-override=a");
+        assert_eq!(
+            added("kube-proxy", "node-name: a\nhostname-override: b"),
+            "--hostname-override=b"
+        );
+        let root = Cli::command();
+        for alias in all_flags(&root).iter().flat_map(|it| it.get_all_aliases().unwrap_or_default())
+        {
+            assert!(with("up", &format!("{alias}:")).is_ok(), "add {alias} to RENAMED");
+        }
+    }
+
+    #[test]
+    fn the_errors_of_all_files_are_listed_without_values() {
+        let files: [(&str, &[u8]); 5] = [
+            (
+                "c",
+                b"token: hunter2\nnode-label: a\nmax_pods: 1\ncolour+: red\nsite: {a: hunter2}\n",
+            ),
+            ("c.d/1.yaml", b"token: hunter2\n# B\xfcro"),
+            ("c.d/2.yaml", b"K10::hunter2"),
+            ("c.d/3.yaml", b"apiVersion: v1\nkind: KubeSchedulerConfiguration"),
+            ("c.d/4.yaml", b"{token:hunter2}"),
+        ];
+        let expected = [
+            "c: line 2, column 1: unknown field `node-label`; did you mean `node-labels`?",
+            "c: line 3, column 1: unknown field `max_pods`; did you mean `max-pods`?",
+            "c: line 4, column 1: unknown field `colour`; remove it",
+            "c: line 5, column 7: expected a value or a list of values, as --site takes them",
+            "c.d/1.yaml: line 2, column 4: invalid UTF-8; save the file as UTF-8",
+            "c.d/2.yaml: line 1, column 1: expected lines of the form `flag: value`",
+            "c.d/3.yaml: line 2, column 7: --config does not take the kind \
+             KubeSchedulerConfiguration; use --scheduler-config",
+            "c.d/4.yaml: line 1, column 2: unknown field `token...`; did you mean `token`?",
+        ];
+        assert_eq!(merge("up", &files, &[]).unwrap_err().lines().collect::<Vec<_>>(), expected);
+        let many: String = (0..1000).map(|n| format!("k{n}: 1\n")).collect();
+        assert_eq!(with("up", &many).unwrap_err().lines().count(), 100);
+    }
+
+    #[test]
+    fn an_invalid_value_is_traced_to_its_line() {
+        let completed = with("up", "\nmax-pods: many").unwrap();
+        let error = Cli::try_parse_from(&completed.args).unwrap_err();
+        assert!(completed.origin(&error).unwrap().ends_with("/c, line 2"));
+    }
+
+    #[test]
+    fn an_error_stops_only_the_commands_that_it_may_mislead() {
+        for (line, config, notes) in [
+            ("up", "max_pods: 1", None),
+            ("reset", "max_pods: 1", None),
+            ("down", "max_pods: 1", Some(1)),
+            ("status", "max_pods: 1", Some(1)),
+            ("down", "data_dir: /a", None),
+            ("down", "[", None),
+            ("version", "[", Some(1)),
+            ("up --help", "[", Some(0)),
+            ("help up", "[", Some(0)),
+        ] {
+            let found = with(line, config).ok().map(|completed| completed.notes.len());
+            assert_eq!(found, notes, "{line} with {config}");
+        }
+        assert_eq!(added("down", "max_pods: 1\ndata-dir: /a"), "--data-dir=/a");
+    }
+
+    #[test]
+    fn components_warn_of_unused_files_and_variables() {
+        let files: [(&str, &[u8]); 4] =
+            [("c", b""), ("c.d/a.YAML", b""), ("c.d/b.conf", b""), ("c.d/.b.swp", b"")];
+        let env =
+            ["KNARR_MAX_POD=3", "KNARR_PULL_CREDS=a", "KNARR_DRAIN=1", "KNARR_X=hunter2", "A=b"];
+        let expected = [
+            "ignoring c.d/a.YAML: a drop-in's name ends in .yaml or .yml",
+            "ignoring c.d/b.conf: a drop-in's name ends in .yaml or .yml",
+            "ignoring unknown environment variable KNARR_MAX_POD; did you mean KNARR_MAX_PODS?",
+            "ignoring unknown environment variable KNARR_X; did you mean KNARR_V?",
+        ];
+        assert_eq!(merge("agent", &files, &env).unwrap().notes, expected);
+        assert!(merge("status", &files, &env).unwrap().notes.is_empty());
+    }
+
+    #[test]
+    fn a_new_cluster_warns_of_an_agents_server() {
+        let notes = |line| with(line, "server: https://a:6443").unwrap().notes;
+        assert!(
+            notes("up")[0].starts_with("ignoring the server in c, line 1"),
+            "{:?}",
+            notes("up")
+        );
+        assert!(notes("agent").is_empty() && notes("up --join=b").is_empty());
+    }
+
+    #[test]
+    fn a_file_may_be_utf_16_and_has_a_limit() {
+        let text: Vec<u8> =
+            "\u{feff}site: a\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
+        assert_eq!(merge("server", &[("c", &text)], &[]).unwrap().args[2], "--site=a");
+        assert!(
+            with("up", &" ".repeat((16 << 20) + 1)).unwrap_err().contains("larger than 16 MiB")
+        );
+    }
+
+    #[test]
+    fn kubeadms_kubelet_configuration_is_accepted() {
+        let config = include_str!("kubelet_config/kubeadm.yaml");
+        let expected = "--cluster-dns=10.96.0.10 --cluster-domain=cluster.local \
+                        --pod-manifest-path=/etc/kubernetes/manifests";
+        assert_eq!(added("up", config), expected);
+        let expected = "c: these fields have no effect in knarr: authentication.x509.clientCAFile, \
+                        cgroupDriver, healthzBindAddress, healthzPort";
+        assert_eq!(with("up", config).unwrap().notes, [expected]);
+    }
 
     #[test]
     fn import_name_is_the_cluster_if_there_is_one() {

@@ -4,12 +4,13 @@
 use std::collections::BTreeMap;
 
 use clap::{Arg, ArgAction, Args as _};
-use serde_json::{Map, Value};
+use knarr_yaml_core::{Error, Node};
 
 use super::EtcdFlags;
 use crate::base::fatal::Fatal;
 use crate::base::parse::yaml_file;
 use crate::config::etcd::ignored_flags::is_duration;
+use crate::config::scalar::Scalar;
 
 /// The subcommand. The binary also runs it when invoked under this name.
 const ETCD: &str = "etcd";
@@ -146,55 +147,52 @@ impl Known {
 
     fn file(&self, path: &str, notes: &mut Vec<String>) -> Result<Given, Fatal> {
         let bad = |why: String| Fatal(format!("--config-file {path}: {why}"));
-        let tree: Option<Map<String, Value>> =
-            yaml_file(path).and_then(|document| document.decode()).map_err(bad)?;
+        let root = yaml_file(path).map_err(bad)?.root;
+        if root.entries().is_none() && !root.is_null() {
+            return Err(bad(format!("{}: expected a mapping", root.position())));
+        }
+        let command = EtcdFlags::augment_args(clap::Command::new(ETCD));
         let mut given = Given::new();
-        for (name, value) in tree.into_iter().flatten().flat_map(flat) {
+        for (name, value) in root.entries().into_iter().flatten().flat_map(flat) {
+            let at = value.position();
             let Some((name, _)) = self.0.get(&name) else {
-                notes.push(format!("{path}: ignoring unknown key {name}"));
+                let error = Error::unknown_key(at, &name, self.0.keys().map(String::as_str));
+                notes.push(format!("{path}: line {}: ignoring {}", at.line, error.message));
                 continue;
             };
-            let text = written(name, &value);
-            let text =
-                text.ok_or_else(|| bad(format!("{name}: expected a value or a list of strings")))?;
-            given.insert(name.clone(), text);
+            let flag = command.get_arguments().find(|flag| flag.get_long() == Some(name));
+            let why = || bad(format!("{at}: {name}: expected a value or a list of values"));
+            given.insert(name.clone(), written(name, flag, value).ok_or_else(why)?);
         }
         Ok(given)
     }
 }
 
 /// Flattens an entry of the file to flag names: three sections map to prefixes.
-fn flat((key, value): (String, Value)) -> Vec<(String, Value)> {
-    let (prefix, allowed) = match key.as_str() {
-        "client-transport-security" => ("", "client-cert-"),
-        "peer-transport-security" => ("peer-", "peer-cert-"),
-        "socket-options" => ("socket-", ""),
-        _ => return vec![(key, value)],
+fn flat<'a>((key, value): (&Node, &'a Node)) -> Vec<(String, &'a Node)> {
+    let key = key.text().unwrap_or_default();
+    let (section, prefix, allowed) = match (key, value.entries()) {
+        ("client-transport-security", Some(section)) => (section, "", "client-cert-"),
+        ("peer-transport-security", Some(section)) => (section, "peer-", "peer-cert-"),
+        ("socket-options", Some(section)) => (section, "socket-", ""),
+        _ => return vec![(key.to_owned(), value)],
     };
-    let Value::Object(section) = value else { return vec![(key, value)] };
-    let name = |key: String| match key.starts_with("allowed-") {
+    let name = |key: &str| match key.starts_with("allowed-") {
         true => format!("{allowed}{key}"),
         false => format!("{prefix}{key}"),
     };
-    section.into_iter().map(|(key, value)| (name(key), value)).collect()
+    section.map(|(key, value)| (name(key.text().unwrap_or_default()), value)).collect()
 }
 
 /// Converts a YAML value to flag syntax. A numeric duration is in nanoseconds.
-fn written(name: &str, value: &Value) -> Option<String> {
-    Some(match value {
-        Value::Null => String::new(),
-        Value::Bool(value) => value.to_string(),
-        Value::Number(number) if is_duration(name) || DURATIONS.contains(&name) => {
-            format!("{number}ns")
-        }
-        Value::Number(number) => number.to_string(),
-        Value::String(text) => text.clone(),
-        Value::Array(values) => {
-            let words: Option<Vec<_>> = values.iter().map(Value::as_str).collect();
-            words?.join(",")
-        }
-        Value::Object(_) => return None,
-    })
+fn written(name: &str, flag: Option<&Arg>, value: &Node) -> Option<String> {
+    let json = value.to_json().unwrap_or_default();
+    if json.is_number() && (is_duration(name) || DURATIONS.contains(&name)) {
+        return Some(format!("{json}ns"));
+    }
+    let values = Scalar::all(value)?;
+    let words = values.iter().map(|it| flag.map_or(&*it.text, |flag| it.for_flag(flag)));
+    Some(words.collect::<Vec<_>>().join(","))
 }
 
 #[cfg(test)]
@@ -251,8 +249,8 @@ mod tests {
     #[test]
     fn a_file_counts_instead_of_flags_and_variables() {
         let file = tempfile::NamedTempFile::new().expect("a file can be made");
-        let text = "name: c\nlog-outputs: [stderr, /x]\nquota-backend-bytes: 5\nstrange: 1\n\
-                    grpc-keepalive-interval: 7000\nclient-transport-security:\n  auto-tls: true\n  \
+        let text = "name: 01\nlog-outputs: [stderr, /x]\nquota-backend-bytes: 5\nstrange: 1\n\
+                    grpc-keepalive-interval: 7000\nclient-transport-security:\n  auto-tls: yes\n  \
                     allowed-hostname: h\npeer-transport-security:\n  cert-file: /p\n";
         fs::write(file.path(), text).expect("it can be written");
         let path = file.path().display().to_string();
@@ -261,7 +259,7 @@ mod tests {
         assert_eq!(
             read.args[2..].join(" "),
             "--auto-tls=true --client-cert-allowed-hostname=h --grpc-keepalive-interval=7000ns \
-             --log-outputs=stderr,/x --name=c --peer-cert-file=/p --quota-backend-bytes=5"
+             --log-outputs=stderr,/x --name=01 --peer-cert-file=/p --quota-backend-bytes=5"
         );
         assert_eq!(read.notes.len(), 2, "{:?}", read.notes);
         assert_eq!(args("knarr etcd", &[("ETCD_CONFIG_FILE", &path)])[..10], *"knarr etcd");

@@ -1,0 +1,55 @@
+//! The fields of a KubeletConfiguration that knarr cannot change. Generated files spell out their
+//! zero values and defaults, which `fixed_fields.txt` lists.
+
+use knarr_yaml_core::{Error, Node};
+use serde_json::{Value, json};
+
+use super::{Converted, FIELDS};
+use crate::base::parse::duration_or_zero;
+
+/// Each field's path, and the rest of its line.
+fn rows() -> impl Iterator<Item = (&'static str, &'static str)> {
+    let lines = include_str!("fixed_fields.txt").lines();
+    let lines = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
+    lines.map(|line| line.split_once(' ').unwrap_or((line, "")))
+}
+
+/// Checks a field that has no flag. `parent` is empty, or a path that ends in a dot.
+pub(super) fn check(parent: &str, key: &Node, value: &Node, out: &mut Converted) {
+    let name = key.text().unwrap_or_default();
+    let siblings = || rows().filter_map(|(path, _)| path.strip_prefix(parent)?.split('.').next());
+    if !siblings().any(|sibling| sibling == name) {
+        let with_flags = FIELDS.iter().map(|row| row.0).filter(|_| parent.is_empty());
+        return out
+            .refuse(|| Error::unknown_key(key.position(), name, siblings().chain(with_flags)));
+    }
+    let path = format!("{parent}{name}");
+    let why = match (rows().find(|row| row.0 == path), value.entries()) {
+        (None, Some(entries)) => {
+            return entries.for_each(|(key, value)| check(&format!("{path}."), key, value, out));
+        }
+        _ if value.to_json().is_ok_and(|it| [Value::Null, json!({}), json!([])].contains(&it)) => {
+            return;
+        }
+        (None, None) => format!("{path}: expected a mapping"),
+        (Some((_, values)), _) => {
+            let (silent, unused) = values.split_once('|').unwrap_or((values, ""));
+            if is_among(value, silent) {
+                return;
+            } else if is_among(value, unused) {
+                return out.unused.push(path);
+            }
+            format!("{path}: knarr does not support this value; remove the field")
+        }
+    };
+    out.refuse(|| Error::new(key.position(), why));
+}
+
+fn is_among(value: &Node, words: &str) -> bool {
+    let Ok(value) = value.to_json() else { return false };
+    let duration = value.as_str().and_then(|text| duration_or_zero(text).ok());
+    words.split_whitespace().any(|word| {
+        value == serde_json::from_str(word).unwrap_or_else(|_| Value::from(word))
+            || duration.is_some() && word != "0" && duration == duration_or_zero(word).ok()
+    })
+}

@@ -1,0 +1,188 @@
+//! Reads the configuration file and its drop-ins, and collects the problems of all of them.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use clap::{Arg, Command};
+use knarr_gostd_core::spelling::nearest;
+use knarr_yaml_core::{Document, Error, Node, Position};
+
+use super::{FILE, RENAMED, Setting, Settings, all_flags};
+use crate::base::parse::read_file;
+use crate::config::kubelet_config;
+use crate::config::scalar::Scalar;
+
+/// The errors that are reported for one file.
+const MAX_ERRORS: usize = 100;
+/// The flags that tell a command which cluster to act on.
+const SELECTING: [&str; 3] = ["name", "data-dir", "root-dir"];
+/// The kinds of other configuration files, and the flags that take them.
+const OTHER_KINDS: [(&str, &str); 8] = [
+    ("AdmissionConfiguration", "admission-control-config-file"),
+    ("AuthenticationConfiguration", "authentication-config"),
+    ("AuthorizationConfiguration", "authorization-config"),
+    ("Config", "kubeconfig"),
+    ("CredentialProviderConfig", "image-credential-provider-config"),
+    ("EncryptionConfiguration", "encryption-provider-config"),
+    ("KubeSchedulerConfiguration", "scheduler-config"),
+    ("Policy", "audit-policy-file"),
+];
+
+/// What the files hold.
+#[derive(Default)]
+pub(super) struct Files {
+    pub(super) settings: Settings,
+    /// A line for each file or key that cannot be used.
+    pub(super) errors: Vec<String>,
+    /// Whether an error may have cost one of the [`SELECTING`] flags.
+    pub(super) is_cluster_uncertain: bool,
+    /// Warnings about files and fields that have no effect.
+    pub(super) unused: Vec<String>,
+}
+
+impl Files {
+    /// Reads the configuration file, then its drop-ins. Only a file named by `--config` must exist.
+    pub(super) fn read(root: &Command, wanted: Option<PathBuf>, serves: bool) -> Self {
+        // A user who may not read the file runs without it, as in `knarr status` without root.
+        let is_away = |error: &io::Error| {
+            error.kind() == io::ErrorKind::NotFound
+                || error.kind() == io::ErrorKind::PermissionDenied && !serves
+        };
+        let file = wanted.clone().unwrap_or_else(|| FILE.into());
+        let (mut files, flags) = (Self::default(), all_flags(root));
+        match read_file(&file) {
+            Err(error) if wanted.is_none() && is_away(&error) => {}
+            read => files.add(&flags, &file, read),
+        }
+        let mut dir = file.into_os_string();
+        dir.push(".d");
+        match list(Path::new(&dir)) {
+            Ok(paths) => paths.iter().for_each(|path| files.add_drop_in(&flags, path)),
+            Err(error) if is_away(&error) => {}
+            Err(error) => files.refuse(Path::new(&dir), &unreadable(&error)),
+        }
+        files
+    }
+
+    fn add_drop_in(&mut self, flags: &[&Arg], file: &Path) {
+        if file.extension().is_some_and(|end| end == "yaml" || end == "yml") {
+            self.add(flags, file, read_file(file));
+        // Editors and ConfigMap volumes leave hidden entries.
+        } else if !file.file_name().unwrap_or_default().as_encoded_bytes().starts_with(b".") {
+            let file = file.display();
+            self.unused.push(format!("ignoring {file}: a drop-in's name ends in .yaml or .yml"));
+        }
+    }
+
+    fn add(&mut self, flags: &[&Arg], file: &Path, read: io::Result<Vec<u8>>) {
+        let root = match read.map_err(|error| unreadable(&error)).and_then(|it| parse(&it)) {
+            Ok(root) => root,
+            Err(why) => return self.refuse(file, &why),
+        };
+        let mut errors = match root.get("kind") {
+            Some(_) => self.add_kubelet_configuration(file, &root),
+            None => self.add_flags(flags, file, &root),
+        };
+        errors.sort();
+        self.errors.extend(errors.iter().map(|error| format!("{}: {error}", file.display())));
+    }
+
+    fn refuse(&mut self, file: &Path, why: &str) {
+        self.errors.push(format!("{}: {why}", file.display()));
+        self.is_cluster_uncertain = true;
+    }
+
+    fn add_kubelet_configuration(&mut self, file: &Path, root: &Node) -> Vec<Error> {
+        let kubelet_config::Converted { flags, errors, unused } = kubelet_config::convert(root);
+        for (name, at, values) in flags {
+            self.set(name, values.into_iter().map(Scalar::from).collect(), file, at);
+        }
+        if !unused.is_empty() {
+            let (file, fields) = (file.display(), unused.join(", "));
+            self.unused.push(format!("{file}: these fields have no effect in knarr: {fields}"));
+        }
+        errors
+    }
+
+    fn add_flags(&mut self, flags: &[&Arg], file: &Path, root: &Node) -> Vec<Error> {
+        let mut errors = Vec::new();
+        for (key, value) in root.entries().into_iter().flatten() {
+            let (text, at) = (key.text().unwrap_or_default(), key.position());
+            let name = text.trim_end_matches('+');
+            let name = match RENAMED.iter().find(|(old, _)| *old == name) {
+                Some((old, new)) if *old == text && root.get(new).is_some() => continue,
+                Some((_, new)) => new,
+                None => name,
+            };
+            if errors.len() == MAX_ERRORS {
+                self.is_cluster_uncertain = true;
+                break;
+            } else if !flags.iter().any(|flag| flag.get_long() == Some(name)) {
+                let listed = flags.iter().filter(|flag| !flag.is_hide_set());
+                let error = Error::unknown_key(at, name, listed.filter_map(|flag| flag.get_long()));
+                self.is_cluster_uncertain |= name.len() < 20 && nearest(name, SELECTING).is_some();
+                errors.push(error);
+            } else if let Some(mut values) = Scalar::all(value) {
+                if let Some(before) = self.settings.get(name).filter(|_| text.ends_with('+')) {
+                    values.splice(0..0, before.values.clone());
+                }
+                self.set(name, values, file, at);
+            } else {
+                self.is_cluster_uncertain |= SELECTING.contains(&name);
+                let why = format!("expected a value or a list of values, as --{name} takes them");
+                errors.push(Error::new(value.position(), why));
+            }
+        }
+        errors
+    }
+
+    fn set(&mut self, name: &str, values: Vec<Scalar>, file: &Path, at: Position) {
+        let origin = format!("{}, line {}", file.display(), at.line);
+        self.settings.insert(name.to_owned(), Setting { values, origin });
+    }
+}
+
+fn list(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let paths = fs::read_dir(dir)?.map(|entry| Ok(entry?.path()));
+    let mut paths = paths.collect::<io::Result<Vec<_>>>()?;
+    paths.sort();
+    Ok(paths)
+}
+
+fn unreadable(error: &io::Error) -> String {
+    format!("{error}; make it readable, or name another with --config")
+}
+
+/// The root of a file that is empty, has flags as its keys, or is a KubeletConfiguration.
+fn parse(bytes: &[u8]) -> Result<Node, String> {
+    let root = Document::strict(bytes)?.root;
+    if root.entries().is_none() && !root.is_null() {
+        return Err(Error::new(root.position(), "expected lines of the form `flag: value`").into());
+    }
+    let Some(kind) = root.get("kind").filter(|kind| kind.text() != Some(kubelet_config::KIND))
+    else {
+        return Ok(root);
+    };
+    let why = match OTHER_KINDS.iter().find(|(name, _)| kind.text() == Some(name)) {
+        Some((name, flag)) => format!("--config does not take the kind {name}; use --{flag}"),
+        None => format!("unsupported kind; use flag names as keys, or a {}", kubelet_config::KIND),
+    };
+    Err(Error::new(kind.position(), why).into())
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory as _;
+
+    use super::*;
+    use crate::cli::Cli;
+
+    #[test]
+    fn remedies_name_flags_that_exist() {
+        let root = Cli::command();
+        let flags: Vec<_> = all_flags(&root).into_iter().filter_map(Arg::get_long).collect();
+        for flag in OTHER_KINDS.map(|(_, flag)| flag).iter().chain(&SELECTING) {
+            assert!(flags.contains(flag), "{flag}");
+        }
+    }
+}
