@@ -75,19 +75,20 @@ impl KubeconfigOwner {
 }
 
 /// The configuration that kubectl would use, else the admin kubeconfig, else the Pod's
-/// ServiceAccount; `None` if there is none.
-pub(crate) fn in_use() -> Result<Option<Kubeconfig>, Fatal> {
+/// ServiceAccount; `None` if there is none. An empty `context` selects the current one.
+pub(crate) fn in_use(context: &str) -> Result<Option<Kubeconfig>, Fatal> {
     let sudo_file = KubeconfigOwner::of_this_process().filter(|it| it.user.is_some());
     let sources = Sources::find(&System, "");
     // Otherwise the default file would be relative to the working directory.
     let is_located = KubeconfigOwner::of_this_process().is_some();
     let admin = knarr_paths::kubeconfig(Path::new("/var/lib/knarr"));
     let config = match sudo_file.map(|owner| owner.file) {
-        Some(file) if file.exists() => read_for_sudo_user(&file)?,
+        Some(file) if file.exists() => read_for_sudo_user(&file, context)?,
         None if is_located && sources.files().iter().any(|file| Path::new(file).exists()) => {
-            read_merged(&sources)?
+            read_merged(&sources, context)?
         }
-        _ if admin.exists() => Kubeconfig::read(&admin)?,
+        _ if admin.exists() => read(&admin, context)?,
+        _ if !context.is_empty() => return Ok(None),
         _ => match Kubeconfig::in_cluster() {
             Err(Error::Empty) => return Ok(None),
             config => config?,
@@ -96,19 +97,23 @@ pub(crate) fn in_use() -> Result<Option<Kubeconfig>, Fatal> {
     Ok(Some(config))
 }
 
+fn read(file: &Path, context: &str) -> Result<Kubeconfig, Error> {
+    Kubeconfig::load(&Sources::Explicit(file.to_string_lossy().into_owned()), context)
+}
+
 /// A broken file later in `$KUBECONFIG` does not matter if the first one is complete.
-fn read_merged(sources: &Sources) -> Result<Kubeconfig, Error> {
-    Kubeconfig::load(sources).or_else(|error| {
+fn read_merged(sources: &Sources, context: &str) -> Result<Kubeconfig, Error> {
+    Kubeconfig::load(sources, context).or_else(|error| {
         let [first, _, ..] = sources.files() else { return Err(error) };
-        let Ok(config) = Kubeconfig::read(Path::new(first)) else { return Err(error) };
+        let Ok(config) = read(Path::new(first), context) else { return Err(error) };
         tracing::warn!(%error, "failed to merge the kubeconfig files; using only {first}");
         Ok(config)
     })
 }
 
 /// Another user's file must not make root run a program or send a file to a server.
-fn read_for_sudo_user(file: &Path) -> Result<Kubeconfig, Fatal> {
-    let config = Kubeconfig::read(file)?;
+fn read_for_sudo_user(file: &Path, context: &str) -> Result<Kubeconfig, Fatal> {
+    let config = read(file, context)?;
     if config.auth.plugin.is_some() || config.auth.token_file.is_some() {
         return Err(Fatal(format!(
             "{} uses a credential plugin or a token file; run this without sudo, or set \
@@ -120,11 +125,11 @@ fn read_for_sudo_user(file: &Path) -> Result<Kubeconfig, Fatal> {
 }
 
 /// The file of `--kubeconfig`, else [`in_use`].
-pub(crate) fn load(flag: Option<&Path>) -> Result<Kubeconfig, Fatal> {
+pub(crate) fn load(flag: Option<&Path>, context: &str) -> Result<Kubeconfig, Fatal> {
     let missing = "found no kubeconfig that this user can read; set --kubeconfig, or use sudo";
     match flag {
-        Some(file) => Ok(Kubeconfig::read(file)?),
-        None => in_use()?.ok_or_else(|| Fatal(missing.to_owned())),
+        Some(file) => Ok(read(file, context)?),
+        None => in_use(context)?.ok_or_else(|| Fatal(missing.to_owned())),
     }
 }
 
@@ -383,7 +388,7 @@ mod tests {
         let good = file("good", &Kubeconfig::new("https://one", "CA").render("knarr"));
         let broken = file("broken", "a: [");
         let read =
-            |files: [&String; 2]| read_merged(&Sources::List(files.map(String::clone).into()));
+            |files: [&String; 2]| read_merged(&Sources::List(files.map(String::clone).into()), "");
         assert!(read([&broken, &good]).is_err());
         assert_eq!(read([&good, &broken]).expect("the first file").server, "https://one");
     }
@@ -431,6 +436,7 @@ mod tests {
             ("config", "", false),
             ("a.yaml", r#"{"users": []}"#, true),
             ("b", "users: []", false),
+            ("c", "users: []\n---\n", false),
         ] {
             let file = dir.path().join(name);
             fs::write(&file, before).expect("written");
@@ -442,5 +448,17 @@ mod tests {
         fs::write(&file, "users:\n- user: {token: hunter2\n  x: [").expect("written");
         let error = merge(&file, &own).expect_err("it does not parse").0;
         assert!(!error.contains("hunter2"), "{error}");
+    }
+
+    #[test]
+    fn a_context_can_be_selected() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let text = "current-context: a\nclusters:\n- {name: a, cluster: {server: 'https://a'}}\n\
+            - {name: b, cluster: {server: 'https://b'}}\ncontexts:\n\
+            - {name: a, context: {cluster: a}}\n- {name: b, context: {cluster: b}}\n---\n";
+        fs::write(&file, text).expect("written");
+        let server = |context| load(Some(file.path()), context).ok().map(|config| config.server);
+        let expected = [Some("https://a".to_owned()), Some("https://b".to_owned()), None];
+        assert_eq!(["", "b", "c"].map(server), expected);
     }
 }

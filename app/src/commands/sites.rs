@@ -64,7 +64,7 @@ pub(crate) async fn run(flags: SitesFlags) -> Result<(), Fatal> {
         Some(file) => ask_api(&Kubeconfig::read(file)?).await?,
         None => match ask(&flags.data_dir, Request::Sites, "").await {
             Err(error) if flags.data_dir == Path::new(DATA_DIR) => {
-                let config = kubeconfig::in_use()?.ok_or(error)?;
+                let config = kubeconfig::in_use("")?.ok_or(error)?;
                 eprintln!("No member is running on this machine; querying {}", config.server);
                 ask_api(&config).await?
             }

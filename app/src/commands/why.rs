@@ -37,6 +37,9 @@ pub(crate) struct DiagnosisFlags {
     /// Path to the kubeconfig file [default: kubectl's, else the admin kubeconfig].
     #[arg(long, value_name = "FILE")]
     pub(crate) kubeconfig: Option<PathBuf>,
+    /// Name of the kubeconfig context [default: the current context].
+    #[arg(long, value_name = "NAME")]
+    pub(crate) context: Option<String>,
     /// Output format.
     #[arg(long, short, value_enum, default_value_t = Format::Text)]
     pub(crate) output: Format,
@@ -63,7 +66,10 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     pub(crate) fn connect(flags: &DiagnosisFlags) -> Result<Self, Fatal> {
-        let config = kubeconfig::load(flags.kubeconfig.as_deref())?;
+        let config = kubeconfig::load(
+            flags.kubeconfig.as_deref(),
+            flags.context.as_deref().unwrap_or_default(),
+        )?;
         let client = Client::connect(&config)?;
         let namespaces = [flags.namespace.clone().unwrap_or_default(), config.namespace];
         let namespace = namespaces.into_iter().find(|it| !it.is_empty());

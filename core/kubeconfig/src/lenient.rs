@@ -19,11 +19,20 @@ use crate::selection::{Overrides, Selection};
 
 const SECTIONS: [&str; 3] = ["clusters", "users", "contexts"];
 
-/// The connection of the current context. It does not fall back to the Pod's ServiceAccount, so a
-/// file that is being rewritten cannot change a component's identity.
-pub fn load_leniently(host: &dyn Host, sources: &Sources) -> Result<ClientConfig, Error> {
+/// The connection of a context; of the current one if `context` is empty. It does not fall back to
+/// the Pod's ServiceAccount, so a file that is being rewritten cannot change a component's
+/// identity.
+pub fn load_leniently(
+    host: &dyn Host,
+    sources: &Sources,
+    context: &str,
+) -> Result<ClientConfig, Error> {
     let mut unreadable = Vec::new();
-    let config = sources.load_with(host, &mut |tree| decode(tree, &mut unreadable), join_path)?;
+    let mut config =
+        sources.load_with(host, &mut |tree| decode(tree, &mut unreadable), join_path)?;
+    if !context.is_empty() {
+        config.current_context = context.into();
+    }
     let mut selection = Selection::new(&config, &Overrides::default())?;
     let in_use = [&selection.context.cluster, &selection.context.user, &config.current_context];
     for entry in unreadable {

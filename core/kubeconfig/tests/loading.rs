@@ -37,7 +37,7 @@ fn a_pod_uses_its_service_account_unless_a_server_is_named() {
 fn lenient(tree: &Value) -> Result<ClientConfig, Error> {
     let mut host = pod();
     host.write("config", tree.to_string());
-    load_leniently(&host, &Sources::Explicit("config".into()))
+    load_leniently(&host, &Sources::Explicit("config".into()), "")
 }
 
 #[test]

@@ -70,16 +70,17 @@ impl Kubeconfig {
     /// # Errors
     /// As [`Kubeconfig::load`].
     pub fn read(path: &Path) -> Result<Self, Error> {
-        Self::load(&Sources::Explicit(path.to_string_lossy().into_owned()))
+        Self::load(&Sources::Explicit(path.to_string_lossy().into_owned()), "")
     }
 
-    /// Reads the current context of merged files, and logs the settings that have no effect.
+    /// Reads a context of merged files, the current one if `context` is empty. Logs the settings
+    /// that have no effect.
     ///
     /// # Errors
     /// A file cannot be read, or the context is invalid. The text names the files.
-    pub fn load(sources: &Sources) -> Result<Self, Error> {
+    pub fn load(sources: &Sources, context: &str) -> Result<Self, Error> {
         let files = sources.files().join(":");
-        let mut config = load_leniently(&System, sources).map_err(|error| {
+        let mut config = load_leniently(&System, sources, context).map_err(|error| {
             let why = error.to_string();
             Error::Other(if why.contains(&files) { why } else { format!("{files}: {why}") })
         })?;
