@@ -97,11 +97,12 @@ fn the_series_of_kube_prometheus_exist() {
 #[test]
 fn the_metrics_of_controllers_and_scheduler_need_permission() {
     alone(|machine| {
-        let _up = machine.up();
+        let up = machine.start("up @data @root @kubeconfig --component-bind-address 0.0.0.0");
+        up.line("readiness", |line| line.starts_with("Ready"));
         let bearer = format!("Authorization: Bearer {}", token(machine, "stranger"));
         for port in [10257, 10259] {
             let code = |scheme: &str, header: &str| {
-                let url = format!("{scheme}://127.0.0.1:{port}/metrics");
+                let url = format!("{scheme}://127.0.0.2:{port}/metrics");
                 curl(&["-o", "/dev/null", "-w", "%{http_code}", "-H", header, &url])
             };
             assert_eq!(code("https", "Accept: */*"), "401");

@@ -6,16 +6,15 @@ use std::path::PathBuf;
 use clap::Args;
 use knarr_api_core::ip::Cidr;
 use knarr_informer::Informers;
-use knarr_kube_proxy::{ProxyConfig, ProxyListeners};
+use knarr_kube_proxy::{Listener, ProxyConfig, ProxyListeners};
 use knarr_paths::NodePaths;
-use tokio::net::TcpListener;
 
 use crate::base::address::host_name;
 use crate::base::fatal::Fatal;
 use crate::base::process::ShutdownSignal;
 use crate::components::connection::connect;
 use crate::components::health;
-use crate::config::monitoring::{ListenAddress, PROXY_HEALTH_PORT, PROXY_METRICS_PORT};
+use crate::config::monitoring::{InUse, ListenAddress, PROXY_HEALTH_PORT, PROXY_METRICS_PORT};
 
 const HEALTHZ: &str = "0.0.0.0:10256";
 const METRICS: &str = "127.0.0.1:10249";
@@ -51,14 +50,15 @@ async fn listen(
     flag: &'static str,
     text: &str,
     (default, port): (&str, u16),
-) -> Result<Option<TcpListener>, Fatal> {
+) -> Result<Option<Listener>, Fatal> {
     if text.is_empty() {
         return Ok(None);
     }
     let bare = || text.parse().map(|ip| SocketAddr::new(ip, port));
     let invalid = |_| Fatal(format!("{flag}: invalid address {text:?}: expected IP or IP:PORT"));
     let address = text.parse().or_else(|_| bare()).map_err(invalid)?;
-    health::listen(ListenAddress { address, flag: (text != default).then_some(flag) }).await
+    let if_in_use = if text == default { InUse::Wait } else { InUse::Fail(flag) };
+    health::listen(ListenAddress { address, if_in_use }).await
 }
 
 pub(crate) async fn run(flags: ProxyFlags, shutdown: ShutdownSignal) -> Result<(), Fatal> {

@@ -4,7 +4,7 @@
 //! read metrics. A standalone component also serves plain HTTP without authentication on the same
 //! port, which existing scrapers rely on.
 
-use std::io::ErrorKind;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use hyper::{Request, Response};
 use knarr_client::Client;
 use knarr_controller_manager::Gauges;
 use knarr_http::{Authorizer, Refusal, serve_connection};
+use knarr_kube_proxy::Listener;
 use knarr_metrics::{CONTENT_TYPE, health_checked, slis_page};
 use knarr_pki::{Clients, Identity};
 use serde_json::json;
@@ -21,35 +22,50 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 
 use crate::base::fatal::Fatal;
-use crate::config::monitoring::ListenAddress;
+use crate::config::monitoring::{InUse, ListenAddress};
 
 /// Connections served at the same time; more wait.
 const MAX_CONNECTIONS: usize = 64;
 const HANDSHAKE: Duration = Duration::from_secs(10);
+const REBIND: Duration = Duration::from_secs(1);
 /// The first byte of a TLS connection.
 const TLS_HANDSHAKE: u8 = 22;
 
-/// Binds a health or metrics port. A default address that another process has is skipped, so that
-/// several clusters and components can share a machine.
+/// Binds a health or metrics port.
 pub(crate) async fn listen(
-    ListenAddress { address, flag }: ListenAddress,
-) -> Result<Option<TcpListener>, Fatal> {
+    ListenAddress { address, if_in_use }: ListenAddress,
+) -> Result<Option<Listener>, Fatal> {
     if address.port() == 0 {
         return Ok(None);
     }
-    match TcpListener::bind(address).await {
-        Ok(listener) => Ok(Some(listener)),
-        Err(error) if flag.is_none() && error.kind() == ErrorKind::AddrInUse => {
-            info!(%address, "not serving health checks and metrics: the address is in use");
+    let error = match TcpListener::bind(address).await {
+        Ok(listener) => return Ok(Some(Box::pin(std::future::ready(listener)))),
+        Err(error) => error,
+    };
+    match if_in_use {
+        InUse::Fail(flag) => Err(Fatal(format!(
+            "failed to serve health checks and metrics on {address}: {error}; choose another {flag}"
+        ))),
+        InUse::Skip => {
+            info!(%address, %error, "not serving health checks and metrics");
             Ok(None)
         }
-        Err(error) => Err(Fatal(format!(
-            "failed to serve health checks and metrics on {address}: {error}; choose another {}",
-            flag.unwrap_or("address")
-        ))),
+        InUse::Wait => {
+            warn!(%address, %error, "failed to serve health checks and metrics; will retry");
+            Ok(Some(Box::pin(bind_when_free(address))))
+        }
+    }
+}
+
+async fn bind_when_free(address: SocketAddr) -> TcpListener {
+    loop {
+        tokio::time::sleep(REBIND).await;
+        if let Ok(listener) = TcpListener::bind(address).await {
+            return listener;
+        }
     }
 }
 
@@ -88,9 +104,9 @@ pub(crate) async fn bind(
     Ok(serve(listener, Arc::new(Server { subject, authorizer: Authorizer::default(), tls })))
 }
 
-async fn serve(listener: Option<TcpListener>, server: Arc<Server>) {
+async fn serve(listener: Option<Listener>, server: Arc<Server>) {
     let Some(listener) = listener else { return std::future::pending().await };
-    let mut connections = JoinSet::new();
+    let (listener, mut connections) = (listener.await, JoinSet::new());
     loop {
         tokio::select! {
             accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
@@ -177,11 +193,15 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_port_in_use_is_an_error_only_if_a_flag_chose_it() {
+    async fn a_port_in_use_fails_or_is_skipped_or_awaited() {
         let taken = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = taken.local_addr().expect("it is bound");
-        assert!(matches!(listen(ListenAddress { address, flag: None }).await, Ok(None)));
-        let chosen = listen(ListenAddress { address, flag: Some("--health-port") }).await;
-        assert!(chosen.expect_err("the port is taken").0.contains("--health-port"));
+        let listen = |if_in_use| listen(ListenAddress { address, if_in_use });
+        assert!(matches!(listen(InUse::Skip).await, Ok(None)));
+        let failed = listen(InUse::Fail("--health-port")).await;
+        assert!(failed.err().expect("the port is taken").0.contains("--health-port"));
+        let Ok(Some(later)) = listen(InUse::Wait).await else { panic!("it does not wait") };
+        drop(taken);
+        assert_eq!(later.await.local_addr().ok(), Some(address));
     }
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use crate::config::monitoring::ListenAddress;
+use crate::config::monitoring::{InUse, ListenAddress};
 
 /// Flags shared by the standalone controller manager and scheduler.
 #[derive(Clone, Debug, Args)]
@@ -34,6 +34,7 @@ impl HealthFlags {
     pub(crate) fn address(&self, default_port: u16) -> ListenAddress {
         let address = SocketAddr::new(self.bind_address, self.health_port.unwrap_or(default_port));
         let is_default = self.health_port.is_none() && self.bind_address.is_loopback();
-        ListenAddress { address, flag: (!is_default).then_some("--bind-address or --health-port") }
+        let fail = InUse::Fail("--bind-address or --health-port");
+        ListenAddress { address, if_in_use: if is_default { InUse::Wait } else { fail } }
     }
 }

@@ -8,6 +8,7 @@ pub(crate) const CONTROLLER_MANAGER_PORT: u16 = 10257;
 pub(crate) const SCHEDULER_PORT: u16 = 10259;
 pub(crate) const PROXY_HEALTH_PORT: u16 = 10256;
 pub(crate) const PROXY_METRICS_PORT: u16 = 10249;
+const FLAG: &str = "--component-bind-address";
 
 /// The flag of `knarr up`, `server` and `agent` for the components that they contain.
 #[derive(Clone, Copy, Debug, Args)]
@@ -22,10 +23,17 @@ pub(crate) struct MonitoringFlags {
 }
 
 impl MonitoringFlags {
+    /// Passes the flag to a local node, unless it is an address that only the host has.
+    pub(crate) fn add_to(self, command: &mut std::process::Command) {
+        if let Some(ip) = self.component_bind_address.filter(IpAddr::is_unspecified) {
+            command.arg(FLAG).arg(ip.to_string());
+        }
+    }
+
     pub(crate) fn addresses(self) -> ComponentAddresses {
         let ip = self.component_bind_address.unwrap_or(Ipv4Addr::LOCALHOST.into());
-        let flag = self.component_bind_address.map(|_| "--component-bind-address");
-        let at = |port| ListenAddress { address: SocketAddr::new(ip, port), flag };
+        let if_in_use = self.component_bind_address.map_or(InUse::Skip, |_| InUse::Fail(FLAG));
+        let at = |port| ListenAddress { address: SocketAddr::new(ip, port), if_in_use };
         ComponentAddresses {
             controller_manager: at(CONTROLLER_MANAGER_PORT),
             scheduler: at(SCHEDULER_PORT),
@@ -48,6 +56,16 @@ pub(crate) struct ComponentAddresses {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ListenAddress {
     pub(crate) address: SocketAddr,
-    /// The flag that chose it; `None` for a default.
-    pub(crate) flag: Option<&'static str>,
+    pub(crate) if_in_use: InUse,
+}
+
+/// What to do if another process has the address.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum InUse {
+    /// Fail, and name the flag that chose the address.
+    Fail(&'static str),
+    /// Run without the endpoint, so that several clusters can share a machine.
+    Skip,
+    /// Run, and bind the address once it is free: the process may be the one being replaced.
+    Wait,
 }

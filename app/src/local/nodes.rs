@@ -172,6 +172,7 @@ impl ChildConfig<'_> {
         }
         // With "=": it may be negative.
         command.arg(format!("--container-log-max-size={}", node.container_log_max_size));
+        self.flags.server.monitoring.add_to(&mut command);
         node.host_network.add_to(&mut command);
         node.resources.add_to(&mut command);
         node.credential_providers.add_to(&mut command);

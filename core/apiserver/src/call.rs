@@ -136,6 +136,8 @@ pub(crate) async fn serve(exchange: Exchange, mut request: Request) -> Response 
         Err(Status::internal("authorization checks changed on every attempt"))
     };
     let mut response = answer.await.unwrap_or_else(Response::from);
+    // Whoever may not use a resource must not create its series.
+    let labels = if response.code == 403 { labels.without_resource() } else { labels };
     (response.flow, response.labels) = (flow, labels);
     audit::answered(&exchange.world(), &response);
     response

@@ -46,6 +46,10 @@ impl RequestLabels {
         Self { verb, kind, subresource, scope, is_dry_run: info.query.has("dryRun") }
     }
 
+    pub(crate) fn without_resource(self) -> Self {
+        Self { verb: self.verb, ..Self::default() }
+    }
+
     /// The values of component, verb, group, version, resource, subresource, scope and dry_run.
     pub fn values(&self) -> [&str; 8] {
         let names = self.kind.as_ref().map(|kind| [&*kind.group, &*kind.version, &*kind.plural]);

@@ -91,3 +91,18 @@ fn every_parameter_takes_any_value() {
         check(&mut cluster, &targets[pick(0) % targets.len()], &query);
     });
 }
+
+#[test]
+fn metrics_name_only_resources_that_are_served_and_allowed() {
+    let mut cluster = Cluster::new();
+    for (user, path, expected) in [
+        ("admin system:masters", PODS.to_owned(), "LIST,,v1,pods,,namespace,"),
+        ("admin system:masters", format!("{POD}/status"), "GET,,v1,pods,status,resource,"),
+        ("admin system:masters", format!("{POD}/invented"), "GET,,,,,resource,"),
+        ("-", PODS.to_owned(), "LIST,,,,,,"),
+    ] {
+        let response =
+            cluster.respond(&Sent { user: user.into(), ..Sent::new(Method::Get, &path) });
+        assert_eq!(response.labels.values()[1..].join(","), expected);
+    }
+}

@@ -78,11 +78,19 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let resource = key.resource;
     let Some(row) = view.get(resource, &key.object) else { return Plan::none() };
     match row.meta.deleting() {
+        true if !row.meta.finalizers.is_empty() && is_starting(view, ctx) => Plan::view_is_behind(),
         true if row.meta.has_finalizer(ORPHAN) => orphan(view, resource, row),
         true if row.meta.has_finalizer(FOREGROUND) => wait_for_dependents(view, resource, row),
         true => Plan::none(),
         false => follow_owners(view, resource, row, ctx),
     }
+}
+
+/// Whether dependents may be missing from the cache, because a custom or aggregated resource has
+/// not been listed yet. One that cannot be listed holds nothing up for long.
+fn is_starting(view: &InformerCache, ctx: &Ctx<'_>) -> bool {
+    let is_unlisted = |kind: &KindRow| view.watches(kind.resource) && !view.synced(kind.resource);
+    ctx.now.duration_since(ctx.since).as_secs() < 30 && ctx.config.kinds.iter().any(is_unlisted)
 }
 
 /// Where an owner is; `None` for kinds that nobody here knows.

@@ -17,7 +17,7 @@ use knarr_reconcile_core::{
 use serde_json::{Value, json};
 
 use crate::fields::{NAMESPACES, PODS, items, stamp};
-use crate::namespace_aggregated::{Content, delete_content};
+use crate::namespace_aggregated::{Content, aggregated_versions, delete_content};
 use crate::service_account::namespace_of;
 
 const FINALIZER: &str = "kubernetes";
@@ -71,12 +71,14 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
         return Plan::none().again_after(GRACE_PERIOD.saturating_sub(age));
     }
     let name = &row.key.name;
+    let remote = aggregated_versions(view);
     let resources: Vec<Resource> = ctx
         .config
         .kinds
         .iter()
         .filter(|kind| kind.namespaced && view.watches(kind.resource))
         .map(|kind| kind.resource)
+        .filter(|resource| !remote.iter().any(|version| version == resource.api_version))
         .collect();
     let left: Vec<(Resource, &CachedObject)> = resources
         .iter()
@@ -89,7 +91,7 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let writes: Vec<Write> = doomed.map(|(resource, row)| Write::delete(*resource, row)).collect();
     let aggregated = match pods_left || !writes.is_empty() {
         true => Content::default(),
-        false => match delete_content(view, name, ctx) {
+        false => match delete_content(&remote, name, ctx) {
             Ok(content) => content,
             Err(asks) => return Plan::ask(asks),
         },
@@ -100,7 +102,11 @@ fn reconcile(view: &InformerCache, key: &Key, ctx: &Ctx<'_>) -> Plan {
     let conditions = conditions(row, &left, &aggregated, ctx);
     let status = Write::status(NAMESPACES, row, &json!({"conditions": conditions}));
     let plan = Plan::writes(status.into_iter().collect()).then(writes);
-    if aggregated.is_empty() { plan } else { plan.back_off(POLL) }
+    match (aggregated.is_empty(), aggregated.has_deleted) {
+        (true, _) => plan,
+        (false, true) => plan.again_after(POLL),
+        (false, false) => plan.back_off(POLL),
+    }
 }
 
 /// Lets the namespace go, once the server has nothing in it either.

@@ -14,13 +14,15 @@ use serde_json::Value;
 use crate::fields::{items, text};
 
 /// Objects of one resource that are deleted at a time.
-const PAGE_SIZE: usize = 100;
+const BATCH: usize = 100;
 
 /// What aggregated APIs still have of a namespace.
 #[derive(Default)]
 pub(crate) struct Content {
     /// The requests that it is derived from. A further round has to repeat them.
     pub(crate) asks: Vec<Ask>,
+    /// Whether a deletion has just succeeded.
+    pub(crate) has_deleted: bool,
     /// Discovery requests that failed.
     pub(crate) undiscovered: Vec<String>,
     /// Lists and deletions that failed.
@@ -42,30 +44,45 @@ impl Content {
     }
 
     fn delete_all(&mut self, ctx: &Ctx<'_>, name: &str, path: &str) {
-        let list = self.ask(ctx, Ask::Path(format!("{path}?limit={PAGE_SIZE}")));
+        let list = self.ask(ctx, Ask::Path(path.into()));
         self.failures.extend(failure(name, list).filter(|_| list["code"] != 404));
         for object in items(list, "/items") {
             let finalizers = items(object, "/metadata/finalizers").filter_map(Value::as_str);
             self.objects.push((name.into(), finalizers.map(String::from).collect()));
-            if object["metadata"]["deletionTimestamp"].is_null() {
-                let path = format!("{path}/{}", encoded(text(object, "/metadata/name")));
-                let answer = self.ask(ctx, Ask::Delete(path));
-                self.failures.extend(failure(name, answer).filter(|_| answer["code"] != 404));
+        }
+        let is_ours = |target: &String| target.rsplit_once('/').is_some_and(|it| it.0 == path);
+        let deletions = ctx.answers.iter().filter(|it| matches!(&it.0, Ask::Delete(_)));
+        let mut is_done = false;
+        for (ask, answer) in deletions {
+            is_done = true;
+            if matches!(ask, Ask::Delete(target) if is_ours(target)) {
+                let failed = failure(name, answer).filter(|_| answer["code"] != 404);
+                self.has_deleted |= failure(name, answer).is_none();
+                self.failures.extend(failed);
             }
         }
+        // One batch for each run of the key.
+        let live = items(list, "/items").filter(|it| it["metadata"]["deletionTimestamp"].is_null());
+        let names = live.take(if is_done { 0 } else { BATCH }).map(|it| text(it, "/metadata/name"));
+        self.asks.extend(names.map(|name| Ask::Delete(format!("{path}/{}", encoded(name)))));
     }
+}
+
+/// The `group/version` of each aggregated API that stores objects.
+pub(crate) fn aggregated_versions(view: &InformerCache) -> Vec<String> {
+    view.all(API_SERVICES).filter_map(|row| aggregated_version(&row.tree())).collect()
 }
 
 /// Discovers, lists and deletes. Returns the requests to make while any is unanswered.
 pub(crate) fn delete_content(
-    view: &InformerCache,
+    versions: &[String],
     namespace: &str,
     ctx: &Ctx<'_>,
 ) -> Result<Content, Vec<Ask>> {
     let mut content = Content::default();
-    for version in view.all(API_SERVICES).filter_map(|row| aggregated_version(&row.tree())) {
+    for version in versions {
         let list = content.ask(ctx, Ask::Path(format!("/apis/{version}")));
-        content.undiscovered.extend(failure(&version, list));
+        content.undiscovered.extend(failure(version, list));
         let group = version.split('/').next().unwrap_or_default();
         for resource in resources_with(list, &["list", "delete"]) {
             if resource["namespaced"] == true {

@@ -188,8 +188,10 @@ impl Engine {
                 self.view.watch(resource, &self.custom_indexes);
             }
         }
+        // A CRD replaces an aggregated API's resource.
+        self.definitions.aggregated.retain(|kind| Some(kind.resource) != after);
         let kinds = &mut self.config.kinds;
-        kinds.retain(|kind| old.as_ref().is_none_or(|old| old.resource != kind.resource));
+        kinds.retain(|kind| ![before, after].contains(&Some(kind.resource)));
         kinds.extend(new);
     }
 

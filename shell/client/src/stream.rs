@@ -12,11 +12,14 @@ use knarr_api_core::EventType;
 use memchr::memmem::Finder;
 use serde::Deserialize;
 use serde_json::value::RawValue;
+use tokio::time::{Duration, Instant, timeout_at};
 
 use crate::servers::Current;
 
 /// A line longer than this is not an object that a server sends.
 const MAX_LINE: usize = 32 << 20;
+/// A proxied watch is reopened after this time, since nothing else notices a dead backend.
+const PROXIED_WATCH: Duration = Duration::from_secs(120);
 
 /// How API servers begin the line of an event, up to its object.
 const EVENT_HEADS: [(&str, EventType); 3] = [
@@ -82,15 +85,16 @@ pub trait EventSource: Send + Sync {
 /// The events in the body of a watch that an [`InProcess`](crate::InProcess) server proxies.
 #[must_use]
 pub fn proxied_events(body: Incoming) -> Box<dyn EventSource> {
-    Box::new(Proxied(body, Lines::default()))
+    Box::new(Proxied(body, Lines::default(), Instant::now() + PROXIED_WATCH))
 }
 
-struct Proxied(Incoming, Lines);
+struct Proxied(Incoming, Lines, Instant);
 
 #[async_trait]
 impl EventSource for Proxied {
     async fn next(&mut self) -> Result<StreamItem, WatchError> {
-        next_item(&mut self.0, &mut self.1, None).await
+        let item = timeout_at(self.2, next_item(&mut self.0, &mut self.1, None)).await;
+        item.unwrap_or(Err(WatchError::Closed))
     }
 }
 

@@ -11,18 +11,29 @@ use knarr_informer::{Scope, reflect};
 use knarr_reconcile_core::{API_SERVICES, Change, aggregated_version};
 use serde_json::Value;
 use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
 use tracing::debug;
 
 use crate::MAX_ITEMS;
 
 /// How often discovery is repeated without a change, as upstream.
 const PERIOD: Duration = Duration::from_secs(30);
+/// The longest that controllers wait for it at startup.
+const FIRST_DISCOVERY: Duration = Duration::from_secs(6);
 
 /// Each `group/version` with its APIResourceList, preferred versions first.
 pub(crate) type Apis = Vec<(String, Value)>;
 
-/// Keeps `apis` current. Never returns.
-pub(crate) async fn run(client: Client, apis: watch::Sender<Apis>) {
+/// Discovers once, and then keeps the result current in a task. The garbage collector must not
+/// start before: it would take dependents of unknown kinds for absent.
+pub(crate) async fn start(client: &Client, tasks: &mut JoinSet<()>) -> watch::Receiver<Apis> {
+    let first = tokio::time::timeout(FIRST_DISCOVERY, discover(client, &Apis::new())).await;
+    let (send, apis) = watch::channel(first.ok().and_then(Result::ok).unwrap_or_default());
+    tasks.spawn(run(client.clone(), send));
+    apis
+}
+
+async fn run(client: Client, apis: watch::Sender<Apis>) {
     let (send, mut changes) = mpsc::channel(MAX_ITEMS);
     let follow = async {
         loop {

@@ -78,9 +78,10 @@ const GUARD: Guard =
 pub async fn run(ring: ControllerManager, mut drain: watch::Receiver<bool>) {
     let mut engine = Engine::new(ring.controllers, ring.config).with_guard(GUARD);
     let (send, mut items) = mpsc::channel::<(Resource, Change)>(MAX_ITEMS);
-    let ((found, mut apis), mut discovery) = (watch::channel(Vec::new()), JoinSet::new());
+    let (mut apis, mut discovery) = (watch::channel(Vec::new()).1, JoinSet::new());
     if engine.watches_every_kind() {
-        discovery.spawn(discovery::run(ring.watcher.clone(), found));
+        apis = discovery::start(&ring.watcher, &mut discovery).await;
+        engine.discover(&apis.borrow());
     }
     let mut reflectors = Reflectors { client: ring.watcher, send, all: BTreeMap::new() };
     reflectors.follow(&engine);

@@ -9,6 +9,7 @@ mod latency;
 mod sync_loop;
 
 use std::fmt;
+use std::pin::Pin;
 
 use knarr_api_core::ip::Cidr;
 use knarr_informer::{Informers, Scope};
@@ -36,13 +37,15 @@ pub struct ProxyConfig {
     pub node_port_addresses: Vec<Cidr>,
 }
 
+/// A socket, once it is bound.
+pub type Listener = Pin<Box<dyn Future<Output = TcpListener> + Send + Sync>>;
+
 /// The sockets of kube-proxy's own endpoints; `None` disables one.
-#[derive(Debug, Default)]
 pub struct ProxyListeners {
     /// For `/healthz`.
-    pub healthz: Option<TcpListener>,
+    pub healthz: Option<Listener>,
     /// For `/metrics`.
-    pub metrics: Option<TcpListener>,
+    pub metrics: Option<Listener>,
 }
 
 /// Why kube-proxy cannot start.
@@ -89,10 +92,8 @@ pub async fn run(
     let told = proxy.status();
     for (listener, path) in [(healthz, health_server::HEALTHZ), (metrics, health_server::METRICS)] {
         let Some(listener) = listener else { continue };
-        pages.spawn(health_server::serve(
-            listener,
-            health_server::Subject::Proxy(path, told.clone()),
-        ));
+        let subject = health_server::Subject::Proxy(path, told.clone());
+        pages.spawn(async { health_server::serve(listener.await, subject).await });
     }
     let (send, mut items) = mpsc::channel(MAX_ITEMS);
     let mut subscriptions = JoinSet::new();
