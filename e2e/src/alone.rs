@@ -14,7 +14,7 @@ use crate::machine::noted_clusters;
 use crate::snapshot::cgroups;
 
 /// Set inside; holds the test's folder.
-const INSIDE: &str = "KNARR_E2E_INSIDE";
+const INSIDE: &str = "E2E_INSIDE";
 /// In that folder, once the test runs there.
 const BEGUN: &str = "begun";
 

@@ -53,6 +53,8 @@ impl Machine {
     /// `@root` where wanted.
     pub fn command(&self, args: &str) -> Command {
         let mut command = Command::new(&self.knarr);
+        // It would warn of an unknown variable.
+        command.env_remove("KNARR_BIN");
         self.at_home(&mut command).args(self.expand(args));
         if runs_a_node(args)
             && let Some(endpoint) = self.containerd(Containerd::endpoint)
@@ -81,7 +83,7 @@ impl Machine {
         }
         let mut command = Command::new("setpriv");
         command.args(["--reuid=65534", "--regid=65534", "--clear-groups"]).arg(copy);
-        command.args(self.expand(args));
+        command.args(self.expand(args)).env_remove("KNARR_BIN");
         command
     }
 

@@ -284,7 +284,7 @@ mod tests {
             "apiVersion: apiserver.config.k8s.io/v1\nkind: AuthorizationConfiguration\n\
              authorizers: {authorizers}\n"
         );
-        Authorizer::read(&serde_saphyr::from_str::<Value>(&text).unwrap())
+        Authorizer::read(serde_saphyr::from_str::<Value>(&text).unwrap())
     }
 
     #[test]

@@ -299,7 +299,7 @@ mod tests {
              resources: {}\n",
             resources.replace("KEY", KEY)
         );
-        Configuration::read(&serde_saphyr::from_str::<Value>(&text).unwrap())
+        Configuration::read(serde_saphyr::from_str::<Value>(&text).unwrap())
     }
 
     #[test]

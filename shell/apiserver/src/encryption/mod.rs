@@ -8,7 +8,7 @@ mod ciphers;
 mod kms;
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -52,7 +52,7 @@ struct Providers {
 
 impl Providers {
     /// Services that are as they were in `old` stay, with all that they have told.
-    async fn read(file: &PathBuf, old: &[(Kms, Arc<Service>)]) -> Result<Self, String> {
+    async fn read(file: &Path, old: &[(Kms, Arc<Service>)]) -> Result<Self, String> {
         let text = read_file(file).map_err(|error| error.to_string())?;
         let document = knarr_yaml_core::Document::strict(&text)?;
         let configuration = document.decode_with(|tree| Configuration::read(tree))?;
