@@ -42,7 +42,7 @@ pub(crate) struct NodeFlags {
     /// Name of the node [default: the previously used name, or the host name].
     #[arg(long, value_name = "NAME")]
     pub(crate) node_name: Option<String>,
-    /// What release 0.1 made of an unquoted `node-name` in a file, such as `1.0` of `01`.
+    /// The name that release 0.1 derived from an unquoted `node-name`, such as `1.0` for `01`.
     #[arg(long, hide = true)]
     pub(crate) former_node_name: Option<String>,
     /// Labels to register the node with, as KEY=VALUE.

@@ -59,7 +59,7 @@ pub(crate) struct ListenAddress {
     pub(crate) if_in_use: InUse,
 }
 
-/// What to do if another process has the address.
+/// The policy for an address that is in use.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum InUse {
     /// Fail, and name the flag that chose the address.

@@ -74,7 +74,7 @@ static RESET_FIELDS: &[(&str, &str, &str, ResetFields)] = &[
     ("resource.k8s.io", "resourceclaims", "status", STATUS_ALONE),
     ("storage.k8s.io", "volumeattachments", "status", STATUS_ALONE),
 ];
-/// How a conflict names the manager of the preinstalled CRDs.
+/// The field manager of the preinstalled CRDs, as a prefix of conflict messages.
 const PREINSTALLED: &str = "\"kube-apiserver\" using ";
 const STATUS_ALONE: ResetFields = except(&["spec", "metadata"]);
 

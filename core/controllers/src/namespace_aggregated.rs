@@ -16,7 +16,7 @@ use crate::fields::{items, text};
 /// Objects of one resource that are deleted at a time.
 const BATCH: usize = 100;
 
-/// What aggregated APIs still have of a namespace.
+/// A namespace's remaining content in aggregated APIs.
 #[derive(Default)]
 pub(crate) struct Content {
     /// The requests that it is derived from. A further round has to repeat them.

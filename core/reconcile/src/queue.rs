@@ -53,16 +53,16 @@ pub struct QueueStats {
     pub controller: &'static str,
     /// How many keys wait for their turn or for the cache.
     pub depth: usize,
-    /// How many keys have ever become ready.
+    /// Total number of keys added.
     pub added: u64,
-    /// How many of those have had their turn.
+    /// Total number of keys dequeued.
     pub taken: u64,
 }
 
 #[derive(Default)]
 pub(crate) struct Queue {
     ready: VecDeque<Key>,
-    /// How many keys have ever become ready.
+    /// Total number of keys added.
     added: u64,
     gated: BTreeMap<Pending, Vec<Key>>,
     timers: BTreeSet<(Timestamp, Key)>,

@@ -59,7 +59,7 @@ pub(crate) struct QueuedPodInfo {
     consecutive_errors: u32,
     /// When the last attempt was.
     tried: Timestamp,
-    /// How often it has been taken from the queue.
+    /// Number of scheduling attempts.
     pub(crate) attempts: u32,
     /// When its first and its current attempt began.
     pub(crate) began: (Timestamp, Timestamp),

@@ -16,7 +16,7 @@ use tracing::debug;
 
 use crate::MAX_ITEMS;
 
-/// How often discovery is repeated without a change, as upstream.
+/// Upstream's resync period of discovery.
 const PERIOD: Duration = Duration::from_secs(30);
 /// The longest that controllers wait for it at startup.
 const FIRST_DISCOVERY: Duration = Duration::from_secs(6);

@@ -14,26 +14,26 @@ use sha2::{Digest, Sha256};
 
 const TOKEN_REVIEWS: Resource = Resource::new("authentication.k8s.io/v1", "tokenreviews");
 const ACCESS_REVIEWS: Resource = Resource::new("authorization.k8s.io/v1", "subjectaccessreviews");
-/// How long answers of the API server hold; upstream's defaults.
+/// Cache TTLs of reviews; upstream's defaults.
 const TOKEN_HOLDS: Duration = Duration::from_secs(120);
 const ALLOWED_HOLDS: Duration = Duration::from_secs(300);
 const REFUSED_HOLDS: Duration = Duration::from_secs(30);
-/// Answers that are kept: strangers can ask for any number.
+/// The size of the cache, which unauthenticated clients can fill.
 const MAX_ANSWERS: usize = 1024;
 
-/// What was asked, and the answer, until when it holds.
+/// The status and expiry of each review, by the hash of its spec.
 type Answers = HashMap<[u8; 32], (Value, Instant)>;
 
-/// Asks the API server, and remembers its answers for a while.
+/// Sends TokenReviews and SubjectAccessReviews, and caches the results.
 #[derive(Default)]
 pub struct Authorizer(Mutex<Answers>);
 
-/// Why somebody is not let in.
+/// Why a request is refused.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// Nobody knows who it is.
+    /// Authentication failed.
     Unauthorized,
-    /// They may not do this.
+    /// Authorization was denied.
     Forbidden(String),
     /// The API server does not answer.
     Unknown(String),
@@ -84,7 +84,7 @@ impl Authorizer {
         Ok(self.ask(client, ACCESS_REVIEWS, &spec, holds).await?["allowed"] == true)
     }
 
-    /// Whose token it is.
+    /// The UserInfo of a token.
     async fn user(&self, client: &Client, token: &str) -> Result<Value, Refusal> {
         let spec = json!({"token": token});
         let answer = self.ask(client, TOKEN_REVIEWS, &spec, |_| TOKEN_HOLDS).await?;
@@ -102,7 +102,7 @@ impl Authorizer {
         spec: &Value,
         holds: impl Fn(&Value) -> Duration,
     ) -> Result<Value, Refusal> {
-        // A token stays in no memory but by its sum.
+        // Only the hash of a token is cached.
         let asked: [u8; 32] = Sha256::digest(format!("{}{spec}", review.plural)).into();
         let known = self.answers().get(&asked).cloned();
         if let Some((answer, _)) = known.filter(|(_, until)| *until > Instant::now()) {
@@ -115,7 +115,7 @@ impl Authorizer {
         if answers.len() >= MAX_ANSWERS {
             answers.retain(|_, (_, until)| *until > now);
         }
-        // Strangers with wrong tokens keep nobody's answer out for good.
+        // Evict an entry, so that invalid tokens cannot keep valid ones out of the cache.
         let other = answers.keys().next().copied().filter(|_| answers.len() >= MAX_ANSWERS);
         other.map(|other| answers.remove(&other));
         answers.insert(asked, (answer.clone(), now + holds(&answer)));
