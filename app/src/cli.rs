@@ -7,6 +7,7 @@ use clap::{CommandFactory as _, Parser, Subcommand};
 
 use crate::base::fatal::Fatal;
 use crate::base::logging::{self, LogFormat};
+use crate::base::version::VERSION;
 use crate::base::{init, process};
 use crate::commands::agent::{self, AgentFlags};
 use crate::commands::backup::{self, BackupFlags};
@@ -41,6 +42,7 @@ use crate::config::etcd::sources::CommandLine;
 use crate::config::local::UpFlags;
 use crate::config::server::ServerFlags;
 use crate::config::settings::{Completed, environment};
+use crate::config::upstream_flags;
 use crate::local::detach;
 
 /// Kubernetes v1.36 in one binary.
@@ -158,7 +160,13 @@ pub(crate) enum Command {
 
 /// Parses the command line, sets up logging and runs the subcommand.
 pub(crate) fn run(args: Vec<String>) -> Result<ExitCode, Fatal> {
-    let line = CommandLine::read(Cli::command, args, environment())?;
+    let args = upstream_flags::with_subcommand(args);
+    if upstream_flags::asks_for_version(&args) {
+        println!("Kubernetes {VERSION}");
+        return Ok(ExitCode::SUCCESS);
+    }
+    let mut line = CommandLine::read(Cli::command, args, environment())?;
+    upstream_flags::remove(Cli::command, &mut line)?;
     let completed = Completed::of(Cli::command(), line.args, environment())?;
     let cli = Cli::try_parse_from(&completed.args).unwrap_or_else(|error| {
         if let Some(origin) = completed.origin(&error) {

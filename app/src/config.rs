@@ -34,3 +34,4 @@ pub(crate) mod server;
 pub(crate) mod service_addresses;
 pub(crate) mod settings;
 pub(crate) mod storage;
+pub(crate) mod upstream_flags;
